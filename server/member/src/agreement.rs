@@ -14,11 +14,11 @@ use crate::blocking;
 use crate::core::Handle;
 use crate::status::{self, Status};
 
-/// Without a majority, a member gives way to the leader after this many checks in a row. Until then a silent voter may
+/// Without a majority, a member accepts that it differs after this many checks in a row. Until then a silent voter may
 /// still show that the leader is the one that differs.
 const CHECKS_WITHOUT_MAJORITY_MAX: u32 = 3;
 
-/// How far a store has come. Along one history, no field decreases.
+/// The applied entry and the revisions of a store. Along one history, no field decreases.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Position {
     /// The index of the last applied entry.
@@ -48,6 +48,7 @@ impl Position {
             && self.compacted <= later.compacted
     }
 
+    /// Whether both positions can lie on one history.
     fn fits(&self, other: &Position) -> bool {
         if self.index == other.index {
             self == other
@@ -97,7 +98,8 @@ impl Digest {
     }
 }
 
-/// Answers a peer that is at this position. Must run on the core's thread, so that term and role belong together.
+/// Computes the digest for a peer at this position. Must run on the core's thread, so that term and role belong
+/// together.
 pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, Status> {
     if handle.is_damaged() {
         return Err(status::CORRUPT);
@@ -173,6 +175,7 @@ impl Agreement {
         if handle.is_damaged() {
             return Ok(None);
         }
+
         let (root, facts) = (handle.root(), handle.facts());
         let own = Position::of(&root);
         let mut others = members::list(root.view())?;
@@ -210,9 +213,12 @@ impl Agreement {
                 None => silent += 1,
             }
         }
+
         if differing.len() > voters / 2 {
             return Ok(Some(Divergence::Majority { revision: own.revision, others: differing }));
         }
+
+        // The leader differs, and the voters that agree with this member are no majority.
         if differing.contains(&facts.leader) && voters - differing.len() - silent <= voters / 2 {
             self.checks_without_majority = earlier_checks + 1;
         }
@@ -228,7 +234,7 @@ async fn agrees(handle: &Handle, root: &Root, peer: Digest) -> Result<bool, Stat
     Ok(own.agrees_with(&peer) && Position::of(&handle.root()).fits(&peer.position))
 }
 
-/// None if the member does not answer, or its hash covers other revisions.
+/// Whether a member's HashKV equals this member's. None if it does not respond, or its hash covers other revisions.
 async fn has_same_hash_kv(
     handle: &Handle,
     root: &Root,

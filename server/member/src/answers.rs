@@ -45,7 +45,7 @@ impl AnswerQueue {
     }
 
     pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {
-        // Giving up on a response has cost as much as building one that just fits.
+        // Before it deferred the response, the writer may have built as much of it as the budget allows.
         self.bytes_in_step += Budget::UNCHUNKED.left();
         self.queue.push((responder, Ok(Response::Deferred(deferred, root))));
     }

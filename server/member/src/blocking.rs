@@ -1,10 +1,10 @@
 //! Runs long or blocking work for callers on threads of the runtime's blocking pool, which have a lower priority than
 //! those that serve connections.
 //!
-//! At most [`READS_MAX`] long reads run at a time, so that they leave processors to the core. Connections take
-//! turns. A response that is read at the pace of a slow client consists of many short reads, so it never holds a slot
-//! while it waits. Scans of the whole store have their own slots. So do reads for a peer's repair, which keep the
-//! core's priority.
+//! At most [`READS_MAX`] long reads run at a time, so that they leave processors to the core. Connections take turns.
+//! A response that is read at the pace of a slow client consists of many short reads, so it never holds a slot while
+//! it waits. Scans of the whole store have their own slots. So do reads for a peer's repair, which keep the core's
+//! priority.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -10,12 +10,12 @@ use crate::runtime::{PageLoad, Runtime};
 use crate::status::Status;
 use crate::{blocking, scope};
 
-/// Enough for a key whose paths in the index and in the history are both entirely cold.
-const MAX_ATTEMPTS: usize = 16;
+/// Attempts per read: enough for a key whose paths in the index and in the history are both entirely cold.
+const ATTEMPTS_MAX: usize = 16;
 /// A search for pages to load concurrently ends after this many.
-const MAX_CONCURRENT_MISSES: usize = 256;
+const CONCURRENT_MISSES_MAX: usize = 256;
 /// The most that is loaded in advance for one request. More could evict itself from the cache before it is used.
-const MAX_LOAD_BYTES: usize = 16 << 20;
+const LOAD_BYTES_MAX: usize = 16 << 20;
 
 /// An error that may wrap one of the store.
 pub(crate) trait ReadFailure: From<StoreError> {
@@ -35,7 +35,7 @@ pub(crate) async fn try_read<T, E: ReadFailure>(
     root: &Root,
     read: impl Fn(View<'_>) -> Result<T, E>,
 ) -> Option<Result<T, E>> {
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         let loaded = match read(root.view().nonblocking()).map_err(E::into_store_error) {
             Ok(output) => return Some(Ok(output)),
             Err(Ok(StoreError::NotCached(miss))) => PageLoad::start(runtime, *miss),
@@ -91,7 +91,7 @@ impl Misses {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.pages.len() >= MAX_CONCURRENT_MISSES
+        self.pages.len() >= CONCURRENT_MISSES_MAX
     }
 
     /// Loads the pages, and then those that `find_more` records, until it finds none or a limit is reached. Fails
@@ -102,13 +102,16 @@ impl Misses {
         mut find_more: impl FnMut(&mut Misses),
     ) -> Result<(), StoreError> {
         let mut bytes = 0;
-        for _ in 0..MAX_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
+            // Many keys share the upper pages of a tree, which are loaded only once.
             self.pages.sort_unstable_by_key(Miss::offset);
             self.pages.dedup_by_key(|miss| miss.offset());
             self.pages.retain(|miss| {
                 bytes += miss.len();
-                bytes <= MAX_LOAD_BYTES
+                bytes <= LOAD_BYTES_MAX
             });
+
+            // All loads start before the first is awaited, so that the disk works on them concurrently.
             let loads: Vec<_> = self.pages.drain(..).map(|miss| PageLoad::start(runtime, miss)).collect();
             for loaded in loads {
                 // After a transient error, the next round tries again.
@@ -118,8 +121,9 @@ impl Misses {
                     return Err(error);
                 }
             }
+
             find_more(&mut self);
-            if self.pages.is_empty() || bytes > MAX_LOAD_BYTES {
+            if self.pages.is_empty() || bytes > LOAD_BYTES_MAX {
                 break;
             }
         }

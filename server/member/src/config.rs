@@ -28,18 +28,18 @@ pub enum Retention {
 /// A member of the initial cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its --name.
+    /// The value of its --name, by which a member finds itself in --initial-cluster.
     pub name: String,
-    /// Its --initial-advertise-peer-urls.
+    /// The URLs at which other members reach it: its --initial-advertise-peer-urls.
     pub peer_urls: Vec<String>,
 }
 
 /// The ids that an existing cluster has assigned to a joining member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Join {
-    /// Id of the cluster.
+    /// The cluster's id, as the peers report it.
     pub cluster_id: u64,
-    /// Id of this member.
+    /// The id that `member add` gave to this member.
     pub member_id: u64,
 }
 
@@ -59,15 +59,15 @@ pub struct MemorySizes {
 /// The settings of a member, and the disk and runtime that it uses.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// --data-dir.
+    /// --data-dir: holds the store, and by default the log.
     pub data_dir: PathBuf,
     /// --wal-dir; None: `member/wal` in the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// The disk that holds both.
+    /// The disk that holds the data directory and the log.
     pub disk: Arc<dyn Disk>,
     /// Runs the request handlers' blocking work, tasks and timers.
     pub runtime: &'static dyn Runtime,
-    /// The log's I/O path.
+    /// --trilith-wal-io: whether the log is written through io_uring or by a thread.
     pub wal_io: IoChoice,
     /// Length of a segment of the log; 64,000,000 as in etcd.
     pub wal_segment_bytes: u64,
@@ -75,7 +75,7 @@ pub struct Config {
     pub fsync: bool,
     /// --memory-mlock: the store stays in memory.
     pub lock_memory: bool,
-    /// --max-wals.
+    /// --max-wals: the number of log segments that are kept even if they are no longer needed.
     pub max_wals: usize,
     /// --trilith-memory-budget, in bytes. Unwritten changes trigger a checkpoint at a quarter of it, and stall writes
     /// at three quarters. The store's cache uses the memory that they leave.
@@ -84,7 +84,7 @@ pub struct Config {
     pub pools: Pools,
     /// The operating system's cache backs the store's own while the file is at most this long.
     pub os_cache_bytes: u64,
-    /// --trilith-compress-values.
+    /// --trilith-compress-values: large values are stored compressed where that saves space.
     pub compress_values: bool,
     /// The most log that a restart should have to replay. Checkpoints begin early enough to keep this bound.
     pub checkpoint_log_bytes: u64,
@@ -92,7 +92,7 @@ pub struct Config {
     pub checkpoint_interval: Duration,
     /// --trilith-scrub-interval: the duration of a pass over the store and the log; zero disables regular passes.
     pub scrub_interval: Duration,
-    /// --name.
+    /// --name: identifies this member in --initial-cluster, and is published to the cluster.
     pub name: String,
     /// --advertise-client-urls: published to the cluster.
     pub client_urls: Vec<String>,
@@ -118,25 +118,25 @@ pub struct Config {
     pub raft_tail_bytes: usize,
     /// --heartbeat-interval: one tick.
     pub heartbeat: Duration,
-    /// --election-timeout.
+    /// --election-timeout: a follower campaigns when the leader is silent for about this long.
     pub election: Duration,
-    /// --pre-vote.
+    /// --pre-vote: a candidate raises its term only if it could win.
     pub pre_vote: bool,
     /// --initial-election-tick-advance: a member that starts waits for a fraction of the election timeout only.
     pub fast_first_election: bool,
     /// --downgrade-check-time: interval between checks whether a downgrade is complete; zero disables them.
     pub downgrade_check_interval: Duration,
-    /// --max-learners.
+    /// --max-learners: decides whether a committed addition of a learner is valid, so all members must agree on it.
     pub max_learners: usize,
-    /// --strict-reconfig-check.
+    /// --strict-reconfig-check: rejects membership changes that would leave no quorum of running members.
     pub strict_reconfig_check: bool,
-    /// --max-request-bytes.
+    /// --max-request-bytes: the size of the largest request that is proposed.
     pub max_request_bytes: usize,
     /// --warning-apply-duration: an entry or a read that takes longer is logged.
     pub slow_apply: Duration,
-    /// --max-txn-ops.
+    /// --max-txn-ops: the limit on the comparisons, and on the operations of each branch, of a transaction.
     pub max_txn_ops: usize,
-    /// --quota-backend-bytes.
+    /// --quota-backend-bytes: the size of the store from which writes raise the NOSPACE alarm.
     pub quota: Quota,
     /// --auto-compaction-mode and --auto-compaction-retention.
     pub retention: Retention,
@@ -150,7 +150,7 @@ pub struct Config {
     pub lease_checkpoint_persist: bool,
     /// --auth-token, --auth-token-ttl and --bcrypt-cost.
     pub auth: auth::Options,
-    /// The member's metrics.
+    /// The metrics that the core and the handlers update, and that the server exports.
     pub metrics: Arc<Metrics>,
     /// The seed for election timeouts and request ids.
     pub seed: u64,

@@ -6,6 +6,9 @@
 //! through the log. It reports checkpoints in the same way: every few minutes, the remaining TTL of each long lease,
 //! from which a new leader continues.
 //!
+//! The queues of expiries and checkpoints agree with the table of leases: a lease records the time of its entry in
+//! each queue, and each entry belongs to a lease. Only the leader's lessor, the *primary*, has entries.
+//!
 //! All times are durations since a starting point that the owner chooses once.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -36,7 +39,7 @@ struct Lease {
     /// When the lease expires. None on a member that is not the leader.
     expiry: Option<Duration>,
     /// The time of its entry in `Lessor::expiries`. A renewal changes only `expiry`, and the entry moves when it is
-    /// due.
+    /// due. None if the lease does not expire here, or is being revoked.
     queued: Option<Duration>,
     /// When the next checkpoint is due.
     checkpoint_at: Option<Duration>,
@@ -60,13 +63,14 @@ pub enum Renewal {
 /// All leases of a member.
 #[derive(Debug)]
 pub struct Lessor {
-    /// A hash table would need three times its memory while it grows.
+    /// All leases by id. A hash table would need three times its memory while it grows.
     leases: BTreeMap<i64, Lease>,
     /// When to check each lease that expires and is not being revoked yet: at its expiry, or earlier if it was renewed
     /// since.
     expiries: BTreeSet<(Duration, i64)>,
     /// The time of the last scan. Leases that expired by then are due.
     scanned: Duration,
+    /// Renewals of expired leases, which wait for the revocation.
     waiting: HashMap<i64, Vec<oneshot::Sender<()>>>,
     min_ttl: i64,
     is_primary: bool,
@@ -93,12 +97,14 @@ impl Lessor {
         Lessor { checkpoints: Some(BTreeSet::new()), ..Lessor::new(min_ttl) }
     }
 
-    /// Adds a lease from the store.
+    /// Adds a lease from the store. The lessor must not be the primary.
     pub fn restore(&mut self, id: i64, ttl: i64, remaining_ttl: i64) {
+        assert!(!self.is_primary, "leases are restored before the promotion that gives them an expiry");
         let ttl = ttl.max(self.min_ttl);
         self.leases.insert(id, Lease { ttl, remaining_ttl, expiry: None, queued: None, checkpoint_at: None });
     }
 
+    /// Copies a lease before an entry changes it, for [`Lessor::reset`].
     pub(crate) fn save(&self, id: i64) -> SavedLease {
         SavedLease(id, self.leases.get(&id).cloned())
     }
@@ -126,6 +132,7 @@ impl Lessor {
         if self.leases.contains_key(&id) {
             return Err(status::LEASE_EXIST);
         }
+
         let ttl = ttl.max(self.min_ttl);
         let expiry = self.is_primary.then(|| now + seconds(ttl));
         self.leases.insert(id, Lease { ttl, remaining_ttl: 0, expiry, queued: expiry, checkpoint_at: None });
@@ -138,12 +145,13 @@ impl Lessor {
     pub fn revoke(&mut self, id: i64) {
         if let Some(Lease { queued, checkpoint_at, .. }) = self.leases.remove(&id) {
             if let Some(at) = queued {
-                self.expiries.remove(&(at, id));
+                assert!(self.expiries.remove(&(at, id)), "a queued lease is in the queue of expiries");
             }
             if let (Some(at), Some(checkpoints)) = (checkpoint_at, &mut self.checkpoints) {
-                checkpoints.remove(&(at, id));
+                assert!(checkpoints.remove(&(at, id)), "a scheduled checkpoint is in its queue");
             }
         }
+
         for waiter in self.waiting.remove(&id).into_iter().flatten() {
             // The receiver is gone if the caller stopped waiting.
             let _ = waiter.send(());
@@ -155,6 +163,7 @@ impl Lessor {
     pub fn checkpoint(&mut self, id: i64, remaining_ttl: i64, now: Duration) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.remaining_ttl = remaining_ttl;
+
         // If the lease was renewed since the checkpoint was proposed, a new checkpoint is due at once. Otherwise a new
         // leader would expire the lease before the time that its client was told.
         let outdated = remaining_ttl > 0 && lease.expiry.is_some_and(|at| at > now + seconds(remaining_ttl));
@@ -174,15 +183,19 @@ impl Lessor {
         while due.len() < CHECKPOINT_LEASES_MAX
             && let Some(times) = &mut self.checkpoints
             && times.first().is_some_and(|(at, _)| *at <= now)
-            && let Some((_, id)) = times.pop_first()
+            && let Some((at, id)) = times.pop_first()
         {
-            let Some(lease) = self.leases.get_mut(&id) else { continue };
-            lease.checkpoint_at = None;
+            let lease = self.leases.get_mut(&id).expect("a revocation removes the lease's checkpoint");
+            let scheduled = lease.checkpoint_at.take();
+            assert_eq!(scheduled, Some(at), "a lease knows the time of its checkpoint");
+
+            // Rounds up, so that a new leader never expires the lease early.
             let left = lease.expiry.unwrap_or_default().saturating_sub(now);
             let seconds = left.as_secs() as i64 + i64::from(left.subsec_nanos() > 0);
             if seconds > 0 && (seconds < lease.ttl || lease.remaining_ttl > 0) {
                 due.push((id, seconds));
             }
+
             // Schedules the next one, which also covers the loss of this one.
             self.schedule_checkpoint(id, now + CHECKPOINT_INTERVAL);
         }
@@ -211,6 +224,7 @@ impl Lessor {
         if !self.is_primary {
             return Err(status::NOT_PRIMARY);
         }
+
         let Some(lease) = self.leases.get_mut(&id) else { return Ok(Renewal::Missing) };
         let old = lease.expiry.expect("a primary lessor gives every lease an expiry");
         if old <= now {
@@ -218,8 +232,10 @@ impl Lessor {
             self.waiting.entry(id).or_default().push(sender);
             return Ok(Renewal::Expired(revoked));
         }
+
         let at = now + seconds(lease.ttl);
         lease.expiry = Some(at);
+
         // A checkpoint was applied after the one that restored the whole TTL. A new leader would use it, so a new one
         // is due at once.
         let outdated = lease.remaining_ttl > 0;
@@ -240,7 +256,7 @@ impl Lessor {
         Some((lease.ttl, remaining))
     }
 
-    /// The number of leases.
+    /// The number of leases, including expired ones that are not revoked yet.
     pub fn count(&self) -> usize {
         self.leases.len()
     }
@@ -260,12 +276,15 @@ impl Lessor {
         let mut expiries: Vec<_> =
             self.leases.iter().map(|(id, lease)| (lease.expiry_from(now + extend), *id)).collect();
         expiries.sort_unstable();
+
+        // Each expiry is at least a second after the one that is `EXPIRIES_PER_SECOND` places before it.
         if expiries.len() >= SPREAD_LEASES_MIN {
             for i in EXPIRIES_PER_SECOND..expiries.len() {
                 let earliest = expiries[i - EXPIRIES_PER_SECOND].0 + Duration::from_secs(1);
                 expiries[i].0 = expiries[i].0.max(earliest);
             }
         }
+
         for (at, id) in &expiries {
             if let Some(lease) = self.leases.get_mut(id) {
                 (lease.expiry, lease.queued) = (Some(*at), Some(*at));
@@ -273,10 +292,13 @@ impl Lessor {
             self.schedule_checkpoint(*id, now + CHECKPOINT_INTERVAL);
         }
         self.expiries = expiries.into_iter().collect();
+        debug_assert!(self.queues_match_leases(), "the queues agree with the leases");
     }
 
     /// Stops expiring leases, because this member is no longer the leader.
     pub fn demote(&mut self) {
+        debug_assert!(self.queues_match_leases(), "the queues agree with the leases");
+
         self.is_primary = false;
         self.expiries.clear();
         self.waiting.clear();
@@ -284,6 +306,15 @@ impl Lessor {
         for lease in self.leases.values_mut() {
             (lease.expiry, lease.queued, lease.checkpoint_at) = (None, None, None);
         }
+    }
+
+    /// Whether the queues have exactly the entries that the leases record.
+    fn queues_match_leases(&self) -> bool {
+        let recorded = |time: fn(&Lease) -> Option<Duration>| -> BTreeSet<(Duration, i64)> {
+            self.leases.iter().filter_map(|(id, lease)| Some((time(lease)?, *id))).collect()
+        };
+        self.expiries == recorded(|lease| lease.queued)
+            && self.checkpoints.as_ref().is_none_or(|times| *times == recorded(|lease| lease.checkpoint_at))
     }
 
     /// Marks the leases that have expired by `now` as due.
@@ -295,7 +326,9 @@ impl Lessor {
     pub fn next_due(&mut self) -> Option<i64> {
         while let Some((at, id)) = self.expiries.first().copied().filter(|(at, _)| *at <= self.scanned) {
             self.expiries.remove(&(at, id));
-            let Some(lease) = self.leases.get_mut(&id) else { continue };
+            let lease = self.leases.get_mut(&id).expect("a revocation removes the lease's expiry");
+            assert_eq!(lease.queued, Some(at), "a lease knows the time of its entry in the queue");
+
             lease.queued = lease.expiry.filter(|end| *end > at);
             match lease.queued {
                 // The lease was renewed.

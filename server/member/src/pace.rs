@@ -10,18 +10,18 @@ const BUSY_PAUSE_FACTOR: u32 = 12;
 const AWAITED_PAUSE_FACTOR: u32 = 4;
 const IDLE_PAUSE_FACTOR: u32 = 1;
 /// A longer slice has mostly waited for a processor or the disk. The pause must not multiply that wait.
-const MAX_SLICE_TIME: Duration = Duration::from_millis(20);
+const SLICE_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// What waits for the work.
+/// What waits for the work, which decides how long it pauses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// Nothing.
+    /// Nothing waits for it.
     Background,
-    /// Nothing, and the next slice is not wanted before this time has passed.
+    /// Nothing waits for it, and it pauses for at least this long.
     Spaced(Duration),
-    /// A client's request.
+    /// A client's request waits for it.
     Awaited,
-    /// The member's recovery. Such work never pauses.
+    /// The member's recovery waits for it. Such work never pauses.
     Recovery,
 }
 
@@ -55,7 +55,7 @@ impl Pacer {
     /// member's applied index.
     pub fn end(&mut self, now: Duration, applied: u64, urgency: Urgency) -> Duration {
         let Some(began_at) = self.began_at.take() else { return Duration::ZERO };
-        let took = now.saturating_sub(began_at).min(MAX_SLICE_TIME);
+        let took = now.saturating_sub(began_at).min(SLICE_TIME_MAX);
         let is_idle = std::mem::replace(&mut self.applied, applied) == applied;
         let scaled = |factor| took * if is_idle { IDLE_PAUSE_FACTOR } else { factor };
 

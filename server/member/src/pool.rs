@@ -3,6 +3,8 @@
 //! A holder reserves bytes before it allocates them, and waits while the pool is exhausted. The waiters of one
 //! connection are served in order, and connections take turns by size. Each kind of memory has its own pool, so that
 //! clients that stall one kind cannot block the others.
+//!
+//! A pool's used bytes are the sum of its reservations, so they return to zero with the last one.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,7 +130,7 @@ impl Pool {
         Reservation { pool: self.clone(), bytes }
     }
 
-    /// The size of the pool in bytes.
+    /// The size of the pool in bytes. Reservations can exceed it: see [`Pool::charge`].
     pub fn limit(&self) -> usize {
         self.lock().limit
     }
@@ -141,7 +143,7 @@ impl Pool {
         state.wake_first();
     }
 
-    /// The reserved bytes.
+    /// The sum of all reservations, in bytes.
     pub fn used(&self) -> usize {
         self.lock().used
     }
@@ -174,10 +176,18 @@ impl Pool {
         Stall { pool: self, bytes }
     }
 
-    /// Whether memory is missing while stalled holders have more than half of the pool. They must give way then.
+    /// Whether memory is missing while stalled holders have more than half of the pool. They must then release it.
     pub fn is_clogged(&self) -> bool {
         let state = self.lock();
         state.stalled > state.limit / 2 && (!state.waiting.is_empty() || state.used > state.limit)
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        // Each reservation keeps its pool alive, so none is left.
+        let state = self.lock();
+        assert_eq!((state.used, state.stalled), (0, 0), "a pool returns to zero with its last holder");
     }
 }
 
@@ -202,7 +212,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// The reserved bytes.
+    /// The bytes that dropping the reservation returns to the pool.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -212,7 +222,9 @@ impl Reservation {
         if bytes == self.bytes {
             return;
         }
+
         let state = &mut *self.pool.lock();
+        assert!(state.used >= self.bytes, "a pool counts each of its reservations");
         self.pool.set_used(state, state.used - self.bytes + bytes);
         if bytes < self.bytes {
             state.wake_first();
@@ -249,6 +261,7 @@ impl Future for Reserve {
         let Reserve { pool, bytes, ticket } = &mut *self;
         let mut state = pool.lock();
         if state.waiting.is_empty() && state.has_room(*bytes) {
+            assert!(ticket.is_none(), "a waiter stays in the queue until it is served");
             return Poll::Ready(pool.grant(&mut state, *bytes));
         }
 
@@ -257,9 +270,11 @@ impl Future for Reserve {
         if state.waiting.first() == Some(own) && state.has_room(*bytes) {
             *ticket = None;
             state.waiting.pop();
+            // The next waiter may fit too.
             state.wake_first();
             return Poll::Ready(pool.grant(&mut state, *bytes));
         }
+
         if let Some(waker) = state.waiting.get_mut(own) {
             waker.clone_from(cx.waker());
         }

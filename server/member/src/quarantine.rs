@@ -2,7 +2,7 @@
 //!
 //! The evidence does not last: a new leader no longer knows what the member has acknowledged, and a compaction removes
 //! the revisions that differ. A restarted member would then vote without entries that it has promised to keep, or let
-//! a snapshot replace the only copy of acknowledged writes. So the finding is recorded in a file beside the store.
+//! a snapshot replace the only copy of acknowledged writes. So the cause is recorded in a file beside the store.
 
 use std::fmt::Display;
 use std::io;
@@ -36,7 +36,7 @@ impl Cause {
 /// Why a member must not run on its data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quarantine {
-    /// What is wrong.
+    /// Whether the data has diverged or lacks entries.
     pub cause: Cause,
     /// The file that records it.
     pub marker: PathBuf,
@@ -44,7 +44,7 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Records a finding durably. If that fails, the member still stops.
+    /// Records the quarantine durably. If that fails, the member still stops.
     pub fn impose(disk: &dyn Disk, snap_dir: &Path, cause: Cause, reason: impl Display) -> Quarantine {
         let (marker, reason) = (cause.marker(snap_dir), reason.to_string());
         let record = || {
@@ -60,7 +60,7 @@ impl Quarantine {
         Quarantine { cause, marker, reason }
     }
 
-    /// Returns the recorded finding, if there is one.
+    /// Returns the recorded quarantine, if there is one.
     pub fn find(disk: &dyn Disk, snap_dir: &Path) -> Option<Quarantine> {
         let cause = Cause::ALL.into_iter().find(|cause| disk.exists(&cause.marker(snap_dir)))?;
         let marker = cause.marker(snap_dir);
@@ -72,7 +72,7 @@ impl Quarantine {
         })
     }
 
-    /// Durably removes all recorded findings.
+    /// Ends the quarantine: durably removes the files of all causes.
     pub(crate) fn lift(disk: &dyn Disk, snap_dir: &Path) -> io::Result<()> {
         for marker in Cause::ALL.map(|cause| cause.marker(snap_dir)).iter().filter(|path| disk.exists(path)) {
             disk.remove(marker)?;

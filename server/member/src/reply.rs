@@ -12,12 +12,12 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum length of a message that may be sent, as in etcd.
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
 
-/// One uncompressed gRPC message frame.
+/// One response message as an uncompressed gRPC frame. A call's whole response is a [`Body`].
 #[derive(Debug, Clone)]
 pub struct Reply(pub Bytes);
 
 impl Reply {
-    /// Encodes a message.
+    /// Encodes a message into a buffer of exactly its size.
     pub fn of<M: prost::Message>(message: &M) -> Reply {
         Reply::build(message.encoded_len(), |buf| message.encode_raw(buf))
     }
@@ -39,6 +39,7 @@ impl Reply {
         let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES + size_hint);
         buf.put_bytes(0, FRAME_HEADER_BYTES);
         fill(&mut buf)?;
+
         let len = check_len((buf.len() - FRAME_HEADER_BYTES) as u64)?;
         buf[1..FRAME_HEADER_BYTES].copy_from_slice(&len.to_be_bytes());
         Ok(Reply(buf.freeze()))
@@ -53,7 +54,7 @@ impl Reply {
 /// The response to a unary call.
 #[derive(Debug)]
 pub enum Body {
-    /// The whole response.
+    /// A response that is encoded in one piece.
     Whole(Reply),
     /// A response that is too large to be held in memory, and so is encoded in chunks.
     Parts(Box<dyn Parts>),

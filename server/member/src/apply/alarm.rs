@@ -48,7 +48,8 @@ fn log_alarm(&(alarm, member_id): &(i32, u64), message: &str) {
 impl Alarms {
     /// Reads the alarms from the store.
     ///
-    /// # Errors `Inconsistent` if a record is not an alarm; `Io` and `Corrupt` if the store cannot be read.
+    /// # Errors
+    /// `Inconsistent` if a record is not an alarm; `Io` and `Corrupt` if the store cannot be read.
     pub fn restore(view: View<'_>) -> Result<Alarms, StoreError> {
         let mut alarms = Alarms::default();
         let mut cursor = view.seek(TreeId::Alarm, b"")?;
@@ -92,6 +93,7 @@ impl Alarms {
         let none = AlarmType::None as i32;
         let entry = (request.alarm, request.member_id);
         let key = member(&entry).encode_to_vec();
+
         match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => {
                 let wanted = |found: &AlarmMember| request.alarm == none || found.alarm == request.alarm;
@@ -120,6 +122,7 @@ impl Alarms {
         if self.active.is_empty() {
             return None;
         }
+
         let accesses_data = matches!(
             command,
             Command::Range(_)
@@ -130,6 +133,7 @@ impl Alarms {
                 | Command::LeaseGrant(_)
                 | Command::LeaseRevoke(_)
         );
+
         if accesses_data && self.is_active(AlarmType::Corrupt) {
             return Some(status::CORRUPT);
         }

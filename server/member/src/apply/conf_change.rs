@@ -4,8 +4,8 @@
 //! removed member never returns. As in etcd, --max-learners counts here as well: it must be the same on all members
 //! and must not be lowered.
 //!
-//! Whether a change is wise is not decided here. The member that receives the request checks that before it proposes
-//! the change.
+//! Whether a change keeps a quorum of running members is not decided here. The member that receives the request checks
+//! that before it proposes the change.
 
 use serde::Deserialize;
 use trilith_engine::Store;
@@ -52,6 +52,7 @@ fn change_members(store: &mut Store, change: &ConfChange, max_learners: usize) -
     if members::is_removed(store.view(), id)? {
         return Err(status::MEMBER_NOT_FOUND.into());
     }
+
     let present = members::list(store.view())?;
     let existing = present.iter().find(|member| member.id == id);
     let member = match kind {
@@ -82,6 +83,7 @@ fn subject(change: &ConfChange) -> Result<Subject, ApplyError> {
     let context = change.context.as_deref().unwrap_or_default();
     let subject: Subject = serde_json::from_slice(context)
         .map_err(|e| ApplyError::Invariant(format!("the context of a conf change is not a member: {e}")))?;
+
     let (named, id) = (subject.member.id, change.node_id());
     if named != id {
         return Err(ApplyError::Invariant(format!("a conf change of member {id:x} names {named:x}")));
@@ -109,6 +111,7 @@ fn add(
     if uses_url_of(&member, present) {
         return Err(status::PEER_URL_EXIST);
     }
+
     if member.is_learner
         && kind == ConfChangeType::ConfChangeAddLearnerNode
         && present.iter().filter(|other| other.is_learner).count() >= max_learners

@@ -1,4 +1,4 @@
-//! Builds the response to a delete or a transaction after it was executed, if it is too large to be built on the way.
+//! Builds the response to a delete or a transaction after it was executed, if it is too large for the writer to build.
 //!
 //! The history has every state that the transaction went through. So the request handler reads previous values and
 //! ranges from a root, at the position of each operation, and the writer never touches them.
@@ -24,7 +24,7 @@ pub enum Request {
     Txn(TxnRequest, Path),
 }
 
-/// What it takes to build a response later.
+/// An executed request, with all that a handler needs to build its response from a root.
 #[derive(Debug)]
 pub struct Deferred {
     /// The applied request, whose ranges are read again for the response.
@@ -62,6 +62,7 @@ struct Replay {
 }
 
 impl Replay {
+    /// A header with the store's revision at this point, which is the old one until the first change.
     fn header(&self, header: ResponseHeader) -> ResponseHeader {
         ResponseHeader { revision: self.next.main - i64::from(self.next.sub == 0), ..header }
     }
@@ -77,6 +78,7 @@ impl Replay {
     fn branch(&mut self, request: &TxnRequest, path: &Path) -> Result<Outline, TxnError> {
         let (mut fields, mut nested) = (Outline::default(), path.nested());
         fields.put(|buf| put_bool(buf, TXN_SUCCEEDED, path.succeeded));
+
         for op in path.ops(request) {
             let (field, response) = match &op.request {
                 Some(Op::RequestRange(range)) => {
@@ -93,6 +95,7 @@ impl Replay {
                 }
                 None => continue,
             };
+
             let mut op = Outline::default();
             op.embed(field, response)?;
             fields.embed(TXN_RESPONSES, op)?;
@@ -100,9 +103,11 @@ impl Replay {
         Ok(fields)
     }
 
+    /// Advances by one change, and returns the PutResponse.
     fn put(&mut self, request: &PutRequest) -> Result<Outline, TxnError> {
         let before = self.next;
         self.next.sub += 1;
+
         let mut response = self.begin(ResponseHeader::default());
         if request.prev_kv {
             let range = RangeRequest { key: request.key.clone(), ..Default::default() };
@@ -111,10 +116,12 @@ impl Replay {
         Ok(response)
     }
 
+    /// Advances by the keys that the delete has deleted, and returns the DeleteRangeResponse.
     fn delete(&mut self, request: &DeleteRangeRequest, header: ResponseHeader) -> Result<Outline, TxnError> {
         let (before, deleted) =
             (self.next, self.deleted.next().ok_or(TxnError::Invariant("a delete has no count"))?);
         self.next.sub += deleted;
+
         let mut response = self.begin(header);
         response.put(|buf| put_int64(buf, DELETE_DELETED, deleted));
         if request.prev_kv {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 
-/// The set. It borrows its keys from a request.
+/// A set of keys and intervals, which borrows its keys from a request.
 #[derive(Debug, Default)]
 pub struct KeySet<'r> {
     keys: HashSet<&'r [u8]>,
@@ -17,7 +17,7 @@ pub struct KeySet<'r> {
 }
 
 impl<'r> KeySet<'r> {
-    /// Adds a single key.
+    /// Adds a single key. It is not merged with the intervals.
     pub fn add_key(&mut self, key: &'r [u8]) {
         self.keys.insert(key);
     }
@@ -32,12 +32,16 @@ impl<'r> KeySet<'r> {
         if end <= start {
             return;
         }
+
+        // An interval that begins earlier and reaches `start` becomes part of the new one.
         let (mut start, mut end) = (start, end);
         if let Some((before, until)) = self.intervals.range(..=start).next_back()
             && *until >= start
         {
             (start, end) = (*before, end.max(*until));
         }
+
+        // So do all intervals that begin within the new one.
         let overlapping: Vec<_> = self.intervals.range(start..=end).map(|(start, _)| *start).collect();
         for other in overlapping {
             end = self.intervals.remove(other).map_or(end, |until| end.max(until));

@@ -13,8 +13,8 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use trilith_engine::{Root, StoreError};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
+use super::range::sorted::Sorted;
 use super::range::{self, Budget, FIELD_HEADER, FIELD_KVS, ReadError};
-use super::sorted::Sorted;
 use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, put_message};
 use crate::status::Status;
 
@@ -23,7 +23,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes reserved for a response that may hold a pair.
 const REPLY_BYTES: usize = 4 << 10;
 
-/// Answers a range: in one piece if that is small enough, otherwise in chunks. Blocks for as long as reading takes.
+/// Reads a range: in one piece if the response is small enough, otherwise in chunks. Blocks for as long as reading
+/// takes.
 pub fn answer(root: Root, request: RangeRequest, header: ResponseHeader) -> Result<Body, ReadError> {
     let mut budget = if request.count_only { Budget::UNLIMITED } else { Budget::UNCHUNKED };
     let whole = Reply::try_build(REPLY_BYTES, |buf| {
@@ -33,6 +34,7 @@ pub fn answer(root: Root, request: RangeRequest, header: ResponseHeader) -> Resu
         Err(ReadError::OverBudget) => {}
         done => return done.map(Body::Whole),
     }
+
     let (outline, size) = Outline::of_range(root, request, header)?;
     outline.into_body(size)
 }
@@ -64,7 +66,7 @@ struct PairRun {
     sorted: Option<Sorted>,
 }
 
-/// What the first read of a range finds out.
+/// The result of the first read of a range.
 #[derive(Debug)]
 struct Measured {
     size: RangeSize,
@@ -106,6 +108,7 @@ impl Outline {
     }
 
     fn put_measured(&mut self, root: Root, request: RangeRequest, field: u32) -> Result<Measured, ReadError> {
+        assert!(field < 16, "pairs are measured with a field key of one byte");
         let measured = measure(&root, &request)?;
         self.len += measured.len;
         let (left, next_key) = (measured.size.pairs, request.key.clone());
@@ -142,10 +145,11 @@ impl Outline {
     }
 }
 
-/// The fields of all callers have numbers below 16, and so keys of the same length.
+/// Reads a range to compute the length of its pairs, without encoding them.
 fn measure(root: &Root, request: &RangeRequest) -> Result<Measured, ReadError> {
     let (view, mut budget) = (root.view().scanning(), Budget::UNLIMITED);
     let (mut pairs, mut len) = (0, 0);
+
     let (more, count) = if request.count_only {
         (false, range::count_from(view, request, &request.key, request.revision)?)
     } else if range::sorted_order(request).is_some() {
@@ -237,6 +241,7 @@ impl List {
             pieces.pop_front();
         }
 
+        // The client was promised a length, so the last piece must end exactly there.
         let unsent = self.unsent.checked_sub(buf.len() as u64);
         self.unsent =
             unsent.filter(|unsent| (*unsent == 0) == pieces.is_empty()).ok_or_else(length_mismatch)?;

@@ -4,6 +4,8 @@
 //! a clock, never waits, and rejects an entry only because of the store's own state. An entry that it does not
 //! understand is an error that stops the member. The encoded response to a request is built only on the member where
 //! its client waits for it.
+//!
+//! An entry adds at most one revision, and all its changes belong to that revision.
 
 pub mod alarm;
 pub mod auth;
@@ -17,13 +19,15 @@ pub mod members;
 pub(crate) mod prefetch;
 pub mod quota;
 pub mod range;
-pub mod sorted;
 #[cfg(test)]
 mod tests;
 pub mod txn;
-pub(crate) mod v2;
 pub mod v2_store;
 pub mod write;
+
+// The former path of a module that has moved.
+#[doc(hidden)]
+pub use range::sorted;
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -122,13 +126,13 @@ pub struct Context<'c> {
     pub identity: Identity,
     /// Whether a client of this member waits for the response.
     pub needs_response: bool,
-    /// Follows grants and revocations of leases.
+    /// The leases in memory, which must follow each grant and revocation.
     pub lessor: &'c Mutex<Lessor>,
     /// The active alarms, which reject some commands.
     pub alarms: &'c mut Alarms,
     /// Users, roles and permissions.
     pub auth: &'c mut Auth,
-    /// Learns the tokens of logins.
+    /// Receives the tokens that logins create.
     pub logins: &'c Logins,
     /// Limits the size of the store.
     pub quota: Quota,
@@ -167,13 +171,26 @@ impl Context<'_> {
 /// From this cluster version on, every member stores the remaining TTL of leases.
 const LEASE_CHECKPOINT_VERSION: (u32, u32, u32) = (3, 6, 0);
 
-/// Applies one request to the writer's state.
+/// Applies one request to the writer's state. A rejected request is no error: its status is the response.
 pub fn apply(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, ApplyError> {
-    match check_and_execute(store, command, cx) {
-        Ok(applied) => Ok(applied),
-        Err(Failure::Refused(status)) => Ok(Applied::Done(Err(status))),
-        Err(Failure::Fatal(error)) => Err(error),
-    }
+    let (revision_before, changes_before) = (store.view().revision(), cx.changes.len());
+    let applied = match check_and_execute(store, command, cx) {
+        Ok(applied) => applied,
+        Err(Failure::Refused(status)) => Applied::Done(Err(status)),
+        Err(Failure::Fatal(error)) => return Err(error),
+    };
+
+    let revision = store.view().revision();
+    let added_max = if matches!(applied, Applied::Long(_)) { 0 } else { 1 };
+    assert!(
+        (0..=added_max).contains(&(revision - revision_before)),
+        "an entry adds at most one revision, and a long entry none before it runs"
+    );
+    debug_assert!(
+        cx.changes[changes_before..].iter().all(|change| change.revision.main == revision_before + 1),
+        "all changes of an entry belong to its revision"
+    );
+    Ok(applied)
 }
 
 fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) -> Result<Applied, Failure> {
@@ -184,6 +201,9 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
         let guard = cx.auth.guard(store.view(), &cx.identity)?;
         permit::command(store.view(), &guard, &command)?;
     }
+
+    // The quota rejects nothing here, because the size of the store differs between members. It only decides the
+    // response.
     let had_room = cx.quota.has_room(quota::db_size(store), quota::cost(&command));
     let reply = match command {
         Command::Put(request) => apply_put(store, &request, cx)?,
@@ -228,11 +248,13 @@ fn empty_reply() -> Reply {
 }
 
 fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
-    // The response holds at most one pair.
+    // The response holds at most one pair, so it needs no budget.
     let (mut txn, mut execution) = (store.txn(), Execution::new(Budget::UNLIMITED, cx.needs_response));
     let reply = Reply::try_build(SMALL_REPLY_BYTES, |buf| {
         txn::put(&mut txn, request, cx.header, &mut execution, buf)
     });
+
+    // Later entries of this step get only the budget that the put leaves.
     for change in txn.end() {
         cx.work = Budget::of(cx.work.left().saturating_sub(PUT_COST_BYTES + change.kv.len()));
         cx.changes.push(change);
@@ -252,6 +274,7 @@ fn apply_write(
         Err(TxnError::Read(ReadError::OverBudget)) => return Ok(Applied::Long(Box::new(write))),
         prepared => prepared?,
     };
+
     let response_budget = Budget::of(cx.work.left().min(Budget::UNCHUNKED.left()));
     Ok(write.execute(store, path, response_budget, cx.changes)?.finish(cx.lessor, cx.metrics))
 }
@@ -262,6 +285,7 @@ fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> R
     if !cx.needs_response {
         return Ok(empty_reply());
     }
+
     let view = store.view();
     let header = pb::ResponseHeader { revision: view.revision(), ..cx.header };
     let mut budget = Budget::UNLIMITED;
@@ -273,12 +297,12 @@ fn apply_compaction(
     request: &pb::CompactionRequest,
     cx: &Context<'_>,
 ) -> Result<Applied, ApplyError> {
-    let answer = match compact(store, request.revision, cx) {
+    let response = match compact(store, request.revision, cx) {
         Ok(reply) => Ok(reply),
         Err(e @ (StoreError::Compacted | StoreError::Future)) => Err(e.into()),
         Err(e) => return Err(e.into()),
     };
-    Ok(if request.physical { Applied::AfterCompaction(answer) } else { Applied::Done(answer) })
+    Ok(if request.physical { Applied::AfterCompaction(response) } else { Applied::Done(response) })
 }
 
 /// Marks the history before `revision` as compacted. Old revisions are deleted later, in the background.
@@ -300,6 +324,7 @@ fn lock(lessor: &Mutex<Lessor>) -> std::sync::MutexGuard<'_, Lessor> {
 fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
     let ttl = lock(cx.lessor).grant(request.id, request.ttl, cx.now)?;
     put_lease(store, &leasepb::Lease { id: request.id, ttl, remaining_ttl: 0 })?;
+
     cx.metrics.leases_granted.inc();
     cx.metrics.lease_ttls.observe(ttl as f64);
     let response =
@@ -321,6 +346,7 @@ fn checkpoint_leases(
     let version = members::cluster_version(store.view())?;
     let version = version.as_deref().and_then(members::parse_version);
     let stored = cx.persist_lease_checkpoints || version >= Some(LEASE_CHECKPOINT_VERSION);
+
     for checkpoint in &request.checkpoints {
         let Some(mut lease) = get_lease(store, checkpoint.id)? else { continue };
         if stored {

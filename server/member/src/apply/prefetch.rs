@@ -13,7 +13,7 @@ use crate::cold::Misses;
 use crate::runtime::Runtime;
 
 /// The keys of intervals and leases that are visited for one command. It bounds the time of a search.
-const MAX_LISTED_KEYS: usize = 512;
+const LISTED_KEYS_MAX: usize = 512;
 
 /// Commands that need pages from the disk.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Prefetch {
 /// Records the first missing page for each key of a command. Returns whether there was any.
 fn find_misses(view: View<'_>, command: &Command, needs_response: bool, misses: &mut Misses) -> bool {
     let before = misses.pages();
-    let mut search = Search { view: view.nonblocking(), needs_response, keys_left: MAX_LISTED_KEYS, misses };
+    let mut search = Search { view: view.nonblocking(), needs_response, keys_left: LISTED_KEYS_MAX, misses };
     match command {
         Command::Put(put) => search.put(put),
         Command::DeleteRange(delete) => search.delete(delete),

@@ -78,34 +78,38 @@ impl From<TxnError> for Status {
     }
 }
 
-/// What operations are executed on.
+/// The state on which the operations of a transaction run.
 #[derive(Debug)]
-pub enum Target<'t, 's> {
+pub enum TxnState<'t, 's> {
     /// A published root, for read-only transactions.
     Read(View<'t>),
     /// The writer's state.
     Write(&'t mut Txn<'s>),
 }
 
-impl<'s> Target<'_, 's> {
+/// The former name of [`TxnState`].
+#[doc(hidden)]
+pub use TxnState as Target;
+
+impl<'s> TxnState<'_, 's> {
     fn view(&self) -> View<'_> {
         match self {
-            Target::Read(view) => *view,
-            Target::Write(txn) => txn.view(),
+            TxnState::Read(view) => *view,
+            TxnState::Write(txn) => txn.view(),
         }
     }
 
     fn revision(&self) -> i64 {
         match self {
-            Target::Read(view) => view.revision(),
-            Target::Write(txn) => txn.revision(),
+            TxnState::Read(view) => view.revision(),
+            TxnState::Write(txn) => txn.revision(),
         }
     }
 
     fn writer(&mut self) -> Result<&mut Txn<'s>, TxnError> {
         match self {
-            Target::Write(txn) => Ok(txn),
-            Target::Read(_) => Err(TxnError::Invariant("a write in a read-only transaction")),
+            TxnState::Write(txn) => Ok(txn),
+            TxnState::Read(_) => Err(TxnError::Invariant("a write in a read-only transaction")),
         }
     }
 }
@@ -190,6 +194,8 @@ pub fn decide(view: View<'_>, request: &TxnRequest, budget: &mut Budget) -> Resu
             break;
         }
     }
+
+    // Nested comparisons too see the state before the transaction, as in etcd.
     for op in path.ops(request) {
         if let Some(Op::RequestTxn(nested)) = &op.request {
             let taken = decide(view, nested, budget)?;
@@ -204,6 +210,7 @@ pub fn decide(view: View<'_>, request: &TxnRequest, budget: &mut Budget) -> Resu
 fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool, TxnError> {
     let by_value = compare.target == CompareTarget::Value as i32;
     let mut any = false;
+
     let mut keys = view.keys(key_range(&compare.key, &compare.range_end), 0)?;
     while let Some(meta) = budget.next(&mut keys)? {
         any = true;
@@ -223,6 +230,7 @@ fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool,
             return Ok(false);
         }
     }
+
     if any {
         return Ok(true);
     }
@@ -241,6 +249,7 @@ fn compare_number(compare: &Compare, numbers: [i64; 4]) -> std::cmp::Ordering {
         Ok(CompareTarget::Lease) => lease,
         Ok(CompareTarget::Value) | Err(_) => return std::cmp::Ordering::Equal,
     };
+
     let expected = match (target, &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(v)))
         | (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(v)))
@@ -330,16 +339,17 @@ fn check_put(view: View<'_>, put: &PutRequest) -> Result<(), TxnError> {
 /// Executes a validated transaction and appends its TxnResponse. The caller's `header` lacks only the revision. The
 /// headers of nested responses carry at most a revision, as in etcd.
 pub fn execute(
-    target: &mut Target<'_, '_>,
+    state: &mut TxnState<'_, '_>,
     request: &TxnRequest,
     path: &Path,
     header: ResponseHeader,
     execution: &mut Execution,
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
+    // The header comes first in the message, but its revision is known only after the operations.
     let mut responses = BytesMut::new();
-    run_ops(target, request, path, execution, &mut responses)?;
-    put_message(buf, FIELD_HEADER, &ResponseHeader { revision: target.revision(), ..header });
+    run_ops(state, request, path, execution, &mut responses)?;
+    put_message(buf, FIELD_HEADER, &ResponseHeader { revision: state.revision(), ..header });
     put_bool(buf, TXN_SUCCEEDED, path.succeeded);
     buf.extend_from_slice(&responses);
     Ok(())
@@ -347,7 +357,7 @@ pub fn execute(
 
 /// Executes the operations of the branch taken, in order, and appends their responses as `responses` fields.
 fn run_ops(
-    target: &mut Target<'_, '_>,
+    state: &mut TxnState<'_, '_>,
     request: &TxnRequest,
     path: &Path,
     execution: &mut Execution,
@@ -355,27 +365,28 @@ fn run_ops(
 ) -> Result<(), TxnError> {
     let mut nested = path.nested();
     let mut op_buf = BytesMut::new();
+
     for op in path.ops(request) {
         op_buf.clear();
         let field = match &op.request {
             Some(Op::RequestRange(range)) => {
                 execution.ops.ranges += 1;
-                let header = ResponseHeader { revision: target.revision(), ..Default::default() };
-                execution.read(|budget| range::range(target.view(), range, header, budget, &mut op_buf))?;
+                let header = ResponseHeader { revision: state.revision(), ..Default::default() };
+                execution.read(|budget| range::range(state.view(), range, header, budget, &mut op_buf))?;
                 OP_RANGE
             }
             Some(Op::RequestPut(put)) => {
-                run_put(target.writer()?, put, ResponseHeader::default(), execution, &mut op_buf)?;
+                run_put(state.writer()?, put, ResponseHeader::default(), execution, &mut op_buf)?;
                 OP_PUT
             }
             Some(Op::RequestDeleteRange(delete)) => {
-                run_delete(target.writer()?, delete, ResponseHeader::default(), execution, &mut op_buf)?;
+                run_delete(state.writer()?, delete, ResponseHeader::default(), execution, &mut op_buf)?;
                 OP_DELETE
             }
             Some(Op::RequestTxn(inner)) => {
                 let inner_path = next_path(&mut nested)?;
                 let mut inner_responses = BytesMut::new();
-                run_ops(target, inner, inner_path, execution, &mut inner_responses)?;
+                run_ops(state, inner, inner_path, execution, &mut inner_responses)?;
                 put_message(&mut op_buf, FIELD_HEADER, &ResponseHeader::default());
                 put_bool(&mut op_buf, TXN_SUCCEEDED, inner_path.succeeded);
                 op_buf.extend_from_slice(&inner_responses);
@@ -383,6 +394,7 @@ fn run_ops(
             }
             None => continue,
         };
+
         if execution.builds_response {
             put_op(responses, field, &op_buf);
         }
@@ -420,6 +432,7 @@ fn run_put(
     let reuses_previous = request.ignore_value || request.ignore_lease;
     let needs_previous = reuses_previous || (request.prev_kv && execution.builds_response);
     let previous = if needs_previous { range::current(txn.view(), &request.key)? } else { None };
+
     let value = match &previous {
         Some(kept) if request.ignore_value => &range::stored_value(kept.stored.clone())?,
         None if reuses_previous => {
@@ -428,6 +441,7 @@ fn run_put(
         _ => &request.value,
     };
     let lease = previous.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |kept| kept.lease);
+
     txn.put(&request.key, value, lease)?;
     execution.ops.puts += 1;
     execution.ops.put_bytes += (request.key.len() + request.value.len()) as u64;
@@ -449,6 +463,8 @@ pub fn run_delete(
     buf: &mut BytesMut,
 ) -> Result<(), TxnError> {
     let bounds: KeyRange<'_> = key_range(&request.key, &request.range_end);
+
+    // The previous pairs are read first, while they are still the current ones.
     let mut previous = BytesMut::new();
     if request.prev_kv {
         execution.read(|budget| {
@@ -461,6 +477,7 @@ pub fn run_delete(
             Ok(())
         })?;
     }
+
     let deleted = txn.delete_range(bounds)?;
     execution.ops.deletes += 1;
     execution.deleted.push(deleted);

@@ -1,7 +1,8 @@
 //! Deletes, transactions and lease revocations: the commands whose work is not bounded by the size of their entry.
 //!
-//! Such a command is weighed before it changes anything. A light one runs on the store. A heavy one runs on a fork of
-//! the store, where it may block and spill to the disk. Both give the same result, so members may choose differently.
+//! The cost of such a command is estimated before it changes anything. A cheap one runs on the store. An expensive one
+//! is a long entry: it runs on a fork of the store, where it may block and spill to the disk. Both give the same
+//! result, so members may choose differently.
 
 use std::sync::Mutex;
 
@@ -13,7 +14,7 @@ use trilith_proto::etcdserverpb::{
 
 use super::deferred::{self, Deferred};
 use super::range::{Budget, ReadError, key_range};
-use super::txn::{self, Execution, Path, Target, TxnError};
+use super::txn::{self, Execution, Path, TxnError, TxnState};
 use super::{Applied, ApplyError, Failure, SMALL_REPLY_BYTES, lock};
 use crate::lease::Lessor;
 use crate::metrics::{Metrics, Ops};
@@ -22,7 +23,7 @@ use crate::status::{self, Status};
 
 /// The work of a put besides its bytes, as a [`Budget`] counts it.
 pub(super) const PUT_COST_BYTES: usize = 256;
-/// The same for a deleted key. Unlike puts, deletes are not bounded by the entry, and each may dirty a page.
+/// The work of deleting a key. Unlike puts, deletes are not bounded by the entry, and each may dirty a page.
 const DELETE_COST_BYTES: usize = 1024;
 /// A deleted key is written to the history and the index, and copied for watchers.
 const COPIES_OF_DELETED_KEY: usize = 3;
@@ -57,7 +58,7 @@ impl Written {
         Written { applied: Applied::Done(Err(status)), ops: Ops::default(), revoked_lease: None }
     }
 
-    /// Completes the write outside the store.
+    /// Completes the write outside the store: updates the metrics, and removes a revoked lease from the lessor.
     pub fn finish(self, lessor: &Mutex<Lessor>, metrics: &Metrics) -> Applied {
         metrics.count_ops(&self.ops);
         if let Some(id) = self.revoked_lease {
@@ -69,22 +70,22 @@ impl Written {
 }
 
 impl Write {
-    /// Validates and weighs the write, and decides the branches of a transaction. Changes nothing.
+    /// Validates the write, estimates its cost, and decides the branches of a transaction. Changes nothing.
     pub(super) fn prepare(&self, view: View<'_>, work: &mut Budget) -> Result<Path, TxnError> {
-        let is_weighed = !work.is_unlimited();
-        let mut scale = Scale { view, work };
+        let is_bounded = !work.is_unlimited();
+        let mut estimator = Estimator { view, work };
         match &self.request {
-            Request::Delete(delete) if is_weighed => scale.delete(delete)?,
+            Request::Delete(delete) if is_bounded => estimator.delete(delete)?,
             Request::Delete(_) => {}
             Request::Revoke(id) if view.get(TreeId::Lease, &id.to_be_bytes())?.is_none() => {
                 return Err(status::LEASE_NOT_FOUND.into());
             }
-            Request::Revoke(id) if is_weighed => scale.revocation(*id)?,
+            Request::Revoke(id) if is_bounded => estimator.revocation(*id)?,
             Request::Revoke(_) => {}
             Request::Txn(request) => {
-                let path = txn::decide(view, request, scale.work)?;
-                if is_weighed {
-                    scale.txn(request, &path)?;
+                let path = txn::decide(view, request, estimator.work)?;
+                if is_bounded {
+                    estimator.txn(request, &path)?;
                 }
                 txn::check(view, request, &path)?;
                 return Ok(path);
@@ -93,9 +94,10 @@ impl Write {
         Ok(Path::default())
     }
 
-    /// Runs a heavy write on a fork. Blocks for as long as that takes.
+    /// Runs a long entry on a fork. Blocks for as long as that takes.
     pub fn run(self, fork: &mut Store) -> Result<Written, ApplyError> {
         let prepared = self.prepare(fork.view().scanning(), &mut { Budget::UNLIMITED });
+
         // The response is left to the handler, which can stream it.
         let no_response = Budget::of(0);
         match prepared
@@ -119,6 +121,7 @@ impl Write {
         let header = ResponseHeader { revision: store.view().revision(), ..self.header };
         let mut execution = Execution::new(response_budget, self.needs_response);
         let mut txn = store.txn();
+
         let (reply, request) = match self.request {
             Request::Revoke(id) => return revoke(store, id, header, changes),
             Request::Delete(delete) => {
@@ -126,14 +129,20 @@ impl Write {
                 (Reply::try_build(SMALL_REPLY_BYTES, run), deferred::Request::Delete(delete))
             }
             Request::Txn(request) => {
-                let target = &mut Target::Write(&mut txn);
-                let run = |buf: &mut _| txn::execute(target, &request, &path, header, &mut execution, buf);
+                let state = &mut TxnState::Write(&mut txn);
+                let run = |buf: &mut _| txn::execute(state, &request, &path, header, &mut execution, buf);
                 (Reply::try_build(SMALL_REPLY_BYTES, run), deferred::Request::Txn(request, path))
             }
         };
         changes.extend(txn.end());
 
-        let applied = match reply? {
+        let reply = reply?;
+        let added = store.view().revision() - header.revision;
+        assert!(
+            (0..=1).contains(&added),
+            "a deferred response relies on a write adding at most one revision"
+        );
+        let applied = match reply {
             _ if !self.had_room => Applied::OverQuota,
             _ if execution.is_deferred => {
                 Applied::Deferred(Box::new(Deferred { request, header, deleted: execution.deleted }))
@@ -156,18 +165,19 @@ fn revoke(
     let deletes = txn.delete_attached(id)? as u64;
     let header = Some(ResponseHeader { revision: txn.revision(), ..header });
     changes.extend(txn.end());
+
     store.remove(TreeId::Lease, &id.to_be_bytes())?;
     let applied = Applied::Done(Ok(Reply::of(&LeaseRevokeResponse { header })));
     Ok(Written { applied, ops: Ops { deletes, ..Ops::default() }, revoked_lease: Some(id) })
 }
 
 /// Estimates the work of operations, and fails as soon as it exceeds the budget.
-struct Scale<'s> {
+struct Estimator<'s> {
     view: View<'s>,
     work: &'s mut Budget,
 }
 
-impl Scale<'_> {
+impl Estimator<'_> {
     fn txn(&mut self, request: &TxnRequest, path: &Path) -> Result<(), TxnError> {
         let mut nested = path.nested();
         for op in path.ops(request) {

@@ -90,14 +90,16 @@ pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> 
             Provider::Jwt(_) => String::new(),
             Provider::Disabled => return Err(status::AUTH_FAILED),
         };
+
         let login = pb::InternalAuthenticateRequest {
             name: request.name.clone(),
             simple_token,
             ..Default::default()
         };
-        let answer = handle.propose(&Command::Authenticate(login)).await?;
+
+        let response = handle.propose(&Command::Authenticate(login)).await?;
         if AuthStatus::read(handle.root().view())?.revision == revision {
-            return add_signed_token(handle, request.name, revision, answer).await;
+            return add_signed_token(handle, request.name, revision, response).await;
         }
     }
 }
@@ -107,31 +109,33 @@ async fn add_signed_token(
     handle: &Handle,
     user: String,
     revision: u64,
-    answer: Reply,
+    response: Reply,
 ) -> Result<Reply, Status> {
-    let Provider::Jwt(jwt) = &handle.logins().provider else { return Ok(answer) };
+    let Provider::Jwt(jwt) = &handle.logins().provider else { return Ok(response) };
     let jwt = Arc::clone(jwt);
     let token = blocking::run(handle.runtime(), move || jwt.sign(&user, revision)).await?;
-    let answer = pb::AuthenticateResponse::decode(answer.message()).map_err(Status::internal)?;
-    Ok(Reply::of(&pb::AuthenticateResponse { token, ..answer }))
+    let response = pb::AuthenticateResponse::decode(response.message()).map_err(Status::internal)?;
+    Ok(Reply::of(&pb::AuthenticateResponse { token, ..response }))
 }
 
 /// Checks a password. Returns the auth revision at which it was correct.
 async fn check_password(handle: &Handle, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
     let root = handle.root();
-    let switch = AuthStatus::read(root.view())?;
-    if !switch.enabled {
+    let auth_status = AuthStatus::read(root.view())?;
+    if !auth_status.enabled {
         return Err(status::AUTH_NOT_ENABLED);
     }
+
     let user = user(root.view(), &request.name)?.ok_or(status::AUTH_FAILED)?;
     // Releases the root, which would otherwise stay pinned while the password waits to be checked.
     drop(root);
     if user.options.is_some_and(|options| options.no_password) {
         return Err(status::NO_PASSWORD_USER);
     }
+
     let passwords = &handle.logins().passwords;
     if passwords.verify(&request.name, &request.password, &user.password, handle.now()).await? {
-        Ok(switch.revision)
+        Ok(auth_status.revision)
     } else {
         log::warn!(user = request.name.as_str(); "refused a login with a wrong password");
         Err(status::AUTH_FAILED)

@@ -155,17 +155,21 @@ impl Claim {
             let count = Op::RequestRange(RangeRequest { count_only: true, ..claims(&name) });
             let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
             let get = Op::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() });
-            let answer =
+
+            // The transaction also counts the claims, which saves a read if this is the only one.
+            let response =
                 txn_if_created_at(&handle, &key, 0, [vec![put, count.clone()], vec![get, count]]).await?;
-            let mut ranges = answer.responses.into_iter().rev().filter_map(|inner| match inner.response {
+
+            // The last range of either branch is the count. Only the failure branch has another before it.
+            let mut ranges = response.responses.into_iter().rev().filter_map(|inner| match inner.response {
                 Some(Response::ResponseRange(range)) => Some(range),
                 _ => None,
             });
             let count = ranges.next().map_or(0, |all| all.count);
             let found = ranges.next().and_then(|own| own.kvs.into_iter().next());
-            let txn_revision = answer.header.as_ref().map_or(0, |header| header.revision);
+            let txn_revision = response.header.as_ref().map_or(0, |header| header.revision);
             let revision = found.as_ref().map_or(txn_revision, |found| found.create_revision);
-            Ok(Claim { handle, name, key, revision, header: answer.header, found, is_waiting: count > 1 })
+            Ok(Claim { handle, name, key, revision, header: response.header, found, is_waiting: count > 1 })
         })
         .await
     }
@@ -185,12 +189,14 @@ impl Claim {
                 serializable: true,
                 ..claims(&self.name)
             };
+
             let older = read(&self.handle, older).await?;
             let at = older.header.map_or(0, |header| header.revision);
             match older.kvs.into_iter().next() {
                 Some(next) => self.wait_for_deletion(next.key, at).await?,
                 None if !waited => self.is_waiting = false,
                 None => {
+                    // The claim's own lease may have expired during the wait.
                     let own = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
                     let own = read(&self.handle, own).await?;
                     self.is_waiting = false;

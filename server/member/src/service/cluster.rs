@@ -45,7 +45,7 @@ pub async fn member_list(handle: &Handle, request: pb::MemberListRequest) -> Res
     Ok(Reply::of(&pb::MemberListResponse { header: header(handle), members }))
 }
 
-/// Adds a member.
+/// Adds a voter or a learner. Its id is derived from its peer URLs and the current time.
 pub async fn member_add(
     handle: &Handle,
     peers: &dyn Peers,
@@ -53,11 +53,13 @@ pub async fn member_add(
 ) -> Result<Reply, Status> {
     let peer_urls = checked_urls(&request.peer_ur_ls)?;
     handle.require_root()?;
+
     let id = ids::member_id(&peer_urls, "", Some(handle.unix_seconds()));
     let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
     if handle.strict_reconfig_check() {
-        Group::of(handle, peers)?.may_add(member.is_learner)?;
+        ReconfigCheck::of(handle, peers)?.may_add(member.is_learner)?;
     }
+
     let kind = match member.is_learner {
         true => ConfChangeType::ConfChangeAddLearnerNode,
         false => ConfChangeType::ConfChangeAddNode,
@@ -71,7 +73,7 @@ pub async fn member_add(
     }))
 }
 
-/// Removes a member.
+/// Removes a member, whose id can never be used again.
 pub async fn member_remove(
     handle: &Handle,
     peers: &dyn Peers,
@@ -79,7 +81,7 @@ pub async fn member_remove(
 ) -> Result<Reply, Status> {
     handle.require_root()?;
     if handle.strict_reconfig_check() {
-        Group::of(handle, peers)?.may_remove(request.id)?;
+        ReconfigCheck::of(handle, peers)?.may_remove(request.id)?;
     }
     propose(handle, ConfChangeType::ConfChangeRemoveNode, request.id, Vec::new()).await?;
     Ok(Reply::of(&pb::MemberRemoveResponse { header: header(handle), members: current_members(handle)? }))
@@ -96,13 +98,14 @@ pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) ->
         }
         checked => checked?,
     };
+
     let member = Member { id: request.id, peer_urls, ..Member::default() };
     propose(handle, ConfChangeType::ConfChangeUpdateNode, request.id, members::encode(&member)).await?;
     Ok(Reply::of(&pb::MemberUpdateResponse { header: header(handle), members: current_members(handle)? }))
 }
 
 /// Promotes a learner. Only the leader can decide that, so other members forward the request to it, and repeat it
-/// until there is an answer.
+/// until the leader responds.
 pub async fn member_promote(
     handle: &Handle,
     peers: &dyn Peers,
@@ -125,11 +128,13 @@ async fn promote(handle: &Handle, peers: &dyn Peers, id: u64) -> Result<Vec<Memb
             Err(refused) if refused == status::NOT_LEADER => {}
             outcome => return outcome,
         }
+
         // This returns once a leader has confirmed the read.
         match handle.read_point().await {
             Err(error) if error != status::LEADER_CHANGED => return Err(error),
             _ => {}
         }
+
         let leader = members::get(handle.root().view(), handle.facts().leader)?;
         if let Some(leader) = leader
             && let Some(outcome) = peers.promote(leader.peer_urls, id, token()).await
@@ -149,6 +154,7 @@ pub async fn promote_here(handle: &Handle, id: u64) -> Result<Vec<Member>, Statu
     if facts.leader != facts.member_id {
         return Err(status::NOT_LEADER);
     }
+
     let promoted = promote_as_leader(handle, id).await;
     match &promoted {
         Ok(_) => handle.metrics().promotions.inc(),
@@ -163,6 +169,7 @@ async fn promote_as_leader(handle: &Handle, id: u64) -> Result<Vec<Member>, Stat
     if handle.strict_reconfig_check() && !has_quorum_after_promotion(&present) {
         return Err(status::MEMBER_NOT_ENOUGH_STARTED);
     }
+
     propose(handle, ConfChangeType::ConfChangeAddNode, id, promotion(id)).await?;
     Ok(members::list(handle.root().view())?)
 }
@@ -238,21 +245,21 @@ fn has_quorum_after_promotion(present: &[Member]) -> bool {
 }
 
 /// The state that --strict-reconfig-check examines.
-struct Group<F> {
+struct ReconfigCheck<F> {
     members: Vec<Member>,
     own: u64,
     active_since: F,
 }
 
-impl<'a> Group<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
+impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
     fn of(handle: &Handle, peers: &'a dyn Peers) -> Result<Self, Status> {
         let members = members::list(handle.root().view())?;
         let own = handle.facts().member_id;
-        Ok(Group { members, own, active_since: Box::new(|id| peers.active_since(id)) })
+        Ok(ReconfigCheck { members, own, active_since: Box::new(|id| peers.active_since(id)) })
     }
 }
 
-impl<F: Fn(u64) -> Option<Duration>> Group<F> {
+impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
     fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
     }
@@ -276,6 +283,7 @@ impl<F: Fn(u64) -> Option<Duration>> Group<F> {
                 return Err(status::MEMBER_NOT_ENOUGH_STARTED);
             }
         }
+
         if voters > 1 && self.connected() < quorum(voters + 1) {
             return Err(status::UNHEALTHY);
         }
@@ -288,6 +296,7 @@ impl<F: Fn(u64) -> Option<Duration>> Group<F> {
         if self.members.iter().any(|member| member.id == id && member.is_learner) {
             return Ok(());
         }
+
         let (mut others, mut started) = (0, 0);
         for voter in self.voters().filter(|voter| voter.id != id) {
             others += 1;
@@ -296,10 +305,12 @@ impl<F: Fn(u64) -> Option<Duration>> Group<F> {
         if started < quorum(others) {
             return Err(status::MEMBER_NOT_ENOUGH_STARTED);
         }
+
         // A member that is not connected is not part of the present quorum.
         if id != self.own && (self.active_since)(id).is_none() {
             return Ok(());
         }
+
         let left = self.connected().saturating_sub(1);
         if left < 1 + self.voters().count().saturating_sub(1) / 2 {
             return Err(status::UNHEALTHY);
@@ -313,14 +324,17 @@ mod tests {
     use super::*;
 
     /// A group with these voters (id, started) and connections (id, seconds since it was made). This is member 1.
-    fn group(voters: &[(u64, bool)], active: &[(u64, u64)]) -> Group<impl Fn(u64) -> Option<Duration>> {
+    fn group(
+        voters: &[(u64, bool)],
+        active: &[(u64, u64)],
+    ) -> ReconfigCheck<impl Fn(u64) -> Option<Duration>> {
         let member = |(id, started): &(u64, bool)| Member {
             id: *id,
             name: if *started { format!("m{id}") } else { String::new() },
             ..Member::default()
         };
         let active = active.to_vec();
-        Group {
+        ReconfigCheck {
             members: voters.iter().map(member).collect(),
             own: 1,
             active_since: move |id| {

@@ -19,6 +19,7 @@ pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Rep
     let Ok(action) = DowngradeAction::try_from(request.action) else {
         return Err(status::UNKNOWN_METHOD);
     };
+
     match action {
         DowngradeAction::Validate => {
             validate(handle, &request.version).await?;
@@ -36,6 +37,7 @@ pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Rep
             }
         }
     }
+
     let root = handle.root();
     let version = members::cluster_version(root.view())?.unwrap_or_default();
     let version = minor_of(&version).map_or_else(String::new, |(major, minor)| format!("{major}.{minor}"));
@@ -47,6 +49,7 @@ pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Rep
 async fn validate(handle: &Handle, target: &str) -> Result<String, Status> {
     let target = minor_of(target).ok_or(status::WRONG_DOWNGRADE_VERSION_FORMAT)?;
     handle.read_point().await?;
+
     let root = handle.root();
     let Some(cluster) = members::cluster_version(root.view())? else {
         return Err(status::CLUSTER_VERSION_UNAVAILABLE);

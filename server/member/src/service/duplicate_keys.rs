@@ -30,11 +30,13 @@ type Puts<'r> = HashSet<&'r [u8]>;
 fn collect(ops: &[RequestOp]) -> Result<(Puts<'_>, KeySet<'_>), Status> {
     let mut deletes = KeySet::default();
     let mut puts = Puts::new();
+
     for op in ops {
         if let Some(Op::RequestDeleteRange(delete)) = &op.request {
             add(&mut deletes, delete);
         }
     }
+
     for op in ops {
         let Some(Op::RequestTxn(nested)) = &op.request else { continue };
         let (then_puts, then_deletes) = collect(&nested.success)?;
@@ -49,6 +51,7 @@ fn collect(ops: &[RequestOp]) -> Result<(Puts<'_>, KeySet<'_>), Status> {
         deletes.merge(then_deletes);
         deletes.merge(else_deletes);
     }
+
     for op in ops {
         let Some(Op::RequestPut(put)) = &op.request else { continue };
         if deletes.covers(&put.key) || !puts.insert(&put.key) {

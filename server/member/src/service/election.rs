@@ -29,6 +29,8 @@ pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply
         let lease = claim::lease_or_new(handle, lease).await?;
         let mut claim = Claim::new(handle, &name, lease, value.clone()).await?;
         let leader = LeaderKey { name, key: claim.key.clone(), rev: claim.revision, lease };
+
+        // A candidate that campaigns again with the same lease keeps its place, and only changes its value.
         if claim.found.as_ref().is_some_and(|found| found.value != value) {
             put_value(handle, &leader, value).await?;
         }
@@ -56,8 +58,8 @@ async fn put_value(
 ) -> Result<Option<ResponseHeader>, Status> {
     let put = PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..PutRequest::default() };
     let branches = [vec![Op::RequestPut(put)], vec![]];
-    let answer = txn_if_created_at(handle, &leader.key, leader.rev, branches).await?;
-    if answer.succeeded { Ok(answer.header) } else { Err(status::ELECTION_NOT_LEADER) }
+    let response = txn_if_created_at(handle, &leader.key, leader.rev, branches).await?;
+    if response.succeeded { Ok(response.header) } else { Err(status::ELECTION_NOT_LEADER) }
 }
 
 /// Gives up leadership by deleting the leader's key. If the key belongs to another leader by now, nothing happens.
@@ -65,9 +67,9 @@ pub async fn resign(handle: &Handle, request: ResignRequest) -> Result<Reply, St
     let leader = request.leader.ok_or(status::MISSING_LEADER_KEY)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
     let branches = [vec![Op::RequestDeleteRange(delete)], vec![]];
-    let answer =
+    let response =
         txn_if_created_at(handle, &leader.key, leader.rev, branches).await.map_err(as_client_error)?;
-    Ok(Reply::of(&ResignResponse { header: answer.header }))
+    Ok(Reply::of(&ResignResponse { header: response.header }))
 }
 
 /// Returns the leader's key-value pair.
@@ -113,10 +115,12 @@ impl Observer {
                 Some(LeaderEvent::Lost) => (self.watcher, self.events) = (None, VecDeque::new()),
                 None => {}
             }
+
             if let Some(watcher) = &mut self.watcher {
                 self.events = watcher.next_events(&self.handle).await?;
                 continue;
             }
+
             let (header, kv) = self.leader().await?;
             self.watcher = Some(self.watch(kv.key.clone(), Bytes::new(), header.revision + 1, vec![])?);
             return Ok(self.reply(header, kv));
@@ -139,6 +143,7 @@ impl Observer {
             if let Some(kv) = first.kvs.into_iter().next() {
                 return Ok((header, kv));
             }
+
             let all = claim::claims(&self.name);
             let only_puts = vec![FilterType::Nodelete.into()];
             let mut watcher = self.watch(all.key, all.range_end, header.revision + 1, only_puts)?;
@@ -185,7 +190,7 @@ impl Watcher {
         let (revision, changes) = match self.taken.as_mut().map(|delivery| &mut delivery.payload) {
             None => return Ok(VecDeque::new()),
             Some(Payload::Changes { revision, changes }) => (*revision, std::mem::take(changes)),
-            // The span is one revision. It decides with its first put, and a deletion after that.
+            // The span is one revision. Only its first put matters, and whether a deletion follows.
             Some(Payload::Stored { revision, span }) => {
                 (*revision, handle.hub().first_changes(span, 2).await?)
             }
@@ -194,6 +199,7 @@ impl Watcher {
                 return Ok(VecDeque::from([LeaderEvent::Lost]));
             }
         };
+
         self.taken = None;
         let event = |change: Change| match change.deleted {
             true => Ok(LeaderEvent::Lost),

@@ -14,9 +14,9 @@ use super::duplicate_keys;
 use crate::apply::auth::permit;
 use crate::apply::command::Command;
 use crate::apply::deferred::{self, Deferred};
+use crate::apply::range::sorted::Sorted;
 use crate::apply::range::{self, Budget, ReadError};
-use crate::apply::sorted::Sorted;
-use crate::apply::txn::{self, Execution, Path, Target, TxnError};
+use crate::apply::txn::{self, Execution, Path, TxnError, TxnState};
 use crate::apply::{list, quota};
 use crate::core::Handle;
 use crate::metrics::{Metrics, Ops, Stopwatch};
@@ -40,18 +40,20 @@ pub async fn range(handle: &Handle, request: RangeRequest) -> Result<Body, Statu
         return Err(status::NOT_SUPPORTED_FOR_LEARNER);
     }
     check_range(&request)?;
+
     let mut stopwatch = Stopwatch::start();
     let ready = if request.serializable { Ok(()) } else { handle.read_point().await };
     let waited = stopwatch.lap();
-    let answer = match ready {
+    let response = match ready {
         Ok(()) => handle.with_repair(|| read(handle, &request)).await,
         Err(error) => Err(error),
     };
     let took = stopwatch.lap();
-    handle.metrics().observe_range(answer.is_ok(), took, waited + took);
-    slow::range(handle.metrics(), waited + took, handle.slow_apply(), &request, &answer);
-    trace::range(&[(trace::READ_INDEX, waited), (READ_STORE, took)], &request, &answer);
-    answer
+
+    handle.metrics().observe_range(response.is_ok(), took, waited + took);
+    slow::range(handle.metrics(), waited + took, handle.slow_apply(), &request, &response);
+    trace::range(&[(trace::READ_INDEX, waited), (READ_STORE, took)], &request, &response);
+    response
 }
 
 /// Reads within a small budget on this thread. A read that exceeds it starts over on a thread that may block.
@@ -59,6 +61,7 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
     let root = handle.root();
     permit::range(&handle.guard(&root)?, request)?;
     let header = header(handle, &root);
+
     let small = |view: View<'_>| {
         let mut budget = Budget::INLINE;
         Reply::try_build(REPLY_BYTES, |buf| range::range(view, request, header, &mut budget, buf))
@@ -67,11 +70,12 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
         None | Some(Err(ReadError::OverBudget)) => {}
         Some(done) => return Ok(done?.into()),
     }
+
     let request = request.clone();
     blocking::read(handle.runtime(), move || Ok(list::answer(root, request, header)?)).await
 }
 
-/// Writes a key-value pair.
+/// Validates a put and proposes it. The response waits until the put is applied.
 pub fn put(
     handle: &Handle,
     request: PutRequest,
@@ -97,27 +101,31 @@ pub fn compact(
 
 /// Evaluates comparisons, then executes one of two lists of operations atomically.
 pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
+    // As in etcd, an exceeded quota takes precedence over an invalid request.
     if let Some(refused) = handle.over_quota(quota::cost_of_txn(&request)) {
         return Err(refused.await);
     }
     check_txn(&request, handle.max_txn_ops())?;
     duplicate_keys::check(&request.success)?;
     duplicate_keys::check(&request.failure)?;
+
     if !txn::is_read_only(&request) {
         let proposed = handle.propose_large(&Command::Txn(request));
         return proposed.await;
     }
+
     let mut stopwatch = Stopwatch::start();
     if !txn::is_serializable(&request) {
         handle.read_point().await?;
     }
     let waited = stopwatch.lap();
-    let answer = handle.with_repair(|| serve_read_only_txn(handle, &request)).await;
+    let response = handle.with_repair(|| serve_read_only_txn(handle, &request)).await;
     let took = stopwatch.lap();
-    handle.metrics().read_txn(answer.is_ok(), took);
-    slow::read_only_txn(handle.metrics(), took, handle.slow_apply(), &request, &answer);
+
+    handle.metrics().read_txn(response.is_ok(), took);
+    slow::read_only_txn(handle.metrics(), took, handle.slow_apply(), &request, &response);
     trace::read_only_txn(&[(trace::READ_INDEX, waited), (READ_STORE, took)]);
-    answer
+    response
 }
 
 async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Body, Status> {
@@ -125,6 +133,7 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Bo
     permit::txn(root.view(), &handle.guard(&root)?, request)?;
     let header = header(handle, &root);
     let metrics = Arc::clone(handle.metrics());
+
     let small = |view: View<'_>| {
         let mut budget = Budget::INLINE;
         let path = txn::decide(view, request, &mut budget)?;
@@ -142,6 +151,7 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Bo
         if let Some(done) = read_txn(view, (&request, &path), header, Budget::UNCHUNKED)? {
             return Ok(count_ranges(&metrics, done));
         }
+
         metrics.count_ops(&Ops { ranges: path.ops(&request).len() as u64, ..Ops::default() });
         let deferred =
             Deferred { request: deferred::Request::Txn(request, path), header, deleted: Vec::new() };
@@ -160,7 +170,7 @@ fn read_txn(
     txn::check(view, request, path)?;
     let mut execution = Execution::new(budget, true);
     let reply = Reply::try_build(REPLY_BYTES, |buf| {
-        txn::execute(&mut Target::Read(view), request, path, header, &mut execution, buf)
+        txn::execute(&mut TxnState::Read(view), request, path, header, &mut execution, buf)
     })?;
     Ok((!execution.is_deferred).then_some((reply, execution.ops)))
 }
@@ -206,7 +216,6 @@ fn header(handle: &Handle, root: &Root) -> ResponseHeader {
     handle.header(root.view().revision(), root.applied().1)
 }
 
-/// Validates a range.
 fn check_range(request: &RangeRequest) -> Result<(), Status> {
     if request.key.is_empty() {
         return Err(status::EMPTY_KEY);
@@ -218,7 +227,6 @@ fn check_range(request: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Validates a put.
 fn check_put(request: &PutRequest) -> Result<(), Status> {
     if request.key.is_empty() {
         return Err(status::EMPTY_KEY);
@@ -232,7 +240,6 @@ fn check_put(request: &PutRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Validates a delete.
 fn check_delete(request: &DeleteRangeRequest) -> Result<(), Status> {
     if request.key.is_empty() { Err(status::EMPTY_KEY) } else { Ok(()) }
 }
@@ -290,12 +297,14 @@ pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<Rang
     if range::has_filters(&request) {
         return Err(status::RANGE_STREAM_FILTER);
     }
+
     if !request.serializable {
         handle.read_point().await?;
     }
     let root = handle.root();
     permit::range(&handle.guard(&root)?, &request)?;
     handle.metrics().ranges_done.inc();
+
     let header = header(handle, &root);
     let revision = if request.revision > 0 { request.revision } else { header.revision };
     Ok(RangeStream {
@@ -326,6 +335,7 @@ impl RangeStream {
         .await
     }
 
+    /// Encodes the message that begins at the key `start`, and records where the next one begins.
     fn chunk(&mut self, start: &[u8]) -> Result<Reply, ReadError> {
         let view = self.root.view().scanning();
         if self.request.count_only {
@@ -336,6 +346,7 @@ impl RangeStream {
             let sorted = Sorted::new(view, &self.request, &mut { Budget::UNLIMITED })?;
             return self.sorted_chunk(Box::new(sorted));
         }
+
         let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let keys = self.chunk_keys.min(limit - self.sent);
         // Bounds the memory held for a client when large values follow small ones.
@@ -344,7 +355,9 @@ impl RangeStream {
         let (read, next) =
             range::chunk(view, &self.request, start, self.revision, keys, bytes_max, &mut kvs)?;
         self.sent += read;
+        assert!(self.sent <= limit, "a stream sends no more pairs than its limit");
         self.chunk_keys = self.next_chunk_keys(keys, kvs.len());
+
         let beyond = match next {
             Some(next) if self.sent < limit => {
                 self.next = Some(Next::Key(next));
@@ -362,6 +375,7 @@ impl RangeStream {
         let (view, mut budget) = (self.root.view().scanning(), Budget::UNLIMITED);
         let mut kvs = BytesMut::with_capacity(REPLY_BYTES);
         let keys = self.chunk_keys;
+
         for _ in 0..keys {
             let Some(modified) = sorted.next(view, &self.request, &mut budget)? else { break };
             range::put_sorted_pair(view, &self.request, modified, &mut kvs)?;
@@ -369,6 +383,7 @@ impl RangeStream {
                 break;
             }
         }
+
         self.chunk_keys = self.next_chunk_keys(keys, kvs.len());
         if sorted.left > 0 {
             self.next = Some(Next::Sorted(sorted));

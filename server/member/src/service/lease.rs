@@ -35,6 +35,7 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
     if handle.lease_count() >= handle.pools().leases_max() {
         return Err(status::TOO_MANY_REQUESTS);
     }
+
     if request.id == 0 {
         request.id = handle.new_lease_id();
     }
@@ -57,6 +58,7 @@ pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Resu
         let guard = handle.guard(&root)?;
         cold::read(handle.runtime(), root, move |view| guard.write_attached(view, request.id)).await?;
     }
+
     let ttl = handle.keep_alive(request.id).await?;
     Ok(Reply::of(&LeaseKeepAliveResponse { header, id: request.id, ttl }))
 }
@@ -84,7 +86,7 @@ pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> R
         return Ok(Reply::of(&missing()).into());
     }
     let header = Some(handle.header(root.view().revision(), root.applied().1));
-    lease_keys::answer(handle.runtime(), root, LeaseTimeToLiveResponse { header, ..left }).await
+    lease_keys::respond(handle.runtime(), root, LeaseTimeToLiveResponse { header, ..left }).await
 }
 
 /// Lists all leases. The caller must be permitted to read all keys attached to any of them.

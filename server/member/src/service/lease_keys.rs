@@ -16,7 +16,7 @@ const CHUNK_KEYS: usize = 2048;
 const CHUNK_BYTES: usize = 128 << 10;
 
 /// Completes a response that has everything but the keys.
-pub(super) async fn answer(
+pub(super) async fn respond(
     runtime: &'static dyn Runtime,
     root: Root,
     response: LeaseTimeToLiveResponse,
@@ -28,12 +28,14 @@ pub(super) async fn answer(
     }
 
     blocking::read(runtime, move || {
+        // gRPC sends the length before the message, so the keys are read twice.
         let (mut len, mut next) = (response.encoded_len() as u64, Some(Vec::new()));
         while let Some(start) = next {
             let keys;
             (keys, next) = chunk(root.view().scanning(), lease, &start)?;
             len += keys.iter().map(|key| embedded_len(FIELD_KEYS, key.len()) as u64).sum::<u64>();
         }
+
         let mut head = BytesMut::new();
         reply::put_frame_header(&mut head, len)?;
         response.encode_raw(&mut head);

@@ -25,11 +25,12 @@ pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Reply, Stat
     handle.propose(&Command::Alarm(request)).await
 }
 
-/// Returns the member's status.
+/// Returns the member's version, raft state and sizes, and the conditions that an operator must know of.
 pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> {
     handle.require_user()?;
     let facts = handle.facts();
     let root = handle.root();
+
     let no_leader = (facts.leader == 0).then(|| status::NO_LEADER.message.into_owned());
     let alarms: Vec<String> = Alarms::restore(root.view())?.list().map(|found| alarm::text(&found)).collect();
     let disk_full = handle.is_disk_full().then(|| "trilith: no space left on the disk".to_owned());
@@ -38,6 +39,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
     let downgrade_info =
         DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target_version };
     let this = members::get(root.view(), facts.member_id)?;
+
     Ok(Reply::of(&StatusResponse {
         header: Some(handle.header(root.view().revision(), root.applied().1)),
         version: ETCD_VERSION.into(),

@@ -14,6 +14,7 @@ pub fn refusal(handle: &Handle, request: &WatchCreateRequest) -> Option<&'static
     if !handle.auth_enabled() || request.start_revision < 0 {
         return None;
     }
+
     // An empty key stands for the smallest one.
     let key = if request.key.is_empty() { &[0][..] } else { &request.key };
     let permitted =

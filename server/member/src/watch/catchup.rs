@@ -1,4 +1,6 @@
 //! Catching up: a bounded read of the store's history for the lagging watchers of a stream.
+//!
+//! A round moves each watcher forward by whole revisions, and finds all of the watcher's changes in them.
 
 use trilith_engine::{Change, ChangeRef, Revision, StoreError, View};
 
@@ -15,7 +17,7 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 /// For each watcher, a round reads this many entries of the index to rule out that a large revision concerns it.
 const SEARCH_ENTRIES_MAX: usize = 16;
 
-/// The history of the store.
+/// The history of the store. The model test has its own implementation.
 pub(super) trait History {
     fn revision(&self) -> i64;
     /// The revision of the last compaction, or -1.
@@ -86,6 +88,8 @@ pub(super) struct RoundResult {
 pub(super) struct Advance {
     pub(super) watch_id: i64,
     pub(super) serial: u64,
+    /// The revision that the watcher needed when the round began.
+    pub(super) from: i64,
     /// The next revision that the watcher needs. None if it was compacted, which ends the watcher.
     pub(super) next: Option<i64>,
     /// None if the round found no change for the watcher.
@@ -106,6 +110,7 @@ impl Round {
     /// Runs the round, from the oldest revision that a watcher needs. Finds about `bytes_max` at most.
     pub(super) fn run(&self, history: &impl History, bytes_max: usize) -> Result<RoundResult, StoreError> {
         trilith_failpoint::hit("beforeSyncWatchers");
+
         let mut result = RoundResult::default();
         let compact_revision = history.compact_revision();
         let (compacted, watchers): (Vec<_>, Vec<_>) =
@@ -113,6 +118,7 @@ impl Round {
         for watcher in compacted {
             result.advances.push(watcher.advance(None, Some(Payload::Compacted { compact_revision })));
         }
+
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
         match read(history, &watchers, from, revision, bytes_max.min(ROUND_BYTES_MAX))? {
@@ -163,6 +169,7 @@ enum Read {
     TooLarge(i64),
 }
 
+/// Reads the changes of the revisions `from` to `to` for these watchers, until a limit of the round is reached.
 fn read(
     history: &impl History,
     watchers: &[&RoundWatcher],
@@ -186,6 +193,7 @@ fn read(
     let bytes_max = bytes_max + watchers.len() * OVERHEAD_BYTES;
     let (mut changes, mut read_bytes, mut found_bytes) = (0, 0, 0);
     let (mut first, mut reading, mut is_complete) = (None, None, true);
+
     history.scan(from, to, &mut |change| {
         let main = change.revision.main;
         first.get_or_insert(main);
@@ -199,6 +207,7 @@ fn read(
 
         changes += 1;
         read_bytes += change.kv.len();
+        // All watchers of a change share one copy of it.
         let mut copy = None;
         matcher.matches(change.key, |n| {
             if main >= watchers[n].next && watchers[n].selector.passes(change.deleted) {
@@ -208,6 +217,7 @@ fn read(
                 }
             }
         });
+
         is_complete = changes <= 2 * ROUND_CHANGES_MAX
             && read_bytes <= 2 * ROUND_READ_BYTES_MAX
             && found_bytes <= 2 * bytes_max;
@@ -218,6 +228,7 @@ fn read(
     if first == reading {
         return Ok(Read::TooLarge(unfinished));
     }
+    // A revision is delivered whole or not at all, so the next round reads this one again.
     for changes in &mut found {
         changes.truncate(changes.partition_point(|change| change.revision.main < unfinished));
     }
@@ -228,6 +239,6 @@ impl RoundWatcher {
     fn advance(&self, next: Option<i64>, payload: Option<Payload>) -> Advance {
         let (watch_id, prev_kv, fragment) = (self.watch_id, self.prev_kv, self.fragment);
         let delivery = payload.map(|payload| Delivery { watch_id, prev_kv, fragment, payload });
-        Advance { watch_id, serial: self.serial, next, delivery }
+        Advance { watch_id, serial: self.serial, from: self.next, next, delivery }
     }
 }

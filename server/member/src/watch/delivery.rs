@@ -97,6 +97,7 @@ impl Selector {
         if deleted { !self.no_delete } else { !self.no_put }
     }
 
+    /// Whether the change is in the watcher's interval and passes its filters.
     pub(super) fn selects(&self, change: ChangeRef<'_>) -> bool {
         self.passes(change.deleted) && self.interval.contains(change.key)
     }

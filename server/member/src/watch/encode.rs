@@ -8,7 +8,7 @@ use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
-use crate::reply::Reply;
+use crate::reply::{FRAME_HEADER_BYTES, Reply};
 
 /// Encodes the responses of a watch stream.
 #[derive(Debug, Clone)]
@@ -46,6 +46,7 @@ impl Encoder {
         let Payload::Stored { revision, span } = &delivery.payload else {
             return Ok(self.delivery_within(delivery, root.view(), usize::MAX)?.unwrap_or_default());
         };
+
         let mut transfer = self.transfer(delivery, *revision, (**span).clone());
         let root = span.pin.as_ref().map_or_else(|| root.clone(), |pin| pin.root());
         let mut frames: Vec<Vec<u8>> = Vec::new();
@@ -120,6 +121,7 @@ impl Encoder {
         if total < self.fragment_bytes || events.len() < 2 {
             return vec![encode_response(&head, events)];
         }
+
         head.fragment = true;
         let head_bytes = head.encoded_len();
         let mut parts = Vec::new();
@@ -142,12 +144,14 @@ impl Encoder {
 
 fn encode_response(head: &WatchResponse, events: &[Event<'_>]) -> Reply {
     let bytes = head.encoded_len() + events.iter().map(Event::len).sum::<usize>();
-    Reply::build(bytes, |buf| {
+    let reply = Reply::build(bytes, |buf| {
         head.encode_raw(buf);
         for event in events {
             event.encode(&mut |piece| buf.extend_from_slice(piece));
         }
-    })
+    });
+    assert_eq!(reply.0.len(), FRAME_HEADER_BYTES + bytes, "an event is as long as it was measured");
+    reply
 }
 
 #[cfg(test)]

@@ -96,6 +96,7 @@ impl<K: Copy + Ord> Matcher<K> {
         }
     }
 
+    /// Calls `hit` once for each watcher whose interval contains the key.
     pub(super) fn matches(&self, key: &[u8], mut hit: impl FnMut(K)) {
         for &watcher in self.single.get(key).into_iter().flatten() {
             hit(watcher);

@@ -96,12 +96,14 @@ impl Hub {
         if !root.view().may_be_cold() {
             return Ok(());
         }
+
         let mut pending: Vec<&Change> = Vec::new();
         for delivery in deliveries {
             if let Delivery { prev_kv: true, payload: Payload::Changes { changes, .. }, .. } = delivery {
                 pending.extend(changes);
             }
         }
+
         let find = |misses: &mut Misses| {
             let view = root.view().nonblocking();
             pending.retain(|change| {
@@ -124,6 +126,7 @@ impl Hub {
         if let Some(replies) = cold::try_read(self.runtime, root, &encode).await {
             return replies;
         }
+
         let root = root.clone();
         read_blocking(self.runtime, move || encode(root.view())).await
     }
@@ -131,7 +134,9 @@ impl Hub {
     /// Runs the next step of a transfer, which yields up to `chunk_bytes`. Never blocks the thread. After an error,
     /// the step can be repeated.
     pub async fn step(&self, transfer: &mut Transfer, chunk_bytes: usize) -> Result<Chunk, StoreError> {
+        // The chunk counts against the pool while it is built.
         let _memory = self.pool.charge(chunk_bytes);
+        // The step runs on a copy, so that a failed or dropped step leaves the transfer unchanged.
         let (before, pin) = (transfer.clone(), self.pin_of(&transfer.span));
         let step = move |view: View<'_>| before.step(&view, chunk_bytes);
         let (after, chunk) = self.read(pin, transfer.is_short(), step).await?;
@@ -260,25 +265,30 @@ impl Stream {
                 }
                 Work::Round(round) => round,
             };
+
             let (hub, pin) = (Arc::clone(&self.hub), self.hub.pins.pin(&self.hub.reader));
             let root = pin.root();
             let is_short = round.is_short(root.view().revision());
+            // A short round runs here, unless it needs a page from the disk.
             if is_short {
                 match run_round(&round, root.view().nonblocking(), &pin, &hub.pool) {
                     Err(StoreError::NotCached(_)) => {}
                     result => return Poll::Ready(Ok(hub.lock().finish_round(self.key, result?.0))),
                 }
             }
+
             let (pinned, pool) = (pin.clone(), Arc::clone(&hub.pool));
             let run = move |view: View<'_>| run_round(&round, view, &pinned, &pool);
             self.long_round = Some(Box::pin(async move { hub.read(pin, is_short, run).await }));
         }
+
         // Meanwhile, deliver the changes of synced watchers.
         let queued = self.hub.lock().take_queue(self.key, cx.waker());
         if !queued.is_empty() {
             self.owes_progress = false;
             return Poll::Ready(Ok(queued));
         }
+
         let Some(long_round) = &mut self.long_round else { return Poll::Pending };
         let result = std::task::ready!(long_round.as_mut().poll(cx));
         self.long_round = None;
@@ -315,11 +325,14 @@ impl Stream {
             }
             Payload::Compacted { .. } | Payload::Progress { .. } => None,
         };
+
         let Some((revision, span)) = found else {
+            // The watcher becomes lagging, so that its next round finds the compaction.
             let watch_id = delivery.watch_id;
             rest.insert(0, delivery);
             self.give_back(rest);
             self.hub.lock().rewind(self.key, Some(watch_id));
+            // Updates `owes_progress`, because the rewind may have dropped a progress response.
             self.give_back(Vec::new());
             return None;
         };
@@ -327,6 +340,7 @@ impl Stream {
         Some(encoder.transfer(&delivery, revision, span))
     }
 
+    /// The part of the history that holds these changes. None if it was compacted, or if the watcher has ended.
     fn span_of(&self, watch_id: i64, changes: &[Change]) -> Option<Span> {
         let (first, last) = (changes.first()?.revision, changes.last()?.revision);
         let pin = self.hub.pins.pin(&self.hub.reader);

@@ -71,7 +71,7 @@ impl Pins {
         HistoryPin(shared)
     }
 
-    /// Releases the root that the latest pins hold, in favour of the newest.
+    /// Moves the latest pins to the newest root, which releases the one that they held.
     pub(super) fn advance(&self) {
         if let Some(shared) = lock(&self.0).upgrade() {
             HistoryPin(shared).advance();

@@ -48,6 +48,7 @@ impl Search {
             }
             true
         })?;
+
         let Some(next) = next else { return Ok(true) };
         self.next = next;
         Ok(false)

@@ -89,14 +89,14 @@ pub struct Chunk {
     pub begins: Option<(usize, usize)>,
 }
 
-/// What is left of a step's limits.
-struct Budget {
+/// The entries and bytes that a step may still read.
+struct StepBudget {
     entries: usize,
     bytes: usize,
 }
 
-impl Budget {
-    /// Pays for a change. Returns false if the step must end before it.
+impl StepBudget {
+    /// Subtracts a change. Returns false if the step must end before it.
     fn spend(&mut self, bytes: usize) -> bool {
         if self.entries == 0 || self.bytes == 0 {
             return false;
@@ -148,8 +148,9 @@ impl Transfer {
     /// Returns the transfer after its next step, and up to `chunk_bytes` of output. A failed step can be repeated.
     pub(super) fn step(&self, view: &View<'_>, chunk_bytes: usize) -> Result<(Transfer, Chunk), StoreError> {
         let entries = if self.is_short() { SHORT_ENTRIES_MAX } else { STEP_ENTRIES_MAX };
-        let mut budget = Budget { entries, bytes: STEP_BYTES_MAX };
+        let mut budget = StepBudget { entries, bytes: STEP_BYTES_MAX };
         let (mut after, mut chunk) = (self.clone(), Chunk::default());
+
         after.phase = match self.phase.clone() {
             Phase::Begin => self.begin(view),
             Phase::Search(search) => after.search(view, search, &mut budget)?,
@@ -173,7 +174,7 @@ impl Transfer {
         &mut self,
         view: &View<'_>,
         mut search: Search,
-        budget: &mut Budget,
+        budget: &mut StepBudget,
     ) -> Result<Phase, StoreError> {
         let span = &mut self.span;
         if search.advance(view, &span.selector.interval, &mut budget.entries)? {
@@ -185,16 +186,18 @@ impl Transfer {
         Ok(Phase::Measure(Measured::at(span.first)))
     }
 
+    /// Adds events to the measured part of a message, until the message is complete or the step ends.
     fn measure(
         &self,
         view: &View<'_>,
         mut message: Measured,
-        budget: &mut Budget,
+        budget: &mut StepBudget,
     ) -> Result<Phase, StoreError> {
         let fragment_head = WatchResponse { fragment: true, ..self.head.clone() };
         let fragment_head_len = fragment_head.encoded_len() as u64;
         let mut pairs = view.pairs();
         let mut stopped = None;
+
         view.scan_changes(message.next, self.span.last, &mut |change| {
             message.next = change.revision;
             if !budget.spend(change.kv.len()) {
@@ -208,6 +211,8 @@ impl Transfer {
             let before = if self.prev_kv { previous(view, change)? } else { None };
             let len = Event::field_len(change, before.map(|meta| pairs.len_of(&meta)).transpose()?) as u64;
             let with_event = fragment_head_len + message.events_len + len;
+
+            // A message ends between revisions once it is long enough, and within one only as a fragment.
             if change.revision.main != message.main && message.events_len >= BATCH_BYTES_MAX {
                 stopped = Some(begin_message(&self.head, message, Some(change.revision)));
             } else if message.events > 0 && self.fragment_bytes.is_some_and(|limit| with_event >= limit) {
@@ -222,12 +227,13 @@ impl Transfer {
         Ok(stopped.unwrap_or_else(|| begin_message(&self.head, message, None)))
     }
 
+    /// Encodes the next `chunk_bytes` of a measured message.
     fn send(
         &self,
         view: &View<'_>,
         mut rest: Sending,
         chunk_bytes: usize,
-        budget: &mut Budget,
+        budget: &mut StepBudget,
     ) -> Result<(Phase, Chunk), StoreError> {
         let chunk_bytes = chunk_bytes.min(self.unsent());
         let mut out = Vec::with_capacity(chunk_bytes);
@@ -244,6 +250,7 @@ impl Transfer {
 
             let before = if self.prev_kv { previous(view, change)? } else { None };
             let event = Event { change, prev_kv: before.map(|meta| pairs.get(&meta)).transpose()? };
+
             let unsent = event.len().checked_sub(rest.offset).filter(|unsent| *unsent <= rest.events_len);
             let unsent = unsent.ok_or_else(length_mismatch)?;
             let taken = unsent.min(chunk_bytes - out.len());
@@ -257,6 +264,7 @@ impl Transfer {
             return Err(length_mismatch());
         }
 
+        assert!(out.len() <= chunk_bytes, "a chunk fits into the memory that was charged for it");
         let chunk = Chunk { bytes: out.into(), begins: rest.size.take() };
         let phase = match rest.following {
             _ if rest.events_len > 0 => Phase::Send(rest),

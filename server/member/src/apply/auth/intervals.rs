@@ -38,7 +38,7 @@ impl Interval {
     }
 }
 
-/// The set.
+/// A set of keys, as sorted intervals that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Intervals(Vec<Interval>);
 
@@ -46,6 +46,7 @@ impl FromIterator<Interval> for Intervals {
     fn from_iter<I: IntoIterator<Item = Interval>>(given: I) -> Intervals {
         let mut given: Vec<Interval> = given.into_iter().collect();
         given.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+
         let mut merged: Vec<Interval> = Vec::with_capacity(given.len());
         for interval in given {
             match merged.last_mut() {
@@ -62,6 +63,11 @@ impl FromIterator<Interval> for Intervals {
                 _ => merged.push(interval),
             }
         }
+
+        debug_assert!(
+            merged.windows(2).all(|pair| pair[0].end.as_ref().is_some_and(|end| *end < pair[1].start)),
+            "merged intervals neither overlap nor touch"
+        );
         Intervals(merged)
     }
 }

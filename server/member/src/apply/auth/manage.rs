@@ -41,6 +41,7 @@ pub(in crate::apply) fn manage(
         // Reads reach the log only from etcd members, which answer them themselves.
         _ => Ok(()),
     }?;
+
     // All other responses consist of a header only, so this encoding fits them too.
     Ok(Reply::of(&pb::AuthenticateResponse { header: cx.header(store), token }))
 }
@@ -48,13 +49,13 @@ pub(in crate::apply) fn manage(
 impl Auth {
     /// Increments the auth revision.
     fn bump_revision(&mut self, store: &mut Store) -> Result<(), StoreError> {
-        self.switch.revision += 1;
-        self.switch.write_revision(store)
+        self.status.revision += 1;
+        self.status.write_revision(store)
     }
 
     fn set_enabled(&mut self, store: &mut Store, enabled: bool) -> Result<(), StoreError> {
-        self.switch.enabled = enabled;
-        self.switch.write_enabled(store)
+        self.status.enabled = enabled;
+        self.status.write_enabled(store)
     }
 }
 
@@ -80,22 +81,25 @@ fn check_name(name: &str, empty: Status) -> Result<(), Status> {
 
 /// Enables authentication. The user root must exist and have the role root.
 fn enable(store: &mut Store, auth: &mut Auth) -> Result<(), Failure> {
-    if auth.switch.enabled {
+    if auth.status.enabled {
         return Ok(());
     }
+
     let root = user(store.view(), ROOT)?.ok_or(status::ROOT_USER_NOT_EXIST)?;
     if !root.roles.iter().any(|role| role == ROOT) {
         return refuse(status::ROOT_ROLE_NOT_EXIST);
     }
+
     auth.set_enabled(store, true)?;
     log::info!("enabled authentication");
     Ok(())
 }
 
 fn disable(store: &mut Store, cx: &mut Context<'_>) -> Result<(), Failure> {
-    if !cx.auth.switch.enabled {
+    if !cx.auth.status.enabled {
         return Ok(());
     }
+
     cx.auth.set_enabled(store, false)?;
     cx.auth.bump_revision(store)?;
     cx.logins.tokens.clear();
@@ -110,13 +114,14 @@ fn authenticate(
     request: &pb::InternalAuthenticateRequest,
     cx: &Context<'_>,
 ) -> Result<String, Failure> {
-    if !cx.auth.switch.enabled {
+    if !cx.auth.status.enabled {
         return Err(status::AUTH_NOT_ENABLED.into());
     }
     let user = user(store.view(), &request.name)?.ok_or(status::AUTH_FAILED)?;
     if user.options.is_some_and(|options| options.no_password) {
         return Err(status::AUTH_FAILED.into());
     }
+
     match &cx.logins.provider {
         Provider::Disabled => Err(status::AUTH_FAILED.into()),
         // The member that received the request signs the token.
@@ -154,11 +159,13 @@ fn user_add(store: &mut Store, request: pb::AuthUserAddRequest, cx: &mut Context
     if user(store.view(), &request.name)?.is_some() {
         return refuse(status::USER_ALREADY_EXIST);
     }
+
     let options = request.options.unwrap_or(UserAddOptions { no_password: false });
     let password = match options.no_password {
         true => Vec::new(),
         false => password(&request.password, &request.hashed_password, cx)?,
     };
+
     let name = request.name.into_bytes().into();
     put_user(store, &User { name, password: password.into(), roles: Vec::new(), options: Some(options) })?;
     Ok(cx.auth.bump_revision(store)?)
@@ -166,12 +173,14 @@ fn user_add(store: &mut Store, request: pb::AuthUserAddRequest, cx: &mut Context
 
 /// Deletes a user. The user root stays while authentication is enabled.
 fn user_delete(store: &mut Store, name: &str, cx: &mut Context<'_>) -> Result<(), Failure> {
-    if cx.auth.switch.enabled && name == ROOT {
+    if cx.auth.status.enabled && name == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
+
     if !store.remove(TreeId::AuthUsers, name.as_bytes())? {
         return refuse(status::USER_NOT_FOUND);
     }
+
     cx.logins.tokens.forget(name);
     Ok(cx.auth.bump_revision(store)?)
 }
@@ -186,6 +195,7 @@ fn change_password(
         true => Vec::new().into(),
         false => password(&request.password, &request.hashed_password, cx)?.into(),
     };
+
     put_user(store, &user)?;
     cx.logins.tokens.forget(&request.name);
     Ok(cx.auth.bump_revision(store)?)
@@ -201,6 +211,7 @@ fn grant_role(
     if request.role != ROOT {
         existing_role(store, &request.role)?;
     }
+
     let Err(index) = user.roles.binary_search(&request.role) else { return Ok(()) };
     user.roles.insert(index, request.role.clone());
     put_user(store, &user)?;
@@ -213,13 +224,15 @@ fn revoke_role(
     request: &pb::AuthUserRevokeRoleRequest,
     auth: &mut Auth,
 ) -> Result<(), Failure> {
-    if auth.switch.enabled && request.name == ROOT && request.role == ROOT {
+    if auth.status.enabled && request.name == ROOT && request.role == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
+
     let mut user = existing_user(store, &request.name)?;
     if !take_role(&mut user, &request.role) {
         return refuse(status::ROLE_NOT_GRANTED);
     }
+
     put_user(store, &user)?;
     Ok(auth.bump_revision(store)?)
 }
@@ -242,18 +255,22 @@ fn role_add(store: &mut Store, name: String, auth: &mut Auth) -> Result<(), Fail
 
 /// Deletes a role, and revokes it from all users.
 fn role_delete(store: &mut Store, name: &str, auth: &mut Auth) -> Result<(), Failure> {
-    if auth.switch.enabled && name == ROOT {
+    if auth.status.enabled && name == ROOT {
         return refuse(status::INVALID_AUTH_MGMT);
     }
+
     if !store.remove(TreeId::AuthRoles, name.as_bytes())? {
         return refuse(status::ROLE_NOT_FOUND);
     }
+
+    // Users refer to roles by name, so a later role with this name must not find its old users.
     for user in all(store.view(), TreeId::AuthUsers)? {
         let mut user = existing_user(store, &user)?;
         if take_role(&mut user, name) {
             put_user(store, &user)?;
         }
     }
+
     Ok(auth.bump_revision(store)?)
 }
 
@@ -275,6 +292,7 @@ fn grant_permission(
     if !is_range(&granted) {
         return refuse(status::INVALID_AUTH_MGMT);
     }
+
     let mut role = existing_role(store, &request.name)?;
     let permissions = &mut role.key_permission;
     let first = permissions.partition_point(|other| other.key < granted.key);
@@ -287,6 +305,7 @@ fn grant_permission(
             permissions.insert(after, granted);
         }
     }
+
     put_role(store, &role)?;
     Ok(auth.bump_revision(store)?)
 }
@@ -303,6 +322,7 @@ fn revoke_permission(
     if role.key_permission.len() == before {
         return refuse(status::PERMISSION_NOT_GRANTED);
     }
+
     put_role(store, &role)?;
     Ok(auth.bump_revision(store)?)
 }

@@ -27,7 +27,7 @@ pub const ROOT: &str = "root";
 /// The writer's state of authorization, besides the trees.
 #[derive(Debug)]
 pub struct Auth {
-    switch: AuthStatus,
+    status: AuthStatus,
     rights: PermissionCache,
 }
 
@@ -35,25 +35,25 @@ impl Auth {
     /// Reads the state from the store. A store that never had users gets its first auth revision here, as in etcd
     /// without an entry of the log.
     pub fn restore(store: &mut Store) -> Result<Auth, StoreError> {
-        let mut switch = AuthStatus::read(store.view())?;
-        if switch.revision == 0 {
-            switch.revision = 1;
-            switch.write_revision(store)?;
+        let mut status = AuthStatus::read(store.view())?;
+        if status.revision == 0 {
+            status.revision = 1;
+            status.write_revision(store)?;
         }
-        Ok(Auth::new(switch))
+        Ok(Auth::new(status))
     }
 
-    pub(crate) fn new(switch: AuthStatus) -> Auth {
-        Auth { switch, rights: PermissionCache::default() }
+    pub(crate) fn new(status: AuthStatus) -> Auth {
+        Auth { status, rights: PermissionCache::default() }
     }
 
     /// Whether authentication is enabled, and the auth revision.
     pub fn switch(&self) -> AuthStatus {
-        self.switch
+        self.status
     }
 
     /// The permissions of a caller at the writer's state.
     pub fn guard(&mut self, view: View<'_>, identity: &Identity) -> Result<Guard, StoreError> {
-        self.rights.guard(view, self.switch, identity)
+        self.rights.guard(view, self.status, identity)
     }
 }

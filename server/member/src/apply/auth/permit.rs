@@ -65,7 +65,7 @@ fn delete(guard: &Guard, request: &DeleteRangeRequest) -> Result<(), Status> {
     if request.prev_kv { guard.read(range) } else { Ok(()) }
 }
 
-/// Checks a transaction.
+/// Checks the comparisons of a transaction, and the operations of both its branches.
 pub fn txn(view: View<'_>, guard: &Guard, request: &TxnRequest) -> Result<(), Error> {
     for compare in &request.compare {
         guard.read(key_range(&compare.key, &compare.range_end))?;

@@ -17,7 +17,7 @@ pub struct AuthStatus {
 }
 
 impl AuthStatus {
-    /// Reads it from a state of the store.
+    /// Reads the tree `auth`. Without records, authentication is disabled and the revision is 0.
     pub fn read(view: View<'_>) -> Result<AuthStatus, StoreError> {
         let enabled = view.get(TreeId::Auth, ENABLED)?.is_some_and(|value| *value == [1]);
         let revision = match view.get(TreeId::Auth, REVISION)? {

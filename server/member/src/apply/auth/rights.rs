@@ -6,10 +6,10 @@ use std::sync::Arc;
 use trilith_engine::{KeyRange, StoreError, TreeId, View};
 use trilith_proto::authpb::permission::Type;
 
+use super::ROOT;
 use super::intervals::{Interval, Intervals};
 use super::records::{AuthStatus, role, user};
-use super::{ROOT, permit};
-use crate::apply::range::key_range;
+use crate::apply::range::{ReadError, key_range};
 use crate::auth::Identity;
 use crate::status::{self, Status};
 
@@ -29,6 +29,7 @@ impl Rights {
     /// Merges a user's permissions. None if there is no such user.
     fn of(view: View<'_>, name: &str) -> Result<Option<Rights>, StoreError> {
         let Some(user) = user(view, name)? else { return Ok(None) };
+
         let (mut read, mut write) = (Vec::new(), Vec::new());
         for name in &user.roles {
             // The role root need not exist. Other roles that are missing permit nothing.
@@ -50,6 +51,7 @@ impl Rights {
                 }
             }
         }
+
         let root = user.roles.iter().any(|role| role == ROOT);
         Ok(Some(Rights { root, read: read.into_iter().collect(), write: write.into_iter().collect() }))
     }
@@ -63,18 +65,18 @@ pub struct PermissionCache {
 }
 
 impl PermissionCache {
-    /// The permissions of a caller at one state of the store. `switch` must come from the same state.
+    /// The permissions of a caller at one state of the store. `auth_status` must come from the same state.
     pub fn guard(
         &mut self,
         view: View<'_>,
-        switch: AuthStatus,
+        auth_status: AuthStatus,
         identity: &Identity,
     ) -> Result<Guard, StoreError> {
-        if !switch.enabled {
+        if !auth_status.enabled {
             return Ok(Guard::OPEN);
         }
-        let rights = self.rights(view, switch.revision, &identity.user)?;
-        Ok(Guard::new(switch.revision, identity, rights))
+        let rights = self.rights(view, auth_status.revision, &identity.user)?;
+        Ok(Guard::new(auth_status.revision, identity, rights))
     }
 
     fn rights(
@@ -86,10 +88,13 @@ impl PermissionCache {
         if name.is_empty() {
             return Ok(None);
         }
+
+        // A reader may hold an older root than the last caller, so any other revision empties the cache.
         if self.revision != revision || self.by_user.len() >= CACHED_USERS_MAX {
             self.by_user.clear();
             self.revision = revision;
         }
+
         if let Some(known) = self.by_user.get(name) {
             return Ok(known.clone());
         }
@@ -161,12 +166,12 @@ impl Guard {
 
     /// Checks that the caller may read all keys attached to a lease. The cost is one look-up per interval of the
     /// permissions, however many keys there are.
-    pub fn read_attached(&self, view: View<'_>, lease: i64) -> Result<(), permit::Error> {
+    pub fn read_attached(&self, view: View<'_>, lease: i64) -> Result<(), ReadError> {
         self.attached(view, lease, |rights| &rights.read)
     }
 
     /// Checks that the caller may write all keys attached to a lease, at the same cost.
-    pub fn write_attached(&self, view: View<'_>, lease: i64) -> Result<(), permit::Error> {
+    pub fn write_attached(&self, view: View<'_>, lease: i64) -> Result<(), ReadError> {
         self.attached(view, lease, |rights| &rights.write)
     }
 
@@ -175,15 +180,17 @@ impl Guard {
         view: View<'_>,
         lease: i64,
         select: impl Fn(&Rights) -> &Intervals,
-    ) -> Result<(), permit::Error> {
+    ) -> Result<(), ReadError> {
         if self.admin.is_ok() {
             return Ok(());
         }
+
         let lease = lease.to_be_bytes();
         let mut from = lease.to_vec();
         loop {
             let cursor = view.seek(TreeId::LeaseKey, &from)?;
             let Some(key) = cursor.key().and_then(|key| key.strip_prefix(&lease)) else { return Ok(()) };
+
             let rights = match &self.keys {
                 Ok(Scope::All) => return Ok(()),
                 Ok(Scope::Limited(rights)) => rights,
@@ -192,6 +199,8 @@ impl Guard {
             let Some(containing) = select(rights).containing(key) else {
                 return Err(status::PERMISSION_DENIED.into());
             };
+
+            // This interval covers all further keys up to its end, so the search skips them.
             let Some(end) = &containing.end else { return Ok(()) };
             from.truncate(lease.len());
             from.extend_from_slice(end);

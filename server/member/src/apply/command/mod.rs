@@ -4,12 +4,13 @@
 //! Each entry holds exactly one request. An entry without one, or with an unknown one, must not be skipped, because
 //! the other members apply it.
 
+pub(crate) mod v2;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, encoded_len_varint};
 use trilith_proto::{etcdserverpb as pb, membershippb};
 
-use super::v2;
 use crate::auth::Identity;
 
 const FIELD_ID: u32 = 1;
@@ -126,7 +127,7 @@ fn is_command(field: u32) -> bool {
 pub struct Request {
     /// The request's id, by which the proposing member finds the client that waits. 0 if no client does.
     pub id: u64,
-    /// The user who made the request.
+    /// The user who made the request, with the auth revision at which the user was authenticated.
     pub identity: Identity,
     /// The request itself. None for requests of the v2 API that have no effect any more.
     pub command: Option<Command>,
@@ -150,6 +151,7 @@ pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
     let mut buf = BytesMut::with_capacity(
         command.encoded_len() + encoded_len_varint(header_len as u64) + header_len + 2,
     );
+
     let precedes_header = matches!(
         command,
         Command::Range(_)
@@ -189,6 +191,7 @@ fn decode_internal(mut data: Bytes) -> Result<Request, BadRequest> {
     let mut command = None;
     let mut wrapped = None;
     let mut unknown = Vec::new();
+
     while !data.is_empty() {
         let (field, wire_type) = decode_key(&mut data)?;
         let context = DecodeContext::default();
@@ -207,6 +210,7 @@ fn decode_internal(mut data: Bytes) -> Result<Request, BadRequest> {
             }
         }
     }
+
     let id = if own_id != 0 { own_id } else { header.id };
     let identity = Identity { user: header.username, revision: header.auth_revision };
     match command {

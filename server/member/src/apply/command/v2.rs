@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
 
-use super::command::{Command, Request};
+use super::{Command, Request};
 use crate::auth::Identity;
 
 /// The fields of etcdserverpb.Request that are used here.
@@ -55,6 +55,7 @@ pub(super) fn decode(data: &[u8]) -> Option<Request> {
     {
         return None;
     }
+
     let member = || request.path.strip_prefix("/0/members/")?.strip_suffix("/attributes");
     let command = if request.method != "PUT" {
         None
@@ -77,8 +78,8 @@ pub(super) fn decode(data: &[u8]) -> Option<Request> {
 mod tests {
     use prost::Message;
 
-    use super::super::command::{self, BadRequest};
     use super::*;
+    use crate::apply::command::{self, BadRequest};
 
     /// Encodes a request as etcd does, with fields that are zero or empty.
     fn v2_entry(method: &str, path: &str, value: &str) -> Bytes {

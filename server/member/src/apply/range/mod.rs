@@ -4,6 +4,8 @@
 //! reads a published root, and transactions, which read the writer's own state. Callers have validated the request
 //! before.
 
+pub mod sorted;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -12,7 +14,7 @@ use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
 
-use super::sorted::Sorted;
+use self::sorted::Sorted;
 use crate::cold::ReadFailure;
 use crate::reply::{embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message};
 use crate::status::Status;
@@ -46,6 +48,7 @@ impl Budget {
         self.0
     }
 
+    /// Whether the budget began as [`Budget::UNLIMITED`], of which no read can spend half.
     pub(super) fn is_unlimited(self) -> bool {
         self.0 > usize::MAX / 2
     }
@@ -157,6 +160,8 @@ pub(super) fn value_field(
     const LEASE: u32 = 6;
     const VALUE: u32 = 5;
     let malformed = |error| StoreError::Inconsistent(format!("stored pair: {error}"));
+
+    // Fields are stored in the order of their numbers, so the search ends at the lease.
     let mut rest = stored;
     loop {
         let begin = stored.len() - rest.len();
@@ -167,6 +172,7 @@ pub(super) fn value_field(
         if field >= LEASE {
             return Ok((begin..begin, begin..begin));
         }
+
         let after_key = rest;
         skip_field(wire_type, field, &mut rest, DecodeContext::default()).map_err(malformed)?;
         if field == VALUE && wire_type == WireType::LengthDelimited {
@@ -188,6 +194,7 @@ pub fn range(
     buf: &mut BytesMut,
 ) -> Result<(), ReadError> {
     put_message(buf, FIELD_HEADER, &header);
+
     let (more, count) = if request.count_only {
         (false, count_all(view, key_range(&request.key, &request.range_end), request.revision, budget)?)
     } else if sorted_order(request).is_some() {
@@ -202,6 +209,7 @@ pub fn range(
             put_pair(&mut pairs, (request, FIELD_KVS), meta, budget, buf)
         })?
     };
+
     put_tail(buf, more, count);
     Ok(())
 }
@@ -271,6 +279,8 @@ pub(super) fn in_key_order<'v>(
 ) -> Result<(bool, usize), ReadError> {
     let (limit, filtered) = (limit_of(request), has_filters(request));
     let mut keys = view.keys(key_range(&request.key, &request.range_end), request.revision)?;
+
+    // The pairs of the response.
     let (mut count, mut passed) = (0, 0);
     while passed < limit {
         let Some(meta) = budget.next(&mut keys)? else { return Ok((false, count)) };
@@ -280,10 +290,14 @@ pub(super) fn in_key_order<'v>(
             passed += 1;
         }
     }
+
+    // Without filters every further key matches, so counting them is enough.
     if !filtered {
         let beyond = count_rest(keys, budget)?;
         return Ok((beyond > 0, count + beyond));
     }
+
+    // With filters, `more` needs a further key that passes them.
     let mut more = false;
     while !more {
         let Some(meta) = budget.next(&mut keys)? else { return Ok((false, count)) };
@@ -350,6 +364,7 @@ pub(super) fn put_pair<'v>(
         put_message(buf, field, &key_only(meta));
         return Ok(());
     }
+
     let stored = pairs.get(meta)?;
     budget.spend(stored.len())?;
     put_embedded(buf, field, &stored);
@@ -391,6 +406,7 @@ pub fn chunk(
 ) -> Result<(usize, Option<Bytes>), ReadError> {
     let mut budget = Budget::UNLIMITED;
     let (mut pairs, mut written) = (view.pairs(), 0);
+
     for meta in view.keys(bounds_from(request, start), revision)? {
         let meta = meta?;
         if written == limit || buf.len() >= bytes_max {

@@ -9,7 +9,9 @@ use trilith_engine::{KeyMeta, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use super::range::{self, Budget, ReadError, key_range, value_field};
+use super::{
+    Budget, ReadError, has_explicit_sort, has_filters, key_range, limit_of, passes_filters, value_field,
+};
 
 /// A pass collects at least this many pairs beyond its batch before it sorts and drops the surplus.
 const SURPLUS_PAIRS_MIN: usize = 256;
@@ -44,9 +46,9 @@ pub struct Sorted {
 }
 
 impl Sorted {
-    /// Makes the first pass.
+    /// Counts the matching pairs and selects the first batch, in one pass over the interval.
     pub fn new(view: View<'_>, request: &RangeRequest, budget: &mut Budget) -> Result<Sorted, ReadError> {
-        let limit = range::limit_of(request);
+        let limit = limit_of(request);
         let pass = Sorter { view, request }.pass(None, limit, budget)?;
         Ok(Sorted {
             more: pass.matching > limit,
@@ -67,20 +69,25 @@ impl Sorted {
         if self.left == 0 {
             return Ok(None);
         }
+
         if self.batch.len() == 0 {
+            // Frees the old batch before the next one is allocated.
             self.batch = Default::default();
             self.batch = Sorter { view, request }.pass(self.last, self.left, budget)?.batch.into_iter();
         }
+
         self.left -= 1;
         self.last = self.batch.next();
         Ok(self.last.map(|pair| pair.modified()))
     }
 }
 
+/// The result of one pass over the interval.
 struct Pass {
     batch: Vec<SortedPair>,
-    /// The pairs that pass the filters, and all keys.
+    /// The number of pairs that pass the filters.
     matching: usize,
+    /// The number of keys in the interval.
     count: usize,
 }
 
@@ -96,8 +103,8 @@ impl Sorter<'_> {
     /// order then sorts the first keys, not all of them.
     fn pass(&self, last: Option<SortedPair>, wanted: usize, budget: &mut Budget) -> Result<Pass, ReadError> {
         let request = self.request;
-        let sorts_all = range::has_explicit_sort(request) || range::has_filters(request);
-        let considered = if sorts_all { usize::MAX } else { range::limit_of(request).saturating_add(1) };
+        let sorts_all = has_explicit_sort(request) || has_filters(request);
+        let considered = if sorts_all { usize::MAX } else { limit_of(request).saturating_add(1) };
         let batch_max = wanted.min(self.view.scratch_bytes() / size_of::<SortedPair>()).max(1);
         let collected_max = batch_max + (batch_max / 2).max(SURPLUS_PAIRS_MIN);
 
@@ -107,14 +114,16 @@ impl Sorter<'_> {
         let mut keys = self.view.keys(key_range(&request.key, &request.range_end), request.revision)?;
         while let Some(meta) = budget.next(&mut keys)? {
             pass.count += 1;
-            if pass.count > considered || !range::passes_filters(request, &meta) {
+            if pass.count > considered || !passes_filters(request, &meta) {
                 continue;
             }
+
             pass.matching += 1;
             let pair = self.pair(&meta, pass.count as u32, budget)?;
-            if !self.ascend(last.as_ref(), Some(&pair))? || !self.ascend(Some(&pair), cutoff.as_ref())? {
+            if !self.precedes(last.as_ref(), Some(&pair))? || !self.precedes(Some(&pair), cutoff.as_ref())? {
                 continue;
             }
+
             pass.batch.push(pair);
             if pass.batch.len() == collected_max {
                 self.sort(&mut pass.batch)?;
@@ -150,11 +159,11 @@ impl Sorter<'_> {
     }
 
     /// Whether `a` comes before `b`. True if either is missing.
-    fn ascend(&self, a: Option<&SortedPair>, b: Option<&SortedPair>) -> Result<bool, StoreError> {
+    fn precedes(&self, a: Option<&SortedPair>, b: Option<&SortedPair>) -> Result<bool, StoreError> {
         a.zip(b).map_or(Ok(true), |(a, b)| Ok(self.compare(a, b)?.is_lt()))
     }
 
-    /// Values with the same first bytes are read again and compared in full.
+    /// The order of the response. Values with the same first bytes are read again and compared in full.
     fn compare(&self, a: &SortedPair, b: &SortedPair) -> Result<Ordering, StoreError> {
         let mut ordering = a.rank.cmp(&b.rank);
         if ordering.is_eq() && self.request.sort_target() == SortTarget::Value {

@@ -10,8 +10,8 @@ use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::Core;
-use crate::apply::command::{self, Command};
-use crate::apply::{Answer, members, quota, v2};
+use crate::apply::command::{self, Command, v2};
+use crate::apply::{Answer, members, quota};
 use crate::core::proposals::{Announcement, Payload, Purpose, Timing, Waiter};
 use crate::core::{alarm, leases};
 use crate::error::Fatal;

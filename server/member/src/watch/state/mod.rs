@@ -1,9 +1,13 @@
 //! The state of the hub: streams with their watchers and queues. It has no lock, thread or clock, and does not access
 //! the store.
 //!
-//! Invariants: a watcher is either in `synced` or in its stream's `lagging`, never in both. Queued deliveries of a
-//! watcher are older than all that it still has to catch up, because a round begins only with an empty queue, and
-//! nothing is queued for a lagging watcher.
+//! Invariants:
+//!
+//! - A watcher is either in `synced` or in its stream's `lagging`, never in both.
+//! - A watcher's queued deliveries are older than all that it still has to catch up. A round begins only with an empty
+//!   queue, and nothing is queued for a lagging watcher.
+//! - A round continues exactly where its watcher stands, so no revision is skipped or repeated.
+//! - The counted memory returns to zero with the last stream.
 
 #[cfg(test)]
 mod tests;
@@ -38,7 +42,7 @@ const STREAM_WATCHER_BYTES_MIN: usize = 4 << 10;
 /// The engine allocates smaller pairs from shared buffers of this size.
 const SHARED_BUFFER_BYTES: usize = 64 << 10;
 
-/// A watcher was created.
+/// The id and the revision with which the client learns that its watcher was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Created {
     /// The watcher's id, which is unique within the stream.
@@ -47,7 +51,7 @@ pub struct Created {
     pub revision: i64,
 }
 
-/// A watcher could not be created.
+/// Why a watcher could not be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refused {
     /// The cancel reason, with etcd's text.
@@ -56,12 +60,12 @@ pub struct Refused {
     pub revision: i64,
 }
 
-/// The size of the hub.
+/// The size of the hub, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// The number of open streams.
     pub streams: usize,
-    /// The number of watchers on them.
+    /// The number of watchers on all streams.
     pub watchers: usize,
     /// The number of lagging watchers.
     pub lagging: usize,
@@ -141,7 +145,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// Charges the pool, and reads its state. Doing so for each delivery would cost a lock.
+    /// Charges the pool, and reads its state. Doing so for each delivery would take the pool's lock each time.
     fn sync(&mut self) {
         self.reservation.resize(self.bytes);
         (self.limit, self.others) = (self.pool.limit(), self.pool.used().saturating_sub(self.bytes));
@@ -205,10 +209,16 @@ impl State {
         self.watcher_bytes -= stream.watcher_bytes;
         self.memory.bytes -= stream.queue_bytes + stream.taken_bytes;
         self.memory.sync();
+
         for (&id, watcher) in &stream.watchers {
             if !stream.lagging.contains(&id) {
                 self.synced.remove((key, id), &watcher.selector.interval);
             }
+        }
+
+        if self.streams.is_empty() {
+            assert!(self.synced.is_empty(), "a synced watcher has a stream");
+            assert_eq!((self.memory.bytes, self.watcher_bytes), (0, 0), "streams return all their memory");
         }
     }
 
@@ -226,6 +236,7 @@ impl State {
     ) -> Result<Created, Refused> {
         let revision = store_revision.max(self.revision);
         let refused = |reason| Refused { reason, revision };
+
         if request.start_revision < 0 {
             return Err(refused("etcdserver: mvcc: required revision has been compacted"));
         }
@@ -237,6 +248,7 @@ impl State {
         {
             return Err(refused("mvcc: watcher range is empty"));
         }
+
         let bytes = watcher_bytes(&selector);
         if self.watcher_bytes + bytes > self.memory.pool.limit()
             && self.stream(key).watcher_bytes + bytes > STREAM_WATCHER_BYTES_MIN
@@ -249,6 +261,7 @@ impl State {
         let serial = self.next_serial;
         let stream = self.stream(key);
         let mut watch_id = request.watch_id;
+        // Id 0 asks for an automatic id, which must avoid those that the client has chosen.
         if watch_id == 0 {
             while stream.has(stream.next_id) {
                 stream.next_id += 1;
@@ -258,6 +271,7 @@ impl State {
         } else if stream.has(watch_id) {
             return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
         }
+
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
         let watcher = Watcher {
             serial,
@@ -269,8 +283,10 @@ impl State {
             progress_notify: request.progress_notify,
             quiet: true,
         };
+
         stream.watchers.insert(watch_id, watcher);
         stream.watcher_bytes += bytes;
+        // A watcher that needs only future revisions has nothing to catch up.
         if next > published {
             self.synced.insert((key, watch_id), &interval);
         } else {
@@ -330,12 +346,15 @@ impl State {
 
     /// Queues changes for synced watchers. Returns the wakers of the tasks that must continue.
     pub(super) fn publish(&mut self, changes: &mut [Change]) -> Vec<Waker> {
+        debug_assert!(changes.is_sorted_by_key(|change| change.revision), "changes are published in order");
+
         let mut wakers = Vec::new();
         let mut hits = std::mem::take(&mut self.hits);
         let mut has_delivered = false;
         for txn in changes.chunk_by_mut(|a, b| a.revision.main == b.revision.main) {
             let revision = txn[0].revision.main;
             assert!(revision > self.revision, "revision {revision} published after {}", self.revision);
+            // Streams read a transaction from the store if matching it would delay the writer.
             if !self.find_hits(txn, &mut hits) {
                 wakers.extend(self.restore(revision));
                 continue;
@@ -350,6 +369,7 @@ impl State {
                 wakers.extend(self.deliver(watcher_hits[0].0, revision, changes));
             }
         }
+
         if has_delivered {
             self.memory.sync();
         }
@@ -384,11 +404,12 @@ impl State {
         true
     }
 
-    /// Makes watchers read all changes up to `revision` that were not published from the store. Returns the wakers of
-    /// the tasks that must continue.
+    /// Advances to `revision` without its changes: the watchers that need them become lagging, and read them from the
+    /// store. Returns the wakers of the tasks that must continue.
     pub(super) fn restore(&mut self, revision: i64) -> Vec<Waker> {
         let published = self.revision;
         self.revision = published.max(revision);
+
         let mut wakers = Vec::new();
         for (&key, stream) in &mut self.streams {
             for (&id, watcher) in &mut stream.watchers {
@@ -415,9 +436,11 @@ impl State {
     ) -> Option<Waker> {
         let stream = self.streams.get_mut(&key).expect("a synced watcher has a stream");
         let watcher = stream.watchers.get_mut(&watch_id).expect("a synced watcher is in its stream");
+        // The watcher starts later, or a round has read this revision before it was published.
         if revision < watcher.next {
             return None;
         }
+
         let passes = [false, true].map(|deleted| watcher.selector.passes(deleted));
         let changes = changes.filter(|change| passes[usize::from(change.deleted)]);
         let (count, bytes) =
@@ -491,13 +514,14 @@ impl State {
         let stream = self.stream(key);
         let all_synced =
             stream.lagging.is_empty() && stream.compacted.is_empty() && !stream.watchers.is_empty();
-        let answered = all_synced && stream.watchers.values().all(|watcher| !watcher.is_ahead_of(revision));
-        if answered {
+        let is_queued = all_synced && stream.watchers.values().all(|watcher| !watcher.is_ahead_of(revision));
+        if is_queued {
             self.queue_progress(key, NO_WATCHER);
         }
-        answered
+        is_queued
     }
 
+    /// Queues a progress response for each synced watcher that wants them and had no change since the last tick.
     pub(super) fn tick_progress(&mut self, key: u64) {
         let revision = self.revision;
         let stream = self.stream(key);
@@ -533,6 +557,7 @@ impl State {
                 None => stream.waker = Some(waker.clone()),
             }
         }
+
         stream.is_stalled = false;
         let (queue, bytes) = (std::mem::take(&mut stream.queue), std::mem::take(&mut stream.queue_bytes));
         self.memory.bytes -= bytes;
@@ -546,15 +571,18 @@ impl State {
         if !queued.is_empty() {
             return Work::Deliveries(queued);
         }
+
         let stream = self.stream(key);
         if stream.lagging.is_empty() {
             return Work::None;
         }
+
         // The watchers that need the oldest revisions catch up together. The others wait for a later round.
         let mut lagging: Vec<(i64, i64)> =
             stream.lagging.iter().map(|id| (stream.watchers[id].next, *id)).collect();
         lagging.sort_unstable();
         lagging.truncate(ROUND_WATCHERS_MAX);
+
         let watchers = lagging.into_iter().map(|(next, watch_id)| {
             let watcher = &stream.watchers[&watch_id];
             RoundWatcher {
@@ -579,15 +607,20 @@ impl State {
             let stream =
                 self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
             let watch_id = advance.watch_id;
+            // The client may have canceled the watcher during the round, and reused its id.
             let same = |watcher: &&mut Watcher| watcher.serial == advance.serial;
             let Some(watcher) = stream.watchers.get_mut(&watch_id).filter(same) else { continue };
+
             let Some(next) = advance.next else {
                 self.remove_watcher(key, watch_id);
                 self.stream(key).compacted.insert(watch_id);
                 deliveries.extend(advance.delivery);
                 continue;
             };
-            debug_assert!(next >= watcher.next);
+
+            assert!(stream.lagging.contains(&watch_id), "only a round makes a lagging watcher synced");
+            assert_eq!(advance.from, watcher.next, "a watcher neither skips nor repeats a revision");
+            assert!(next >= watcher.next, "a round never takes a watcher back");
             watcher.next = next;
             watcher.quiet &= advance.delivery.is_none();
             if next > published {

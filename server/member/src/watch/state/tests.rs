@@ -190,7 +190,7 @@ fn w8_a_compacted_watcher_keeps_its_id_until_canceled() {
     let serial = state.streams[&stream].watchers[&0].serial;
     state.finish_round(
         stream,
-        RoundResult { advances: vec![Advance { watch_id: 0, serial, next: None, delivery: None }] },
+        RoundResult { advances: vec![Advance { watch_id: 0, serial, from: 2, next: None, delivery: None }] },
     );
     assert_eq!(state.counts().watchers, 0);
     state.create(stream, &request("k", b""), 9).unwrap();
@@ -211,7 +211,7 @@ fn a_new_watcher_does_not_get_the_end_of_a_canceled_one_with_its_id() {
     let serial = state.streams[&stream].watchers[&7].serial;
     let payload = Payload::Compacted { compact_revision: 5 };
     let delivery = Some(Delivery { watch_id: 7, prev_kv: false, fragment: false, payload });
-    let advances = vec![Advance { watch_id: 7, serial, next: None, delivery }];
+    let advances = vec![Advance { watch_id: 7, serial, from: 2, next: None, delivery }];
     let unsent = state.finish_round(stream, RoundResult { advances });
     state.give_back(stream, unsent);
 

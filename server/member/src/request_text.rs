@@ -42,7 +42,7 @@ impl Fields {
         if value == 0 { self } else { self.field(name, variant) }
     }
 
-    /// The text without the last space.
+    /// The fields without the last space.
     fn trimmed(self) -> String {
         self.0.trim_end().to_owned()
     }
@@ -130,6 +130,7 @@ pub(crate) fn entry(request: &command::Request) -> String {
         .bytes("username", identity.user.as_bytes())
         .int("auth_revision", identity.revision as i64)
         .trimmed();
+
     let command = match &request.command {
         Some(Command::Put(request)) => format!("put:<{}>", put(request)),
         Some(Command::Txn(request)) => format!("txn:<{}>", txn(request)),

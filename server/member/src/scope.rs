@@ -12,11 +12,11 @@ thread_local! {
     static CURRENT: Cell<Scope> = const { Cell::new(Scope::new(0)) };
 }
 
-/// What a handler and its embedding tell each other.
+/// The state of a call that its handler and the embedding share.
 #[derive(Debug, Clone, Copy)]
 pub struct Scope {
     connection: u64,
-    /// Set by the embedding: a long read must not start yet, because its response has no memory.
+    /// Set by the embedding: a long read must not start yet, because no memory is reserved for its response.
     pub defers_long_reads: bool,
     /// The last poll ended in a long read, which has started or is deferred.
     pub is_in_long_read: bool,
@@ -48,10 +48,12 @@ impl Scope {
     }
 }
 
+/// Notes that the handler is about to read, so the embedding may pause it.
 pub(crate) fn note_read() {
     CURRENT.set(Scope { may_pause: true, ..CURRENT.get() });
 }
 
+/// Notes that the handler has submitted a proposal, so the embedding must neither pause nor refuse it.
 pub(crate) fn note_write() {
     CURRENT.set(Scope { may_pause: false, has_written: true, ..CURRENT.get() });
 }

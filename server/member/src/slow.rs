@@ -35,13 +35,14 @@ pub struct Call {
 
 impl Call {
     /// Logs the call if it took longer than expected. At debug level, logs every call.
-    pub fn log(self, answer: Option<&Body>) {
+    pub fn log(self, body: Option<&Body>) {
         let level = match log::max_level() >= Level::Debug {
             true => Level::Debug,
             false if self.took > self.expected => Level::Warn,
             false => return,
         };
-        let stats = RequestStats::of(self.method, self.request, answer);
+
+        let stats = RequestStats::of(self.method, self.request, body);
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         log::log!(
             level,
@@ -70,20 +71,20 @@ struct RequestStats {
 }
 
 impl RequestStats {
-    fn of(method: &str, request: Bytes, answer: Option<&Body>) -> RequestStats {
-        let response_bytes = answer.map_or(0, |answer| answer.message_len() as i64);
+    fn of(method: &str, request: Bytes, body: Option<&Body>) -> RequestStats {
+        let response_bytes = body.map_or(0, |body| body.message_len() as i64);
         let request_bytes = request.len() as i64;
         let (request_count, response_count, request) = match method {
             "/etcdserverpb.KV/Range" => {
-                let count = answer.map_or(0, |answer| range_size(answer).count);
+                let count = body.map_or(0, |body| range_size(body).count);
                 (0, count as i64, request_text::range(&decode(request)))
             }
             "/etcdserverpb.KV/Put" => (1, 0, request_text::put(&decode(request))),
             "/etcdserverpb.KV/DeleteRange" => {
-                let deleted = answer.map_or(0, |answer| decode_answer::<DeleteRangeResponse>(answer).deleted);
+                let deleted = body.map_or(0, |body| decode_body::<DeleteRangeResponse>(body).deleted);
                 (0, deleted, request_text::delete_range(&decode(request)))
             }
-            "/etcdserverpb.KV/Txn" => return RequestStats::of_txn(&decode(request), answer, response_bytes),
+            "/etcdserverpb.KV/Txn" => return RequestStats::of_txn(&decode(request), body, response_bytes),
             _ => {
                 let (request_count, request_bytes, response_count, response_bytes) = (-1, -1, -1, -1);
                 let request = String::new();
@@ -100,9 +101,8 @@ impl RequestStats {
     }
 
     /// Counts only the operations that were carried out.
-    fn of_txn(request: &TxnRequest, answer: Option<&Body>, response_bytes: i64) -> RequestStats {
-        let executed: &[RequestOp] = match answer.map(|answer| decode_answer::<TxnResponse>(answer).succeeded)
-        {
+    fn of_txn(request: &TxnRequest, body: Option<&Body>, response_bytes: i64) -> RequestStats {
+        let executed: &[RequestOp] = match body.map(|body| decode_body::<TxnResponse>(body).succeeded) {
             Some(true) => &request.success,
             Some(false) => &request.failure,
             None => &[],
@@ -112,7 +112,7 @@ impl RequestStats {
             request_bytes: executed.iter().map(|op| op.encoded_len() as i64).sum(),
             response_count: 0,
             response_bytes,
-            request: answer.map(|_| request_text::txn(request)).unwrap_or_default(),
+            request: body.map(|_| request_text::txn(request)).unwrap_or_default(),
         }
     }
 }
@@ -122,17 +122,17 @@ fn decode<M: Message + Default>(message: Bytes) -> M {
     M::decode(message).unwrap_or_default()
 }
 
-fn decode_answer<M: Message + Default>(answer: &Body) -> M {
-    match answer {
+fn decode_body<M: Message + Default>(body: &Body) -> M {
+    match body {
         Body::Whole(reply) => decode(reply.message()),
         Body::Parts(_) => M::default(),
     }
 }
 
-fn range_size(answer: &Body) -> RangeSize {
-    match answer {
+fn range_size(body: &Body) -> RangeSize {
+    match body {
         Body::Whole(_) => {
-            let response: RangeResponse = decode_answer(answer);
+            let response: RangeResponse = decode_body(body);
             RangeSize { pairs: response.kvs.len(), count: response.count as usize }
         }
         Body::Parts(parts) => parts.range_size(),
@@ -145,14 +145,14 @@ pub(crate) fn range(
     took: Duration,
     expected: Duration,
     request: &RangeRequest,
-    answer: &Result<Body, Status>,
+    body: &Result<Body, Status>,
 ) {
     if took <= expected {
         return;
     }
-    let response = answer.as_ref().map(|answer| {
-        format!("range_response_count:{} size:{}", range_size(answer).pairs, answer.message_len())
-    });
+    let response = body
+        .as_ref()
+        .map(|body| format!("range_response_count:{} size:{}", range_size(body).pairs, body.message_len()));
     let request = request_text::range(request);
     log_slow_apply(metrics, (took, expected), "read-only range ", &request, response);
 }
@@ -163,14 +163,14 @@ pub(crate) fn read_only_txn(
     took: Duration,
     expected: Duration,
     request: &TxnRequest,
-    answer: &Result<Body, Status>,
+    body: &Result<Body, Status>,
 ) {
     if took <= expected {
         return;
     }
-    let response = answer.as_ref().map(|answer| {
-        let size = answer.message_len();
-        let responses = decode_answer::<TxnResponse>(answer).responses.into_iter();
+    let response = body.as_ref().map(|body| {
+        let size = body.message_len();
+        let responses = decode_body::<TxnResponse>(body).responses.into_iter();
         let counts = responses.filter_map(|response| match response.response {
             Some(OpResponse::ResponseRange(range)) => {
                 Some(format!("range_response_count:{}", range.kvs.len()))
@@ -187,8 +187,8 @@ pub(crate) fn read_only_txn(
 pub(crate) fn entry(metrics: &Metrics, took: Duration, expected: Duration, data: Bytes, outcome: &Applied) {
     let request = command::decode(data).map(|request| request_text::entry(&request)).unwrap_or_default();
     let response = match outcome {
-        Applied::Done(answer) | Applied::AfterCompaction(answer) => {
-            answer.as_ref().map(|reply| format!("size:{}", reply.message().len()))
+        Applied::Done(body) | Applied::AfterCompaction(body) => {
+            body.as_ref().map(|reply| format!("size:{}", reply.message().len()))
         }
         Applied::OverQuota | Applied::Deferred(_) | Applied::Long(_) => Ok(String::new()),
     };

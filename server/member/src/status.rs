@@ -62,7 +62,7 @@ impl Code {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
-    /// The gRPC code.
+    /// The gRPC code, by which a client decides whether to retry.
     pub code: Code,
     /// The message, as a client shows it.
     pub message: Cow<'static, str>,
@@ -85,7 +85,7 @@ impl From<StoreError> for Status {
         match error {
             StoreError::Compacted => COMPACTED,
             StoreError::Future => FUTURE_REV,
-            // Another member can answer, and so can this one after its repair.
+            // Another member can serve the request, and so can this one after its repair.
             damage if damage.damaged_page().is_some() => {
                 Status { code: Code::Unavailable, ..Status::internal(damage) }
             }

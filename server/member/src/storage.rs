@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::error::FileError;
 
 /// However large the budget, this many unwritten bytes start a checkpoint, which keeps checkpoints short.
-const MAX_DIRTY_BYTES: usize = 512 << 20;
+const DIRTY_BYTES_MAX: usize = 512 << 20;
 
 /// The suffix of a database file that the transport has received with a snapshot.
 pub const RECEIVED_DB_SUFFIX: &str = ".snap.db";
@@ -47,7 +47,7 @@ pub(crate) fn store_options(config: &Config, path: &Path) -> trilith_engine::Opt
         disk: Arc::clone(&config.disk),
         cache_bytes: config.memory_budget,
         os_cache_bytes: config.os_cache_bytes,
-        dirty_bytes_max: (config.memory_budget / 4).min(MAX_DIRTY_BYTES),
+        dirty_bytes_max: (config.memory_budget / 4).min(DIRTY_BYTES_MAX),
         compress: config.compress_values,
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn import_options(config: &Config, from: &Path, to: &Path) -> Import 
         to: to.to_owned(),
         skip_hash_check: true,
         bump_revision: 0,
-        memory: (config.memory_budget / 4).min(MAX_DIRTY_BYTES),
+        memory: (config.memory_budget / 4).min(DIRTY_BYTES_MAX),
     }
 }
 

@@ -40,12 +40,12 @@ impl Detail {
 }
 
 /// Logs a range if it was slow.
-pub(crate) fn range(steps: &[Step], request: &RangeRequest, answer: &Result<Body, Status>) {
+pub(crate) fn range(steps: &[Step], request: &RangeRequest, body: &Result<Body, Status>) {
     if total(steps) <= THRESHOLD {
         return;
     }
     let detail = Detail::default().text("range_begin", &request.key).text("range_end", &request.range_end);
-    let detail = match answer {
+    let detail = match body {
         Ok(Body::Whole(reply)) => {
             let response = RangeResponse::decode(reply.message()).unwrap_or_default();
             let revision = response.header.map_or(0, |header| header.revision);
@@ -78,6 +78,7 @@ pub(crate) fn entry(steps: &[Step], data: Bytes, revision: i64) {
     if total(steps) <= THRESHOLD {
         return;
     }
+
     let Some(command) = command::decode(data).ok().and_then(|request| request.command) else { return };
     let detail = Detail::default();
     let (operation, detail) = match &command {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Names an item: its connection, and its number in the order of arrival.
+/// Identifies an item: its connection, and its number in the order of arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticket(u64, u64);
 
@@ -75,7 +75,9 @@ impl<T> Turns<T> {
 
     fn take(&mut self, Ticket(connection, number): Ticket, served_at: Option<u64>) -> Option<T> {
         let lane = self.lanes.get_mut(&connection)?;
-        self.heads.remove(&lane.head(connection)?);
+        let head = lane.head(connection).expect("a lane is never empty");
+        assert!(self.heads.remove(&head), "the first item of each lane is among the heads");
+
         let item = lane.items.remove(&number);
         lane.since = served_at.unwrap_or(lane.since);
         match lane.head(connection) {

@@ -19,7 +19,7 @@ impl fmt::Display for Url {
 }
 
 impl Url {
-    /// Parses one URL.
+    /// Parses one URL, ignoring the space around it. The error message is etcd's.
     pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let scheme_error = || format!("URL scheme must be http, https, unix, or unixs: {text}");
@@ -33,6 +33,7 @@ impl Url {
             "http" | "https" => {}
             _ => return Err(scheme_error()),
         }
+
         let end = address.find(['/', '?', '#']).unwrap_or(address.len());
         if split_host_port(&address[..end]).is_none() {
             return Err(format!("URL address does not have the form \"host:port\": {text}"));

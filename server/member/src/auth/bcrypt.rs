@@ -19,7 +19,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, LENIENT);
 /// Some implementations set the unused bits of the last character.
 const LENIENT: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(true);
 
-/// Hashes a password.
+/// Hashes a password into the text format, with the prefix `$2a$`.
 pub(super) fn hash(password: &[u8], cost: u32, salt: [u8; SALT_BYTES]) -> String {
     let hash = digest(password, cost, salt);
     format!("$2a${cost:02}${}{}", BASE64.encode(salt), BASE64.encode(hash))
@@ -29,6 +29,7 @@ pub(super) fn hash(password: &[u8], cost: u32, salt: [u8; SALT_BYTES]) -> String
 pub(super) fn verify(password: &[u8], hash: &[u8]) -> bool {
     let Some((cost, salt, expected)) = parse(hash) else { return false };
     let found = digest(password, cost, salt);
+    // Compares all bytes, so that the time does not reveal where the hashes differ.
     found.iter().zip(expected).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 

@@ -110,13 +110,16 @@ impl Passwords {
         hash: &[u8],
         now: Duration,
     ) -> Result<bool, Status> {
+        // The length keeps two different pairs of hash and password from giving the same message.
         let message = [&hash.len().to_be_bytes(), hash, password.as_bytes()].concat();
         let cached = self.cache().get(user).filter(|entry| now < entry.expiry).map(|entry| entry.tag);
         if cached.is_some_and(|tag| hmac::verify(&self.key, &message, tag.as_ref()).is_ok()) {
             return Ok(true);
         }
+
         let (password, hash) = (password.to_owned(), hash.to_owned());
         let matches = self.run_bcrypt(move || bcrypt::verify(password.as_bytes(), &hash)).await?;
+
         if matches {
             let tag = hmac::sign(&self.key, &message);
             let mut cache = self.cache();

@@ -19,7 +19,7 @@ const RANDOM_LETTERS: usize = 16;
 /// The maximum number of tokens.
 const TOKENS_MAX: usize = 1 << 20;
 
-/// The valid tokens.
+/// The simple tokens that this member accepts, each with its user and expiry.
 pub struct Tokens {
     ttl: Duration,
     table: Mutex<Table>,
@@ -115,6 +115,7 @@ impl Tokens {
         if table.by_token.len() >= TOKENS_MAX {
             table.forget(user);
         }
+
         let (token, expiry): (Arc<str>, _) = (token.into(), now + self.ttl);
         table.by_token.insert(Arc::clone(&token), Token { user: user.into(), expiry });
         table.expiry_checks.push_back((expiry, token));

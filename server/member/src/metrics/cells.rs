@@ -26,12 +26,12 @@ impl Cells {
         Cells(std::array::from_fn(|_| (0..count).map(|_| AtomicU64::new(0)).collect()))
     }
 
-    /// Adds to a counter.
+    /// Adds to the calling thread's cell of a counter.
     pub fn add(&self, index: usize, amount: u64) {
         self.0[SHARD.with(|shard| *shard)][index].fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// The value of a counter.
+    /// The value of a counter: the sum of its cells.
     pub fn sum(&self, index: usize) -> u64 {
         self.0.iter().map(|shard| shard[index].load(Ordering::Relaxed)).sum()
     }
@@ -42,7 +42,7 @@ impl Cells {
 pub struct Stopwatch(Instant);
 
 impl Stopwatch {
-    /// Starts now.
+    /// Starts the first lap.
     pub fn start() -> Stopwatch {
         Stopwatch(Instant::now())
     }
@@ -83,19 +83,20 @@ impl DurationHistograms {
         self.bounds.len() + 2
     }
 
-    /// Counts an event.
+    /// Counts an event of this kind in its bucket, and adds its duration to the sum.
     pub fn observe(&self, kind: usize, took: Duration) {
         let (nanos, first) = (took.as_nanos() as u64, kind * self.width());
         self.cells.add(first + self.bounds.partition_point(|bound| *bound < nanos), 1);
         self.cells.add(first + self.width() - 1, nanos);
     }
 
-    /// The histograms for the page. Kinds without events are omitted unless `preset` is set.
+    /// The histograms for `/metrics`. Kinds without events are omitted unless `preset` is set.
     pub fn family(&self, preset: bool) -> MetricFamily {
         let mut metrics = Vec::new();
         for (kind, values) in self.kinds.iter().enumerate() {
             let cell = |index: usize| self.cells.sum(kind * self.width() + index);
             let counts: Vec<u64> = (0..=self.bounds.len()).map(cell).collect();
+
             if preset || counts.iter().any(|count| *count > 0) {
                 let sum = cell(self.width() - 1) as f64 / 1e9;
                 let mut metric = Metric::from_label(labels(self.row, values));

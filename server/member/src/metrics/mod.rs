@@ -104,16 +104,17 @@ struct WatchSends {
 /// The operations that a request has executed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ops {
-    /// Ranges.
+    /// The ranges that were read, including those in a transaction.
     pub ranges: u64,
-    /// Puts.
+    /// The puts that were written, including those in a transaction.
     pub puts: u64,
-    /// Delete requests.
+    /// The delete operations. For a lease revocation, its deleted keys.
     pub deletes: u64,
     /// The total size of the keys and values put, in bytes.
     pub put_bytes: u64,
 }
 
+/// Doubles each list of label values: for success at index `2 * kind`, and for failure after it.
 fn by_success(names: impl Iterator<Item = Vec<String>>) -> Vec<Vec<String>> {
     let both =
         |values: Vec<String>| ["true", "false"].map(|success| [&values[..], &[success.to_owned()]].concat());
@@ -132,6 +133,7 @@ impl Metrics {
         for code in ["200", "500", "503"] {
             scrapes.with_label_values(&[code]);
         }
+
         Metrics {
             read_only_txn: commands.len(),
             requests: DurationHistograms::new("etcd_server_request_duration_seconds", by_success(requests)),
@@ -239,9 +241,9 @@ impl Metrics {
 
     /// Counts a request that goes through the log. As in etcd, it is a success once raft has accepted it, even if it
     /// times out or is rejected after that.
-    pub(crate) fn observe_proposal<T>(&self, kind: usize, answer: &Result<T, Status>, took: Duration) {
+    pub(crate) fn observe_proposal<T>(&self, kind: usize, response: &Result<T, Status>, took: Duration) {
         let never_proposed = [status::REQUEST_TOO_LARGE, status::DEADLINE_EXCEEDED, status::PROPOSAL_DROPPED];
-        let ok = answer.as_ref().err().is_none_or(|error| !never_proposed.contains(error));
+        let ok = response.as_ref().err().is_none_or(|error| !never_proposed.contains(error));
         self.observe_request(kind, ok, took);
     }
 
@@ -279,6 +281,7 @@ impl Metrics {
         if ops.put_bytes > 0 {
             self.put_bytes.add(ops.put_bytes as i64);
         }
+
         if ops.ranges + ops.puts + ops.deletes > 1 {
             self.txns_done.inc();
         }

@@ -10,7 +10,7 @@ use crate::srv::Srv;
 pub struct Endpoint {
     /// Whether the endpoint uses TLS.
     pub secure: bool,
-    /// The record.
+    /// The record that gives the endpoint's host and port.
     pub srv: Srv,
 }
 

@@ -2,10 +2,10 @@
 //! looks up SRV records, the addresses of host names, the names of addresses, and the endpoints of an etcd cluster.
 //!
 //! It queries the name servers of `/etc/resolv.conf` (or given ones) in turn. Queries use UDP, and TCP after a
-//! truncated answer. `/etc/hosts` also provides addresses and names. There is no cache.
+//! truncated response. `/etc/hosts` also provides addresses and names. There is no cache.
 //!
 //! Lookups block the calling thread: for each server and name at most `attempts` times `timeout`, and twice as long
-//! after truncated answers. Answers may be malformed in any way; they never cause a panic.
+//! after truncated responses. Responses may be malformed in any way; they never cause a panic.
 #![forbid(unsafe_code)]
 
 mod endpoints;

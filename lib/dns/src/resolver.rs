@@ -1,4 +1,4 @@
-//! Lookups: tries each search domain and each name server in turn, and extracts the records from the answer.
+//! Lookups: tries each search domain and each name server in turn, and extracts the records from the response.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -11,7 +11,7 @@ use simple_dns::rdata::RData;
 use crate::exchange;
 use crate::srv::{Srv, by_priority_and_weight};
 
-/// Why a lookup failed. The texts are those of Go's resolver.
+/// Why a lookup failed. The messages are those of Go's resolver.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     /// The name has no such records.
@@ -40,10 +40,10 @@ pub enum LookupError {
         /// `i/o timeout`, or the operating system's error.
         reason: String,
     },
-    /// The text is not a valid DNS name.
+    /// The name is not valid in DNS, so no query was sent.
     #[error("lookup {name}: no such host")]
     BadName {
-        /// The text.
+        /// The name as the caller gave it, or with a search domain.
         name: String,
     },
 }
@@ -113,6 +113,7 @@ impl Resolver {
         if let Ok(address) = host.parse() {
             return Ok(vec![address]);
         }
+
         let plain = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
         let mut local: Vec<IpAddr> =
             self.hosts.iter().filter(|(name, _)| *name == plain).map(|(_, address)| *address).collect();
@@ -123,6 +124,7 @@ impl Resolver {
             local.sort_by_key(IpAddr::is_ipv6);
             return Ok(local);
         }
+
         let v4 = self.lookup(host, TYPE::A, |data| match data {
             RData::A(a) => Some(IpAddr::from(a.address.to_be_bytes())),
             _ => None,
@@ -182,6 +184,7 @@ impl Resolver {
         names
     }
 
+    /// Queries the servers in turn until one responds without an error. A response without records is final.
     fn query_servers<T>(
         &self,
         name: &str,
@@ -192,6 +195,7 @@ impl Resolver {
         let Some(question) = exchange::encode_query(random() as u16, name, kind) else {
             return Err(last_error);
         };
+
         for _ in 0..self.attempts {
             for &server in &self.servers {
                 match exchange::query(&question, server, self.timeout, &extract) {

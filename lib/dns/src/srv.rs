@@ -23,12 +23,14 @@ pub(crate) fn by_priority_and_weight(mut all: Vec<Srv>, mut random: impl FnMut(u
         let rest = &all[begin..];
         let len = rest.iter().take_while(|srv| srv.priority == rest[0].priority).count();
         let total: u64 = rest[..len].iter().map(|srv| u64::from(srv.weight)).sum();
+
         let drawn = random(total + 1);
         let mut sum = 0;
         let chosen = rest[..len].iter().position(|srv| {
             sum += u64::from(srv.weight);
             sum >= drawn
         });
+        // Rotating instead of swapping keeps the remaining instances sorted.
         all[begin..begin + len][..=chosen.unwrap_or(0)].rotate_right(1);
         begin += 1;
     }

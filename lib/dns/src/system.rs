@@ -38,6 +38,8 @@ fn parse_resolv_conf(text: &str) -> Resolver {
             _ => {}
         }
     }
+
+    // As in Go and glibc, only the first three servers count.
     servers.truncate(3);
     if !servers.is_empty() {
         resolver.servers = servers;
@@ -58,6 +60,7 @@ fn set_option(resolver: &mut Resolver, option: &str) {
     }
 }
 
+/// Parses `/etc/hosts` into names in lower case, each with its address.
 fn hosts(text: &str) -> Vec<(String, IpAddr)> {
     let mut found = Vec::new();
     for line in text.lines().map(|line| line.split('#').next().unwrap_or_default()) {

@@ -40,10 +40,11 @@ pub fn serve(zone: Vec<(String, Record)>) -> SocketAddr {
     .unwrap();
     let address = udp.local_addr().unwrap();
     let tcp_zone = zone.clone();
+
     std::thread::spawn(move || {
         let mut buffer = [0; 4096];
         while let Ok((len, from)) = udp.recv_from(&mut buffer) {
-            let mut bytes = answer(&zone, &buffer[..len]);
+            let mut bytes = respond(&zone, &buffer[..len]);
             if bytes.len() > UDP_BYTES_MAX {
                 // A truncated answer: the query itself, with the bits for an answer (QR) and for truncation (TC).
                 bytes = buffer[..len].to_vec();
@@ -52,6 +53,7 @@ pub fn serve(zone: Vec<(String, Record)>) -> SocketAddr {
             udp.send_to(&bytes, from).unwrap();
         }
     });
+
     std::thread::spawn(move || {
         for socket in tcp.incoming() {
             let mut socket = socket.unwrap();
@@ -59,7 +61,7 @@ pub fn serve(zone: Vec<(String, Record)>) -> SocketAddr {
             socket.read_exact(&mut len).unwrap();
             let mut question = vec![0; usize::from(u16::from_be_bytes(len))];
             socket.read_exact(&mut question).unwrap();
-            let bytes = answer(&tcp_zone, &question);
+            let bytes = respond(&tcp_zone, &question);
             socket.write_all(&(bytes.len() as u16).to_be_bytes()).unwrap();
             socket.write_all(&bytes).unwrap();
         }
@@ -68,20 +70,21 @@ pub fn serve(zone: Vec<(String, Record)>) -> SocketAddr {
 }
 
 #[allow(clippy::unwrap_used, reason = "only tests call it")]
-fn answer(zone: &[(String, Record)], question: &[u8]) -> Vec<u8> {
+fn respond(zone: &[(String, Record)], question: &[u8]) -> Vec<u8> {
     let question = Packet::parse(question).unwrap();
-    let mut reply = Packet::new_reply(question.id());
-    reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
-    reply.questions.clone_from(&question.questions);
+    let mut response = Packet::new_reply(question.id());
+    response.set_flags(PacketFlag::RECURSION_AVAILABLE);
+    response.questions.clone_from(&question.questions);
     let query = &question.questions[0];
     let name = query.qname.to_string().to_ascii_lowercase();
+
     let mut known = false;
     for (_, record) in zone.iter().filter(|(owner, _)| *owner == name) {
         known = true;
         let (kind, data) = match record {
             Record::Fail => {
-                *reply.rcode_mut() = RCODE::ServerFailure;
-                return reply.build_bytes_vec().unwrap();
+                *response.rcode_mut() = RCODE::ServerFailure;
+                return response.build_bytes_vec().unwrap();
             }
             Record::Srv(priority, weight, port, target) => {
                 let target = Name::new(target).unwrap();
@@ -93,11 +96,12 @@ fn answer(zone: &[(String, Record)], question: &[u8]) -> Vec<u8> {
             Record::Address(IpAddr::V6(ip)) => (TYPE::AAAA, RData::AAAA(AAAA::from(*ip))),
         };
         if query.qtype == QTYPE::TYPE(kind) {
-            reply.answers.push(ResourceRecord::new(query.qname.clone(), CLASS::IN, 60, data));
+            response.answers.push(ResourceRecord::new(query.qname.clone(), CLASS::IN, 60, data));
         }
     }
+
     if !known {
-        *reply.rcode_mut() = RCODE::NameError;
+        *response.rcode_mut() = RCODE::NameError;
     }
-    reply.build_bytes_vec().unwrap()
+    response.build_bytes_vec().unwrap()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::points::{NAMES, lookup, set, set_all, status, unset};
 
-const MAX_REQUEST_BYTES: u64 = 64 << 10;
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn listen(address: &str) -> io::Result<()> {
@@ -16,7 +16,7 @@ pub(crate) fn listen(address: &str) -> io::Result<()> {
     std::thread::Builder::new().name("failpoints".into()).spawn(move || {
         for socket in listener.incoming().flatten() {
             let serve = || {
-                // A client that went away needs no answer.
+                // A client that went away needs no response.
                 let _ = serve(socket);
             };
             let _ = std::thread::Builder::new().name("failpoints".into()).spawn(serve);
@@ -27,11 +27,12 @@ pub(crate) fn listen(address: &str) -> io::Result<()> {
 
 fn serve(socket: TcpStream) -> io::Result<()> {
     socket.set_read_timeout(Some(READ_TIMEOUT))?;
-    let mut reader = BufReader::new(socket.try_clone()?.take(MAX_REQUEST_BYTES));
+    let mut reader = BufReader::new(socket.try_clone()?.take(REQUEST_BYTES_MAX));
     let mut line = String::new();
     reader.read_line(&mut line)?;
     let mut words = line.split_whitespace();
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+
     let (mut len, mut expects_continue) = (0, false);
     loop {
         let mut header = String::new();
@@ -44,11 +45,13 @@ fn serve(socket: TcpStream) -> io::Result<()> {
         }
         expects_continue |= name.eq_ignore_ascii_case("expect");
     }
+
     if expects_continue {
         (&socket).write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
     }
     let mut body = Vec::new();
     reader.take(len).read_to_end(&mut body)?;
+
     let (code, text) = respond(method, path, &String::from_utf8_lossy(&body));
     let reason = match code {
         200 => "OK",

@@ -118,6 +118,7 @@ fn act(name: &'static str) -> Option<String> {
         }
         action
     };
+
     match action {
         Action::Off => {}
         Action::Print => eprintln!("failpoint print: {name}"),

@@ -36,20 +36,21 @@ impl CertificateInfo {
 
     fn from_parsed(parsed: &X509Certificate<'_>) -> CertificateInfo {
         let names = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
-        let mut facts = CertificateInfo {
+        let mut info = CertificateInfo {
             common_name: names.last().unwrap_or_default().to_owned(),
             serial: strip_leading_zeros(parsed.raw_serial()),
             ..CertificateInfo::default()
         };
+
         let alternatives = parsed.subject_alternative_name().ok().flatten();
         for name in alternatives.iter().flat_map(|names| &names.value.general_names) {
             match name {
-                GeneralName::DNSName(name) => facts.dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => facts.ip_addresses.extend(ip_of(bytes)),
+                GeneralName::DNSName(name) => info.dns_names.push((*name).to_owned()),
+                GeneralName::IPAddress(bytes) => info.ip_addresses.extend(ip_of(bytes)),
                 _ => {}
             }
         }
-        facts
+        info
     }
 
     /// Whether the certificate is valid for an IP address (with or without brackets) or a host name. A `*` matches the
@@ -63,8 +64,8 @@ impl CertificateInfo {
     }
 }
 
-/// Whether a DNS name of a certificate matches a host name. As in Go's library, text that is not a host name, such as
-/// `*.example.com` in a list of allowed names, matches only itself.
+/// Whether a DNS name of a certificate matches a host name. As in Go's library, a string that is not a host name, such
+/// as `*.example.com` in a list of allowed names, matches only itself.
 fn matches(pattern: &str, name: &str) -> bool {
     let bare = name.strip_suffix('.').unwrap_or(name);
     let wildcard = pattern.strip_prefix("*.");
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn hosts_match_addresses_names_and_wildcards() {
-        let facts = CertificateInfo {
+        let info = CertificateInfo {
             ip_addresses: vec!["10.0.0.1".parse().unwrap(), "::1".parse().unwrap()],
             dns_names: ["a.example.com", "*.b.example", "*", "*.*.c", "d."].map(str::to_owned).to_vec(),
             common_name: "cn.example".into(),
@@ -138,14 +139,14 @@ mod tests {
         let valid = "10.0.0.1 ::1 [::1] ::ffff:10.0.0.1 A.example.COM a.example.com. x.b.example \
                      *.B.example * *.*.c d.";
         for good in valid.split(' ') {
-            assert!(facts.is_valid_for(good), "{good}");
+            assert!(info.is_valid_for(good), "{good}");
         }
         for bad in
             "10.0.0.2 b.example x.y.b.example .b.example cn.example  x *.example.com a.example.com.. x.y.c d \
                     -.b.example \u{fc}.b.example ."
                 .split(' ')
         {
-            assert!(!facts.is_valid_for(bad), "{bad}");
+            assert!(!info.is_valid_for(bad), "{bad}");
         }
     }
 }

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version};
 
 use crate::certificate::{check_validity_period, parse};
-use crate::error::refusal;
+use crate::error::chain_error;
 use crate::files::Authorities;
 use crate::names;
 use crate::signature::{Method, verify};
@@ -58,6 +58,8 @@ impl Search<'_> {
     fn extend(&mut self, chain: &[&X509Certificate<'_>]) -> Result<(), CertificateError> {
         let issuer = chain[chain.len() - 1].issuer().as_raw();
         let mut error = CertificateError::UnknownIssuer;
+
+        // A trusted CA ends the chain, so those are tried before the intermediates.
         for authority in self.authorities.with_subject(issuer) {
             let Ok(authority) = parse(authority) else { continue };
             let complete = [chain, &[&authority]].concat();
@@ -70,6 +72,7 @@ impl Search<'_> {
                 Err(other) => error = other,
             }
         }
+
         let intermediates = self.intermediates;
         for other in intermediates.iter().filter(|other| other.subject().as_raw() == issuer) {
             // An intermediate must declare that it is a CA, which only version 3 certificates can do.
@@ -103,6 +106,7 @@ impl Search<'_> {
         if self.signatures_left == 0 || chain.iter().any(is_same) || !may_sign(authority) {
             return Err(unknown);
         }
+
         self.signatures_left -= 1;
         let child = chain[chain.len() - 1];
         let algorithm = &child.signature_algorithm;
@@ -114,11 +118,12 @@ impl Search<'_> {
         if !verify(authority.public_key(), method, child.tbs_certificate.as_ref(), signature) {
             return Err(unknown);
         }
+
         check_usable(authority, self.now)?;
         let length_max =
             authority.basic_constraints().ok().flatten().and_then(|basic| basic.value.path_len_constraint);
         if length_max.is_some_and(|max| chain.len() - 1 > max as usize) {
-            return Err(refusal("x509: too many intermediates for path length constraint"));
+            return Err(chain_error("x509: too many intermediates for path length constraint"));
         }
         Ok(())
     }
@@ -151,6 +156,7 @@ fn check_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), 
         }
         _ => false,
     };
+
     let mut critical = certificate.extensions().iter().filter(|extension| extension.critical);
     if !critical.all(|extension| is_known(extension.parsed_extension())) {
         return Err(CertificateError::UnhandledCriticalExtension);
@@ -172,6 +178,7 @@ fn check_constraints(chain: &[&X509Certificate<'_>], purpose: Purpose) -> Result
         if !allowed {
             return Err(CertificateError::InvalidPurpose);
         }
+
         let rules = certificate.name_constraints().map_err(|_| CertificateError::BadEncoding)?;
         if let Some(rules) = rules {
             chain[..at].iter().try_for_each(|below| names::check(below, rules.value))?;

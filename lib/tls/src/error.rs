@@ -11,7 +11,7 @@ pub enum Error {
     /// A file cannot be read.
     #[error("open {}: {source}", path.display())]
     Open {
-        /// The file.
+        /// The path from the flag.
         path: PathBuf,
         /// The operating system's error.
         source: std::io::Error,
@@ -19,7 +19,7 @@ pub enum Error {
     /// A file has the wrong content.
     #[error("{}: {reason}", path.display())]
     File {
-        /// The file.
+        /// The path from the flag.
         path: PathBuf,
         /// What is wrong with it.
         reason: String,
@@ -62,8 +62,8 @@ pub enum Error {
 /// A verification error that `CertificateError` has no variant for.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refusal(&'static str);
+struct ChainError(&'static str);
 
-pub(crate) fn refusal(reason: &'static str) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(Refusal(reason))))
+pub(crate) fn chain_error(reason: &'static str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(ChainError(reason))))
 }

@@ -1,10 +1,10 @@
-//! Translates handshake errors into the texts of Go's library: users and scripts search logs for those.
+//! Translates handshake errors into the messages of Go's library: users and scripts search logs for those.
 
 use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
-/// The text of a failed handshake.
+/// The message for a failed handshake, as Go's library words it.
 pub fn error_text(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(inner) => tls(inner),

@@ -31,6 +31,7 @@ fn invalid_file(path: &Path, reason: impl ToString) -> Error {
     Error::File { path: path.to_owned(), reason: reason.to_string() }
 }
 
+/// Reads all certificates of a file. The result is never empty.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let (blocks, damage) = pem::intact_blocks(&read(path)?);
     // OpenSSL also writes X509 CERTIFICATE and TRUSTED CERTIFICATE. DER has no label.
@@ -57,6 +58,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
             }
         }
     }
+
     if found.is_empty() {
         let nothing = || "the file contains no certificate in PEM or DER".to_owned();
         return Err(invalid_file(path, damage.unwrap_or_else(nothing)));
@@ -77,6 +79,7 @@ pub(crate) fn key_pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Re
         invalid_file(key, format!("the key of the certificate {} cannot be used: {reason}", cert.display()))
     };
     let own = keys::load(&der, provider.key_provider).map_err(|error| unusable_key(&error))?;
+
     let leaf = parse(&chain[0]).map_err(|error| invalid_file(cert, format!("{error:?}")))?;
     match keys::is_key_pair(&*own, leaf.public_key()) {
         Ok(true) => Ok(CertifiedKey::new(chain, own)),
@@ -146,6 +149,7 @@ pub(crate) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
     if lists.is_empty() {
         return Err(invalid_file(path, "the file contains no certificate revocation list"));
     }
+
     let mut serials = HashSet::new();
     for list in &lists {
         let Ok(([], list)) = CertificateRevocationList::from_der(&list.der) else {

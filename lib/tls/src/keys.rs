@@ -50,6 +50,7 @@ pub(crate) fn load(der: &[u8], provider: &dyn KeyProvider) -> Result<Arc<dyn Sig
     if let Ok(key) = provider.load_private_key(form) {
         return Ok(key);
     }
+
     // `SigningKey` refuses keys that are restricted to RSA-PSS, as Go's library does.
     let rsa = rsa::PrivateKey::from_pkcs1_der(der)
         .or_else(|_| rsa::pkcs1v15::SigningKey::<Sha256>::from_pkcs8_der(der).map(rsa::PrivateKey::from));
@@ -58,6 +59,7 @@ pub(crate) fn load(der: &[u8], provider: &dyn KeyProvider) -> Result<Arc<dyn Sig
     {
         return Ok(Arc::new(Key::Rsa(Arc::new(key))));
     }
+
     match p521::SecretKey::from_pkcs8_der(der).or_else(|_| p521::SecretKey::from_sec1_der(der)) {
         Ok(key) => Ok(Arc::new(Key::P521(Arc::new(key.into())))),
         Err(_) => Err(

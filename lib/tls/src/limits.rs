@@ -62,6 +62,7 @@ impl Limits {
                 unsupported.join(",")
             ));
         }
+
         Ok(Limits {
             tls13_only: lowest == 13,
             tls12_only: highest == 12,
@@ -98,6 +99,7 @@ impl Limits {
     }
 }
 
+/// Returns 12 for TLS 1.2, 13 for TLS 1.3, and 0 if the flag is not set.
 fn parse_version(text: &str) -> Result<u8, String> {
     match text {
         "" => Ok(0),

@@ -4,7 +4,7 @@ use rustls::CertificateError;
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 use x509_parser::prelude::{GeneralName, GeneralSubtree, NameConstraints, X509Certificate};
 
-use crate::error::refusal;
+use crate::error::chain_error;
 
 /// Checks every subject alternative name of a certificate against the constraints of a CA above it.
 pub(crate) fn check(
@@ -17,7 +17,7 @@ pub(crate) fn check(
         let is_permitted = permitted.peek().is_none() || permitted.any(|rule| covers(rule, name, false));
         let is_excluded = of_kind(&rules.excluded_subtrees, name).any(|rule| covers(rule, name, true));
         if !is_comparable(name) || !is_permitted || is_excluded {
-            return Err(refusal(
+            return Err(chain_error(
                 "x509: a root or intermediate certificate is not authorized to sign for this name",
             ));
         }

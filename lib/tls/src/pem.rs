@@ -36,6 +36,7 @@ pub(crate) fn intact_blocks(file: &[u8]) -> (Vec<Block>, Option<String>) {
     if is_der(file) {
         return (vec![Block { label: String::new(), der: file.to_vec(), encrypted: false }], None);
     }
+
     let (mut blocks, mut damage) = (Vec::new(), None);
     for text in text(file).split(BEGIN).skip(1) {
         match block(text) {

@@ -177,6 +177,7 @@ fn verify_ecdsa(key: &SubjectPublicKeyInfo<'_>, hash: Hash, message: &[u8], sign
     if let Some(algorithm) = ring {
         return verify_ring(algorithm, key, message, signature);
     }
+
     let (point, hash) = (&key.subject_public_key.data, hash.of(message));
     if is_p256 {
         use p256::ecdsa::{Signature, VerifyingKey};
@@ -211,6 +212,7 @@ fn verify_rsa(key: &SubjectPublicKeyInfo<'_>, method: Method, message: &[u8], si
         };
         return verify_ring(algorithm, key, message, signature);
     }
+
     // Refuses keys below 1024 bits, as Go's library does.
     let Ok(key) = rsa::PublicKey::from_pkcs1_der(&key.subject_public_key.data) else { return false };
     let verified = match method {

@@ -93,6 +93,7 @@ impl Settings {
             let (cns, hostnames) = (self.allowed_cns.clone(), self.allowed_hostnames.clone());
             return Err(Error::ConflictingAllowedNames { cns, hostnames });
         }
+
         let provider = self.limits.provider();
         let pair = |cert: &PathBuf, key: &PathBuf| match is_set(cert) {
             true => files::key_pair(cert, key, &provider).map(|pair| Some(Arc::new(pair))),
@@ -101,6 +102,7 @@ impl Settings {
         let server_pair = pair(&self.cert_file, &self.key_file)?;
         let client_pair =
             pair(&self.client_cert_file, &self.client_key_file)?.or_else(|| server_pair.clone());
+
         let rules = Rules {
             common_names: self.allowed_cns.clone(),
             hostnames: self.allowed_hostnames.clone(),
@@ -113,6 +115,7 @@ impl Settings {
             true => files::authorities(&self.trusted_ca_file)?,
             false => files::system_authorities(),
         };
+
         let expires =
             server_pair.as_ref().and_then(|server_pair| server_pair.cert.first()).and_then(not_after);
         let server_config = |is_name_hidden| {
@@ -120,6 +123,7 @@ impl Settings {
             server_pair.clone().map(|pair| build(pair).map(Arc::new)).transpose()
         };
         let (server, server_for_hidden_name) = (server_config(false)?, server_config(true)?);
+
         let authorities = (!self.insecure_skip_verify).then_some(authorities);
         let verifier = ServerVerifier { authorities, rules };
         let client = Arc::new(self.client(client_pair, Arc::new(verifier), provider)?);
@@ -144,6 +148,7 @@ impl Settings {
             }
             false => builder.with_no_client_auth(),
         };
+
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(server_pair)));
         config.alpn_protocols.clone_from(&self.alpn);
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -166,6 +171,7 @@ impl Settings {
             }
             None => builder.with_no_client_auth(),
         };
+
         config.alpn_protocols.clone_from(&self.alpn);
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -210,6 +216,7 @@ impl Source {
     /// # Errors
     /// A file is missing or invalid; the error names it.
     pub fn open(settings: Settings) -> Result<Source, Error> {
+        // The stamps come first, so that a file that changes while it is read is noticed by the next check.
         let stamps = settings.stamps();
         let configs = settings.load()?;
         let state =
@@ -239,6 +246,7 @@ impl Source {
         if !changed && !state.force_reload {
             return;
         }
+
         state.stamps = stamps;
         match self.settings.load() {
             Ok(configs) => {

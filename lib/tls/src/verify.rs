@@ -33,7 +33,7 @@ impl Rules {
         leaf: &CertificateInfo,
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), CertificateError> {
-        let is_revoked = |facts: &CertificateInfo| self.revoked.contains(&facts.serial);
+        let is_revoked = |info: &CertificateInfo| self.revoked.contains(&info.serial);
         if is_revoked(leaf) {
             return Err(CertificateError::Revoked);
         }
@@ -44,6 +44,7 @@ impl Rules {
                 return Err(CertificateError::Revoked);
             }
         }
+
         let allowed = if !self.common_names.is_empty() {
             self.common_names.contains(&leaf.common_name)
         } else {
@@ -141,14 +142,15 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let Some(authorities) = &self.authorities else { return Ok(ServerCertVerified::assertion()) };
         chain::check(end_entity, intermediates, authorities, Purpose::Server, now)?;
-        let facts = CertificateInfo::parse(end_entity)?;
-        if !facts.is_valid_for(&server_name.to_str()) {
-            let addresses = facts.ip_addresses.iter().map(ToString::to_string);
-            let presented = facts.dns_names.iter().cloned().chain(addresses).collect();
+
+        let info = CertificateInfo::parse(end_entity)?;
+        if !info.is_valid_for(&server_name.to_str()) {
+            let addresses = info.ip_addresses.iter().map(ToString::to_string);
+            let presented = info.dns_names.iter().cloned().chain(addresses).collect();
             let expected = server_name.to_owned();
             return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
         }
-        self.rules.check(&facts, intermediates)?;
+        self.rules.check(&info, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 

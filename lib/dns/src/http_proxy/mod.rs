@@ -69,7 +69,7 @@ impl HttpProxy {
     /// Awaits a connection to [`HttpProxy::address`], and opens a tunnel to the target if the protocol needs one.
     ///
     /// # Errors
-    /// The proxy is unreachable or refuses. The text names it and its variable.
+    /// The proxy is unreachable or refuses. The message names it and its variable.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         connecting: impl Future<Output = io::Result<S>>,
@@ -96,6 +96,7 @@ impl HttpProxy {
         if !target.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(io::Error::other(format!("{target:?} is not a valid address")));
         }
+
         let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
         if let Some(authorization) = &self.authorization {
             request += &format!("Proxy-Authorization: {authorization}\r\n");
@@ -156,6 +157,7 @@ impl Settings {
             }
             url
         };
+
         let exceptions = Exceptions::parse(&value("NO_PROXY").unwrap_or_default());
         Settings { http: url("HTTP_PROXY"), https: url("HTTPS_PROXY"), exceptions }
     }

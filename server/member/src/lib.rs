@@ -25,15 +25,13 @@ pub mod pace;
 pub mod pool;
 pub mod quarantine;
 pub mod reply;
-mod request_text;
+pub mod request_log;
 pub mod runtime;
 pub mod scope;
 pub mod service;
-pub mod slow;
 mod start;
 pub mod status;
 mod storage;
-mod trace;
 mod turns;
 pub mod upkeep;
 pub mod url;
@@ -46,3 +44,7 @@ pub use start::{history, repair};
 pub mod rescue {
     pub use crate::repair::{Entries, Fetched, Peers, StartupRepair as Rescue, has_run_before};
 }
+
+// The former path of a module that has moved.
+#[doc(hidden)]
+pub use request_log::slow;

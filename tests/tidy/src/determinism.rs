@@ -23,7 +23,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("lib/failpoint/src/http.rs", THREAD, "sets failpoints while others sleep"),
     ("server/member/src/log_value/time.rs", WALL_CLOCK, "timestamps in log lines"),
     ("server/member/src/metrics/", CLOCK, "durations are reported, and decide nothing"),
-    ("server/member/src/trace.rs", WALL_CLOCK, "the id of a trace"),
+    ("server/member/src/request_log/trace.rs", WALL_CLOCK, "the id of a trace"),
     ("lib/objects/src/s3/", CLOCK, "renews credentials"),
     ("lib/objects/src/s3/bucket.rs", THREAD, "drives the connections"),
     ("lib/objects/src/s3/transport.rs", SLEEP, "the timeout of a request"),

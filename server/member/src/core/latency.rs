@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::proposals::Timing;
 use crate::metrics::Stopwatch;
-use crate::trace;
+use crate::request_log::trace;
 
 /// Syncs within this time of each other are recorded as one.
 const SYNC_RESOLUTION: Duration = Duration::from_millis(5);

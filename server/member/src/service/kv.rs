@@ -21,9 +21,10 @@ use crate::apply::{list, quota};
 use crate::core::Handle;
 use crate::metrics::{Metrics, Ops, Stopwatch};
 use crate::reply::{Body, Reply, put_embedded};
+use crate::request_log::{slow, trace};
 use crate::runtime::Runtime;
 use crate::status::{self, Status};
-use crate::{blocking, cold, slow, trace};
+use crate::{blocking, cold};
 
 /// The step of a read trace in which the store is read.
 const READ_STORE: &str = "range keys from the store";

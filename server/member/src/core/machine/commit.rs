@@ -29,9 +29,9 @@ use crate::core::proposals::Waiter;
 use crate::error::Fatal;
 use crate::lease::Lessor;
 use crate::reply::Reply;
+use crate::request_log::{slow, trace};
 use crate::status::{self, Status};
 use crate::upkeep::install::Progress;
-use crate::{slow, trace};
 
 /// A large batch, as after a restart, is published after each such amount of entries, which frees their memory.
 const MAX_UNPUBLISHED_BYTES: usize = 4 << 20;

@@ -21,12 +21,13 @@ use http::{HeaderMap, StatusCode, request};
 use prost::Message;
 use tokio::time::{Instant, Sleep};
 use trilith_member::auth::Caller;
+use trilith_member::blocking;
 use trilith_member::metrics::Stopwatch;
 use trilith_member::pool::Reservation;
 use trilith_member::reply::{Body, Parts, Reply};
+use trilith_member::request_log::slow;
 use trilith_member::scope::Scope;
 use trilith_member::status::{self, Code, Status};
-use trilith_member::{blocking, slow};
 use trilith_process::runtime::Tokio;
 
 use super::account::Account;

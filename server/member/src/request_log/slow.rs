@@ -12,11 +12,12 @@ use trilith_proto::etcdserverpb::{
     DeleteRangeResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 
+use super::text_format;
 use crate::apply::{Applied, command};
+use crate::log_value;
 use crate::metrics::Metrics;
 use crate::reply::{Body, RangeSize};
 use crate::status::Status;
-use crate::{log_value, request_text};
 
 /// A finished unary call.
 #[derive(Debug)]
@@ -77,12 +78,12 @@ impl RequestStats {
         let (request_count, response_count, request) = match method {
             "/etcdserverpb.KV/Range" => {
                 let count = body.map_or(0, |body| range_size(body).count);
-                (0, count as i64, request_text::range(&decode(request)))
+                (0, count as i64, text_format::range(&decode(request)))
             }
-            "/etcdserverpb.KV/Put" => (1, 0, request_text::put(&decode(request))),
+            "/etcdserverpb.KV/Put" => (1, 0, text_format::put(&decode(request))),
             "/etcdserverpb.KV/DeleteRange" => {
                 let deleted = body.map_or(0, |body| decode_body::<DeleteRangeResponse>(body).deleted);
-                (0, deleted, request_text::delete_range(&decode(request)))
+                (0, deleted, text_format::delete_range(&decode(request)))
             }
             "/etcdserverpb.KV/Txn" => return RequestStats::of_txn(&decode(request), body, response_bytes),
             _ => {
@@ -112,7 +113,7 @@ impl RequestStats {
             request_bytes: executed.iter().map(|op| op.encoded_len() as i64).sum(),
             response_count: 0,
             response_bytes,
-            request: body.map(|_| request_text::txn(request)).unwrap_or_default(),
+            request: body.map(|_| text_format::txn(request)).unwrap_or_default(),
         }
     }
 }
@@ -153,7 +154,7 @@ pub(crate) fn range(
     let response = body
         .as_ref()
         .map(|body| format!("range_response_count:{} size:{}", range_size(body).pairs, body.message_len()));
-    let request = request_text::range(request);
+    let request = text_format::range(request);
     log_slow_apply(metrics, (took, expected), "read-only range ", &request, response);
 }
 
@@ -179,13 +180,13 @@ pub(crate) fn read_only_txn(
         });
         format!("responses:<{}> size:{size}", counts.collect::<Vec<_>>().join(" "))
     });
-    let request = request_text::txn(request);
+    let request = text_format::txn(request);
     log_slow_apply(metrics, (took, expected), "read-only txn ", &request, response);
 }
 
 /// Logs and counts an entry that took longer to apply than expected.
 pub(crate) fn entry(metrics: &Metrics, took: Duration, expected: Duration, data: Bytes, outcome: &Applied) {
-    let request = command::decode(data).map(|request| request_text::entry(&request)).unwrap_or_default();
+    let request = command::decode(data).map(|request| text_format::entry(&request)).unwrap_or_default();
     let response = match outcome {
         Applied::Done(body) | Applied::AfterCompaction(body) => {
             body.as_ref().map(|reply| format!("size:{}", reply.message().len()))

@@ -1,0 +1,7 @@
+//! Log lines about slow requests, in etcd's formats. They never contain values or passwords.
+//!
+//! [`slow`] reports that a request took too long, and `trace` which of its steps did.
+
+pub mod slow;
+mod text_format;
+pub(crate) mod trace;

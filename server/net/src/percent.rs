@@ -1,43 +1,18 @@
 //! Percent encoding for gRPC status messages and URLs.
 
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
+
+/// The ASCII characters that gRPC escapes in `grpc-message`. Bytes outside ASCII are always escaped.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
 /// Escapes `%` and all bytes outside printable ASCII.
 pub(crate) fn encode(text: &str) -> String {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    let mut out = String::with_capacity(text.len());
-    for &byte in text.as_bytes() {
-        if (b' '..=b'~').contains(&byte) && byte != b'%' {
-            out.push(byte as char);
-        } else {
-            out.push('%');
-            out.push(HEX[usize::from(byte >> 4)] as char);
-            out.push(HEX[usize::from(byte & 15)] as char);
-        }
-    }
-    out
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 /// Decodes escapes, leaving invalid ones unchanged.
 pub(crate) fn decode(text: &[u8]) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((&first, after)) = rest.split_first() {
-        let hex = after
-            .get(..2)
-            .filter(|_| first == b'%')
-            .and_then(|hex| std::str::from_utf8(hex).ok())
-            .filter(|hex| !hex.starts_with('+'));
-        match hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[2..];
-            }
-            None => {
-                bytes.push(first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_decode(text).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]
@@ -45,9 +20,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_encoded_and_decoded() {
+    fn strings_are_encoded_and_decoded() {
         assert_eq!(encode("etcdserver: no leader"), "etcdserver: no leader");
         assert_eq!(encode("100% \u{e9}\n"), "100%25 %C3%A9%0A");
+        assert_eq!(encode("~\x7f"), "~%7F");
         for (text, decoded) in [
             ("a b", "a b"),
             ("100%25 %C3%A9%0A", "100% \u{e9}\n"),

@@ -1,6 +1,6 @@
 //! Combines what a task writes to a socket in one poll into one system call.
 //!
-//! h2 flushes after every DATA frame of 256 bytes or more. So each such reply would cost a packet, and its trailers
+//! h2 flushes after every DATA frame of 256 bytes or more. So each such response would cost a packet, and its trailers
 //! another. Here a flush only takes effect when the task has nothing more to do. There is no timer.
 
 use std::future::poll_fn;
@@ -95,9 +95,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         if output.is_blocked || output.pending.len() + len > PENDING_BYTES_MAX {
             ready!(output.poll_drain(context))?;
         }
+        // A large write is not copied. All earlier output has been written by now, so the order holds.
         if len > PENDING_BYTES_MAX {
             return Pin::new(&mut output.socket).poll_write_vectored(context, parts);
         }
+
         output.pending.reserve(if output.pending.is_empty() { len.max(PENDING_BYTES_MIN) } else { len });
         parts.iter().for_each(|part| output.pending.extend_from_slice(part));
         Poll::Ready(Ok(len))

@@ -61,6 +61,7 @@ impl Listener {
             let listener = bind_unix(Path::new(&url.address));
             return listener.map(Listener).map_err(|error| named("unix", &url.address, error));
         }
+
         let address = url.bind_address().map_err(|text| io::Error::new(io::ErrorKind::InvalidInput, text))?;
         match bind_tcp(address, reuse_port) {
             Ok(listener) => Ok(Listener(Bound::Tcp(listener))),
@@ -123,6 +124,7 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
             socket
         }
     };
+
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(reuse_port)?;
     // Accepted connections inherit this.
@@ -298,6 +300,7 @@ impl Socket {
             self.stalled = None;
             return outcome;
         }
+
         let until = Instant::now() + write_timeout;
         let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep_until(until)));
         match stalled.as_mut().poll(cx) {

@@ -10,6 +10,7 @@ pub fn all() -> Vec<(&'static str, f64)> {
     let mut found = Vec::new();
     let mut add = |name, value: Option<f64>| found.extend(value.map(|value| (name, value)));
     let limit = |resource| rustix::process::getrlimit(resource).current.map(|limit| limit as f64);
+
     // The directory that is read here has an open descriptor itself.
     let files = std::fs::read_dir("/proc/self/fd").ok().map(|files| files.count().saturating_sub(1) as f64);
     let files_max = limit(Resource::Nofile);
@@ -19,12 +20,14 @@ pub fn all() -> Vec<(&'static str, f64)> {
     add("process_max_fds", files_max);
     // Without a limit Go shows the largest number there is.
     add("process_virtual_memory_max_bytes", Some(limit(Resource::As).unwrap_or(u64::MAX as f64)));
+
     let stat = read("/proc/self/stat");
     let stat = stat.as_deref().map(Stat::parse);
     add("process_cpu_seconds_total", stat.as_ref().and_then(Stat::cpu_seconds));
     add("process_start_time_seconds", stat.as_ref().and_then(Stat::start));
     add("process_virtual_memory_bytes", stat.as_ref().and_then(|stat| stat.field(23)));
     add("process_resident_memory_bytes", crate::memory::resident().map(|bytes| bytes as f64));
+
     let netstat = read("/proc/self/net/netstat");
     let octets = |name| netstat.as_deref().and_then(|text| ip_octets(text, name));
     add("process_network_receive_bytes_total", octets("InOctets"));

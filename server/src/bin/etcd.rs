@@ -64,7 +64,7 @@ const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::IO,
     Signal::POWER,
 ];
-/// Real-time signals with the same difference.
+/// The real-time signals that a Go program ignores as well.
 const IGNORED_REAL_TIME: RangeInclusive<c_int> = 35..=64;
 
 /// Return values for the unwinder: continue, and stop.
@@ -89,10 +89,12 @@ unsafe extern "C" {
 fn main() -> ExitCode {
     let stack_marker = 0u64;
     MAIN_STACK_END.store((&raw const stack_marker).addr(), Ordering::Relaxed);
+
     for number in IGNORED_SIGNALS.map(Signal::as_raw).into_iter().chain(IGNORED_REAL_TIME) {
         // SAFETY: no handler runs, and there are no other threads yet.
         unsafe { libc::signal(number, libc::SIG_IGN) };
     }
+
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
     // SAFETY: the call takes only numbers.
@@ -106,6 +108,7 @@ fn main() -> ExitCode {
         eprintln!("failed to start a thread: {error}");
         return ExitCode::FAILURE;
     }
+
     profiles::set_signals(Signals { set_timer, interrupt });
     match trilith_server::run::main(std::env::args_os().skip(1), std::env::vars_os()) {
         End::Exit(code) => code,
@@ -225,7 +228,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// The layout to request from mimalloc, which frees a block by its address alone.
+/// The layout to request from mimalloc: while memory is tight, a large block gets a mapping of its own. The changed
+/// alignment does not matter later, because mimalloc frees a block by its address alone.
 fn placed(layout: Layout) -> Layout {
     if layout.size() >= LARGE_BLOCK_BYTES && IS_TIGHT.load(Ordering::Relaxed) {
         return layout.align_to(OWN_MAPPING_ALIGN).unwrap_or(layout);

@@ -31,7 +31,7 @@ pub(super) struct LocalState {
 
 /// The hash of another member; None if it did not answer or does not have the revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct PeerHash {
     pub(super) member: u64,
     pub(super) kv_hash: Option<KvHash>,
 }
@@ -45,7 +45,7 @@ pub(super) struct Round<'a> {
     pub(super) before: LocalState,
     /// The leader's state afterwards. It includes everything that the others can have applied when they answered.
     pub(super) after: LocalState,
-    pub(super) answers: &'a [Answer],
+    pub(super) peers: &'a [PeerHash],
 }
 
 /// Why a member counts as corrupt.
@@ -73,36 +73,38 @@ impl fmt::Display for Reason {
 }
 
 /// Returns the members whose data differs from that of a member that starts.
-pub(super) fn at_start(own: &LocalState, answers: &[Answer]) -> Vec<u64> {
+pub(super) fn at_start(own: &LocalState, peers: &[PeerHash]) -> Vec<u64> {
     // Without keys, the others' hashes may be those of a compaction that this member has not applied yet.
-    if own.empty { Vec::new() } else { differing(&own.kv_hash, answers) }
+    if own.empty { Vec::new() } else { differing(&own.kv_hash, peers) }
 }
 
-fn differing(own: &KvHash, answers: &[Answer]) -> Vec<u64> {
+fn differing(own: &KvHash, peers: &[PeerHash]) -> Vec<u64> {
     let differs = |remote: KvHash| own.compacted == remote.compacted && own.hash != remote.hash;
-    answers.iter().filter(|answer| answer.kv_hash.is_some_and(differs)).map(|answer| answer.member).collect()
+    peers.iter().filter(|peer| peer.kv_hash.is_some_and(differs)).map(|peer| peer.member).collect()
 }
 
 /// Returns the corrupt members, with reasons. If hashes differ, the minority is corrupt. Without a majority, the
 /// leader's hash counts as correct.
 pub(super) fn at_revision(round: &Round<'_>) -> Vec<(u64, Reason)> {
-    let Round { own, before, after, answers } = *round;
+    let Round { own, before, after, peers } = *round;
     let comparable = !(before.empty && after.compacted == before.kv_hash.newest);
     let same_state =
         before.kv_hash.newest == after.kv_hash.newest && before.kv_hash.compacted == after.kv_hash.compacted;
     if comparable && same_state && before.kv_hash.hash != after.kv_hash.hash {
         return vec![(own, Reason::Changed)];
     }
-    let differing = match groups(own, &before.kv_hash, answers).majority(answers.len() + 1) {
+
+    let differing = match groups(own, &before.kv_hash, peers).majority(peers.len() + 1) {
         _ if !comparable => Vec::new(),
         Some(majority) => majority.others,
-        None => differing(&before.kv_hash, answers),
+        None => differing(&before.kv_hash, peers),
     };
+
     let mut found = Vec::new();
     if differing.contains(&own) {
         found.push((own, Reason::Differs));
     }
-    for Answer { member, kv_hash } in answers {
+    for PeerHash { member, kv_hash } in peers {
         let Some(remote) = kv_hash else { continue };
         if remote.newest > after.kv_hash.newest {
             found.push((*member, Reason::Newer));
@@ -125,13 +127,13 @@ pub(super) struct Outcome {
 }
 
 /// Compares the hashes that members have stored at a compaction. The minority is corrupt.
-pub(super) fn at_compaction(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> Outcome {
-    let groups = groups(own, kv_hash, answers);
+pub(super) fn at_compaction(own: u64, kv_hash: &KvHash, peers: &[PeerHash]) -> Outcome {
+    let groups = groups(own, kv_hash, peers);
     if groups.0.len() == 1 {
         let compared = groups.0.values().map(Vec::len).sum::<usize>();
-        return Outcome { corrupt: Vec::new(), complete: compared == answers.len() + 1 };
+        return Outcome { corrupt: Vec::new(), complete: compared == peers.len() + 1 };
     }
-    let corrupt = groups.majority(answers.len() + 1).map_or_else(|| vec![0], |majority| majority.others);
+    let corrupt = groups.majority(peers.len() + 1).map_or_else(|| vec![0], |majority| majority.others);
     Outcome { corrupt, complete: true }
 }
 
@@ -144,9 +146,9 @@ struct Majority {
     others: Vec<u64>,
 }
 
-fn groups(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> Groups {
+fn groups(own: u64, kv_hash: &KvHash, peers: &[PeerHash]) -> Groups {
     let mut groups = BTreeMap::from([(kv_hash.hash, vec![own])]);
-    for Answer { member, kv_hash: remote } in answers {
+    for PeerHash { member, kv_hash: remote } in peers {
         if let Some(remote) = remote.filter(|remote| remote.compacted == kv_hash.compacted) {
             groups.entry(remote.hash).or_default().push(*member);
         }
@@ -178,22 +180,22 @@ mod tests {
         LocalState { kv_hash: kv_hash(hash), compacted: 5, empty: false }
     }
 
-    fn reports(member: u64, hash: u32) -> Answer {
-        Answer { member, kv_hash: Some(kv_hash(hash)) }
+    fn reports(member: u64, hash: u32) -> PeerHash {
+        PeerHash { member, kv_hash: Some(kv_hash(hash)) }
     }
 
-    fn silent(member: u64) -> Answer {
-        Answer { member, kv_hash: None }
+    fn silent(member: u64) -> PeerHash {
+        PeerHash { member, kv_hash: None }
     }
 
-    fn with(member: u64, change: impl FnOnce(&mut KvHash)) -> Answer {
+    fn with(member: u64, change: impl FnOnce(&mut KvHash)) -> PeerHash {
         let mut remote = kv_hash(7);
         change(&mut remote);
-        Answer { member, kv_hash: Some(remote) }
+        PeerHash { member, kv_hash: Some(remote) }
     }
 
-    fn round(answers: &[Answer]) -> Vec<(u64, Reason)> {
-        at_revision(&Round { own: LEADER, before: state(7), after: state(7), answers })
+    fn round(peers: &[PeerHash]) -> Vec<(u64, Reason)> {
+        at_revision(&Round { own: LEADER, before: state(7), after: state(7), peers })
     }
 
     #[test]
@@ -213,8 +215,8 @@ mod tests {
         assert_eq!(round(&[reports(2, 7), reports(3, 8)]), [(3, Reason::Differs)]);
         assert_eq!(round(&[reports(2, 8), reports(3, 8)]), [(LEADER, Reason::Differs)]);
         // Two of five agree, which is no majority: the leader's hash counts as correct.
-        let answers = [reports(2, 8), reports(3, 8), reports(4, 9), silent(5)];
-        assert_eq!(round(&answers), [(2, Reason::Differs), (3, Reason::Differs), (4, Reason::Differs)]);
+        let peers = [reports(2, 8), reports(3, 8), reports(4, 9), silent(5)];
+        assert_eq!(round(&peers), [(2, Reason::Differs), (3, Reason::Differs), (4, Reason::Differs)]);
         assert_eq!(round(&[reports(2, 8), silent(3)]), [(2, Reason::Differs)]);
     }
 
@@ -224,7 +226,7 @@ mod tests {
         assert!(round(&[with(2, |remote| remote.newest = 9)]).is_empty());
         assert_eq!(round(&[with(2, |remote| remote.compacted = 6)]), [(2, Reason::CompactedMore)]);
         assert!(round(&[with(2, |remote| *remote = KvHash { hash: 8, compacted: 4, ..*remote })]).is_empty());
-        let changed = Round { own: LEADER, before: state(7), after: state(8), answers: &[reports(2, 7)] };
+        let changed = Round { own: LEADER, before: state(7), after: state(8), peers: &[reports(2, 7)] };
         assert_eq!(at_revision(&changed), [(LEADER, Reason::Changed)]);
         let mut after = state(8);
         after.kv_hash.newest += 1;
@@ -232,15 +234,15 @@ mod tests {
         // The hash that a compaction has stored has the compact revision before it, not the leader's current one.
         let mut kept = state(7);
         kept.compacted = 10;
-        let answers = [with(2, |remote| *remote = KvHash { hash: 9, compacted: 10, ..*remote })];
-        assert!(at_revision(&Round { own: LEADER, before: kept, after: kept, answers: &answers }).is_empty());
+        let peers = [with(2, |remote| *remote = KvHash { hash: 9, compacted: 10, ..*remote })];
+        assert!(at_revision(&Round { own: LEADER, before: kept, after: kept, peers: &peers }).is_empty());
     }
 
     #[test]
     fn without_keys_a_hash_that_a_compaction_kept_is_not_compared() {
         let before = LocalState { empty: true, ..state(7) };
-        let answers = [reports(2, 8), reports(3, 8)];
-        let found = |after| at_revision(&Round { own: LEADER, before, after, answers: &answers });
+        let peers = [reports(2, 8), reports(3, 8)];
+        let found = |after| at_revision(&Round { own: LEADER, before, after, peers: &peers });
         assert!(found(LocalState { compacted: 10, ..before }).is_empty());
         assert!(found(LocalState { compacted: 10, ..state(9) }).is_empty());
         assert_eq!(found(before), [(LEADER, Reason::Differs)]);
@@ -249,8 +251,8 @@ mod tests {
     #[test]
     fn a_compaction_check_blames_members_only_with_a_majority() {
         let own = kv_hash(7);
-        let check = |answers: &[Answer]| {
-            let Outcome { corrupt, complete } = at_compaction(LEADER, &own, answers);
+        let check = |peers: &[PeerHash]| {
+            let Outcome { corrupt, complete } = at_compaction(LEADER, &own, peers);
             (corrupt, complete)
         };
         assert_eq!(check(&[reports(2, 7), reports(3, 7)]), (vec![], true));

@@ -3,7 +3,7 @@
 //! Members compare hashes of their data at a revision, which they fetch from each other's peer ports. There are three
 //! checks: a member that starts compares itself with the others before it serves clients; the leader compares all
 //! members at its newest revision in regular intervals; and it compares the hashes that compactions have stored.
-//! [`decide`] evaluates the answers.
+//! [`decide`] evaluates the hashes.
 //!
 //! If a member differs, the leader logs its id and raises the alarm CORRUPT for it. A starting member that differs
 //! exits instead. A member that does not answer, or that is too far ahead or behind, is never suspected. Hashes are
@@ -34,7 +34,7 @@ use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 use crate::config::Checks;
 use crate::peer::{PeerError, fetch_hash_kv};
-use decide::{Answer, KvHash, LocalState, Round};
+use decide::{KvHash, LocalState, PeerHash, Round};
 pub(crate) use divergence::Monitor;
 
 /// Compares a member that starts with the others, at its newest revision.
@@ -45,11 +45,13 @@ pub async fn check_at_start(handle: &Handle, dialer: &Connector) -> Result<(), S
     let own_id = format!("{:x}", handle.facts().member_id);
     log::info!("local-member-id" = own_id.as_str(), timeout:% = format_duration(handle.request_timeout());
         "starting initial corruption check");
+
     let own =
         local_state(handle).await.map_err(|status| format!("{own_id} failed to fetch hash: {status}"))?;
-    let answers =
+    let peers =
         fetch_peer_hashes(handle, dialer, own.kv_hash.newest).await.map_err(|status| status.to_string())?;
-    let others = decide::at_start(&own, &answers);
+
+    let others = decide::at_start(&own, &peers);
     for member in &others {
         log::error!("local-member-id" = own_id.as_str(), "remote-peer-id":% = format!("{member:x}"),
             revision = own.kv_hash.newest, "local-member-hash" = own.kv_hash.hash;
@@ -58,8 +60,9 @@ pub async fn check_at_start(handle: &Handle, dialer: &Connector) -> Result<(), S
     if !others.is_empty() {
         return Err(format!("{own_id} found data inconsistency with peers"));
     }
+
     log::info!("local-member-id" = own_id.as_str(),
-        compared = answers.iter().filter(|answer| answer.kv_hash.is_some()).count();
+        compared = peers.iter().filter(|peer| peer.kv_hash.is_some()).count();
         "initial corruption checking passed; no corruption");
     Ok(())
 }
@@ -78,6 +81,7 @@ async fn run_periodic_checks(handle: &Handle, dialer: &Connector, every: Duratio
             interval:% = format_duration(every);
             "enabled corruption checking");
     }
+
     let mut ticker = Ticker::every(every);
     while ticker.next().await {
         if !is_leader(handle) {
@@ -148,18 +152,19 @@ fn is_leader(handle: &Handle) -> bool {
 async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status> {
     let own = handle.facts().member_id;
     let before = local_state(handle).await?;
-    let answers = fetch_peer_hashes(handle, dialer, before.kv_hash.newest).await?;
+    let peers = fetch_peer_hashes(handle, dialer, before.kv_hash.newest).await?;
     // After a read point, this member has applied everything that the others can have applied when they answered.
     handle.read_point().await?;
     let after = local_state(handle).await?;
-    let findings = decide::at_revision(&Round { own, before, after, answers: &answers });
-    for (member, reason) in &findings {
+
+    let mismatches = decide::at_revision(&Round { own, before, after, peers: &peers });
+    for (member, reason) in &mismatches {
         log::error!(revision = before.kv_hash.newest, "leader-hash" = before.kv_hash.hash,
             "corrupt-member-id":% = format!("{member:x}");
             "found hash mismatch: {reason}");
         raise_alarm(handle, *member).await?;
     }
-    Ok(answers.iter().filter(|answer| answer.kv_hash.is_some()).count())
+    Ok(peers.iter().filter(|peer| peer.kv_hash.is_some()).count())
 }
 
 /// Compares the members at the newest compaction whose hash all of them have stored. Returns how many compactions it
@@ -169,26 +174,27 @@ async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i6
     let root = handle.root();
     let newer: Vec<i64> =
         root.view().scanning().hashed_compactions().into_iter().filter(|at| at > checked).collect();
+
     for (considered, &revision) in (1..).zip(&newer) {
         let kv_hash = hash_at(root.clone(), revision).await?;
-        let answers = fetch_peer_hashes(handle, dialer, revision).await?;
-        if answers.is_empty() {
+        let peers = fetch_peer_hashes(handle, dialer, revision).await?;
+        if peers.is_empty() {
             break;
         }
 
-        let compared = answers.len() - log_skipped_peers(own, &kv_hash, &answers);
-        let outcome = decide::at_compaction(own, &kv_hash, &answers);
+        let compared = peers.len() - log_skipped_peers(own, &kv_hash, &peers);
+        let outcome = decide::at_compaction(own, &kv_hash, &peers);
         for &member in &outcome.corrupt {
             let unknown =
                 " but cannot identify the corrupted members, so intentionally set the memberID as 0";
             log::error!("leader-id":% = format!("{own:x}"), "leader-revision" = revision,
                 "leader-compact-revision" = kv_hash.compacted, "leader-hash" = kv_hash.hash,
-                hashes:% = by_hash(own, &kv_hash, &answers), "corrupt-member-id":% = format!("{member:x}");
+                hashes:% = by_hash(own, &kv_hash, &peers), "corrupt-member-id":% = format!("{member:x}");
                 "Detected compaction hash mismatch{}", if member == 0 { unknown } else { "" });
             raise_alarm(handle, member).await?;
         }
         if !outcome.complete {
-            log::warn!("number-of-peers-checked" = compared, "number-of-peers" = answers.len(), revision,
+            log::warn!("number-of-peers-checked" = compared, "number-of-peers" = peers.len(), revision,
                 "compactRevision" = kv_hash.compacted;
                 "skipped revision in compaction hash check; was not able to check all peers");
             continue;
@@ -205,10 +211,10 @@ async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i6
 }
 
 /// Logs the peers whose hashes cannot be compared with the leader's, and returns their number.
-fn log_skipped_peers(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> usize {
+fn log_skipped_peers(own: u64, kv_hash: &KvHash, peers: &[PeerHash]) -> usize {
     let mut skipped = 0;
-    for answer in answers {
-        let reason = match answer.kv_hash {
+    for peer in peers {
+        let reason = match peer.kv_hash {
             None => "no response".to_owned(),
             Some(remote) if remote.compacted == kv_hash.compacted => continue,
             Some(remote) => format!(
@@ -216,8 +222,8 @@ fn log_skipped_peers(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> usize {
                 remote.compacted, kv_hash.compacted
             ),
         };
-        log::warn!("number-of-peers" = answers.len(), "leader-id":% = format!("{own:x}"),
-            "peer-id":% = format!("{:x}", answer.member), reason:%;
+        log::warn!("number-of-peers" = peers.len(), "leader-id":% = format!("{own:x}"),
+            "peer-id":% = format!("{:x}", peer.member), reason:%;
             "Skipped peer's hash");
         skipped += 1;
     }
@@ -225,14 +231,14 @@ fn log_skipped_peers(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> usize {
 }
 
 /// Formats each hash with its members, for the log.
-fn by_hash(own: u64, kv_hash: &KvHash, answers: &[Answer]) -> String {
+fn by_hash(own: u64, kv_hash: &KvHash, peers: &[PeerHash]) -> String {
     let mut groups = BTreeMap::from([(kv_hash.hash, format!("{own:x}"))]);
-    for answer in answers {
-        let Some(remote) = answer.kv_hash.filter(|remote| remote.compacted == kv_hash.compacted) else {
+    for peer in peers {
+        let Some(remote) = peer.kv_hash.filter(|remote| remote.compacted == kv_hash.compacted) else {
             continue;
         };
         let group: &mut String = groups.entry(remote.hash).or_default();
-        *group += &format!("{}{:x}", if group.is_empty() { "" } else { " " }, answer.member);
+        *group += &format!("{}{:x}", if group.is_empty() { "" } else { " " }, peer.member);
     }
     groups.iter().map(|(hash, members)| format!("{hash}: {members}")).collect::<Vec<_>>().join(", ")
 }
@@ -271,7 +277,7 @@ async fn fetch_peer_hashes(
     handle: &Handle,
     dialer: &Connector,
     revision: i64,
-) -> Result<Vec<Answer>, Status> {
+) -> Result<Vec<PeerHash>, Status> {
     let (facts, limit) = (handle.facts(), handle.request_timeout());
     let mut requests = JoinSet::new();
     for member in members::list(handle.root().view())? {
@@ -289,12 +295,13 @@ async fn fetch_peer_hashes(
                 compacted: remote.compact_revision,
                 newest: remote.header.revision,
             });
-            Answer { member: id, kv_hash }
+            PeerHash { member: id, kv_hash }
         });
     }
-    let mut answers = requests.join_all().await;
-    answers.sort_unstable_by_key(|answer| answer.member);
-    Ok(answers)
+
+    let mut peers = requests.join_all().await;
+    peers.sort_unstable_by_key(|peer| peer.member);
+    Ok(peers)
 }
 
 fn log_fetch_error(id: u64, revision: i64, error: &PeerError) {

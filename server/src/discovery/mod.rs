@@ -13,7 +13,7 @@ pub use crate::config::discovery::Members;
 pub use registry::{JoinError, join};
 pub use srv::{SrvError, cluster_from_srv};
 
-/// The members as the text of `--initial-cluster`, sorted.
+/// The members as the value of `--initial-cluster`, sorted.
 fn format_cluster(members: &Members) -> String {
     let mut parts: Vec<String> =
         members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}"))).collect();
@@ -21,9 +21,9 @@ fn format_cluster(members: &Members) -> String {
     parts.join(",")
 }
 
-/// The URLs as sorted texts, from which member ids are computed.
-fn texts(urls: &[Url]) -> Vec<String> {
-    let mut texts: Vec<String> = urls.iter().map(url::Url::to_string).collect();
-    texts.sort();
-    texts
+/// The URLs as sorted strings, from which member ids are computed.
+fn sorted_strings(urls: &[Url]) -> Vec<String> {
+    let mut strings: Vec<String> = urls.iter().map(url::Url::to_string).collect();
+    strings.sort();
+    strings
 }

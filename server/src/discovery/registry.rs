@@ -19,7 +19,7 @@ use trilith_net::grpc::client::failover::{Client, Options};
 use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
 
-use super::{Members, format_cluster, texts};
+use super::{Members, format_cluster, sorted_strings};
 use crate::config::discovery::Service;
 use crate::config::parse_cluster;
 
@@ -27,7 +27,7 @@ const PREFIX: &str = "/_etcd/registry";
 /// How many times the pause between retries doubles.
 const DOUBLINGS_MAX: u32 = 8;
 
-/// Why a member cannot join its cluster. The texts are etcd's.
+/// Why a member cannot join its cluster. The messages are etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     /// The token does not exist.
@@ -118,6 +118,7 @@ impl Registrations {
         let mut values: Vec<&str> = self.0.iter().map(|entry| entry.value.as_str()).collect();
         values.truncate(size);
         let members = parse_cluster(&values.join(",")).map_err(|_| JoinError::InvalidUrl)?;
+
         let mut urls: Vec<&Url> = members.iter().flat_map(|(_, urls)| urls).collect();
         let count = urls.len();
         urls.sort();
@@ -137,11 +138,12 @@ impl Registrations {
 /// # Errors
 /// The service refuses this member, or its data about the token is invalid.
 pub async fn join(service: &Service, name: &str, urls: &[Url]) -> Result<Members, JoinError> {
-    let id = ids::member_id(&texts(urls), &service.token, None);
+    let id = ids::member_id(&sorted_strings(urls), &service.token, None);
     let keys = Keys::new(&service.token);
     let own_key = format!("{}/{id:x}", keys.members);
     let mut registry = Registry { client: client(service), service, keys, own_key, failures: 0 };
     let outcome = registry.join(&format_cluster(&vec![(name.to_owned(), urls.to_vec())])).await;
+
     let (token, endpoints) = (service.token.as_str(), service.endpoints.join(","));
     match &outcome {
         Ok(members) => {
@@ -198,8 +200,10 @@ enum ReadError {
 impl Registry<'_> {
     async fn join(&mut self, own: &str) -> Result<Members, JoinError> {
         self.client.sign_in().await.map_err(JoinError::Refused)?;
+        // Fails before this member registers if the token is unknown or the cluster is full.
         self.state().await?;
         self.register(own).await;
+
         loop {
             let mut state = self.state().await?;
             if state.found.0.len() < state.size {
@@ -240,6 +244,7 @@ impl Registry<'_> {
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.parse::<i64>().ok());
         let size = size.filter(|size| *size > 0).ok_or(ReadError::Fatal(JoinError::BadSize))?;
         let size = usize::try_from(size).unwrap_or(usize::MAX);
+
         let (key, range_end) = self.member_range();
         let members_request = pb::RangeRequest { key, range_end, ..Default::default() };
         let response = self
@@ -249,6 +254,8 @@ impl Registry<'_> {
         let mut found = Registrations::default();
         response.kvs.iter().for_each(|kv| found.add(kv));
         let revision = response.header.map_or(0, |header| header.revision);
+
+        // Only the oldest registrations form the cluster. This member's key is, or will be, at this position.
         let before = found.0.iter().position(|entry| entry.key == self.own_key).unwrap_or(found.0.len());
         if before >= size {
             return Err(ReadError::Fatal(JoinError::Full));
@@ -320,6 +327,7 @@ impl Registry<'_> {
         };
         let request =
             pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+
         let mut stream = self.client.open("/etcdserverpb.Watch/Watch", &request).await?;
         while state.found.0.len() < state.size {
             let response: pb::WatchResponse = stream.next().await?.ok_or(WATCH_CANCELED)?;

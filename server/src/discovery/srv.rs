@@ -12,7 +12,7 @@ use super::{Members, format_cluster};
 use crate::config::discovery::Srv;
 use crate::config::parse_cluster;
 
-/// Why the records do not yield a cluster. The texts are etcd's.
+/// Why the records do not yield a cluster. The messages are etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SrvError {
     /// The host in one of this member's own URLs has no address.
@@ -53,6 +53,7 @@ pub fn cluster_from_srv(
         let address = address_of(resolver, host, port).map_err(SrvError::Own)?;
         own.push((address, url));
     }
+
     let mut listed = Vec::new();
     let mut errors = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
@@ -75,6 +76,7 @@ pub fn cluster_from_srv(
         );
         errors.extend(error);
     }
+
     if !errors.is_empty() {
         let error = errors.join("\n");
         log::warn!(error = error.as_str(); "failed to resolve during SRV discovery");
@@ -85,6 +87,7 @@ pub fn cluster_from_srv(
     for node in &listed {
         log::info!(node = node.as_str(); "got bootstrap from DNS for etcd-server");
     }
+
     let members = parse_cluster(&listed.join(",")).map_err(SrvError::Bad)?;
     check(resolver, &members, name, &own)?;
     Ok(members)
@@ -112,6 +115,7 @@ fn service_members(
                 continue;
             }
         };
+
         let mine = own.iter().find(|(own, _)| *own == address).map(|(_, url)| *url);
         match mine {
             Some(url) if url.scheme != scheme => {
@@ -127,6 +131,7 @@ fn service_members(
             }
         }
     }
+
     match last_error {
         Some(error) if found.is_empty() => Err(error),
         _ => Ok(found),
@@ -143,6 +148,7 @@ fn check(
     let Some((_, mine)) = members.iter().find(|(other, _)| other == name) else {
         return Err(SrvError::NotListed(name.to_owned()));
     };
+
     let mut urls: Vec<&Url> = members.iter().flat_map(|(_, urls)| urls).collect();
     let count = urls.len();
     urls.sort();
@@ -150,6 +156,7 @@ fn check(
     if urls.len() < count {
         return Err(SrvError::Bad(format!("initial cluster {} has duplicate url", format_cluster(members))));
     }
+
     let mut listed = Vec::new();
     for url in mine {
         if let Some((host, port)) = url.host_port() {

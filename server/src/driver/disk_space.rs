@@ -24,10 +24,12 @@ pub(crate) async fn monitor(dirs: Vec<PathBuf>) {
             // A disk that hangs stalls only a thread of the blocking pool. On an error, the last state is kept.
             let measured = spawn_blocking(move || space(&path)).await;
             let Some((free, total)) = measured.ok().and_then(Result::ok) else { continue };
+
             let now = is_nearly_full(free, total, *nearly_full);
             if std::mem::replace(nearly_full, now) == now {
                 continue;
             }
+
             let path = dir.display().to_string();
             if now {
                 log::warn!(path = path.as_str(), "free-bytes" = free, "total-bytes" = total;

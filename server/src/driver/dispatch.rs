@@ -119,6 +119,7 @@ async fn report_versions(transport: Transport, handle: Handle) {
     let own = handle.facts().member_id;
     let mut lowest = Some(ETCD_VERSION.to_owned());
     let mut all_same_minor = true;
+
     for member in members.iter().filter(|member| member.id != own) {
         let mut version = None;
         for url in &member.peer_urls {
@@ -130,12 +131,15 @@ async fn report_versions(transport: Transport, handle: Handle) {
                 Err(error) => log::debug!(error:% = error; "failed to fetch a member's version"),
             }
         }
+
+        // One member without a known version makes the lowest version unknown.
         all_same_minor &= version.as_deref().is_some_and(is_own_minor);
         lowest = match (lowest, version) {
             (Some(lowest), Some(version)) => lower(lowest, version),
             _ => None,
         };
     }
+
     // If this event is lost, the core asks again soon.
     let _ = handle.peer_event(PeerEvent::Versions { lowest });
     // A downgrade is complete once all members run its target version. The core knows whether one is in progress.

@@ -103,32 +103,39 @@ pub async fn run(
     let mut timer = std::pin::pin!(sleep_until(start));
     // Set while the shutdown waits for a leadership transfer.
     let mut transfer_deadline = None;
+
     let ended = loop {
         core.step(start.elapsed())?;
         jobs.begin_due(&mut core)?;
+
         let before = Instant::now();
         if core.run_slice()? {
             core.record_slice_time(before.elapsed());
         }
+
         if let Some(outgoing) = core.take_outgoing() {
             send(outgoing);
         }
+
         if core.is_removed() {
             break Ended::Removed;
         }
         if transfer_deadline.is_some_and(|at| !core.is_leader() || start.elapsed() >= at) {
             break Ended::Requested;
         }
+
         let deadline = start + core.deadline();
         if timer.deadline() != deadline {
             timer.as_mut().reset(deadline);
         }
+
         // Back-to-back steps must still let the other tasks of this thread run.
         let has_more = core.has_more_to_apply();
         match has_more {
             true => tokio::task::yield_now().await,
             false => tokio::task::coop::consume_budget().await,
         }
+
         tokio::select! {
             biased;
             () = &mut shutdown, if transfer_deadline.is_none() => match core.hand_over() {
@@ -147,6 +154,7 @@ pub async fn run(
             () = ready(()), if has_more => {}
         }
     };
+
     shut_down(&mut core, jobs.take(JobKind::Checkpoint), start.elapsed()).await?;
     Ok(ended)
 }

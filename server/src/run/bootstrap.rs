@@ -2,7 +2,7 @@
 //!
 //! A member that joins a running cluster learns its id from the others ([`join`]). A member of a new cluster makes
 //! sure that it has not been part of that cluster before, and lost its data ([`check_new`]).
-//! `proto/reference/rafthttp.md` has the rules, peer-J1 to peer-J5 and peer-J7. The error texts are etcd's.
+//! `proto/reference/rafthttp.md` has the rules, peer-J1 to peer-J5 and peer-J7. The error messages are etcd's.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -39,19 +39,23 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
             .to_owned()
     })?;
+
     let resolved = resolve(&config.initial_cluster, &remote).await;
     let member_id = own_id(&config.initial_cluster, &config.member.name, cluster_id, &remote, &resolved)?;
+
     let mut versions = Vec::new();
     for member in remote.iter().filter(|member| member.id != member_id) {
         versions.push(version_of(dialer, member).await);
     }
-    // The answer needs a quorum. Without one, etcd waits for the request timeout and then assumes no downgrade.
+    // This request needs a quorum. Without one, etcd waits for the request timeout and then assumes no downgrade.
     let downgrade = !is_needed_for_quorum(member_id, &remote)
         && peer::fetch_downgrade_enabled(dialer, &others, FETCH_TIMEOUT).await.unwrap_or(false);
     if !is_compatible(&versions, downgrade) {
         return Err("incompatible with current running cluster".to_owned());
     }
+
     check_learners(&remote, config.member.max_learners)?;
+
     let remotes = remote.into_iter().filter(|member| member.id != member_id);
     let remotes = remotes.map(|member| Remote { id: member.id, urls: member.peer_urls });
     Ok((Join { cluster_id, member_id }, remotes.collect()))
@@ -73,6 +77,7 @@ pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(),
     let Some((_, own)) = config.initial_cluster.iter().find(|(name, _)| *name == config.member.name) else {
         return Ok(());
     };
+
     let urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     let id = ids::member_id(&urls, &config.member.initial_cluster_token, None);
     // If no member answers, the cluster is not running, so this member has not been part of it.
@@ -137,6 +142,7 @@ fn own_id(
     if remote.len() != cluster.len() {
         return Err(failed("member count is unequal".to_owned()));
     }
+
     let mut own = None;
     for member in remote {
         let mut last_error = String::new();
@@ -162,6 +168,7 @@ fn own_id(
             )));
         }
     }
+
     // Both lists have the same length, and each remote member has a match. So the id is missing only if two members
     // have the same URLs.
     own.ok_or_else(|| failed(format!("no member of the cluster has the URLs of {name:?}")))
@@ -172,6 +179,7 @@ fn same_urls(a: &[String], b: &[String], resolved: &Resolved) -> Result<(), Stri
     if a.len() != b.len() {
         return Err(format!("len({}) != len({})", quoted(a), quoted(b)));
     }
+
     let addresses = |urls: &[String]| {
         let address = |text: &String| {
             let url = Url::parse(text).map_err(|_| format!("failed to parse {text:?}"))?;
@@ -182,6 +190,7 @@ fn same_urls(a: &[String], b: &[String], resolved: &Resolved) -> Result<(), Stri
         all.sort();
         Ok::<_, String>(all)
     };
+
     for ((a, from_a), (b, from_b)) in addresses(a)?.iter().zip(&addresses(b)?) {
         if a != b {
             return Err(format!("{a:?}(resolved from {from_a:?}) != {b:?}(resolved from {from_b:?})"));

@@ -52,6 +52,7 @@ pub(super) async fn contact_peers(
     if !first_start {
         return Ok(None);
     }
+
     discover_by_service(config).await?;
     if config.member.existing {
         bootstrap::join(config, dialer).await.map(Some)

@@ -48,6 +48,7 @@ pub(super) async fn lock(dir: &Path) -> Result<OwnedFd, String> {
             Err(rustix::io::Errno::WOULDBLOCK) => {}
             Err(error) => return Err(format!("cannot lock data directory {}: {error}", dir.display())),
         }
+
         let path = dir.display().to_string();
         match attempt {
             0 => log::warn!(path = path.as_str();

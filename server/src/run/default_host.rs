@@ -53,6 +53,7 @@ fn source(route: &[u8]) -> Option<IpAddr> {
     if let Some(address) = attribute(attributes, PREFERRED_SOURCE).and_then(ip) {
         return Some(address);
     }
+
     let interface = attribute(attributes, OUTPUT_INTERFACE)?;
     let addresses = dump(GET_ADDRESS, NEW_ADDRESS).ok()?;
     let of_interface =
@@ -71,12 +72,14 @@ fn dump(request: u16, kind: u16) -> Result<Vec<Vec<u8>>, String> {
     let failed = |error: rustix::io::Errno| format!("cannot list the routes of the machine: {error}");
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None);
     let socket = socket.map_err(failed)?;
+
     // The request is a header and four bytes for the address family, where 0 means all families.
     let mut packet = [0; HEADER_BYTES + 4];
     packet[..4].copy_from_slice(&(HEADER_BYTES as u32 + 4).to_ne_bytes());
     packet[4..6].copy_from_slice(&request.to_ne_bytes());
     packet[6..8].copy_from_slice(&DUMP.to_ne_bytes());
     send(&socket, &packet, SendFlags::empty()).map_err(failed)?;
+
     let mut entries = Vec::new();
     let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
     loop {

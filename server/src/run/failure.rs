@@ -5,14 +5,14 @@ use trilith_member::quarantine::Cause;
 
 #[derive(Debug)]
 pub(super) struct Failure {
-    pub(super) text: String,
+    pub(super) message: String,
     /// The member has recorded that it lost entries, so its next start repairs it.
     pub(super) needs_restart: bool,
 }
 
 impl From<String> for Failure {
-    fn from(text: String) -> Failure {
-        Failure { text, needs_restart: false }
+    fn from(message: String) -> Failure {
+        Failure { message, needs_restart: false }
     }
 }
 
@@ -23,6 +23,6 @@ impl From<Fatal> for Failure {
             Fatal::Quarantine(found) => found.cause == Cause::LostEntries && found.marker.exists(),
             _ => false,
         };
-        Failure { text: error.to_string(), needs_restart }
+        Failure { message: error.to_string(), needs_restart }
     }
 }

@@ -61,6 +61,7 @@ fn run(
         eprintln!("etcd: {error}");
         return Err(ExitCode::from(1));
     }
+
     match args.first().and_then(|arg| arg.to_str()) {
         Some("gateway") => return Err(gateway::main(&args[1..])),
         Some("grpc-proxy") => return proxy::run::main(&args[1..]).map(End::Signal),
@@ -70,6 +71,7 @@ fn run(
         }
         _ => {}
     }
+
     let config = match Config::read(args, env, default_host) {
         Ok(config) => config,
         Err(Refusal::Print(text)) => {
@@ -84,18 +86,20 @@ fn run(
             return Err(config_error(&error));
         }
     };
+
     logging::init(&config.logging).map_err(|error| config_error(&error))?;
     config_log::log_config(&config, start::is_first_start(&config));
+
     match start::run_member(config) {
         Ok(signal) => {
             log::info!("closed etcd server");
             Ok(signal.map_or(End::Exit(ExitCode::SUCCESS), End::Signal))
         }
-        Err(Failure { text: error, needs_restart: true }) => {
+        Err(Failure { message: error, needs_restart: true }) => {
             log::warn!(error; "restarting to repair the data directory");
             Ok(End::Restart)
         }
-        Err(Failure { text: error, .. }) => {
+        Err(Failure { message: error, .. }) => {
             log::error!(error; "etcd stopped because of an error");
             Err(ExitCode::from(1))
         }

@@ -54,6 +54,7 @@ impl Ports {
         };
         let (clients, http) = (bind(&config.listen_client_urls)?, bind(&config.web.client_urls)?);
         let monitoring = bind(&config.web.metrics_urls)?;
+
         let (stop, stopped) = Stop::new();
         let ports = Ports {
             clients,
@@ -108,6 +109,7 @@ impl Ports {
                 log::info!(traffic, address = address.as_str(); "{message}");
             }
         }
+
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
@@ -115,6 +117,7 @@ impl Ports {
         let pages =
             Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
+
         let all = max_connections();
         let for_http = if separate_http { (all / HTTP_SHARE_DIVISOR).max(1) } else { 0 };
         // etcd serves a TLS port that also has HTTP with Go's HTTP server, which allows any pings.

@@ -42,6 +42,7 @@ pub(super) async fn serve(
 
     let backup = Backup::start(config, &mut core)?;
     handle.set_peer_uptime(transport.peer_uptime());
+
     let (stop_core, stop_requested) = oneshot::channel::<()>();
     let send = {
         let (transport, handle) = (transport.clone(), handle.clone());
@@ -53,6 +54,7 @@ pub(super) async fn serve(
     });
     let core_task = tokio::task::spawn_local(running);
     let mut core_ended = std::pin::pin!(end_of(core_task, tokio::task::spawn_local(monitor.run())));
+
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
@@ -61,14 +63,16 @@ pub(super) async fn serve(
         let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
         tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
     }
-    let text = |error: io::Error| Failure::from(error.to_string());
+
+    // Clients are served only once the member is ready. Until then, only the monitoring ports respond.
+    let failure = |error: io::Error| Failure::from(error.to_string());
     ports.monitor(&handle);
     let early_signal = tokio::select! {
         ended = &mut core_ended => return early_exit(ended?),
         _ready = handle.ready() => None,
         signal = &mut shutdown => Some(signal),
     };
-    let ([mut clients, http], stop) = ports.serve_clients(config, handle, transport).map_err(text)?;
+    let ([mut clients, http], stop) = ports.serve_clients(config, handle, transport).map_err(failure)?;
     let signal = match early_signal {
         Some(signal) => signal,
         None => {
@@ -83,6 +87,7 @@ pub(super) async fn serve(
             }
         }
     };
+
     log_shutdown(signal);
     stop.send_replace(true);
     let mut served = Ok(());
@@ -90,12 +95,14 @@ pub(super) async fn serve(
         let ended = port.await.map_err(|panic| format!("a client port panicked: {panic}"))?;
         served = served.and(ended);
     }
+
+    // The backup reads its last entries from the running core.
     if let Some(backup) = backup {
         backup.stop().await;
     }
     drop(stop_core);
     match core_ended.await? {
-        Ended::Requested => served.map(|()| Some(signal)).map_err(text),
+        Ended::Requested => served.map(|()| Some(signal)).map_err(failure),
         Ended::Removed => Ok(None),
     }
 }

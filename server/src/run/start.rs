@@ -43,10 +43,12 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> 
         log::warn!("wal-dir" = dir.as_str();
             "discovery token is ignored since cluster already initialized; valid logs are found");
     }
+
     data_dir::create(&config.member.data_dir)?;
     if let Some(dir) = &config.member.wal_dir {
         data_dir::create(dir)?;
     }
+
     if config.member.wal_io == IoChoice::Sync {
         disable_io_uring();
     }
@@ -83,6 +85,7 @@ async fn open_and_serve(
     let reuse_port = config.system.reuse_port;
     let listener = peer::Listener::bind(&config.listen_peer_urls, tls.peer.as_ref(), reuse_port);
     let listener = listener.map_err(|error| error.to_string())?;
+
     // The ports are bound before the directory is locked. So a second process that was started by mistake fails
     // because its addresses are in use, instead of waiting for the lock.
     let lock = tokio::select! {
@@ -91,6 +94,7 @@ async fn open_and_serve(
     };
     // The store stays open until the process ends. A successor that got the directory earlier would fail on its lock.
     std::mem::forget(lock);
+
     // Another process may have created the log while this one waited for the lock.
     let first_start = is_first_start(&config);
     log::info!(
@@ -100,12 +104,14 @@ async fn open_and_serve(
         "first-start" = first_start;
         "opening the data directory"
     );
+
     ports.set_phase(Phase::Joining);
     let joined = tokio::select! {
         joined = cluster::contact_peers(&mut config, &tls.dialer, first_start) => joined?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     let (join, remotes) = joined.unzip();
+
     let (core, handle) = tokio::select! {
         biased;
         opened = Box::pin(repair::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
@@ -118,6 +124,7 @@ async fn open_and_serve(
         "applied-index" = facts.applied;
         "opened the data directory"
     );
+
     ports.set_phase(Phase::Comparing);
     if !first_start && config.initial_corrupt_check {
         tokio::select! {
@@ -125,6 +132,7 @@ async fn open_and_serve(
             signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
         }
     }
+
     let options = peer::Options {
         member_id: facts.member_id,
         cluster_id: facts.cluster_id,
@@ -141,9 +149,11 @@ async fn open_and_serve(
         profiles::enable();
     }
     let exporter = config.tracing.take().map(Exporter::start);
+
     let transport = Transport::start(options, listener, handle.clone());
     transport.add_remotes(remotes.unwrap_or_default());
     let outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)).await;
+
     transport.stop().await;
     if let Some(exporter) = exporter {
         exporter.stop().await;

@@ -47,9 +47,11 @@ impl Ports {
         let check_origin = !config.tls.skip_peer_origin;
         let acceptor = |source| Acceptor::for_peers(source, handshakes.clone(), check_origin);
         let peer = source(&settings, urls)?.map(acceptor);
+
         let is_enabled = config.gates.iter().any(|(gate, _, open)| *gate == "SetMemberLocalAddr" && *open);
         let from = if is_enabled { local_address(config) } else { None };
         let dialer = Connector::new(settings, handshakes).from_address(from);
+        // An unusable file should fail the start, not the first connection to a peer.
         let others = config.initial_cluster.iter().flat_map(|(_, urls)| urls);
         if others.chain(urls).any(Url::is_tls) {
             dialer.check().map_err(|error| error.to_string())?;
@@ -99,6 +101,7 @@ fn effective_settings(
                 "scheme is http or unix while client cert auth is enabled; ignoring client cert auth for this URL");
         }
     }
+
     if !port.auto {
         return Ok(settings);
     }

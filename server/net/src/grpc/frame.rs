@@ -53,7 +53,7 @@ impl Frames {
 
     /// Adds a chunk. Call this only after `take` has returned `None`.
     pub(crate) fn push(&mut self, chunk: Bytes) {
-        debug_assert!(self.chunk.is_empty());
+        debug_assert!(self.chunk.is_empty(), "a chunk is used up before the next one is added");
         self.chunk = chunk;
     }
 
@@ -83,6 +83,7 @@ impl Frames {
 
     /// The next whole message, or `None` when more chunks are needed.
     pub(crate) fn take(&mut self) -> Result<Option<Bytes>, Status> {
+        // Fast path: a frame that lies within the chunk is not copied.
         if self.partial.is_empty() {
             if self.chunk.len() >= HEADER_BYTES {
                 let len = self.check_header(&self.chunk[..HEADER_BYTES])?;
@@ -97,6 +98,8 @@ impl Frames {
             self.fill_to(usize::MAX);
             return Ok(None);
         }
+
+        // An earlier chunk began this frame. Complete its header first, and then its message.
         self.fill_to(HEADER_BYTES);
         if self.partial.len() < HEADER_BYTES {
             return Ok(None);
@@ -106,6 +109,7 @@ impl Frames {
         if self.partial.len() < HEADER_BYTES + len {
             return Ok(None);
         }
+
         let mut frame = std::mem::take(&mut self.partial).freeze();
         self.last_flag = frame[0];
         frame.advance(HEADER_BYTES);
@@ -137,6 +141,7 @@ impl Frames {
                 });
             }
         }
+
         if len > self.limit {
             return Err(Status {
                 code: Code::ResourceExhausted,

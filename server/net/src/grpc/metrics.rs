@@ -151,6 +151,7 @@ impl CallMetrics {
             });
             family(row, metrics.collect())
         };
+
         let handled = row("grpc_server_handled_total");
         let ends = METHODS.iter().enumerate().flat_map(|(number, method)| {
             CODES.iter().enumerate().map(move |(code, name)| {
@@ -160,6 +161,7 @@ impl CallMetrics {
             })
         });
         let only = |name: &str, at: usize| family(row(name), vec![counter(Vec::new(), self.cells.sum(at))]);
+
         let requests = row("etcd_server_client_requests_total");
         let versions = self.versions.iter().enumerate().filter_map(|(at, known)| Some((at, known.get()?)));
         let versions = versions.flat_map(|(at, version)| {
@@ -168,6 +170,7 @@ impl CallMetrics {
                 (count > 0).then(|| counter(labels(requests, &[kind, version]), count))
             })
         });
+
         let mut families = vec![
             by_method("grpc_server_started_total", STARTED),
             by_method("grpc_server_msg_received_total", RECEIVED),

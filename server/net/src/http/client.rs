@@ -180,12 +180,14 @@ impl Connection {
         let connect = |error| RequestError::Connect { url: url.to_owned(), error };
         let proxy = proxy_for_http(&parsed);
         let stream = dialer.dial(&parsed, proxy.as_ref(), limit, stall).await.map_err(connect)?;
+
         let http = |error| RequestError::Http { url: url.to_owned(), error };
         let (sender, driving) = http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
         let driver = tokio::spawn(async move {
             // The pending request reports the error.
             let _ = driving.await;
         });
+
         let host = parsed.host_port().and_then(|_| HeaderValue::from_str(&parsed.address).ok());
         let host = host.unwrap_or(HeaderValue::from_static("localhost"));
         Ok(Connection { url: url.to_owned(), host, proxy, sender, driver })
@@ -203,6 +205,7 @@ impl Connection {
         if let Some(proxy) = &self.proxy {
             proxy.prepare(&mut request).map_err(|error| RequestError::Url(error.to_string()))?;
         }
+
         let http = |error| RequestError::Http { url: self.url.clone(), error };
         self.sender.ready().await.map_err(http)?;
         self.sender.send_request(request).await.map_err(http)
@@ -227,6 +230,7 @@ pub async fn read_response(
 ) -> Result<(Parts, Bytes), RequestError> {
     let (head, mut body) = response.into_parts();
     let max = if head.status.is_success() { max } else { ERROR_BODY_BYTES_MAX };
+
     let mut read = BytesMut::new();
     let http = |error| RequestError::Http { url: url.to_owned(), error };
     while let Some(data) = next_data(&mut body).await.map_err(http)? {
@@ -235,6 +239,7 @@ pub async fn read_response(
         }
         read.extend_from_slice(&data);
     }
+
     if !head.status.is_success() {
         let text = String::from_utf8_lossy(&read).trim_end().to_owned();
         return Err(RequestError::Refused { url: url.to_owned(), code: head.status.as_u16(), text });

@@ -65,7 +65,7 @@ impl PlainHttp for Pages {
 
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)> {
         let plain_handler = Http2Handler::new(self.clone(), stream, options, stop);
-        Box::new(move |request| plain_handler.answer(request))
+        Box::new(move |request| plain_handler.respond(request))
     }
 }
 
@@ -78,8 +78,9 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
         let (head, body) = request.into_parts();
         half_close.tolerate(client.is_short(&head));
         // hyper keeps the space of this future while the connection is idle.
-        async move { Ok::<_, Infallible>(Box::pin(client.answer(head, &mut RequestBody::Http1(body))).await) }
+        async move { Ok::<_, Infallible>(Box::pin(client.respond(head, &mut RequestBody::Http1(body))).await) }
     });
+
     let serving = http1::Builder::new()
         .timer(idle)
         .header_read_timeout(options.idle_timeout)
@@ -87,6 +88,7 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
         .title_case_headers(true)
         .serve_connection(TokioIo::new(HalfClosable(ShortReads(stream), Arc::clone(half_close))), service)
         .with_upgrades();
+
     let mut serving = pin!(serving);
     let ended = tokio::select! {
         ended = &mut serving => Some(ended),
@@ -103,6 +105,8 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
     if let Err(error) = ended {
         log::debug!(error:% = error; "HTTP/1.1 connection ended with an error");
     }
+
+    // After an upgrade, hyper has handed the connection over.
     Box::pin(client.serve_websocket()).await;
 }
 
@@ -120,24 +124,26 @@ impl Http2Handler {
     }
 
     /// Starts a task for a request.
-    fn answer(&self, request: PlainRequest) {
+    fn respond(&self, request: PlainRequest) {
         let PlainRequest { head, body, mut respond, .. } = request;
         let (client, permits) = (self.client.clone(), self.permits.clone());
         tokio::task::spawn_local(async move {
             let only_head = head.method == Method::HEAD;
             let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
             let mut body = RequestBody::Http2(body, len);
-            let answer = async {
+
+            let response = async {
                 // Gateway calls need no permit: a long-lived stream must not block pages.
                 let permit = if client.is_page(&head) { permits.acquire().await.ok() } else { None };
-                (client.answer(head, &mut body).await, permit)
+                (client.respond(head, &mut body).await, permit)
             };
-            let (answer, _permit) = tokio::select! {
-                answer = answer => answer,
+            let (response, _permit) = tokio::select! {
+                response = response => response,
                 _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
             };
+
             // Fails only if the client is gone.
-            let _ = send(respond, answer, body, only_head).await;
+            let _ = send(respond, response, body, only_head).await;
         });
     }
 }
@@ -146,26 +152,29 @@ impl Http2Handler {
 /// which curl reports as a failure.
 async fn send(
     mut respond: SendResponse<Bytes>,
-    answer: Response<ResponseBody>,
+    response: Response<ResponseBody>,
     request: RequestBody,
     only_head: bool,
 ) -> Result<(), ClientGone> {
-    let (mut head, mut body) = answer.into_parts();
+    let (mut head, mut body) = response.into_parts();
     if let Some(length) = body.size_hint().exact() {
         head.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
     }
     if only_head {
         body = ResponseBody::Whole(Bytes::new());
     }
+
     let ends = body.is_end_stream() && request.has_ended();
     let sent = respond.send_response(Response::from_parts(head, ()), ends);
     let mut stream = sent.map_err(|_| ClientGone)?;
     if ends {
         return Ok(());
     }
+
     while let Some(mut part) = poll_fn(|cx| poll_part(&mut stream, &mut body, cx)).await? {
         poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await.map_err(|_| ClientGone)?;
     }
+
     // If the body is too long or too slow, h2 resets the stream anyway.
     let _ = timeout(BODY_TIMEOUT, drain(request)).await;
     stream.send_data(Bytes::new(), true).map_err(|_| ClientGone)

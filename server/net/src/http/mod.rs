@@ -83,6 +83,7 @@ impl Pages {
             }
             _ => self.0.site.page(head, self.0.access.is_some()),
         };
+
         let Some(page) = page else { return error(StatusCode::NOT_FOUND, "404 page not found") };
         // etcd serves metrics for every method.
         if head.method != Method::GET && !path.ends_with("/metrics") {
@@ -120,30 +121,31 @@ impl Client {
     }
 
     /// Handles a request. The caller may discard the unread rest of the body.
-    pub(crate) async fn answer(&self, mut head: Parts, body: &mut RequestBody) -> Response<ResponseBody> {
+    pub(crate) async fn respond(&self, mut head: Parts, body: &mut RequestBody) -> Response<ResponseBody> {
         let shared = &self.pages.0;
         let Some(access) = &shared.access else {
             return self.pages.page(&head).await.map(ResponseBody::from);
         };
-        if let Some(refusal) = access::refuse_host(access, &head, self.secure) {
-            return refusal.map(ResponseBody::from);
+
+        if let Some(response) = access::refuse_host(access, &head, self.secure) {
+            return response.map(ResponseBody::from);
         }
+
         let call = self.gateway.as_ref().zip(json_gateway::path_of(&head));
         if call.is_some() && self.has_common_name && shared.site.authenticates_by_certificate() {
             let text = "CommonName of client sending a request against gateway will be ignored \
                         and not used as expected";
             return error(StatusCode::BAD_REQUEST, text).map(ResponseBody::from);
         }
+
         let mut response = match call {
             _ if head.method == Method::OPTIONS => Response::new(ResponseBody::from(String::new())),
             _ if is_unclean(head.uri.path()) || self.gateway.is_some() && head.uri.path() == "/v3" => {
                 redirect(&head)
             }
             Some((_, path)) if json_gateway::is_websocket(&head) => self.upgrade(path, &mut head),
-            Some((gateway, path)) => gateway.answer(&path, &head, body).await,
-            None => match profiles::page(&head, |name| Query::of(&head).all(name).next().map(str::to_owned))
-                .await
-            {
+            Some((gateway, path)) => gateway.respond(&path, &head, body).await,
+            None => match profiles::page(&head, |name| Query::of(&head).first(name)).await {
                 Some(profile) => profile.map(ResponseBody::Whole),
                 None => self.pages.page(&head).await.map(ResponseBody::from),
             },
@@ -202,10 +204,12 @@ fn redirect(head: &Parts) -> Response<ResponseBody> {
             part => parts.push(part),
         }
     }
+
     let end = if (path.ends_with('/') || path == "/v3") && !parts.is_empty() { "/" } else { "" };
     let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     // Browsers treat a backslash as a slash, so `/\host` would be an open redirect.
     let location = format!("/{}{end}{query}", parts.join("/")).replace('\\', "%5C");
+
     let mut response = Response::new(ResponseBody::from(String::new()));
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     if let Ok(location) = HeaderValue::try_from(location) {

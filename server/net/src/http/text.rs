@@ -36,6 +36,11 @@ impl Query {
         Query(pairs.map(|(name, value)| (decode(name), decode(value))).collect())
     }
 
+    /// The first value of a parameter, which is the one that Go's handlers use.
+    pub(super) fn first(&self, name: &str) -> Option<String> {
+        self.all(name).next().map(str::to_owned)
+    }
+
     /// All values of a parameter.
     pub fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q str> {
         self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())

@@ -94,7 +94,7 @@ impl Gateway {
     }
 
     /// Answers a request for this path.
-    pub(crate) async fn answer(
+    pub(crate) async fn respond(
         &self,
         path: &str,
         head: &Parts,
@@ -102,7 +102,7 @@ impl Gateway {
     ) -> Response<ResponseBody> {
         self.call(path, head, body)
             .await
-            .unwrap_or_else(|status| errors::answer(&status).map(ResponseBody::Whole))
+            .unwrap_or_else(|status| errors::response(&status).map(ResponseBody::Whole))
     }
 
     async fn call(
@@ -127,7 +127,7 @@ impl Gateway {
             requests.send_only(request)?;
             (replies, None)
         };
-        Ok(Responses::new(method, self.memory.clone(), replies, requests).answer().await)
+        Ok(Responses::new(method, self.memory.clone(), replies, requests).respond().await)
     }
 }
 

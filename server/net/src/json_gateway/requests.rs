@@ -65,6 +65,7 @@ impl Reader {
             RequestBody::Http2(..) => self.memory.try_reserve(len).ok_or(status::TOO_MANY_REQUESTS)?,
             _ => self.memory.reserve(len).await,
         };
+
         json.reserve(len.saturating_sub(json.len()));
         loop {
             let progress = self.read_past(json.len() + FREE_BYTES, body, &mut json);

@@ -138,7 +138,7 @@ impl Responses {
 
     /// Builds the response. As in etcd, the headers wait for the first chunk, so an immediate error sets the HTTP
     /// status.
-    pub(super) async fn answer(mut self) -> Response<ResponseBody> {
+    pub(super) async fn respond(mut self) -> Response<ResponseBody> {
         let has_lines = self.method.server_streams;
         match poll_fn(|cx| self.poll_encoded(cx)).await {
             Ok(Some(chunk)) if chunk.ends_value && !has_lines => success(ResponseBody::Whole(chunk.json)),
@@ -150,7 +150,7 @@ impl Responses {
             Err(status) if has_lines => {
                 errors::with_body(&status, error_line(&status)).map(ResponseBody::Whole)
             }
-            Err(status) => errors::answer(&status).map(ResponseBody::Whole),
+            Err(status) => errors::response(&status).map(ResponseBody::Whole),
         }
     }
 

@@ -138,6 +138,7 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     // Makes a member behind the gRPC proxy ignore the name in the proxy's certificate.
     metadata.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
+
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(name) if !RESERVED.contains(&name) => HeaderName::from_bytes(name.as_bytes()).ok(),
@@ -148,6 +149,7 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
             metadata.append(name, value.clone());
         }
     }
+
     if let Some(timeout) = headers.get("grpc-timeout").filter(|timeout| !timeout.is_empty()) {
         let text = String::from_utf8_lossy(timeout.as_bytes());
         let Some(nanoseconds) = nanoseconds(&text) else {

@@ -1,7 +1,12 @@
 //! Gateway calls over a WebSocket (RFC 6455), which etcd offers for clients that cannot stream a request body.
 //!
-//! Each message of the client is a JSON request, and each line of the answer a text message. Browsers cannot set
+//! Each message of the client is a JSON request, and each line of the response a text message. Browsers cannot set
 //! headers here, so the token comes as a subprotocol: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
+//!
+//! The framing is our own, so that a frame is read in chunks and a large one waits until its call has reserved memory.
+//! tungstenite and fastwebsockets buffer a whole frame before they return it, outside any pool. The header codecs of
+//! tungstenite and soketto can be used alone, but they parse a buffer, and filling that takes about as much code as
+//! `read_header`.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -76,6 +81,7 @@ pub(crate) fn accept(
     if head.method != Method::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
+
     let key = head.headers.get(header::SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
     let key_is_valid = STANDARD.decode(key).is_ok_and(|key| key.len() == 16);
     let upgrade = head.extensions.remove::<OnUpgrade>();
@@ -84,6 +90,7 @@ pub(crate) fn accept(
     else {
         return Err(StatusCode::BAD_REQUEST);
     };
+
     let accepted = [key, KEY_SUFFIX.as_bytes()].concat();
     let accepted = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &accepted);
     let accepted = HeaderValue::try_from(STANDARD.encode(accepted)).expect("base64 is a header's value");
@@ -93,10 +100,13 @@ pub(crate) fn accept(
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(header::SEC_WEBSOCKET_ACCEPT, accepted);
+
     let protocols = text(&head.headers, &header::SEC_WEBSOCKET_PROTOCOL);
     if protocols.starts_with("Bearer") {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
+
+    // The call gets no header of the upgrade request but the token.
     let mut call = Request::post("/").body(()).expect("the path is valid").into_parts().0;
     if let Some(token) = token(&head.headers) {
         call.headers.insert(header::AUTHORIZATION, token);
@@ -124,6 +134,7 @@ impl WebSocket {
         let (reader, writer) = tokio::io::split(TokioIo::new(io));
         let (mut reader, writer) = (BufReader::with_capacity(CHUNK_BYTES, reader), Mutex::new(writer));
         let (sender, messages) = mpsc::channel(1);
+
         let mut reading = pin!(async {
             loop {
                 match read_message(&mut reader, &writer, gateway.json_bytes_max, &sender).await {
@@ -133,18 +144,19 @@ impl WebSocket {
                 }
             }
         });
-        let answering = async {
+        let responding = async {
             let mut body = RequestBody::Messages(messages);
-            let answer = gateway.answer(&self.path, &self.head, &mut body).await.into_body();
+            let response = gateway.respond(&self.path, &self.head, &mut body).await.into_body();
             // Unblocks the reader if the call has failed before it took the body.
             drop(body);
-            if let Ok(reason) = write_messages(&writer, answer).await {
+            if let Ok(reason) = write_messages(&writer, response).await {
                 close(&writer, reason).await;
             }
         };
+
         tokio::select! {
             () = &mut reading => return,
-            () = answering => {}
+            () = responding => {}
         }
         // Closing with unread input would reset the connection, and the client could lose the response.
         let _ = timeout(CLOSE_TIMEOUT, reading).await;
@@ -201,6 +213,7 @@ async fn write_frame(
             header.extend_from_slice(&(long as u64).to_be_bytes());
         }
     }
+
     let mut writer = writer.lock().await;
     writer.write_all_buf(&mut Buf::chain(&header[..], payload)).await?;
     writer.flush().await
@@ -257,6 +270,7 @@ async fn read_header(
         127 => reader.read_u64().await.map_err(gone)?,
         short => u64::from(short),
     };
+
     let is_control = first & CLOSE != 0;
     let control_is_valid = length <= CONTROL_BYTES_MAX && first & FINAL != 0;
     if second & MASKED == 0 || is_control && !control_is_valid {

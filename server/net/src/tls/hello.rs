@@ -90,13 +90,13 @@ impl Hello {
             unreachable!("a listener is opened with a certificate");
         };
         let mut connection = ServerConnection::new(config.clone()).map_err(io::Error::other)?;
-        self.answer(&mut connection, &mut socket).await?;
+        self.respond(&mut connection, &mut socket).await?;
 
         // A client that is asked for another key share repeats its hello, with the same name.
         if is_hidden && connection.handshake_kind() == Some(HandshakeKind::FullWithHelloRetryRequest) {
             let mut second = Hello::read(&mut socket).await?;
             second.hide_invalid_name();
-            second.answer(&mut connection, &mut socket).await?;
+            second.respond(&mut connection, &mut socket).await?;
         }
         TlsAcceptor::from(config).accept_with(MovableSocket::Live(socket), |new| *new = connection).await
     }
@@ -112,7 +112,7 @@ impl Hello {
     }
 
     /// Passes the records to rustls, and sends its response, which may be an alert.
-    async fn answer(self, connection: &mut ServerConnection, socket: &mut Socket) -> io::Result<()> {
+    async fn respond(self, connection: &mut ServerConnection, socket: &mut Socket) -> io::Result<()> {
         let (mut unread, mut outcome) = (self.records.as_slice(), Ok(()));
         while outcome.is_ok() && !unread.is_empty() && connection.read_tls(&mut unread)? > 0 {
             outcome = connection.process_new_packets().map(drop);

@@ -127,30 +127,32 @@ impl Acceptor {
         let socket = socket.into();
         let from = Origin(socket.peer_addr().ok()?);
         let socket = socket.park().ok()?;
+
         let shared = self.0.clone();
         let handshake = self.0.handshakes.spawn(async move {
             let mut server_name = String::new();
             let handshake = shared.handshake(socket.adopt()?, from, &mut server_name);
-            let timed_out = |_| Err(Refusal::from(io::Error::from(io::ErrorKind::TimedOut)));
+            let timed_out = |_| Err(Rejection::from(io::Error::from(io::ErrorKind::TimedOut)));
             let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or_else(timed_out);
-            outcome.map_err(|refusal| {
-                shared.log(from, &server_name, &refusal);
-                refusal.error
+            outcome.map_err(|rejection| {
+                shared.log(from, &server_name, &rejection);
+                rejection.error
             })
         });
         let handshake = match handshake {
             Ok(handshake) => handshake,
             Err(error) => {
-                self.0.log(from, "", &Refusal::from(error));
+                self.0.log(from, "", &Rejection::from(error));
                 return None;
             }
         };
+
         self.0.register(handshake.abort_handle());
         match handshake.await {
             Ok(done) => done.and_then(Parked::adopt).ok(),
             Err(_) => {
                 let ended = io::Error::other("too many handshakes in progress; aborted the oldest");
-                self.0.log(from, "", &Refusal::from(ended));
+                self.0.log(from, "", &Rejection::from(ended));
                 None
             }
         }
@@ -171,15 +173,15 @@ impl fmt::Display for Origin {
 }
 
 /// Why an incoming connection is rejected.
-struct Refusal {
+struct Rejection {
     error: io::Error,
     /// The client's certificate, if the handshake got that far.
     certificate: Option<CertificateInfo>,
 }
 
-impl From<io::Error> for Refusal {
-    fn from(error: io::Error) -> Refusal {
-        Refusal { error, certificate: None }
+impl From<io::Error> for Rejection {
+    fn from(error: io::Error) -> Rejection {
+        Rejection { error, certificate: None }
     }
 }
 
@@ -201,38 +203,41 @@ impl AcceptorState {
         mut socket: Socket,
         from: Origin,
         server_name: &mut String,
-    ) -> Result<Parked, Refusal> {
+    ) -> Result<Parked, Rejection> {
         let hello = Hello::read(&mut socket).await?;
         *server_name = hello.server_name();
         let tls = hello.accept(socket, self.source.current(Instant::now())).await?;
+
         let certificate =
             tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(CertificateInfo::parse);
         let certificate = certificate.transpose().map_err(|error| io::Error::other(format!("{error:?}")))?;
+
         // A unix socket has no source address to check.
-        if let (true, Some(facts), Some(from)) = (self.check_origin, &certificate, from.0)
-            && let Err(error) = origin::check(facts, from.ip()).await
+        if let (true, Some(info), Some(from)) = (self.check_origin, &certificate, from.0)
+            && let Err(error) = origin::check(info, from.ip()).await
         {
-            return Err(Refusal { error: io::Error::other(error), certificate });
+            return Err(Rejection { error: io::Error::other(error), certificate });
         }
+
         let certificate = certificate.filter(|_| self.source.settings().client_cert_auth);
-        let common_name = certificate.map(|facts| facts.common_name).filter(|name| !name.is_empty());
+        let common_name = certificate.map(|info| info.common_name).filter(|name| !name.is_empty());
         Ok(Stream::tls(tls.into(), common_name.map(Arc::from)).park()?)
     }
 
     /// Logs a rejected connection. Load balancers and TCP probes close without sending data; as in etcd, they are
     /// logged at debug level.
-    fn log(&self, from: Origin, server_name: &str, refusal: &Refusal) {
-        let level = match refusal.error.kind() {
+    fn log(&self, from: Origin, server_name: &str, rejection: &Rejection) {
+        let level = match rejection.error.kind() {
             io::ErrorKind::UnexpectedEof => log::Level::Debug,
             _ => log::Level::Warn,
         };
-        let (from, error) = (from.to_string(), error_text(&refusal.error));
-        match &refusal.certificate {
-            Some(facts) => {
-                let addresses: Vec<_> = facts.ip_addresses.iter().map(ToString::to_string).collect();
+        let (from, error) = (from.to_string(), error_text(&rejection.error));
+        match &rejection.certificate {
+            Some(info) => {
+                let addresses: Vec<_> = info.ip_addresses.iter().map(ToString::to_string).collect();
                 log::log!(
                     level, "remote-addr" = from.as_str(), "server-name" = server_name,
-                    "ip-addresses":% = List(&addresses), "dns-names":% = List(&facts.dns_names),
+                    "ip-addresses":% = List(&addresses), "dns-names":% = List(&info.dns_names),
                     error = error.as_str();
                     "{}", self.rejection_message
                 );
@@ -318,11 +323,12 @@ impl Connector {
     /// `host`, a name or an IP address with optional brackets.
     ///
     /// # Errors
-    /// The texts match those of Go's TLS library.
+    /// The messages match those of Go's TLS library.
     pub async fn connect(&self, host: &str, socket: impl Into<Socket>) -> io::Result<Stream> {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let name = ServerName::try_from(bare.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+
         let socket = socket.into().park()?;
         let shared = self.state.clone();
         let handshake = self.state.handshakes.spawn(async move {
@@ -334,6 +340,7 @@ impl Connector {
                 .map_err(|error| io::Error::new(error.kind(), error_text(&error)))?;
             Stream::tls(tls.into(), None).park()
         })?;
+
         let _guard = AbortOnDrop(handshake.abort_handle());
         handshake.await.map_err(io::Error::other)??.adopt()
     }

@@ -8,19 +8,20 @@ use trilith_dns::Resolver;
 use trilith_tls::CertificateInfo;
 
 /// Checks a certificate against an address. The error explains the mismatch.
-pub(super) async fn check(facts: &CertificateInfo, from: IpAddr) -> Result<(), String> {
-    let (addresses, names) = (&facts.ip_addresses, &facts.dns_names);
+pub(super) async fn check(info: &CertificateInfo, from: IpAddr) -> Result<(), String> {
+    let (addresses, names) = (&info.ip_addresses, &info.dns_names);
     if addresses.is_empty() && names.is_empty() {
         return Ok(());
     }
     let from = from.to_canonical();
-    if facts.is_valid_for(&from.to_string()) {
+    if info.is_valid_for(&from.to_string()) {
         return Ok(());
     }
     if names.is_empty() {
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
         return Err(format!("x509: certificate is valid for {}, not {from}", addresses.join(", ")));
     }
+
     let own = names.iter().map(|name| name.to_ascii_lowercase()).collect::<Vec<_>>();
     let found = tokio::task::spawn_blocking(move || is_one_of(from, &own, &Resolver::system())).await;
     match found {
@@ -39,6 +40,7 @@ fn is_one_of(from: IpAddr, names: &[String], resolver: &Resolver) -> bool {
     if names.iter().filter(|name| !name.starts_with("*.")).any(has_address) {
         return true;
     }
+
     let fits = |found: &String| {
         names.iter().any(|name| {
             match name.strip_prefix('*').filter(|end| end.starts_with('.') && end.len() > 1) {
@@ -58,25 +60,25 @@ mod tests {
 
     #[tokio::test]
     async fn addresses_and_names() {
-        let facts = |ips: &[&str], names: &[&str]| CertificateInfo {
+        let info = |ips: &[&str], names: &[&str]| CertificateInfo {
             ip_addresses: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
             dns_names: names.iter().map(|name| (*name).to_owned()).collect(),
             ..CertificateInfo::default()
         };
         let ours: IpAddr = "127.0.0.1".parse().unwrap();
         for good in [
-            facts(&[], &[]),
-            facts(&["10.0.0.1", "127.0.0.1"], &[]),
-            facts(&["10.0.0.1"], &["localhost"]),
-            facts(&[], &["localhost", "nowhere.invalid"]),
+            info(&[], &[]),
+            info(&["10.0.0.1", "127.0.0.1"], &[]),
+            info(&["10.0.0.1"], &["localhost"]),
+            info(&[], &["localhost", "nowhere.invalid"]),
         ] {
             assert_eq!(check(&good, ours).await, Ok(()), "{good:?}");
         }
-        check(&facts(&["127.0.0.1"], &[]), "::ffff:127.0.0.1".parse().unwrap()).await.unwrap();
+        check(&info(&["127.0.0.1"], &[]), "::ffff:127.0.0.1".parse().unwrap()).await.unwrap();
         for (bad, error) in [
-            (facts(&["10.0.0.1"], &[]), "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"),
+            (info(&["10.0.0.1"], &[]), "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"),
             (
-                facts(&["10.0.0.1"], &["*.Example", "*."]),
+                info(&["10.0.0.1"], &["*.Example", "*."]),
                 "tls: \"127.0.0.1\" does not match any of DNSNames [\"*.Example\", \"*.\"]",
             ),
         ] {

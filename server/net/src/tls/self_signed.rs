@@ -26,6 +26,7 @@ pub fn self_signed(settings: Settings, dir: &Path, listen: &[Url], years: u32) -
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
+
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if !cert.exists() || !key.exists() {
         let hosts: Vec<&str> = listen.iter().filter_map(Url::host_port).map(|(host, _)| host).collect();
@@ -38,6 +39,7 @@ pub fn self_signed(settings: Settings, dir: &Path, listen: &[Url], years: u32) -
         let (dir, hosts) = (dir.display().to_string(), hosts.join(","));
         log::info!(folder = dir.as_str(), hosts = hosts.as_str(), years; "generated a self-signed certificate");
     }
+
     let (limits, alpn) = (settings.limits, settings.alpn);
     Ok(Settings {
         cert_file: cert,
@@ -53,6 +55,7 @@ fn write(dir: &Path, cert: &Path, key: &Path, (cert_pem, key_pem): (String, Stri
     let failed =
         |path: &Path, error: &dyn std::fmt::Display| format!("cannot create {}: {error}", path.display());
     RealDisk.create_dir_all(dir).map_err(|error| failed(dir, &error))?;
+
     // Write each file atomically, because a later start trusts any file that exists.
     for (path, text, mode) in [(key, key_pem, 0o600), (cert, cert_pem, 0o644)] {
         let new = path.with_extension("new");
@@ -67,6 +70,7 @@ fn write(dir: &Path, cert: &Path, key: &Path, (cert_pem, key_pem): (String, Stri
             })
             .map_err(|error| failed(path, &error))?;
     }
+
     std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| failed(dir, &error))?;
     Ok(())
 }
@@ -75,12 +79,14 @@ fn write(dir: &Path, cert: &Path, key: &Path, (cert_pem, key_pem): (String, Stri
 fn generate(hosts: &[&str], years: u32) -> Result<(String, String), String> {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let key = KeyPair::generate().map_err(|error| error.to_string())?;
+
     let mut params = CertificateParams::new(hosts).map_err(|error| error.to_string())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
     let now = SystemTime::now();
     let end = now.checked_add(YEAR.saturating_mul(years));
     let last = end
@@ -88,6 +94,7 @@ fn generate(hosts: &[&str], years: u32) -> Result<(String, String), String> {
         .ok_or(format!("a validity of {years} years exceeds {YEARS_MAX}"))?;
     params.not_before = now.into();
     params.not_after = last.into();
+
     let cert = params.self_signed(&key).map_err(|error| error.to_string())?;
     Ok((cert.pem(), key.serialize_pem()))
 }

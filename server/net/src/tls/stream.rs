@@ -99,7 +99,7 @@ impl Stream {
         Stream { io: Io::Tls(Box::new(stream)), common_name }
     }
 
-    /// Whether it is encrypted.
+    /// Whether the connection uses TLS. A port may serve clients with and without it.
     pub fn is_tls(&self) -> bool {
         matches!(self.io, Io::Tls(_))
     }

@@ -26,9 +26,11 @@ pub(super) fn line(json: bool, record: &Record<'_>, time: Timestamp) -> String {
     let level = level_name(record.level());
     let file = caller(record.file().unwrap_or("?"));
     let number = record.line().unwrap_or(0);
+
     let mut fields = Fields { spaced: !json, out: String::new(), logger: None };
     // A visitor that only appends to a string never fails.
     let _ = record.key_values().visit(&mut fields);
+
     let mut line = String::with_capacity(256);
     // Writing to a string never fails either.
     if json {
@@ -79,11 +81,13 @@ impl<'kvs> VisitSource<'kvs> for Fields {
             self.logger = Some(value.to_string());
             return Ok(());
         }
+
         if !self.out.is_empty() {
             self.out.push_str(separator(self.spaced));
         }
         push_json_string(&mut self.out, key.as_str());
         self.out.push_str(if self.spaced { ": " } else { ":" });
+
         if let Some(flag) = value.to_bool() {
             let _ = write!(self.out, "{flag}");
         } else if let Some(number) = value.to_u64() {

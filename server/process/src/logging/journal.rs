@@ -45,11 +45,14 @@ impl Journal {
     /// sealed against changes.
     fn send_in_file(&self, message: &[u8]) -> io::Result<()> {
         trilith_disk::OptionalCall::MemfdCreate.check()?;
+
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let mut file = File::from(rustix::fs::memfd_create("log line", flags)?);
         file.write_all(message)?;
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE | SealFlags::SEAL;
         rustix::fs::fcntl_add_seals(&file, seals)?;
+
+        // The descriptor travels in the control data of an empty datagram.
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let descriptors = [file.as_fd()];

@@ -62,12 +62,14 @@ pub fn parse_level(name: &str) -> Option<LevelFilter> {
 pub fn init(options: &Options) -> Result<(), String> {
     zone::read();
     let sinks = outputs::open(options, Path::new(outputs::JOURNAL_SOCKET))?;
+
     let queue = Arc::new(Queue::default());
     let writer_queue = Arc::clone(&queue);
     std::thread::Builder::new()
         .name("log".to_owned())
         .spawn(move || writer_queue.write_all(sinks))
         .map_err(|error| format!("cannot start the thread that writes the log: {error}"))?;
+
     let logger = Logger { json: options.json, queue, sampler: Mutex::default() };
     log::set_boxed_logger(Box::new(logger)).map_err(|error| error.to_string())?;
     log::set_max_level(options.level);
@@ -91,11 +93,13 @@ impl Log for Logger {
         if !self.enabled(record.metadata()) {
             return;
         }
+
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let call_site = (record.file().unwrap_or_default(), record.line().unwrap_or_default());
         if !self.sampler.lock().unwrap_or_else(PoisonError::into_inner).admits(call_site, now.as_secs()) {
             return;
         }
+
         let caller = format::caller(call_site.0);
         self.queue.push(Line {
             level: record.level(),

@@ -28,10 +28,11 @@ pub enum Output {
 /// Parses the items of `--log-outputs` and removes duplicates. If one of them is `/dev/null`, the result is empty.
 ///
 /// # Errors
-/// The outputs cannot be combined. The texts are etcd's.
+/// The outputs cannot be combined. The messages are etcd's.
 pub fn read(mut names: Vec<&str>) -> Result<Vec<Output>, String> {
     names.sort_unstable();
     names.dedup();
+
     if names.len() > 1 && names.contains(&"default") {
         return Err("multi logoutput for \"default\" is not supported yet".to_owned());
     }
@@ -43,6 +44,7 @@ pub fn read(mut names: Vec<&str>) -> Result<Vec<Output>, String> {
             quoted.join(" ")
         ));
     }
+
     if names.contains(&"/dev/null") {
         return Ok(Vec::new());
     }
@@ -89,7 +91,7 @@ impl Sink {
     }
 }
 
-/// The text that Go has for an error of the operating system.
+/// Go's message for an error of the operating system.
 fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()

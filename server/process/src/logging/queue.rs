@@ -56,8 +56,10 @@ impl Queue {
             state.dropped += 1;
             return;
         }
+
         state.bytes += bytes;
         state.lines.push(line);
+
         let writer_is_idle = state.lines.len() == 1 && !state.writing;
         drop(state);
         if writer_is_idle {

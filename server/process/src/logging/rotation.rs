@@ -51,7 +51,7 @@ impl Rotation {
     /// Parses `--log-rotation-config-json`. Zero and negative numbers select the default.
     ///
     /// # Errors
-    /// The JSON is invalid, or the outputs do not contain exactly one file. The texts are etcd's.
+    /// The JSON is invalid, or the outputs do not contain exactly one file. The messages are etcd's.
     pub fn read(json: &str, outputs: &[Output]) -> Result<Rotation, String> {
         let files =
             outputs.iter().filter(|output| !matches!(output, Output::Stderr | Output::Stdout)).count();
@@ -60,6 +60,7 @@ impl Rotation {
                 "--log-outputs requires a single file path when --log-rotate-config-json is defined".into()
             );
         }
+
         let value: Value = serde_json::from_str(json).map_err(|error| {
             let reason = match error.classify() {
                 Category::Eof => "unexpected end of JSON input".to_owned(),
@@ -72,6 +73,7 @@ impl Rotation {
             Value::Null => serde_json::Map::new(),
             other => return Err(mismatch(&other, "value", "embed.logRotationConfig")),
         };
+
         let (mut numbers, mut flags) = ([0; 3], [false; 2]);
         for (name, value) in fields {
             // As in Go's JSON parser, names are not case-sensitive, and unknown ones are ignored.
@@ -85,6 +87,7 @@ impl Rotation {
                 flags[at] = value.as_bool().ok_or_else(|| mismatch(&value, &field(&name), "bool"))?;
             }
         }
+
         let [megabytes, days, backups] = numbers;
         let megabytes = if megabytes == 0 { MEGABYTES_DEFAULT } else { megabytes };
         Ok(Rotation {
@@ -143,6 +146,7 @@ impl RotatingFile {
         if length > max {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+
         let (file, size) = match self.open.take() {
             Some(open) => open,
             None => self.open_existing()?,
@@ -153,6 +157,7 @@ impl RotatingFile {
         } else {
             (file, size)
         };
+
         let written = file.write_all(text);
         self.open = Some((file, size + length));
         written
@@ -176,16 +181,19 @@ impl RotatingFile {
         if !dir.as_os_str().is_empty() {
             fs::DirBuilder::new().recursive(true).mode(0o744).create(dir)?;
         }
+
         let old = fs::metadata(&self.path).ok();
         if old.is_some() {
             fs::rename(&self.path, self.free_name())?;
         }
+
         let mode = old.as_ref().map_or(0o644, |old| old.permissions().mode());
         let file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
         if let Some(old) = old {
             // Only root may change a file's owner. Other users own the old file already.
             let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
         }
+
         self.clean();
         Ok((file, 0))
     }
@@ -241,6 +249,7 @@ fn file_timestamp(time: Timestamp) -> String {
 fn clean(path: &Path, rotation: &Rotation, now: Duration) -> io::Result<()> {
     let (stem, extension) = name_parts(path);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+
     // Old files by time. A file and its compressed form have the same time.
     let mut old: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
@@ -253,6 +262,8 @@ fn clean(path: &Path, rotation: &Rotation, now: Duration) -> io::Result<()> {
             old.entry(time.to_owned()).or_default().push(entry.path());
         }
     }
+
+    // The names sort by time, so the newest files come first.
     let oldest = rotation.max_age.map(|age| file_timestamp(Timestamp::utc(now.saturating_sub(age))));
     for (at, (time, paths)) in old.into_iter().rev().enumerate() {
         let is_surplus = rotation.max_backups.is_some_and(|max| at >= max);
@@ -280,10 +291,12 @@ fn compress(path: &Path) -> io::Result<()> {
     let found = plain.metadata()?;
     let mut target = path.as_os_str().to_owned();
     target.push(GZIP_SUFFIX);
+
     let mode = found.permissions().mode();
     let file = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(target)?;
     // Only root may change a file's owner.
     let _ = fchown(&file, Some(found.uid()), Some(found.gid()));
+
     let mut encoder = GzEncoder::new(file, Compression::default());
     io::copy(&mut plain, &mut encoder)?;
     encoder.finish()?;

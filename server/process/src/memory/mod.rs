@@ -18,24 +18,25 @@ pub use system::{limit, resident};
 
 /// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
 const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
-/// What a burst of large requests can add to the resident set of a small process within a second.
+/// The memory that a burst of large requests can add to the resident set of a small process within a second.
 const BURST_BYTES: u64 = 256 << 20;
-/// A larger process could exhaust `vm.max_map_count` if it mapped each large block by itself.
+/// The largest limit that counts as tight. A larger process could exhaust `vm.max_map_count` if it mapped
+/// each large block by itself.
 const TIGHT_LIMIT_MAX: u64 = 1 << 30;
 /// The memory to assume if the system does not tell.
 const ASSUMED_BYTES: u64 = 1 << 30;
-/// The kernel could evict the program's code, but the process would then crawl.
+/// Room for the program's code. The kernel could evict it, but the process would then crawl.
 const CODE_BYTES: usize = 16 << 20;
 /// The elastic parts are sized for a multiple of the limit divided by this, so that small changes cause no resize.
 const STEPS: usize = 32;
-/// They keep this many steps however little is left, because the member must go on serving.
+/// The elastic parts keep this many steps however little is left, because the member must go on serving.
 const STEPS_MIN: usize = 8;
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
     LazyLock::new(|| watch::Sender::new(LIMIT.load(Ordering::Relaxed)));
 static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
-/// A proxy has no store.
+/// The store, and its budget as a function of the usable memory. Unset in a proxy.
 static STORE: OnceLock<(Reader, BudgetFor)> = OnceLock::new();
 
 /// Returns the store's budget for a usable memory.

@@ -27,11 +27,12 @@ pub(super) struct CpuSamples {
 /// Samples the process for `time`, or until `is_wanted` returns false because the client has disconnected.
 ///
 /// # Errors
-/// The text says why the process cannot be sampled.
+/// The message says why the process cannot be sampled.
 pub(super) fn profile(time: Duration, is_wanted: impl Fn() -> bool) -> Result<CpuSamples, String> {
     let interrupter = Interrupter::take().ok_or("cpu profiling already in use")?;
     let mut unwinder = Unwinder::new().map_err(|error| error.to_string())?;
     interrupter.set_timer(PERIOD).map_err(|error| error.to_string())?;
+
     let (begin, end, mut stacks) = (cpu_nanos(), Instant::now() + time, HashMap::new());
     while let Some(left) = end.checked_duration_since(Instant::now()).filter(|_| is_wanted()) {
         std::thread::sleep(left.min(COLLECT_INTERVAL));
@@ -39,6 +40,7 @@ pub(super) fn profile(time: Duration, is_wanted: impl Fn() -> bool) -> Result<Cp
             *stacks.entry(unwinder.calls(thread)).or_default() += 1;
         }
     }
+
     let samples: i64 = stacks.values().sum();
     Ok(CpuSamples { stacks, period: (cpu_nanos() - begin) / samples.max(1) })
 }

@@ -90,9 +90,11 @@ pub fn allocated(address: usize, bytes: usize, capture: CaptureStack) {
         let mut calls = CallStack { frames: [0; DEPTH_MAX], len: 0 };
         capture(&mut calls);
         let calls = &calls.frames[..calls.len];
+
         // The probability of sampling an allocation of this size: a sample stands for 1 / chance allocations.
         let chance = 1.0 - (-(bytes as f64) / SAMPLE_BYTES).exp();
         let size = [1.0 / chance, bytes as f64 / chance].map(|sum| sum.round() as i64);
+
         let known = table.stacks.get_key_value(calls).map(|(frames, _)| Arc::clone(frames));
         let frames = known.unwrap_or_else(|| match table.stacks.len() {
             ..STACKS_MAX => calls.into(),

@@ -76,6 +76,7 @@ pub fn interrupted(
     if slot.state.compare_exchange(FREE, WRITING, Ordering::Acquire, Ordering::Relaxed).is_err() {
         return;
     }
+
     slot.thread.store(thread.into(), Ordering::Relaxed);
     slot.instruction.store(instruction, Ordering::Relaxed);
     slot.registers.iter().zip(registers).for_each(|(to, register)| to.store(register, Ordering::Relaxed));

@@ -69,7 +69,7 @@ pub fn enable() {
 
 type Page = Response<Bytes>;
 /// An error that is sent instead of a page.
-type Refusal = (StatusCode, Cow<'static, str>);
+type PageError = (StatusCode, Cow<'static, str>);
 
 /// A request for a profile.
 struct ProfileRequest {
@@ -86,10 +86,12 @@ pub async fn page(head: &Parts, parameter: impl Fn(&str) -> Option<String>) -> O
     static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
     let path = head.uri.path().strip_prefix(PREFIX).filter(|_| ENABLED.load(Ordering::Relaxed))?;
     let Some(name) = path.strip_prefix('/') else { return path.is_empty().then(redirect_to_index) };
+
     let addresses = head.uri.query().unwrap_or_default().to_owned();
     let first = |name| parameter(name).filter(|value| !value.is_empty());
     let debug = first("debug").and_then(|debug| debug.parse().ok()).unwrap_or_default();
     let request = ProfileRequest { name: name.to_owned(), seconds: first("seconds"), debug };
+
     // A CPU profile does not wait for its turn: a second one gets an error at once.
     let _permit = if name == "profile" { None } else { ONE_AT_A_TIME.acquire().await.ok() };
     // Closed when the client has disconnected.
@@ -100,12 +102,13 @@ pub async fn page(head: &Parts, parameter: impl Fn(&str) -> Option<String>) -> O
         "symbol" => with_type(TEXT, symbols_at(&addresses)),
         _ => request.profile(|| !waiting.is_closed()).unwrap_or_else(|(status, text)| failure(status, &text)),
     };
+
     let page = tokio::task::spawn_blocking(make).await;
     Some(page.unwrap_or_else(|error| failure(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())))
 }
 
 impl ProfileRequest {
-    fn profile(&self, is_wanted: impl Fn() -> bool) -> Result<Page, Refusal> {
+    fn profile(&self, is_wanted: impl Fn() -> bool) -> Result<Page, PageError> {
         match &*self.name {
             "profile" => self.cpu(is_wanted),
             "heap" => self.heap("inuse_space", is_wanted),
@@ -116,17 +119,19 @@ impl ProfileRequest {
         }
     }
 
-    fn cpu(&self, is_wanted: impl Fn() -> bool) -> Result<Page, Refusal> {
+    fn cpu(&self, is_wanted: impl Fn() -> bool) -> Result<Page, PageError> {
         let seconds = self.seconds.as_ref().and_then(|seconds| seconds.parse::<i64>().ok());
         let seconds = seconds.filter(|seconds| *seconds > 0).map_or(SECONDS_DEFAULT, i64::unsigned_abs);
         if seconds > SECONDS_MAX {
             return Err((StatusCode::BAD_REQUEST, TOO_LONG.into()));
         }
+
         let (started, time) = (unix_nanos(), Duration::from_secs(seconds));
         let sampled = cpu::profile(time, is_wanted).map_err(|error| {
             let text = format!("Could not enable CPU profiling: {error}");
             (StatusCode::INTERNAL_SERVER_ERROR, text.into())
         })?;
+
         let cpu::CpuSamples { stacks, period } = sampled;
         let samples = Samples {
             values: &[("samples", "count"), ("cpu", "nanoseconds")],
@@ -139,7 +144,7 @@ impl ProfileRequest {
         Ok(file(&self.name, samples.encode(&modules, &functions)))
     }
 
-    fn heap(&self, default_value: &'static str, is_wanted: impl Fn() -> bool) -> Result<Page, Refusal> {
+    fn heap(&self, default_value: &'static str, is_wanted: impl Fn() -> bool) -> Result<Page, PageError> {
         let started = unix_nanos();
         let before = match self.delta_duration()? {
             Some(time) => {
@@ -149,6 +154,7 @@ impl ProfileRequest {
             }
             None => HashMap::new(),
         };
+
         let since = |(calls, sums): (Vec<usize>, heap::Sums)| {
             let before = before.get(&calls).copied().unwrap_or_default();
             let sums: Vec<i64> = sums.iter().zip(before).map(|(now, before)| now - before).collect();
@@ -161,10 +167,12 @@ impl ProfileRequest {
             stacks: heap::profile().into_iter().filter_map(since).collect(),
             time: (started, unix_nanos() - started),
         };
+
         let (modules, functions) = functions_of(samples.stacks.iter().flat_map(|(calls, _)| calls));
         if self.debug == 0 {
             return Ok(file(&self.name, samples.encode(&modules, &functions)));
         }
+
         let numbers = |sums: &[i64]| format!("{}: {} [{}: {}]", sums[2], sums[3], sums[0], sums[1]);
         let all = |at| samples.stacks.iter().map(|(_, sums)| sums[at]).sum::<i64>();
         let all = numbers(&[0, 1, 2, 3].map(all));
@@ -173,7 +181,7 @@ impl ProfileRequest {
     }
 
     /// The time for a profile of differences, which the parameter `seconds` requests.
-    fn delta_duration(&self) -> Result<Option<Duration>, Refusal> {
+    fn delta_duration(&self) -> Result<Option<Duration>, PageError> {
         let Some(seconds) = &self.seconds else { return Ok(None) };
         let refuse = |text: &'static str| Err((StatusCode::BAD_REQUEST, text.into()));
         match seconds.parse::<i64>() {
@@ -184,11 +192,12 @@ impl ProfileRequest {
         }
     }
 
-    fn threads(&self) -> Result<Page, Refusal> {
+    fn threads(&self) -> Result<Page, PageError> {
         if self.seconds.is_some() {
             let text = "\"seconds\" parameter is not supported for this profile type";
             return Err((StatusCode::BAD_REQUEST, text.into()));
         }
+
         let threads = threads::all().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.into()))?;
         let (modules, mut functions) = functions_of(threads.iter().flat_map(|thread| &thread.calls));
         let samples = Samples {
@@ -202,6 +211,7 @@ impl ProfileRequest {
             stacks: threads.iter().map(|thread| (with_name(thread, &mut functions), vec![1])).collect(),
             time: (unix_nanos(), 0),
         };
+
         Ok(match self.debug {
             0 => file(&self.name, samples.encode(&modules, &functions)),
             1 => {

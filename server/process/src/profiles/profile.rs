@@ -47,6 +47,8 @@ impl Samples {
             mapping: modules.iter().zip(1..).map(|(module, id)| mapping(module, id, &mut strings)).collect(),
             ..Profile::default()
         };
+
+        // Samples refer to locations, and locations to functions, by ids that begin at 1.
         let (mut location_ids, mut function_ids) = (HashMap::new(), HashMap::new());
         for (calls, values) in &self.stacks {
             let locate = |address: &usize| {
@@ -67,6 +69,7 @@ impl Samples {
             let location_id = calls.iter().map(locate).collect();
             profile.sample.push(Sample { location_id, value: values.clone() });
         }
+
         profile.function = function_ids
             .into_iter()
             .map(|((name, file), id)| {
@@ -121,13 +124,13 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     written.expect("writing to memory does not fail")
 }
 
-/// The string table of a profile: each text with its index.
+/// The string table of a profile: each string with its index.
 #[derive(Default)]
 struct StringTable(HashMap<String, i64>);
 
 impl StringTable {
     fn intern(&mut self, text: &str) -> i64 {
-        // Index 0 is reserved for the empty text.
+        // Index 0 is reserved for the empty string.
         let next = self.0.len() as i64 + 1;
         match text {
             "" => 0,

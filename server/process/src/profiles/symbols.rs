@@ -27,6 +27,7 @@ pub(super) fn look_up(module: &Module, addresses: impl Iterator<Item = usize>, f
     let Ok(bytes) = module.read() else { return };
     let Ok(file) = object::File::parse(&*bytes) else { return };
     let Some(bias) = module.bias(&file) else { return };
+
     let section = |name: &str| file.section_by_name(name).and_then(|section| section.data().ok());
     let load = |id: addr2line::gimli::SectionId| {
         Ok::<_, addr2line::gimli::Error>(EndianSlice::new(
@@ -36,6 +37,7 @@ pub(super) fn look_up(module: &Module, addresses: impl Iterator<Item = usize>, f
     };
     let lines = Dwarf::load(load).and_then(Context::from_dwarf).ok();
     let symbols = file.symbol_map();
+
     for address in addresses {
         let in_file = (address as u64).wrapping_sub(bias);
         let mut functions = lines.as_ref().map(|lines| functions_at(lines, in_file)).unwrap_or_default();

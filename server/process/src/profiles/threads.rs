@@ -26,11 +26,12 @@ pub(super) struct State {
 /// Lists all threads.
 ///
 /// # Errors
-/// The text says why they cannot be listed.
+/// The message says why they cannot be listed.
 pub(super) fn all() -> Result<Vec<State>, String> {
     let interrupter = Interrupter::take().ok_or("a CPU profile is being taken")?;
     let text = |error: std::io::Error| error.to_string();
     let mut unwinder = Unwinder::new().map_err(text)?;
+
     let mut threads = Vec::new();
     for entry in std::fs::read_dir("/proc/self/task").map_err(text)? {
         let dir = entry.map_err(text)?.path();
@@ -40,6 +41,7 @@ pub(super) fn all() -> Result<Vec<State>, String> {
         let (name, state) = parse(&stat);
         threads.push(State { id, name: name.to_owned(), state, calls: Vec::new() });
     }
+
     threads.chunks_mut(THREADS_PER_BATCH).for_each(|batch| add_calls(&interrupter, &mut unwinder, batch));
     Ok(threads)
 }
@@ -60,6 +62,7 @@ fn add_calls(interrupter: &Interrupter, unwinder: &mut Unwinder, threads: &mut [
     // The kernel's threads for io_uring handle no signals.
     let own = threads.iter().filter(|thread| !thread.name.starts_with("iou-"));
     let mut missing = own.filter(|thread| interrupter.interrupt(thread.id).is_ok()).count();
+
     let end = Instant::now() + STACK_TIMEOUT;
     while missing > 0 && Instant::now() < end {
         for copy in interrupter.threads() {

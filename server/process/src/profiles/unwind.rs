@@ -45,6 +45,7 @@ impl Tables {
         let bytes = module.read().ok()?;
         let file = object::File::parse(&*bytes).ok()?;
         let bias = module.bias(&file)?;
+
         let section = |name| {
             let section = file.section_by_name(name)?;
             Some((section.address().wrapping_add(bias), section.data().ok()?.to_vec()))
@@ -75,6 +76,7 @@ impl Unwinder {
     /// Restores the thread's registers as they will be after its innermost call has returned. None at the end of the
     /// stack.
     fn return_from(&mut self, thread: &mut Thread, bottom: u64, interrupted: bool) -> Option<()> {
+        // A return address lies after its call, so the lookup uses the byte before it.
         let at = thread.instruction - u64::from(!interrupted);
         let Tables { bases, index, frames, .. } =
             self.tables.iter().find(|tables| tables.module.code.contains(&at))?;
@@ -82,12 +84,15 @@ impl Unwinder {
         let index = index.parse(bases, size_of::<u64>() as u8).ok()?;
         let frame = index.table()?.fde_for_address(&frames, bases, at, EhFrame::cie_from_offset).ok()?;
         let row = frame.unwind_info_for_address(&frames, bases, &mut self.context, at).ok()?;
+
+        // The canonical frame address is the caller's stack pointer. Saved registers lie at offsets from it.
         let &CfaRule::RegisterAndOffset { register, offset } = row.cfa() else { return None };
         let base = thread.registers.get(usize::from(register.0))?.wrapping_add_signed(offset);
         let saved_at = |offset: i64| {
             let distance = base.wrapping_add_signed(offset).checked_sub(bottom)?;
             thread.stack.get(distance as usize / size_of::<u64>()).copied()
         };
+
         let mut registers = thread.registers;
         for (register, rule) in row.registers() {
             let value = match rule {
@@ -100,6 +105,7 @@ impl Unwinder {
                 *register = value;
             }
         }
+
         registers[STACK_POINTER] = base;
         thread.registers = registers;
         thread.instruction = registers[usize::from(frame.cie().return_address_register().0) % REGISTERS];

@@ -40,6 +40,7 @@ pub(crate) fn start(load: PageLoad) {
     }
 }
 
+/// Starts the task that drives this thread's ring. Without a ring, the returned queue is closed.
 fn spawn_ring() -> UnboundedSender<PageLoad> {
     let (sender, mut loads) = unbounded_channel();
     if USES_IO_URING.load(Ordering::Relaxed)
@@ -49,6 +50,8 @@ fn spawn_ring() -> UnboundedSender<PageLoad> {
             if let Err(error) = drive_ring(&mut loads).await {
                 log::debug!(error:%; "cannot read the database file through io_uring; using threads");
             }
+
+            // Later loads find the queue closed, and go to the threads as well.
             loads.close();
             while let Ok(load) = loads.try_recv() {
                 THREADS.push(load);
@@ -71,6 +74,8 @@ async fn drive_ring(loads: &mut UnboundedReceiver<PageLoad>) -> io::Result<()> {
                 None => return Ok(()),
             },
         }
+
+        // All loads that are ready share one submission.
         while let Ok(load) = loads.try_recv() {
             ring.push(load);
         }

@@ -73,6 +73,7 @@ impl Watches {
         let interval = self.progress_interval + self.progress_interval.mul_f64(jitter as f64 / 10_000.0);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let mut reading = true;
         let mut damaged_since = None;
         loop {
@@ -83,8 +84,9 @@ impl Watches {
                         reading = false;
                         continue;
                     };
+
                     let mut stopwatch = Stopwatch::start();
-                    if let Some(reply) = self.answer(core, &mut stream, request) {
+                    if let Some(reply) = self.handle_request(core, &mut stream, request) {
                         send(outlet.send(reply), &mut stream, Vec::new()).await?;
                     }
                     core.metrics().observe_watch_control(stopwatch.lap());
@@ -98,6 +100,7 @@ impl Watches {
                             continue;
                         }
                     };
+
                     damaged_since = None;
                     self.deliver(core, &mut stream, deliveries, outlet).await?;
                     // A watcher that is catching up is always ready, and would starve other tasks.
@@ -124,6 +127,7 @@ impl Watches {
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
                 return Box::pin(self.send_transfer(core, transfer, outlet)).await;
             }
+
             deliveries.drain(..count);
             deliveries = send(outlet.send_chunk(chunk), stream, deliveries).await?;
         }
@@ -149,17 +153,19 @@ impl Watches {
             let mut stopwatch = Stopwatch::start();
             let replies = match encoder.delivery_within(delivery, root.view().nonblocking(), limit - bytes) {
                 Ok(replies) => replies,
-                // Encoded responses do not wait for the disk.
+                // The responses that are already encoded go out first, instead of waiting for the disk.
                 Err(_) if count > 0 => None,
                 Err(_) => Box::pin(self.encode_cold(core, encoder, deliveries, &root)).await?,
             };
             let Some(replies) = replies else { break };
+
             for reply in replies {
                 blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                 outlet.replies.count(reply.0.len() - HEADER_BYTES);
                 bytes += reply.0.len();
                 frames.push(reply.0);
             }
+
             core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
             count += 1;
             if bytes >= limit.min(CHUNK_BYTES_MAX) {
@@ -177,7 +183,7 @@ impl Watches {
         deliveries: &[Delivery],
         root: &Root,
     ) -> Result<Option<Vec<Reply>>, Status> {
-        // Encoding meets any damage again.
+        // An error is ignored here, because the encoding reads the same pages and reports it.
         let _ = self.hub.load_previous(deliveries, root).await;
         let encode = || async { Ok(self.hub.encode(encoder, &deliveries[0], &core.root()).await?) };
         core.with_repair(encode).await.map_err(read_failed)
@@ -218,7 +224,8 @@ impl Watches {
         Ok(())
     }
 
-    fn answer(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Reply> {
+    /// Creates or cancels a watcher, or requests progress. Returns the response, if one is due at once.
+    fn handle_request(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Reply> {
         match request.request_union? {
             RequestUnion::CreateRequest(create) => {
                 let created = match refusal(core, &create) {

@@ -38,6 +38,7 @@ async fn check_overall(core: &Handle, excluded: &[&str], serializable: bool) -> 
             return Err(format!("ALARM {name}"));
         }
     }
+
     if !serializable && core.facts().leader == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }
@@ -127,6 +128,7 @@ pub(super) fn checks_of(path: &str) -> Option<Checks> {
         "readyz" => ("readyz", READYZ),
         _ => return None,
     };
+
     let Some(one) = one else { return Some(Checks { kind, all, optional: true }) };
     let at = all.iter().position(|check| check.name() == one)?;
     Some(Checks { kind, all: &all[at..=at], optional: false })
@@ -165,6 +167,7 @@ fn list_checks(mut lines: String, healthy: bool, query: &Query) -> Response<Stri
         log::warn!(reason = lines.as_str(), "status-code" = 503; "Health check error");
         return error(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
+
     if query.all("verbose").next().is_none() {
         lines.clear();
     }

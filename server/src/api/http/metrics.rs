@@ -78,11 +78,14 @@ fn add_store(page: &mut Page, core: &Handle) -> Result<(), StoreError> {
     page.one("etcd_debugging_auth_revision", AuthStatus::read(view)?.revision as f64);
     page.one("etcd_debugging_mvcc_compact_revision", view.compact_revision() as f64);
     page.one("etcd_debugging_mvcc_current_revision", view.revision() as f64);
+
     let keys = view.keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
     page.one("etcd_debugging_mvcc_keys_total", keys as f64);
+
     let known = members::list(view)?.into_iter();
     let known = known.map(|member| ([own.clone(), format!("{:x}", member.id)], 1.0));
     page.all("etcd_network_known_peers", known);
+
     let alarms = Alarms::restore(view)?;
     let alarms = alarms.list().map(|raised| {
         let alarm = AlarmType::try_from(raised.alarm);
@@ -99,6 +102,7 @@ fn add_log(page: &mut Page, core: &Handle) {
     page.one("etcd_server_proposals_pending", pending as f64);
     page.one("etcd_disk_wal_write_bytes_total", stats.bytes_written as f64);
     add_syncs(page, &stats.sync_times);
+
     let row = row("etcd_disk_wal_fsync_duration_seconds");
     let micros = |seconds: &f64| (seconds * 1e6).round() as u64;
     let mut counts = vec![0; row.buckets.len() + 1];

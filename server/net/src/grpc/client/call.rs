@@ -27,7 +27,7 @@ const COPY_BYTES_MAX: usize = 4 << 10;
 #[derive(Debug)]
 pub(super) struct Calls {
     pub(super) open: AtomicUsize,
-    /// Calls that were canceled without an answer since the last answer.
+    /// Calls that were canceled before their response headers, since any call last received headers.
     pub(super) abandoned: AtomicUsize,
     pub(super) lost: Status,
     receive_limit: usize,
@@ -111,7 +111,7 @@ impl Sender {
     }
 }
 
-/// Receives the replies of a call.
+/// Receives the responses of a call.
 #[derive(Debug)]
 pub struct Receiver {
     state: State,
@@ -155,7 +155,7 @@ impl Receiver {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Returns the reply of a unary call.
+    /// Returns the response of a unary call.
     pub async fn single<M: Message + Default>(mut self) -> Result<M, Status> {
         let reply = self.next_bytes().await?;
         match (reply, self.next_bytes().await?) {
@@ -205,8 +205,10 @@ impl Receiver {
         let State::Head(response) = &mut self.state else { return Poll::Ready(None) };
         let response = ready!(Pin::new(response).poll(cx));
         self.calls.abandoned.store(0, Relaxed);
+
         let mut headers = None;
         self.state = match response.map(http::Response::into_parts) {
+            // A Trailers-Only response: the call has ended without a message.
             Ok((head, _)) if head.headers.contains_key("grpc-status") => State::ended(head.headers),
             Ok((head, body)) if head.status.is_success() => {
                 headers = Some(head.headers);

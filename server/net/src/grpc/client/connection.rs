@@ -27,7 +27,7 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 /// This many calls can neither fill the connection's window nor, if all are canceled, reach a member's reset limit.
 const CALLS_MAX: usize = 1000;
-/// Limits consecutive calls that are canceled before their answer. A busy server reads them in one burst, and takes
+/// Limits consecutive calls that are canceled before their response. A busy server reads them in one burst, and takes
 /// a larger one for a rapid reset attack.
 const ABANDONED_CALLS_MAX: usize = 1000;
 /// Servers close the connections of clients that ping more often.
@@ -40,9 +40,9 @@ pub struct Settings {
     pub keepalive: Option<Keepalive>,
     /// Largest request message, in bytes.
     pub send_limit: usize,
-    /// Largest reply message, in bytes.
+    /// Largest response message, in bytes.
     pub receive_limit: usize,
-    /// Limits the unread replies of one call.
+    /// Limits the unread responses of one call.
     pub window_bytes: u32,
     /// The status of calls that the connection's failure interrupts.
     pub lost: Status,
@@ -98,6 +98,7 @@ impl Connection {
         let task = tokio::spawn(with_corked(socket, move |socket| {
             drive(socket, started, keepalive, window_bytes, counted)
         }));
+
         let authority = url.filter(|url| url.host_port().is_some()).and_then(|url| url.address.parse().ok());
         Ok(Connection {
             requests: requests.await.map_err(|_| calls.lost.clone())?,
@@ -115,10 +116,12 @@ impl Connection {
         for (name, value) in [(CONTENT_TYPE, "application/grpc"), (TE, "trailers")] {
             metadata.try_insert(name, HeaderValue::from_static(value)).map_err(Status::internal)?;
         }
+
         let mut head = Request::new(());
         *head.method_mut() = Method::POST;
         *head.uri_mut() = uri.path_and_query(path).build().map_err(Status::internal)?;
         *head.headers_mut() = metadata;
+
         match self.requests.clone().send_request(head, false) {
             Ok((response, stream)) => {
                 Ok((Sender::new(stream, self.send_limit), Receiver::new(response, Arc::clone(&self.calls))))
@@ -162,12 +165,13 @@ async fn drive(
         .enable_push(false)
         .initial_window_size(window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        // Neither late replies to canceled calls nor many small unread replies may close the connection.
+        // Neither late responses to canceled calls nor many small unread responses may close the connection.
         .max_local_error_reset_streams(None)
         .data_frame_budget(usize::MAX / 2)
         .handshake(socket)
         .await?;
     drop(started.send(requests));
+
     let Some((keepalive, pings)) = keepalive.zip(connection.ping_pong()) else { return connection.await };
     tokio::select! {
         biased;

@@ -120,6 +120,7 @@ impl Client {
                 },
                 Err(error) => return Err(error),
             };
+
             match &outcome {
                 Err(error) if matches!(error.code, Code::Unavailable | Code::Unauthenticated) => {
                     self.connection = None;
@@ -153,6 +154,7 @@ impl Client {
         if self.connection.is_some() {
             return Ok(());
         }
+
         let mut last = unavailable("no endpoint");
         for _ in 0..self.options.endpoints.len() {
             let endpoint = &self.options.endpoints[self.next % self.options.endpoints.len()];
@@ -161,6 +163,7 @@ impl Client {
                 last = deadline_exceeded();
                 continue;
             };
+
             match connected {
                 Ok(connection) => {
                     self.connection = Some(connection);
@@ -179,6 +182,7 @@ impl Client {
         let (limit, stall) = (self.options.dial_timeout, self.options.request_timeout);
         let proxy = proxy_for_grpc(&url);
         let stream = self.dialer.dial(&url, proxy.as_ref(), limit, stall).await.map_err(unavailable)?;
+
         let keepalive = Keepalive {
             interval: self.options.keepalive_time,
             timeout: self.options.keepalive_timeout,
@@ -188,6 +192,7 @@ impl Client {
             Settings { keepalive: Some(keepalive), receive_limit: RESPONSE_BYTES_MAX, ..Settings::default() };
         let grpc = super::Connection::start(stream, Some(&url), settings).await?;
         let mut connection = Connection { grpc, metadata: HeaderMap::new() };
+
         if let Some((name, password)) = &self.options.user {
             let request = pb::AuthenticateRequest { name: name.clone(), password: password.clone() };
             let response: Result<pb::AuthenticateResponse, Status> =

@@ -101,11 +101,13 @@ pub(super) async fn run<R: Routes>(
         next_worker: Cell::new(0),
         _alive: alive,
     };
+
     let dispatcher = Rc::new(dispatcher);
     for port in ports {
         let port = Port { listener: port.listener.move_to_current_runtime()?, ..port };
         tokio::task::spawn_local(accept(port, Rc::clone(&dispatcher)));
     }
+
     stopped.await;
     drop(dispatcher);
     let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;
@@ -139,6 +141,7 @@ async fn acquire_permit(
 async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
     let mut stopped = std::pin::pin!(dispatcher.stop.wait_owned());
     loop {
+        // The permit comes first, so that clients beyond the limits wait in the listen backlog.
         let next = async {
             let Dispatcher { permits, options, idle, .. } = &*dispatcher;
             let permit = acquire_permit(permits, &options.pools.connections, idle).await;
@@ -148,6 +151,7 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
             accepted = next => accepted,
             () = &mut stopped => return,
         };
+
         let Some(permit) = permit else { return };
         match accepted {
             Ok(socket) => {
@@ -183,6 +187,7 @@ async fn detect_protocol(
         Some(acceptor) => secure(socket, acceptor, plain, idle).await?,
         None => socket.into(),
     };
+
     let mut first = [0; 3];
     let first = idle.wait_for(stream.peek(&mut first)).await?.ok()?;
     // Fewer than three bytes that could still be HTTP/2's preface are left to h2 to judge.
@@ -205,6 +210,7 @@ impl<R: Routes> Dispatcher<R> {
     async fn serve(&self, stream: Stream, speaks_http2: bool, mut permit: ConnectionPermit) {
         let tls_bytes = if stream.is_tls() { TLS_BYTES } else { 0 };
         permit.memory.resize(tls_bytes + if speaks_http2 { HTTP2_BYTES } else { HTTP1_BYTES });
+
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {

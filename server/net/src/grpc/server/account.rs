@@ -27,7 +27,8 @@ const URGENT_CALLS_MAX: usize = 32;
 
 /// The memory that h2 needs for a queued response, beside the message.
 const RESPONSE_OVERHEAD_BYTES: usize = 1 << 10;
-/// One small response is tracked per this many bytes, and stands for those before it.
+/// Tracking a response until it is sent has a cost. So only one small response per this many bytes is tracked, and
+/// it is charged for the untracked ones before it.
 const SAMPLE_BYTES: usize = 32 << 10;
 /// Reads pause while a connection's unsent responses exceed the pool of calls divided by this.
 const UNSENT_DIVISOR: usize = 16;
@@ -59,7 +60,7 @@ pub(super) struct Account {
     urgent_calls: Cell<usize>,
     /// Large messages in progress. They end only if the socket is read.
     transfers: Cell<usize>,
-    /// The connection's shares of two pools. One stalled connection so leaves half of each to the others.
+    /// The connection's shares of two pools. A stalled connection therefore leaves half of each to the others.
     own_requests: OnceCell<Arc<Pool>>,
     own_responses: OnceCell<Arc<Pool>>,
     unsent_bytes: Cell<usize>,
@@ -94,7 +95,9 @@ impl Account {
 
     fn set_bytes(&self, bytes: usize) {
         self.bytes.set(bytes);
+
         let (needed, mut reserved) = (bytes.saturating_sub(FREE_BYTES), self.reserved.borrow_mut());
+        // The reservation grows at once, but shrinks only after two steps, or when the connection is nearly idle.
         if needed > reserved.bytes() || needed + 2 * STEP_BYTES < reserved.bytes() || bytes < FREE_BYTES / 2 {
             reserved.resize(needed.next_multiple_of(STEP_BYTES));
         }
@@ -152,7 +155,7 @@ impl Account {
         resized(&self.own_responses, (self.pools.responses.limit() / 2).min(most))
     }
 
-    /// Counts a small response. If it is to be tracked until it is sent, returns the bytes that it stands for.
+    /// Counts a small response. If it is to be tracked until it is sent, returns the bytes to charge for it.
     pub(super) fn sample(&self, response_bytes: usize) -> Option<usize> {
         self.unsampled_bytes.update(|bytes| bytes + response_bytes + RESPONSE_OVERHEAD_BYTES);
         (self.unsampled_bytes.get() >= SAMPLE_BYTES).then(|| self.unsampled_bytes.take())
@@ -180,6 +183,17 @@ impl Account {
     }
 }
 
+impl Drop for Account {
+    fn drop(&mut self) {
+        // Each charge, transfer and unsent response keeps the account alive, so all of them have ended.
+        assert_eq!(self.bytes.get(), 0, "a closed connection holds no memory");
+        assert_eq!(self.urgent_calls.get(), 0, "a closed connection has no urgent calls");
+        assert_eq!(self.transfers.get(), 0, "a closed connection has no transfers");
+        assert_eq!(self.unsent_bytes.get(), 0, "a closed connection has no unsent responses");
+    }
+}
+
+/// Creates the pool on first use, and sets its limit.
 fn resized(pool: &OnceCell<Arc<Pool>>, limit: usize) -> &Arc<Pool> {
     let pool = pool.get_or_init(|| Pool::new(limit));
     pool.set_limit(limit);

@@ -55,6 +55,7 @@ pub(super) fn find_invalid(frame: &[u8], mut at: usize) -> Option<Range<usize>> 
         if !has_value {
             continue;
         }
+
         // C++ and Python clients write the name as text.
         let is_authority = match index {
             0 => string(frame, &mut at)?.0 == b":authority",
@@ -112,6 +113,7 @@ fn number(bytes: &[u8], at: &mut usize, prefix: u32) -> Option<usize> {
     if value < mask {
         return Some(value);
     }
+
     for shift in [0, 7, 14] {
         let byte = usize::from(*bytes.get(*at)?);
         *at += 1;

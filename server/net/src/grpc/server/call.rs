@@ -37,7 +37,7 @@ use super::delivery::{Delivery, EVICTED, Evicted};
 use super::inflow::Inflow;
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::windows::{Credit, WIDE_BYTES, Windows};
-use super::wire::{self, Refusal};
+use super::wire::{self, InvalidCall};
 use super::{Options, Stop};
 use crate::grpc::flow_control::{poll_send, poll_window};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
@@ -104,7 +104,7 @@ pub struct Requests {
     connection: Rc<Connection>,
     /// The client's address, for the log.
     remote: Option<SocketAddr>,
-    counting: CallRecorder,
+    recorder: CallRecorder,
     call_log: Option<Box<CallLog>>,
 }
 
@@ -116,7 +116,7 @@ impl Requests {
 
     async fn receive(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
         let message = self.inflow.next(may_refuse).await?;
-        Ok(message.inspect(|message| self.counting.received(message.len())))
+        Ok(message.inspect(|message| self.recorder.received(message.len())))
     }
 
     /// Returns the next message, or `None` after the client's half-close. Cancel safe.
@@ -140,13 +140,13 @@ impl Requests {
     }
 
     /// Records a unary call in its trace span, and logs it if it was slow.
-    fn log(&self, request: Bytes, took: Duration, answer: Option<&Body>) {
+    fn log(&self, request: Bytes, took: Duration, response: Option<&Body>) {
         let (remote, slow_call) = (self.remote, self.connection.slow_call);
-        if let Some(method) = self.counting.method() {
-            if let Some(span) = self.counting.span().filter(|_| answer.is_some()) {
+        if let Some(method) = self.recorder.method() {
+            if let Some(span) = self.recorder.span().filter(|_| response.is_some()) {
                 span.add_operation(method, request.clone(), took);
             }
-            slow::Call { method, remote, request, took, expected: slow_call }.log(answer);
+            slow::Call { method, remote, request, took, expected: slow_call }.log(response);
         }
     }
 }
@@ -216,6 +216,7 @@ impl Outgoing {
             };
             return;
         }
+
         let _ = match (self.stream.as_mut(), outcome) {
             (None, Err(status)) => {
                 self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true).map(|_| ())
@@ -232,40 +233,44 @@ impl Outgoing {
 
 /// The reply messages of a streaming call.
 #[derive(Debug)]
-pub struct Replies(Rc<RefCell<Outgoing>>, SendRecorder, Rc<Account>);
+pub struct Replies {
+    outgoing: Rc<RefCell<Outgoing>>,
+    recorder: SendRecorder,
+    account: Rc<Account>,
+}
 
 impl Replies {
     /// Sends the response headers without waiting for the first reply.
     pub fn open(&mut self) -> Result<(), ClientGone> {
-        self.0.borrow_mut().stream().map(|_| ())
+        self.outgoing.borrow_mut().stream().map(|_| ())
     }
 
     /// Hands a reply to h2 as the client's window allows; waits until all of it is handed over.
     pub async fn send(&mut self, reply: Reply) -> Result<(), ClientGone> {
-        self.1.sent(reply.0.len() - HEADER_BYTES);
-        send(&self.0, reply.0).await
+        self.recorder.sent(reply.0.len() - HEADER_BYTES);
+        send(&self.outgoing, reply.0).await
     }
 
     /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
     /// if waiting does not help.
     pub async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
-        if self.0.borrow().delivery.is_some() {
-            return reserve_chunk(&self.0, bytes).await;
+        if self.outgoing.borrow().delivery.is_some() {
+            return reserve_chunk(&self.outgoing, bytes).await;
         }
-        let (delivery, memory) = Delivery::begin(Rc::clone(&self.2), bytes, true).await?;
-        self.0.borrow_mut().delivery = Some(Rc::new(delivery));
+        let (delivery, memory) = Delivery::begin(Rc::clone(&self.account), bytes, true).await?;
+        self.outgoing.borrow_mut().delivery = Some(Rc::new(delivery));
         Ok(memory)
     }
 
     /// Hands the replies of a chunk to h2 at once.
     pub fn send_chunk(&mut self, chunk: Vec<Reply>, memory: Reservation) -> Result<(), ClientGone> {
-        chunk.iter().for_each(|reply| self.1.sent(reply.0.len() - HEADER_BYTES));
-        self.0.borrow_mut().send_chunk(&Vec::from_iter(chunk.into_iter().map(|reply| reply.0)), memory)
+        chunk.iter().for_each(|reply| self.recorder.sent(reply.0.len() - HEADER_BYTES));
+        self.outgoing.borrow_mut().send_chunk(&Vec::from_iter(chunk.into_iter().map(|reply| reply.0)), memory)
     }
 
     /// Like [`Replies::open`], with another server's headers.
     pub fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
-        let outgoing = &mut *self.0.borrow_mut();
+        let outgoing = &mut *self.outgoing.borrow_mut();
         let stream = outgoing.respond.send_response(wire::relayed(headers), false);
         outgoing.stream = Some(stream.map_err(|_| ClientGone)?);
         Ok(())
@@ -273,12 +278,12 @@ impl Replies {
 
     /// Records a message that is sent with [`Replies::send_part`] in the metrics.
     pub fn count(&self, message_bytes: usize) {
-        self.1.sent(message_bytes);
+        self.recorder.sent(message_bytes);
     }
 
     /// Like [`Replies::send`], for a part of a frame.
     pub async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
-        send(&self.0, part).await
+        send(&self.outgoing, part).await
     }
 
     /// Reserves up to `wanted` bytes of the client's window for the next part.
@@ -287,12 +292,12 @@ impl Replies {
         wanted: usize,
         cx: &mut Context<'_>,
     ) -> Poll<Result<usize, ClientGone>> {
-        poll_window(self.0.borrow_mut().stream()?, wanted, cx).map_err(|_| ClientGone)
+        poll_window(self.outgoing.borrow_mut().stream()?, wanted, cx).map_err(|_| ClientGone)
     }
 
     /// Sends another server's trailers when the handler returns, instead of the handler's status.
     pub fn end_with(&mut self, trailers: HeaderMap) {
-        self.0.borrow_mut().trailers = Some(trailers);
+        self.outgoing.borrow_mut().trailers = Some(trailers);
     }
 }
 
@@ -314,13 +319,14 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
     if sent.await.is_err() {
         return;
     }
+
     outgoing.borrow_mut().finish(outcome);
     let Some(delivery) = outgoing.borrow_mut().delivery.take() else { return };
     let Some(mut stream) = outgoing.borrow_mut().stream.take() else { return };
     Box::pin(delivery.finish(&mut stream)).await;
 }
 
-/// Waits for the memory of another chunk. Resets the stream if its client must give way.
+/// Waits for the memory of another chunk. Resets the stream if its client has stalled and others need the memory.
 async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Reservation, Status> {
     let delivery = outgoing.borrow().delivery.clone().ok_or(status::CANCELED)?;
     delivery.next_chunk(bytes).await.map_err(|Evicted| {
@@ -338,11 +344,13 @@ async fn send_parts(
     parts: Box<dyn Parts>,
     (account, execution): (Rc<Account>, Execution),
     mut deadline: Deadline,
-    mut counting: CallRecorder,
+    mut recorder: CallRecorder,
 ) {
     let outgoing = RefCell::new(Outgoing::new(respond));
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
     let message_bytes = parts.message_len();
+
+    // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let first = pin!(async {
         let may_refuse = execution.may_refuse();
         let (delivery, memory) = match execution.memory {
@@ -355,12 +363,13 @@ async fn send_parts(
     let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
-            counting.end(&status);
+            recorder.end(&status);
             return outgoing.borrow_mut().finish(Err(status));
         }
         None => return,
     };
-    counting.sent(message_bytes as usize);
+
+    recorder.sent(message_bytes as usize);
     let outcome = {
         let sending = pin!(async {
             let mut unsent = HEADER_BYTES as u64 + message_bytes;
@@ -377,7 +386,8 @@ async fn send_parts(
         });
         run_cancelable(sending, &mut None, poll_gone).await
     };
-    counting.end(outcome.as_ref().map_or(&status::OK, status_of));
+
+    recorder.end(outcome.as_ref().map_or(&status::OK, status_of));
     if let Some(outcome) = outcome {
         finish(&outgoing, outcome).await;
     }
@@ -413,11 +423,11 @@ fn check_deadline(deadline: Option<Instant>) -> Result<(), Status> {
     }
 }
 
-/// Drives `answer` until it is done (`Some`), the deadline passes (`Some` error) or the client is gone (`None`).
+/// Drives `work` until it is done (`Some`), the deadline passes (`Some` error) or the client is gone (`None`).
 ///
-/// The caller pins `answer`, because a future that is moved into another one is stored twice.
+/// The caller pins `work`, because a future that is moved into another one is stored twice.
 async fn run_cancelable<T>(
-    mut answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    mut work: Pin<&mut impl Future<Output = Result<T, Status>>>,
     deadline: &mut Deadline,
     mut poll_gone: impl FnMut(&mut Context<'_>) -> Poll<()>,
 ) -> Option<Result<T, Status>> {
@@ -431,7 +441,8 @@ async fn run_cancelable<T>(
                 return Poll::Ready(Some(Err(status::DEADLINE_EXCEEDED)));
             }
         }
-        if let Poll::Ready(outcome) = answer.as_mut().poll(cx) {
+
+        if let Poll::Ready(outcome) = work.as_mut().poll(cx) {
             return Poll::Ready(Some(outcome));
         }
         match deadline {
@@ -447,7 +458,7 @@ pub struct PlainRequest {
     pub(crate) head: request::Parts,
     pub(crate) body: RecvStream,
     pub(crate) respond: SendResponse<Bytes>,
-    refusal: Refusal,
+    invalid: InvalidCall,
 }
 
 impl PlainRequest {
@@ -458,7 +469,7 @@ impl PlainRequest {
 
     /// Responds with gRPC's error for this request.
     pub(super) fn refuse(mut self) {
-        let head = wire::trailers_only(self.refusal.http, &self.refusal.status);
+        let head = wire::trailers_only(self.invalid.http, &self.invalid.status);
         // Fails only if the client is gone.
         let _ = self.respond.send_response(head, true);
     }
@@ -475,18 +486,20 @@ impl Call {
         let (mut head, body) = request.into_parts();
         let (timeout, is_gzip) = match wire::check_request(&head) {
             Ok(checked) => checked,
-            Err(refusal) => {
+            Err(invalid) => {
                 // The handler of plain HTTP uses h2's own flow control.
                 if !body.is_end_stream() && !wire::is_grpc(&head.headers) {
                     Credit::new().grant(windows, &body, WIDE_BYTES);
                 }
-                return Err(Box::new(PlainRequest { head, body, respond, refusal }));
+                return Err(Box::new(PlainRequest { head, body, respond, invalid }));
             }
         };
+
         if is_gzip {
             // Handlers get inflated messages, and the proxy passes them on with these headers.
             head.headers.remove(wire::GRPC_ENCODING);
         }
+
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
         let (class, header_bytes) =
             (Class::of(path.path()), head.headers.values().map(|value| value.len()).sum());
@@ -503,7 +516,7 @@ impl Call {
             inflow: Inflow::new(body, frames, shared, charge, class == Class::Lasting),
             connection: Rc::clone(connection),
             remote: connection.remote,
-            counting: CallRecorder::default(),
+            recorder: CallRecorder::default(),
             call_log: None,
         };
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -512,15 +525,15 @@ impl Call {
 
     /// Starts metrics and tracing for the call.
     pub fn count(&mut self, calls: &Arc<CallMetrics>, path: &str) {
-        self.requests.counting = CallRecorder::begin(calls, path);
+        self.requests.recorder = CallRecorder::begin(calls, path);
         if tracing::is_on() {
-            self.requests.counting.trace(&self.headers, self.requests.connection.local_addr);
+            self.requests.recorder.trace(&self.headers, self.requests.connection.local_addr);
         }
     }
 
     /// Records the client's API version in the metrics.
     pub fn count_version(&self) {
-        self.requests.counting.count_version(&self.headers);
+        self.requests.recorder.count_version(&self.headers);
     }
 
     /// The client's metadata.
@@ -540,7 +553,7 @@ impl Call {
 
     /// Logs the call's start and end. Call this after [`Call::count`].
     pub fn log(&mut self) {
-        let (method, remote) = (self.requests.counting.method(), self.requests.remote);
+        let (method, remote) = (self.requests.recorder.method(), self.requests.remote);
         self.requests.call_log = Some(Box::new(CallLog::begin(method, remote)));
     }
 
@@ -557,11 +570,11 @@ impl Call {
 
     /// Refuses the call. A unary request is read first, so that the metrics count it.
     pub fn refuse(mut self, status: Status) {
-        if self.requests.counting.is_unary() {
+        if self.requests.recorder.is_unary() {
             return self.unary(async move |()| Err(status));
         }
         self.requests.log_outcome(&status);
-        self.requests.counting.end(&status);
+        self.requests.recorder.end(&status);
         let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
     }
 
@@ -571,7 +584,7 @@ impl Call {
         M: Message + Default,
         F: Future<Output = Result<Reply, Status>>,
     {
-        self.answer(handler);
+        self.spawn_unary(handler);
     }
 
     /// Like [`Call::unary`], for a reply that may be sent in parts.
@@ -580,10 +593,11 @@ impl Call {
         M: Message + Default,
         F: Future<Output = Result<Body, Status>>,
     {
-        self.answer(handler);
+        self.spawn_unary(handler);
     }
 
-    fn answer<M, F, B>(self, handler: impl FnOnce(M) -> F + 'static)
+    /// Starts the task of a unary call: reads the request, runs the handler, and sends its response or status.
+    fn spawn_unary<M, F, B>(self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
         F: Future<Output = Result<B, Status>>,
@@ -594,8 +608,9 @@ impl Call {
             let account = Rc::clone(&requests.connection.account);
             let (mut timer, mut execution) = (timer(deadline), Execution::new(&account));
             let mut started = None;
+
             let outcome = {
-                let answer = pin!(async {
+                let work = pin!(async {
                     let request = requests.single().await?;
                     let handler = pin!(async {
                         check_deadline(deadline)?;
@@ -610,31 +625,32 @@ impl Call {
                     }
                     Ok(body)
                 });
-                run_cancelable(answer, &mut timer, |cx| respond.poll_reset(cx).map(|_| ())).await
+                run_cancelable(work, &mut timer, |cx| respond.poll_reset(cx).map(|_| ())).await
             };
+
             if let Some((request, mut stopwatch)) = started {
-                let answer = outcome.as_ref().and_then(|outcome| outcome.as_ref().ok());
-                requests.log(request, stopwatch.lap(), answer);
+                let response = outcome.as_ref().and_then(|outcome| outcome.as_ref().ok());
+                requests.log(request, stopwatch.lap(), response);
             }
             let Some(outcome) = outcome else { return };
             requests.log_outcome(status_of(&outcome));
-            let mut counting = std::mem::take(&mut requests.counting);
+            let mut recorder = std::mem::take(&mut requests.recorder);
             // A client that reads slowly must not hold the memory of requests.
             requests.inflow.release_message();
 
             match outcome {
                 Ok(Body::Parts(parts)) => {
-                    Box::pin(send_parts(respond, parts, (account, execution), timer, counting)).await;
+                    Box::pin(send_parts(respond, parts, (account, execution), timer, recorder)).await;
                 }
                 Ok(Body::Whole(reply)) => {
-                    counting.sent(reply.0.len() - HEADER_BYTES);
-                    counting.end(&status::OK);
+                    recorder.sent(reply.0.len() - HEADER_BYTES);
+                    recorder.end(&status::OK);
                     if let Some(sending) = execution.send(&account, &mut respond, reply) {
                         sending.await;
                     }
                 }
                 Err(status) => {
-                    counting.end(&status);
+                    recorder.end(&status);
                     // Fails only if the client is gone.
                     let _ = respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
                 }
@@ -666,13 +682,15 @@ impl Call {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
             let mut scope = Scope::new(account.id);
-            let mut replies = Replies(outgoing.clone(), requests.counting.sending(), account);
+            let mut replies =
+                Replies { outgoing: outgoing.clone(), recorder: requests.recorder.sending(), account };
+
             let outcome = {
-                let is_unary = requests.counting.is_unary();
+                let is_unary = requests.recorder.is_unary();
                 let mut stopped = pin!(requests.connection.stop.wait_owned());
-                let mut answer = pin!(handler(&mut requests, &mut replies));
-                let answer_or_stop = pin!(poll_fn(|cx| {
-                    if let Poll::Ready(outcome) = scope.enter(|| answer.as_mut().poll(cx)) {
+                let mut work = pin!(handler(&mut requests, &mut replies));
+                let work_or_stop = pin!(poll_fn(|cx| {
+                    if let Poll::Ready(outcome) = scope.enter(|| work.as_mut().poll(cx)) {
                         return Poll::Ready(outcome);
                     }
                     if is_unary {
@@ -681,11 +699,12 @@ impl Call {
                     stopped.as_mut().poll(cx).map(|()| Err(status::STOPPED))
                 }));
                 let mut deadline = timer(deadline);
-                run_cancelable(answer_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
+                run_cancelable(work_or_stop, &mut deadline, |cx| outgoing.borrow_mut().poll_gone(cx)).await
             };
+
             if let Some(outcome) = outcome {
                 requests.log_outcome(status_of(&outcome));
-                requests.counting.end(status_of(&outcome));
+                requests.recorder.end(status_of(&outcome));
                 finish(&outgoing, outcome).await;
             }
         });

@@ -43,8 +43,10 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
         ..Connection::local(&options, stop)
     };
     let shared = Rc::new(shared);
+
     let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
     let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
+
     let windows = Rc::clone(&shared.windows);
     let serve =
         |stream| drive(FrameFilter::new(stream, policy, windows), routes, plain_handler, &options, shared);
@@ -100,12 +102,14 @@ async fn serve_calls<R: Routes>(
             return log::debug!(error:% = error; "client connection failed before its first call");
         }
     };
+
     let Some(ping) = connection.ping_pong() else {
         unreachable!("the handle of a new connection is taken once");
     };
     let mut keepalive = Keepalive::new(ping, options);
     let mut stopped = pin!(shared.stop.wait_owned());
     let mut stopping = false;
+
     loop {
         let next = tokio::select! {
             biased;
@@ -119,6 +123,7 @@ async fn serve_calls<R: Routes>(
                 return log::debug!("client connection does not answer keepalive pings: closing it");
             }
         };
+
         match next {
             Some(Ok((request, respond))) => match Call::accept(request, respond, &shared) {
                 Ok(Some((path, call))) => routes.route(path.path(), call),

@@ -38,6 +38,12 @@ struct Queued {
     shrunk: Notify,
 }
 
+impl Drop for Queued {
+    fn drop(&mut self) {
+        assert_eq!(*self.bytes.get_mut(), 0, "each piece leaves the queue with the bytes that it added");
+    }
+}
+
 /// Bytes that report when h2 drops them.
 struct Piece {
     bytes: Bytes,
@@ -111,6 +117,7 @@ impl Delivery {
         if let Some(memory) = &mut memory {
             memory.resize(len);
         }
+
         for part in chunk {
             for piece in part.chunks(PIECE_BYTES) {
                 let bytes =
@@ -131,7 +138,7 @@ impl Delivery {
         self.shrunk_to(0).await;
     }
 
-    /// Like [`Delivery::sent`], but resets the stream if its client must give way.
+    /// Like [`Delivery::sent`], but resets the stream if its client has stalled and others need the memory.
     pub(super) async fn finish(&self, stream: &mut SendStream<Bytes>) {
         if self.unless_evicted(self.sent()).await.is_err() {
             stream.send_reset(EVICTED);

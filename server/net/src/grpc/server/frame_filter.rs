@@ -64,6 +64,7 @@ impl Scanner {
             else {
                 return (at, None);
             };
+
             let frame_bytes = FRAME_HEADER_BYTES + payload_bytes(header);
             if kind == HEADERS && frame_bytes <= FRAME_HEADER_BYTES + PAYLOAD_BYTES_MAX {
                 let Some(frame) = bytes.get(at..at + frame_bytes) else { return (at, None) };
@@ -71,6 +72,7 @@ impl Scanner {
                     return (at, Some(value));
                 }
             }
+
             self.pings += u32::from(kind == PING && flags & ACK == 0);
             if kind == DATA && flags & PADDED != 0 {
                 self.windows.is_padded.set(true);
@@ -126,6 +128,7 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
             let (passed, invalid) = self.scanner.scan(&self.buffered[self.ready_bytes..]);
             self.ready_bytes += passed;
             let Some(value) = invalid else { return };
+
             let frame = self.ready_bytes;
             let new_len = payload_bytes(&self.buffered[frame..]) - value.len() + REPLACEMENT.len();
             self.buffered[frame..frame + 3].copy_from_slice(&(new_len as u32).to_be_bytes()[1..]);
@@ -153,6 +156,8 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
                 }
                 continue;
             }
+
+            // Slow path: the buffer ends inside a frame, whose rest must be read before it can be scanned.
             let mut bytes = [0; READ_BYTES];
             let mut read = ReadBuf::new(&mut bytes);
             ready!(Pin::new(&mut self.socket).poll_read(context, &mut read))?;
@@ -164,6 +169,7 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
             self.buffered.extend_from_slice(read.filled());
             self.scan_buffered();
         }
+
         let len = self.ready_bytes.min(buffer.remaining());
         buffer.put_slice(&self.buffered[..len]);
         self.buffered.drain(..len);

@@ -90,6 +90,7 @@ impl Source {
         let account = Rc::clone(&self.account);
         let (_transfer, pool) = (account.begin_transfer(), &account.pools.requests);
         let len = self.plain_bytes_max(len);
+
         let admission = tokio::select! {
             biased;
             admission = admit(&account, len, may_refuse) => admission?,
@@ -102,6 +103,7 @@ impl Source {
             &self.body,
             if self.windows.is_padded.get() { WIDE_BYTES } else { missing },
         );
+
         let owed_before = self.owed_bytes;
         let moved_bytes = Cell::new(0);
         let receive = async {
@@ -114,6 +116,7 @@ impl Source {
                 }
             }
         };
+
         let progress = || Progress { moved_bytes: moved_bytes.get(), held_bytes: COPIES * len };
         tokio::select! {
             biased;
@@ -179,7 +182,8 @@ enum Large {
     Compressed(Bytes),
 }
 
-/// The task that receives a large message. A handler that stops polling so blocks no queue.
+/// The task that receives a large message. It runs by itself, so that a handler which stops polling does not block the
+/// pool's queue.
 #[derive(Debug)]
 struct LargeMessage(JoinHandle<Box<(Source, Result<Received, Status>)>>);
 
@@ -243,6 +247,7 @@ impl Inflow {
                 self.charge.resize(self.call_bytes + COPIES * message.len());
                 return Ok(Some(message));
             }
+
             match source.frames.awaited_len() {
                 Some(len) if HEADER_BYTES + len > NARROW_BYTES => {
                     self.begin_large(Large::Announced(len), may_refuse)
@@ -257,6 +262,7 @@ impl Inflow {
             }
         }
 
+        // A task has taken the source to receive a large message, and returns both.
         let Some(LargeMessage(task)) = &mut self.large else { return Err(status::CANCELED) };
         let joined = task.await;
         self.large = None;

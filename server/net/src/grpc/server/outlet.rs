@@ -39,6 +39,12 @@ struct Backlog {
     shrunk: Notify,
 }
 
+impl Drop for Backlog {
+    fn drop(&mut self) {
+        assert_eq!(*self.bytes.get_mut(), 0, "each chunk leaves the backlog with the bytes that it added");
+    }
+}
+
 /// A chunk. h2 drops it once it is written.
 struct Unwritten {
     bytes: Bytes,

@@ -15,7 +15,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// gone soon after the overload.
 const OVERLOAD_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A client is stalled after this many checks in which it has moved less than [`PROGRESS_BYTES_MIN`]. Counting checks
-/// instead of time keeps a busy server from blaming its clients.
+/// instead of time keeps a server that is itself too busy to send from counting its clients as stalled.
 const STALL_CHECKS: u32 = 4;
 const PROGRESS_BYTES_MIN: usize = 32 << 10;
 
@@ -23,7 +23,7 @@ const PROGRESS_BYTES_MIN: usize = 32 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     waiters: Cell<usize>,
-    /// A call has waited in vain, and the queue has not been empty since.
+    /// A call has waited for [`OVERLOAD_WAIT_MAX`] without getting its memory, and the queue has not been empty since.
     is_overloaded: Cell<bool>,
 }
 

@@ -54,6 +54,7 @@ impl PingPolicy {
             self.strikes = 0;
             return;
         }
+
         // The connection's loop and this policy hold one reference each.
         let idle = Rc::strong_count(&self.connection) <= 2;
         let interval_min = if idle { IDLE_INTERVAL_MIN } else { interval_min };
@@ -90,6 +91,7 @@ impl GoAway {
         if self.deadline.as_mut().poll(context).is_ready() {
             return Poll::Ready(aborted());
         }
+
         while !self.unsent.is_empty() {
             match ready!(Pin::new(&mut *stream).poll_write(context, self.unsent)) {
                 Ok(written @ 1..) => self.unsent = &self.unsent[written..],
@@ -97,6 +99,7 @@ impl GoAway {
             }
         }
         let _ = ready!(Pin::new(&mut *stream).poll_flush(context));
+
         let mut bytes = [0; 4096];
         loop {
             let mut read = ReadBuf::new(&mut bytes);

@@ -85,6 +85,7 @@ impl Server {
         let (workers, mut incoming): (Vec<_>, VecDeque<_>) =
             (0..io_threads).map(|_| mpsc::unbounded_channel()).unzip();
         let own = incoming.pop_front();
+
         let mut threads = Vec::new();
         for (number, incoming) in (1..).zip(incoming) {
             let (routes, stop) = (routes.clone(), stop.clone());
@@ -125,6 +126,7 @@ async fn serve<R: Routes>(
             () = stop.wait() => None,
         };
         let Some((parked, permit)) = next else { break };
+
         match parked.adopt() {
             Ok(stream) => {
                 let (alive, routes, stop) = (alive.clone(), routes.clone(), stop.clone());
@@ -136,6 +138,7 @@ async fn serve<R: Routes>(
             Err(error) => log::warn!(error:% = error; "failed to take over a client connection"),
         }
     }
+
     drop(alive);
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, ended.recv()).await;
     Ok(())
@@ -156,6 +159,7 @@ fn start_thread<F: Future<Output = io::Result<()>>>(
         runtime.shutdown_background();
         outcome
     };
+
     let (ended, end) = oneshot::channel();
     std::thread::Builder::new().name(name).spawn(move || {
         // The receiver is gone when the process ends early.

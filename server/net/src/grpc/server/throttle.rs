@@ -17,7 +17,8 @@ use super::account::{Account, Intake};
 
 /// The input after which a connection lets the others of its thread run.
 const TURN_BYTES: usize = 32 << 10;
-/// The turn while memory is short. The calls that it brings overdraw the pool before the connection can pause.
+/// The same limit while memory is short. It is small, because all calls that one read brings are charged before the
+/// connection can pause.
 const SHORT_TURN_BYTES: usize = 1 << 10;
 /// A pause ends after this many checks without a finished call. It delays the connection's lease renewals too.
 const PAUSE_CHECKS_MAX: u32 = 5;
@@ -53,6 +54,7 @@ impl<S> Throttled<S> {
                 account.intake.set(Intake::Open);
                 break;
             }
+
             let (timer, bytes) =
                 self.pause.get_or_insert_with(|| (Box::pin(sleep(PAUSE_CHECK_INTERVAL)), account.bytes()));
             ready!(timer.as_mut().poll(cx));
@@ -62,6 +64,7 @@ impl<S> Throttled<S> {
             }
             self.pause = None;
         }
+
         (self.pause, self.idle_checks) = (None, 0);
         Poll::Ready(())
     }
@@ -79,6 +82,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
             // The blocked write wakes the task.
             return Poll::Pending;
         }
+
         let is_short = this.account.pools.calls.is_short() && this.account.can_pause();
         if this.turn.get() >= if is_short { SHORT_TURN_BYTES } else { TURN_BYTES } {
             // Unlike a plain wake-up, this lets the runtime look for input on other connections first.
@@ -96,6 +100,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
         } else {
             ready!(Pin::new(&mut this.socket).poll_read(cx, buffer))?;
         }
+
         let read = buffer.filled().len() - before;
         this.turn.update(|bytes| bytes + read);
         this.unanswered_bytes = this.unanswered_bytes.map(|bytes| bytes + read);

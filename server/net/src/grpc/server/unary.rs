@@ -64,7 +64,7 @@ impl Execution {
         Execution { scope: Scope::new(account.id), memory: None }
     }
 
-    /// Whether a refusal would be true: the call has had no effect.
+    /// Whether the call may still be refused, because it has had no effect.
     pub(super) fn may_refuse(&self) -> bool {
         !self.scope.has_written
     }
@@ -78,11 +78,13 @@ impl Execution {
     ) -> Result<T, Status> {
         let mut is_new = true;
         loop {
+            // Yields `None` if the handler must wait: for the memory of a long read, or for the client to read.
             let finished = poll_fn(|cx| {
                 let may_pause = is_new || (self.scope.may_pause && self.memory.is_none());
                 if may_pause && !is_urgent && account.is_backed_up() {
                     return Poll::Ready(None);
                 }
+
                 is_new = false;
                 self.scope.defers_long_reads = self.memory.is_none();
                 match self.scope.enter(|| handler.as_mut().poll(cx)) {
@@ -93,6 +95,7 @@ impl Execution {
                 }
                 Poll::Pending
             });
+
             match finished.await {
                 Some(outcome) => return outcome,
                 None if self.scope.is_in_long_read => {
@@ -134,7 +137,7 @@ impl Execution {
     }
 }
 
-/// Sends a response that stands for `bytes` of memory, and waits until it has left.
+/// Sends a response, and keeps `bytes` of memory charged until h2 has written it.
 async fn send_tracked(
     account: Rc<Account>,
     mut stream: SendStream<Bytes>,
@@ -150,9 +153,11 @@ async fn send_tracked(
             (Delivery::of_built(&account), memory, Some(account.begin_unsent(bytes)))
         }
     };
+
     let _ = delivery
         .send(&mut stream, &[reply.0], memory)
         .and_then(|()| stream.send_trailers(wire::ok_trailers()));
+
     if is_small {
         let _charge = account.charge(bytes);
         delivery.sent().await;

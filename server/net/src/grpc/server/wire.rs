@@ -14,15 +14,17 @@ pub(super) const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encod
 const GRPC_CONTENT: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// The HTTP and gRPC statuses for a request that is not a valid call.
-pub(super) struct Refusal {
+pub(super) struct InvalidCall {
     pub(super) http: StatusCode,
     pub(super) status: Status,
 }
 
 /// Checks the method, content type and encoding. Returns the client's timeout, and whether it may use gzip.
-pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>, bool), Refusal> {
-    let refuse =
-        |http, code, message: String| Err(Refusal { http, status: Status { code, message: message.into() } });
+pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>, bool), InvalidCall> {
+    let refuse = |http, code, message: String| {
+        Err(InvalidCall { http, status: Status { code, message: message.into() } })
+    };
+
     if parts.method != Method::POST {
         let text =
             format!("Received a HEADERS frame with :method {:?} which should be POST", parts.method.as_str());
@@ -33,6 +35,7 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>,
         let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content));
         return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
+
     let is_gzip = match parts.headers.get(GRPC_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"" | b"identity") => false,
         Some(b"gzip") => true,
@@ -42,6 +45,7 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>,
             return refuse(StatusCode::OK, Code::Unimplemented, text);
         }
     };
+
     match parts.headers.get("grpc-timeout") {
         None => Ok((None, is_gzip)),
         Some(value) => match parse_timeout(value.as_bytes()) {

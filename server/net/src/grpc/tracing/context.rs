@@ -31,8 +31,10 @@ impl Parent {
         let [version] = bytes(fields.next()?)?;
         let (trace_id, span_id, [flags]) =
             (bytes(fields.next()?)?, bytes(fields.next()?)?, bytes(fields.next()?)?);
-        let is_version_0 = version != 0 || fields.next().is_none() && flags <= KNOWN_FLAGS;
-        let is_valid = is_version_0 && version != u8::MAX && trace_id != [0; 16] && span_id != [0; 8];
+
+        // Later versions may add fields and flags; version 0 may not.
+        let fits_version = version != 0 || fields.next().is_none() && flags <= KNOWN_FLAGS;
+        let is_valid = fits_version && version != u8::MAX && trace_id != [0; 16] && span_id != [0; 8];
         let state = text("tracestate").and_then(state).unwrap_or_default();
         is_valid.then_some(Parent { trace_id, span_id, flags: flags & KNOWN_FLAGS, state })
     }

@@ -72,15 +72,18 @@ async fn run(options: Options, mut ended: mpsc::Receiver<EndedSpan>, mut stopped
         while let Ok(span) = ended.try_recv() {
             batch.push(span);
         }
+        // `gather` waits for a span, so this happens only at a stop.
         if batch.is_empty() {
             return;
         }
+
         let count = batch.len();
         let response: Result<ExportTraceServiceResponse, _> =
             client.call(EXPORT, &request(&options, batch)).await;
         let lost = response.as_ref().map_or(count as i64, |response| {
             response.partial_success.as_ref().map_or(0, |refused| refused.rejected_spans)
         });
+
         // Logs when losses begin and when they end, not each one.
         if std::mem::replace(&mut is_losing, lost > 0) != is_losing {
             let (collector, error) = (options.address.as_str(), response.err().map(|status| status.message));
@@ -128,6 +131,7 @@ fn request(options: &Options, batch: Vec<EndedSpan>) -> ExportTraceServiceReques
     if !options.instance_id.is_empty() {
         attributes.insert(0, attribute("service.instance.id", &*options.instance_id));
     }
+
     let (calls, operations): (Vec<EndedSpan>, Vec<EndedSpan>) =
         batch.into_iter().partition(|(scope, _)| *scope == Scope::Calls);
     let scopes =
@@ -137,6 +141,7 @@ fn request(options: &Options, batch: Vec<EndedSpan>) -> ExportTraceServiceReques
         spans: spans.into_iter().map(|(_, span)| span).collect(),
         ..ScopeSpans::default()
     });
+
     let resource = Some(Resource { attributes });
     let scope_spans = scope_spans.collect();
     ExportTraceServiceRequest {

@@ -145,12 +145,14 @@ impl Span {
         if !parent.as_ref().map_or_else(|| tracer.is_sampled(trace_id), Parent::is_sampled) {
             return None;
         }
+
         let name = method.trim_start_matches('/');
         let mut attributes = vec![attribute("rpc.method", name), attribute("rpc.system.name", "grpc")];
         if let Some(server) = server {
             attributes.push(attribute("server.address", &*server.ip().to_string()));
             attributes.push(attribute("server.port", i64::from(server.port())));
         }
+
         let parent_span_id = parent.as_ref().map(|parent| Bytes::copy_from_slice(&parent.span_id));
         let (flags, trace_state) = parent.map(|parent| (parent.flags, parent.state)).unwrap_or_default();
         let span = otlp::Span {
@@ -208,6 +210,7 @@ impl Span {
             }
             false => otlp::Status::default(),
         });
+
         self.span.attributes.push(attribute("rpc.response.status_code", CODES[status.code as usize]));
         self.span.end_time_unix_nano = self.end_time();
         self.tracer.end(Scope::Calls, self.span);

@@ -65,6 +65,7 @@ fn txn_attributes(request: &TxnRequest) -> Vec<KeyValue> {
         };
         Some(key).filter(|key| !key.is_empty())
     });
+
     let kind = request.success.iter().find_map(|op| op.request.as_ref()).map_or("", |op| match op {
         Op::RequestPut(_) => "put",
         Op::RequestRange(_) => "range",
@@ -75,6 +76,7 @@ fn txn_attributes(request: &TxnRequest) -> Vec<KeyValue> {
         Some(Op::RequestPut(put)) => Some(put.lease),
         _ => None,
     });
+
     vec![
         attribute("compare_first_key", compared.unwrap_or(&Bytes::new())),
         attribute("success_first_key", key.unwrap_or(&Bytes::new())),

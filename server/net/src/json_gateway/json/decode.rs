@@ -39,9 +39,11 @@ impl Decoder<'_> {
         if self.depth > MAX_DEPTH {
             return Err(Invalid("proto: exceeded max recursion depth".into()));
         }
+
         self.depth += 1;
         let message = &self.schema.messages[index];
         let (mut seen, mut seen_oneofs) = (0_u64, 0_u64);
+
         let mut more = self.lexer.open(b'{')?;
         while more {
             let name = self.lexer.name()?;
@@ -59,6 +61,7 @@ impl Decoder<'_> {
             }
             more = self.lexer.more(b'{')?;
         }
+
         self.depth -= 1;
         Ok(())
     }
@@ -78,6 +81,7 @@ impl Decoder<'_> {
         if !field.repeated {
             return self.value(field);
         }
+
         let is_packed = !matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
         let begin = self.wire.len();
         let mut more = self.lexer.open(b'[')?;
@@ -111,6 +115,7 @@ impl Decoder<'_> {
                 return Ok(());
             }
         }
+
         // An empty string is the default value and is omitted, except in a list or a oneof.
         let is_default = begin == self.wire.len() && !field.repeated && field.oneof.is_none();
         if !is_default || matches!(field.kind, Kind::Message(_)) {
@@ -136,6 +141,7 @@ impl Decoder<'_> {
             let values = &self.schema.enums[index].values;
             return Ok(values.iter().find(|(_, known)| known == name).map(|(number, _)| signed(*number)));
         }
+
         let number = match &token {
             Token::Bool(flag) if field.kind == Kind::Bool => Some(i128::from(*flag)),
             _ if field.kind == Kind::Bool => None,
@@ -143,6 +149,7 @@ impl Decoder<'_> {
             Token::String(text) => integer_in_string(text),
             _ => None,
         };
+
         let bits = number.and_then(|number| match field.kind {
             Kind::Int32 | Kind::Enum(_) => i32::try_from(number).ok().map(signed),
             Kind::Int64 => i64::try_from(number).ok().map(signed),
@@ -157,6 +164,7 @@ impl Decoder<'_> {
         let end = self.wire.len();
         encode_key(field.number, WireType::LengthDelimited, &mut self.wire);
         encode_varint((end - begin) as u64, &mut self.wire);
+        // The length is known only now, so key and length are appended and then rotated to the front.
         let head = self.wire.len() - end;
         self.wire[begin..].rotate_right(head);
     }
@@ -191,6 +199,7 @@ fn base64(text: &str, bytes: &mut Vec<u8>) -> Result<(), base64::DecodeError> {
         [GeneralPurpose::new(&STANDARD, PADDED), GeneralPurpose::new(&STANDARD, BARE)],
         [GeneralPurpose::new(&URL_SAFE, PADDED), GeneralPurpose::new(&URL_SAFE, BARE)],
     ];
+
     let is_url_safe = text.contains(['-', '_']);
     let is_bare = !text.len().is_multiple_of(4);
     let engine = &ENGINES[usize::from(is_url_safe)][usize::from(is_bare)];

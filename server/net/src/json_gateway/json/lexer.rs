@@ -171,6 +171,7 @@ impl<'j> Lexer<'j> {
             has_escapes = true;
             end += 2;
         }
+
         let text = std::str::from_utf8(&self.json[begin..end])
             .map_err(|_| self.syntax_error(self.next, "invalid UTF-8 in string"))?;
         let text = if has_escapes { self.unescape(text, end)?.into() } else { text.into() };
@@ -212,6 +213,7 @@ impl<'j> Lexer<'j> {
         if let Some(c) = char::from_u32(unit.into()) {
             return Ok((c, 4));
         }
+
         // A high surrogate must be followed by a low one.
         let second = &self.json[at + 4..];
         if second.len() < 6 {
@@ -260,6 +262,7 @@ fn number_len(text: &[u8]) -> Option<usize> {
         b'1'..=b'9' => digits(len),
         _ => return None,
     };
+
     if text.get(len) == Some(&b'.') && digits(len + 1) > 0 {
         len += 1 + digits(len + 1);
     }
@@ -279,6 +282,7 @@ pub(super) fn integer(number: &str) -> Option<i128> {
     if whole.is_empty() && fraction.is_empty() {
         return Some(0);
     }
+
     let exponent: i32 = exponent.parse().ok()?;
     let shift = exponent.unsigned_abs() as usize;
     let magnitude = if exponent >= 0 {

@@ -25,6 +25,7 @@ fn describe(schema: &Schema) -> Value {
         schema.messages.iter().map(|message| (message.definition.clone(), object(schema, message)));
     let enums = schema.enums.iter().map(|found| (found.definition.clone(), enumeration(found)));
     let definitions: BTreeMap<String, Value> = messages.chain(enums).chain(errors()).collect();
+
     json!({
         "swagger": "2.0",
         "info": { "title": "etcd", "version": ETCD_VERSION },
@@ -60,6 +61,7 @@ fn operation(schema: &Schema, method: &Method) -> Value {
     let (package, name) = method.path.rsplit_once('/').unwrap_or_default();
     let service = package.rsplit('.').next().unwrap_or_default();
     let binding = if method.binding == 1 { String::new() } else { method.binding.to_string() };
+
     let output = &schema.messages[method.output].definition;
     let (description, response) = if method.server_streams {
         let parts = json!({
@@ -71,6 +73,7 @@ fn operation(schema: &Schema, method: &Method) -> Value {
     } else {
         ("The response", reference(output))
     };
+
     let request = if method.client_streams { "Any number of requests" } else { "The request" };
     json!({
         "operationId": format!("{service}_{name}{binding}"),

@@ -173,6 +173,7 @@ impl<'d> Builder<'d> {
         if let Some(kind) = self.known.get(name) {
             return *kind;
         }
+
         let definition = self.definition(name);
         match self.types[name] {
             Type::Enum(found) => {
@@ -187,6 +188,7 @@ impl<'d> Builder<'d> {
                 // Register the type before its fields: transactions are recursive.
                 self.known.insert(name.to_owned(), Kind::Message(index));
                 self.schema.messages.push(Message::default());
+
                 let mut fields: Vec<Field> = found.field.iter().map(|field| self.field(field)).collect();
                 fields.sort_by_key(|field| field.number);
                 assert!(fields.len() <= 64, "{name} has too many fields for a set of 64 bits");

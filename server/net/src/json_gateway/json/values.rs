@@ -87,6 +87,7 @@ impl Values {
             };
             return Ok(Some(self.take(buffer, end)));
         }
+
         if !ended {
             return Ok(None);
         }

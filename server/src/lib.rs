@@ -11,7 +11,8 @@
 //! | [`corruption`] | compares the keys of members |
 //! | [`auth`] | signed tokens |
 //!
-//! The network stack is `trilith_net`. Logging, profiles and the memory limit are in `trilith_process`.
+//! The network stack is `trilith_net`. Logging, profiles and the memory limit are in `trilith_process`. The
+//! binary also runs the two proxies of `trilith_proxy`.
 #![forbid(unsafe_code)]
 
 pub mod api;
@@ -23,9 +24,7 @@ pub mod config;
 pub mod corruption;
 pub mod discovery;
 pub mod driver;
-mod gateway;
 pub mod peer;
-mod proxy;
 pub mod run;
 
 #[doc(hidden)]

@@ -15,7 +15,6 @@ pub(crate) mod help;
 mod member;
 mod older;
 mod parse;
-pub(crate) mod subcommand;
 pub(crate) mod suggest;
 pub mod system;
 mod table;

@@ -3,7 +3,6 @@
 //! Both return what `--initial-cluster` would list. Only a first start uses them, since a member with a log knows its
 //! cluster. Data from the service or DNS is validated like the value of a flag.
 
-pub(crate) mod endpoints;
 mod registry;
 mod srv;
 

@@ -24,7 +24,6 @@ use trilith_process::logging;
 use self::default_host::default_host;
 use self::failure::Failure;
 use crate::config::{Config, Refusal, help};
-use crate::{gateway, proxy};
 
 /// How the process ends.
 #[derive(Debug)]
@@ -63,8 +62,8 @@ fn run(
     }
 
     match args.first().and_then(|arg| arg.to_str()) {
-        Some("gateway") => return Err(gateway::main(&args[1..])),
-        Some("grpc-proxy") => return proxy::run::main(&args[1..]).map(End::Signal),
+        Some("gateway") => return Err(trilith_proxy::tcp::main(&args[1..])),
+        Some("grpc-proxy") => return trilith_proxy::grpc::main(&args[1..]).map(End::Signal),
         Some("help") => {
             show(&help::text());
             return Ok(End::Exit(ExitCode::SUCCESS));

@@ -24,6 +24,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server/process", &["disk", "engine", "member", "proto"]),
     ("server/net", &["disk", "dns", "gocompat", "member", "process", "proto", "tls"]),
+    ("server/proxy", &["dns", "gocompat", "member", "net", "process", "proto", "tls"]),
     (
         "server",
         &[
@@ -38,6 +39,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "objects",
             "process",
             "proto",
+            "proxy",
             "tls",
             "wal",
         ],

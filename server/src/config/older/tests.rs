@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use trilith_testkit::TempDir;
 
 use super::*;
-use crate::config::subcommand::Command;
 use crate::config::table::{Type, gates};
 use crate::config::{Config, Refusal, Setting};
 
@@ -107,13 +106,16 @@ fn every_name_of_the_older_releases_is_known() {
     }
 
     for (program, table) in [
-        ("grpc-proxy", include_str!("../../proxy/flags.tsv")),
-        ("gateway", include_str!("../../gateway/flags.tsv")),
+        ("grpc-proxy", include_str!("../../../proxy/src/grpc/flags.tsv")),
+        ("gateway", include_str!("../../../proxy/src/tcp/flags.tsv")),
     ] {
-        let (command, names) = (Command::start(program, "", table), listed(program));
+        let names = listed(program);
         assert!(names.len() >= 7);
         for name in names {
-            assert!(command.flags().any(|flag| flag.name == name), "{program} --{name}");
+            assert!(
+                table.lines().skip(1).any(|row| row.split('\t').next() == Some(name)),
+                "{program} --{name}"
+            );
         }
     }
 }

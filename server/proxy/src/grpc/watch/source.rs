@@ -19,15 +19,15 @@ use trilith_proto::etcdserverpb::{
 use trilith_proto::mvccpb;
 
 use super::batch::{Batch, EVENTS_FIELD, Event};
-use crate::proxy::budget::Budget;
-use crate::proxy::identity::Identity;
-use crate::proxy::leader::Leader;
-use crate::proxy::messages::{Messages, Start};
-use crate::proxy::metrics::ProxyMetrics;
-use crate::proxy::namespace::Namespace;
-use crate::proxy::rewrite::{Rewriter, Shape};
-use crate::proxy::seen::Seen;
-use crate::proxy::upstream::Upstream;
+use crate::grpc::budget::Budget;
+use crate::grpc::identity::Identity;
+use crate::grpc::leader::Leader;
+use crate::grpc::messages::{Messages, Start};
+use crate::grpc::metrics::ProxyMetrics;
+use crate::grpc::namespace::Namespace;
+use crate::grpc::rewrite::{Rewriter, Shape};
+use crate::grpc::upstream::Upstream;
+use crate::grpc::watermark::Seen;
 
 /// The watcher id in responses that refer to no single watcher.
 pub(super) const NO_WATCHER: i64 = -1;
@@ -45,13 +45,13 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// The parts of the proxy that watches use.
 #[derive(Debug)]
-pub(in crate::proxy) struct Context {
-    pub(in crate::proxy) upstream: Upstream,
-    pub(in crate::proxy) seen: Seen,
-    pub(in crate::proxy) leader: Leader,
-    pub(in crate::proxy) namespace: Namespace,
-    pub(in crate::proxy) metrics: Arc<ProxyMetrics>,
-    pub(in crate::proxy) budget: Budget,
+pub(in crate::grpc) struct Context {
+    pub(in crate::grpc) upstream: Upstream,
+    pub(in crate::grpc) seen: Seen,
+    pub(in crate::grpc) leader: Leader,
+    pub(in crate::grpc) namespace: Namespace,
+    pub(in crate::grpc) metrics: Arc<ProxyMetrics>,
+    pub(in crate::grpc) budget: Budget,
 }
 
 /// What watchers must have in common to share a watch. The keys include the namespace.

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use crate::config::subcommand::{Command, Usage};
-use crate::discovery::endpoints::Lookup;
+use crate::srv::Lookup;
+use crate::subcommand::{Command, Usage};
 
 const START: Command = Command::start("gateway", ABOUT, include_str!("flags.tsv"));
 

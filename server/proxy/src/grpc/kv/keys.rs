@@ -9,8 +9,8 @@ use trilith_proto::etcdserverpb::{self as pb, request_op, response_op};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 
-use crate::proxy::namespace::Namespace;
-use crate::proxy::rewrite::Shape;
+use crate::grpc::namespace::Namespace;
+use crate::grpc::rewrite::Shape;
 
 /// A request whose keys, and those of its reply, depend on the namespace.
 pub(super) trait Keyed: Message + Default + 'static {

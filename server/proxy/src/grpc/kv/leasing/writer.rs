@@ -17,11 +17,11 @@ use trilith_proto::mvccpb::KeyValue;
 
 use super::marker::{changed, created_at, txn};
 use super::owner::Leasing;
-use crate::proxy::kv::cluster::TXN;
-use crate::proxy::kv::keys::Keyed;
-use crate::proxy::messages::{Messages, fits};
-use crate::proxy::namespace::NO_END;
-use crate::proxy::rewrite::{Rewriter, Shape};
+use crate::grpc::kv::cluster::TXN;
+use crate::grpc::kv::keys::Keyed;
+use crate::grpc::messages::{Messages, fits};
+use crate::grpc::namespace::NO_END;
+use crate::grpc::rewrite::{Rewriter, Shape};
 
 const REVOKE: &[u8] = b"REVOKE";
 /// The most guards or revocations in one transaction. They count against the cluster's `--max-txn-ops`.
@@ -29,7 +29,7 @@ const MAX_OPS: usize = 32;
 
 impl Leasing {
     /// Applies a put, delete or transaction once none of the keys that it may write has an owner.
-    pub(in crate::proxy::kv) async fn write(
+    pub(in crate::grpc::kv) async fn write(
         &self,
         metadata: &HeaderMap,
         op: Request,

@@ -14,8 +14,8 @@ use prost::Message;
 use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::RangeRequest;
 
-use crate::proxy::seen::Seen;
-use crate::proxy::upstream::credentials;
+use crate::grpc::upstream::credentials;
+use crate::grpc::watermark::Seen;
 
 /// How long a reply is served, counted from its request.
 const MAX_AGE: Duration = Duration::from_secs(1);

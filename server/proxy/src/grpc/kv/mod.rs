@@ -34,8 +34,8 @@ use super::messages::{Messages, Start, fits};
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
 use super::rewrite::{Rewriter, Shape};
-use super::seen::Seen;
 use super::upstream::Upstream;
+use super::watermark::Seen;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";

@@ -12,8 +12,8 @@ use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::server::{Call, Outlet, Replies, Requests};
 
 use super::messages::Messages;
-use super::seen::Seen;
 use super::upstream::Upstream;
+use super::watermark::Seen;
 
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];

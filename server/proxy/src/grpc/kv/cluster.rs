@@ -9,10 +9,10 @@ use trilith_net::grpc::client::Receiver;
 use trilith_proto::etcdserverpb::ResponseHeader;
 
 use super::keys::Keyed;
-use crate::proxy::messages::{Messages, Start};
-use crate::proxy::namespace::Namespace;
-use crate::proxy::seen::Seen;
-use crate::proxy::upstream::Upstream;
+use crate::grpc::messages::{Messages, Start};
+use crate::grpc::namespace::Namespace;
+use crate::grpc::upstream::Upstream;
+use crate::grpc::watermark::Seen;
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";

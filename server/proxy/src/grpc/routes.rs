@@ -15,9 +15,9 @@ use super::leader::Leader;
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
 use super::registry::Registry;
-use super::seen::Seen;
 use super::upstream::Upstream;
 use super::watch::{Context, Watches};
+use super::watermark::Seen;
 
 /// All services of the proxy's port. Clones share them.
 #[derive(Debug, Clone)]

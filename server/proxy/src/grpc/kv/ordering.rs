@@ -14,7 +14,7 @@ use trilith_proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 use super::cluster::Cluster;
 use super::keys::Keyed;
-use crate::proxy::messages::{Messages, Start};
+use crate::grpc::messages::{Messages, Start};
 
 #[derive(Debug, Default)]
 pub(super) struct Ordering {

@@ -31,14 +31,14 @@ use super::pages::ProxySite;
 use super::registry::Registry;
 use super::routes::Proxy;
 use super::upstream::{self, Upstream};
-use crate::config::subcommand::Usage;
-use crate::discovery::endpoints::discover;
+use crate::srv::discover;
+use crate::subcommand::Usage;
 
 /// Time limit for reading the cluster's member list.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the proxy with the arguments after the subcommand. Returns the signal that stopped it, or the exit status.
-pub(crate) fn main(args: &[OsString]) -> Result<Signal, ExitCode> {
+pub fn main(args: &[OsString]) -> Result<Signal, ExitCode> {
     let values = flags::START.read(args).map_err(Usage::report)?;
     Flags::read(&values).and_then(start).map_err(|error| {
         log::logger().flush();

@@ -10,8 +10,8 @@ use trilith_net::grpc::server;
 use trilith_tls::{Limits, Settings};
 
 use super::upstream;
-use crate::config::subcommand::Command;
-use crate::discovery::endpoints::Lookup;
+use crate::srv::Lookup;
+use crate::subcommand::Command;
 
 pub(super) const START: Command = Command::start("grpc-proxy", ABOUT, include_str!("flags.tsv"));
 
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn names_types_and_defaults_match_etcd() {
-        let rows = include_str!("../../../proto/reference/proxycmd.tsv").lines();
+        let rows = include_str!("../../../../proto/reference/proxycmd.tsv").lines();
         let rows = rows.filter_map(|row| row.strip_prefix("etcd grpc-proxy start\tflag\t--"));
         let theirs: Vec<Vec<&str>> = rows
             .map(|row| row.split('\t').take(3).map(|cell| cell.trim_matches(['[', ']'])).collect())

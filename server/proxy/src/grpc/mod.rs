@@ -20,7 +20,9 @@ mod pages;
 mod registry;
 mod rewrite;
 mod routes;
-pub(crate) mod run;
-mod seen;
+mod run;
 mod upstream;
 mod watch;
+mod watermark;
+
+pub use run::main;

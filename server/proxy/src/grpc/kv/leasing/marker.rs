@@ -8,7 +8,7 @@ use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{self as pb, Compare};
 
-use crate::proxy::kv::cluster::{Cluster, revision_of};
+use crate::grpc::kv::cluster::{Cluster, revision_of};
 
 /// Holds if the key was created at `revision`, or does not exist for revision 0.
 pub(super) fn created_at(key: Bytes, revision: i64) -> Compare {

@@ -18,9 +18,9 @@ use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest, RangeResponse};
 
 use super::marker::{attached_to, changed, created_at, txn};
-use crate::proxy::kv::cluster::{Cluster, TXN};
-use crate::proxy::namespace::Namespace;
-use crate::proxy::upstream::credentials;
+use crate::grpc::kv::cluster::{Cluster, TXN};
+use crate::grpc::namespace::Namespace;
+use crate::grpc::upstream::credentials;
 
 /// How long a dead proxy blocks writers; the same as in etcd.
 const LEASE_SECONDS: i64 = 60;
@@ -34,7 +34,7 @@ const MAX_KEY_BYTES: usize = 4 << 10;
 const MAX_REPLY_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(in crate::proxy::kv) struct Leasing {
+pub(in crate::grpc::kv) struct Leasing {
     pub(super) cluster: Cluster,
     pub(super) markers: Namespace,
     /// Shared by the writers that wait for markers. New markers could starve them.
@@ -59,7 +59,7 @@ struct Owned {
 }
 
 impl Leasing {
-    pub(in crate::proxy::kv) fn new(cluster: Cluster, markers: Namespace) -> Leasing {
+    pub(in crate::grpc::kv) fn new(cluster: Cluster, markers: Namespace) -> Leasing {
         let (revoking, session, keys) = Default::default();
         Leasing { cluster, markers, revoking, session, keys }
     }
@@ -70,7 +70,7 @@ impl Leasing {
 
     /// Answers a linearizable read of one key, which it acquires if possible. `None` leaves the read to the cluster.
     /// That includes every read with credentials, which only the cluster can check.
-    pub(in crate::proxy::kv) async fn read(
+    pub(in crate::grpc::kv) async fn read(
         self: &Arc<Self>,
         metadata: &HeaderMap,
         request: &RangeRequest,

@@ -19,8 +19,8 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse}
 
 use super::identity::Identity;
 use super::leader::Leader;
-use super::seen::Seen;
 use super::upstream::Upstream;
+use super::watermark::Seen;
 
 /// The maximum number of unanswered requests on a client's stream.
 const PENDING_REQUESTS_MAX: usize = 128;

@@ -25,7 +25,7 @@ use super::feed::Feeds;
 use super::group::{Group, Output};
 use super::queue::Queue;
 use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
-use crate::proxy::identity::Identity;
+use crate::grpc::identity::Identity;
 
 /// The maximum number of pipelined requests that are answered together.
 const REQUESTS_PER_ROUND_MAX: usize = 64;

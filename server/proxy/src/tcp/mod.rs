@@ -4,7 +4,7 @@
 //! prints one line and ends with exit status 1.
 
 mod flags;
-mod proxy;
+mod forward;
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use trilith_dns::{Resolver, Srv};
 use trilith_net::socket::raise_backlog;
 use trilith_process::{logging, systemd};
 
-use crate::discovery::endpoints::discover;
+use crate::srv::discover;
 use flags::Flags;
 
 const CLIENT_PORT: u16 = 2379;
@@ -28,7 +28,7 @@ enum Failure {
 }
 
 /// Runs the gateway with the arguments after the subcommand. Returns only if the gateway does not start.
-pub(crate) fn main(args: &[OsString]) -> ExitCode {
+pub fn main(args: &[OsString]) -> ExitCode {
     let flags = match Flags::read(args) {
         Ok(flags) => flags,
         Err(usage) => return usage.report(),
@@ -62,7 +62,7 @@ fn start(flags: &Flags) -> Result<(), Failure> {
             .await
             .map_err(|error| Failure::Stderr(format!("listen tcp {}: bind: {error}", flags.listen_addr)))?;
         systemd::ready();
-        proxy::run(listener, endpoints, flags.retry_delay).await;
+        forward::run(listener, endpoints, flags.retry_delay).await;
         Ok(())
     })
 }

@@ -12,7 +12,7 @@ use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_proto::mvccpb::{self, event::EventType};
 
-use crate::proxy::namespace::Namespace;
+use crate::grpc::namespace::Namespace;
 
 /// The number of the field `WatchResponse.events`.
 pub(super) const EVENTS_FIELD: u32 = 11;

@@ -13,8 +13,8 @@ use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, Watc
 
 use super::batch::Format;
 use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, Topic, WATCH, send_request};
-use crate::proxy::messages::Messages;
-use crate::proxy::rewrite::{Rewriter, Shape};
+use crate::grpc::messages::Messages;
+use crate::grpc::rewrite::{Rewriter, Shape};
 
 pub(super) struct Relay<'a> {
     context: &'a Context,

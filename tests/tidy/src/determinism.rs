@@ -48,7 +48,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/peer/", CLOCK, "timeouts and heartbeats of connections"),
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/proxy/src/grpc/", SLEEP, "backoff and intervals"),
-    ("server/proxy/src/grpc/kv/", CLOCK, "the age of cached replies and leasing sessions"),
+    ("server/proxy/src/grpc/kv/", CLOCK, "the age of cached responses and leasing sessions"),
     ("server/proxy/src/grpc/watch/", CLOCK, "timing of progress requests"),
     ("server/net/src/grpc/server/", CLOCK, "deadlines and keepalive"),
     ("server/net/src/grpc/server/", SLEEP, "deadlines and keepalive"),

@@ -1,7 +1,7 @@
 //! gRPC, built directly on h2.
 //!
-//! [`server`] and [`client`] share the message [`frame`] and `flow_control`. [`metrics`] counts the calls that a server
-//! receives, and [`tracing`] sends a span for each to a collector.
+//! [`server`] and [`client`] share the message [`frame`] and `flow_control`. [`metrics`] counts the calls that a
+//! server receives, and [`tracing`] sends a span for each to a collector.
 
 pub mod client;
 pub(crate) mod flow_control;

@@ -1,8 +1,8 @@
 //! Restricts plain HTTP by host name and origin: `--host-whitelist` and `--cors`.
 //!
 //! Both protect members from pages in browsers. A page of another site can make a browser send requests to a member on
-//! the user's machine, but cannot read the responses without the headers of `--cors`. With DNS rebinding (the page's own
-//! host name then resolves to the member) it could read them, so without TLS a member may accept only the names in
+//! the user's machine, but cannot read the responses without the headers of `--cors`. With DNS rebinding (the page's
+//! own host name then resolves to the member) it could read them, so without TLS a member may accept only the names in
 //! `--host-whitelist`.
 
 use http::header::{self, HeaderName, HeaderValue};

@@ -8,7 +8,7 @@ const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The receive window of a call to the cluster. The minimum is one DATA frame.
 const WINDOW_BYTES_MIN: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 256 << 10;
-/// The windows of this many stalled calls take as much memory as the buffers.
+/// A window is sized so that this many stalled calls together hold as much memory as the pool of buffers.
 const STALLED_CALLS: usize = 1536;
 
 #[derive(Debug, Clone)]

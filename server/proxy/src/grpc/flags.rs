@@ -22,7 +22,7 @@ reads, and so takes load off a cluster.";
 /// The largest request that etcd's proxy reads. A larger --max-send-bytes raises it here.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// The proxy's configuration. An empty text disables its feature.
+/// The proxy's configuration. An empty string disables its feature.
 #[derive(Debug)]
 pub(super) struct Flags {
     pub(super) upstream: upstream::Options,
@@ -51,11 +51,13 @@ pub(super) struct Flags {
 impl Flags {
     pub(super) fn read(values: &FlagSet) -> Result<Flags, String> {
         check(values)?;
+
         let tls = listener_tls(values)?;
         let scheme = if values.bool("auto-tls") || !tls.is_empty() { "https" } else { "http" };
         let listen = Url::parse(&format!("{scheme}://{}", values.string("listen-addr")));
         let listen = listen
             .map_err(|_| format!("--listen-addr {:?} is not HOST:PORT", values.string("listen-addr")))?;
+
         let metrics_url = match values.string("metrics-addr").trim_end_matches('/') {
             "" => None,
             text => Some(Url::parse(text).map_err(|error| format!("--metrics-addr: {error}"))?),
@@ -63,6 +65,7 @@ impl Flags {
         if let Some(url) = metrics_url.as_ref().filter(|url| url.is_tls() && !listen.is_tls()) {
             return Err(no_certificate(&url.address));
         }
+
         let upstream = upstream_options(values);
         Ok(Flags {
             server: server_options(values, upstream.max_send_bytes),

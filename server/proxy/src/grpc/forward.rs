@@ -1,6 +1,6 @@
 //! Passes a call through to the cluster, with its metadata, deadline, cancellation and trailers.
 //!
-//! Replies pass in chunks as the client reads them, so their size does not matter. Only their response header is
+//! Responses pass in chunks as the client reads them, so their size does not matter. Only their response header is
 //! decoded. A request is sent at most once.
 
 use std::sync::Arc;
@@ -13,22 +13,34 @@ use trilith_net::grpc::server::{Call, Outlet, Replies, Requests};
 
 use super::messages::Messages;
 use super::upstream::Upstream;
-use super::watermark::Seen;
+use super::watermark::Watermark;
 
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];
 
 /// Starts a task that passes a call with one request through. Watches and keep-alives have their own handlers.
-pub(crate) fn forward(upstream: &Upstream, seen: &Seen, pool: &Arc<Pool>, path: &str, mut call: Call) {
-    let (upstream, seen, pool, path) = (upstream.clone(), seen.clone(), Arc::clone(pool), path.to_owned());
+pub(crate) fn forward(
+    upstream: &Upstream,
+    watermark: &Watermark,
+    pool: &Arc<Pool>,
+    path: &str,
+    mut call: Call,
+) {
+    let (upstream, watermark, pool, path) =
+        (upstream.clone(), watermark.clone(), Arc::clone(pool), path.to_owned());
     let metadata = take_metadata(&mut call);
     call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
         let request = requests.single().await?;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
         sender.send_only(request)?;
         let change = path.strip_prefix("/etcdserverpb.Auth/").filter(|method| !AUTH_READS.contains(method));
-        relay_replies(receiver, &seen, &mut Outlet::new(replies, &pool), change.map(|_| AuthChange(&seen)))
-            .await
+        relay_responses(
+            receiver,
+            &watermark,
+            &mut Outlet::new(replies, &pool),
+            change.map(|_| AuthChange(&watermark)),
+        )
+        .await
     });
 }
 
@@ -42,7 +54,7 @@ pub(super) fn take_metadata(call: &mut Call) -> HeaderMap {
 }
 
 /// Records a change to authentication when dropped, since a canceled call may be applied too.
-pub(super) struct AuthChange<'a>(&'a Seen);
+pub(super) struct AuthChange<'a>(&'a Watermark);
 
 impl Drop for AuthChange<'_> {
     fn drop(&mut self) {
@@ -50,20 +62,23 @@ impl Drop for AuthChange<'_> {
     }
 }
 
-pub(super) async fn relay_replies(
+/// Passes the cluster's headers, messages and trailers on to the client.
+pub(super) async fn relay_responses(
     mut receiver: Receiver,
-    seen: &Seen,
+    watermark: &Watermark,
     outlet: &mut Outlet<'_>,
     change: Option<AuthChange<'_>>,
 ) -> Result<(), Status> {
     let headers = receiver.headers().await;
+    // The cluster may have applied the change by now. The cache must know before the client does.
     drop(change);
     if let Some(headers) = headers {
         outlet.replies.open_with(headers).map_err(|_| status::CANCELED)?;
     }
 
     let mut messages = Messages::new(receiver);
-    let outcome = relay_messages(&mut messages, seen, outlet).await.inspect_err(|_| seen.observe_error());
+    let outcome =
+        relay_messages(&mut messages, watermark, outlet).await.inspect_err(|_| watermark.observe_error());
     if let Some(trailers) = messages.receiver.take_trailers() {
         outlet.replies.end_with(trailers);
     }
@@ -71,9 +86,13 @@ pub(super) async fn relay_replies(
 }
 
 /// Holds back the start of each message until its length is checked and its revision recorded.
-async fn relay_messages(messages: &mut Messages, seen: &Seen, outlet: &mut Outlet<'_>) -> Result<(), Status> {
+async fn relay_messages(
+    messages: &mut Messages,
+    watermark: &Watermark,
+    outlet: &mut Outlet<'_>,
+) -> Result<(), Status> {
     while let Some(start) = messages.start().await? {
-        seen.observe(start.header.revision);
+        watermark.observe(start.header.revision);
         messages.relay(outlet, None).await?;
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! LeaseKeepAlive: renewals of one lease with the same credentials share one stream to the cluster.
 //!
 //! One renewal answers all requests that arrived before it was sent, and no later ones. A client can therefore count
-//! on the whole TTL from the time of its request. Each client receives its answers in request order.
+//! on the whole TTL from the time of its request. Each client receives its responses in request order.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse}
 use super::identity::Identity;
 use super::leader::Leader;
 use super::upstream::Upstream;
-use super::watermark::Seen;
+use super::watermark::Watermark;
 
 /// The maximum number of unanswered requests on a client's stream.
 const PENDING_REQUESTS_MAX: usize = 128;
@@ -29,13 +29,15 @@ const IDLE_SECONDS_MAX: i64 = 60;
 /// The estimated memory of an unused stream with its task.
 const IDLE_STREAM_BYTES: usize = 6 << 10;
 
+/// Credentials and the id of a lease.
 type Key = (Identity, i64);
-type Answer = Result<Reply, Status>;
+/// The encoded response to a renewal.
+type Renewal = Result<Reply, Status>;
 
 /// The requests that wait for the next renewal of a lease.
 #[derive(Debug, Default)]
 struct Waiting {
-    requests: Vec<oneshot::Sender<Answer>>,
+    requests: Vec<oneshot::Sender<Renewal>>,
     arrived: Arc<Notify>,
 }
 
@@ -43,7 +45,7 @@ struct Waiting {
 #[derive(Debug, Clone)]
 pub(super) struct KeepAlives {
     upstream: Upstream,
-    seen: Seen,
+    watermark: Watermark,
     leader: Leader,
     /// Unused streams stay open only within the first half of this pool.
     pool: Arc<Pool>,
@@ -52,27 +54,34 @@ pub(super) struct KeepAlives {
 }
 
 impl KeepAlives {
-    pub(super) fn new(upstream: Upstream, seen: Seen, leader: Leader, pool: Arc<Pool>) -> KeepAlives {
-        KeepAlives { upstream, seen, leader, pool, leases: Arc::default() }
+    pub(super) fn new(
+        upstream: Upstream,
+        watermark: Watermark,
+        leader: Leader,
+        pool: Arc<Pool>,
+    ) -> KeepAlives {
+        KeepAlives { upstream, watermark, leader, pool, leases: Arc::default() }
     }
 
     /// Starts the handler of a LeaseKeepAlive call.
     pub(super) fn serve(&self, call: Call) {
         let (this, metadata) = (self.clone(), call.headers().clone());
         call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-            this.leader.guard(&metadata, this.answer(&metadata, requests, replies)).await
+            this.leader.guard(&metadata, this.serve_stream(&metadata, requests, replies)).await
         });
     }
 
-    async fn answer(
+    /// Passes on the renewals of one client's stream, and sends their responses in the order of the requests.
+    async fn serve_stream(
         &self,
         metadata: &HeaderMap,
         requests: &mut Requests,
         replies: &mut Replies,
     ) -> Result<(), Status> {
         let identity = Identity::of(metadata);
-        let mut pending = VecDeque::<oneshot::Receiver<Answer>>::new();
+        let mut pending = VecDeque::<oneshot::Receiver<Renewal>>::new();
         let mut reading = true;
+
         while reading || !pending.is_empty() {
             let has_room = pending.len() < PENDING_REQUESTS_MAX;
             tokio::select! {
@@ -80,9 +89,9 @@ impl KeepAlives {
                     Some(request) => pending.push_back(self.enqueue((identity.clone(), request.id))),
                     None => reading = false,
                 },
-                Some(answer) = async { Some(pending.front_mut()?.await) } => {
+                Some(renewal) = async { Some(pending.front_mut()?.await) } => {
                     pending.pop_front();
-                    if replies.send(answer.unwrap_or(Err(status::STOPPED))?).await.is_err() {
+                    if replies.send(renewal.unwrap_or(Err(status::STOPPED))?).await.is_err() {
                         break;
                     }
                 }
@@ -95,7 +104,7 @@ impl KeepAlives {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enqueue(&self, key: Key) -> oneshot::Receiver<Answer> {
+    fn enqueue(&self, key: Key) -> oneshot::Receiver<Renewal> {
         let (sender, receiver) = oneshot::channel();
         let mut leases = self.leases();
         let waiting = leases.entry(key).or_insert_with_key(|key| {
@@ -103,6 +112,7 @@ impl KeepAlives {
             tokio::spawn(self.clone().run(key.clone(), waiting.arrived.clone()));
             waiting
         });
+
         waiting.requests.push(sender);
         waiting.arrived.notify_one();
         receiver
@@ -113,13 +123,17 @@ impl KeepAlives {
         let mut stream = None;
         let mut switches = self.upstream.switches();
         let mut ttl = 0_i64;
+
         loop {
+            // Keep the stream for the lease's next renewal, unless memory is short.
             let idle = {
                 let _memory = self.pool.charge(IDLE_STREAM_BYTES);
                 let seconds = if self.pool.used() <= self.pool.limit() / 2 { ttl } else { 0 };
                 let limit = Duration::from_secs(seconds.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
                 timeout(limit, arrived.notified()).await.is_err()
             };
+
+            // The check and the removal share one lock, so no request is left in an entry without a task.
             let mut requests = {
                 let mut leases = self.leases();
                 let Some(waiting) = leases.get_mut(&key) else { return };
@@ -129,6 +143,8 @@ impl KeepAlives {
                 }
                 std::mem::take(&mut waiting.requests)
             };
+
+            // Requests that arrive from here on wait for the next renewal.
             let abandoned = async {
                 for request in &mut requests {
                     request.closed().await;
@@ -149,15 +165,16 @@ impl KeepAlives {
                 () = abandoned => continue,
                 outcome = renewal => outcome,
             };
+
             ttl = outcome.as_ref().map_or(0, |response| response.ttl);
-            let answer = outcome.map(|response| Reply::of(&response));
+            let encoded = outcome.map(|response| Reply::of(&response));
             for request in requests {
-                let _ = request.send(answer.clone());
+                let _ = request.send(encoded.clone());
             }
         }
     }
 
-    /// Renews a lease once. The stream is kept only after an answer, so that no answer is ever left over on it.
+    /// Renews a lease once. The stream is kept only after a response, so that none is ever left unread on it.
     async fn renew(
         &self,
         (identity, id): &Key,
@@ -171,15 +188,17 @@ impl KeepAlives {
                     self.upstream.open("/etcdserverpb.Lease/LeaseKeepAlive", &identity.metadata()).await?
                 }
             };
+
             // If sending fails, the receiver has the reason.
             let _ = sender.send(&LeaseKeepAliveRequest { id: *id }).await;
             match receiver.next::<LeaseKeepAliveResponse>().await.and_then(|next| next.ok_or(status::STOPPED))
             {
                 Ok(response) => {
-                    self.seen.observe(response.header.unwrap_or_default().revision);
+                    self.watermark.observe(response.header.unwrap_or_default().revision);
                     *stream = Some((sender, receiver));
                     return Ok(response);
                 }
+                // The stream may have broken while it was idle. Try once more on a new one.
                 Err(status) if reused && status.code == Code::Unavailable => {}
                 Err(status) => return Err(status),
             }

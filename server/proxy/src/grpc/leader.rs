@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use tokio::sync::watch;
 use trilith_member::status::{self, Status};
+use trilith_net::grpc::server::requires_leader;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 
@@ -45,14 +46,16 @@ impl Leader {
         metadata: &HeaderMap,
         serve: impl Future<Output = Result<(), Status>>,
     ) -> Result<(), Status> {
-        if !trilith_net::grpc::server::requires_leader(metadata) {
+        if !requires_leader(metadata) {
             return serve.await;
         }
+
         let mut present = self.subscribe();
         // An election may have ended since the last check.
         if !*present.borrow_and_update() {
             let _ = present.changed().await;
         }
+
         tokio::select! {
             biased;
             _ = present.wait_for(|present| !present) => Err(status::NO_LEADER),
@@ -61,6 +64,7 @@ impl Leader {
     }
 }
 
+/// Holds a stream that requires a leader, and opens another when it ends or the endpoint changes.
 async fn monitor(upstream: Upstream, present: watch::Sender<bool>) {
     while !present.is_closed() {
         let mut switches = upstream.switches();
@@ -68,6 +72,7 @@ async fn monitor(upstream: Upstream, present: watch::Sender<bool>) {
             outcome = hold_stream(&upstream, &present) => outcome,
             _ = switches.changed() => continue,
         };
+
         if status == status::NO_LEADER {
             present.send_replace(false);
         }
@@ -75,14 +80,17 @@ async fn monitor(upstream: Upstream, present: watch::Sender<bool>) {
     }
 }
 
+/// Opens that stream and reports a leader once the member has accepted it. Returns why it ended.
 async fn hold_stream(upstream: &Upstream, present: &watch::Sender<bool>) -> Result<Infallible, Status> {
     let mut metadata = HeaderMap::new();
     metadata.insert("hasleader", HeaderValue::from_static("true"));
     let (mut sender, mut receiver) = upstream.open("/etcdserverpb.Watch/Watch", &metadata).await?;
+
     // The member refuses this empty range, which shows that it has admitted the stream.
     let create = WatchCreateRequest { key: "a".into(), range_end: "a".into(), ..Default::default() };
     // If sending fails, the receiver has the reason.
     let _ = sender.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
+
     while receiver.next_bytes().await?.is_some() {
         present.send_replace(true);
     }

@@ -27,10 +27,10 @@ const TRUNCATED: Status = Status::new(Code::Internal, "unexpected EOF");
 
 /// The start of a message.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Start {
+pub(super) struct MessageStart {
     /// The length without the frame header, in bytes.
     pub(super) len: usize,
-    /// The default if the message has none.
+    /// The response header; all zeros if the message has none.
     pub(super) header: ResponseHeader,
 }
 
@@ -59,7 +59,9 @@ impl Messages {
     }
 
     /// Waits for the next message. The one before must have been read to its end. None once the call has succeeded.
-    pub(super) async fn start(&mut self) -> Result<Option<Start>, Status> {
+    pub(super) async fn start(&mut self) -> Result<Option<MessageStart>, Status> {
+        assert_eq!(self.unread, 0, "a message is read to its end before the next one starts");
+
         loop {
             if let Some((frame_header, message)) = self.pending.split_first_chunk::<HEADER_BYTES>() {
                 let [_, len @ ..] = *frame_header;
@@ -69,7 +71,10 @@ impl Messages {
                 };
                 if let Some(prefix) = message.get(..len.min(PREFIX_BYTES)) {
                     self.unread = HEADER_BYTES + len;
-                    return Ok(Some(Start { len, header: response_header(prefix).unwrap_or_default() }));
+                    return Ok(Some(MessageStart {
+                        len,
+                        header: response_header(prefix).unwrap_or_default(),
+                    }));
                 }
             }
 

@@ -94,14 +94,14 @@ impl ProxySite {
     }
 }
 
-/// Performs a linearizable read. The proxy has no credentials, so a refusal for that reason counts as an answer.
+/// Performs a linearizable read. The proxy has no credentials, so a denied read also shows that the cluster works.
 async fn check_read(upstream: &Upstream) -> Result<(), String> {
     let request = pb::RangeRequest { key: HEALTH_KEY.into(), count_only: true, ..Default::default() };
     let read =
         timeout(READ_TIMEOUT, upstream.unary("/etcdserverpb.KV/Range", &HeaderMap::new(), &request)).await;
     match read.unwrap_or(Err(status::DEADLINE_EXCEEDED)) {
         Ok(pb::RangeResponse { .. }) => Ok(()),
-        Err(refusal) if [status::PERMISSION_DENIED, status::USER_EMPTY].contains(&refusal) => Ok(()),
+        Err(denied) if [status::PERMISSION_DENIED, status::USER_EMPTY].contains(&denied) => Ok(()),
         Err(failure) => Err(format!("GET ERROR:{}", failure.message)),
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct Registry {
     address: String,
     /// Includes the namespace. None if the proxy does not register.
     prefix: Option<String>,
-    /// The answer while the cluster cannot be read.
+    /// The list from the last successful read. It is served while the cluster cannot be read.
     last_list: Mutex<Vec<pb::Member>>,
 }
 
@@ -71,6 +71,7 @@ impl Registry {
     /// Keeps the proxy registered until `stop`, and then removes its entry. `ttl` is in seconds.
     pub(super) async fn register(&self, ttl: i64, mut stop: Stop) {
         let Some(prefix) = &self.prefix else { return };
+
         let mut lease = None;
         let sessions = async {
             loop {
@@ -83,6 +84,7 @@ impl Registry {
             () = sessions => {}
             () = stop.wait() => {}
         }
+
         if let Some(id) = lease {
             // If this fails, the lease expires.
             let _: Result<pb::LeaseRevokeResponse, _> =
@@ -101,6 +103,7 @@ impl Registry {
                 *lease.insert(granted.id)
             }
         };
+
         let metadata = json!({ "name": self.host_name }).to_string();
         let request = pb::PutRequest {
             key: format!("{prefix}/{}", self.address).into(),
@@ -110,6 +113,7 @@ impl Registry {
         };
         let _: pb::PutResponse = self.call("KV/Put", &request, CALL_TIMEOUT).await?;
         log::info!(addr = self.address.as_str(), "lease-ttl" = ttl; "registered session with lease");
+
         while self.renew(id).await? {
             sleep(Duration::from_secs(ttl.unsigned_abs()) / 3).await;
         }
@@ -124,12 +128,12 @@ impl Registry {
         Ok(renewed.ttl > 0)
     }
 
-    async fn call<A: Message + Default>(
+    async fn call<R: Message + Default>(
         &self,
         method: &str,
         request: &impl Message,
         limit: Duration,
-    ) -> Result<A, Status> {
+    ) -> Result<R, Status> {
         let (path, metadata) = (format!("/etcdserverpb.{method}"), HeaderMap::new());
         timeout(limit, self.upstream.unary(&path, &metadata, request))
             .await

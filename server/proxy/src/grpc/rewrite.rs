@@ -10,8 +10,9 @@ use trilith_net::grpc::frame::HEADER_BYTES;
 
 use super::namespace::Namespace;
 
-/// Field 15, which no message with keys has: as the number 0, and as the tag of bytes.
+/// The padding is field 15, which no message with keys has. This is that field as a varint with the value 0.
 const PADDING: [u8; 2] = [15 << 3, 0];
+/// The tag of the same field with a length, for padding of any size.
 const PADDING_BYTES_TAG: u8 = 15 << 3 | 2;
 const VARINT_BYTES_MAX: usize = 10;
 const MALFORMED: Status = Status::new(Code::Internal, "grpc-proxy: the cluster's response is malformed");
@@ -79,7 +80,7 @@ pub(super) struct Rewriter {
     pending: Vec<u8>,
     /// The number of bytes up to the next field.
     content: usize,
-    /// Those bytes are replaced with zeros.
+    /// Whether the bytes up to the next field are replaced with zeros.
     erases: bool,
     /// For a watch response: whether it is marked as a fragment.
     pub(super) is_fragment: bool,
@@ -107,6 +108,7 @@ impl Rewriter {
         let joined = (!self.pending.is_empty()).then(|| [&self.pending, part].concat());
         let mut input = joined.as_deref().unwrap_or(part);
         let mut out = Vec::with_capacity(input.len());
+
         while !input.is_empty() {
             let mut taken = self.content.min(input.len());
             self.content -= taken;
@@ -118,18 +120,23 @@ impl Rewriter {
             } else {
                 out.extend_from_slice(&input[..taken]);
             }
+
             self.position += taken;
             input = &input[taken..];
         }
+
         self.pending = input.to_vec();
         Ok(out.into())
     }
 
     /// Handles the start of a field. Returns its length, or None if `input` does not have all of it.
     fn begin_field(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<Option<usize>, Status> {
+        // Close the messages that end here.
         while self.open.pop_if(|(_, end)| *end == self.position).is_some() {}
         let &(shape, end) = self.open.last().ok_or(MALFORMED)?;
         let room = end - self.position;
+
+        // Read the tag, and the length or value after it.
         let mut rest = &input[..input.len().min(room)];
         let available = rest.len();
         let (Ok(tag), Ok(number)) = (decode_varint(&mut rest), decode_varint(&mut rest)) else {
@@ -143,6 +150,7 @@ impl Rewriter {
             (2, Ok(len)) if len <= room - start.len() => len,
             _ => return Err(MALFORMED),
         };
+
         let is_unwrapped = matches!(self.open[..], [_, (Shape::GuardResult, _), _]);
         let field = if is_unwrapped && tag >> 3 == 1 { Field::Removed } else { shape.field(tag >> 3) };
         match (shape, tag >> 3) {
@@ -151,13 +159,16 @@ impl Rewriter {
             _ => {}
         }
 
+        // A key can be rewritten only once its prefix has arrived.
         let prefix_len = self.namespace.len();
         let is_key = matches!(field, Field::Key | Field::ListedKey) && prefix_len > 0;
         let Some(key_start) = rest.get(..if is_key { len.min(prefix_len) } else { 0 }) else {
             return Ok(None);
         };
+
         (self.content, self.erases) = (len, false);
         if is_key && self.namespace.contains(key_start) {
+            // Padding takes the place of the prefix, two bytes at a time. An odd byte widens the key's length instead.
             self.content -= prefix_len;
             out.extend(PADDING.iter().cycle().take(prefix_len / 2 * 2));
             out.push(tag as u8);
@@ -165,6 +176,7 @@ impl Rewriter {
             return Ok(Some(start.len() + prefix_len));
         }
 
+        // A field that disappears becomes padding of the same width.
         let padding = match field {
             Field::Unwrapped(_) => Some((PADDING[0], 0)),
             Field::Removed => Some((PADDING_BYTES_TAG, len)),
@@ -178,6 +190,7 @@ impl Rewriter {
         } else {
             out.extend_from_slice(start);
         }
+
         if let Field::Message(inner) | Field::Unwrapped(inner) = field {
             self.open.push((inner, self.position + start.len() + len));
             self.content = 0;

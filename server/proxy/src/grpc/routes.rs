@@ -17,7 +17,7 @@ use super::namespace::Namespace;
 use super::registry::Registry;
 use super::upstream::Upstream;
 use super::watch::{Context, Watches};
-use super::watermark::Seen;
+use super::watermark::Watermark;
 
 /// All services of the proxy's port. Clones share them.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ impl Proxy {
         metrics: Arc<ProxyMetrics>,
         budget: Budget,
     ) -> Proxy {
-        let (seen, leader) = (Seen::default(), Leader::new(upstream.clone()));
+        let (watermark, leader) = (Watermark::default(), Leader::new(upstream.clone()));
         let namespace = Namespace::new(&flags.namespace);
         let keys = kv::Options {
             namespace: namespace.clone(),
@@ -49,14 +49,14 @@ impl Proxy {
             leasing_prefix: Namespace::new(&flags.leasing_prefix),
         };
         Proxy {
-            kv: Arc::new(Kv::new(upstream.clone(), seen.clone(), Arc::clone(&metrics), keys, &budget)),
+            kv: Arc::new(Kv::new(upstream.clone(), watermark.clone(), Arc::clone(&metrics), keys, &budget)),
             keep_alives: KeepAlives::new(
                 upstream.clone(),
-                seen.clone(),
+                watermark.clone(),
                 leader.clone(),
                 Arc::clone(budget.watchers()),
             ),
-            watches: Watches::new(Context { upstream, seen, leader, namespace, metrics, budget }),
+            watches: Watches::new(Context { upstream, watermark, leader, namespace, metrics, budget }),
             registry: (!flags.advertise.is_empty()).then(|| Arc::clone(registry)),
             calls,
             logs_calls: flags.grpc_logging,

@@ -53,12 +53,14 @@ fn start(mut flags: Flags) -> Result<Signal, String> {
     if let Some(warning) = flags.tls.limits.warning() {
         log::warn!("{warning}");
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("failed to start the runtime: {error}"))?;
     let found = runtime.block_on(discover(&flags.lookup, &Resolver::system()))?;
     if !found.is_empty() {
         flags.upstream.endpoints = found.iter().map(ToString::to_string).collect();
     }
+
     if flags.listen.is_tls() && flags.tls.is_empty() {
         let (dir, hosts) = (flags.data_dir.join("fixtures/proxy"), [flags.listen.clone()]);
         flags.tls = self_signed(flags.tls, &dir, &hosts, flags.validity_years)?;
@@ -66,6 +68,7 @@ fn start(mut flags: Flags) -> Result<Signal, String> {
     if flags.pprof {
         profiles::enable();
     }
+
     let outcome = LocalSet::new().block_on(&runtime, serve(&flags));
     // The remaining threads only look up names.
     runtime.shutdown_background();
@@ -74,9 +77,11 @@ fn start(mut flags: Flags) -> Result<Signal, String> {
 
 async fn serve(flags: &Flags) -> Result<Signal, String> {
     let shutdown = shutdown_signal()?;
+
     let source = flags.listen.is_tls().then(|| Source::open(flags.tls.clone()).map(Arc::new));
     let source = source.transpose().map_err(|error| format!("failed to create TLS listener: {error}"))?;
     let acceptor = source.clone().map(|source| Acceptor::for_clients(source, Handshakes::default()));
+
     let budget = Budget::new(trilith_process::memory::pools());
     let site = site(flags, connect(flags, &budget)?, source);
     let clients = bind(Some(&flags.listen), acceptor.as_ref(), "listening for gRPC proxy client requests")?;
@@ -89,6 +94,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics, budget);
     let gateway = (proxy.clone(), trilith_process::memory::pools().gateway.clone());
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(gateway));
+
     let (stop, stopped) = Stop::new();
     let options = monitoring_options(flags.server);
     let ended = tokio::try_join!(
@@ -143,6 +149,7 @@ fn connect(flags: &Flags, budget: &Budget) -> Result<Upstream, String> {
         window_bytes: Some(budget.window_bytes),
         ..flags.upstream.clone()
     })?;
+
     let tls = &flags.upstream.tls;
     if !tls.is_empty() {
         refuse_common_name(&tls.cert_file)?;
@@ -150,6 +157,7 @@ fn connect(flags: &Flags, budget: &Budget) -> Result<Upstream, String> {
     if tls.insecure_skip_verify {
         log::warn!("--insecure-skip-tls-verify was given: the certificates of members are not checked");
     }
+
     if !flags.auto_sync_interval.is_zero() {
         spawn_local(sync_endpoints(upstream.clone(), flags.auto_sync_interval));
     }

@@ -1,8 +1,8 @@
 //! The proxy's connections to the cluster.
 //!
 //! All calls go to one endpoint, over as many connections as its stream limit requires. One task dials and probes, so
-//! failover does not depend on any caller's deadline. The task leaves an endpoint that is unreachable, silent, without
-//! a leader or a learner as soon as another is better. No request is ever sent twice.
+//! failover does not depend on any caller's deadline. If the endpoint is unreachable, silent, without a leader or
+//! a learner, the task switches to a better one as soon as it finds one. No request is ever sent twice.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use trilith_net::tls::{Connector, Handshakes};
 
 /// Time between probes of the current endpoint, if there are others.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit for connecting to an endpoint and getting its answer to a probe.
+/// Time limit for connecting to an endpoint and getting its response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection fails when it cannot be written for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,15 +43,15 @@ pub(crate) struct Options {
     pub(crate) tls: trilith_tls::Settings,
     /// Time between keepalive pings; zero disables them.
     pub(crate) keepalive_time: Duration,
-    /// Time limit for the answer to a ping; zero means 20 seconds.
+    /// Time limit for the acknowledgement of a ping; zero means 20 seconds.
     pub(crate) keepalive_timeout: Duration,
     /// Whether to ping while no call is open.
     pub(crate) permit_without_stream: bool,
     /// Largest request message; zero means 2 MiB, as in etcd's client.
     pub(crate) max_send_bytes: usize,
-    /// Largest reply message; zero means gRPC's maximum.
+    /// Largest response message; zero means gRPC's maximum.
     pub(crate) max_recv_bytes: usize,
-    /// Limits the unread replies of one call; `None` means the default.
+    /// Limits the unread responses of one call; `None` means the default.
     pub(crate) window_bytes: Option<u32>,
 }
 
@@ -95,6 +95,7 @@ impl Upstream {
     pub(crate) fn new(options: Options) -> Result<Upstream, String> {
         let settings = options.settings();
         let Options { endpoints, tls, .. } = options;
+
         let files = [&tls.cert_file, &tls.client_cert_file, &tls.trusted_ca_file];
         let secure = tls.insecure_skip_verify || files.iter().any(|file| !file.as_os_str().is_empty());
         let tls = trilith_tls::Settings { alpn: vec![b"h2".to_vec()], ..tls };
@@ -102,16 +103,19 @@ impl Upstream {
         if secure {
             connector.check().map_err(|error| error.to_string())?;
         }
+
         endpoints.iter().try_for_each(|endpoint| endpoint::parse(endpoint, secure).map(drop))?;
         let current = endpoints.first().ok_or("no endpoints are given; set --endpoints")?.clone();
-        let pool = Mutex::new(Pool {
+
+        let state = Mutex::new(State {
             endpoints,
             current,
             connections: Vec::new(),
             switches: watch::Sender::new(()),
         });
         let (wanted, ready) = (Notify::new(), Notify::new());
-        let shared = Arc::new(Shared { connector, secure, settings, pool, wanted, ready });
+        let shared = Arc::new(Shared { connector, secure, settings, state, wanted, ready });
+
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).maintain());
         Ok(Upstream { shared, _task: Arc::new(task) })
@@ -124,9 +128,11 @@ impl Upstream {
         if path.len() + sizes.sum::<usize>() > METADATA_BYTES_MAX {
             return Err(Status::new(Code::ResourceExhausted, "grpc-proxy: metadata is larger than 64 KiB"));
         }
+
         loop {
+            // Registered before the attempt, so that a connection which arrives in between is not missed.
             let ready = self.shared.ready.notified();
-            let opened = self.shared.pool().with_room().map(|free| free.open(path, metadata.clone()));
+            let opened = self.shared.state().with_room().map(|free| free.open(path, metadata.clone()));
             match opened {
                 None | Some(Err(Status { code: Code::Unavailable, .. })) => self.shared.wanted.notify_one(),
                 Some(opened) => return opened,
@@ -149,31 +155,31 @@ impl Upstream {
 
     /// Sends new calls to the next endpoint that works. Open calls continue.
     pub(crate) fn switch_endpoint(&self) {
-        let mut pool = self.shared.pool();
-        if let Some(next) = pool.others().into_iter().next() {
-            pool.switch_to(next);
+        let mut state = self.shared.state();
+        if let Some(next) = state.others().into_iter().next() {
+            state.switch_to(next);
         }
     }
 
     /// Changes with each later switch. Lasting streams must then reopen, because the former endpoint is not probed.
     pub(super) fn switches(&self) -> watch::Receiver<()> {
-        self.shared.pool().switches.subscribe()
+        self.shared.state().switches.subscribe()
     }
 
     /// Replaces the endpoints. Invalid ones are ignored, and so is an empty list.
     pub(crate) fn set_endpoints(&self, mut endpoints: Vec<String>) {
         endpoints.retain(|endpoint| self.url(endpoint).is_ok());
         let Some(first) = endpoints.first() else { return };
-        let mut pool = self.shared.pool();
-        if !endpoints.contains(&pool.current) {
-            pool.switch_to(first.clone());
+        let mut state = self.shared.state();
+        if !endpoints.contains(&state.current) {
+            state.switch_to(first.clone());
         }
-        pool.endpoints = endpoints;
+        state.endpoints = endpoints;
     }
 
     /// The endpoints, as they were given.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        self.shared.pool().endpoints.clone()
+        self.shared.state().endpoints.clone()
     }
 
     /// The URL of an endpoint.
@@ -182,8 +188,9 @@ impl Upstream {
     }
 }
 
+/// The endpoints, and the connections to the current one.
 #[derive(Debug)]
-struct Pool {
+struct State {
     endpoints: Vec<String>,
     current: String,
     /// The connections to `current`.
@@ -191,7 +198,7 @@ struct Pool {
     switches: watch::Sender<()>,
 }
 
-impl Pool {
+impl State {
     fn with_room(&self) -> Option<&Connection> {
         self.connections.iter().find(|connection| connection.has_room())
     }
@@ -216,8 +223,8 @@ impl Pool {
     }
 }
 
-/// An endpoint's answer to a probe.
-struct Answer {
+/// The result of probing an endpoint that responds.
+struct Probe {
     /// The connection, if the probe opened it.
     dialed: Option<Connection>,
     /// Whether the endpoint is a voter with a leader. Other members still serve some calls.
@@ -229,7 +236,7 @@ struct Shared {
     connector: Connector,
     secure: bool,
     settings: Settings,
-    pool: Mutex<Pool>,
+    state: Mutex<State>,
     /// A call waits for a connection.
     wanted: Notify,
     /// The waiting calls should try again.
@@ -237,14 +244,16 @@ struct Shared {
 }
 
 impl Shared {
-    fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Keeps a connection with room open: on demand, and once per [`PROBE_INTERVAL`]. Never returns.
     async fn maintain(self: Arc<Self>) {
         let mut backoff = BACKOFF_MIN;
         loop {
             if let Err(status) = self.choose_endpoint().await {
+                // Logged once per outage.
                 if backoff == BACKOFF_MIN {
                     log::warn!(error:% = status.message; "no endpoint is available; calls wait until one is");
                 }
@@ -252,6 +261,7 @@ impl Shared {
                 backoff = (backoff * 2).min(BACKOFF_MAX);
                 continue;
             }
+
             backoff = BACKOFF_MIN;
             self.ready.notify_waiters();
             let _ = timeout(PROBE_INTERVAL, self.wanted.notified()).await;
@@ -261,65 +271,73 @@ impl Shared {
     /// Provides a connection with room to the best endpoint.
     async fn choose_endpoint(&self) -> Result<(), Status> {
         let (current, others, free, count) = {
-            let mut pool = self.pool();
-            pool.prune();
-            (pool.current.clone(), pool.others(), pool.with_room().cloned(), pool.connections.len())
+            let mut state = self.state();
+            state.prune();
+            (state.current.clone(), state.others(), state.with_room().cloned(), state.connections.len())
         };
         if free.is_some() && others.is_empty() {
             return Ok(());
         }
+
+        // Healthy ranks above unhealthy, and that above unreachable. On a tie the current endpoint stays.
         let mut best = (&current, self.probe(&current, free).await);
         let silent = best.1.as_ref().is_err_and(|status| status.code == Code::DeadlineExceeded);
-        let rank = |answer: &Result<Answer, Status>| answer.as_ref().ok().map(|answer| answer.healthy);
+        let rank = |probed: &Result<Probe, Status>| probed.as_ref().ok().map(|probed| probed.healthy);
         for other in &others {
             if rank(&best.1) == Some(true) {
                 break;
             }
-            let answer = self.probe(other, None).await;
-            if rank(&answer) > rank(&best.1) {
-                best = (other, answer);
+            let probed = self.probe(other, None).await;
+            if rank(&probed) > rank(&best.1) {
+                best = (other, probed);
             }
         }
-        let (endpoint, answer) = (best.0, best.1?);
-        let mut pool = self.pool();
-        if pool.current != current || !pool.endpoints.contains(endpoint) {
+
+        let (endpoint, probed) = (best.0, best.1?);
+        let mut state = self.state();
+        // The endpoints have changed during the probes, so their result no longer applies.
+        if state.current != current || !state.endpoints.contains(endpoint) {
             return Ok(());
         }
         if *endpoint != current {
+            // Calls on a silent connection would otherwise wait until their deadline.
             if silent {
-                pool.connections.iter().for_each(Connection::abort);
+                state.connections.iter().for_each(Connection::abort);
             }
-            pool.switch_to(endpoint.clone());
-        } else if answer.dialed.is_some() && count >= CONNECTIONS_MAX {
+            state.switch_to(endpoint.clone());
+        } else if probed.dialed.is_some() && count >= CONNECTIONS_MAX {
             return Err(unavailable("all connections are full; raise the members' --max-concurrent-streams"));
         }
-        pool.connections.extend(answer.dialed);
+        state.connections.extend(probed.dialed);
         Ok(())
     }
 
     /// Makes a call that needs no credentials, and that learners and members without a leader refuse.
-    async fn probe(&self, endpoint: &str, existing: Option<Connection>) -> Result<Answer, Status> {
+    async fn probe(&self, endpoint: &str, existing: Option<Connection>) -> Result<Probe, Status> {
         let probe = async {
             let is_new = existing.is_none();
             let connection = match existing {
                 Some(connection) => connection,
                 None => self.dial(endpoint).await?,
             };
+
             let mut metadata = HeaderMap::new();
             metadata.insert("hasleader", HeaderValue::from_static("true"));
             let (sender, receiver) = connection.open("/grpc.health.v1.Health/Check", metadata)?;
             sender.send_only(Bytes::new())?;
-            let refusals = [status::NO_LEADER, status::NOT_SUPPORTED_FOR_LEARNER];
+
+            let unhealthy = [status::NO_LEADER, status::NOT_SUPPORTED_FOR_LEARNER];
             let healthy = match receiver.single::<()>().await {
-                // The code of the learner's refusal differs between versions of etcd.
-                Err(status) if refusals.iter().any(|refusal| refusal.message == status.message) => false,
+                // The code of the learner's error differs between versions of etcd.
+                Err(status) if unhealthy.iter().any(|known| known.message == status.message) => false,
                 Err(status) if status.code == Code::Unavailable => return Err(status),
                 _ => true,
             };
-            Ok(Answer { dialed: is_new.then_some(connection), healthy })
+            Ok(Probe { dialed: is_new.then_some(connection), healthy })
         };
-        let answer = timeout(PROBE_TIMEOUT, probe).await.unwrap_or(Err(status::DEADLINE_EXCEEDED));
-        answer
+
+        let outcome = timeout(PROBE_TIMEOUT, probe).await.unwrap_or(Err(status::DEADLINE_EXCEEDED));
+        outcome
             .map_err(|status| Status { message: format!("{endpoint}: {}", status.message).into(), ..status })
     }
 

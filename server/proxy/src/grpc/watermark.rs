@@ -1,4 +1,6 @@
-//! What the proxy's clients may know about the cluster. Cached results must be at least as new.
+//! The newest state of the cluster that the proxy has shown to any client. Cached results must be at least as new.
+//!
+//! All counters only grow.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -6,7 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 
 /// The newest revision and the changes to authentication that passed through the proxy. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen(Arc<Counters>);
+pub(crate) struct Watermark(Arc<Counters>);
 
 #[derive(Debug, Default)]
 struct Counters {
@@ -15,7 +17,7 @@ struct Counters {
     errors: AtomicU64,
 }
 
-impl Seen {
+impl Watermark {
     /// Records a revision. Call this before a client receives it.
     pub(crate) fn observe(&self, revision: i64) {
         self.0.revision.fetch_max(revision, SeqCst);
@@ -26,7 +28,7 @@ impl Seen {
         self.0.revision.load(SeqCst)
     }
 
-    /// Records an error reply. It has no revision, but may still reveal a write, as "lease not found" does.
+    /// Records an error response. It has no revision, but may still reveal a write, as "lease not found" does.
     pub(crate) fn observe_error(&self) {
         self.0.errors.fetch_add(1, SeqCst);
     }
@@ -41,7 +43,7 @@ impl Seen {
         self.0.auth_epoch.fetch_add(1, SeqCst);
     }
 
-    /// A number that grows with each [`Seen::auth_changed`].
+    /// A number that grows with each [`Watermark::auth_changed`].
     pub(crate) fn auth_epoch(&self) -> u64 {
         self.0.auth_epoch.load(SeqCst)
     }

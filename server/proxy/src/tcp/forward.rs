@@ -62,6 +62,8 @@ impl Remotes {
         let active = || self.all.iter().filter(|remote| remote.active.get());
         let best = active().map(|remote| remote.srv.priority).min()?;
         let candidates = || active().filter(|remote| remote.srv.priority == best);
+
+        // Smooth weighted round-robin: each candidate gains its weight, and the winner pays the sum of all weights.
         for remote in candidates() {
             remote.credit.set(remote.credit.get() + remote.scaled_weight());
         }
@@ -109,15 +111,19 @@ pub(super) async fn run(listener: TcpListener, endpoints: Vec<Srv>, retry_delay:
     let remotes = Rc::new(Remotes { all: endpoints.into_iter().map(remote).collect(), retry_delay });
     let addresses: Vec<String> = remotes.all.iter().map(Remote::address).collect();
     log::info!(endpoints = addresses.join(",").as_str(); "ready to proxy client requests");
+
     let monitored = remotes.clone();
     spawn_local(async move {
         let mut ticker = interval(retry_delay);
+        // The first tick is immediate.
         ticker.tick().await;
+
         loop {
             ticker.tick().await;
             monitored.probe_inactive().await;
         }
     });
+
     loop {
         match listener.accept().await {
             Ok((client, _)) => {

@@ -46,6 +46,7 @@ fn start(flags: &Flags) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Failure::Stderr(format!("failed to start the runtime: {error}")))?;
+
     let resolver = Resolver::system();
     let found = runtime.block_on(discover(&flags.lookup, &resolver)).map_err(Failure::Stderr)?;
     let mut endpoints: Vec<Srv> = found.into_iter().map(|endpoint| endpoint.srv).collect();
@@ -53,10 +54,12 @@ fn start(flags: &Flags) -> Result<(), Failure> {
         endpoints =
             flags.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect::<Result<_, _>>()?;
     }
+
     check_listen_address(&flags.listen_addr, &endpoints, &resolver)?;
     if endpoints.is_empty() {
         return Err(Failure::Stdout("no endpoints found".to_owned()));
     }
+
     LocalSet::new().block_on(&runtime, async {
         let listener = listen(&flags.listen_addr)
             .await

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use trilith_wal::disk_check::{DiskCheck, RESULT_FILE};
 
 /// A result has less than 1 KiB.
-const MAX_RESULT_BYTES: u64 = 64 << 10;
+const RESULT_BYTES_MAX: u64 = 64 << 10;
 
 /// The first valid result in the two directories or their ancestors. Only the log's file system counts, since the
 /// member's own figures come from there.
@@ -31,8 +31,8 @@ fn nearest_existing(dir: &Path) -> Option<PathBuf> {
 }
 
 fn read(path: &Path) -> Result<DiskCheck, String> {
-    if !fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= MAX_RESULT_BYTES) {
-        return Err(format!("not a regular file of at most {MAX_RESULT_BYTES} bytes"));
+    if !fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= RESULT_BYTES_MAX) {
+        return Err(format!("not a regular file of at most {RESULT_BYTES_MAX} bytes"));
     }
     DiskCheck::decode(&fs::read_to_string(path).map_err(|error| error.to_string())?)
 }

@@ -10,7 +10,7 @@ use super::lexer::{Lexer, Token, integer, integer_in_string};
 use super::schema::{self, Field, Kind, Message, Schema};
 
 /// How deep messages may nest. The server's gRPC side refuses deeper ones, too.
-pub(super) const MAX_DEPTH: usize = 100;
+pub(super) const DEPTH_MAX: usize = 100;
 
 /// Encodes a JSON object as the message type `index` of the schema.
 pub(super) fn message(index: usize, json: &[u8]) -> Result<Vec<u8>, Invalid> {
@@ -36,7 +36,7 @@ struct Decoder<'j> {
 
 impl Decoder<'_> {
     fn message(&mut self, index: usize) -> Result<(), Invalid> {
-        if self.depth > MAX_DEPTH {
+        if self.depth > DEPTH_MAX {
             return Err(Invalid("proto: exceeded max recursion depth".into()));
         }
 

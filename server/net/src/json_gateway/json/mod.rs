@@ -6,7 +6,7 @@
 //! A request is parsed twice, because etcd's clients see the errors of two parsers. [`values`] finds the end of a JSON
 //! value like Go's encoding/json, and [`decode`] reads the value like protobuf-go's protojson.
 //!
-//! No input causes a panic. Requests nest at most [`decode::MAX_DEPTH`] deep, and take memory linear in their size.
+//! No input causes a panic. Requests nest at most [`decode::DEPTH_MAX`] deep, and take memory linear in their size.
 //! Responses are transcoded as their bytes arrive.
 
 mod decode;

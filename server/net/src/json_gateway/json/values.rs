@@ -6,7 +6,7 @@ use trilith_gocompat::escape;
 use super::Invalid;
 
 /// How many objects and arrays a value may nest, as in Go.
-const MAX_DEPTH: usize = 10_000;
+const DEPTH_MAX: usize = 10_000;
 
 /// Splits a growing buffer into JSON values, scanning each byte once.
 #[derive(Debug, Default)]
@@ -180,7 +180,7 @@ impl Values {
             b'n' => State::Word("ull", "null"),
             _ => return Err(invalid(byte, "looking for beginning of value")),
         };
-        if self.scopes.len() > MAX_DEPTH {
+        if self.scopes.len() > DEPTH_MAX {
             return Err(invalid(byte, "exceeded max depth"));
         }
         Ok(Step::Within)

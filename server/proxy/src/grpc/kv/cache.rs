@@ -1,8 +1,8 @@
 //! The cache of serializable ranges.
 //!
-//! A reply is served only while no client has seen a later revision than the reply's. The check happens at lookup, so
-//! neither a write that races with a fill nor a lagging member needs special handling. Changes that bypass the proxy
-//! show after [`MAX_AGE`] at the latest.
+//! A response is served only while no client has seen a later revision than the response's. The check happens at
+//! lookup, so neither a write that races with a fill nor a lagging member needs special handling. Changes that bypass
+//! the proxy show after [`AGE_MAX`] at the latest.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,17 +15,17 @@ use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::RangeRequest;
 
 use crate::grpc::upstream::credentials;
-use crate::grpc::watermark::Seen;
+use crate::grpc::watermark::Watermark;
 
-/// How long a reply is served, counted from its request.
-const MAX_AGE: Duration = Duration::from_secs(1);
-const MAX_REPLY_BYTES: usize = 1 << 20;
-/// What an entry costs besides its key and reply.
+/// How long a response is served, counted from its request.
+const AGE_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// What an entry costs besides its key and response.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Cache {
-    seen: Seen,
+    watermark: Watermark,
     bytes_max: usize,
     entries: Mutex<Entries>,
 }
@@ -45,7 +45,8 @@ struct Entry {
     epoch: u64,
 }
 
-/// A failed lookup. It dates the entry that fills it, because permissions may change while the cluster answers.
+/// A failed lookup. The entry that fills it gets the time and the epoch of the lookup, because permissions may change
+/// while the request is in flight.
 #[derive(Debug)]
 pub(super) struct Miss {
     key: Vec<u8>,
@@ -54,8 +55,8 @@ pub(super) struct Miss {
 }
 
 impl Cache {
-    pub(super) fn new(seen: Seen, bytes_max: usize) -> Cache {
-        Cache { seen, bytes_max, entries: Mutex::default() }
+    pub(super) fn new(watermark: Watermark, bytes_max: usize) -> Cache {
+        Cache { watermark, bytes_max, entries: Mutex::default() }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -68,32 +69,37 @@ impl Cache {
         request: &RangeRequest,
         now: Instant,
     ) -> Result<Reply, Miss> {
+        // The key consists of the request, the leader requirement and the credentials.
         let mut key = request.encode_length_delimited_to_vec();
         let needs_leader = metadata.get("hasleader").is_some();
         key.push(needs_leader.into());
         for (name, value) in &credentials(metadata) {
             key.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"].concat());
         }
-        let epoch = self.seen.epoch();
+
+        let epoch = self.watermark.epoch();
         let entries = self.entries();
         let current = entries.by_request.get(&key).filter(|entry| {
-            entry.revision >= self.seen.revision() && entry.epoch == epoch && now < entry.requested + MAX_AGE
+            entry.revision >= self.watermark.revision()
+                && entry.epoch == epoch
+                && now < entry.requested + AGE_MAX
         });
         current.map(|entry| entry.reply.clone()).ok_or(Miss { key, requested: now, epoch })
     }
 
-    /// Stores a reply that the cluster gave at `revision`. Returns the number of entries.
+    /// Stores a response that the cluster gave at `revision`. Returns the number of entries.
     pub(super) fn fill(&self, miss: Miss, reply: &Reply, revision: i64) -> usize {
         let Miss { key, requested, epoch } = miss;
         let mut entries = self.entries();
-        if reply.0.len() + key.len() <= MAX_REPLY_BYTES && revision >= self.seen.revision() {
+        if reply.0.len() + key.len() <= RESPONSE_BYTES_MAX && revision >= self.watermark.revision() {
             let bytes = key.capacity() + reply.0.len() + ENTRY_OVERHEAD_BYTES;
             // Entries are too short-lived for an eviction order to pay.
             if entries.bytes + bytes > self.bytes_max {
                 *entries = Entries::default();
             }
+
             entries.bytes += bytes;
-            // The reply may share a larger buffer.
+            // The response may share a larger buffer.
             let reply = Reply(Bytes::copy_from_slice(&reply.0));
             entries.by_request.insert(key, Entry { reply, revision, requested, epoch });
         }
@@ -105,36 +111,36 @@ impl Cache {
 mod tests {
     use super::*;
 
-    const MAX_BYTES: usize = 32 << 20;
+    const BYTES_MAX: usize = 32 << 20;
 
     #[test]
     fn an_entry_ends_with_a_later_revision_an_auth_change_or_its_age() {
-        let (seen, start) = (Seen::default(), Instant::now());
-        let cache = Cache::new(seen.clone(), MAX_BYTES);
+        let (watermark, start) = (Watermark::default(), Instant::now());
+        let cache = Cache::new(watermark.clone(), BYTES_MAX);
         let get = |now| cache.get(&HeaderMap::new(), &RangeRequest::default(), now);
         let reply = Reply::of(&());
         cache.fill(get(start).unwrap_err(), &reply, 5);
-        seen.observe(5);
+        watermark.observe(5);
         assert!(get(start).is_ok());
 
-        let overtaken = get(start + MAX_AGE).unwrap_err();
-        seen.observe(6);
+        let overtaken = get(start + AGE_MAX).unwrap_err();
+        watermark.observe(6);
         cache.fill(overtaken, &reply, 5);
         let overtaken = get(start).unwrap_err();
-        seen.auth_changed();
+        watermark.auth_changed();
         cache.fill(overtaken, &reply, 6);
         assert!(get(start).is_err());
     }
 
     #[test]
     fn the_size_is_bounded() {
-        let cache = Cache::new(Seen::default(), MAX_BYTES);
+        let cache = Cache::new(Watermark::default(), BYTES_MAX);
         let fill = |limit, bytes| {
             let request = RangeRequest { limit, ..RangeRequest::default() };
             let miss = cache.get(&HeaderMap::new(), &request, Instant::now()).unwrap_err();
             cache.fill(miss, &Reply(vec![0; bytes].into()), 1)
         };
-        assert_eq!(fill(0, MAX_REPLY_BYTES + 1), 0);
-        assert_eq!((0..200).map(|limit| fill(limit, MAX_BYTES / 64)).max(), Some(63));
+        assert_eq!(fill(0, RESPONSE_BYTES_MAX + 1), 0);
+        assert_eq!((0..200).map(|limit| fill(limit, BYTES_MAX / 64)).max(), Some(63));
     }
 }

@@ -1,4 +1,4 @@
-//! Where the keys are in each request and reply, for `--namespace`.
+//! Where the keys are in each request and response, for `--namespace`.
 //!
 //! An empty key stays empty, so that the cluster refuses it with its usual error. The decoder limits the depth of
 //! nested transactions, and with it the recursion here.
@@ -12,16 +12,16 @@ use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 use crate::grpc::namespace::Namespace;
 use crate::grpc::rewrite::Shape;
 
-/// A request whose keys, and those of its reply, depend on the namespace.
+/// A request whose keys, and those of its response, depend on the namespace.
 pub(super) trait Keyed: Message + Default + 'static {
     type Response: Message + Default;
-    /// The type of the reply, unless that is never larger than the request.
+    /// The type of the response, unless that is never larger than the request.
     const SHAPE: Option<Shape>;
 
     /// Adds the prefix to every key of the request.
     fn prefix(&mut self, namespace: &Namespace);
 
-    /// Removes the prefix from every key of a reply. Returns the reply's header.
+    /// Removes the prefix from every key of a response. Returns the response's header.
     fn strip(response: &mut Self::Response, namespace: &Namespace) -> Option<pb::ResponseHeader>;
 }
 

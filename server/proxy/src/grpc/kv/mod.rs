@@ -1,7 +1,8 @@
 //! The calls that name keys: the KV, Lock and Election services, and LeaseTimeToLive.
 //!
-//! A read tries leasing or the cache, then ordering, and gets its namespace last. So the leasing prefix lies inside
-//! the namespace, as in etcd. A reply is decoded only if one of the flags requires it, and if it is small.
+//! A read passes through leasing or the cache, and then ordering. Its keys get the namespace's prefix last, so the
+//! leasing prefix lies inside the namespace, as in etcd. A response is decoded only if one of the flags requires it,
+//! and if it is small.
 
 mod cache;
 mod cluster;
@@ -18,7 +19,7 @@ use trilith_member::apply::txn::{is_read_only, is_serializable};
 use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
 use trilith_member::status::Status;
-use trilith_net::grpc::server::{Call, Outlet, Replies};
+use trilith_net::grpc::server::{Call, Outlet, Replies, no_such_method};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
@@ -30,12 +31,12 @@ use self::leasing::Leasing;
 use self::ordering::{Ordering, linearize_range, linearize_txn};
 use super::budget::Budget;
 use super::forward::{self, forward, take_metadata};
-use super::messages::{Messages, Start, fits};
+use super::messages::{MessageStart, Messages, fits};
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
 use super::rewrite::{Rewriter, Shape};
 use super::upstream::Upstream;
-use super::watermark::Seen;
+use super::watermark::Watermark;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
@@ -61,18 +62,19 @@ pub(super) struct Kv {
 impl Kv {
     pub(super) fn new(
         upstream: Upstream,
-        seen: Seen,
+        watermark: Watermark,
         metrics: Arc<ProxyMetrics>,
         options: Options,
         budget: &Budget,
     ) -> Kv {
         let Options { namespace, ordering, leasing_prefix } = options;
-        let cluster = Cluster { upstream, seen: seen.clone(), namespace, pool: Arc::clone(&budget.buffers) };
+        let cluster =
+            Cluster { upstream, watermark: watermark.clone(), namespace, pool: Arc::clone(&budget.buffers) };
         let leasing =
             (!leasing_prefix.is_empty()).then(|| Arc::new(Leasing::new(cluster.clone(), leasing_prefix)));
         Kv {
             cluster,
-            cache: Cache::new(seen, budget.cache_bytes),
+            cache: Cache::new(watermark, budget.cache_bytes),
             ordering: ordering.then(Ordering::default),
             leasing,
             metrics,
@@ -81,7 +83,7 @@ impl Kv {
 
     /// Starts the handler of a call, or forwards a call that needs none.
     pub(super) fn route(self: &Arc<Self>, path: &str, mut call: Call) {
-        let Cluster { upstream, seen, namespace, pool } = &self.cluster;
+        let Cluster { upstream, watermark, namespace, pool } = &self.cluster;
         match (path, &self.leasing) {
             (RANGE, _) => {
                 let (kv, metadata) = (Arc::clone(self), take_metadata(&mut call));
@@ -97,7 +99,7 @@ impl Kv {
             }
             (PUT, Some(leasing)) => write(leasing, pool, call, Request::RequestPut),
             (DELETE, Some(leasing)) => write(leasing, pool, call, Request::RequestDeleteRange),
-            _ if namespace.is_empty() => forward(upstream, seen, pool, path, call),
+            _ if namespace.is_empty() => forward(upstream, watermark, pool, path, call),
             _ => self.route_in_namespace(path, call),
         }
     }
@@ -126,24 +128,24 @@ impl Kv {
                     path,
                     call,
                     Shape::Pairs,
-                    |reply| Some(reply),
+                    |response| Some(response),
                 );
             }
             // A member may accept another spelling of the paths above, such as one without the first slash.
-            _ if !path.starts_with('/') => call.refuse(trilith_net::grpc::server::no_such_method(path)),
-            _ => forward(&self.cluster.upstream, &self.cluster.seen, &self.cluster.pool, path, call),
+            _ if !path.starts_with('/') => call.refuse(no_such_method(path)),
+            _ => forward(&self.cluster.upstream, &self.cluster.watermark, &self.cluster.pool, path, call),
         }
     }
 
     fn unary<R: Keyed>(self: &Arc<Self>, path: &str, mut call: Call) {
         let (kv, path, metadata) = (Arc::clone(self), path.to_owned(), take_metadata(&mut call));
         call.server_streaming(async move |request: R, replies: &mut Replies| {
-            let reply = kv.cluster.start(&path, &metadata, request).await?;
-            kv.respond::<R>(reply, None, &mut Outlet::new(replies, &kv.cluster.pool)).await
+            let started = kv.cluster.start(&path, &metadata, request).await?;
+            kv.respond::<R>(started, None, &mut Outlet::new(replies, &kv.cluster.pool)).await
         });
     }
 
-    /// Serves a call with many replies. `keyed` finds the part of a reply that has keys.
+    /// Serves a call with many responses. `keyed` finds the part of a response that has keys.
     fn stream<R: Keyed, A: Message + Default + 'static>(
         &self,
         path: &str,
@@ -153,18 +155,19 @@ impl Kv {
     ) {
         let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
         call.server_streaming(async move |request: R, replies: &mut Replies| {
-            let Cluster { seen, namespace, pool, .. } = &cluster;
+            let Cluster { watermark, namespace, pool, .. } = &cluster;
             let mut outlet = Outlet::new(replies, pool);
             let mut messages = Messages::new(cluster.open(&path, &metadata, request).await?);
             while let Some(start) = messages.start().await? {
-                seen.observe(start.header.revision);
+                watermark.observe(start.header.revision);
                 if !fits(start.len, &outlet) {
                     messages
                         .relay(&mut outlet, Some(&mut Rewriter::new(namespace, shape, start.len)))
                         .await?;
                     continue;
                 }
-                let strip = |reply: &mut A| keyed(reply).and_then(|response| R::strip(response, namespace));
+
+                let strip = |response: &mut A| keyed(response).and_then(|part| R::strip(part, namespace));
                 let reply = edit(messages.whole(pool).await?, strip)?;
                 outlet.send(reply).await?;
             }
@@ -178,7 +181,7 @@ impl Kv {
         request: pb::TxnRequest,
         outlet: &mut Outlet<'_>,
     ) -> Result<(), Status> {
-        let reply = match (&self.leasing, &self.ordering) {
+        let started = match (&self.leasing, &self.ordering) {
             (Some(leasing), _) if !is_read_only(&request) => {
                 return leasing.write(metadata, Request::RequestTxn(request), outlet).await;
             }
@@ -187,7 +190,7 @@ impl Kv {
             }
             _ => self.cluster.start(TXN, metadata, request).await?,
         };
-        self.respond::<pb::TxnRequest>(reply, None, outlet).await
+        self.respond::<pb::TxnRequest>(started, None, outlet).await
     }
 
     async fn range(
@@ -201,10 +204,11 @@ impl Kv {
         {
             return outlet.send(Reply::of(&response)).await;
         }
+
         // Past revisions are not cached: a compaction removes them without a new revision.
         let cacheable = request.serializable && request.revision <= 0;
         let miss = match cacheable.then(|| self.cache.get(metadata, &request, Instant::now())) {
-            // A stalled client keeps the reply alive after the cache has dropped it.
+            // A stalled client keeps the response alive after the cache has dropped it.
             Some(Ok(reply)) if fits(reply.0.len(), outlet) => {
                 self.metrics.cache_hits.inc();
                 return outlet.send(reply).await;
@@ -215,23 +219,25 @@ impl Kv {
             }
             Some(Ok(_)) | None => None,
         };
-        let reply = match &self.ordering {
+
+        let started = match &self.ordering {
             Some(ordering) if request.serializable => {
                 Box::pin(ordering.read(&self.cluster, RANGE, metadata, request, linearize_range)).await?
             }
+            // Nothing to cache or to rewrite.
             _ if miss.is_none() && self.cluster.namespace.is_empty() => {
                 let receiver = self.cluster.open(RANGE, metadata, request).await?;
-                return forward::relay_replies(receiver, &self.cluster.seen, outlet, None).await;
+                return forward::relay_responses(receiver, &self.cluster.watermark, outlet, None).await;
             }
             _ => self.cluster.start(RANGE, metadata, request).await?,
         };
-        self.respond::<RangeRequest>(reply, miss, outlet).await
+        self.respond::<RangeRequest>(started, miss, outlet).await
     }
 
-    /// Sends the reply of a unary call to the client. A small one fills the cache after a miss.
+    /// Sends the response of a unary call to the client. A small one fills the cache after a miss.
     async fn respond<R: Keyed>(
         &self,
-        (mut messages, start): (Messages, Start),
+        (mut messages, start): (Messages, MessageStart),
         miss: Option<Miss>,
         outlet: &mut Outlet<'_>,
     ) -> Result<(), Status> {
@@ -245,6 +251,7 @@ impl Kv {
         let mut reply = messages.whole(pool).await?;
         // Waits for the status, so that the call is not canceled.
         messages.start().await?;
+
         if !namespace.is_empty() {
             reply = edit(reply, |response| R::strip(response, namespace))?;
         }
@@ -255,7 +262,7 @@ impl Kv {
     }
 }
 
-/// Decodes a reply, changes it and encodes it again.
+/// Decodes a response, changes it and encodes it again.
 fn edit<M: Message + Default, T>(reply: Reply, change: impl FnOnce(&mut M) -> T) -> Result<Reply, Status> {
     let mut message = M::decode(reply.message()).map_err(Status::internal)?;
     change(&mut message);

@@ -2,7 +2,7 @@
 //! client has already seen.
 //!
 //! A read that a lagging member answers is repeated on the other endpoints, and at last as a linearizable read. That
-//! reply is current even if its revision is lower, which happens after the cluster is restored from a snapshot.
+//! response is current even if its revision is lower, which happens after the cluster is restored from a snapshot.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI64};
@@ -14,13 +14,14 @@ use trilith_proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 use super::cluster::Cluster;
 use super::keys::Keyed;
-use crate::grpc::messages::{Messages, Start};
+use crate::grpc::messages::{MessageStart, Messages};
 
 #[derive(Debug, Default)]
 pub(super) struct Ordering {
-    /// Whether a linearizable read has covered what clients saw before the proxy started.
+    /// Whether a linearizable read has succeeded. Before that, the watermark may be below a revision that a client saw
+    /// before the proxy started.
     recovered: AtomicBool,
-    /// A seen revision that the cluster has lost. It is pointless to look for a member that has it.
+    /// A watermark that the cluster has lost. It is pointless to look for a member that has this revision.
     lost_revision: AtomicI64,
 }
 
@@ -33,9 +34,10 @@ impl Ordering {
         metadata: &HeaderMap,
         mut request: R,
         linearize: fn(&mut R),
-    ) -> Result<(Messages, Start), Status> {
+    ) -> Result<(Messages, MessageStart), Status> {
         let recovered = self.recovered.load(SeqCst);
-        let floor = cluster.seen.revision();
+        let floor = cluster.watermark.revision();
+
         if recovered && floor != self.lost_revision.load(SeqCst) {
             for attempt in 0..cluster.upstream.endpoints().len() {
                 if attempt > 0 {
@@ -47,6 +49,8 @@ impl Ordering {
                 }
             }
         }
+
+        // No member is known to have reached the watermark.
         linearize(&mut request);
         let (messages, start) = cluster.start(path, metadata, request).await?;
         let revision = start.header.revision;

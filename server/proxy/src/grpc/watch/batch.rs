@@ -61,9 +61,11 @@ impl Event {
             prost::encoding::message::encode(EVENTS_FIELD, event, &mut field);
             field
         };
+
         for kv in event.kv.iter_mut().chain(&mut event.prev_kv) {
             namespace.strip(&mut kv.key);
         }
+
         let with_prev_kv = event.prev_kv.is_some().then(|| encode(&event));
         event.prev_kv = None;
         Event {
@@ -137,6 +139,7 @@ pub(super) async fn send_events<'e>(
     outlet: &mut Outlet<'_>,
 ) -> Result<(), Status> {
     while let Some(first) = events.clone().next() {
+        // Measure first: the frame's length precedes its events.
         let part = events.clone().take_while(|event| !format.fragment || event.fragment == first.fragment);
         let (count, len) =
             part.fold((0, 0), |(count, len), event| (count + 1, len + event.field(format).len()));
@@ -149,6 +152,7 @@ pub(super) async fn send_events<'e>(
         chunk.push(0);
         chunk.extend_from_slice(&(len as u32).to_be_bytes());
         head.encode_raw(&mut chunk);
+
         for event in events.by_ref().take(count) {
             let mut field = event.field(format);
             while let Some((fitting, rest)) =

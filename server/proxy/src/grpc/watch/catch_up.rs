@@ -55,6 +55,7 @@ struct Reader {
 impl Reader {
     async fn run(mut self, context: Arc<Context>) {
         loop {
+            // Open no watch while the group has not taken the last batch.
             drop(self.sender.reserve().await);
             let mut switches = context.upstream.switches();
             let outcome = tokio::select! {

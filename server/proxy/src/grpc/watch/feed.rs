@@ -72,14 +72,17 @@ impl Feeds {
     pub(super) fn subscribe(self: &Arc<Self>, queue: Arc<Queue>) -> (Subscription, i64) {
         let topic = queue.topic.clone();
         let mut running = lock(&self.running);
+
         let feed = running.entry(topic.clone()).or_default();
         if lock(&feed.state).end.is_some() {
             *feed = Arc::default();
         }
+
         let mut state = lock(&feed.state);
         state.task.get_or_insert_with(|| {
             tokio::spawn(feed.clone().run(self.context.clone(), topic.clone())).abort_handle()
         });
+
         state.last_subscriber += 1;
         let id = state.last_subscriber;
         state.queues.insert(id, queue);
@@ -96,15 +99,20 @@ impl Feed {
                 outcome = self.follow(&context, &topic, compacted) => outcome,
                 _ = switches.changed() => Err(End::Interrupted),
             };
+
             match end {
                 End::Interrupted => sleep(RETRY_DELAY).await,
                 // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
                 End::Compacted(_, revision) => compacted = revision,
                 End::Refused(_) | End::Failed(_) => break end,
             }
+
+            // The admission request in flight was lost with the stream. Its subscribers need another one.
             let state = &mut *lock(&self.state);
             state.unasked.extend(state.asked.drain());
         };
+
+        // Closing the channels and scheduling the queues makes every subscriber look at `end`.
         let mut state = lock(&self.state);
         state.end = Some(end);
         state.asked.clear();
@@ -118,9 +126,10 @@ impl Feed {
         self.begin_admission();
         // Overlap by one revision: a member reports no progress to a watcher that starts in its future.
         let (mut source, position) = Source::open(context, topic, (next - 1).max(compacted), next).await?;
-        let admission = Admission { header: position.header, refusal: None };
+        let admission = Admission { header: position.header, cancel_reason: None };
         self.publish(context, position);
         self.finish_admission(&admission);
+
         let mut admitting = false;
         let mut requested = 0;
         let mut progress = pin!(sleep(PROGRESS_INTERVAL));
@@ -129,6 +138,7 @@ impl Feed {
                 admitting = true;
                 source.request_admission().await?;
             }
+
             let wanted = self.wanted();
             if progress.is_elapsed() || wanted.is_some_and(|wanted| wanted > requested) {
                 requested = wanted.unwrap_or(requested);
@@ -136,6 +146,7 @@ impl Feed {
                 let delay = if wanted.is_some() { PROGRESS_RETRY_DELAY } else { PROGRESS_INTERVAL };
                 progress.as_mut().reset(Instant::now() + delay);
             }
+
             tokio::select! {
                 update = source.next() => match update? {
                     Update::Batch(batch) => self.publish(context, batch),
@@ -172,10 +183,12 @@ impl Feed {
         let batch = Arc::new(batch);
         let mut state = lock(&self.state);
         state.next = batch.revisions.end;
+
         context
             .metrics
             .events_coalescing
             .inc_by((batch.events.len() * state.watchers.saturating_sub(1)) as u64);
+
         let bytes_max = (2 * allowance::stalled(&context.budget.buffers)).min(QUEUE_BYTES_MAX);
         state.queues.values().for_each(|queue| queue.push(batch.clone(), bytes_max));
     }
@@ -204,6 +217,7 @@ impl Subscription {
                     None => state.unasked.insert(self.id, sender),
                 };
             }
+
             self.feed.work.notify_one();
             if let Ok(admission) = receiver.await {
                 return Ok(admission);
@@ -239,6 +253,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.count(0);
+
         let mut running = lock(&self.feeds.running);
         let mut state = lock(&self.feed.state);
         state.queues.remove(&self.id);
@@ -246,7 +261,9 @@ impl Drop for Subscription {
         if state.queues.is_empty()
             && let Some(task) = state.task.take()
         {
+            assert_eq!(state.watchers, 0, "a feed without subscribers has no watchers");
             task.abort();
+            // A feed that has failed may have been replaced already.
             if running.get(&self.topic).is_some_and(|feed| Arc::ptr_eq(feed, &self.feed)) {
                 running.remove(&self.topic);
             }

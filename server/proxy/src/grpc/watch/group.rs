@@ -86,6 +86,7 @@ impl Group {
             progress_notify: request.progress_notify,
             format: Format::of(request),
         };
+
         if watcher.lags(self.feed_next) || self.unfinished.is_some() {
             self.queue.schedule();
         }
@@ -119,8 +120,10 @@ impl Group {
     /// Delivers the batches that have arrived.
     pub(super) async fn run(&mut self, output: &mut Output<'_>) -> Result<(), Status> {
         let queued = self.queue.begin_run() + usize::from(self.unfinished.is_some());
+
         // History comes first, so that a watcher can rejoin before the feed moves on.
         self.deliver_history(output).await?;
+
         for _ in 0..queued {
             let Some(batch) = self.unfinished.take().or_else(|| self.queue.pop()) else { break };
             self.deliver(&batch, false, output).await?;
@@ -133,6 +136,8 @@ impl Group {
             }
             self.feed_next = batch.revisions.end;
         }
+
+        // Keep the catch-up unless it is already past the oldest missing revision.
         match self.oldest_missing() {
             None => self.catch_up = None,
             Some(next) if self.catch_up.as_ref().is_some_and(|catch_up| catch_up.next <= next) => {}
@@ -157,6 +162,7 @@ impl Group {
             None => {}
             Some(Ok(batch)) => {
                 self.deliver(&batch, true, output).await?;
+                // A batch that was cut short for a progress response is delivered again afterwards.
                 if batch.revisions.end > output.hold_from {
                     catch_up.unfinished = Some(batch);
                 } else if batch.is_dropped {
@@ -215,13 +221,17 @@ impl Group {
         let revision = batch.header.revision.min(output.hold_from - 1);
         let notifies = batch.notification && end == batch.revisions.end && !is_history;
         let (mut lost, mut compaction) = (Vec::new(), 0);
+
         for (&id, watcher) in &mut self.watchers {
             if !(batch.revisions.start..=end).contains(&watcher.next) || (watcher.unconfirmed && !is_history)
             {
                 continue;
             }
+
             let revisions = std::mem::replace(&mut watcher.next, end)..end;
             watcher.unconfirmed = false;
+
+            // The proxy could not hold these events, so the watcher gets them straight from the cluster.
             if batch.is_dropped && !revisions.is_empty() {
                 let mut relay = Relay::new(&self.context, &self.queue.topic, id, watcher.format, revisions);
                 match Box::pin(relay.run(&mut output.outlet)).await {

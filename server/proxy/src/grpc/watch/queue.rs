@@ -27,6 +27,7 @@ impl State {
         let batch = self.batches.pop_front()?;
         self.bytes -= batch.bytes();
         if self.batches.is_empty() {
+            assert_eq!(self.bytes, 0, "an empty queue holds no bytes");
             self.batches.shrink_to(IDLE_CAPACITY);
         }
         Some(batch)

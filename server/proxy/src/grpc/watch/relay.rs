@@ -54,6 +54,7 @@ impl<'a> Relay<'a> {
         let Relay { context, topic, format, .. } = *self;
         let switches = context.upstream.switches();
         let (mut sender, receiver) = context.upstream.open(WATCH, &topic.identity.metadata()).await?;
+
         let create = WatchCreateRequest {
             key: topic.key.clone(),
             range_end: topic.range_end.clone(),
@@ -78,7 +79,7 @@ impl<'a> Relay<'a> {
                 continue;
             };
             let start = start?.ok_or(End::Interrupted)?;
-            context.seen.observe(start.header.revision);
+            context.watermark.observe(start.header.revision);
 
             // Only responses with events are long.
             let mut rewriter = Rewriter::new(&context.namespace, Shape::Watch, start.len);
@@ -89,7 +90,7 @@ impl<'a> Relay<'a> {
                 let mut reply = messages.whole(&outlet.pool).await?;
                 let response = WatchResponse::decode(reply.message()).map_err(Status::internal)?;
                 if response.events.is_empty() {
-                    self.follow(response)?;
+                    self.handle_control(response)?;
                     continue;
                 }
                 self.is_partial = true;
@@ -107,14 +108,14 @@ impl<'a> Relay<'a> {
     }
 
     /// Handles a response without events.
-    fn follow(&mut self, response: WatchResponse) -> Result<(), End> {
+    fn handle_control(&mut self, response: WatchResponse) -> Result<(), End> {
         let header = response.header.unwrap_or_default();
         match (response.created, response.canceled) {
             _ if response.compact_revision != 0 => {
                 return Err(End::Compacted(header, response.compact_revision));
             }
             (true, true) => {
-                return Err(End::Refused(Admission { header, refusal: Some(response.cancel_reason) }));
+                return Err(End::Refused(Admission { header, cancel_reason: Some(response.cancel_reason) }));
             }
             (false, true) => return Err(End::Interrupted),
             (true, false) => {}

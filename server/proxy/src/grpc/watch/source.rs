@@ -22,12 +22,12 @@ use super::batch::{Batch, EVENTS_FIELD, Event};
 use crate::grpc::budget::Budget;
 use crate::grpc::identity::Identity;
 use crate::grpc::leader::Leader;
-use crate::grpc::messages::{Messages, Start};
+use crate::grpc::messages::{MessageStart, Messages};
 use crate::grpc::metrics::ProxyMetrics;
 use crate::grpc::namespace::Namespace;
 use crate::grpc::rewrite::{Rewriter, Shape};
 use crate::grpc::upstream::Upstream;
-use crate::grpc::watermark::Seen;
+use crate::grpc::watermark::Watermark;
 
 /// The watcher id in responses that refer to no single watcher.
 pub(super) const NO_WATCHER: i64 = -1;
@@ -35,7 +35,7 @@ pub(super) const NO_WATCHER: i64 = -1;
 pub(super) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 /// The pause before a broken watch is opened again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The time between progress requests while an answer is needed. A member ignores them while a watcher lags.
+/// The time between progress requests while a response is needed. A member ignores them while a watcher lags.
 pub(super) const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const WATCH_ID: i64 = 1;
@@ -47,7 +47,7 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug)]
 pub(in crate::grpc) struct Context {
     pub(in crate::grpc) upstream: Upstream,
-    pub(in crate::grpc) seen: Seen,
+    pub(in crate::grpc) watermark: Watermark,
     pub(in crate::grpc) leader: Leader,
     pub(in crate::grpc) namespace: Namespace,
     pub(in crate::grpc) metrics: Arc<ProxyMetrics>,
@@ -63,11 +63,11 @@ pub(super) struct Topic {
     pub(super) filters: Vec<i32>,
 }
 
-/// The member's answer to a create request: its revision, and the cancel reason if it refuses.
+/// The member's response to a create request: its revision, and the cancel reason if it refuses.
 #[derive(Debug, Clone)]
 pub(super) struct Admission {
     pub(super) header: ResponseHeader,
-    pub(super) refusal: Option<String>,
+    pub(super) cancel_reason: Option<String>,
 }
 
 /// Why a watch on the cluster has ended.
@@ -96,7 +96,7 @@ impl End {
     pub(super) fn status(self) -> Status {
         match self {
             End::Failed(status) => status,
-            End::Refused(Admission { refusal: Some(reason), .. }) => Status {
+            End::Refused(Admission { cancel_reason: Some(reason), .. }) => Status {
                 code: Code::Unavailable,
                 message: format!("grpcproxy: cannot resume a watch ({reason}); open a new stream").into(),
             },
@@ -107,7 +107,7 @@ impl End {
 
 pub(super) enum Update {
     Batch(Batch),
-    /// The answer to [`Source::request_admission`].
+    /// The response to [`Source::request_admission`].
     Admission(Admission),
 }
 
@@ -117,7 +117,7 @@ pub(super) struct Source<'c> {
     sender: Sender,
     messages: Messages,
     /// The message that is arriving. With a rewriter, it is only scanned.
-    current: Option<(Start, Option<Rewriter>)>,
+    current: Option<(MessageStart, Option<Rewriter>)>,
     /// The first revision of the next batch.
     next: i64,
     series: Series,
@@ -174,6 +174,7 @@ impl Series {
                 self.events.push(event);
             }
         }
+
         if !self.is_dropped {
             self.memory.resize(held);
         }
@@ -201,6 +202,7 @@ impl<'c> Source<'c> {
             prev_kv: true,
             fragment: true,
         };
+
         let (messages, series) = (Messages::new(receiver), Series::new(context));
         let mut source = Source {
             context,
@@ -212,11 +214,13 @@ impl<'c> Source<'c> {
             series,
             continues_after_drop: true,
         };
+
         source.request_admission().await?;
         let Update::Admission(admission) = source.next().await? else { return Err(End::Interrupted) };
-        if admission.refusal.is_some() {
+        if admission.cancel_reason.is_some() {
             return Err(End::Refused(admission));
         }
+
         if next == 0 {
             source.next = admission.header.revision.saturating_add(1);
         }
@@ -268,6 +272,8 @@ impl<'c> Source<'c> {
             let decoded = self.series.decode(reply.message(), self.bytes_max(), namespace);
             return Ok(decoded.map_err(Status::internal)?);
         };
+
+        // The response does not fit. Scan it only for the revision of its last event.
         self.series.drop_events();
         while self.continues_after_drop
             && let Some(part) = self.messages.part().await?
@@ -286,7 +292,8 @@ impl<'c> Source<'c> {
         loop {
             let response = self.receive().await?;
             let header = response.header.unwrap_or_default();
-            self.context.seen.observe(header.revision);
+            self.context.watermark.observe(header.revision);
+
             if response.compact_revision != 0 {
                 return Err(End::Compacted(header, response.compact_revision));
             }
@@ -294,12 +301,14 @@ impl<'c> Source<'c> {
                 let refused = response.canceled && response.cancel_reason != DUPLICATE_ID;
                 return Ok(Update::Admission(Admission {
                     header,
-                    refusal: refused.then_some(response.cancel_reason),
+                    cancel_reason: refused.then_some(response.cancel_reason),
                 }));
             }
             if response.canceled {
                 return Err(End::Interrupted);
             }
+
+            // Fragments accumulate in the series until the last one arrives.
             if self.series.is_dropped && !self.continues_after_drop {
                 self.series.last_revision = Some(self.next);
             } else if response.fragment {

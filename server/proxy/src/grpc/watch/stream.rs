@@ -52,7 +52,8 @@ struct Stream<'r> {
     next_id: i64,
     /// The header of the latest admission.
     header: ResponseHeader,
-    /// The admissions of the current round. All its requests arrived before they were obtained.
+    /// The admissions of the current round of requests. Each was obtained after all those requests had arrived, so it
+    /// is current enough for all of them.
     admissions: HashMap<Arc<Topic>, Admission>,
     schedule: UnboundedSender<Arc<Topic>>,
     scheduled: UnboundedReceiver<Arc<Topic>>,
@@ -68,6 +69,7 @@ pub(super) async fn serve(
     if replies.open().is_err() {
         return Ok(());
     }
+
     let (schedule, scheduled) = unbounded_channel();
     let outlet = Outlet::new(replies, &feeds.context.budget.buffers);
     let mut stream = Stream {
@@ -82,6 +84,7 @@ pub(super) async fn serve(
         schedule,
         scheduled,
     };
+
     let mut reading = true;
     loop {
         tokio::select! {
@@ -89,7 +92,7 @@ pub(super) async fn serve(
                 let round = round?;
                 reading = !round.is_empty();
                 // Boxed, so that idle streams stay small.
-                Box::pin(stream.answer(round)).await?;
+                Box::pin(stream.handle_round(round)).await?;
             }
             Some(topic) = stream.scheduled.recv() => stream.run(&topic).await?,
         }
@@ -112,7 +115,8 @@ async fn next_round(requests: &mut Requests) -> Result<Vec<WatchRequest>, Status
 }
 
 impl Stream<'_> {
-    async fn answer(&mut self, mut round: Vec<WatchRequest>) -> Result<(), Status> {
+    async fn handle_round(&mut self, mut round: Vec<WatchRequest>) -> Result<(), Status> {
+        // One response serves consecutive progress requests.
         round.dedup_by(|a, b| matches!(a.request_union, Some(RequestUnion::ProgressRequest(_))) && a == b);
         for request in round.into_iter().filter_map(|request| request.request_union) {
             match request {
@@ -121,6 +125,7 @@ impl Stream<'_> {
                 RequestUnion::ProgressRequest(_) => self.report_progress().await?,
             }
         }
+
         self.admissions.clear();
         // Drain the schedule, or a client that keeps creating and canceling groups could make it grow.
         for _ in 0..self.scheduled.len() {
@@ -149,11 +154,11 @@ impl Stream<'_> {
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {
         let topic = Arc::new(self.topic(request));
         let Some(memory) = self.reserve_watcher(&topic) else {
-            let revision = self.feeds.context.seen.revision();
+            let revision = self.feeds.context.watermark.revision();
             let cancel_reason = status::TOO_MANY_REQUESTS.to_string();
             let head = head(self.header, revision, NO_WATCHER);
-            let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..head };
-            return self.output.send(Reply::of(&refusal)).await;
+            let response = WatchResponse { created: true, canceled: true, cancel_reason, ..head };
+            return self.output.send(Reply::of(&response)).await;
         };
 
         // Subscribe first, so that the queue has all events after the revision of the admission.
@@ -166,7 +171,8 @@ impl Stream<'_> {
         };
         self.admissions.insert(topic.clone(), admission.clone());
         self.header = admission.header;
-        let id = match admission.refusal {
+
+        let id = match admission.cancel_reason {
             _ if request.start_revision < 0 => Err(status::COMPACTED.to_string()),
             Some(reason) => Err(reason),
             None => self.choose_id(request.watch_id),
@@ -180,6 +186,7 @@ impl Stream<'_> {
             }
             Err(cancel_reason) => WatchResponse { canceled: true, cancel_reason, ..created },
         };
+
         if group.watchers() > 0 {
             self.groups.insert(topic, group);
         }
@@ -195,6 +202,7 @@ impl Stream<'_> {
             false if self.feeds.is_running(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
             false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys,
         };
+
         let pool = self.feeds.context.budget.watchers();
         if self.ids.is_empty() && keys <= GROUP_BYTES {
             Some(pool.charge(bytes))
@@ -214,12 +222,13 @@ impl Stream<'_> {
         Ok(self.next_id - 1)
     }
 
-    /// Obtains a refusal, or an admission whose revision includes every write that a client of the proxy has seen.
+    /// Asks the member whether it would create a watcher of this group. If it would, the admission's revision includes
+    /// every write that a client of the proxy has seen.
     async fn admit(&self, group: &Group) -> Result<Admission, Status> {
         let context = &self.feeds.context;
-        let seen = context.seen.revision();
+        let seen_revision = context.watermark.revision();
         let mut admission = group.subscription.admit().await?;
-        if admission.refusal.is_none() && admission.header.revision < seen {
+        if admission.cancel_reason.is_none() && admission.header.revision < seen_revision {
             // The member lags, or the cluster was restored from a snapshot. A linearizable read is right either way.
             let key = group.queue.topic.key.clone().max(Bytes::from_static(&[0]));
             let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
@@ -232,9 +241,10 @@ impl Stream<'_> {
                     }
                 }
             };
+
             admission.header.revision =
                 timeout(REVISION_TIMEOUT, Box::pin(read)).await.map_err(|_| REVISION_UNKNOWN)?;
-            context.seen.observe(admission.header.revision);
+            context.watermark.observe(admission.header.revision);
         }
         Ok(admission)
     }
@@ -247,28 +257,33 @@ impl Stream<'_> {
                 self.groups.remove(&topic);
             }
         }
-        let revision = self.feeds.context.seen.revision();
+
+        let revision = self.feeds.context.watermark.revision();
         self.output
             .send(Reply::of(&WatchResponse { canceled: true, ..head(self.header, revision, id) }))
             .await
     }
 
-    /// Brings all watchers to the current revision and reports it. Like a member, gives no answer if the stream has no
-    /// watcher, a compacted one, or one that starts in the future.
+    /// Brings all watchers to the current revision and reports it. Like a member, sends no response if the stream has
+    /// no watcher, a compacted one, or one that starts in the future.
     async fn report_progress(&mut self) -> Result<(), Status> {
         let Some(group) = self.groups.values().next() else { return Ok(()) };
-        let seen = self.feeds.context.seen.revision();
-        let Admission { header, refusal } = self.admit(group).await?;
-        // Without permission to read, a revision that may precede delivered events cannot be checked.
-        if refusal.is_some() && header.revision < seen {
+        let seen_revision = self.feeds.context.watermark.revision();
+        let Admission { header, cancel_reason } = self.admit(group).await?;
+        // This revision may precede events that the client has received, and without permission to read, the proxy
+        // cannot get a current one.
+        if cancel_reason.is_some() && header.revision < seen_revision {
             return Ok(());
         }
+
         let revision = header.revision;
         // Later watchers must not begin before the reported revision.
         self.admissions.clear();
         if self.groups.values().any(|group| group.starts_after(revision)) {
             return Ok(());
         }
+
+        // Deliver events up to that revision, and hold later ones back.
         let mut behind = HashSet::new();
         for (topic, group) in self.groups.iter().filter(|(_, group)| !group.has_reached(revision)) {
             group.subscription.want(revision);
@@ -286,6 +301,8 @@ impl Stream<'_> {
                 behind.remove(&topic);
             }
         }
+
+        // The groups deliver what was held back only after this function has sent its response.
         self.output.hold_from = i64::MAX;
         self.groups.values().for_each(|group| group.queue.schedule());
         let is_exact = behind.is_empty() && self.output.relayed <= revision;

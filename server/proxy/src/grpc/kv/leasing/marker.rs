@@ -1,4 +1,4 @@
-//! The requests about markers that owners and writers share.
+//! Builds the comparisons and transactions on markers, and waits for a marker to change. Owners and writers use both.
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -10,7 +10,7 @@ use trilith_proto::etcdserverpb::{self as pb, Compare};
 
 use crate::grpc::kv::cluster::{Cluster, revision_of};
 
-/// Holds if the key was created at `revision`, or does not exist for revision 0.
+/// A comparison that holds if the key was created at `revision`, or does not exist for revision 0.
 pub(super) fn created_at(key: Bytes, revision: i64) -> Compare {
     let target_union = Some(TargetUnion::CreateRevision(revision));
     Compare { key, target: CompareTarget::Create.into(), target_union, ..Compare::default() }

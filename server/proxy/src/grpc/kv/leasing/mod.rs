@@ -5,7 +5,8 @@
 //! marker. Otherwise it sets the marker to `REVOKE`, and the owner forgets the value and then deletes the marker. So
 //! an owned key does not change, provided that all writers follow the protocol.
 //!
-//! The proxy revokes its own markers like any others. No write, whether canceled or timed out, needs more care.
+//! The proxy revokes its own markers like those of others. So a write that is canceled or times out cannot leave a
+//! stale value behind: the value was dropped before the write could succeed.
 
 mod marker;
 mod owner;

@@ -26,12 +26,12 @@ use crate::grpc::upstream::credentials;
 const LEASE_SECONDS: i64 = 60;
 /// How long the proxy relies on a lease. The margin covers clock drift.
 const SESSION_TIME: Duration = Duration::from_secs(55);
-/// How long a released key is left to its writers.
+/// How long a released key is not acquired again, so that the writers that revoked it can finish.
 const ACQUIRE_BACKOFF: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-const MAX_KEYS: usize = 1024;
-const MAX_KEY_BYTES: usize = 4 << 10;
-const MAX_REPLY_BYTES: usize = 64 << 10;
+const KEYS_MAX: usize = 1024;
+const KEY_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(in crate::grpc::kv) struct Leasing {
@@ -77,18 +77,21 @@ impl Leasing {
     ) -> Option<RangeResponse> {
         let RangeRequest { ref key, limit, keys_only, count_only, .. } = *request;
         let plain = RangeRequest { key: key.clone(), limit, keys_only, count_only, ..Default::default() };
-        let leasable = (1..=MAX_KEY_BYTES).contains(&key.len()) && !self.markers.contains(key);
+        let leasable = (1..=KEY_BYTES_MAX).contains(&key.len()) && !self.markers.contains(key);
         if *request != plain || !leasable || !credentials(metadata).is_empty() {
             return None;
         }
+
         if let Some(attempted) = self.start(key) {
             let _ = attempted.await;
         }
+
         let keys = self.keys();
         let owned = keys.get(key)?.as_ref()?;
-        if Instant::now() >= owned.until || owned.auth_epoch != self.cluster.seen.auth_epoch() {
+        if Instant::now() >= owned.until || owned.auth_epoch != self.cluster.watermark.auth_epoch() {
             return None;
         }
+
         let mut response = RangeResponse::decode(owned.response.clone()).ok()?;
         if count_only {
             response.kvs.clear();
@@ -101,11 +104,14 @@ impl Leasing {
     /// Starts the task of a key that has none. The channel closes after the attempt to acquire the key.
     fn start(self: &Arc<Self>, key: &[u8]) -> Option<oneshot::Receiver<()>> {
         let mut keys = self.keys();
-        if keys.contains_key(key) || keys.len() >= MAX_KEYS || self.revoking.try_write().is_err() {
+        // `try_write` fails while a writer is revoking markers.
+        if keys.contains_key(key) || keys.len() >= KEYS_MAX || self.revoking.try_write().is_err() {
             return None;
         }
+
         let (leasing, key) = (Arc::clone(self), Bytes::copy_from_slice(key));
         keys.insert(key.clone(), None);
+
         let (attempt, attempted) = oneshot::channel();
         tokio::task::spawn_local(async move {
             match timeout(SESSION_TIME, leasing.session()).await {
@@ -118,12 +124,14 @@ impl Leasing {
         Some(attempted)
     }
 
+    /// Returns the current session, or grants the lease of a new one.
     async fn session(&self) -> Result<Session, Status> {
         let mut current = self.session.lock().await;
         let now = Instant::now();
         if let Some(session) = current.filter(|session| now < session.end) {
             return Ok(session);
         }
+
         let grant = pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 };
         let granted: pb::LeaseGrantResponse =
             self.cluster.upstream.unary("/etcdserverpb.Lease/LeaseGrant", &HeaderMap::new(), &grant).await?;
@@ -135,7 +143,9 @@ impl Leasing {
         let marker = self.markers.key(key);
         let acquired = timeout_at(session.end, self.acquire(key, session)).await;
         drop(attempt);
-        let mut clean = match acquired {
+
+        // Serve the key until its marker changes. The value is dropped before the marker is deleted.
+        let mut is_settled = match acquired {
             Ok(Ok(None)) => return,
             Ok(Err(status)) if status == status::LEASE_NOT_FOUND => {
                 self.session.lock().await.take_if(|current| current.lease == session.lease);
@@ -154,12 +164,14 @@ impl Leasing {
             // The marker may exist although the call failed.
             _ => false,
         };
+
+        // Delete the marker, unless another owner has replaced it.
         let delete =
             Request::RequestDeleteRange(pb::DeleteRangeRequest { key: marker.clone(), ..Default::default() });
         let release = txn(vec![attached_to(marker, session.lease)], vec![delete], vec![]);
         let released = async {
             while let Err(status) = self.cluster.call(TXN, &HeaderMap::new(), release.clone()).await {
-                clean = false;
+                is_settled = false;
                 if status.code != Code::Unavailable {
                     break;
                 }
@@ -167,8 +179,9 @@ impl Leasing {
             }
         };
         let _ = timeout(SESSION_TIME, released).await;
+
         // A failed release may still be applied. It must not find a new marker on the same lease.
-        if !clean {
+        if !is_settled {
             sleep_until(session.end).await;
         }
     }
@@ -176,20 +189,22 @@ impl Leasing {
     /// Creates the marker and stores the value. Returns the marker's revision, or `None` if the key has an owner or
     /// a lease: an expiring lease deletes its keys without asking their owners.
     async fn acquire(&self, key: &Bytes, session: Session) -> Result<Option<i64>, Status> {
-        let (marker, auth_epoch) = (self.markers.key(key), self.cluster.seen.auth_epoch());
+        let (marker, auth_epoch) = (self.markers.key(key), self.cluster.watermark.auth_epoch());
         let free = vec![created_at(marker.clone(), 0), attached_to(key.clone(), 0)];
         let put =
             Request::RequestPut(pb::PutRequest { key: marker, lease: session.lease, ..Default::default() });
         let get = Request::RequestRange(RangeRequest { key: key.clone(), ..Default::default() });
-        let (mut reply, revision) =
+        let (mut result, revision) =
             self.cluster.call(TXN, &HeaderMap::new(), txn(free, vec![put, get], vec![])).await?;
-        let Some(Response::ResponseRange(range)) = reply.responses.pop().and_then(|op| op.response) else {
+
+        let Some(Response::ResponseRange(range)) = result.responses.pop().and_then(|op| op.response) else {
             return Ok(None);
         };
-        if range.encoded_len() > MAX_REPLY_BYTES {
+        if range.encoded_len() > RESPONSE_BYTES_MAX {
             return Err(Status::new(Code::ResourceExhausted, "the value is too large to keep"));
         }
-        let response = RangeResponse { header: reply.header, ..range }.encode_to_vec().into();
+
+        let response = RangeResponse { header: result.header, ..range }.encode_to_vec().into();
         self.keys().insert(key.clone(), Some(Owned { response, until: session.end, auth_epoch }));
         Ok(Some(revision))
     }

@@ -25,7 +25,7 @@ use crate::grpc::rewrite::{Rewriter, Shape};
 
 const REVOKE: &[u8] = b"REVOKE";
 /// The most guards or revocations in one transaction. They count against the cluster's `--max-txn-ops`.
-const MAX_OPS: usize = 32;
+const TXN_OPS_MAX: usize = 32;
 
 impl Leasing {
     /// Applies a put, delete or transaction once none of the keys that it may write has an owner.
@@ -44,8 +44,8 @@ impl Leasing {
                 return self.respond(messages, start.len, outlet).await;
             }
 
-            let (reply, revision) = (self.decode(&mut messages).await?, start.header.revision);
-            let responses = reply.responses.into_iter().filter_map(|op| op.response);
+            let (failed, revision) = (self.decode(&mut messages).await?, start.header.revision);
+            let responses = failed.responses.into_iter().filter_map(|op| op.response);
             if revoking.is_none() {
                 revoking = Some(self.revoking.read().await);
             }
@@ -70,6 +70,7 @@ impl Leasing {
                 .await?;
             return messages.start().await.map(drop);
         }
+
         let pb::TxnResponse { header, responses, .. } = self.decode(&mut messages).await?;
         let reply = with_header(responses.into_iter().find_map(|op| op.response), header)?;
         outlet.send(reply).await
@@ -83,16 +84,18 @@ impl Leasing {
         Ok(response)
     }
 
-    /// A transaction that either applies `op` or lists markers in its way.
+    /// A transaction that either applies `op` or lists the markers that prevent it.
     fn guard(&self, op: Request) -> pb::TxnRequest {
         let mut intervals = BTreeSet::new();
         self.collect_markers(&op, &mut intervals);
-        if intervals.len() > MAX_OPS {
+        // Too many guards for one transaction: require that there is no marker at all.
+        if intervals.len() > TXN_OPS_MAX {
             intervals = BTreeSet::from([self.markers.interval(b"", NO_END)]);
         }
+
         let guards = intervals.into_iter().map(|(key, range_end)| {
             let absent = pb::Compare { range_end: range_end.clone(), ..created_at(key.clone(), 0) };
-            let list = pb::RangeRequest { key, range_end, limit: MAX_OPS as i64, ..Default::default() };
+            let list = pb::RangeRequest { key, range_end, limit: TXN_OPS_MAX as i64, ..Default::default() };
             (absent, Request::RequestRange(list))
         });
         let (absent, lists) = guards.unzip();
@@ -123,6 +126,7 @@ impl Leasing {
             let put = pb::PutRequest { key, value, ignore_lease: true, ..Default::default() };
             Request::RequestTxn(txn(vec![same], vec![Request::RequestPut(put)], vec![]))
         };
+
         let asks: Vec<_> = markers.iter().filter(|marker| marker.value != REVOKE).map(ask).collect();
         if !asks.is_empty() {
             self.cluster.call(TXN, metadata, txn(vec![], asks, vec![])).await?;
@@ -133,7 +137,7 @@ impl Leasing {
     }
 }
 
-/// Turns the result of an operation in a transaction into a reply of its own.
+/// Turns the result of an operation in a transaction into a response of its own.
 fn with_header(response: Option<Response>, header: Option<pb::ResponseHeader>) -> Result<Reply, Status> {
     match response {
         Some(Response::ResponsePut(put)) => Ok(Reply::of(&pb::PutResponse { header, ..put })),

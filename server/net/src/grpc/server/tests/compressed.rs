@@ -1,5 +1,7 @@
 //! Tests requests that are compressed with gzip: their content, their limit and their memory.
 
+use std::io::Write;
+
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use trilith_member::pool::Pools;

@@ -231,9 +231,14 @@ impl Image {
         }
 
         let link = visit.finish(&mut self.records);
+        let page = visit.original.node().page().id();
         self.path.pop();
         match self.path.last_mut() {
             None => self.roots.push(Some(link)),
+            // Only damaged links can add up to sums this large.
+            Some(_) if !link.sums.fit() => {
+                return Err(tree.source.corrupt(page, "sums below the page", 1 << 48, link.sums.count));
+            }
             Some(parent) => {
                 PageMut(&mut parent.copy).set_child(parent.copied_children, Location::Disk(link));
                 parent.copied_children += 1;

@@ -34,10 +34,12 @@ pub(crate) fn find(
         }
         let Some(at) = first_positional(&rest, tables) else { return Ok((path, rest)) };
         let word = String::from_utf8_lossy(&rest[at]).into_owned();
+
         let below = known.iter().filter(|known| known.starts_with(&path));
         let mut words: Vec<&'static str> = below.filter_map(|known| known.get(path.len()).copied()).collect();
         words.sort_unstable();
         words.dedup();
+
         let exact = words.iter().copied().find(|known| *known == word);
         let mut similar = words.iter().copied().filter(|known| known.starts_with(&word));
         match exact.or_else(|| similar.next().filter(|_| similar.next().is_none())) {
@@ -90,6 +92,7 @@ impl Usage<'_> {
             Some(synopsis) => format!("Usage:\n  {} {synopsis} [flags]\n", self.tool),
             None => format!("Usage:\n  {words} [command]\n"),
         };
+
         let mut part = |title: &str, lines: &str| {
             if !lines.is_empty() {
                 out += &format!("\n{title}\n{lines}");
@@ -104,6 +107,7 @@ impl Usage<'_> {
             part("Flags:", &describe_with_help(name, flags.iter().copied()));
         }
         part("Global Flags:", &describe(self.global_flags));
+
         if self.synopsis.is_none() {
             out += &format!("\nUse \"{words} [command] --help\" for more information about a command.\n");
         }

@@ -64,6 +64,7 @@ fn contexts(commands: &[Entry], globals: &'static [Flag]) -> Vec<Context> {
             }
         }
     }
+
     let context = |words: Vec<&'static str>| {
         let mut next: Vec<(&str, &str)> = Vec::new();
         for command in commands.iter().filter(|command| command.path.starts_with(&words)) {
@@ -76,6 +77,7 @@ fn contexts(commands: &[Entry], globals: &'static [Flag]) -> Vec<Context> {
         if words == ["completion"] {
             next.extend(SHELLS[..3].iter().map(|shell| (*shell, "")));
         }
+
         let own =
             commands.iter().find(|command| command.path == words).map_or(&[][..], |command| command.flags);
         Context { words, next, flags: own.iter().chain(globals).collect() }

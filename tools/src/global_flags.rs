@@ -1,4 +1,4 @@
-//! The global flags of `etcdctl`: connection, authentication and output format. The texts are etcd's.
+//! The global flags of `etcdctl`: connection, authentication and output format. The descriptions are etcd's.
 
 use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, List, Str};
 use trilith_gocompat::pflag::{Flag, flag, short};

@@ -64,6 +64,7 @@ fn read_hidden(original: &Termios, prompt: impl FnOnce() -> io::Result<()>) -> i
         (SpecialCodeIndex::VINTR, SpecialCodeIndex::VEOL, Signal::INT),
         (SpecialCodeIndex::VQUIT, SpecialCodeIndex::VEOL2, Signal::QUIT),
     ];
+
     let mut hidden = original.clone();
     hidden.local_modes.remove(LocalModes::ECHO);
     hidden.local_modes.insert(LocalModes::ICANON | LocalModes::IEXTEN);
@@ -72,6 +73,7 @@ fn read_hidden(original: &Termios, prompt: impl FnOnce() -> io::Result<()>) -> i
         hidden.special_codes[key] = DISABLED;
     }
     tcsetattr(io::stdin(), OptionalActions::Now, &hidden)?;
+
     // A terminal delivers one line for each read.
     let last_byte = prompt().and_then(|()| Ok(io::stdin().lock().fill_buf()?.last().copied()));
     let mut signal = None;
@@ -83,6 +85,7 @@ fn read_hidden(original: &Termios, prompt: impl FnOnce() -> io::Result<()>) -> i
             _ => read_line(),
         }
     });
+
     tcsetattr(io::stdin(), OptionalActions::Now, original)?;
     if let Some(signal) = signal {
         kill_current_process_group(signal)?;

@@ -58,6 +58,7 @@ impl Tls {
             let name = format!("{prefix}{name}");
             flags.has(&name) && flags.bool(&name) == value
         };
+
         let settings = Settings {
             cert_file: path("cert"),
             key_file: path("key"),
@@ -66,6 +67,7 @@ impl Tls {
             alpn: vec![b"h2".to_vec()],
             ..Settings::default()
         };
+
         let has_files = !settings.is_empty() || !settings.trusted_ca_file.as_os_str().is_empty();
         let secure_transport = is("insecure-transport", false);
         // Endpoints from DNS must have a certificate for the queried domain, unless insecure discovery is allowed. DNS
@@ -75,7 +77,9 @@ impl Tls {
             if secure_discovery { flags.string("discovery-srv").to_owned() } else { String::new() };
         let by_default =
             has_files || secure_transport || settings.insecure_skip_verify || !server_name.is_empty();
+
         let tls = Tls { settings, by_default, server_name, config: OnceLock::new() };
+        // Loads the TLS files now, so that an unusable one is reported before any connection.
         if by_default {
             tls.config()?;
         }
@@ -94,7 +98,7 @@ impl Tls {
     ///
     /// # Errors
     /// Code 128: the endpoint is invalid, or a TLS file cannot be used.
-    pub(crate) fn target(&self, endpoint: &str, keep_alive: KeepAlive) -> Result<Target, Failure> {
+    pub(crate) fn target(&self, endpoint: &str, keep_alive: KeepAlive) -> Result<DialTarget, Failure> {
         let refuse = |reason: &str| Failure::bad_args(format_args!("endpoint {endpoint:?}: {reason}"));
         let (scheme, rest) = split_scheme(endpoint);
         let (secure, address) = match scheme.as_str() {
@@ -105,6 +109,7 @@ impl Tls {
             "unixs" => (true, Address::unix(rest)),
             _ => return Err(refuse(&format!("the scheme {scheme} is not supported"))),
         };
+
         let scheme = if secure { "https" } else { "http" };
         let authority = match &address {
             Address::Tcp(authority) => authority,
@@ -115,6 +120,7 @@ impl Tls {
         let Some(host) = origin.host().filter(|host| !host.is_empty()) else {
             return Err(refuse("no host"));
         };
+
         let tls = match secure {
             true => {
                 let name = match self.server_name.as_str() {
@@ -127,7 +133,8 @@ impl Tls {
             }
             false => None,
         };
-        Ok(Target { name: endpoint.to_owned(), origin, keep_alive, dialer: Dialer { address, tls } })
+
+        Ok(DialTarget { name: endpoint.to_owned(), origin, keep_alive, dialer: Dialer { address, tls } })
     }
 }
 
@@ -178,7 +185,7 @@ pub(crate) struct KeepAlive {
 
 /// A parsed endpoint that can be connected to.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct DialTarget {
     /// The endpoint as the user wrote it.
     pub(crate) name: String,
     /// The scheme and authority of requests.
@@ -187,7 +194,7 @@ pub(crate) struct Target {
     dialer: Dialer,
 }
 
-impl Target {
+impl DialTarget {
     #[cfg(test)]
     pub(crate) fn uri(&self) -> String {
         match &self.dialer.address {
@@ -205,6 +212,7 @@ impl Target {
     pub(crate) async fn connect(&self) -> Result<SendRequest<Body>, String> {
         let (report, preface) = oneshot::channel();
         let stream = self.dialer.clone().connect(&self.origin).await.map_err(|error| root_cause(&error))?;
+
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -213,6 +221,7 @@ impl Target {
         let stream = TokioIo::new(PrefaceCheck { stream, report: Some(report) });
         let (sender, connection) = builder.handshake(stream).await.map_err(|error| root_cause(&error))?;
         tokio::spawn(connection);
+
         let preface_error = |reason: &str| format!("error reading server preface: {reason}");
         match preface.await {
             Ok(Ok(())) => Ok(sender),

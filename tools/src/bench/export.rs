@@ -19,6 +19,7 @@ pub(super) fn csv(results: &[(&'static str, &Measurements)]) -> String {
     let percentiles = SECOND_PERCENTILES.map(|percentile| format!("p{percentile}_ms")).join(",");
     let mut out =
         format!("operation,second,unix_time,successes,errors,min_ms,mean_ms,{percentiles},max_ms\n");
+
     for (operation, measured) in results {
         for (at, second) in measured.seconds.iter().enumerate() {
             let (time, totals) = (measured.began.as_secs_f64() + at as f64, second.totals);
@@ -61,6 +62,7 @@ fn encode(histogram: &Histogram<u64>) -> String {
         // The zigzag encoding of a number that is not negative.
         prost::encoding::encode_varint(bucket.count_at_value() << 1, &mut counts);
     }
+
     let (mut plain, index_offset, value_ratio) = (Vec::new(), 0, 1.0);
     for field in [V2_COOKIE, counts.len() as u32, index_offset, histogram.sigfig().into()] {
         plain.put_u32(field);
@@ -69,6 +71,7 @@ fn encode(histogram: &Histogram<u64>) -> String {
     plain.put_u64(histogram.high());
     plain.put_f64(value_ratio);
     plain.extend(counts);
+
     let mut packed = Vec::new();
     ZlibEncoder::new(&plain[..], Compression::default())
         .read_to_end(&mut packed)

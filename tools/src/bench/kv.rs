@@ -67,10 +67,12 @@ pub(super) async fn txn_mixed(flags: &FlagSet) -> Result<(), Failure> {
     let Some(ratio) = text.parse().ok().filter(|ratio| (0.0..f64::INFINITY).contains(ratio)) else {
         return Err(Failure::error(format_args!("expected --rw-ratio of at least 0, got {text:?}")));
     };
+
     let mut read = read_request(flags, prefix_range(Bytes::new()))?;
     if !flags.string("end-key").is_empty() {
         read.range_end = flags.string("end-key").to_owned().into();
     }
+
     let bench = Bench::open(flags).await?;
     let (reads, writes) = (Recorder::start(), Recorder::start());
     let load = bench.drive(async |turn| {
@@ -82,6 +84,7 @@ pub(super) async fn txn_mixed(flags: &FlagSet) -> Result<(), Failure> {
         recorder.record(turn.start, bench.pool.get(turn.client).kv().txn(txn([request])).await.map(drop));
     });
     load.await;
+
     let section = |name, kind, recorder: Recorder| {
         let measured = recorder.finish();
         Section::new(name, &format!("Total {kind} Ops: {}\nDetails:", measured.requests()), measured)
@@ -97,6 +100,7 @@ pub(super) async fn range(flags: &FlagSet, args: &[Vec<u8>]) -> Result<(), Failu
         (1..=2, false) => (argument(0), argument(1)),
         _ => return Err(Failure::error("range needs a key and an optional range end, or --prefix")),
     };
+
     let [stream, paginate, keys_only, count_only] =
         ["stream", "paginate", "keys-only", "count-only"].map(|name| flags.bool(name));
     if paginate && flags.int("limit") > 0 {
@@ -106,6 +110,7 @@ pub(super) async fn range(flags: &FlagSet, args: &[Vec<u8>]) -> Result<(), Failu
         return Err(Failure::error("`--keys-only` and `--count-only` cannot be set at the same time"));
     }
     let request = pb::RangeRequest { keys_only, count_only, ..read_request(flags, range)? };
+
     let bench = Bench::open(flags).await?;
     let load = bench.measure(async |client, _| match (stream, paginate) {
         (true, _) => read_stream(client, request.clone()).await,
@@ -156,16 +161,19 @@ async fn compact(client: Client, kept_revisions: i64) -> Result<(), Status> {
 async fn check_hash(config: &Config) -> Result<(), Failure> {
     let endpoint = &config.endpoints[0];
     let client = config.only(endpoint).connect(Instant::now() + HASH_TIMEOUT).await?;
+
     let started = Instant::now();
     let hash = client.call(client.maintenance().hash_kv(pb::HashKvRequest { revision: 0 })).await;
     let hash = hash.map_err(|text| {
         Failure::error(format_args!("Failed to get the hashkv of endpoint {endpoint} ({text})"))
     })?;
     let took = format_duration(started.elapsed());
+
     let status = client.call(client.maintenance().status(pb::StatusRequest {})).await;
     let status = status.map_err(|text| {
         Failure::error(format_args!("Failed to get the status of endpoint {endpoint} ({text})"))
     })?;
+
     let size = human_bytes(u64::try_from(status.db_size).unwrap_or(0));
     let text = format!(
         "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {endpoint}\n\

@@ -60,17 +60,21 @@ async fn acquire(client: &Client, own: Bytes, lease: i64) -> Result<(), Status> 
     let mut queue = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
     queue.set_sort_target(SortTarget::Create);
     queue.set_sort_order(SortOrder::Ascend);
+
     let put =
         Request::RequestPut(pb::PutRequest { key: own.clone(), lease, prev_kv: true, ..Default::default() });
     let answer = client.kv().txn(txn([put, Request::RequestRange(queue.clone())])).await?.into_inner();
     if answer.responses.last().and_then(first_key).is_some_and(|owner| owner.key == own) {
         return Ok(());
     }
+
     // After a failed release, the key keeps its earlier place in the queue.
     let created = match answer.responses.first().and_then(|put| put.response.as_ref()) {
         Some(Response::ResponsePut(pb::PutResponse { prev_kv: Some(old), .. })) => old.create_revision,
         _ => answer.header.unwrap_or_default().revision,
     };
+
+    // Waits for the next older key to change, until no older key is left.
     queue.set_sort_order(SortOrder::Descend);
     queue.max_create_revision = created - 1;
     loop {
@@ -83,6 +87,8 @@ async fn acquire(client: &Client, own: Bytes, lease: i64) -> Result<(), Status> 
             .await?;
         watches.next().await?;
     }
+
+    // The lease may have expired during the wait, which deletes the key.
     let found = client.kv().range(pb::RangeRequest { key: own, ..Default::default() }).await?.into_inner();
     if found.kvs.is_empty() { Err(Status::aborted("mutex: session is expired")) } else { Ok(()) }
 }

@@ -19,7 +19,7 @@ use trilith_gocompat::pflag::FlagSet;
 use crate::commands::{self, Usage};
 use crate::completion::{self, Entry};
 use crate::exit::Failure;
-use crate::load::{Load, Pace, Pool, Recorder, Turn, alongside};
+use crate::load::{Load, Pool, Recorder, Schedule, Turn, alongside};
 use crate::terminal::print_out;
 
 use table::{COMMANDS, Command, GLOBAL_FLAGS, HELP_FLAG, PUT_FLAGS, Verb};
@@ -42,9 +42,11 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
              run `benchmark put` against a member instead",
         ));
     }
+
     let mut flags = FlagSet::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
     let parsed = flags.parse(&args).map_err(|error| format!("{error}\n{}", usage(command)));
     let args = parsed.map_err(|text| Failure { code: USAGE_EXIT_CODE, text })?.args;
+
     match (command.and_then(|command| command.verb), path, args.as_slice()) {
         _ if flags.bool("help") => help(command),
         (Some(verb), ..) => {
@@ -118,7 +120,8 @@ pub(crate) async fn put_rate(
         .map_err(Failure::error)?;
     let puts = kv::puts(&flags)?;
     let pool = Pool::open(&setup::config(&flags)?, connections).await?;
-    let (load, recorder) = (Load::new(clients, u64::MAX, Pace::Unlimited), Recorder::start());
+
+    let (load, recorder) = (Load::new(clients, u64::MAX, Schedule::Unlimited), Recorder::start());
     let send = async |turn: Turn| {
         recorder.record(turn.start, pool.get(turn.client).kv().put(puts(turn.number)).await.map(drop));
     };
@@ -127,6 +130,7 @@ pub(crate) async fn put_rate(
         load.stop();
     };
     alongside(load.drive(send), timer).await;
+
     let measured = recorder.finish();
     measured.errors.keys().next().map_or(Ok(measured.rate()), |error| Err(Failure::error(error)))
 }

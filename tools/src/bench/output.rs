@@ -52,6 +52,7 @@ impl Output {
                 files.push((path, file, format));
                 continue;
             }
+
             let file = File::options().create(true).append(true).open(&path).map_err(cannot_write(&path))?;
             let metadata = file.metadata().map_err(cannot_write(&path))?;
             let inode = (metadata.dev(), metadata.ino());
@@ -63,11 +64,13 @@ impl Output {
             inodes.push(inode);
             files.push((path, file, format));
         }
+
         let dir = std::env::var_os("ARTIFACTS").filter(|dir| !dir.is_empty()).unwrap_or("_artifacts".into());
         let perfdash_dir = flags.bool("report-perfdash").then(|| PathBuf::from(dir));
         if let Some(dir) = &perfdash_dir {
             fs::create_dir_all(dir).map_err(cannot_write(dir))?;
         }
+
         Ok(Output { precise: flags.bool("precise"), sample: flags.bool("sample"), files, perfdash_dir })
     }
 

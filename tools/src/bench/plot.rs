@@ -40,6 +40,7 @@ fn over_time(operation: &str, measured: &Measurements) -> Chart {
     for second in (0..=seconds).step_by(seconds.div_ceil(10).max(1)) {
         chart.tick(second as f64, &second.to_string());
     }
+
     for (series, colour) in COLOURS.into_iter().enumerate() {
         let name = SECOND_PERCENTILES.get(series).map_or("max".to_owned(), |percent| format!("p{percent}"));
         chart.text(

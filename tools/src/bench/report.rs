@@ -15,6 +15,7 @@ const BAR_LENGTH: u64 = 40;
 pub(super) fn text(measured: &Measurements, precise: bool, sample: bool) -> String {
     let show = |figure: f64| if precise { format_float(figure) } else { format!("{figure:.4}") };
     let (mut out, totals) = (String::new(), measured.totals);
+
     if totals.count > 0 {
         let _ = writeln!(out, "\nSummary:");
         for (name, figure) in [
@@ -27,17 +28,21 @@ pub(super) fn text(measured: &Measurements, precise: bool, sample: bool) -> Stri
             let _ = writeln!(out, "  {name}:\t{} secs.", show(figure));
         }
         let _ = writeln!(out, "  Requests/sec:\t{}", show(measured.rate()));
+
         histogram(measured, &mut out, show);
+
         let _ = writeln!(out, "\nLatency distribution:");
         for percent in PERCENTILES {
             if let Some(seconds) = percentile(measured, percent) {
                 let _ = writeln!(out, "  {percent}% in {} secs.", show(seconds));
             }
         }
+
         if sample {
             samples(measured, &mut out);
         }
     }
+
     if !measured.errors.is_empty() {
         let _ = writeln!(out, "\nError distribution:");
         for (text, count) in &measured.errors {
@@ -69,12 +74,14 @@ fn histogram(measured: &Measurements, out: &mut String, show: impl Fn(f64) -> St
     let step = (measured.totals.max - measured.totals.min) / BUCKETS;
     let mut limits: Vec<Duration> = (0..BUCKETS).map(|nth| measured.totals.min + step * nth).collect();
     limits.push(measured.totals.max);
+
     let mut counts = vec![0u64; limits.len()];
     for latency in measured.latencies.iter_recorded() {
         let value = measured.totals.clamp(measured.latencies.lowest_equivalent(latency.value_iterated_to()));
         let bucket = limits.iter().position(|limit| value <= *limit).unwrap_or(limits.len() - 1);
         counts[bucket] += latency.count_since_last_iteration();
     }
+
     let max_count = counts.iter().copied().max().unwrap_or(0).max(1);
     let _ = writeln!(out, "\nResponse time histogram:");
     for (limit, count) in limits.iter().zip(&counts) {

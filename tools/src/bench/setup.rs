@@ -11,7 +11,9 @@ use trilith_proto::etcdserverpb as pb;
 use super::output::Output;
 use crate::client::{Client, Config};
 use crate::exit::Failure;
-use crate::load::{Load, Measurements, Pace, Pool, Recorder, Turn, alongside, key_of, random, random_bytes};
+use crate::load::{
+    Load, Measurements, Pool, Recorder, Schedule, Turn, alongside, key_of, random, random_bytes,
+};
 use crate::login::Login;
 use crate::terminal::{print_err, progress_bar};
 use crate::transport::Tls;
@@ -29,7 +31,7 @@ pub(super) struct Bench<'a> {
     pub(super) config: Config,
     pub(super) pool: Pool,
     pub(super) clients: usize,
-    pub(super) pace: Pace,
+    pub(super) schedule: Schedule,
     pub(super) output: Output,
 }
 
@@ -41,16 +43,16 @@ impl Bench<'_> {
         if flags.bool("target-leader") && !flags.duration("auto-sync-interval").is_zero() {
             return Err(Failure::error("--target-leader and --auto-sync-interval are mutually exclusive"));
         }
-        let (pace, config, output) = (pace(flags)?, config(flags)?, Output::open(flags)?);
+        let (schedule, config, output) = (schedule(flags)?, config(flags)?, Output::open(flags)?);
         let config = if flags.bool("target-leader") { leader(&config).await? } else { config };
         let pool = Pool::open(&config, connections).await.map_err(dial_error)?;
-        Ok(Bench { flags, config, pool, clients, pace, output })
+        Ok(Bench { flags, config, pool, clients, schedule, output })
     }
 
     /// Calls `send` for each of `--total` turns.
     pub(super) async fn drive(&self, send: impl AsyncFn(Turn)) {
         let total = self.flags.size("total") as u64;
-        let (load, bar) = (Load::new(self.clients, total, self.pace), progress_bar(total));
+        let (load, bar) = (Load::new(self.clients, total, self.schedule), progress_bar(total));
         let send = async |turn| {
             send(turn).await;
             bar.inc(1);
@@ -127,13 +129,13 @@ pub(super) fn keys(flags: &FlagSet) -> Result<impl Fn(u64) -> Bytes, Failure> {
     Ok(move |at| key_of(if sequential { at } else { random(at) } % space, size))
 }
 
-fn pace(flags: &FlagSet) -> Result<Pace, Failure> {
+fn schedule(flags: &FlagSet) -> Result<Schedule, Failure> {
     let name = ["rate", "put-rate"].into_iter().find(|name| flags.has(name));
     let rate = name.map_or(0, |name| flags.size(name) as u64);
     let interval = 1_000_000_000u64.checked_div(rate).map(Duration::from_nanos);
     match (flags.bool("open-loop"), interval, name) {
-        (false, ..) => Ok(interval.map_or(Pace::Unlimited, Pace::Closed)),
-        (true, Some(interval), _) => Ok(Pace::Open(interval)),
+        (false, ..) => Ok(interval.map_or(Schedule::Unlimited, Schedule::Closed)),
+        (true, Some(interval), _) => Ok(Schedule::Open(interval)),
         (true, None, Some(name)) => {
             Err(Failure::error(format_args!("--open-loop needs a positive --{name}")))
         }

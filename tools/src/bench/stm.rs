@@ -44,8 +44,10 @@ pub(super) async fn stm(flags: &FlagSet) -> Result<(), Failure> {
             )));
         }
     };
+
     let bench = Bench::open(flags).await?;
     let leases = if locker.is_some() { lease::grant_all(&bench).await? } else { Vec::new() };
+
     let load = bench.measure(async |client, turn| {
         let work = transactions.run(&client, turn.number);
         match locker {
@@ -60,6 +62,7 @@ pub(super) async fn stm(flags: &FlagSet) -> Result<(), Failure> {
             .map_err(status_failure)
     };
     let measured = alongside(load, periodically(RENEWAL_INTERVAL, "renewing a lease", renew)).await;
+
     for id in leases {
         // The lease expires if this fails.
         let _ = bench.pool.get(0).lease().lease_revoke(pb::LeaseRevokeRequest { id }).await;
@@ -130,17 +133,20 @@ impl Transactions {
         let written = &keys[..self.writes];
         let put = |key| pb::PutRequest { key, value: self.value.clone(), ..Default::default() };
         let mut commit = txn(written.iter().cloned().map(put).map(Request::RequestPut));
+
         if self.isolation >= Isolation::Repeatable {
             for (key, answer) in keys.iter().zip(&seen.responses) {
                 let revision = first_key(answer).map_or(0, |found| found.mod_revision);
                 commit.compare.push(modified(key, CompareResult::Equal, revision));
             }
         }
+
         if self.isolation >= Isolation::Serializable {
             // A conflict returns the reads for the next attempt.
             let read = |key| Request::RequestRange(pb::RangeRequest { key, ..Default::default() });
             commit.failure = txn(keys.iter().cloned().map(read)).success;
         }
+
         if self.isolation == Isolation::Snapshot {
             let next = seen.header.unwrap_or_default().revision + 1;
             commit.compare.extend(written.iter().map(|key| modified(key, CompareResult::Less, next)));

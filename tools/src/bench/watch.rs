@@ -22,7 +22,7 @@ use super::output::Section;
 use super::setup::{Bench, MAX_CONCURRENCY, MAX_ITEM_BYTES, keys, number, value};
 use crate::client::{Client, cancel_text, status_failure};
 use crate::exit::Failure;
-use crate::load::{Load, Pace, Pool, Recorder, Turn, alongside, random_bytes};
+use crate::load::{Load, Pool, Recorder, Schedule, Turn, alongside, random_bytes};
 use crate::terminal::progress_bar;
 
 /// The maximum number of watchers, watched keys or puts.
@@ -86,7 +86,7 @@ pub(super) async fn watch(flags: &FlagSet) -> Result<(), Failure> {
     let expected = (0..puts).filter_map(|at| watchers_of.get(&key(at))).sum();
     // Each value is the start of its put, in nanoseconds since `epoch`.
     let (events, epoch) = (Recorder::start(), Instant::now());
-    let send = send_all(Load::new(bench.clients, puts, bench.pace), async |turn| {
+    let send = send_all(Load::new(bench.clients, puts, bench.schedule), async |turn| {
         let nanos = (turn.start - epoch).as_nanos() as u64;
         put(bench.pool.get(turn.client), key(turn.number), nanos.to_be_bytes().to_vec().into())
             .await
@@ -105,8 +105,11 @@ pub(super) async fn get(flags: &FlagSet) -> Result<(), Failure> {
     let streams = number(flags, "streams", 1..=MAX_CONCURRENCY)?;
     let watchers = number(flags, "watchers", 1..=MAX_COUNT)?;
     let events = number(flags, "events", 0..=MAX_COUNT)?;
+
     let bench = Bench::open(flags).await?;
     let reader = Pool::open(&bench.config, 1).await?;
+
+    // Writes the history that the watchers catch up with.
     let mut request = pb::WatchCreateRequest { key: "watchkey".into(), ..Default::default() };
     for at in 0..events {
         let revision = put(bench.pool.get(0), request.key.clone(), at.to_string().into()).await?;
@@ -114,7 +117,8 @@ pub(super) async fn get(flags: &FlagSet) -> Result<(), Failure> {
             request.start_revision = revision;
         }
     }
-    let (load, reads) = (Load::new(1, u64::MAX, Pace::Unlimited), Recorder::start());
+
+    let (load, reads) = (Load::new(1, u64::MAX, Schedule::Unlimited), Recorder::start());
     let read = load.drive(async |turn| {
         let request = pb::RangeRequest { key: "abc".into(), serializable: true, ..Default::default() };
         reads.record(turn.start, reader.get(0).kv().range(request).await.map(drop));
@@ -127,6 +131,7 @@ pub(super) async fn get(flags: &FlagSet) -> Result<(), Failure> {
         alongside(read, bench.auto_sync(&reader)).await;
         Ok(())
     };
+
     tokio::try_join!(read, catch_up)?;
     bench.output.write(&[Section::new("watch-get", "Get during watch summary:\n", reads.finish())], "")
 }
@@ -144,7 +149,7 @@ pub(super) async fn latency(flags: &FlagSet) -> Result<(), Failure> {
     let streams = create(&bench, streams, watchers, request, drop).await?;
 
     let (puts, events, answered) = (Recorder::start(), Recorder::start(), RefCell::new(HashMap::new()));
-    let send = send_all(Load::new(1, total, bench.pace), async |turn| {
+    let send = send_all(Load::new(1, total, bench.schedule), async |turn| {
         let revision = put(writer.get(0), key.clone(), value.clone()).await?;
         puts.record(turn.start, Ok(()));
         answered.borrow_mut().insert(revision, Instant::now());

@@ -15,7 +15,7 @@ use trilith_proto::etcdserverpb::{AuthenticateRequest, MemberListRequest};
 use super::stubs::auth_client::AuthClient;
 use super::stubs::cluster_client::ClusterClient;
 use crate::login::{Login, token_header};
-use crate::transport::{Target, root_cause};
+use crate::transport::{DialTarget, root_cause};
 
 pub(super) const NO_LEADER_ERROR: &str = "etcdserver: no leader";
 
@@ -42,7 +42,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn open(target: &Target) -> Result<Connection, Status> {
+    pub(super) async fn open(target: &DialTarget) -> Result<Connection, Status> {
         let sender = target.connect().await.map_err(Status::unavailable)?;
         Ok(Connection { origin: Arc::new(target.origin.clone()), sender, token: None })
     }

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::connection::Connection;
 use crate::login::Login;
-use crate::transport::Target;
+use crate::transport::DialTarget;
 
 /// How long an endpoint may take before the next one is dialled in parallel. RFC 8305 recommends this value.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -36,7 +36,7 @@ struct Outage {
 
 /// The endpoints of one cluster.
 pub(super) struct Endpoints {
-    targets: Vec<Target>,
+    targets: Vec<DialTarget>,
     login: Login,
     dial_timeout: Duration,
     /// Stays locked during a search, so that concurrent requests share its result.
@@ -45,7 +45,7 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    pub(super) fn new(targets: Vec<Target>, login: Login, dial_timeout: Duration) -> Endpoints {
+    pub(super) fn new(targets: Vec<DialTarget>, login: Login, dial_timeout: Duration) -> Endpoints {
         Endpoints { targets, login, dial_timeout, chosen: Default::default(), outage: Default::default() }
     }
 
@@ -67,6 +67,7 @@ impl Endpoints {
         let mut queue: VecDeque<_> = (first..first + count).map(|index| index % count).collect();
         let mut failed = BTreeSet::new();
         let mut dials = JoinSet::new();
+
         while failed.len() < count {
             if let Some(index) = queue.pop_front() {
                 self.outage().causes.entry(index).or_insert_with(|| NO_ANSWER.to_owned());
@@ -78,6 +79,8 @@ impl Endpoints {
                     (index, endpoints.dial(index).await)
                 });
             }
+
+            // A dial that takes longer than its head start continues alongside that of the next endpoint.
             let Ok(finished) = timeout(HEAD_START, dials.join_next()).await else { continue };
             match finished {
                 Some(Ok((index, Ok(connection)))) => {

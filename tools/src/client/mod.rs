@@ -1,4 +1,4 @@
-//! The client of a cluster. It fails over between endpoints, and its errors have etcd's texts.
+//! The client of a cluster. It fails over between endpoints, and its errors have etcd's messages.
 
 mod connection;
 mod endpoints;
@@ -20,7 +20,7 @@ use crate::exit::Failure;
 use crate::login::Login;
 use crate::srv;
 use crate::terminal::print_err;
-use crate::transport::{KeepAlive, Target, Tls};
+use crate::transport::{DialTarget, KeepAlive, Tls};
 
 use endpoints::Endpoints;
 use retry::{MAX_RESPONSE_BYTES, RETRY_PAUSE, Retry};
@@ -41,7 +41,7 @@ pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum size of a request in bytes, unless `--max-request-bytes` is set.
 const DEFAULT_MAX_REQUEST_BYTES: usize = 2 << 20;
-/// Error texts of etcd that its client does not know. It shows the whole gRPC status for them.
+/// Error messages of etcd that its client does not know. It shows the whole gRPC status for them.
 const ERRORS_UNKNOWN_TO_CLIENT: [&str; 7] = [
     "etcdserver: request canceled",
     "etcdserver: context deadline exceeded",
@@ -108,7 +108,7 @@ impl Config {
     }
 
     /// The valid endpoints. If there is none, the error is that of the first endpoint.
-    fn targets(&self) -> Result<Vec<Target>, Failure> {
+    fn targets(&self) -> Result<Vec<DialTarget>, Failure> {
         let first = self.endpoints.first().ok_or_else(|| Failure::bad_args("no endpoints given"))?;
         let valid: Vec<_> = self.endpoints.iter().filter_map(|endpoint| self.target(endpoint).ok()).collect();
         if valid.is_empty() { Ok(vec![self.target(first)?]) } else { Ok(valid) }
@@ -119,7 +119,7 @@ impl Config {
         Config { endpoints: vec![endpoint.to_owned()], ..self.clone() }
     }
 
-    fn target(&self, endpoint: &str) -> Result<Target, Failure> {
+    fn target(&self, endpoint: &str) -> Result<DialTarget, Failure> {
         let interval = self.keepalive_time.max(MIN_PING_INTERVAL);
         self.tls.target(endpoint, KeepAlive { interval, timeout: self.keepalive_timeout })
     }

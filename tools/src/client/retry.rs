@@ -45,6 +45,8 @@ impl Retry {
             // Only the caller knows how to resume a stream of requests.
             return Ok(endpoints.choose().await?.connection.send(Request::from_parts(head, body)).await?);
         }
+
+        // The body is buffered, so that each attempt can send it again.
         let message = body.collect().await?.to_bytes();
         let mut logins = 0;
         loop {
@@ -72,6 +74,7 @@ impl Retry {
                     (status, may_repeat)
                 }
             };
+
             if !may_repeat || self.is_exhausted() {
                 return Err(status);
             }

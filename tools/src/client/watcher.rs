@@ -75,6 +75,7 @@ impl Watcher {
                 }
                 Err(status) => status,
             };
+
             self.stream = None;
             if status.message() == NO_LEADER_ERROR && self.client.service.is_exhausted() {
                 self.watches.clear();
@@ -99,6 +100,7 @@ impl Watcher {
     fn advance(&mut self, answer: &pb::WatchResponse) -> Vec<usize> {
         let last = answer.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
         let next = last.or(answer.header.map(|header| header.revision)).unwrap_or(0).saturating_add(1);
+
         let mut numbers = Vec::new();
         if answer.created {
             // The server confirms watches in the order of the requests.
@@ -117,6 +119,7 @@ impl Watcher {
                 }
             }
         }
+
         if answer.canceled {
             self.watches.retain(|number, _| !numbers.contains(number));
         }

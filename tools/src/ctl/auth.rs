@@ -190,12 +190,14 @@ pub(super) async fn role_grant_permission(session: &Session) -> Result<(), Failu
             "role grant command requires role name, permission type, and key [endkey] as its argument";
         return Err(Failure::bad_args(usage));
     }
+
     let (name, given) = (session.text(0), session.text(1));
     let perm_type = Type::from_str_name(&given.to_uppercase());
     let perm_type =
         perm_type.ok_or_else(|| Failure::bad_args(format_args!("invalid permission type: {given}")))?;
     let (key, range_end) = range(session, &session.args()[2..])?;
     let perm = Some(Permission { perm_type: perm_type as i32, key, range_end });
+
     let text = format!("Role {name} updated");
     call_and_report!(
         session,

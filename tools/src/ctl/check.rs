@@ -20,7 +20,7 @@ use trilith_proto::etcdserverpb as pb;
 use crate::client::{Client, Config, DEADLINE_EXCEEDED};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
-use crate::load::{Load, Measurements, Pace, Pool, Recorder, Turn, alongside, key_of, random};
+use crate::load::{Load, Measurements, Pool, Recorder, Schedule, Turn, alongside, key_of, random};
 use crate::signals::Signals;
 use crate::terminal::{print_out, progress_bar};
 use crate::transport::{KeepAlive, connect_tcp};
@@ -67,7 +67,7 @@ pub(super) async fn perf(flags: &FlagSet, config: &Config) -> Result<(), Failure
     let Workload { clients, rate, .. } = workload(flags)?;
     let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("'").await?;
-    let load = Load::new(clients, u64::MAX, Pace::Closed(Duration::from_secs(1) / rate));
+    let load = Load::new(clients, u64::MAX, Schedule::Closed(Duration::from_secs(1) / rate));
     check.handle_signals(&load, Box::pin(perf_steps(&check, &load, rate))).await
 }
 
@@ -81,15 +81,18 @@ async fn perf_steps(check: &Check<'_>, load: &Load, rate: u32) -> Result<(), Fai
         load.stop();
     };
     let measured = alongside(check.write(load, 256, 1024, || ()), timer).await;
+
     let deleted = check.delete().await;
     if let Err(failure) = &deleted {
         say(format!("FAIL: Cleanup failed during key deletion: ERROR({})", failure.text))?;
     }
     check.end_cleanup()?;
+
     if let Ok(revision) = deleted {
         check.compact(revision).await?;
     }
     check.defragment().await?;
+
     let (text, passed) = verdict(&measured, rate);
     say(text)?;
     if passed { Ok(()) } else { Err(Failure::silent(1)) }
@@ -104,7 +107,7 @@ pub(super) async fn datascale(flags: &FlagSet, config: &Config) -> Result<(), Fa
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
          {clients} concurrent clients]."
     ))?;
-    let load = Load::new(clients, keys, Pace::Unlimited);
+    let load = Load::new(clients, keys, Schedule::Unlimited);
     check.handle_signals(&load, Box::pin(datascale_steps(&check, &load, keys, before))).await
 }
 
@@ -112,15 +115,20 @@ async fn datascale_steps(check: &Check<'_>, load: &Load, keys: u64, before: f64)
     let bar = progress_bar(keys);
     let measured = check.write(load, 512, 512, || bar.inc(1)).await;
     bar.finish_and_clear();
+
     let after = match check.phase.get() {
         Phase::Interrupted(code) => Err(Failure::silent(code)),
         _ => resident_bytes(check.config, "after").await,
     };
+
+    // The keys are deleted even if the measurement has failed, so its error waits until after the cleanup.
     let revision = check.delete().await?;
     check.end_cleanup()?;
     let megabytes = (after? - before) / f64::from(1 << 20);
+
     check.compact(revision).await?;
     check.defragment().await?;
+
     if !measured.errors.is_empty() {
         return print_out(errors(&measured).as_bytes()).and(Err(Failure::silent(1)));
     }
@@ -171,6 +179,7 @@ impl<'a> Check<'a> {
             let prefix = quote(self.flags.string("prefix").as_bytes());
             Failure { code, text: format!("interrupted; keys with the prefix {prefix} may remain") }
         };
+
         tokio::select! {
             biased;
             failure = aborted => Err(failure),
@@ -283,6 +292,7 @@ fn verdict(measured: &Measurements, target_rate: u32) -> (String, bool) {
         text += &format!("{} {figure}\n", if failed { bad } else { good });
         passed &= !failed;
     };
+
     let (rate, slowest, deviation) =
         (measured.rate(), measured.totals.max.as_secs_f64(), measured.totals.deviation());
     let too_few = rate / f64::from(target_rate) <= MIN_RATE_SHARE;
@@ -300,6 +310,7 @@ fn verdict(measured: &Measurements, target_rate: u32) -> (String, bool) {
         "PASS: Stddev is",
         format!("{deviation:.6}s"),
     );
+
     (text + if passed { "PASS" } else { "FAIL" }, passed)
 }
 
@@ -322,6 +333,7 @@ async fn metrics(config: &Config) -> Result<String, Box<dyn Error + Send + Sync>
     let keep_alive = KeepAlive { interval: STEP_TIMEOUT, timeout: STEP_TIMEOUT };
     let target = config.tls.target(&config.endpoints[0], keep_alive).map_err(|failure| failure.text)?;
     let host = target.origin.host().unwrap_or_default();
+
     let response = if target.origin.scheme_str() == Some("https") {
         let url = format!("https://{host}:{}/metrics", target.origin.port_u16().unwrap_or(443));
         target.connect().await?.send_request(http::Request::get(url).body(Body::empty())?).await?
@@ -339,6 +351,7 @@ async fn metrics(config: &Config) -> Result<String, Box<dyn Error + Send + Sync>
         }
         sender.send_request(request).await?
     };
+
     let body = Limited::new(response.into_body(), MAX_METRICS_BYTES).collect().await?.to_bytes();
     Ok(String::from_utf8_lossy(&body).into_owned())
 }

@@ -132,14 +132,17 @@ impl<'a> Contender<'a> {
     ) -> Result<Contender<'a>, Failure> {
         let signals = Signals::new()?;
         let client = session.connect().await?;
+
         let granted = client.call(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await;
         let granted = granted.map_err(Failure::error)?;
         let lease = Lease { session, id: granted.id, expiry: Cell::new(Instant::now()) };
         lease.extend(granted.ttl);
+
         let key = Bytes::from([name, format!("/{:x}", lease.id).as_bytes()].concat());
         let put = pb::PutRequest { key: key.clone(), value, lease: lease.id, ..Default::default() };
         let put = client.call(client.kv().put(put)).await.map_err(Failure::error)?;
         let revision = put.header.map_or(0, |header| header.revision);
+
         Ok(Contender {
             session,
             client: client.retry_forever(),
@@ -300,6 +303,7 @@ async fn follow(session: &Session, client: &Client, name: &[u8]) -> Result<(), F
         printed_revision = kv.mod_revision;
         session.print(&Answer::Get(&pb::RangeResponse { header, kvs: vec![kv], ..Default::default() }))
     };
+
     let oldest = pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..first_key_request(name) };
     loop {
         let found = read(client, &oldest).await?;
@@ -313,6 +317,8 @@ async fn follow(session: &Session, client: &Client, name: &[u8]) -> Result<(), F
             watch(client, first).next().await.map_err(status_failure)?;
             continue;
         };
+
+        // Prints each new value of the leader, until its key is deleted or the watch is cancelled.
         let leader_changes = pb::WatchCreateRequest { key: leader.key.clone(), ..watch_after(&found.header) };
         show(found.header, leader)?;
         let mut events = watch(client, leader_changes);

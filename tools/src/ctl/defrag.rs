@@ -15,6 +15,7 @@ pub(super) async fn defrag(session: &Session) -> Result<(), Failure> {
         let started = Instant::now();
         let outcome = member(&session.config.only(&endpoint)).await;
         let took = format_duration(started.elapsed());
+
         match outcome {
             Ok(()) => {
                 print_out(
@@ -29,6 +30,7 @@ pub(super) async fn defrag(session: &Session) -> Result<(), Failure> {
             }
         }
     }
+
     if failed { Err(Failure::silent(1)) } else { Ok(()) }
 }
 

@@ -52,11 +52,13 @@ pub(super) async fn health(session: &Session) -> Result<(), Failure> {
         config.check()?;
         probes.spawn(async move { (at, probe(&config, endpoint).await) });
     }
+
     // The probes neither panic nor are they cancelled, so `join_all` cannot panic.
     let mut found: Vec<_> = probes.join_all().await;
     found.sort_unstable_by_key(|(at, _)| *at);
     let found: Vec<Health> = found.into_iter().map(|(_, health)| health).collect();
     session.print(&Answer::Health(&found))?;
+
     let unhealthy: Vec<_> = found.iter().filter(|health| !health.error.is_empty()).collect();
     if session.printer.format == Format::Simple {
         for health in &unhealthy {

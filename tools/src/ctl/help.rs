@@ -79,6 +79,7 @@ pub(super) fn usage(path: &[&str]) -> String {
         [SNAPSHOT, ..] => include_str!("help/snapshot-examples.txt"),
         _ => "",
     };
+
     let shared = group_flags(path);
     let mut usage = Usage { tool: "etcdctl", path, examples, ..Usage::default() };
     if let Some(command) = lookup(path) {

@@ -27,6 +27,7 @@ pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
         client.call(client.kv().range(request)).await
     };
     let answer = answer.map_err(Failure::error)?;
+
     if session.flags.bool("count-only") && session.printer.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
@@ -36,6 +37,7 @@ pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
         }
         session.printer.value_only = true;
     }
+
     session.print(&Answer::Get(&answer))
 }
 

@@ -152,16 +152,19 @@ async fn renew(
     let (requests, queue) = tokio::sync::mpsc::channel(1);
     let queue = tokio_stream::wrappers::ReceiverStream::new(queue);
     let mut service = client.lease();
+
     // The server sends no headers before it has received the first request, so that must be queued first.
     requests.send(renewal(id)).await.map_err(|_| no_answer())?;
     let answers = tokio::time::timeout_at(*expiry, service.lease_keep_alive(queue)).await;
     let mut answers = answers.map_err(|_| no_answer())?.map_err(RenewError::Stream)?.into_inner();
+
     let mut deadline = *expiry;
     loop {
         let answer = tokio::time::timeout_at(deadline, answers.message()).await.map_err(|_| no_answer())?;
         let answer = answer.map_err(RenewError::Stream)?.ok_or_else(no_answer)?;
         let Some(ttl) = u64::try_from(answer.ttl).ok().filter(|ttl| *ttl > 0) else { return Ok(()) };
         on_renewal(&answer).map_err(RenewError::Output)?;
+
         *expiry = Instant::now() + Duration::from_secs(ttl);
         let interval = Duration::from_secs(ttl) / 3;
         // If this endpoint falls silent, the last third of the TTL remains for another one.

@@ -33,10 +33,12 @@ pub(super) async fn add(session: &Session) -> Result<(), Failure> {
     }
     let (name, urls) = (session.text(0), peer_urls(session)?);
     check_urls(&urls)?;
+
     let client = session.connect().await?;
     let request = pb::MemberAddRequest { peer_ur_ls: urls, is_learner: session.flags.bool("learner") };
     let answer = client.call(client.cluster().member_add(request)).await.map_err(Failure::error)?;
     session.print(&Answer::MemberAdd(&answer))?;
+
     if session.printer.format == Format::Simple {
         let cluster = initial_cluster(&answer, &name);
         let advertised = session.flags.string("peer-urls");
@@ -95,6 +97,7 @@ pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     }
     let target = parse_uint(&session.text(0), 16).map_err(Failure::bad_args)?;
+
     let endpoints = &session.config.endpoints;
     for endpoint in endpoints {
         let client = session.config.only(endpoint).connect(session.deadline()).await?;
@@ -107,6 +110,7 @@ pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
             return session.print(&Answer::MoveLeader(status.leader, target, &answer));
         }
     }
+
     Err(Failure::bad_args(format_args!("no leader endpoint given at [{}]", endpoints.join(" "))))
 }
 
@@ -149,6 +153,7 @@ fn check_url(url: &str) -> Result<(), String> {
         "http" | "https" => {}
         _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {url}")),
     }
+
     let authority = rest.strip_prefix("//").unwrap_or_default();
     let end = authority.find(['/', '?', '#']).unwrap_or(authority.len());
     let (host, path) = authority.split_at(end);
@@ -156,6 +161,7 @@ fn check_url(url: &str) -> Result<(), String> {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
         _ => (host, None),
     };
+
     if let Some(port) = port.filter(|port| !port.bytes().all(|digit| digit.is_ascii_digit())) {
         return parse_error(format!("invalid port {} after host", quote(format!(":{port}").as_bytes())));
     }

@@ -54,6 +54,7 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
             return Err(Failure::bad_args(text));
         }
     };
+
     let destination = Config {
         endpoints: vec![session.text(0)],
         tls: Tls::from_prefixed_flags(flags, "dest-")?,
@@ -65,6 +66,7 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
         )?,
         ..session.config.clone()
     };
+
     let mirror = Mirror {
         destination: destination.connect(destination.deadline()).await?.retry_forever(),
         source: session.config.connect(session.config.deadline()).await?.retry_forever(),
@@ -74,6 +76,7 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
         mirrored: Cell::new(0),
         resume_revision: Cell::new(None),
     };
+
     let outcome = tokio::select! {
         outcome = mirror.run(flags.int("rev")) => outcome,
         outcome = mirror.report() => outcome,
@@ -108,10 +111,12 @@ impl Mirror<'_> {
         // Revision 1 is the empty store. As in etcd, it asks for the initial copy.
         let start_revision = if from > 1 { from } else { self.copy().await?.saturating_add(1) };
         self.resume_revision.set(Some(start_revision));
+
         let (key, range_end) = prefix_range(self.prefix.clone());
         let mut watcher = Watcher::new(self.source.clone());
         watcher.add(pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() });
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+
         loop {
             let (answer, _) = watcher.next().await.map_err(status_failure)?;
             if answer.compact_revision != 0 {
@@ -120,6 +125,8 @@ impl Mirror<'_> {
             if answer.canceled {
                 return Err(Failure::error(cancel_text(&answer)));
             }
+
+            // The changes of one revision stay in one transaction, unless they exceed --max-txn-ops.
             let revisions = answer.events.chunk_by(|one, next| revision(one) == revision(next));
             for events in revisions.flat_map(|events| events.chunks(self.max_txn_ops)) {
                 self.resume_revision.set(events.first().and_then(revision));
@@ -129,6 +136,7 @@ impl Mirror<'_> {
                 self.destination.kv().txn(txn).await.map_err(status_failure)?;
                 self.mirrored.set(self.mirrored.get() + events.len());
             }
+
             if let Some(last) = answer.events.last().and_then(revision) {
                 self.resume_revision.set(Some(last.saturating_add(1)));
             }
@@ -141,9 +149,11 @@ impl Mirror<'_> {
         let mut request = pb::RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() };
         loop {
             let page = self.source.kv().range(request.clone()).await.map_err(status_failure)?.into_inner();
+            // The first page fixes the revision, so that all pages belong to one state.
             if request.revision == 0 {
                 request.revision = page.header.map_or(0, |header| header.revision);
             }
+
             for kv in &page.kvs {
                 let put = pb::PutRequest {
                     key: self.rename(&kv.key),
@@ -154,6 +164,7 @@ impl Mirror<'_> {
                 self.destination.kv().put(put).await.map_err(status_failure)?;
                 self.mirrored.set(self.mirrored.get() + 1);
             }
+
             match page.kvs.last() {
                 Some(last) if page.more => request.key = [&last.key[..], b"\0"].concat().into(),
                 _ => return Ok(request.revision),

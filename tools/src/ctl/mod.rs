@@ -84,9 +84,12 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let own = command.map_or(help::group_flags(&path), |command| command.flags);
     let mut flags = FlagSet::new(&[own, table::old_flags(&path), GLOBAL_FLAGS, table::HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|error| with_usage(Failure::error(error), &path))?;
+
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
         return print_help(&path, rest.args.first().filter(|_| !flags.bool("help")));
     };
+
+    // These commands connect to no member, and ignore the environment.
     match command.verb {
         Verb::SnapshotStatus => return for_etcdctl::snapshot_status(&flags, &rest),
         Verb::SnapshotRestore => return for_etcdctl::snapshot_restore(&flags, &rest),
@@ -103,6 +106,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
         Verb::Completion => return completion(&rest).map_err(|failure| with_usage(failure, &path)),
         _ => {}
     }
+
     read_environment(&mut flags, command)?;
     let printer = Printer::new(flags.string("write-out"), flags.bool("hex"))?;
     let printer = Printer { columns: columns(), ..printer };
@@ -112,6 +116,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     } else {
         Config::from_flags(&flags, &mut std::io::stdout())?
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
@@ -219,6 +224,7 @@ fn read_environment(flags: &mut FlagSet, command: &Command) -> Result<(), Failur
     let globals = environment::listing(&FlagSet::new(&[GLOBAL_FLAGS]), ENV_PREFIX);
     let known = |name: &str| globals.iter().any(|(known, _)| known == name);
     environment::read(flags, ENV_PREFIX, |name| if known(name) { std::env::var_os(name) } else { None })?;
+
     for (name, value) in std::env::vars_os() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else { continue };
         let is_watch_variable =
@@ -231,6 +237,7 @@ fn read_environment(flags: &mut FlagSet, command: &Command) -> Result<(), Failur
             });
         }
     }
+
     if flags.bool("debug") {
         for (name, value) in
             environment::listing(flags, ENV_PREFIX).into_iter().filter(|(name, _)| known(name))

@@ -43,6 +43,7 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
             "--verify cannot read {name} back; save the snapshot to a regular file"
         )));
     }
+
     // There is no default limit, because a snapshot may be large.
     let limit = session.flags.changed("command-timeout").then(|| session.deadline());
     let limit = async {
@@ -56,6 +57,7 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
         () = limit => return Err(Failure::interrupted(DEADLINE_EXCEEDED)),
         _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted("context canceled")),
     };
+
     let mut text = format!("Snapshot saved at {name}");
     if !version.is_empty() {
         text += &format!("\nServer version {version}");
@@ -63,6 +65,7 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
     if let Some(verified) = verified {
         text += &format!("\nVerified {verified}");
     }
+
     // If the snapshot itself went to standard output, the text would damage it.
     if goes_to_stdout(session.args()) {
         print_err(format_args!("{text}"));
@@ -76,7 +79,7 @@ pub(super) fn goes_to_stdout(args: &[Vec<u8>]) -> bool {
 }
 
 /// The destination of a snapshot.
-struct Target {
+struct SnapshotOutput {
     path: PathBuf,
     file: Arc<File>,
     /// Whether it is a pipe, a device or standard output. Otherwise, it is a temporary file that is renamed at the
@@ -84,8 +87,8 @@ struct Target {
     is_stream: bool,
 }
 
-impl Target {
-    async fn open(name: &str) -> Result<Target, Failure> {
+impl SnapshotOutput {
+    async fn open(name: &str) -> Result<SnapshotOutput, Failure> {
         let is_stream = is_stream(Path::new(name));
         let path = PathBuf::from(if is_stream { name.to_owned() } else { format!("{name}.part") });
         let opened = path.clone();
@@ -97,7 +100,7 @@ impl Target {
             let (path, reason) = (path.display(), os_error_text(&error));
             Failure::interrupted(format_args!("could not open {path} (open {path}: {reason})"))
         })?;
-        Ok(Target { path, file: Arc::new(file), is_stream })
+        Ok(SnapshotOutput { path, file: Arc::new(file), is_stream })
     }
 
     async fn write(&self, part: Bytes) -> Result<(), Failure> {
@@ -142,7 +145,7 @@ impl Target {
     }
 }
 
-impl Drop for Target {
+impl Drop for SnapshotOutput {
     fn drop(&mut self) {
         if !self.is_stream {
             // Fails after a successful rename, because the temporary name no longer exists.
@@ -174,20 +177,25 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
             "snapshot must be requested to one selected node, not multiple [{all}]"
         )));
     };
-    let target = Target::open(name).await?;
-    if !target.is_stream {
-        let path = target.path.display().to_string();
+
+    let output = SnapshotOutput::open(name).await?;
+    if !output.is_stream {
+        let path = output.path.display().to_string();
         info(CALLER, "created temporary db file", |line| line.text("path", &path));
     }
+
     let interrupted = |failure: Failure| Failure::interrupted(failure.text);
     let client = session.config.connect(session.deadline()).await.map_err(interrupted)?;
     let started = tokio::time::Instant::now();
     info(CALLER, "opened snapshot stream; downloading", |_| {});
     let answer = client.maintenance().snapshot(pb::SnapshotRequest {}).await;
     let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
+
     info(CALLER, "fetching snapshot", |line| line.text("endpoint", endpoint));
-    let (size, version) = receive(&mut stream, &target).await?;
+    let (size, version) = receive(&mut stream, &output).await?;
     info(CALLER, "completed snapshot read; closing", |_| {});
+
+    // A whole database is a multiple of the sector size, and its hash follows it.
     if size % SECTOR_BYTES != HASH_BYTES {
         return Err(Failure::interrupted(format_args!("sha256 checksum not found [bytes: {size}]")));
     }
@@ -197,8 +205,10 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
         line.text("took", &format_duration(started.elapsed()));
         line.text("etcd-version", &version);
     });
-    let verified = if session.flags.bool("verify") { Some(target.verify(name).await?) } else { None };
-    target.finish(name)?;
+
+    // The file gets its final name only after it has passed the verification.
+    let verified = if session.flags.bool("verify") { Some(output.verify(name).await?) } else { None };
+    output.finish(name)?;
     info(CALLER, "saved", |line| line.text("path", name));
     Ok((version, verified))
 }
@@ -210,18 +220,19 @@ fn report_broken(status: &Status) -> String {
     text
 }
 
-/// Writes the stream to the target. Returns the number of bytes and the server's version.
+/// Writes the stream to the output. Returns the number of bytes and the server's version.
 async fn receive(
     stream: &mut Streaming<pb::SnapshotResponse>,
-    target: &Target,
+    output: &SnapshotOutput,
 ) -> Result<(u64, String), Failure> {
     let bar = progress_bar(0);
     let (mut size, mut version) = (0, String::new());
+
     let received = loop {
         match stream.message().await {
             Ok(Some(message)) => {
                 size += message.blob.len() as u64;
-                if let Err(failure) = target.write(message.blob).await {
+                if let Err(failure) = output.write(message.blob).await {
                     break Err(failure);
                 }
                 bar.set_length(size + message.remaining_bytes);
@@ -237,6 +248,7 @@ async fn receive(
             }
         }
     };
+
     bar.finish_and_clear();
     received
 }

@@ -1,4 +1,4 @@
-//! The tables of `etcdctl`'s commands and their flags. The texts are etcd's.
+//! The tables of `etcdctl`'s commands and their flags. The descriptions are etcd's.
 
 use trilith_gocompat::pflag::Kind::{Bool, Int, Str};
 use trilith_gocompat::pflag::{Flag, flag, short};

@@ -86,6 +86,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, String> {
     let incomplete = |key: &[u8], operator: &[u8]| {
         format!("{}; got {target}({}) {} \"\"", malformed(), quote(key), String::from_utf8_lossy(operator))
     };
+
     let rest = rest.trim_ascii_start();
     let (key, length) = unquote_prefix(rest).ok_or_else(|| incomplete(b"", b""))?;
     let rest = rest[length..].strip_prefix(b")").ok_or_else(|| incomplete(&key, b""))?;
@@ -94,6 +95,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, String> {
     let (operator, rest) = rest.split_at(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()));
     let (value, _) = unquote_prefix(rest.trim_ascii_start())
         .ok_or_else(|| incomplete(&key, if is_spaced { operator } else { b"" }))?;
+
     let result = match operator {
         b"=" => CompareResult::Equal,
         b"!=" => CompareResult::NotEqual,
@@ -101,6 +103,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, String> {
         b"<" => CompareResult::Less,
         _ => return Err(malformed()),
     };
+
     let number = |radix| {
         let text = String::from_utf8_lossy(&value);
         parse_int(&text, radix).map_err(|_| format!("invalid txn compare request: {shown}"))
@@ -113,6 +116,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, String> {
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         other => return Err(format!("{} (unknown target {other})", malformed())),
     };
+
     Ok(pb::Compare {
         result: result.into(),
         target: target.into(),
@@ -130,6 +134,7 @@ fn operation(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     if args.is_empty() {
         return Err(Failure::invalid_input(format_args!("invalid txn compare request: {shown}")));
     }
+
     let invalid = || Failure::invalid_input(format_args!("invalid txn request: {shown}"));
     let parse = |flags: &'static [Flag]| {
         let mut flags = FlagSet::new(&[flags]);
@@ -173,6 +178,7 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
             rest = &rest[1..];
             continue;
         };
+
         let word = &rest[..length];
         words.push(match first {
             b'"' => unquote_prefix(word).ok_or_else(|| format!("bad string {}", quote(word)))?.0,

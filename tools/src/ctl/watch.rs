@@ -68,6 +68,7 @@ fn plan(flags: &FlagSet, rest: &Positional, environment: &Environment) -> Result
     if !environment.key.is_empty() && !words.is_empty() {
         return Err("bad number of arguments (found conflicting environment key)");
     }
+
     let from_environment = [environment.key.clone(), environment.range_end.clone()];
     let words = match words {
         [] if !environment.key.is_empty() && environment.range_end.is_empty() => &from_environment[..1],
@@ -75,6 +76,7 @@ fn plan(flags: &FlagSet, rest: &Positional, environment: &Environment) -> Result
         [] => return Err("bad number of arguments"),
         words => words,
     };
+
     let prefix = flags.bool("prefix");
     let key = Bytes::copy_from_slice(&words[0]);
     let (key, range_end) = match words {
@@ -83,6 +85,7 @@ fn plan(flags: &FlagSet, rest: &Positional, environment: &Environment) -> Result
         _ if prefix => prefix_range(key),
         _ => (key, Bytes::new()),
     };
+
     let request = pb::WatchCreateRequest {
         key,
         range_end,
@@ -249,6 +252,7 @@ async fn execute(exec: Vec<Vec<u8>>, revision: i64, event: &Event) -> Result<(),
     let words: Vec<_> = exec.into_iter().map(std::ffi::OsString::from_vec).collect();
     let Some((program, args)) = words.split_first() else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
+
     let mut command = std::process::Command::new(program);
     command
         .args(args)
@@ -257,6 +261,7 @@ async fn execute(exec: Vec<Vec<u8>>, revision: i64, event: &Event) -> Result<(),
         .env("ETCD_WATCH_KEY", quote(&kv.key))
         .env("ETCD_WATCH_VALUE", quote(&kv.value));
     let Err(Failure { text: reason, .. }) = exec::run(command).await else { return Ok(()) };
+
     let shown: Vec<_> = words.iter().map(|word| quote(word.as_bytes())).collect();
     print_err(format_args!("command [{}] error ({reason})", shown.join(" ")));
     Err(Failure::silent(1))

@@ -23,7 +23,7 @@ const TIMER_SLACK: Duration = Duration::from_millis(2);
 
 /// When requests are sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Pace {
+pub(crate) enum Schedule {
     /// As soon as a client is free.
     Unlimited,
     /// At most one in each interval. A stall postpones all later requests.
@@ -46,12 +46,12 @@ pub(crate) struct Turn {
 pub(crate) struct Load {
     clients: usize,
     total: Cell<u64>,
-    pace: Pace,
+    schedule: Schedule,
 }
 
 impl Load {
-    pub(crate) fn new(clients: usize, total: u64, pace: Pace) -> Load {
-        Load { clients, total: Cell::new(total), pace }
+    pub(crate) fn new(clients: usize, total: u64, schedule: Schedule) -> Load {
+        Load { clients, total: Cell::new(total), schedule }
     }
 
     /// Lets `drive` return once the turns that it has handed out are complete.
@@ -76,10 +76,10 @@ impl Load {
 
     async fn wait_for_turn(&self, next_due: &Cell<Instant>) -> Instant {
         let now = Instant::now();
-        let (due, interval) = match self.pace {
-            Pace::Unlimited => return now,
-            Pace::Closed(interval) => (next_due.get().max(now - TIMER_SLACK), interval),
-            Pace::Open(interval) => (next_due.get(), interval),
+        let (due, interval) = match self.schedule {
+            Schedule::Unlimited => return now,
+            Schedule::Closed(interval) => (next_due.get().max(now - TIMER_SLACK), interval),
+            Schedule::Open(interval) => (next_due.get(), interval),
         };
         next_due.set(due + interval);
         if due > now {
@@ -87,7 +87,7 @@ impl Load {
             tokio::time::sleep_until(due).await;
             return Instant::now();
         }
-        if matches!(self.pace, Pace::Open(_)) { due } else { now }
+        if matches!(self.schedule, Schedule::Open(_)) { due } else { now }
     }
 }
 
@@ -109,7 +109,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_millis(10);
 
     /// The starts of the five turns after one that stalls for ten intervals, and the end of the stall.
-    async fn starts_after_a_stall(pace: Pace) -> (Vec<Instant>, Instant) {
+    async fn starts_after_a_stall(schedule: Schedule) -> (Vec<Instant>, Instant) {
         let (starts, end) = (RefCell::new(Vec::new()), Cell::new(Instant::now()));
         let send = async |turn: Turn| {
             if turn.number > 0 {
@@ -118,19 +118,19 @@ mod tests {
             tokio::time::sleep(10 * INTERVAL).await;
             end.set(Instant::now());
         };
-        Load::new(1, 6, pace).drive(send).await;
+        Load::new(1, 6, schedule).drive(send).await;
         (starts.take(), end.get())
     }
 
     #[tokio::test]
     async fn an_open_loop_keeps_its_schedule() {
-        let (starts, end) = starts_after_a_stall(Pace::Open(INTERVAL)).await;
+        let (starts, end) = starts_after_a_stall(Schedule::Open(INTERVAL)).await;
         assert!(starts[4] < end && starts.windows(2).all(|pair| pair[1] - pair[0] == INTERVAL));
     }
 
     #[tokio::test]
     async fn a_closed_loop_does_not_catch_up() {
-        let (starts, end) = starts_after_a_stall(Pace::Closed(INTERVAL)).await;
+        let (starts, end) = starts_after_a_stall(Schedule::Closed(INTERVAL)).await;
         assert!(starts[0] >= end && starts[4] >= end + 4 * INTERVAL - TIMER_SLACK);
     }
 }

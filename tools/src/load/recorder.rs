@@ -15,8 +15,8 @@ use crate::client::status_text;
 
 /// The highest latency that a histogram can hold: a day.
 const MAX_LATENCY_NANOS: u64 = 86_400_000_000_000;
-/// The number of different error texts that are counted separately.
-const MAX_ERROR_TEXTS: usize = 1000;
+/// The number of different error messages that are counted separately.
+const ERROR_MESSAGES_MAX: usize = 1000;
 /// The percentiles that are kept for each second.
 pub(crate) const SECOND_PERCENTILES: [f64; 4] = [50.0, 90.0, 99.0, 99.9];
 
@@ -143,15 +143,17 @@ impl Recorder {
         let state = &mut *self.state.borrow_mut();
         state.close_seconds_before(end.as_secs());
         let State { all, second, second_latencies } = state;
+
         if let Err(status) = outcome {
             let mut text = status_text(&status);
-            if all.errors.len() >= MAX_ERROR_TEXTS && !all.errors.contains_key(&text) {
+            if all.errors.len() >= ERROR_MESSAGES_MAX && !all.errors.contains_key(&text) {
                 text = "other errors".to_owned();
             }
             *all.errors.entry(text).or_default() += 1;
             second.errors += 1;
             return;
         }
+
         let latency = end.saturating_sub(start);
         let sample = all.samples.entry((all.began + start).as_secs()).or_default();
         for totals in [&mut all.totals, &mut second.totals, sample] {

@@ -103,6 +103,7 @@ fn role(out: &mut Vec<u8>, name: &str, permissions: &[Permission]) {
         if name == "root" && permissions.is_empty() {
             line!(out, "\t[, <open ended>");
         }
+
         let kinds = [kind as i32, Type::Readwrite as i32];
         for Permission { key, range_end, .. } in permissions.iter().filter(|it| kinds.contains(&it.perm_type))
         {

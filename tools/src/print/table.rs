@@ -113,11 +113,13 @@ pub(crate) fn draw(titles: &[&str], rows: &[Vec<String>]) -> String {
     let widest =
         |at: usize| rows.iter().map(|row| width(&row[at])).chain([width(titles[at])]).max().unwrap_or(0);
     let widths: Vec<_> = (0..titles.len()).map(widest).collect();
+
     let rule = |left: &str, middle: &str, right: &str| {
         let bars: Vec<_> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", bars.join(middle))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
+
     let mut out = rule("┌", "┬", "┐");
     out += &line(titles.iter().zip(&widths).map(|(title, width)| format!("{title:^width$}")).collect());
     out += &rule("├", "┼", "┤");

@@ -21,12 +21,14 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
     if data_dir.is_empty() {
         return Err(Failure::error("required flag(s) \"data-dir\" not set"));
     }
+
     let member = Path::new(data_dir).join("member");
     let wal_dir = match flags.string("wal-dir") {
         "" => member.join("wal"),
         given => PathBuf::from(given),
     };
     let Some(to) = to else { return export_in_place(data_dir, &wal_dir) };
+
     let db = member.join("snap").join("db");
     if let Ok(Kind::Bolt) = kind_of(&RealDisk, &db) {
         return Err(Failure::error(format_args!(
@@ -34,10 +36,12 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
              from the running member"
         )));
     }
+
     let store = open_store(&db)?;
     let (applied, _) = store.applied();
     let (log, replay) = open_log(Path::new(data_dir), &wal_dir, applied)?;
     drop(log);
+
     // Entries without data do not change the store, so it need not contain them.
     let unapplied = replay.entries.iter().rev().find(|entry| {
         entry.index.unwrap_or_default() > applied && entry.data.as_ref().is_some_and(|data| !data.is_empty())
@@ -49,6 +53,7 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
             entry.index.unwrap_or_default()
         )));
     }
+
     save_as_bolt(&store, to)?;
     print_out(format!("Snapshot saved at {}\n", to.display()).as_bytes())
 }

@@ -82,6 +82,7 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
     let path = store_file(data_dir);
     let minor = parse_minor(target)?;
     let mut store = open(&path)?;
+
     let current = store.view().get(TreeId::Meta, STORAGE_VERSION).map_err(Failure::error)?;
     let current = current.map(|version| String::from_utf8_lossy(&version).into_owned());
     let wanted = (minor >= FIRST_MINOR).then(|| format!("3.{minor}.0"));
@@ -89,17 +90,20 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
         info("etcdutl/migrate", "storage version up-to-date", |line| line.text("storage-version", target));
         return Ok(());
     }
+
     if minor > LAST_MINOR && !force {
         return Err(Failure::error(format_args!(
             "cannot create migration plan: version \"{target}.0\" is not supported"
         )));
     }
+
     match &wanted {
         Some(version) => store.insert(TreeId::Meta, STORAGE_VERSION, version.as_bytes()),
         None => store.remove(TreeId::Meta, STORAGE_VERSION).map(drop),
     }
     .and_then(|()| checkpoint(&mut store))
     .map_err(Failure::error)?;
+
     if minor > LAST_MINOR {
         info("etcdutl/migrate", "forcefully set storage version", |line| {
             line.text("storage-version", target)

@@ -47,12 +47,14 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
     })?;
     let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
     let mut flags = FlagSet::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
+
     if path == ["backup"] && args.iter().any(|arg| arg.starts_with(b"--backup-dir")) {
         return Err(Failure::error(
             "the backup command of etcd 3.5 copied the v2 store, which no longer exists; \
              use 'etcdctl snapshot save', or 'etcdutl export' for a stopped member",
         ));
     }
+
     let rest = flags.parse(&args).map_err(|error| with_usage(Failure::error(error), &path))?;
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
         return match rest.args.first().filter(|_| !flags.bool("help")) {
@@ -60,6 +62,7 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
             None => print_out(help(&path).as_bytes()),
         };
     };
+
     check_command_line(command, &flags, &rest).map_err(|failure| with_usage(failure, &path))?;
     dispatch(command.verb, &flags, &rest)
 }

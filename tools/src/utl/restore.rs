@@ -55,6 +55,7 @@ impl Destination {
             flags.string("initial-cluster-token"),
             &advertised,
         )?;
+
         let data_dir = match flags.string("data-dir") {
             "" => PathBuf::from(format!("{}.etcd", flags.string("name"))),
             given => PathBuf::from(given),
@@ -63,6 +64,7 @@ impl Destination {
             "" => data_dir.join("member/wal"),
             given => PathBuf::from(given),
         };
+
         let quoted = |path: &Path| quote(path.as_os_str().as_encoded_bytes());
         if let Some(link) = [&data_dir, &wal_dir].into_iter().find(|dir| dir.is_symlink() && !dir.exists()) {
             return Err(Failure::error(format_args!(
@@ -77,6 +79,7 @@ impl Destination {
         if wal_dir.exists() && !is_empty(&wal_dir, &wal_dir) {
             return Err(Failure::error(format_args!("wal-dir {} exists", quoted(&wal_dir))));
         }
+
         Ok(Destination { cluster, data_dir, wal_dir })
     }
 

@@ -1,4 +1,4 @@
-//! The tables of `etcdutl`'s commands and their flags. Commands that etcd has use its texts.
+//! The tables of `etcdutl`'s commands and their flags. Commands that etcd has use its descriptions.
 
 use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, Str, Uint};
 use trilith_gocompat::pflag::{Flag, flag};

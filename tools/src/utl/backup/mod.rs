@@ -41,10 +41,12 @@ pub(super) fn verify(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> 
     let print = move |chain: &Chain, restored: Restored| {
         report::state("Verified", chain, Verified::of(restored.root.view())?, printer)
     };
+
     with_scratch(move |scratch| {
         if goal != Goal::Newest {
             return archive.restore(goal, scratch).and_then(|(chain, restored)| print(chain, restored));
         }
+
         let (mut failures, mut code) = (Vec::new(), EXIT_ONLY_GAPS);
         for chain in archive.selected() {
             report::end(chain);
@@ -137,6 +139,7 @@ impl Archive {
         };
         let url = str::from_utf8(url).map_err(|_| Failure::bad_args("the backup's URL is not UTF-8"))?;
         let location: Location = url.parse().map_err(Failure::bad_args)?;
+
         let failed = |error| Failure::error(format_args!("cannot read the backup at {location}: {error}"));
         let target = location.open().map_err(failed)?;
         let listed = chains(&*target).map_err(failed)?.into_iter().map(|id| read_ahead::list(&*target, id));
@@ -148,6 +151,7 @@ impl Archive {
                 "{location} holds no backup: it has no folder chain-* with pieces; use the URL in --trilith-backup-url"
             )));
         }
+
         let name = flags.string("chain").trim_end_matches('/');
         let named = chains.iter().position(|chain| chain.id.to_string().eq_ignore_ascii_case(name));
         if flags.changed("chain") && named.is_none() {
@@ -156,6 +160,7 @@ impl Archive {
                 "the backup has no chain {name:?}; it has:\n{contents}"
             )));
         }
+
         Ok(Archive { target: ReadAhead::new(target), chains, named })
     }
 

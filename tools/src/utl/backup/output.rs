@@ -62,6 +62,7 @@ impl Output {
     ) -> Result<Verified, Failure> {
         let (state, bumps) = (Verified::of(root.view())?, bump > 0);
         let (snapshot, bumped) = (scratch.with_extension("snapshot"), scratch.with_extension("bumped"));
+
         match self {
             Output::Snapshot(path) if !bumps => save_root_as_bolt(root, path).map(|()| state),
             Output::Snapshot(path) => {

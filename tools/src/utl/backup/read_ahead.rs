@@ -80,6 +80,7 @@ pub(super) fn list(target: &dyn BackupTarget, id: ChainId) -> io::Result<Chain> 
         let mut part = Chain { id, bases: Vec::new(), segments: Vec::new(), groups: Vec::new(), bytes: 0 };
         part.list_group(target, group).map(|()| part)
     };
+
     for groups in chain.groups.chunks(PARALLEL_REQUESTS) {
         thread::scope(|scope| {
             let start = |&group| thread::Builder::new().spawn_scoped(scope, move || list_group(group));
@@ -91,6 +92,7 @@ pub(super) fn list(target: &dyn BackupTarget, id: ChainId) -> io::Result<Chain> 
             io::Result::Ok(())
         })?;
     }
+
     chain.segments.sort();
     Ok(chain)
 }

@@ -27,6 +27,7 @@ pub(super) fn contents(chains: &[Chain]) -> String {
         if chain.bases.is_empty() {
             lines.push("  nothing to restore: the base is missing, or is still being written".to_owned());
         }
+
         for span @ Span { from, to, last } in chain.spans() {
             let (since, until) = (time::text(from.micros), time::text(to.micros));
             let (bases, segments) = count_pieces(chain, &span);
@@ -122,7 +123,7 @@ pub(super) fn selected_time(chain: &Chain, restored: &Restored, micros: u64) {
     }
 }
 
-/// Points to a base beyond the last `complete` revision, so that nobody gives up more changes than necessary.
+/// Points to a base beyond the last `complete` revision, so that the operator gives up no more changes than necessary.
 fn later_base(chain: &Chain, problems: &[Problem], complete: i64) -> Option<String> {
     let is_damaged = |base: &BaseName| {
         problems.iter().any(|problem| {

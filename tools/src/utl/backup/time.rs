@@ -20,16 +20,19 @@ pub(super) fn parse(text: &str, now: Duration) -> Option<u64> {
     if let Some(age) = text.strip_suffix(" AGO") {
         return now.checked_sub(parse_age(&age.to_ascii_lowercase())?)?.as_micros().try_into().ok();
     }
+
     let is_number = text.bytes().take_while(u8::is_ascii_digit).count() == UNIX_SECONDS_DIGITS;
     if let Some(seconds) = text.strip_prefix('@').or(is_number.then_some(&text)) {
         let time = NaiveDateTime::parse_from_str(seconds, "%s%.f").ok()?;
         return time.and_utc().timestamp_micros().try_into().ok();
     }
+
     let (date, time) = text.split_once(['T', ' ']).unwrap_or((&text, "00:00"));
     let text = format!("{date} {time}");
     let formats = ["%F %T%.f", "%F %R"];
     let (time, zone) =
         formats.iter().find_map(|format| NaiveDateTime::parse_and_remainder(&text, format).ok())?;
+
     let time: DateTime<FixedOffset> = match zone.trim() {
         "" => time.and_local_timezone(Local).single()?.into(),
         "Z" | "UTC" | "GMT" => time.and_utc().into(),

@@ -37,6 +37,7 @@ pub(super) async fn measure<E>(
     let mut nanos = Histogram::<u64>::new_with_max(MAX_LATENCY_NANOS, 3).expect("the bounds are valid");
     let started = Instant::now();
     let (mut yielded, mut max, mut stalls) = (started, Duration::ZERO, 0);
+
     while nanos.is_empty() || started.elapsed() < time {
         let before = Instant::now();
         let own = operation()?;
@@ -44,11 +45,14 @@ pub(super) async fn measure<E>(
         nanos.saturating_record(own.unwrap_or(took).as_nanos() as u64);
         max = max.max(took);
         stalls += u64::from(took >= STALL);
+
+        // The operation blocks the thread. Yielding lets the runtime notice a signal.
         if yielded.elapsed() >= YIELD_INTERVAL {
             tokio::task::yield_now().await;
             yielded = Instant::now();
         }
     }
+
     Ok(Latencies {
         samples: nanos.len(),
         per_second: nanos.len() as f64 / started.elapsed().as_secs_f64(),

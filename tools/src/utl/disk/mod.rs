@@ -45,6 +45,7 @@ pub(super) fn check(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
     if !(Duration::from_secs(1)..=Duration::from_secs(24 * 3600)).contains(&duration) {
         return Err(Failure::bad_args("--duration must be between 1s and 24h"));
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
@@ -58,6 +59,7 @@ pub(super) fn check(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
         }
     });
     bar.finish_and_clear();
+
     let report = report?;
     print_out(render(&report).as_bytes())?;
     match report.verdict().exit_code {
@@ -74,10 +76,12 @@ async fn measure(dir: &Path, duration: Duration, bar: &ProgressBar) -> Result<Re
         ));
     }
     bar.tick();
+
     let trial = (duration / 40).min(MAX_TRIAL_TIME);
     // Of the remaining time, each log gets five shares, the limits and the reads two each, and fio three.
     let share = (duration - predict::total_time(trial)) / 17;
     let mut notes = Vec::new();
+
     let log = async |io| Log::create(scratch.path(), io)?.latencies(share * 5).await;
     let uring = match log(IoChoice::Uring).await {
         Err(WalError::NoUring { reason, .. }) => {
@@ -88,17 +92,22 @@ async fn measure(dir: &Path, duration: Duration, bar: &ProgressBar) -> Result<Re
     };
     let next_step = || scratch.clear().map(|()| bar.inc(1));
     next_step()?;
+
     let sync = log(IoChoice::Sync).await.map_err(Failure::error)?;
     next_step()?;
+
     let limits = workload::put_limits(scratch.path(), share / 2).await.map_err(Failure::error)?;
     next_step()?;
+
     let reads = workload::random_reads(scratch.path(), share * 2).await;
     let reads =
         reads.map_err(|error| Failure::error(format_args!("cannot measure reads in {dir:?}: {error}")))?;
     next_step()?;
+
     let workloads = &[Workload::Uring, Workload::Sync, Workload::Reads][usize::from(uring.is_none())..];
     let fio = fio::compare(scratch.path(), workloads, share, &mut notes).await;
     next_step()?;
+
     let prediction = predict::predict(&scratch, trial, bar).await;
     let prediction =
         prediction.map_err(|failure| notes.push(format!("no prediction: {}", failure.text))).ok();
@@ -108,6 +117,7 @@ async fn measure(dir: &Path, duration: Duration, bar: &ProgressBar) -> Result<Re
             "a prediction exceeds its upper bound: the machine's speed varied during the check".to_owned(),
         );
     }
+
     let (dir, in_memory) = (scratch.dir.clone(), scratch.in_memory);
     let report = Report { dir, in_memory, uring, sync, reads, fio, limits, prediction, notes };
     scratch.clear()?;

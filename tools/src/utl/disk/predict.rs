@@ -44,20 +44,24 @@ pub(super) async fn predict(
     let own = std::env::current_exe().unwrap_or_default();
     let server = find_program("etcd", own.parent());
     let server = server.ok_or_else(|| Failure::error("there is no etcd beside etcdutl or on PATH"))?;
+
     let mut rates = CLIENTS.map(|_| Vec::new());
     for _ in 0..ROUNDS {
         // A new member for each round bounds the space that its history takes.
         let started = start_member(&server, scratch.path()).await;
         let (member, endpoint) =
             started.map_err(|error| Failure::error(format_args!("cannot start {server:?}: {error}")))?;
+
         put_rate(&endpoint, WARM_UP_CLIENTS, connections(WARM_UP_CLIENTS), trial / 2).await?;
         for (rates, clients) in rates.iter_mut().zip(CLIENTS) {
             rates.push(put_rate(&endpoint, clients, connections(clients), trial).await?);
         }
+
         drop(member);
         scratch.clear()?;
         bar.inc(1);
     }
+
     let median = |mut rates: Vec<f64>| {
         rates.sort_by(f64::total_cmp);
         rates[rates.len() / 2]

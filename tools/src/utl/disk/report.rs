@@ -75,6 +75,7 @@ impl Report {
         }
         lines.push(format!("The log's ops/s are syncs per second. A stall lasts {STALL:?} or more."));
         lines.push("A percentile shows \"-\" if it needs more samples: raise --duration.\n".to_owned());
+
         lines.push("Puts per second\nclients  upper bound  predicted".to_owned());
         lines.extend(self.puts().map(|((clients, limit), predicted)| match predicted {
             Some(rate) => format!("{clients:>7} {limit:>12} {rate:>10}  {}", benchmark(clients, rate)),
@@ -87,6 +88,7 @@ impl Report {
             ));
             lines.push(format!("run with {server:?} and local clients."));
         }
+
         lines.push(String::new());
         lines.extend(self.notes.iter().map(|note| format!("Note: {note}")));
         let (heartbeat, election) = timeouts(self.log());

@@ -30,17 +30,20 @@ impl Scratch {
         let refuse = |why: String| Failure::error(format_args!("cannot check {dir:?}: {why}"));
         let unusable = |error: io::Error| refuse(format!("{error}; name an existing, writable directory"));
         let dir = dir.canonicalize().map_err(unusable)?;
+
         if let Some(file) = locked_file(&dir) {
             return Err(refuse(format!(
                 "a running member uses {file:?}, and the check could stall it; stop it first"
             )));
         }
+
         let found = rustix::fs::statfs(&dir).map_err(|error| unusable(error.into()))?;
         let free = rustix::fs::statvfs(&dir).ok().and_then(trilith_disk::free_bytes);
         if let Some(free) = free.filter(|free| *free < MIN_FREE_BYTES) {
             let [free, needed] = [free, MIN_FREE_BYTES].map(human_bytes);
             return Err(refuse(format!("{free} are free, but the check needs {needed}; free some space")));
         }
+
         let path = dir.join(NAME);
         fs::DirBuilder::new().mode(0o700).create(&path).map_err(|error| match error.kind() {
             ErrorKind::AlreadyExists => {

@@ -83,6 +83,7 @@ pub(super) async fn put_limits(dir: &Path, time_each: Duration) -> Result<[f64; 
 pub(super) async fn random_reads(dir: &Path, time: Duration) -> io::Result<Latencies> {
     let file = RealDisk.open(&dir.join("pages"), Open::CreateNew)?;
     let random = RandomState::new();
+
     // Storage may answer reads of zeros without touching the medium.
     let chunk: Vec<u8> = (0..FILL_CHUNK_BYTES / 8).flat_map(|n| random.hash_one(n).to_le_bytes()).collect();
     for offset in (0..READ_FILE_BYTES).step_by(FILL_CHUNK_BYTES) {
@@ -90,6 +91,7 @@ pub(super) async fn random_reads(dir: &Path, time: Duration) -> io::Result<Laten
         tokio::task::yield_now().await;
     }
     file.sync_data()?;
+
     let (page_bytes, mut reads) = (ALIGNMENT as u64, 0u64);
     let read = || {
         reads += 1;

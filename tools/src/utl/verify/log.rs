@@ -26,14 +26,17 @@ pub(super) fn check(dir: &DataDir, applied: Option<Applied>, report: &mut Report
         return Ok(());
     }
     let Some(applied) = applied else { return check_records(&dir.wal, 0, Some(&dir.wal), report).map(drop) };
+
     let history = if applied.alone { 0 } else { CATCHUP_ENTRIES };
     let replay = at_applied(applied.index, |after| inspect::dry_run(&RealDisk, &dir.wal, after, history));
+
     let fatal_from = match &replay {
         Ok(_) => None,
         Err(WalError::Corrupt { path, .. }) => Some(path.as_path()),
         Err(_) => Some(dir.wal.as_path()),
     };
     let found_fatal = check_records(&dir.wal, applied.index, fatal_from, report)?;
+
     match replay {
         Ok(replay) => {
             let applied = staged_store(&dir.snap, &replay, applied, report)?.unwrap_or(applied);
@@ -61,6 +64,7 @@ fn check_records(
     let start = report.start;
     // The next valid entry tells which entries these findings affect.
     let mut pending: Vec<Finding> = Vec::new();
+
     inspect::items(&RealDisk, dir, applied.saturating_sub(1), |path, offset, item| {
         match item {
             Item::TornTail(what) => {
@@ -90,6 +94,7 @@ fn check_records(
         Ok::<(), Failure>(())
     })?;
     pending.into_iter().for_each(|finding| report.add(between(finding, last, None, applied, start)));
+
     let entries = first.zip(last).map(|(first, last)| format!(", entries {first} to {last}"));
     report.checked(dir, format!("{records} records{}", entries.unwrap_or_default()));
     Ok(found_fatal)

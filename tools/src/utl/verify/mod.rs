@@ -31,6 +31,7 @@ pub(super) fn verify(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let mut dir = DataDir::open(dir, flags)?;
     let (start, obstacle) = Start::predict(&dir);
     let mut report = Report::new(start);
+
     let store = store::check(&dir.db, &mut report)?;
     match history::check(&*disk(), &dir.path, &dir.wal) {
         Err(Fatal::Start(refusal)) => report.refuse(&dir.wal, refusal),
@@ -41,12 +42,14 @@ pub(super) fn verify(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
             log::check(&dir, store, &mut report)?;
         }
     }
+
     if dir.snap.exists() {
         check_snap_files(&dir.snap, &mut report)?;
     }
     if let Some(obstacle) = obstacle.filter(|_| !report.has_fatal_finding()) {
         report.add_obstacle(&dir.path, obstacle);
     }
+
     print_out(if json { report.json() } else { report.simple() }.as_bytes())?;
     match report.verdict().code {
         0 => Ok(()),
@@ -61,10 +64,12 @@ fn check_snap_files(dir: &Path, report: &mut Report) -> Result<(), Failure> {
     for path in paths {
         let Some(named) = snapshot_file::parse_name(&path) else { continue };
         count += 1;
+
         let mut bytes = Vec::new();
         std::fs::File::open(&path)
             .and_then(|file| file.take(SNAP_FILE_BYTES_MAX).read_to_end(&mut bytes))
             .map_err(|error| path_error("read", &path, &error))?;
+
         let problem =
             match snapshot_file::decode(&bytes).map(|snapshot| snapshot.metadata.unwrap_or_default()) {
                 Ok(found) if (found.term(), found.index()) == named => continue,
@@ -75,6 +80,7 @@ fn check_snap_files(dir: &Path, report: &mut Report) -> Result<(), Failure> {
             "no keys; only etcd and the takeover of its data directory read the membership in this file";
         report.add(Finding::new(Severity::Recoverable, &path, problem, effect));
     }
+
     report.checked(dir, format!("{count} snapshot files"));
     Ok(())
 }

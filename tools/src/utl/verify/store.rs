@@ -50,6 +50,7 @@ fn check_bolt(path: &Path, report: &mut Report) -> Result<Option<Applied>, Failu
             human_bytes(file.size())
         ))
     });
+
     match summary {
         Ok(summary) => {
             report.checked(path, summary);
@@ -69,6 +70,7 @@ fn check_store(path: &Path, report: &mut Report) -> Result<Option<Applied>, Fail
     let result = trilith_engine::verify(&store_options(disk(), path), &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     let result = result.map_err(Failure::error)?;
+
     for fault in result.faults {
         report.add(finding(path, fault, result.opens, result.revision));
     }
@@ -77,6 +79,7 @@ fn check_store(path: &Path, report: &mut Report) -> Result<Option<Applied>, Fail
         let problem = "the damage prevents a complete search for lost keys";
         report.add(Finding::new(Note, path, problem, "the lists of keys, which may be incomplete"));
     }
+
     let Some((index, term)) = result.applied else { return Ok(None) };
     let size = human_bytes(result.bytes);
     report.checked(path, format!("{size} in use, revision {}, applied entry {index}", result.revision));

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 
 use trilith_member::url::{self, Url};
 
-use super::Note;
-use super::parse::Flags;
+use super::flags::{Flags, Note};
 use super::table::flag;
 
 const PEER_FLAG: &str = "initial-advertise-peer-urls";

@@ -3,8 +3,7 @@
 use trilith_backup::writer::Policy;
 use trilith_objects::Location;
 
-use super::parse::Flags;
-use super::{duration, non_negative_duration, uint};
+use super::flags::Flags;
 
 /// The settings of the flags that begin with `--trilith-backup-`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,9 +22,9 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
     }
     let location = url.parse().map_err(|error| format!("--trilith-backup-url is invalid: {error}"))?;
     let policy = Policy {
-        base_interval: duration(flags, "trilith-backup-base-interval"),
-        max_age: non_negative_duration(flags, "trilith-backup-max-age")?,
-        max_bases: uint(flags, "trilith-backup-max-bases")?,
+        base_interval: flags.duration("trilith-backup-base-interval"),
+        max_age: flags.non_negative_duration("trilith-backup-max-age")?,
+        max_bases: flags.uint("trilith-backup-max-bases")?,
     };
     if policy.base_interval.as_secs() == 0 {
         return Err("--trilith-backup-base-interval must be at least 1s".to_owned());

@@ -3,7 +3,7 @@
 use trilith_member::config::{Config, MemorySizes};
 use trilith_process::memory;
 
-use super::parse::{Flags, Note};
+use super::flags::{Flags, Note};
 use super::value;
 
 /// Smallest explicit budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint, and a

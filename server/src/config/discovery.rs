@@ -8,7 +8,8 @@ use trilith_net::grpc::client::endpoint;
 use trilith_tls::Settings;
 
 use super::advertise::lists_cluster;
-use super::{Flags, duration, flag_is_true, parse_cluster};
+use super::flags::Flags;
+use super::parse_cluster;
 
 /// Members with their peer URLs, by name.
 pub type Members = Vec<(String, Vec<Url>)>;
@@ -136,22 +137,21 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
         cert_file: path("discovery-cert"),
         key_file: path("discovery-key"),
         trusted_ca_file: path("discovery-cacert"),
-        insecure_skip_verify: flag_is_true(flags, "discovery-insecure-skip-tls-verify"),
+        insecure_skip_verify: flags.bool("discovery-insecure-skip-tls-verify"),
         alpn: vec![b"h2".to_vec()],
         ..Settings::default()
     };
     let has_tls_files = !tls.is_empty() || !tls.trusted_ca_file.as_os_str().is_empty();
-    let secure =
-        has_tls_files || tls.insecure_skip_verify || !flag_is_true(flags, "discovery-insecure-transport");
+    let secure = has_tls_files || tls.insecure_skip_verify || !flags.bool("discovery-insecure-transport");
     Ok(Discovery::Service(Box::new(Service {
         token: token.to_owned(),
         endpoints,
         secure,
         tls,
-        dial_timeout: duration(flags, "discovery-dial-timeout"),
-        request_timeout: duration(flags, "discovery-request-timeout"),
-        keepalive_time: duration(flags, "discovery-keepalive-time"),
-        keepalive_timeout: duration(flags, "discovery-keepalive-timeout"),
+        dial_timeout: flags.duration("discovery-dial-timeout"),
+        request_timeout: flags.duration("discovery-request-timeout"),
+        keepalive_time: flags.duration("discovery-keepalive-time"),
+        keepalive_timeout: flags.duration("discovery-keepalive-timeout"),
         user,
         backoff: Duration::from_secs(1),
     })))

@@ -6,9 +6,9 @@ use trilith_gocompat::format_duration;
 use trilith_member::config::Retention;
 use trilith_member::url::{self, Url};
 
-use super::parse::{Flags, SECRET_FLAG};
+use super::Config;
+use super::flags::{Flags, SECRET_FLAG};
 use super::table::{Kind, ROWS, Row, Support, Type};
-use super::{Config, duration, flag_is_true, int, list, signed_duration, uint};
 
 /// A value in effect, with the type that it has in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,10 +47,10 @@ pub(super) fn settings(flags: &Flags, config: &Config) -> Vec<(&'static str, Set
 fn given(flags: &Flags, row: &Row) -> Setting {
     let text = flags.text(row.name);
     match row.value_type {
-        Type::Bool => Setting::Bool(flag_is_true(flags, row.name)),
-        Type::Int => Setting::Number(int(flags, row.name).into()),
-        Type::Uint | Type::Uint32 => Setting::Number(uint::<u64>(flags, row.name).unwrap_or_default().into()),
-        Type::Duration => Setting::Text(signed_duration(flags, row.name).to_string()),
+        Type::Bool => Setting::Bool(flags.bool(row.name)),
+        Type::Int => Setting::Number(flags.int(row.name).into()),
+        Type::Uint | Type::Uint32 => Setting::Number(flags.uint::<u64>(row.name).unwrap_or_default().into()),
+        Type::Duration => Setting::Text(flags.signed_duration(row.name).to_string()),
         _ => Setting::Text(text.to_owned()),
     }
 }
@@ -58,7 +58,7 @@ fn given(flags: &Flags, row: &Row) -> Setting {
 fn addresses(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
     let urls = |urls: &[Url]| Setting::List(urls.iter().map(Url::to_string).collect());
     let origins = url::parse_list(flags.text("cors"));
-    let mut hosts = list(flags, "host-whitelist");
+    let mut hosts = flags.list("host-whitelist");
     hosts.sort();
     hosts.dedup();
     vec![
@@ -97,7 +97,7 @@ fn derived(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
         ("feature-gates", text(flags.gate_settings())),
         ("initial-corrupt-check", Setting::Bool(config.initial_corrupt_check)),
         ("corrupt-check-time-interval", time(config.checks.periodic)),
-        ("compact-check-time-interval", time(duration(flags, "compact-hash-check-time"))),
+        ("compact-check-time-interval", time(flags.duration("compact-hash-check-time"))),
         ("auto-compaction-retention", time(retention)),
         ("auto-compaction-interval", time(retention)),
         ("downgrade-check-interval", time(member.downgrade_check_interval)),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use trilith_gocompat::help::closest;
 use trilith_gocompat::{SignedDuration, parse_duration};
 
-use super::parse::{self, Flags, Note};
+use super::flags::{Flags, Note};
 use super::table::{Kind, ROWS, Row, Support, Type, flag};
 use super::yaml::{self, Diagnostic, Node, Section, Value};
 use super::{Refusal, encoding, older, suggest, value};
@@ -195,7 +195,7 @@ fn text_of(row: &Row, value: &Value) -> Result<String, String> {
         Value::List(items) if is_list(row) => items_of(items).ok_or_else(mismatch)?.join(","),
         Value::List(_) | Value::Section(_) => return Err(mismatch()),
     };
-    match parse::check(row, &OsString::from(&text)) {
+    match value::check(row, &OsString::from(&text)) {
         Err(_) if text.is_empty() => Ok(text),
         Err(error) if is_list(row) || allowed(row).is_none() => Err(format!("{key}: {error}")),
         Err(_) => Err(mismatch()),

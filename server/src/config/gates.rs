@@ -1,30 +1,9 @@
-//! Parses `--feature-gates`, which enables and disables features.
+//! Decides which features are enabled, from `--feature-gates` and the defaults.
 
-use trilith_gocompat::help::closest;
 use trilith_gocompat::parse_bool;
 
-use super::parse::{Flags, Note};
+use super::flags::{Flags, Note};
 use super::table::{Row, gates};
-
-/// Validates the flag's value. The errors begin like etcd's.
-pub(super) fn check(text: &str) -> Result<(), String> {
-    for setting in text.split(',').filter(|setting| !setting.is_empty()) {
-        let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
-        let (name, value) = (name.trim(), value.trim());
-        if !setting.contains('=') {
-            return Err(format!("missing bool value for {name}"));
-        }
-        if parse_bool(value).is_err() {
-            return Err(format!("invalid value of {name}={value}, err: it must be true or false"));
-        }
-        if !gates().any(|gate| gate.name == name) {
-            let suggestion = closest(name, gates().map(|gate| gate.name));
-            let hint = suggestion.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
-            return Err(format!("unrecognized feature gate: {name}{hint}"));
-        }
-    }
-    Ok(())
-}
 
 fn is_alpha(gate: &Row) -> bool {
     gate.name == "AllAlpha" || gate.group == "Feature gate (Alpha)"

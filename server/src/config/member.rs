@@ -11,8 +11,7 @@ use trilith_member::config::{Config, Retention};
 use trilith_process::runtime::Tokio;
 use trilith_wal::IoChoice;
 
-use super::parse::Flags;
-use super::{duration, flag_is_true, int, non_negative_duration, signed_duration, uint};
+use super::flags::Flags;
 
 /// The value that --snapshot-count=0 selects.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
@@ -29,31 +28,32 @@ const DOWNGRADE_CHECK_CONTINUOUS: Duration = Duration::from_millis(1);
 pub(super) fn read(flags: &Flags) -> Result<Config, String> {
     let name = flags.text("name").to_owned();
     let data_dir = flags.path("data-dir").map_or_else(|| format!("{name}.etcd").into(), PathBuf::from);
-    let compaction_pause = duration(flags, "compaction-sleep-interval");
+    let compaction_pause = flags.duration("compaction-sleep-interval");
     Ok(Config {
         name,
         wal_dir: flags.path("wal-dir").map(PathBuf::from),
         existing: flags.text("initial-cluster-state") == "existing",
-        force_new_cluster: flag_is_true(flags, "force-new-cluster"),
-        pre_vote: flag_is_true(flags, "pre-vote"),
-        fast_first_election: flag_is_true(flags, "initial-election-tick-advance"),
-        downgrade_check_interval: signed_duration(flags, "downgrade-check-time")
+        force_new_cluster: flags.bool("force-new-cluster"),
+        pre_vote: flags.bool("pre-vote"),
+        fast_first_election: flags.bool("initial-election-tick-advance"),
+        downgrade_check_interval: flags
+            .signed_duration("downgrade-check-time")
             .non_negative()
             .unwrap_or(DOWNGRADE_CHECK_CONTINUOUS),
-        max_learners: uint(flags, "max-learners")?,
-        strict_reconfig_check: flag_is_true(flags, "strict-reconfig-check"),
+        max_learners: flags.uint("max-learners")?,
+        strict_reconfig_check: flags.bool("strict-reconfig-check"),
         snapshot_count: uint_or(flags, "snapshot-count", SNAPSHOT_COUNT_DEFAULT)?,
         catchup_entries: uint_or(flags, "snapshot-catchup-entries", CATCHUP_ENTRIES_DEFAULT)?,
-        max_wals: uint(flags, "max-wals")?,
-        compress_values: flag_is_true(flags, "trilith-compress-values"),
-        scrub_interval: non_negative_duration(flags, "trilith-scrub-interval")?,
+        max_wals: flags.uint("max-wals")?,
+        compress_values: flags.bool("trilith-compress-values"),
+        scrub_interval: flags.non_negative_duration("trilith-scrub-interval")?,
         wal_io: wal_io(flags),
-        fsync: !flag_is_true(flags, "unsafe-no-fsync"),
-        lock_memory: flag_is_true(flags, "memory-mlock"),
+        fsync: !flags.bool("unsafe-no-fsync"),
+        lock_memory: flags.bool("memory-mlock"),
         max_request_bytes: max_request_bytes(flags)?,
-        max_txn_ops: uint(flags, "max-txn-ops")?,
-        slow_apply: duration(flags, "warning-apply-duration"),
-        quota: Quota::new(int(flags, "quota-backend-bytes")),
+        max_txn_ops: flags.uint("max-txn-ops")?,
+        slow_apply: flags.duration("warning-apply-duration"),
+        quota: Quota::new(flags.int("quota-backend-bytes")),
         retention: retention(flags)?,
         compaction_batch: compaction_batch(flags, compaction_pause),
         compaction_pause,
@@ -65,7 +65,7 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
 
 /// Like [`uint`], but 0 selects the default.
 fn uint_or(flags: &Flags, name: &str, default: u64) -> Result<u64, String> {
-    uint(flags, name).map(|n| if n == 0 { default } else { n })
+    flags.uint(name).map(|n| if n == 0 { default } else { n })
 }
 
 fn lease_checkpoint_persist(flags: &Flags) -> Result<bool, String> {
@@ -88,7 +88,7 @@ fn wal_io(flags: &Flags) -> IoChoice {
 }
 
 fn max_request_bytes(flags: &Flags) -> Result<usize, String> {
-    let bytes: usize = uint(flags, "max-request-bytes")?;
+    let bytes: usize = flags.uint("max-request-bytes")?;
     // The log and gRPC store lengths in 32 bits.
     if bytes > 1 << 30 {
         return Err(format!("--max-request-bytes={bytes} is too large: at most {} are possible", 1 << 30));
@@ -125,7 +125,7 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
 }
 
 fn compaction_batch(flags: &Flags, pause: Duration) -> usize {
-    match usize::try_from(int(flags, "compaction-batch-limit")) {
+    match usize::try_from(flags.int("compaction-batch-limit")) {
         Ok(limit) if limit > 0 => limit,
         // With --compaction-sleep-interval, compactions pause as often as in etcd.
         _ if pause > Duration::ZERO => COMPACTION_BATCH_DEFAULT,

@@ -10,6 +10,7 @@ pub mod discovery;
 mod effective;
 mod encoding;
 mod file;
+mod flags;
 mod gates;
 pub(crate) mod help;
 mod member;
@@ -33,18 +34,18 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trilith_gocompat::{SignedDuration, parse_bool, parse_duration, parse_int, parse_uint};
+use trilith_gocompat::SignedDuration;
 use trilith_member::config::Config as MemberConfig;
 use trilith_member::url::{self, Url};
 use trilith_process::logging;
 use trilith_proto::ETCD_VERSION;
 
 use discovery::Discovery;
-use parse::Flags;
+use flags::Flags;
 
 pub use advertise::DefaultHost;
 pub use effective::Setting;
-pub use parse::Note;
+pub use flags::Note;
 
 /// The commit that this program was built from.
 pub const GIT_SHA: &str = match option_env!("TRILITH_GIT_SHA") {
@@ -159,7 +160,7 @@ impl Config {
         default_host: DefaultHost,
     ) -> Result<Config, Refusal> {
         let flags = parse::read(args, env)?;
-        if flag_is_true(&flags, "version") {
+        if flags.bool("version") {
             return Err(Refusal::Print(version()));
         }
         let from_file = flags.is_set("config-file").then(|| flags.clone());
@@ -202,7 +203,7 @@ impl Config {
             ..member::read(&flags)?
         };
         let budget = budget::apply(&mut flags, &mut member)?;
-        let defrag_threshold_mib: u64 = uint(&flags, "bootstrap-defrag-threshold-megabytes")?;
+        let defrag_threshold_mib: u64 = flags.uint("bootstrap-defrag-threshold-megabytes")?;
         let config = Config {
             member,
             budget,
@@ -216,11 +217,11 @@ impl Config {
             gates: flags.gates(),
             initial_corrupt_check: flags.gate("InitialCorruptCheck"),
             auth_token: flags.text("auth-token").to_owned(),
-            auth_token_ttl: Duration::from_secs(uint(&flags, "auth-token-ttl")?),
-            bcrypt_cost: uint(&flags, "bcrypt-cost")?,
-            max_concurrent_streams: uint(&flags, "max-concurrent-streams")?,
+            auth_token_ttl: Duration::from_secs(flags.uint("auth-token-ttl")?),
+            bcrypt_cost: flags.uint("bcrypt-cost")?,
+            max_concurrent_streams: flags.uint("max-concurrent-streams")?,
             grpc_keepalive: keepalive(&flags),
-            watch_progress_interval: match duration(&flags, "watch-progress-notify-interval") {
+            watch_progress_interval: match flags.duration("watch-progress-notify-interval") {
                 Duration::ZERO => PROGRESS_INTERVAL_DEFAULT,
                 interval => interval.max(PROGRESS_INTERVAL_MIN),
             },
@@ -228,7 +229,7 @@ impl Config {
             io_threads: io_threads(&flags)?,
             system: system::System::read(&mut flags),
             tls,
-            pprof: flag_is_true(&flags, "enable-pprof") || flags.text("log-level") == "debug",
+            pprof: flags.bool("enable-pprof") || flags.text("log-level") == "debug",
             tracing: tracing::read(&flags)?,
             backup: backup::read(&flags)?,
             web,
@@ -342,35 +343,6 @@ pub fn version() -> String {
     )
 }
 
-fn flag_is_true(flags: &Flags, name: &str) -> bool {
-    parse_bool(flags.text(name)) == Ok(true)
-}
-
-fn int(flags: &Flags, name: &str) -> i64 {
-    parse_int(flags.text(name), 0).unwrap_or_default()
-}
-
-fn uint<T: TryFrom<u64>>(flags: &Flags, name: &str) -> Result<T, String> {
-    let text = flags.text(name);
-    let number = parse_uint(text, 0).ok().and_then(|n| T::try_from(n).ok());
-    number.ok_or_else(|| format!("--{name}={text} is out of range"))
-}
-
-fn signed_duration(flags: &Flags, name: &str) -> SignedDuration {
-    parse_duration(flags.text(name)).unwrap_or_default()
-}
-
-/// The value of a duration flag for which etcd treats a negative value like zero.
-fn duration(flags: &Flags, name: &str) -> Duration {
-    signed_duration(flags, name).clamped()
-}
-
-/// The value of a duration flag that must not be negative, because zero disables its feature.
-fn non_negative_duration(flags: &Flags, name: &str) -> Result<Duration, String> {
-    let duration = signed_duration(flags, name);
-    duration.non_negative().ok_or_else(|| format!("--{name} must be >=0 (set to {duration})"))
-}
-
 /// The intervals of the leader's corruption checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checks {
@@ -382,25 +354,19 @@ pub struct Checks {
 
 fn checks(flags: &Flags) -> Result<Checks, String> {
     let name = "compact-hash-check-time";
-    let compactions = duration(flags, name);
+    let compactions = flags.duration(name);
     if compactions.is_zero() {
         return Err(format!("--{name} must be >0 (set to {})", flags.text(name)));
     }
     let compactions = if flags.gate("CompactHashCheck") { compactions } else { Duration::ZERO };
 
     // etcd panics if this interval is negative.
-    Ok(Checks { periodic: non_negative_duration(flags, "corrupt-check-time")?, compactions })
-}
-
-/// The items of a comma-separated list, without empty ones.
-fn list(flags: &Flags, name: &str) -> Vec<String> {
-    let texts = flags.items(name).into_iter().map(str::trim).filter(|text| !text.is_empty());
-    texts.map(str::to_owned).collect()
+    Ok(Checks { periodic: flags.non_negative_duration("corrupt-check-time")?, compactions })
 }
 
 fn io_threads(flags: &Flags) -> Result<usize, String> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    Ok(match uint(flags, "trilith-io-threads")? {
+    Ok(match flags.uint("trilith-io-threads")? {
         0 if cores <= 2 => 1,
         0 => (cores / 2).min(4),
         threads => threads,
@@ -409,7 +375,7 @@ fn io_threads(flags: &Flags) -> Result<usize, String> {
 
 fn warning_unary_request_duration(flags: &Flags) -> Duration {
     // As in etcd, only zero selects the default. A negative duration logs every call.
-    match signed_duration(flags, "warning-unary-request-duration") {
+    match flags.signed_duration("warning-unary-request-duration") {
         SignedDuration(0) => WARNING_UNARY_REQUEST_DURATION_DEFAULT,
         duration => duration.clamped(),
     }
@@ -417,7 +383,7 @@ fn warning_unary_request_duration(flags: &Flags) -> Duration {
 
 /// The value of a duration flag, or the default if it is zero or negative.
 fn or_default(flags: &Flags, name: &str, default: Duration) -> Duration {
-    match duration(flags, name) {
+    match flags.duration(name) {
         Duration::ZERO => default,
         value => value,
     }
@@ -432,8 +398,8 @@ fn keepalive(flags: &Flags) -> (Duration, Duration, Duration) {
 }
 
 fn raft_timing(flags: &Flags) -> Result<(Duration, Duration), String> {
-    let heartbeat: u64 = uint(flags, "heartbeat-interval")?;
-    let election: u64 = uint(flags, "election-timeout")?;
+    let heartbeat: u64 = flags.uint("heartbeat-interval")?;
+    let election: u64 = flags.uint("election-timeout")?;
     if heartbeat == 0 {
         return Err(format!("--heartbeat-interval must be >0 (set to {heartbeat}ms)"));
     }
@@ -506,7 +472,7 @@ fn logging_options(flags: &Flags) -> Result<logging::Options, String> {
             "console" => false,
             _ => return Err(format!("unknown log format: {format}, supported values json, console")),
         },
-        rotation: match flag_is_true(flags, "enable-log-rotation") {
+        rotation: match flags.bool("enable-log-rotation") {
             true => Some(logging::Rotation::read(flags.text("log-rotation-config-json"), &outputs)?),
             false => None,
         },

@@ -4,7 +4,7 @@
 
 use trilith_gocompat::parse_bool;
 
-use super::parse::{Flags, Note};
+use super::flags::{Flags, Note};
 use super::table::{ROWS, Row, Support, flag};
 
 const NO_V2_API: &str = "Trilith does not serve the v2 API";

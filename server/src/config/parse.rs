@@ -1,85 +1,18 @@
 //! Parses the command line and environment variables by the rules of etcd and Go's flag package.
 
-use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use trilith_gocompat::flag::{self as go_flag, Token};
 use trilith_gocompat::quote;
 
+use super::flags::{Flags, Note, SECRET_FLAG};
 use super::table::{Kind, ROWS, Row, Support, Type, flag};
-use super::{Refusal, file, flag_is_true, suggest, value};
+use super::value::{V2_STORE_KEPT, check};
+use super::{Refusal, file, suggest};
 
-/// The flag whose value is never shown, neither in logs nor in errors.
-pub(super) const SECRET_FLAG: &str = "discovery-password";
-/// The default of --v2-deprecation in etcd 3.5.
-const V2_STORE_KEPT: &str = "not-yet";
 /// Flags that are not ignored if there is a configuration file, because it has no keys for them.
 const FLAGS_WITHOUT_FILE_KEY: [&str; 2] = ["raft-read-timeout", "raft-write-timeout"];
-
-/// A remark about the configuration, to be logged as soon as the logger is set up.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Note {
-    /// A variable has set a flag.
-    UsedVariable { name: String, value: String },
-    /// A variable begins with `ETCD_` but belongs to no flag.
-    /// Its value is not kept: it may be a secret, like the `ETCD_ROOT_PASSWORD` of container images.
-    UnknownVariable { name: String },
-    /// A flag is ignored, as in etcd: always, or because there is a configuration file.
-    Ignored { name: &'static str },
-    /// A flag or feature gate has no effect in Trilith, for this reason.
-    NoEffect { name: &'static str, reason: &'static str },
-    /// A value is below the minimum, which is used instead.
-    Raised { name: &'static str, to: &'static str },
-    /// The memory budget exceeds the memory that the process may use. Both are in bytes.
-    BudgetAboveLimit { budget: usize, limit: u64 },
-    /// The flag's default was replaced by the machine's address.
-    DefaultHost { flag: &'static str, host: String },
-    /// The flag's default is used, because the machine has no address to advertise.
-    NoDefaultHost { flag: &'static str, error: String },
-    /// A configuration file was loaded, which replaces flags and variables.
-    LoadedFile { path: String },
-    /// A warning that needs no fields, such as that about a deprecated flag.
-    Warning(String),
-    /// A warning about a line of the configuration file.
-    InFile { line: usize, text: String },
-}
-
-/// The settings from the command line, the environment or a file, by flag name.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Flags {
-    values: BTreeMap<&'static str, OsString>,
-    /// Lists from the configuration file whose items may contain commas.
-    pub(super) lists: BTreeMap<&'static str, Vec<String>>,
-    /// The settings' line numbers in the configuration file.
-    pub(super) lines: BTreeMap<&'static str, usize>,
-    pub(super) notes: Vec<Note>,
-}
-
-impl Flags {
-    pub(super) fn is_set(&self, name: &str) -> bool {
-        self.values.contains_key(name)
-    }
-
-    /// The text of a flag's value: the given one, or its default.
-    pub(super) fn text(&self, name: &str) -> &str {
-        let value = self.values.get(name).and_then(|value| value.to_str());
-        value.or_else(|| flag(name).map(|row| row.default)).unwrap_or("")
-    }
-
-    /// The items of a flag that is a list.
-    pub(super) fn items(&self, name: &str) -> Vec<&str> {
-        match self.lists.get(name) {
-            Some(items) => items.iter().map(String::as_str).collect(),
-            None => self.text(name).split(',').collect(),
-        }
-    }
-
-    /// The raw value of a flag that is a path.
-    pub(super) fn path(&self, name: &str) -> Option<&OsStr> {
-        self.values.get(name).map(OsString::as_os_str).filter(|value| !value.is_empty())
-    }
-}
 
 /// Parses the arguments (without the program's name), and then the variables. If either names a configuration file,
 /// that replaces both.
@@ -89,7 +22,7 @@ pub(super) fn read(
 ) -> Result<Flags, Refusal> {
     let mut flags = Flags::default();
     read_args(&mut flags, args)?;
-    if flag_is_true(&flags, "version") {
+    if flags.bool("version") {
         return Ok(flags);
     }
     let env: Vec<_> = env.into_iter().collect();
@@ -196,45 +129,4 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
         }
     }
     Ok(())
-}
-
-pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
-    match value.to_str() {
-        // The default is always valid, even if it is not a value of the flag's type.
-        Some(text) if text == row.default && row.support != Support::Older => Ok(()),
-        Some("") if row.value_type == Type::UrlList => Ok(()),
-        Some(V2_STORE_KEPT) if row.name == "v2-deprecation" => Ok(()),
-        Some(text) => value::check(row.value_type, text),
-        None if row.name == "data-dir" || row.name == "wal-dir" => Ok(()),
-        None => Err("not valid UTF-8".to_owned()),
-    }
-}
-
-impl Flags {
-    pub(super) fn unset(&mut self, name: &str) {
-        self.values.remove(name);
-        self.lists.remove(name);
-    }
-
-    pub(super) fn set(&mut self, row: &'static Row, value: OsString) {
-        match row.support {
-            Support::Ignored => self.notes.push(Note::Ignored { name: row.name }),
-            Support::NoEffect if !value::same(row.value_type, &value.to_string_lossy(), row.default) => {
-                self.notes.push(Note::NoEffect { name: row.name, reason: row.no_effect });
-            }
-            _ => {}
-        }
-        let value = match self.values.remove(row.name) {
-            // Repeated uses of this flag add up, as in etcd.
-            Some(mut all) if row.name == "feature-gates" => {
-                all.push(",");
-                all.push(value);
-                all
-            }
-            // As in etcd, an empty list of URLs selects the default.
-            _ if row.value_type == Type::UrlList && value.is_empty() => row.default.into(),
-            _ => value,
-        };
-        self.values.insert(row.name, value);
-    }
 }

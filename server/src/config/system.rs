@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::parse::{Flags, Note};
-use super::{duration, flag_is_true};
+use super::flags::{Flags, Note};
 
 /// etcd raises shorter timeouts of peer connections to this one.
 const PEER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -23,7 +22,7 @@ pub struct System {
 impl System {
     pub(super) fn read(flags: &mut Flags) -> System {
         System {
-            reuse_port: flag_is_true(flags, "socket-reuse-port"),
+            reuse_port: flags.bool("socket-reuse-port"),
             peer_read_timeout: peer_timeout(flags, "raft-read-timeout"),
             peer_write_timeout: peer_timeout(flags, "raft-write-timeout"),
         }
@@ -31,7 +30,7 @@ impl System {
 }
 
 fn peer_timeout(flags: &mut Flags, name: &'static str) -> Duration {
-    let timeout = duration(flags, name);
+    let timeout = flags.duration(name);
     if timeout < PEER_TIMEOUT_MIN {
         flags.notes.push(Note::Raised { name, to: "5s" });
     }

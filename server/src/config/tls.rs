@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use trilith_member::url::Url;
 use trilith_tls::{Limits, Settings};
 
-use super::parse::{Flags, Note};
-use super::{file, flag_is_true, list, uint};
+use super::file;
+use super::flags::{Flags, Note};
 
 /// The TLS configuration of a port.
 #[derive(Debug, Clone, Default)]
@@ -37,7 +37,7 @@ impl Tls {
         listen_metrics: &[Url],
         listen_peer: &[Url],
     ) -> Result<Tls, String> {
-        let suites = list(flags, "cipher-suites");
+        let suites = flags.list("cipher-suites");
         let limits = Limits::parse(flags.text("tls-min-version"), flags.text("tls-max-version"), &suites)?;
         flags.notes.extend(limits.warning().map(Note::Warning));
         let path = |name: &str| flags.path(name).map(PathBuf::from).unwrap_or_default();
@@ -48,9 +48,9 @@ impl Tls {
             client_key_file: path("client-key-file"),
             trusted_ca_file: path("trusted-ca-file"),
             crl_file: path("client-crl-file"),
-            client_cert_auth: flag_is_true(flags, "client-cert-auth"),
-            allowed_cns: list(flags, file::CLIENT_CNS),
-            allowed_hostnames: list(flags, "client-cert-allowed-hostname"),
+            client_cert_auth: flags.bool("client-cert-auth"),
+            allowed_cns: flags.list(file::CLIENT_CNS),
+            allowed_hostnames: flags.list("client-cert-allowed-hostname"),
             insecure_skip_verify: false,
             limits: limits.clone(),
             // The port decides what to do with clients that only speak HTTP/1.1.
@@ -63,18 +63,18 @@ impl Tls {
             client_key_file: path("peer-client-key-file"),
             trusted_ca_file: path("peer-trusted-ca-file"),
             crl_file: path("peer-crl-file"),
-            client_cert_auth: flag_is_true(flags, "peer-client-cert-auth"),
-            allowed_cns: list(flags, "peer-cert-allowed-cn"),
-            allowed_hostnames: list(flags, "peer-cert-allowed-hostname"),
+            client_cert_auth: flags.bool("peer-client-cert-auth"),
+            allowed_cns: flags.list("peer-cert-allowed-cn"),
+            allowed_hostnames: flags.list("peer-cert-allowed-hostname"),
             insecure_skip_verify: false,
             limits,
             alpn: vec![b"http/1.1".to_vec()],
         };
         let tls = Tls {
-            client: Port { settings: client, auto: flag_is_true(flags, "auto-tls") },
-            peer: Port { settings: peer, auto: flag_is_true(flags, "peer-auto-tls") },
-            skip_peer_origin: flag_is_true(flags, "peer-skip-client-san-verification"),
-            validity_years: uint(flags, "self-signed-cert-validity")?,
+            client: Port { settings: client, auto: flags.bool("auto-tls") },
+            peer: Port { settings: peer, auto: flags.bool("peer-auto-tls") },
+            skip_peer_origin: flags.bool("peer-skip-client-san-verification"),
+            validity_years: flags.uint("self-signed-cert-validity")?,
         };
         let secure = listen_client.find(|url| url.is_tls());
         if let Some(url) = secure.filter(|_| !tls.client.has_certificate()) {

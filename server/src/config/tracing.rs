@@ -2,16 +2,15 @@
 
 pub use trilith_net::grpc::tracing::{Options, RATE_MAX};
 
-use super::parse::Flags;
-use super::{flag_is_true, int};
+use super::flags::Flags;
 
 /// Parses the flags; None if tracing is disabled. Like etcd, it then ignores errors in the other flags.
 pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
-    if !flag_is_true(flags, "enable-distributed-tracing") {
+    if !flags.bool("enable-distributed-tracing") {
         return Ok(None);
     }
     let text = |name| flags.text(name).to_owned();
-    let rate = int(flags, "distributed-tracing-sampling-rate");
+    let rate = flags.int("distributed-tracing-sampling-rate");
     // etcd's text, including its spelling mistake.
     let invalid = |what| Err(format!("distributed tracing configurition is not valid: ({what})"));
     if rate < 0 {

@@ -1,12 +1,31 @@
 //! Checks and compares flag values according to their types.
 
+use std::ffi::OsStr;
+
+use trilith_gocompat::help::closest;
 use trilith_gocompat::{parse_bool, parse_duration, parse_int, parse_uint};
 use trilith_process::logging;
 
-use super::table::Type;
+use super::table::{Row, Support, Type, gates};
 
-/// Validates a value. The error messages are those of Go's package `flag`, or begin like etcd's.
-pub(super) fn check(value_type: Type, value: &str) -> Result<(), String> {
+/// The default of --v2-deprecation in etcd 3.5.
+pub(super) const V2_STORE_KEPT: &str = "not-yet";
+
+/// Validates the value of a flag. Only the paths of the data and the log may have bytes that are not UTF-8.
+pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
+    match value.to_str() {
+        // The default is always valid, even if it is not a value of the flag's type.
+        Some(text) if text == row.default && row.support != Support::Older => Ok(()),
+        Some("") if row.value_type == Type::UrlList => Ok(()),
+        Some(V2_STORE_KEPT) if row.name == "v2-deprecation" => Ok(()),
+        Some(text) => check_type(row.value_type, text),
+        None if row.name == "data-dir" || row.name == "wal-dir" => Ok(()),
+        None => Err("not valid UTF-8".to_owned()),
+    }
+}
+
+/// Validates a value of a type. The error messages are those of Go's package `flag`, or begin like etcd's.
+fn check_type(value_type: Type, value: &str) -> Result<(), String> {
     let require = |is_valid: bool| if is_valid { Ok(()) } else { Err("parse error".to_owned()) };
     match value_type {
         Type::Bool => require(parse_bool(value).is_ok()),
@@ -22,12 +41,32 @@ pub(super) fn check(value_type: Type, value: &str) -> Result<(), String> {
         Type::LogLevel if logging::parse_level(value).is_none() => Err(format!(
             "unrecognized level: {value:?}; possible values: debug, info, warn, error, panic, fatal"
         )),
-        Type::FeatureGates => super::gates::check(value),
+        Type::FeatureGates => check_gates(value),
         Type::Choice(choices) if !choices.split('|').any(|choice| choice == value) => {
             Err(format!("invalid value; possible values: {}", choices.replace('|', ", ")))
         }
         Type::LogLevel | Type::Choice(_) | Type::String | Type::List | Type::Ignored => Ok(()),
     }
+}
+
+/// Validates the value of `--feature-gates`. The errors begin like etcd's.
+fn check_gates(text: &str) -> Result<(), String> {
+    for setting in text.split(',').filter(|setting| !setting.is_empty()) {
+        let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
+        let (name, value) = (name.trim(), value.trim());
+        if !setting.contains('=') {
+            return Err(format!("missing bool value for {name}"));
+        }
+        if parse_bool(value).is_err() {
+            return Err(format!("invalid value of {name}={value}, err: it must be true or false"));
+        }
+        if !gates().any(|gate| gate.name == name) {
+            let suggestion = closest(name, gates().map(|gate| gate.name));
+            let hint = suggestion.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+            return Err(format!("unrecognized feature gate: {name}{hint}"));
+        }
+    }
+    Ok(())
 }
 
 /// Whether two strings are spellings of the same value. Two strings that cannot be parsed count as the same.

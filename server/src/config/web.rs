@@ -3,8 +3,8 @@
 use trilith_member::url::{self, Url};
 pub use trilith_net::http::{Access, Allowlist};
 
-use super::parse::Flags;
-use super::{flag_is_true, list, listen_urls};
+use super::flags::Flags;
+use super::listen_urls;
 
 /// The configuration of plain HTTP.
 #[derive(Debug, Clone, Default)]
@@ -34,11 +34,11 @@ impl Web {
         let origins = origins.iter().map(Url::to_string).collect();
         Ok(Web {
             extensive_metrics: flags.text("metrics") == "extensive",
-            gateway: flag_is_true(flags, "enable-grpc-gateway"),
+            gateway: flags.bool("enable-grpc-gateway"),
             client_urls: urls("listen-client-http-urls")?,
             metrics_urls: urls("listen-metrics-urls")?,
             access: Access {
-                hosts: Allowlist::new(list(flags, "host-whitelist")),
+                hosts: Allowlist::new(flags.list("host-whitelist")),
                 origins: Allowlist::new(origins),
             },
         })

@@ -24,9 +24,11 @@ pub(super) fn read(
     default_host: DefaultHost,
 ) -> Result<[Vec<Url>; 2], String> {
     let mut advertised = [urls(flags, PEER_FLAG)?, urls(flags, CLIENT_FLAG)?];
+
     let own = format!("{name}={}", default_of(PEER_FLAG));
-    let members = Some(flags.text("initial-cluster")).filter(|_| lists_cluster(flags)).unwrap_or_default();
+    let members = Some(flags.string("initial-cluster")).filter(|_| lists_cluster(flags)).unwrap_or_default();
     let is_listed = members.split(',').any(|member| member.trim() == own);
+
     for ((flag, urls), listeners) in [PEER_FLAG, CLIENT_FLAG].into_iter().zip(&mut advertised).zip(listeners)
     {
         let listener = listeners.first().and_then(Url::host_port);
@@ -34,6 +36,7 @@ pub(super) fn read(
         if url::join(urls) != default_of(flag) || (flag == PEER_FLAG && is_listed) {
             continue;
         }
+
         match default_host() {
             Ok(host) => {
                 let host = if host.is_ipv6() { format!("[{host}]") } else { host.to_string() };
@@ -46,10 +49,10 @@ pub(super) fn read(
     Ok(advertised)
 }
 
-/// Whether --initial-cluster is set to something other than its default. Sample configurations of packages contain the
-/// default text. etcd then uses a cluster of this member alone, whatever its name is.
+/// Whether --initial-cluster is set to something other than its default. The sample configurations of packages set
+/// it to the default, and etcd then creates a cluster of this member alone, whatever its name is.
 pub(super) fn lists_cluster(flags: &Flags) -> bool {
-    flags.is_set("initial-cluster") && flags.text("initial-cluster") != default_of("initial-cluster")
+    flags.is_set("initial-cluster") && flags.string("initial-cluster") != default_of("initial-cluster")
 }
 
 fn default_of(name: &str) -> &'static str {
@@ -57,7 +60,7 @@ fn default_of(name: &str) -> &'static str {
 }
 
 fn urls(flags: &Flags, flag: &str) -> Result<Vec<Url>, String> {
-    let urls = url::parse_list(flags.text(flag)).map_err(|error| format!("--{flag}: {error}"))?;
+    let urls = url::parse_list(flags.string(flag)).map_err(|error| format!("--{flag}: {error}"))?;
     match urls.iter().find(|url| url.host_port().is_some_and(|(host, _)| host.is_empty())) {
         Some(bad) => {
             let all = url::join(&urls);

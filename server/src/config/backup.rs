@@ -8,7 +8,7 @@ use super::flags::Flags;
 /// The settings of the flags that begin with `--trilith-backup-`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// The target.
+    /// The directory or bucket that receives the backup.
     pub location: Location,
     /// When bases are written and deleted.
     pub policy: Policy,
@@ -16,16 +16,18 @@ pub struct Options {
 
 /// Parses the flags; None without a URL. No error repeats the URL, which may contain a password.
 pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
-    let url = flags.text("trilith-backup-url");
+    let url = flags.string("trilith-backup-url");
     if url.is_empty() {
         return Ok(None);
     }
+
     let location = url.parse().map_err(|error| format!("--trilith-backup-url is invalid: {error}"))?;
     let policy = Policy {
         base_interval: flags.duration("trilith-backup-base-interval"),
         max_age: flags.non_negative_duration("trilith-backup-max-age")?,
         max_bases: flags.uint("trilith-backup-max-bases")?,
     };
+
     if policy.base_interval.as_secs() == 0 {
         return Err("--trilith-backup-base-interval must be at least 1s".to_owned());
     }

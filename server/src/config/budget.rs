@@ -1,20 +1,22 @@
-//! Fits the member into the memory that the process may use: `--trilith-memory-budget` and what comes on top of it.
+//! Derives the member's memory budget, and the sizes of the caches and buffers outside it, from
+//! `--trilith-memory-budget` and the memory that the process may use.
 
 use trilith_member::config::{Config, MemorySizes};
 use trilith_process::memory;
 
 use super::flags::{Flags, Note};
-use super::value;
+use super::value::parse_size;
 
 /// Smallest explicit budget, in bytes. Unwritten changes that fill a quarter of the budget start a checkpoint, and a
 /// quarter of this one still holds two requests of the default size limit.
 const BUDGET_BYTES_MIN: usize = 16 << 20;
 /// Memory for code, connections and the kernel's buffers, which the default budget leaves aside.
 const RESERVED_BYTES: usize = 80 << 20;
-/// The default budget is half of the rest up to this size, and grows further only as a quarter of the memory.
+/// The default budget is half of the unreserved memory, but at most this size or a quarter of all memory, whichever
+/// is larger.
 const AMPLE_BUDGET_BYTES: usize = 2 << 30;
-/// What large requests of all kinds at once take beside the budget in a small process. The default budget leaves this
-/// much aside, as long as it keeps a quarter of the memory.
+/// Memory outside the budget that a small process needs under a mixed load of large requests. The default budget
+/// leaves this much free, unless that would shrink the budget below a quarter of the memory.
 const MIXED_LOAD_BYTES: usize = 192 << 20;
 const RAFT_TAIL_BYTES_MAX: usize = 16 << 20;
 const CHECKPOINT_LOG_BYTES_MAX: u64 = 64 << 20;
@@ -29,22 +31,24 @@ pub struct Budget {
 
 /// Sets the budget and the other sizes that depend on the memory.
 pub(super) fn apply(flags: &mut Flags, config: &mut Config) -> Result<Budget, String> {
-    let text = flags.text("trilith-memory-budget");
-    let budget = match value::parse_size(text).and_then(|bytes| usize::try_from(bytes).ok()) {
+    let value = flags.string("trilith-memory-budget");
+    let budget = match parse_size(value).and_then(|bytes| usize::try_from(bytes).ok()) {
         Some(0) => None,
         Some(bytes) if bytes >= BUDGET_BYTES_MIN => Some(bytes),
         _ => {
             return Err(format!(
-                "--trilith-memory-budget={text} is less than 16MiB, or too large for this machine"
+                "--trilith-memory-budget={value} is less than 16MiB, or too large for this machine"
             ));
         }
     };
+
     let limit = memory::limit();
     if let (Some(budget), Some(limit)) = (budget, limit)
         && budget as u64 > limit
     {
         flags.notes.push(Note::BudgetAboveLimit { budget, limit });
     }
+
     let budget = Budget { explicit: budget, lock_memory: config.lock_memory };
     config.set_memory_sizes(budget.sizes(memory::usable()));
     config.pools = memory::pools().clone();
@@ -56,13 +60,14 @@ impl Budget {
     pub(crate) fn sizes(self, memory: usize) -> MemorySizes {
         let quarter = memory / 4;
         let half = memory.saturating_sub(RESERVED_BYTES) / 2;
-        let most = half.min(memory.saturating_sub(MIXED_LOAD_BYTES).max(quarter)).max(BUDGET_BYTES_MIN);
-        let memory_budget = self.explicit.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(most));
+        let largest = half.min(memory.saturating_sub(MIXED_LOAD_BYTES).max(quarter)).max(BUDGET_BYTES_MIN);
+        let memory_budget = self.explicit.unwrap_or(quarter.max(AMPLE_BUDGET_BYTES).min(largest));
+
         // The page cache is a useful second tier only if it can be much larger than our own, or hold the whole file.
-        let has_room = (memory_budget <= quarter && quarter >= RESERVED_BYTES) || self.lock_memory;
+        let keeps_page_cache = (memory_budget <= quarter && quarter >= RESERVED_BYTES) || self.lock_memory;
         MemorySizes {
             memory_budget,
-            os_cache_bytes: if has_room { u64::MAX } else { quarter as u64 },
+            os_cache_bytes: if keeps_page_cache { u64::MAX } else { quarter as u64 },
             raft_tail_bytes: RAFT_TAIL_BYTES_MAX.min(memory / 32),
             // A restart holds the log since the last checkpoint in memory.
             checkpoint_log_bytes: CHECKPOINT_LOG_BYTES_MAX.min(memory as u64 / 8),

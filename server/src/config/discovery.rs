@@ -42,11 +42,12 @@ pub struct Service {
     pub request_timeout: Duration,
     /// Time without data after which the client pings the service.
     pub keepalive_time: Duration,
-    /// Time limit for the answer to a ping.
+    /// Time limit for the response to a ping.
     pub keepalive_timeout: Duration,
     /// User name and password, if the service requires authentication.
     pub user: Option<(String, String)>,
-    /// Half the pause after the first failure. The pause doubles with each failure, up to eight times.
+    /// Base of the exponential backoff: each of the first eight failures doubles it, and the client then waits that
+    /// long.
     pub backoff: Duration,
 }
 
@@ -67,7 +68,7 @@ impl Service {
 /// Which SRV records to look up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Srv {
-    /// The domain.
+    /// The value of `--discovery-srv`.
     pub domain: String,
     /// Suffix of the service's name in the records; may be empty.
     pub service_name: String,
@@ -78,7 +79,7 @@ impl Discovery {
     pub(super) fn token(&self, flags: &Flags) -> String {
         match self {
             Discovery::Service(service) => service.token.clone(),
-            Discovery::Off | Discovery::Srv(_) => flags.text("initial-cluster-token").to_owned(),
+            Discovery::Off | Discovery::Srv(_) => flags.string("initial-cluster-token").to_owned(),
         }
     }
 }
@@ -88,13 +89,15 @@ impl Discovery {
 pub(super) fn read(flags: &Flags, name: &str, urls: &[Url]) -> Result<(Discovery, Members), String> {
     let discovery = read_flags(flags)?;
     let is_set = flags.is_set("initial-cluster");
-    let replaced = ["discovery-srv", "discovery-srv-name"].iter().any(|name| !flags.text(name).is_empty());
+    let has_srv_flag =
+        ["discovery-srv", "discovery-srv-name"].iter().any(|name| !flags.string(name).is_empty());
+
     let cluster = match &discovery {
         Discovery::Off | Discovery::Srv(_) if lists_cluster(flags) => {
-            let cluster = parse_cluster(flags.text("initial-cluster"));
+            let cluster = parse_cluster(flags.string("initial-cluster"));
             cluster.map_err(|error| format!("error setting up initial cluster: {error}"))?
         }
-        Discovery::Off | Discovery::Srv(_) if replaced && !is_set => Vec::new(),
+        Discovery::Off | Discovery::Srv(_) if has_srv_flag && !is_set => Vec::new(),
         // `verify_bootstrap` refuses a member without a name, because the cluster does not list it.
         Discovery::Off if name.is_empty() => vec![("default".to_owned(), urls.to_vec())],
         // Until it has registered with the service, a member only knows itself.
@@ -103,11 +106,12 @@ pub(super) fn read(flags: &Flags, name: &str, urls: &[Url]) -> Result<(Discovery
     Ok((discovery, cluster))
 }
 
-/// Parses the flags and checks their combination, in etcd's order and with its error texts.
+/// Parses the flags and checks their combination, in etcd's order and with its error messages.
 fn read_flags(flags: &Flags) -> Result<Discovery, String> {
-    let (endpoints, domain) = (flags.text("discovery-endpoints"), flags.text("discovery-srv"));
-    let token = flags.text("discovery-token");
-    let listed = flags.is_set("initial-cluster") && !flags.text("initial-cluster").is_empty();
+    let (endpoints, domain) = (flags.string("discovery-endpoints"), flags.string("discovery-srv"));
+    let token = flags.string("discovery-token");
+    let listed = flags.is_set("initial-cluster") && !flags.string("initial-cluster").is_empty();
+
     let methods =
         [!endpoints.is_empty(), !domain.is_empty(), listed].iter().filter(|is_set| **is_set).count();
     if methods > 1 {
@@ -118,20 +122,24 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
     if token.is_empty() != endpoints.is_empty() {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
+
     if !domain.is_empty() {
-        let (domain, service_name) = (domain.to_owned(), flags.text("discovery-srv-name").to_owned());
+        let (domain, service_name) = (domain.to_owned(), flags.string("discovery-srv-name").to_owned());
         return Ok(Discovery::Srv(Srv { domain, service_name }));
     }
     if endpoints.is_empty() {
         return Ok(Discovery::Off);
     }
+
     let endpoints: Vec<String> = endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
     endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
-    let credentials = ["discovery-user", "discovery-password"].map(|name| flags.text(name).to_owned());
+
+    let credentials = ["discovery-user", "discovery-password"].map(|name| flags.string(name).to_owned());
     let user = match credentials {
         [user, password] if !user.is_empty() && !password.is_empty() => Some((user, password)),
         _ => None,
     };
+
     let path = |name: &str| flags.path(name).map(PathBuf::from).unwrap_or_default();
     let tls = Settings {
         cert_file: path("discovery-cert"),
@@ -143,6 +151,7 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
     };
     let has_tls_files = !tls.is_empty() || !tls.trusted_ca_file.as_os_str().is_empty();
     let secure = has_tls_files || tls.insecure_skip_verify || !flags.bool("discovery-insecure-transport");
+
     Ok(Discovery::Service(Box::new(Service {
         token: token.to_owned(),
         endpoints,
@@ -167,13 +176,13 @@ fn check_endpoint(endpoint: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Config, Refusal};
+    use super::super::{Config, EarlyExit};
     use super::*;
 
     fn read(args: &[&str]) -> Result<Config, String> {
         match Config::read(args.iter().map(std::ffi::OsString::from), [], || Err("none".to_owned())) {
             Ok(config) => Ok(config),
-            Err(Refusal::Config(error)) => Err(error),
+            Err(EarlyExit::Config(error)) => Err(error),
             Err(other) => panic!("{args:?}: {other:?}"),
         }
     }

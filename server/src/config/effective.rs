@@ -23,7 +23,7 @@ pub enum Setting {
     List(Vec<String>),
 }
 
-/// Every flag that is not secret, and the further fields of etcd's line.
+/// Lists every flag that is not secret, and the other fields of etcd's log line.
 pub(super) fn settings(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
     // The key `logger` has another meaning in log lines: the part of the program that logs.
     let hidden = ["version", "logger", SECRET_FLAG];
@@ -45,19 +45,18 @@ pub(super) fn settings(flags: &Flags, config: &Config) -> Vec<(&'static str, Set
 
 /// A flag's value in the usual spelling of its type.
 fn given(flags: &Flags, row: &Row) -> Setting {
-    let text = flags.text(row.name);
     match row.value_type {
         Type::Bool => Setting::Bool(flags.bool(row.name)),
         Type::Int => Setting::Number(flags.int(row.name).into()),
         Type::Uint | Type::Uint32 => Setting::Number(flags.uint::<u64>(row.name).unwrap_or_default().into()),
         Type::Duration => Setting::Text(flags.signed_duration(row.name).to_string()),
-        _ => Setting::Text(text.to_owned()),
+        _ => string(flags.string(row.name)),
     }
 }
 
 fn addresses(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
     let urls = |urls: &[Url]| Setting::List(urls.iter().map(Url::to_string).collect());
-    let origins = url::parse_list(flags.text("cors"));
+    let origins = url::parse_list(flags.string("cors"));
     let mut hosts = flags.list("host-whitelist");
     hosts.sort();
     hosts.dedup();
@@ -67,11 +66,11 @@ fn addresses(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
         ("advertise-client-urls", Setting::List(config.member.client_urls.clone())),
         ("listen-client-urls", urls(&config.listen_client_urls)),
         ("listen-metrics-urls", urls(&config.web.metrics_urls)),
-        ("local-address", text(config.local_address().map(|ip| ip.to_string()).unwrap_or_default())),
+        ("local-address", string(config.local_address().map(|ip| ip.to_string()).unwrap_or_default())),
         ("cors", origins.map_or_else(|_| Setting::List(vec!["*".to_owned()]), |origins| urls(&origins))),
         ("host-whitelist", Setting::List(hosts)),
-        ("initial-cluster", text(config.initial_cluster_text())),
-        ("initial-cluster-token", text(&config.member.initial_cluster_token)),
+        ("initial-cluster", string(config.format_initial_cluster())),
+        ("initial-cluster-token", string(&config.member.initial_cluster_token)),
     ]
 }
 
@@ -86,33 +85,33 @@ fn derived(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
         Retention::Revisions(count) => Duration::from_nanos(count.unsigned_abs()),
     };
     vec![
-        ("data-dir", text(member.data_dir.display())),
-        ("wal-dir-dedicated", text(member.wal_dir.clone().unwrap_or_default().display())),
-        ("member-dir", text(member.data_dir.join("member").display())),
+        ("data-dir", string(member.data_dir.display())),
+        ("wal-dir-dedicated", string(member.wal_dir.clone().unwrap_or_default().display())),
+        ("member-dir", string(member.data_dir.join("member").display())),
         ("heartbeat-interval", time(member.heartbeat)),
         ("election-timeout", time(member.heartbeat * ticks as u32)),
         ("snapshot-count", Setting::Number(member.snapshot_count.into())),
         ("snapshot-catchup-entries", Setting::Number(member.catchup_entries.into())),
         ("quota-backend-bytes", Setting::Number(member.quota.bytes().into())),
-        ("feature-gates", text(flags.gate_settings())),
+        ("feature-gates", string(flags.gate_settings())),
         ("initial-corrupt-check", Setting::Bool(config.initial_corrupt_check)),
         ("corrupt-check-time-interval", time(config.checks.periodic)),
         ("compact-check-time-interval", time(flags.duration("compact-hash-check-time"))),
         ("auto-compaction-retention", time(retention)),
         ("auto-compaction-interval", time(retention)),
         ("downgrade-check-interval", time(member.downgrade_check_interval)),
-        ("v2-deprecation", text("write-only")),
+        ("v2-deprecation", string("write-only")),
         ("watch-progress-notify-interval", time(config.watch_progress_interval)),
         ("warning-unary-request-duration", time(config.warning_unary_request_duration)),
         ("raft-read-timeout", time(config.system.peer_read_timeout)),
         ("raft-write-timeout", time(config.system.peer_write_timeout)),
         ("enable-pprof", Setting::Bool(config.pprof)),
         ("trilith-io-threads", Setting::Number(config.io_threads as i128)),
-        ("trilith-memory-budget", text(member.memory_budget)),
+        ("trilith-memory-budget", string(member.memory_budget)),
     ]
 }
 
-fn text(value: impl ToString) -> Setting {
+fn string(value: impl ToString) -> Setting {
     Setting::Text(value.to_string())
 }
 

@@ -1,8 +1,8 @@
 //! Parses the configuration file, which has the flags' settings as YAML or JSON.
 //!
-//! The value of each key is converted to the text of its flag, so the same checks and defaults apply as on the command
-//! line. A key accepts etcd's type for it, and every other spelling that has only one meaning. Unknown keys have no
-//! effect, as in etcd, but they are logged.
+//! The value of each key is converted to the notation of its flag, so the same checks and defaults apply as on the
+//! command line. A key accepts etcd's type for it, and every other spelling that has only one meaning. Unknown keys
+//! have no effect, as in etcd, but they are logged.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -16,7 +16,7 @@ use trilith_gocompat::{SignedDuration, parse_duration};
 use super::flags::{Flags, Note};
 use super::table::{Kind, ROWS, Row, Support, Type, flag};
 use super::yaml::{self, Diagnostic, Node, Section, Value};
-use super::{Refusal, encoding, older, suggest, value};
+use super::{EarlyExit, encoding, older, suggest, value};
 
 /// Common names that certificates of clients may have. It is the only key without a flag that has an effect.
 pub(super) const CLIENT_CNS: &str = "client-transport-security.allowed-cn";
@@ -25,7 +25,7 @@ pub(super) const CLIENT_CNS: &str = "client-transport-security.allowed-cn";
 const CATCH_UP_KEY: [&str; 2] =
     ["experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"];
 
-/// Keys whose numbers count a unit of time, which a duration such as `1s` can replace.
+/// Keys that take a number of these units of time. The file also accepts a duration such as `1s` for them.
 const TIME_UNITS: [(&str, Duration); 3] = [
     ("heartbeat-interval", Duration::from_millis(1)),
     ("election-timeout", Duration::from_millis(1)),
@@ -36,16 +36,18 @@ const TIME_UNITS: [(&str, Duration); 3] = [
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads the configuration file. A setting with its default value counts as not given, since etcd treats them alike.
-pub(super) fn read(path: &OsStr) -> Result<Flags, Refusal> {
+pub(super) fn read(path: &OsStr) -> Result<Flags, EarlyExit> {
     let shown = path.to_string_lossy();
     let bytes = load(path).map_err(|error| {
-        Refusal::config(format!("failed to read the configuration file {shown}: {error}"))
+        EarlyExit::Config(format!("failed to read the configuration file {shown}: {error}"))
     })?;
+
     let mut flags = Flags::default();
     flags.notes.push(Note::LoadedFile { path: shown.to_string() });
     fill(&mut flags, &bytes).map_err(|diagnostic| {
-        Refusal::config(format!("{shown}, line {}: {}", diagnostic.line, diagnostic.text))
+        EarlyExit::Config(format!("{shown}, line {}: {}", diagnostic.line, diagnostic.text))
     })?;
+
     if let Some(row) = flag("config-file") {
         flags.set(row, path.to_owned());
     }
@@ -61,7 +63,8 @@ fn load(path: &OsStr) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Adds to an error the file's name and the lines that cause it: those without which the configuration is valid.
+/// Prefixes an error with the file name and the offending lines. A line offends if removing it makes the configuration
+/// valid.
 pub(super) fn locate(flags: &Flags, error: &str, is_valid: impl Fn(Flags) -> bool) -> String {
     let causes = flags.lines.iter().filter(|(name, _)| {
         let mut without = flags.clone();
@@ -69,11 +72,13 @@ pub(super) fn locate(flags: &Flags, error: &str, is_valid: impl Fn(Flags) -> boo
         is_valid(without)
     });
     let lines: BTreeSet<usize> = causes.map(|(_, &line)| line).collect();
+
     let lines: Vec<String> = lines.iter().map(usize::to_string).collect();
     let location = if lines.is_empty() { String::new() } else { format!(", line {}", lines.join(" or ")) };
-    format!("{}{location}: {error}", flags.text("config-file"))
+    format!("{}{location}: {error}", flags.string("config-file"))
 }
 
+/// Sets the flags from the content of a file, and adds its warnings in the order of their lines.
 fn fill(flags: &mut Flags, bytes: &[u8]) -> Result<(), Diagnostic> {
     let (root, warnings) = yaml::read(&encoding::decode(bytes)?)?;
     flags.notes.extend(warnings.into_iter().map(|Diagnostic { line, text }| Note::InFile { line, text }));
@@ -89,8 +94,9 @@ fn fill(flags: &mut Flags, bytes: &[u8]) -> Result<(), Diagnostic> {
         }
     }
     flags.notes.sort_by_key(|note| if let Note::InFile { line, .. } = note { *line } else { 0 });
-    // In a file, these three have other defaults than on the command line.
-    if flags.text("self-signed-cert-validity") == "0" {
+
+    // etcd gives these three settings other defaults in a file than on the command line.
+    if flags.string("self-signed-cert-validity") == "0" {
         flags.unset("self-signed-cert-validity");
     }
     if !flags.is_set("discovery-srv") {
@@ -109,6 +115,7 @@ fn fill_section(flags: &mut Flags, section: &Section, prefix: &str) -> Result<()
         let key = if key == CATCH_UP_KEY[0] { CATCH_UP_KEY[1].to_owned() } else { key };
         let inner = format!("{key}.");
         let diagnostic = |text| Diagnostic { line: node.line, text };
+
         // Feature gates share one key, which the row of --feature-gates has as well.
         let mut rows = ROWS.iter().filter(|row| row.kind != Kind::FeatureGate);
         if let Some(row) = rows.find(|row| row.key == key) {
@@ -142,12 +149,12 @@ fn fill_section(flags: &mut Flags, section: &Section, prefix: &str) -> Result<()
 
 /// Sets the flag of a key.
 fn fill_key(flags: &mut Flags, row: &'static Row, node: &Node) -> Result<(), String> {
-    let text = text_of(row, &node.value)?;
-    // An empty value counts as a value only if the flag may be any text.
-    let is_text =
-        row.value_type == Type::String && matches!(node.value, Value::Text(_)) && !row.has_older_key();
-    let is_default = value::same(row.value_type, &text, row.default) && !older::is_deprecated(row);
-    if (text.is_empty() && !is_text) || is_default {
+    let string = flag_value(row, &node.value)?;
+    // An empty value counts as a value only if the flag takes any string.
+    let is_string =
+        row.value_type == Type::String && matches!(node.value, Value::Scalar(_)) && !row.has_older_key();
+    let is_default = value::same(row.value_type, &string, row.default) && !older::is_deprecated(row);
+    if (string.is_empty() && !is_string) || is_default {
         return Ok(());
     }
     if row.kind != Kind::Flag && row.name != CLIENT_CNS {
@@ -155,8 +162,9 @@ fn fill_key(flags: &mut Flags, row: &'static Row, node: &Node) -> Result<(), Str
         return Ok(());
     }
 
-    flags.set(row, text.into());
+    flags.set(row, string.into());
     flags.lines.insert(row.name, node.line);
+
     // Only common names and file names can contain commas. In other lists, a comma separates items.
     if let Value::List(items) = &node.value
         && (row.key.ends_with("allowed-cn") || row.name == "log-outputs")
@@ -185,44 +193,46 @@ fn advice(name: &str, prefix: &str) -> Option<String> {
     Some(format!("did you mean {key}?"))
 }
 
-/// Converts a key's value to the text that its flag would have.
-fn text_of(row: &Row, value: &Value) -> Result<String, String> {
+/// Converts a key's value to the string that its flag would have on the command line.
+fn flag_value(row: &Row, value: &Value) -> Result<String, String> {
     let key = row.key;
     let mismatch = || format!("{key} must be {}, not {value}", allowed(row).unwrap_or("a string"));
-    let text = match value {
+    let string = match value {
         Value::Null => String::new(),
-        Value::Text(text) => scalar_text(row, text).unwrap_or_else(|| text.clone()),
+        Value::Scalar(string) => convert_scalar(row, string).unwrap_or_else(|| string.clone()),
         Value::List(items) if is_list(row) => items_of(items).ok_or_else(mismatch)?.join(","),
         Value::List(_) | Value::Section(_) => return Err(mismatch()),
     };
-    match value::check(row, &OsString::from(&text)) {
-        Err(_) if text.is_empty() => Ok(text),
+
+    match value::check(row, &OsString::from(&string)) {
+        Err(_) if string.is_empty() => Ok(string),
         Err(error) if is_list(row) || allowed(row).is_none() => Err(format!("{key}: {error}")),
         Err(_) => Err(mismatch()),
-        Ok(()) => Ok(text),
+        Ok(()) => Ok(string),
     }
 }
 
-/// Converts a spelling that only the file allows. None if the flag's own rules apply.
-fn scalar_text(row: &Row, text: &str) -> Option<String> {
-    let text = text.trim();
+/// Converts a spelling that only the file allows, such as `yes` or `8GiB`. None if the string needs no conversion.
+fn convert_scalar(row: &Row, string: &str) -> Option<String> {
+    let string = string.trim();
     match row.value_type {
-        Type::Bool => yaml::boolean(text).map(|value| value.to_string()),
-        Type::Duration => Some(SignedDuration(yaml::integer(text)?.try_into().ok()?).to_string()),
+        Type::Bool => yaml::boolean(string).map(|value| value.to_string()),
+        Type::Duration => Some(SignedDuration(yaml::integer(string)?.try_into().ok()?).to_string()),
         Type::Int | Type::Uint | Type::Uint32 | Type::Size => {
-            yaml::integer(text).or_else(|| with_unit(row, text)).map(|number| number.to_string())
+            yaml::integer(string).or_else(|| with_unit(row, string)).map(|number| number.to_string())
         }
         _ => None,
     }
 }
 
 /// Converts a size or a duration to a whole number of the key's unit.
-fn with_unit(row: &Row, text: &str) -> Option<i128> {
+fn with_unit(row: &Row, string: &str) -> Option<i128> {
     if row.name.ends_with("-bytes") {
-        return value::parse_size(text).map(i128::from);
+        return value::parse_size(string).map(i128::from);
     }
+
     let (_, unit) = TIME_UNITS.iter().find(|(name, _)| *name == row.name)?;
-    let (nanos, unit) = (parse_duration(text).ok()?.non_negative()?.as_nanos(), unit.as_nanos());
+    let (nanos, unit) = (parse_duration(string).ok()?.non_negative()?.as_nanos(), unit.as_nanos());
     i128::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit))
 }
 
@@ -230,7 +240,7 @@ fn with_unit(row: &Row, text: &str) -> Option<i128> {
 fn items_of(items: &[Node]) -> Option<Vec<String>> {
     let item = |node: &Node| match &node.value {
         Value::Null => Some(String::new()),
-        Value::Text(text) => Some(text.clone()),
+        Value::Scalar(string) => Some(string.clone()),
         Value::List(_) | Value::Section(_) => None,
     };
     items.iter().map(item).collect()
@@ -241,7 +251,7 @@ fn is_list(row: &Row) -> bool {
     matches!(row.value_type, Type::List | Type::UrlList | Type::FeatureGates) || row.name == "initial-cluster"
 }
 
-/// For an error: the values that the key allows. None if it takes a string.
+/// Describes the values that the key allows, for an error message. None if it takes a string.
 fn allowed(row: &Row) -> Option<&'static str> {
     Some(match row.value_type {
         Type::Bool => "true or false",

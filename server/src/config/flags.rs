@@ -15,7 +15,7 @@ use super::value;
 /// The flag whose value is never shown, neither in logs nor in errors.
 pub(super) const SECRET_FLAG: &str = "discovery-password";
 
-/// A remark about the configuration, to be logged as soon as the logger is set up.
+/// A note about the configuration, to be logged as soon as the logger is set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
     /// A variable has set a flag.
@@ -59,21 +59,21 @@ impl Flags {
         self.values.contains_key(name)
     }
 
-    /// The text of a flag's value: the given one, or its default.
-    pub(super) fn text(&self, name: &str) -> &str {
+    /// A flag's value, or its default if it is not set.
+    pub(super) fn string(&self, name: &str) -> &str {
         let value = self.values.get(name).and_then(|value| value.to_str());
         value.or_else(|| flag(name).map(|row| row.default)).unwrap_or("")
     }
 
-    /// The items of a flag that is a list.
+    /// The items of a list as they were given, including empty ones.
     pub(super) fn items(&self, name: &str) -> Vec<&str> {
         match self.lists.get(name) {
             Some(items) => items.iter().map(String::as_str).collect(),
-            None => self.text(name).split(',').collect(),
+            None => self.string(name).split(',').collect(),
         }
     }
 
-    /// The raw value of a flag that is a path.
+    /// A path, which need not be UTF-8. None if it is empty or not set.
     pub(super) fn path(&self, name: &str) -> Option<&OsStr> {
         self.values.get(name).map(OsString::as_os_str).filter(|value| !value.is_empty())
     }
@@ -85,22 +85,22 @@ impl Flags {
     }
 
     pub(super) fn bool(&self, name: &str) -> bool {
-        parse_bool(self.text(name)) == Ok(true)
+        parse_bool(self.string(name)) == Ok(true)
     }
 
     pub(super) fn int(&self, name: &str) -> i64 {
-        parse_int(self.text(name), 0).unwrap_or_default()
+        parse_int(self.string(name), 0).unwrap_or_default()
     }
 
     /// An unsigned number. The error says that it does not fit into `T`.
     pub(super) fn uint<T: TryFrom<u64>>(&self, name: &str) -> Result<T, String> {
-        let value = self.text(name);
+        let value = self.string(name);
         let number = parse_uint(value, 0).ok().and_then(|number| T::try_from(number).ok());
         number.ok_or_else(|| format!("--{name}={value} is out of range"))
     }
 
     pub(super) fn signed_duration(&self, name: &str) -> SignedDuration {
-        parse_duration(self.text(name)).unwrap_or_default()
+        parse_duration(self.string(name)).unwrap_or_default()
     }
 
     /// A duration for which etcd treats a negative value like zero.
@@ -119,6 +119,7 @@ impl Flags {
         self.lists.remove(name);
     }
 
+    /// Stores a checked value, and adds a note if the flag has no effect.
     pub(super) fn set(&mut self, row: &'static Row, value: OsString) {
         match row.support {
             Support::Ignored => self.notes.push(Note::Ignored { name: row.name }),
@@ -127,6 +128,7 @@ impl Flags {
             }
             _ => {}
         }
+
         let value = match self.values.remove(row.name) {
             // Repeated uses of this flag add up, as in etcd.
             Some(mut all) if row.name == "feature-gates" => {

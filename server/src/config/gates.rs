@@ -34,7 +34,7 @@ impl Flags {
     /// The last setting for a name, if there is one.
     pub(super) fn gate_setting(&self, name: &str) -> Option<bool> {
         let mut settings =
-            self.text("feature-gates").rsplit(',').filter_map(|setting| setting.split_once('='));
+            self.string("feature-gates").rsplit(',').filter_map(|setting| setting.split_once('='));
         settings.find(|(gate, _)| gate.trim() == name).and_then(|(_, value)| parse_bool(value.trim()).ok())
     }
 

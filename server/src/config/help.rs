@@ -49,6 +49,7 @@ fn describe(text: &mut String, row: &Row) {
         false => heading.replace(" '", "\n      '").replace(" [", "\n      ["),
     };
     let _ = writeln!(text, "{:indent$}{heading}", "");
+
     let mut purpose = row.purpose.to_owned();
     if !row.no_effect.is_empty() {
         let _ = write!(purpose, " Has no effect here: {}.", row.no_effect);

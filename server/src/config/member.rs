@@ -26,13 +26,13 @@ const DOWNGRADE_CHECK_CONTINUOUS: Duration = Duration::from_millis(1);
 /// Parses the member's flags. The caller adds the URLs, the cluster token and raft's timing, which it validates in
 /// etcd's order among the server's flags.
 pub(super) fn read(flags: &Flags) -> Result<Config, String> {
-    let name = flags.text("name").to_owned();
+    let name = flags.string("name").to_owned();
     let data_dir = flags.path("data-dir").map_or_else(|| format!("{name}.etcd").into(), PathBuf::from);
     let compaction_pause = flags.duration("compaction-sleep-interval");
     Ok(Config {
         name,
         wal_dir: flags.path("wal-dir").map(PathBuf::from),
-        existing: flags.text("initial-cluster-state") == "existing",
+        existing: flags.string("initial-cluster-state") == "existing",
         force_new_cluster: flags.bool("force-new-cluster"),
         pre_vote: flags.bool("pre-vote"),
         fast_first_election: flags.bool("initial-election-tick-advance"),
@@ -63,7 +63,7 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
     })
 }
 
-/// Like [`uint`], but 0 selects the default.
+/// Like [`Flags::uint`], but 0 selects the default.
 fn uint_or(flags: &Flags, name: &str, default: u64) -> Result<u64, String> {
     flags.uint(name).map(|n| if n == 0 { default } else { n })
 }
@@ -80,7 +80,7 @@ fn lease_checkpoint_persist(flags: &Flags) -> Result<bool, String> {
 }
 
 fn wal_io(flags: &Flags) -> IoChoice {
-    match flags.text("trilith-wal-io") {
+    match flags.string("trilith-wal-io") {
         "uring" => IoChoice::Uring,
         "sync" => IoChoice::Sync,
         _ => IoChoice::Auto,
@@ -100,19 +100,21 @@ fn max_request_bytes(flags: &Flags) -> Result<usize, String> {
 /// a duration means its number of nanoseconds, as in etcd.
 fn retention(flags: &Flags) -> Result<Retention, String> {
     const SECONDS_PER_HOUR: u64 = 3600;
-    let (mode, text) = (flags.text("auto-compaction-mode"), flags.text("auto-compaction-retention"));
+    let (mode, value) = (flags.string("auto-compaction-mode"), flags.string("auto-compaction-retention"));
     match mode {
         "periodic" | "revision" => {}
         "" => return Err("undefined auto-compaction-mode".to_owned()),
         _ => return Err(format!("unknown auto-compaction-mode {mode:?}: it must be periodic or revision")),
     }
-    let invalid = || format!("error parsing CompactionRetention: time: invalid duration {text:?}");
-    let number = text.parse::<u64>().ok();
+
+    let invalid = || format!("error parsing CompactionRetention: time: invalid duration {value:?}");
+    let number = value.parse::<u64>().ok();
     let period = match number {
         Some(hours) => hours.checked_mul(SECONDS_PER_HOUR).map(Duration::from_secs),
-        // etcd accepts a negative period. No history is that recent, so it can only be a mistake.
-        None => parse_duration(text).ok().and_then(SignedDuration::non_negative),
+        // Unlike etcd, refuses a negative period: compaction cannot be undone, so a typo must not start one.
+        None => parse_duration(value).ok().and_then(SignedDuration::non_negative),
     };
+
     let retention = match (mode, number) {
         ("revision", Some(kept)) => i64::try_from(kept).ok().map(Retention::Revisions),
         ("revision", None) => period.and_then(|p| i64::try_from(p.as_nanos()).ok()).map(Retention::Revisions),

@@ -2,6 +2,9 @@
 //!
 //! `proto/reference/flags.tsv` lists etcd's flags with their types and defaults. Parsing, help and tests all use that
 //! table. This module writes nothing, and does not open the certificates, keys and directories that flags name.
+//!
+//! Reading has three steps. `parse` or `file` collects the values in `Flags`, `older` translates the flags of earlier
+//! releases, and the other modules each turn their flags into a part of [`Config`].
 
 mod advertise;
 pub mod backup;
@@ -47,6 +50,9 @@ pub use advertise::DefaultHost;
 pub use effective::Setting;
 pub use flags::Note;
 
+#[doc(hidden)]
+pub use self::EarlyExit as Refusal;
+
 /// The commit that this program was built from.
 pub const GIT_SHA: &str = match option_env!("TRILITH_GIT_SHA") {
     Some(sha) => sha,
@@ -62,7 +68,7 @@ const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// Why the process ends without starting a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum EarlyExit {
     /// Print to standard output and exit with 0.
     Print(String),
     /// The command line cannot be parsed: print to standard error and exit with 2.
@@ -71,17 +77,9 @@ pub enum Refusal {
     Config(String),
 }
 
-impl Refusal {
-    fn config(message: String) -> Refusal {
-        Refusal::Config(message)
-    }
-
-    fn usage(message: String) -> Refusal {
-        Refusal::Usage(format!("{message}\nRun 'etcd --help' for the flags.\n"))
-    }
-
-    fn help() -> Refusal {
-        Refusal::Print(help::text())
+impl EarlyExit {
+    fn usage(message: String) -> EarlyExit {
+        EarlyExit::Usage(format!("{message}\nRun 'etcd --help' for the flags.\n"))
     }
 }
 
@@ -91,7 +89,7 @@ pub struct Config {
     /// The member's settings. `run` adds what is known only at startup: the discovered cluster, the ids of a joining
     /// member, the token keys, the seed and the start time.
     pub member: MemberConfig,
-    /// Sizes the member when the memory limit changes.
+    /// Computes the member's memory sizes again when the memory limit changes.
     pub budget: budget::Budget,
     /// URLs to listen on for clients.
     pub listen_client_urls: Vec<Url>,
@@ -121,7 +119,8 @@ pub struct Config {
     pub bcrypt_cost: u32,
     /// HTTP/2 streams per connection; `u32::MAX` for no limit.
     pub max_concurrent_streams: u32,
-    /// Interval of the server's keepalive pings, time for the answer, and shortest interval between a client's pings.
+    /// Interval of the server's keepalive pings, timeout of their responses, and shortest interval between a client's
+    /// pings.
     pub grpc_keepalive: (Duration, Duration, Duration),
     /// Interval between progress notifications to watchers.
     pub watch_progress_interval: Duration,
@@ -145,7 +144,7 @@ pub struct Config {
     pub effective: Vec<(&'static str, Setting)>,
     /// Why the flags do not allow a start without data. [`Config::verify_bootstrap`] returns it.
     first_start_error: Option<String>,
-    /// Remarks about the configuration, to be logged as soon as the logger is set up.
+    /// Notes about the configuration, to be logged as soon as the logger is set up.
     pub notes: Vec<Note>,
 }
 
@@ -158,14 +157,15 @@ impl Config {
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (OsString, OsString)>,
         default_host: DefaultHost,
-    ) -> Result<Config, Refusal> {
+    ) -> Result<Config, EarlyExit> {
         let flags = parse::read(args, env)?;
         if flags.bool("version") {
-            return Err(Refusal::Print(version()));
+            return Err(EarlyExit::Print(version()));
         }
+
         let from_file = flags.is_set("config-file").then(|| flags.clone());
         Config::from_flags(flags, default_host).map_err(|error| {
-            Refusal::Config(match from_file {
+            EarlyExit::Config(match from_file {
                 Some(flags) => {
                     file::locate(&flags, &error, |flags| Config::from_flags(flags, default_host).is_ok())
                 }
@@ -178,22 +178,25 @@ impl Config {
         older::translate(&mut flags);
         flags.note_gates();
 
-        let name = flags.text("name").to_owned();
+        let name = flags.string("name").to_owned();
         let listen_peer_urls = listen_urls(&flags, "listen-peer-urls")?;
         let listen_client_urls = listen_urls(&flags, "listen-client-urls")?;
         let web = web::Web::read(&flags)?;
         check_http_urls(&listen_client_urls, &web.client_urls)?;
         let for_clients = listen_client_urls.iter().chain(&web.client_urls);
         let tls = tls::Tls::read(&mut flags, for_clients, &web.metrics_urls, &listen_peer_urls)?;
+
         let listeners = [&listen_peer_urls[..], &listen_client_urls];
         let [advertise_peer_urls, advertise_client_urls] =
             advertise::read(&mut flags, &name, listeners, default_host)?;
+
         let (heartbeat, election) = raft_timing(&flags)?;
         if flags.is_set("listen-client-urls") && !flags.is_set("advertise-client-urls") {
             return Err(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()
             );
         }
+
         let (discovery, initial_cluster) = discovery::read(&flags, &name, &advertise_peer_urls)?;
         let mut member = MemberConfig {
             client_urls: advertise_client_urls.iter().map(Url::to_string).collect(),
@@ -203,6 +206,7 @@ impl Config {
             ..member::read(&flags)?
         };
         let budget = budget::apply(&mut flags, &mut member)?;
+
         let defrag_threshold_mib: u64 = flags.uint("bootstrap-defrag-threshold-megabytes")?;
         let config = Config {
             member,
@@ -216,7 +220,7 @@ impl Config {
             checks: checks(&flags)?,
             gates: flags.gates(),
             initial_corrupt_check: flags.gate("InitialCorruptCheck"),
-            auth_token: flags.text("auth-token").to_owned(),
+            auth_token: flags.string("auth-token").to_owned(),
             auth_token_ttl: Duration::from_secs(flags.uint("auth-token-ttl")?),
             bcrypt_cost: flags.uint("bcrypt-cost")?,
             max_concurrent_streams: flags.uint("max-concurrent-streams")?,
@@ -229,7 +233,7 @@ impl Config {
             io_threads: io_threads(&flags)?,
             system: system::System::read(&mut flags),
             tls,
-            pprof: flags.bool("enable-pprof") || flags.text("log-level") == "debug",
+            pprof: flags.bool("enable-pprof") || flags.string("log-level") == "debug",
             tracing: tracing::read(&flags)?,
             backup: backup::read(&flags)?,
             web,
@@ -238,6 +242,7 @@ impl Config {
             first_start_error: older::first_start_error(&flags),
             notes: std::mem::take(&mut flags.notes),
         };
+
         Ok(Config { effective: effective::settings(&flags, &config), ..config })
     }
 
@@ -247,6 +252,7 @@ impl Config {
         if let Some(error) = &self.first_start_error {
             return Err(error.clone());
         }
+
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.member.name);
         let Some((_, own)) = own else {
             return Err(format!(
@@ -254,20 +260,22 @@ impl Config {
                 self.member.name
             ));
         };
+
         // SRV records were compared by address already, since they may use other names for the same hosts.
         if !self.member.existing && !matches!(self.discovery, Discovery::Srv(_)) {
             self.verify_advertised(own)?;
         }
+
         let mut seen = HashSet::new();
         let mut all = self.initial_cluster.iter().flat_map(|(_, urls)| urls);
         if !all.all(|url| seen.insert(url)) {
-            return Err(format!("initial cluster {} has duplicate url", self.initial_cluster_text()));
+            return Err(format!("initial cluster {} has duplicate url", self.format_initial_cluster()));
         }
         Ok(())
     }
 
     /// The initial cluster in the form of --initial-cluster, sorted.
-    fn initial_cluster_text(&self) -> String {
+    fn format_initial_cluster(&self) -> String {
         let members = self.initial_cluster.iter();
         let mut parts: Vec<String> =
             members.flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}"))).collect();
@@ -279,6 +287,7 @@ impl Config {
         let missing = |from: &[Url], other: &[Url]| -> Vec<String> {
             from.iter().filter(|url| !other.contains(url)).map(Url::to_string).collect()
         };
+
         let not_advertised = missing(own, &self.advertise_peer_urls);
         if !not_advertised.is_empty() {
             let listed: Vec<_> =
@@ -291,6 +300,7 @@ impl Config {
                 url::join(own),
             ));
         }
+
         let not_listed = missing(&self.advertise_peer_urls, own);
         if !not_listed.is_empty() {
             let own: Vec<_> =
@@ -356,7 +366,7 @@ fn checks(flags: &Flags) -> Result<Checks, String> {
     let name = "compact-hash-check-time";
     let compactions = flags.duration(name);
     if compactions.is_zero() {
-        return Err(format!("--{name} must be >0 (set to {})", flags.text(name)));
+        return Err(format!("--{name} must be >0 (set to {})", flags.string(name)));
     }
     let compactions = if flags.gate("CompactHashCheck") { compactions } else { Duration::ZERO };
 
@@ -364,6 +374,7 @@ fn checks(flags: &Flags) -> Result<Checks, String> {
     Ok(Checks { periodic: flags.non_negative_duration("corrupt-check-time")?, compactions })
 }
 
+/// Resolves --trilith-io-threads, where 0 selects half the cores, from 1 to 4.
 fn io_threads(flags: &Flags) -> Result<usize, String> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     Ok(match flags.uint("trilith-io-threads")? {
@@ -382,7 +393,7 @@ fn warning_unary_request_duration(flags: &Flags) -> Duration {
 }
 
 /// The value of a duration flag, or the default if it is zero or negative.
-fn or_default(flags: &Flags, name: &str, default: Duration) -> Duration {
+fn duration_or(flags: &Flags, name: &str, default: Duration) -> Duration {
     match flags.duration(name) {
         Duration::ZERO => default,
         value => value,
@@ -391,15 +402,17 @@ fn or_default(flags: &Flags, name: &str, default: Duration) -> Duration {
 
 fn keepalive(flags: &Flags) -> (Duration, Duration, Duration) {
     (
-        or_default(flags, "grpc-keepalive-interval", Duration::from_secs(7200)),
-        or_default(flags, "grpc-keepalive-timeout", Duration::from_secs(20)),
-        or_default(flags, "grpc-keepalive-min-time", Duration::from_secs(300)),
+        duration_or(flags, "grpc-keepalive-interval", Duration::from_secs(7200)),
+        duration_or(flags, "grpc-keepalive-timeout", Duration::from_secs(20)),
+        duration_or(flags, "grpc-keepalive-min-time", Duration::from_secs(300)),
     )
 }
 
+/// The heartbeat interval and the election timeout, with the checks and error messages of etcd.
 fn raft_timing(flags: &Flags) -> Result<(Duration, Duration), String> {
     let heartbeat: u64 = flags.uint("heartbeat-interval")?;
     let election: u64 = flags.uint("election-timeout")?;
+
     if heartbeat == 0 {
         return Err(format!("--heartbeat-interval must be >0 (set to {heartbeat}ms)"));
     }
@@ -416,12 +429,13 @@ fn raft_timing(flags: &Flags) -> Result<(Duration, Duration), String> {
             "--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_MS_MAX}ms"
         ));
     }
+
     Ok((Duration::from_millis(heartbeat), Duration::from_millis(election)))
 }
 
 /// Parses a flag with URLs to listen on, whose hosts must be IP addresses or localhost.
 fn listen_urls(flags: &Flags, name: &str) -> Result<Vec<Url>, String> {
-    let urls = url::parse_list(flags.text(name)).map_err(|error| format!("--{name}: {error}"))?;
+    let urls = url::parse_list(flags.string(name)).map_err(|error| format!("--{name}: {error}"))?;
     let tcp = urls.iter().filter(|url| url.host_port().is_some());
     tcp.map(Url::bind_address).try_for_each(|address| address.map(drop))?;
     Ok(urls)
@@ -439,9 +453,9 @@ fn check_http_urls(client_urls: &[Url], http_urls: &[Url]) -> Result<(), String>
 }
 
 /// Parses `name=url,name=url`, where a member with several URLs has its name once for each.
-pub(crate) fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+pub(crate) fn parse_cluster(cluster: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+    for part in cluster.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
         if url.is_empty() {
             return Err(format!("empty URL given for {name:?}"));
@@ -452,6 +466,7 @@ pub(crate) fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, Strin
             None => members.push((name.to_owned(), vec![url])),
         }
     }
+
     for (_, urls) in &mut members {
         urls.sort_by_key(Url::to_string);
     }
@@ -459,11 +474,12 @@ pub(crate) fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, Strin
 }
 
 fn logging_options(flags: &Flags) -> Result<logging::Options, String> {
-    if flags.text("logger") != "zap" {
-        return Err(format!("unknown logger option {:?}", flags.text("logger")));
+    if flags.string("logger") != "zap" {
+        return Err(format!("unknown logger option {:?}", flags.string("logger")));
     }
-    let level = flags.text("log-level");
-    let format = flags.text("log-format");
+
+    let level = flags.string("log-level");
+    let format = flags.string("log-format");
     let outputs = logging::read_outputs(flags.items("log-outputs"))?;
     Ok(logging::Options {
         level: logging::parse_level(level).ok_or_else(|| format!("unrecognized level: {level:?}"))?,
@@ -473,7 +489,7 @@ fn logging_options(flags: &Flags) -> Result<logging::Options, String> {
             _ => return Err(format!("unknown log format: {format}, supported values json, console")),
         },
         rotation: match flags.bool("enable-log-rotation") {
-            true => Some(logging::Rotation::read(flags.text("log-rotation-config-json"), &outputs)?),
+            true => Some(logging::Rotation::read(flags.string("log-rotation-config-json"), &outputs)?),
             false => None,
         },
         outputs,

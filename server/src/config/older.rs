@@ -1,6 +1,6 @@
 //! Translates the flags of etcd 3.4 to 3.6 into their successors, and warns about each deprecated flag.
 //!
-//! `proto/reference/flags.tsv` names the successors. The tables below list what has none that Trilith could set.
+//! `proto/reference/flags.tsv` names the successors. The tables below list the flags and values without a successor.
 
 use trilith_gocompat::parse_bool;
 
@@ -12,7 +12,7 @@ const NO_V2_PROXY: &str = "Trilith has no v2 proxy; 'etcd grpc-proxy' serves cli
 const NO_V2_DISCOVERY: &str =
     "Trilith has no v2 discovery; use --discovery-endpoints and --discovery-token, or --initial-cluster";
 
-/// Flags that cannot be honoured, by the beginning of their names, with the reason.
+/// Flags that Trilith cannot honour: the prefix of their names, and the reason.
 const NOT_HONOURED: [(&str, &str); 6] = [
     ("discovery", NO_V2_DISCOVERY),
     ("enable-v2", NO_V2_API),
@@ -53,18 +53,18 @@ pub(super) fn translate(flags: &mut Flags) {
     }
 
     for [name, value, reason] in RETIRED_VALUES {
-        if flags.text(name) == value {
+        if flags.string(name) == value {
             flags.unset(name);
             warnings.push(format!("--{name}={value} is deprecated. It has no effect: {reason}."));
         }
     }
 
     let deprecated = DEPRECATED.iter().filter(|[name, _]| flags.is_set(name));
-    warnings.extend(deprecated.map(|[name, text]| format!("--{name} {text}")));
+    warnings.extend(deprecated.map(|[name, warning]| format!("--{name} {warning}")));
     flags.notes.extend(warnings.into_iter().map(Note::Warning));
 }
 
-/// Sets the successor of an older flag, unless it is set already. Returns the sentence that says what happens.
+/// Sets the successor of an older flag, unless it is set already. Returns the last sentence of the warning.
 fn apply(flags: &mut Flags, row: &Row) -> String {
     if let Some((_, reason)) = NOT_HONOURED.iter().find(|(prefix, _)| row.name.starts_with(prefix)) {
         return format!("It has no effect: {reason}.");
@@ -73,18 +73,18 @@ fn apply(flags: &mut Flags, row: &Row) -> String {
     // A successor is `--flag`, `--flag=value` or `--feature-gates=Gate=true`.
     let mut parts = row.successor().unwrap_or_default().trim_start_matches('-').split('=');
     let Some(successor) = parts.next().and_then(flag) else { return "It has no effect.".to_owned() };
-    let (name, text) = (successor.name, flags.text(row.name).to_owned());
-    let is_true = parse_bool(&text) == Ok(true);
+    let (name, given) = (successor.name, flags.string(row.name).to_owned());
+    let is_true = parse_bool(&given) == Ok(true);
     let (is_set, value, shown) = match parts.next() {
         Some(gate) if name == "feature-gates" => {
             let setting = format!("{gate}={is_true}");
             (flags.gate_setting(gate).is_some(), Some(setting.clone()), format!("--{name}={setting}"))
         }
         Some(fixed) => (flags.is_set(name), is_true.then(|| fixed.to_owned()), format!("--{name}={fixed}")),
-        None => (flags.is_set(name), Some(text), format!("--{name}")),
+        None => (flags.is_set(name), Some(given), format!("--{name}")),
     };
 
-    // Files that serve several releases have both names.
+    // A configuration that is shared between releases may have both names. The successor then wins.
     if is_set {
         return format!("It has no effect, because its successor is set in --{name}.");
     }
@@ -94,14 +94,14 @@ fn apply(flags: &mut Flags, row: &Row) -> String {
     format!("Use '{shown}' instead.")
 }
 
-/// The error for a member without data, if it would become the only member of a new cluster against the flags' intent.
+/// Refuses a first start with `--proxy` or `--discovery`. Ignoring them would create a new cluster of one member.
 /// A member that has data ignores these flags in every release of etcd.
 pub(super) fn first_start_error(flags: &Flags) -> Option<String> {
     let successors = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
-    let has_successor = successors.iter().any(|name| flags.is_set(name) && !flags.text(name).is_empty());
-    if flags.text("proxy") != "off" {
-        Some(format!("cannot start with --proxy={}: {NO_V2_PROXY}", flags.text("proxy")))
-    } else if !flags.text("discovery").is_empty() && !has_successor {
+    let has_successor = successors.iter().any(|name| flags.is_set(name) && !flags.string(name).is_empty());
+    if flags.string("proxy") != "off" {
+        Some(format!("cannot start with --proxy={}: {NO_V2_PROXY}", flags.string("proxy")))
+    } else if !flags.string("discovery").is_empty() && !has_successor {
         Some(format!("cannot find the initial cluster with --discovery: {NO_V2_DISCOVERY}"))
     } else {
         None

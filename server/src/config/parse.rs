@@ -9,9 +9,9 @@ use trilith_gocompat::quote;
 use super::flags::{Flags, Note, SECRET_FLAG};
 use super::table::{Kind, ROWS, Row, Support, Type, flag};
 use super::value::{V2_STORE_KEPT, check};
-use super::{Refusal, file, suggest};
+use super::{EarlyExit, file, help, suggest};
 
-/// Flags that are not ignored if there is a configuration file, because it has no keys for them.
+/// Flags that apply even with a configuration file, because the file has no keys for them.
 const FLAGS_WITHOUT_FILE_KEY: [&str; 2] = ["raft-read-timeout", "raft-write-timeout"];
 
 /// Parses the arguments (without the program's name), and then the variables. If either names a configuration file,
@@ -19,18 +19,20 @@ const FLAGS_WITHOUT_FILE_KEY: [&str; 2] = ["raft-read-timeout", "raft-write-time
 pub(super) fn read(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Flags, Refusal> {
+) -> Result<Flags, EarlyExit> {
     let mut flags = Flags::default();
     read_args(&mut flags, args)?;
     if flags.bool("version") {
         return Ok(flags);
     }
+
     let env: Vec<_> = env.into_iter().collect();
     let variable = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| &**path);
     let Some(path) = flags.path("config-file").or(variable.filter(|path| !path.is_empty())) else {
         read_env(&mut flags, env)?;
         return Ok(flags);
     };
+
     let mut from_file = file::read(path)?;
     for (name, value) in flags.values {
         match flag(name) {
@@ -42,7 +44,7 @@ pub(super) fn read(
     Ok(from_file)
 }
 
-fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Result<(), Refusal> {
+fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Result<(), EarlyExit> {
     let mut args = args.into_iter();
     let lookup = |name: &str| {
         let row = flag(name).filter(|row| row.support != Support::Removed)?;
@@ -57,7 +59,7 @@ fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Res
         };
         check(row, &value).and_then(|()| refuse_v2_store(row, &value)).map_err(|error| {
             let what = if row.value_type == Type::Bool { "boolean value" } else { "value" };
-            Refusal::usage(format!(
+            EarlyExit::usage(format!(
                 "invalid {what} {} for flag -{}: {error}",
                 quote(value.as_bytes()),
                 row.name
@@ -67,11 +69,11 @@ fn read_args(flags: &mut Flags, args: impl IntoIterator<Item = OsString>) -> Res
     }
 }
 
-fn syntax_error(error: go_flag::Error) -> Refusal {
+fn syntax_error(error: go_flag::Error) -> EarlyExit {
     match &error {
-        go_flag::Error::Help => Refusal::help(),
-        go_flag::Error::Undefined(name) => Refusal::usage(format!("{error}{}", suggest::for_flag(name))),
-        _ => Refusal::usage(error.to_string()),
+        go_flag::Error::Help => EarlyExit::Print(help::text()),
+        go_flag::Error::Undefined(name) => EarlyExit::usage(format!("{error}{}", suggest::for_flag(name))),
+        _ => EarlyExit::usage(error.to_string()),
     }
 }
 
@@ -83,12 +85,13 @@ fn refuse_v2_store(row: &Row, value: &OsStr) -> Result<(), String> {
     }
 }
 
-fn not_a_flag(word: &OsStr) -> Refusal {
+fn not_a_flag(word: &OsStr) -> EarlyExit {
     let word = word.to_string_lossy();
-    Refusal::config(format!("{word:?} is not a valid flag{}", suggest::for_argument(&word)))
+    EarlyExit::Config(format!("{word:?} is not a valid flag{}", suggest::for_argument(&word)))
 }
 
-fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<(), Refusal> {
+/// Sets flags from `ETCD_` variables. As in etcd, it is an error if the command line has set the same flag.
+fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<(), EarlyExit> {
     let from_args: Vec<&'static str> = flags.values.keys().copied().collect();
     for (name, value) in env {
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCD_")) else { continue };
@@ -96,16 +99,17 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
         let known = ["ETCD_VERIFY", "ETCD_UNSUPPORTED_ARCH"].contains(&name);
         let row = ROWS.iter().find(|row| row.kind == Kind::Flag && row.env == name);
         let row = row.filter(|row| row.support != Support::Removed && row.name != "version");
+
         match row {
             Some(row) if from_args.contains(&row.name) => {
-                return Err(Refusal::config(format!(
+                return Err(EarlyExit::Config(format!(
                     "conflicting environment variable {name:?} is shadowed by corresponding command-line flag \
                      (either unset environment variable or disable flag)"
                 )));
             }
             // An empty variable counts as not set, as in etcd.
             Some(_) if value.is_empty() => {}
-            // The warning about an older flag is its only log line. Its value may be a URL with a password.
+            // The value of an older flag is not logged, because it may be a URL with a password.
             Some(row) if row.support == Support::Older => match check(row, &value) {
                 Ok(()) => flags.set(row, value),
                 // etcd 3.7 starts with such a variable, which another program may have set.
@@ -115,13 +119,14 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
             },
             Some(row) => {
                 check(row, &value).map_err(|error| {
-                    Refusal::config(format!(
+                    EarlyExit::Config(format!(
                         "invalid value {:?} for {name}: {error}",
                         value.to_string_lossy()
                     ))
                 })?;
-                let text = if row.name == SECRET_FLAG { "***".into() } else { value.to_string_lossy() };
-                flags.notes.push(Note::UsedVariable { name: name.to_owned(), value: text.into_owned() });
+
+                let shown = if row.name == SECRET_FLAG { "***".into() } else { value.to_string_lossy() };
+                flags.notes.push(Note::UsedVariable { name: name.to_owned(), value: shown.into_owned() });
                 flags.set(row, value);
             }
             None if known => {}

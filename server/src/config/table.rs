@@ -87,7 +87,8 @@ pub(super) enum Support {
     NoEffect,
     /// No effect in etcd either, which warns and accepts any value.
     Ignored,
-    /// etcd 3.7 lacks the flag, but one of 3.4 to 3.6 has it. It sets its successor, if it has one.
+    /// etcd 3.7 lacks the flag, but a release from 3.4 to 3.6 has it. Trilith sets its successor instead, if there is
+    /// one.
     Older,
     /// etcd has removed the flag before 3.4.
     Removed,
@@ -98,23 +99,20 @@ pub(super) enum Support {
 pub(super) struct Row {
     /// Name without dashes.
     pub name: &'static str,
-    /// What the row describes.
     pub kind: Kind,
     /// The variable's name; empty if it has none.
     pub env: &'static str,
-    /// Which values are valid.
     pub value_type: Type,
-    /// The default as text.
+    /// The default, written as on the command line.
     pub default: &'static str,
     /// Path in the configuration file; empty if it has none there.
     pub key: &'static str,
     /// Heading in the help.
     pub group: &'static str,
-    /// What the flag does in Trilith.
     pub support: Support,
     /// `active`, `accepted-and-ignored`, or `removed-in-` with a version of etcd.
     pub status: &'static str,
-    /// Remarks; for a removed flag, they name its successor.
+    /// A free-form note. For a removed flag, it names the successor.
     pub note: &'static str,
     /// Help text; empty for flags that etcd ignores or has removed.
     pub purpose: &'static str,
@@ -128,7 +126,7 @@ impl Row {
         self.status.trim_start_matches("removed-in-")
     }
 
-    /// The flags that replace a removed flag, as text.
+    /// The flags that replace a removed flag, as a phrase for messages.
     pub(super) fn successor(&self) -> Option<&'static str> {
         self.note.split("; ").find_map(|part| part.strip_prefix("use "))
     }
@@ -156,6 +154,7 @@ pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
         purpose: "",
         no_effect: "",
     });
+
     let with_help = |row: Row| {
         let [purpose, no_effect] = help.get(row.name).copied().unwrap_or_default();
         let support = match row.support {
@@ -195,12 +194,14 @@ fn help_lines() -> impl Iterator<Item = (&'static str, [&'static str; 2])> {
     })
 }
 
+/// Parses a line of etcd's table. The caller adds the help.
 fn row(line: &'static str) -> Row {
     let mut columns = line.split('\t');
     let mut column = || columns.next().unwrap_or("");
     let (name, kind, env, type_name, default) = (column(), column(), column(), column(), column());
     let (group, _in_file, key, _in_2017, status) = (column(), column(), column(), column(), column());
     let (_since, note) = (column(), column());
+
     let kind = match kind {
         "flag" => Kind::Flag,
         "feature-gate" => Kind::FeatureGate,

@@ -10,14 +10,14 @@ use super::*;
 
 const HOST: DefaultHost = || Ok(IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7)));
 
-fn read(args: &[&str], env: &[(&str, &str)]) -> Result<Config, Refusal> {
+fn read(args: &[&str], env: &[(&str, &str)]) -> Result<Config, EarlyExit> {
     let env = env.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
     Config::read(args.iter().map(OsString::from), env, HOST)
 }
 
 fn config_error(args: &[&str]) -> String {
     match read(args, &[]) {
-        Err(Refusal::Config(error)) => error,
+        Err(EarlyExit::Config(error)) => error,
         other => panic!("{args:?}: {other:?}"),
     }
 }
@@ -51,7 +51,7 @@ fn every_flag_is_handled_according_to_its_support() {
                 let expected = format!("flag provided but not defined: -{}", row.name);
                 for arg in [&default, &other] {
                     match read(&[arg], &[]) {
-                        Err(Refusal::Usage(error)) => assert!(error.starts_with(&expected), "{error}"),
+                        Err(EarlyExit::Usage(error)) => assert!(error.starts_with(&expected), "{error}"),
                         got => panic!("{arg}: {got:?}"),
                     }
                 }
@@ -98,7 +98,7 @@ fn every_variable_sets_its_flag_and_shadowing_is_fatal() {
         let lacks_default = row.default.is_empty() || row.support == Support::Older;
         let value = if lacks_default { other_value(row) } else { row.default.to_owned() };
         let result = read(&[&format!("--{}={value}", row.name)], &[(row.env, &value)]);
-        let Err(Refusal::Config(error)) = result else { panic!("{}: {result:?}", row.env) };
+        let Err(EarlyExit::Config(error)) = result else { panic!("{}: {result:?}", row.env) };
         let expected = format!("conflicting environment variable {:?} is shadowed", row.env);
         assert!(error.starts_with(&expected), "{error}");
         if row.support == Support::Works && !row.default.is_empty() && row.name != "listen-client-urls" {
@@ -148,7 +148,7 @@ fn every_feature_gate_can_be_toggled() {
         ("LeaseCheckpoint", "missing bool value for LeaseCheckpoint"),
         ("LeaseCheckpoint=on", "invalid value of LeaseCheckpoint=on, err: it must be true or false"),
     ] {
-        let Err(Refusal::Usage(got)) = read(&["--feature-gates", text], &[]) else { panic!("{text}") };
+        let Err(EarlyExit::Usage(got)) = read(&["--feature-gates", text], &[]) else { panic!("{text}") };
         let expected = format!("invalid value {text:?} for flag -feature-gates: {error}");
         assert_eq!(got.lines().next(), Some(&*expected));
     }
@@ -200,7 +200,7 @@ fn limits_of_compactions_are_read_as_etcd_does() {
 
 #[test]
 fn help_describes_every_flag() {
-    let Err(Refusal::Print(help)) = read(&["--help"], &[]) else { panic!() };
+    let Err(EarlyExit::Print(help)) = read(&["--help"], &[]) else { panic!() };
     for row in ROWS.iter().filter(|row| [Kind::Flag, Kind::FeatureGate].contains(&row.kind)) {
         let listed = !matches!(row.support, Support::Removed | Support::Older | Support::Ignored);
         let heading = match row.kind {
@@ -268,12 +268,12 @@ fn go_syntax() {
             "invalid value \"nope\" for flag -listen-peer-urls: URL scheme must be http, https, unix, or unixs: nope",
         ),
     ] {
-        let Err(Refusal::Usage(got)) = read(args, &[]) else { panic!("{args:?}") };
+        let Err(EarlyExit::Usage(got)) = read(args, &[]) else { panic!("{args:?}") };
         assert_eq!(got.lines().next(), Some(error));
     }
     assert_eq!(config_error(&["start"]), "\"start\" is not a valid flag");
     assert_eq!(config_error(&["--", "x"]), "\"x\" is not a valid flag");
-    let Err(Refusal::Print(version)) = read(&["--version"], &[]) else { panic!() };
+    let Err(EarlyExit::Print(version)) = read(&["--version"], &[]) else { panic!() };
     assert!(
         version.starts_with("etcd Version: 3.7.4\nGit SHA: ")
             && version.contains("\nTrilith Version: 0.1.0\n")
@@ -286,8 +286,8 @@ fn paths_need_not_be_utf8_but_other_values_must() {
     let arg = |text: &[u8]| OsString::from_vec(text.to_vec());
     let config = Config::read([arg(b"--data-dir=/tmp/\xff")], [], HOST).unwrap();
     assert_eq!(config.member.data_dir.as_os_str().as_bytes(), b"/tmp/\xff");
-    assert!(matches!(Config::read([arg(b"--name=\xff")], [], HOST), Err(Refusal::Usage(_))));
-    assert!(matches!(Config::read([arg(b"--\xff")], [], HOST), Err(Refusal::Usage(_))));
+    assert!(matches!(Config::read([arg(b"--name=\xff")], [], HOST), Err(EarlyExit::Usage(_))));
+    assert!(matches!(Config::read([arg(b"--\xff")], [], HOST), Err(EarlyExit::Usage(_))));
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn variables() {
     assert_eq!(config.notes, expected);
     assert!(read(&[], &[("ETCD_VERIFY", "all"), ("ETCD_UNSUPPORTED_ARCH", "arm")]).unwrap().notes.is_empty());
     match read(&[], &[("ETCD_MAX_WALS", "x")]) {
-        Err(Refusal::Config(error)) => {
+        Err(EarlyExit::Config(error)) => {
             assert_eq!(error, "invalid value \"x\" for ETCD_MAX_WALS: parse error")
         }
         other => panic!("{other:?}"),

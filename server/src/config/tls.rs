@@ -20,9 +20,9 @@ pub struct Port {
 /// The TLS configuration of both ports.
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
-    /// The port for clients.
+    /// From `--cert-file`, `--auto-tls` and the other flags without a prefix.
     pub client: Port,
-    /// The port for peers.
+    /// From the flags that begin with `--peer-`.
     pub peer: Port,
     /// Accept a peer whose certificate does not contain the address that it connects from.
     pub skip_peer_origin: bool,
@@ -31,6 +31,7 @@ pub struct Tls {
 }
 
 impl Tls {
+    /// Parses the flags, and checks that each listener with TLS has a certificate.
     pub(super) fn read<'u>(
         flags: &mut Flags,
         mut listen_client: impl Iterator<Item = &'u Url>,
@@ -38,8 +39,10 @@ impl Tls {
         listen_peer: &[Url],
     ) -> Result<Tls, String> {
         let suites = flags.list("cipher-suites");
-        let limits = Limits::parse(flags.text("tls-min-version"), flags.text("tls-max-version"), &suites)?;
+        let limits =
+            Limits::parse(flags.string("tls-min-version"), flags.string("tls-max-version"), &suites)?;
         flags.notes.extend(limits.warning().map(Note::Warning));
+
         let path = |name: &str| flags.path(name).map(PathBuf::from).unwrap_or_default();
         let client = Settings {
             cert_file: path("cert-file"),
@@ -56,6 +59,7 @@ impl Tls {
             // The port decides what to do with clients that only speak HTTP/1.1.
             alpn: vec![b"h2".to_vec(), b"http/1.1".to_vec()],
         };
+
         let peer = Settings {
             cert_file: path("peer-cert-file"),
             key_file: path("peer-key-file"),
@@ -70,24 +74,28 @@ impl Tls {
             limits,
             alpn: vec![b"http/1.1".to_vec()],
         };
+
         let tls = Tls {
             client: Port { settings: client, auto: flags.bool("auto-tls") },
             peer: Port { settings: peer, auto: flags.bool("peer-auto-tls") },
             skip_peer_origin: flags.bool("peer-skip-client-san-verification"),
             validity_years: flags.uint("self-signed-cert-validity")?,
         };
+
         let secure = listen_client.find(|url| url.is_tls());
         if let Some(url) = secure.filter(|_| !tls.client.has_certificate()) {
             return Err(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             ));
         }
+
         let secure = listen_metrics.iter().find(|url| url.is_tls());
         if let Some(url) = secure.filter(|_| !tls.client.has_certificate()) {
             return Err(format!(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url {url}"
             ));
         }
+
         let secure = listen_peer.iter().find(|url| url.is_tls());
         if let Some(url) = secure.filter(|_| !tls.peer.has_certificate()) {
             return Err(format!("cannot listen on TLS for {url}: KeyFile and CertFile are not presented"));

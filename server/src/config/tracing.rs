@@ -9,18 +9,20 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
     if !flags.bool("enable-distributed-tracing") {
         return Ok(None);
     }
-    let text = |name| flags.text(name).to_owned();
+
+    let string = |name| flags.string(name).to_owned();
     let rate = flags.int("distributed-tracing-sampling-rate");
-    // etcd's text, including its spelling mistake.
+    // etcd's message, including its spelling mistake.
     let invalid = |what| Err(format!("distributed tracing configurition is not valid: ({what})"));
     if rate < 0 {
         return invalid("tracing sampling rate must be positive".to_owned());
     }
+
     match u32::try_from(rate) {
         Ok(sampling_rate @ ..=RATE_MAX) => Ok(Some(Options {
-            address: text("distributed-tracing-address"),
-            service_name: text("distributed-tracing-service-name"),
-            instance_id: text("distributed-tracing-instance-id"),
+            address: string("distributed-tracing-address"),
+            service_name: string("distributed-tracing-service-name"),
+            instance_id: string("distributed-tracing-instance-id"),
             sampling_rate,
         })),
         _ => invalid(format!("tracing sampling rate must be less than {RATE_MAX}")),
@@ -29,13 +31,13 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Config, Refusal};
+    use super::super::{Config, EarlyExit};
     use super::*;
 
     fn read(args: &[&str]) -> Result<Option<Options>, String> {
         match Config::read(args.iter().map(std::ffi::OsString::from), [], || Err("none".to_owned())) {
             Ok(config) => Ok(config.tracing),
-            Err(Refusal::Config(error)) => Err(error),
+            Err(EarlyExit::Config(error)) => Err(error),
             Err(other) => panic!("{args:?}: {other:?}"),
         }
     }

@@ -15,10 +15,10 @@ pub(super) const V2_STORE_KEPT: &str = "not-yet";
 pub(super) fn check(row: &Row, value: &OsStr) -> Result<(), String> {
     match value.to_str() {
         // The default is always valid, even if it is not a value of the flag's type.
-        Some(text) if text == row.default && row.support != Support::Older => Ok(()),
+        Some(value) if value == row.default && row.support != Support::Older => Ok(()),
         Some("") if row.value_type == Type::UrlList => Ok(()),
         Some(V2_STORE_KEPT) if row.name == "v2-deprecation" => Ok(()),
-        Some(text) => check_type(row.value_type, text),
+        Some(value) => check_type(row.value_type, value),
         None if row.name == "data-dir" || row.name == "wal-dir" => Ok(()),
         None => Err("not valid UTF-8".to_owned()),
     }
@@ -50,8 +50,8 @@ fn check_type(value_type: Type, value: &str) -> Result<(), String> {
 }
 
 /// Validates the value of `--feature-gates`. The errors begin like etcd's.
-fn check_gates(text: &str) -> Result<(), String> {
-    for setting in text.split(',').filter(|setting| !setting.is_empty()) {
+fn check_gates(value: &str) -> Result<(), String> {
+    for setting in value.split(',').filter(|setting| !setting.is_empty()) {
         let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
         let (name, value) = (name.trim(), value.trim());
         if !setting.contains('=') {
@@ -60,6 +60,7 @@ fn check_gates(text: &str) -> Result<(), String> {
         if parse_bool(value).is_err() {
             return Err(format!("invalid value of {name}={value}, err: it must be true or false"));
         }
+
         if !gates().any(|gate| gate.name == name) {
             let suggestion = closest(name, gates().map(|gate| gate.name));
             let hint = suggestion.map(|name| format!("; did you mean {name}?")).unwrap_or_default();

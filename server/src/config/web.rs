@@ -23,17 +23,19 @@ pub struct Web {
 
 impl Web {
     pub(super) fn read(flags: &Flags) -> Result<Web, String> {
-        let urls = |name: &str| match flags.text(name) {
+        let urls = |name: &str| match flags.string(name) {
             "" => Ok(Vec::new()),
             _ => listen_urls(flags, name),
         };
-        let origins = match flags.text("cors") {
+
+        let origins = match flags.string("cors") {
             "" | "*" => Vec::new(),
-            text => url::parse_list(text).map_err(|error| format!("--cors: {error}"))?,
+            value => url::parse_list(value).map_err(|error| format!("--cors: {error}"))?,
         };
         let origins = origins.iter().map(Url::to_string).collect();
+
         Ok(Web {
-            extensive_metrics: flags.text("metrics") == "extensive",
+            extensive_metrics: flags.string("metrics") == "extensive",
             gateway: flags.bool("enable-grpc-gateway"),
             client_urls: urls("listen-client-http-urls")?,
             metrics_urls: urls("listen-metrics-urls")?,

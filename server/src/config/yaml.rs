@@ -21,6 +21,7 @@ const SIZE_MAX: usize = 2 << 20;
 
 const REST_WARNING: &str = "only the first document counts: what begins here has no effect";
 const TAB_ERROR: &str = "YAML does not allow tabs in the indentation: use spaces";
+const MERGE_ERROR: &str = "<< must have the alias of a section as its value, or a list of them";
 
 /// An error or a warning about a line. Line numbers start at 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +43,8 @@ pub(super) struct Node {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     Null,
-    Text(String),
+    /// A string, number or boolean, as it is spelled in the file.
+    Scalar(String),
     List(Vec<Node>),
     Section(Section),
 }
@@ -51,7 +53,7 @@ impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Value::Null => f.write_str("an empty value"),
-            Value::Text(text) => write!(f, "{text:?}"),
+            Value::Scalar(text) => write!(f, "{text:?}"),
             Value::List(_) => f.write_str("a list"),
             Value::Section(_) => f.write_str("a section"),
         }
@@ -87,6 +89,7 @@ fn read_first(text: &str) -> Result<(Node, Vec<Diagnostic>), Diagnostic> {
         size: 0,
         warnings: Vec::new(),
     };
+
     let root = loop {
         match reader.next()? {
             (Event::StreamStart | Event::DocumentStart(_), _) => {}
@@ -94,6 +97,7 @@ fn read_first(text: &str) -> Result<(Node, Vec<Diagnostic>), Diagnostic> {
             (event, line) => break Node { line, value: reader.value(event, line, 0)? },
         }
     };
+
     let rest = reader.next().and_then(|_| reader.next());
     let line = match rest {
         Ok((Event::StreamEnd, _)) => return Ok((root, reader.warnings)),
@@ -133,6 +137,7 @@ impl<'t> Reader<'t> {
             let text = format!("more than {DEPTH_MAX} lists and sections are nested");
             return Err(Diagnostic { line, text });
         }
+
         let before = self.size;
         self.grow(1, line)?;
         let (anchor, value) = match event {
@@ -155,6 +160,7 @@ impl<'t> Reader<'t> {
             Event::MappingStart(anchor, _) => (anchor, Value::Section(self.section(line, depth)?)),
             other => return Err(Diagnostic { line, text: format!("unexpected {other:?}") }),
         };
+
         if anchor > 0 {
             let size = self.size - before;
             self.grow(size, line)?;
@@ -172,6 +178,7 @@ impl<'t> Reader<'t> {
         Err(Diagnostic { line, text: "the aliases up to here repeat too much text".to_owned() })
     }
 
+    /// Copies the value that an alias refers to.
     fn repeat(&mut self, anchor: usize, line: usize) -> Result<Value, Diagnostic> {
         let Some(&(_, size)) = self.anchors.get(&anchor) else {
             return Err(Diagnostic { line, text: "the value of an anchor contains itself".to_owned() });
@@ -191,12 +198,14 @@ impl<'t> Reader<'t> {
                 }
                 (_, line) => return Err(Diagnostic { line, text: "a key must be text".to_owned() }),
             };
+
             let (event, value_line) = self.next()?;
             let value = self.value(event, value_line, depth + 1)?;
             if is_plain && key == "<<" {
                 merge(&mut section, value).map_err(|text| Diagnostic { line, text })?;
                 continue;
             }
+
             let text = format!("{key:?} is set again: only the last value counts");
             // Replacing a merged value needs no warning. Merged values come from lines above the section.
             if section.insert(key, Node { line, value }).is_some_and(|replaced| replaced.line >= begin) {
@@ -225,17 +234,15 @@ fn merge(section: &mut Section, value: Value) -> Result<(), String> {
     Ok(())
 }
 
-const MERGE_ERROR: &str = "<< must have the alias of a section as its value, or a list of them";
-
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
     let may_be_null = match tag {
         None => style == ScalarStyle::Plain,
         Some(tag) if !tag.is_yaml_core_schema() => false,
-        Some(tag) if tag.suffix == "binary" => return binary(text).map(Value::Text),
+        Some(tag) if tag.suffix == "binary" => return binary(text).map(Value::Scalar),
         Some(tag) => tag.suffix != "str",
     };
     let is_null = may_be_null && ["", "~", "null", "Null", "NULL"].contains(&text);
-    Ok(if is_null { Value::Null } else { Value::Text(text.to_owned()) })
+    Ok(if is_null { Value::Null } else { Value::Scalar(text.to_owned()) })
 }
 
 fn binary(text: &str) -> Result<String, String> {
@@ -259,6 +266,7 @@ pub(super) fn integer(text: &str) -> Option<i128> {
     if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
         return None;
     }
+
     let plain = text.replace('_', "");
     let (sign, digits) = match plain.strip_prefix('-') {
         Some(digits) => (-1, digits),
@@ -267,6 +275,8 @@ pub(super) fn integer(text: &str) -> Option<i128> {
     if let Ok(number) = parse_uint(digits, 0) {
         return Some(sign * i128::from(number));
     }
+
+    // Rust prints a float without an exponent, so only a whole number survives the second parse.
     plain.parse::<f64>().ok()?.to_string().parse().ok()
 }
 
@@ -279,7 +289,7 @@ mod tests {
     }
 
     fn text(text: &str) -> Value {
-        Value::Text(text.to_owned())
+        Value::Scalar(text.to_owned())
     }
 
     /// The document's section on one line, and the warnings.

@@ -23,7 +23,7 @@ use trilith_process::logging;
 
 use self::default_host::default_host;
 use self::failure::Failure;
-use crate::config::{Config, Refusal, help};
+use crate::config::{Config, EarlyExit, help};
 
 /// How the process ends.
 #[derive(Debug)]
@@ -73,15 +73,15 @@ fn run(
 
     let config = match Config::read(args, env, default_host) {
         Ok(config) => config,
-        Err(Refusal::Print(text)) => {
+        Err(EarlyExit::Print(text)) => {
             show(&text);
             return Ok(End::Exit(ExitCode::SUCCESS));
         }
-        Err(Refusal::Usage(text)) => {
+        Err(EarlyExit::Usage(text)) => {
             eprint!("{text}");
             return Err(ExitCode::from(2));
         }
-        Err(Refusal::Config(error)) => {
+        Err(EarlyExit::Config(error)) => {
             return Err(config_error(&error));
         }
     };

@@ -60,7 +60,7 @@ fn every_key_sets_its_flag() {
         let domain = if row.name == "discovery-srv-name" { "discovery-srv: example.com\n" } else { "" };
         let flags = parse_file(&format!("{domain}{}", lines(row.key, &yaml)))
             .unwrap_or_else(|error| panic!("{error:?}"));
-        assert_eq!(flags.text(row.name), text, "{}", row.key);
+        assert_eq!(flags.string(row.name), text, "{}", row.key);
         count += 1;
     }
     assert_eq!(count, 115);
@@ -143,7 +143,7 @@ fn values_with_one_meaning_are_accepted_as_typed() {
         ("listen-peer-urls", "\n- http://[::1]:1\n- http://[::1]:2", "http://[::1]:1,http://[::1]:2"),
         ("initial-cluster", "[a=http://a:1, b=http://b:1]", "a=http://a:1,b=http://b:1"),
     ] {
-        assert_eq!(parse_file(&format!("{name}: {yaml}")).unwrap().text(name), text, "{name}: {yaml}");
+        assert_eq!(parse_file(&format!("{name}: {yaml}")).unwrap().string(name), text, "{name}: {yaml}");
     }
 }
 

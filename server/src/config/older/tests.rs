@@ -6,7 +6,7 @@ use trilith_testkit::TempDir;
 
 use super::*;
 use crate::config::table::{Type, gates};
-use crate::config::{Config, Refusal, Setting};
+use crate::config::{Config, EarlyExit, Setting};
 
 const LISTS: &str = include_str!("../../../../proto/reference/older-flags.tsv");
 
@@ -45,7 +45,7 @@ fn listed(kind: &str) -> Vec<&'static str> {
     names.collect()
 }
 
-fn try_read(args: &[&str], env: &[(&str, &str)]) -> Result<Config, Refusal> {
+fn try_read(args: &[&str], env: &[(&str, &str)]) -> Result<Config, EarlyExit> {
     let env = env.iter().map(|(name, value)| (name.into(), value.into()));
     Config::read(args.iter().map(OsString::from), env, || Err("no route".to_owned()))
 }
@@ -187,7 +187,7 @@ fn an_invalid_value_stops_the_start_only_on_the_command_line() {
         ["debug must be true or false, not \"all\"; it has no effect"]
     );
     for arg in ["--debug=all", "--experimental-initial-corrupt-check="] {
-        assert!(matches!(try_read(&[arg], &[]), Err(Refusal::Usage(_))), "{arg}");
+        assert!(matches!(try_read(&[arg], &[]), Err(EarlyExit::Usage(_))), "{arg}");
     }
 }
 
@@ -217,7 +217,7 @@ fn flags_that_etcd_has_deprecated_get_its_warnings() {
         assert!(config.effective.contains(&("v2-deprecation", Setting::Text("write-only".to_owned()))));
     }
 
-    let Err(Refusal::Usage(error)) = try_read(&["--v2-deprecation=not-yet"], &[]) else { panic!() };
+    let Err(EarlyExit::Usage(error)) = try_read(&["--v2-deprecation=not-yet"], &[]) else { panic!() };
     assert!(
         error.starts_with(r#"invalid value "not-yet" for flag -v2-deprecation: invalid value "not-yet""#)
     );

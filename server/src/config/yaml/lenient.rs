@@ -24,7 +24,7 @@ pub(super) fn rewrite(text: &str) -> String {
     text
 }
 
-/// The length of the JSON object at the beginning of a text, if more than white space follows it.
+/// The length of the JSON object at the beginning of a file, if more than white space and comments follow it.
 pub(super) fn json_before_text(text: &str) -> Option<usize> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<serde::de::IgnoredAny>();
     let is_object = text.trim_start().starts_with('{') && values.next()?.is_ok();
@@ -44,11 +44,13 @@ fn first_error(text: &str) -> Option<ScanError> {
     }
 }
 
+/// Rewrites the place of one error. None if etcd's parser refuses that form too, or no rewrite is known.
 fn rewrite_at(text: &str, error: &ScanError) -> Option<String> {
     let lines = text.split_inclusive('\n').take(error.marker().line().saturating_sub(1));
     let line: usize = lines.map(str::len).sum();
     let at = line + text[line..].char_indices().nth(error.marker().col())?.0;
     let (before, rest) = text.split_at(at);
+
     match error.info() {
         "comments must be separated from other tokens by whitespace" if rest.starts_with('#') => {
             Some(format!("{before} {rest}"))
@@ -74,7 +76,7 @@ fn rewrite_at(text: &str, error: &ScanError) -> Option<String> {
     }
 }
 
-/// The length of the quoted string at the beginning of a text, with its quotes.
+/// The length of the quoted string at the beginning of `text`, with its quotes.
 fn quoted_length(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     let quote = *bytes.first().filter(|first| b"'\"".contains(first))?;

@@ -11,6 +11,15 @@ use trilith_member::log_value::{Timestamp, push_displayed, push_json_string, sep
 /// The key that names the component that logged a line. It precedes the caller.
 const LOGGER_KEY: &str = "logger";
 
+/// A formatted log line.
+#[derive(Debug)]
+pub(super) struct Line {
+    pub(super) level: Level,
+    /// The directory of the source file that logged the line.
+    pub(super) package: String,
+    pub(super) text: String,
+}
+
 /// The name of a level in a line.
 fn level_name(level: Level) -> &'static str {
     match level {

@@ -13,7 +13,7 @@ use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix};
 
-use super::queue::Line;
+use super::format::Line;
 
 #[derive(Debug)]
 pub(super) struct Journal {

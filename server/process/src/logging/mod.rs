@@ -9,6 +9,7 @@ mod outputs;
 mod queue;
 mod rotation;
 mod sampler;
+mod sinks;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +18,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use log::{LevelFilter, Log, Metadata, Record};
 use trilith_member::log_value::{Timestamp, zone};
 
-use queue::{Line, Queue};
+use format::Line;
+use queue::Queue;
 use sampler::Sampler;
 
 pub use outputs::{Output, read as read_outputs};
@@ -61,7 +63,7 @@ pub fn parse_level(name: &str) -> Option<LevelFilter> {
 /// Opens the outputs and installs the process's logger. The error names the output that cannot be opened.
 pub fn init(options: &Options) -> Result<(), String> {
     zone::read();
-    let sinks = outputs::open(options, Path::new(outputs::JOURNAL_SOCKET))?;
+    let sinks = sinks::open(options, Path::new(sinks::JOURNAL_SOCKET))?;
 
     let queue = Arc::new(Queue::default());
     let writer_queue = Arc::clone(&queue);

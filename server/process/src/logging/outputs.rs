@@ -1,16 +1,6 @@
 //! The outputs of the log (`--log-outputs`), with etcd's rules for which ones can be combined.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-
-use super::Options;
-use super::journal::Journal;
-use super::queue::Line;
-use super::rotation::RotatingFile;
-
-/// The socket of the systemd journal.
-pub(super) const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
+use std::path::PathBuf;
 
 /// One of `--log-outputs`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,63 +56,6 @@ fn output(name: &str) -> Result<Output, String> {
         },
     };
     Ok(Output::File(path.into()))
-}
-
-/// An open output.
-#[derive(Debug)]
-pub(super) enum Sink {
-    Stderr,
-    Stdout,
-    Journal(Journal),
-    File(File),
-    Rotating(RotatingFile),
-}
-
-impl Sink {
-    pub(super) fn write(&mut self, line: &Line) -> io::Result<()> {
-        let text = line.text.as_bytes();
-        match self {
-            Sink::Stderr => io::stderr().write_all(text),
-            Sink::Stdout => io::stdout().write_all(text),
-            Sink::Journal(journal) => journal.write(line),
-            Sink::File(file) => file.write_all(text),
-            Sink::Rotating(file) => file.write(text),
-        }
-    }
-}
-
-/// Go's message for an error of the operating system.
-fn reason(error: &io::Error) -> String {
-    let text = error.to_string();
-    text.split(" (os error").next().unwrap_or_default().to_lowercase()
-}
-
-/// Opens all outputs. The error names the one that cannot be opened.
-pub(super) fn open(options: &Options, journal: &Path) -> Result<Vec<Sink>, String> {
-    let open = |output: &Output| {
-        Ok(match output {
-            Output::Stderr => Sink::Stderr,
-            Output::Stdout => Sink::Stdout,
-            Output::Journal => Sink::Journal(Journal::open(journal).map_err(|error| {
-                format!(
-                    "cannot log to the systemd journal: connecting to {} failed: {error}",
-                    journal.display()
-                )
-            })?),
-            // As in etcd, the first line creates the file and its directory.
-            Output::File(path) if let Some(rotation) = &options.rotation => {
-                Sink::Rotating(RotatingFile::new(path.clone(), rotation.clone()))
-            }
-            Output::File(path) => {
-                let file = OpenOptions::new().create(true).append(true).open(path);
-                Sink::File(file.map_err(|error| {
-                    let path = path.display().to_string();
-                    format!("open sink {path:?}: open {path}: {}", reason(&error))
-                })?)
-            }
-        })
-    };
-    options.outputs.iter().map(open).collect()
 }
 
 #[cfg(test)]

@@ -7,23 +7,13 @@ use std::io::Write as _;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use log::Level;
-
-use super::outputs::Sink;
+use super::format::Line;
+use super::sinks::Sink;
 
 /// Largest size of the lines in the queue.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Size of a line without its text.
 const LINE_BYTES: usize = size_of::<Line>();
-
-/// A formatted log line.
-#[derive(Debug)]
-pub(super) struct Line {
-    pub(super) level: Level,
-    /// The directory of the source file that logged the line.
-    pub(super) package: String,
-    pub(super) text: String,
-}
 
 #[derive(Debug, Default)]
 struct State {
@@ -114,6 +104,8 @@ impl Queue {
 mod tests {
     use std::os::fd::OwnedFd;
     use std::sync::Arc;
+
+    use log::Level;
 
     use super::*;
 

@@ -54,15 +54,7 @@ pub(super) async fn serve(
     });
     let core_task = tokio::task::spawn_local(running);
     let mut core_ended = std::pin::pin!(end_of(core_task, tokio::task::spawn_local(monitor.run())));
-
-    tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
-    tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
-    let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
-    tokio::task::spawn_local(disk_space::monitor(dirs));
-    if config.defrag_threshold_bytes > 0 {
-        let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
-        tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
-    }
+    spawn_background_tasks(config, &handle, dialer);
 
     // Clients are served only once the member is ready. Until then, only the monitoring ports respond.
     let failure = |error: io::Error| Failure::from(error.to_string());
@@ -104,6 +96,18 @@ pub(super) async fn serve(
     match core_ended.await? {
         Ended::Requested => served.map(|()| Some(signal)).map_err(failure),
         Ended::Removed => Ok(None),
+    }
+}
+
+/// Starts the tasks that nothing waits for. They end with the runtime.
+fn spawn_background_tasks(config: &Config, handle: &Handle, dialer: Connector) {
+    tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
+    tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
+    let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
+    tokio::task::spawn_local(disk_space::monitor(dirs));
+    if config.defrag_threshold_bytes > 0 {
+        let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
+        tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
     }
 }
 

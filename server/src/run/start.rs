@@ -10,9 +10,11 @@ use rustix::process::Signal;
 use tokio::runtime;
 use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
+use trilith_member::core::Handle;
 use trilith_member::repair::has_run_before;
 use trilith_member::url::Url;
 use trilith_net::grpc::tracing::Exporter;
+use trilith_net::tls::Connector;
 use trilith_process::profiles;
 use trilith_process::runtime::{disable_io_uring, lower_thread_priority};
 use trilith_process::signals::{log_shutdown, shutdown_signal};
@@ -133,24 +135,12 @@ async fn open_and_serve(
         }
     }
 
-    let options = peer::Options {
-        member_id: facts.member_id,
-        cluster_id: facts.cluster_id,
-        advertise_urls: to_strings(&config.advertise_peer_urls),
-        election: config.member.election,
-        read_timeout: config.system.peer_read_timeout,
-        write_timeout: config.system.peer_write_timeout,
-        snap_dir: config.member.snap_dir(),
-        disk: Arc::clone(&config.member.disk),
-        dialer: tls.dialer.clone(),
-        metrics: Arc::clone(handle.metrics()),
-    };
     if config.pprof {
         profiles::enable();
     }
     let exporter = config.tracing.take().map(Exporter::start);
 
-    let transport = Transport::start(options, listener, handle.clone());
+    let transport = Transport::start(peer_options(&config, &handle, &tls.dialer), listener, handle.clone());
     transport.add_remotes(remotes.unwrap_or_default());
     let outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)).await;
 
@@ -159,6 +149,22 @@ async fn open_and_serve(
         exporter.stop().await;
     }
     outcome
+}
+
+fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::Options {
+    let facts = handle.facts();
+    peer::Options {
+        member_id: facts.member_id,
+        cluster_id: facts.cluster_id,
+        advertise_urls: to_strings(&config.advertise_peer_urls),
+        election: config.member.election,
+        read_timeout: config.system.peer_read_timeout,
+        write_timeout: config.system.peer_write_timeout,
+        snap_dir: config.member.snap_dir(),
+        disk: Arc::clone(&config.member.disk),
+        dialer: dialer.clone(),
+        metrics: Arc::clone(handle.metrics()),
+    }
 }
 
 pub(super) fn is_first_start(config: &Config) -> bool {

@@ -27,6 +27,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("lib/objects/src/s3/", CLOCK, "renews credentials"),
     ("lib/objects/src/s3/bucket.rs", THREAD, "drives the connections"),
     ("lib/objects/src/s3/transport.rs", SLEEP, "the timeout of a request"),
+    ("server/src/api/grpc/watch.rs", CLOCK, "the interval between progress notifications"),
     ("server/src/auth/jwt.rs", WALL_CLOCK, "expiry of signed tokens"),
     ("server/src/driver/backup.rs", CLOCK, "passes the time to the backup's writer"),
     ("server/src/driver/backup.rs", SLEEP, "the interval between the writer's steps, and the pace of a base"),

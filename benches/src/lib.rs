@@ -1,4 +1,4 @@
-//! Shared code of the harnesses, which test and measure servers from outside: a small gRPC client, servers as child
+//! Shared code of the harnesses, which test and measure servers from outside: servers as child
 //! processes, load generators, and process statistics.
 //!
 //! A harness treats a real etcd and Trilith alike. It knows only the protocol and the process, so this crate uses no
@@ -7,7 +7,6 @@
 
 pub mod agreement;
 pub mod cgroup;
-pub mod client;
 pub mod cluster;
 pub mod cluster_load;
 pub mod host;
@@ -21,6 +20,8 @@ pub mod proxy;
 pub mod stats;
 
 use std::time::{Duration, Instant};
+
+pub use trilith_testkit::grpc as client;
 
 /// How long [`eventually`] waits.
 const TIMEOUT: Duration = Duration::from_secs(60);

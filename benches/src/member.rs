@@ -3,7 +3,6 @@
 //! The same flags start a real etcd and Trilith, so harnesses treat both alike.
 
 use std::cell::Cell;
-use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use trilith_testkit::{Process, free_address, member_flags};
+use trilith_testkit::{Launcher, Process, free_address};
 
 use crate::Result;
 use crate::client::{Client, path};
@@ -117,13 +116,9 @@ impl Launch {
             cluster => cluster.to_owned(),
         };
         let started = Instant::now();
-        let mut words = self.command_prefix.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
-        let mut command = Command::new(words.next().unwrap_or_default());
-        command
-            .args(words)
-            .env_clear()
-            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .args(member_flags(&self.name, &self.data_dir(), self.client, self.peer));
+        let launcher =
+            Launcher::new(&self.binary, &self.data_dir(), self.client).through(&self.command_prefix);
+        let mut command = launcher.in_cluster(&self.name, self.peer);
         if self.peer_advertised != self.peer {
             // The last occurrence of a flag wins.
             command.arg(format!("--initial-advertise-peer-urls={advertised}"));

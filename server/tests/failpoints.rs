@@ -54,7 +54,7 @@ fn start(dir: &Path, flags: &[&str], terms: &str) -> (Member, Failpoints) {
     let address = free_address();
     let http = address.to_string();
     let member = spawn_with(dir, flags, &[("GOFAIL_HTTP", &http), ("GOFAIL_FAILPOINTS", terms)]);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     (member, Failpoints(address))
 }
 
@@ -350,7 +350,7 @@ fn forwarded_lease_calls_hit_failpoints_on_the_leader() {
     let trio = Trio::new("forwarded");
     let members = [0, 1, 2].map(|n| trio.launch(n, ""));
     for (member, _) in &members {
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
     }
     block_on(async {
         let (mut clients, names) =
@@ -389,7 +389,7 @@ fn a_member_recovers_from_a_crash_during_snapshot_installation() {
     ] {
         let trio = Trio::new(name);
         let members = [trio.launch(0, ""), trio.launch(1, "")];
-        members.iter().for_each(|(member, _)| drop(member.wait_for("ready to serve client requests")));
+        members.iter().for_each(|(member, _)| drop(member.wait_until_ready()));
         block_on(async {
             let client = Client::connect(members[0].0.address).await;
             for _ in 0..100 {
@@ -399,7 +399,7 @@ fn a_member_recovers_from_a_crash_during_snapshot_installation() {
         let (code, lines) = trio.launch(2, &format!("{name}={term}")).0.wait();
         assert_eq!(code, Some(2), "{name}: {lines:#?}");
         let (member, _) = trio.launch(2, "");
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
         block_on(async {
             let client = Client::connect(member.address).await;
             assert_eq!(value(&client, "k").await.as_deref(), Some(name));

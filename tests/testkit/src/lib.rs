@@ -1,11 +1,14 @@
 //! Test support shared by all crates: fuzzing, random numbers, free ports, temporary directories, child processes,
-//! real etcd binaries, archives and a mock HTTP proxy.
+//! members of etcd and Trilith, a gRPC client, archives and a mock HTTP proxy.
 //!
 //! Only tests, examples and harnesses may depend on it.
 
 mod archive;
 mod fuzz;
+#[cfg(feature = "grpc")]
+pub mod grpc;
 mod http_proxy;
+mod launch;
 mod ports;
 mod process;
 mod real_etcd;
@@ -15,8 +18,9 @@ mod temp_dir;
 pub use archive::unpack;
 pub use fuzz::{mutate, run};
 pub use http_proxy::MockHttpProxy;
+pub use launch::{Launcher, member_flags};
 pub use ports::free_address;
-pub use process::{IO_THREADS, Process, member_flags};
+pub use process::{IO_THREADS, Process};
 pub use real_etcd::real_etcd;
 pub use rng::{Rng, fresh_seed};
 pub use temp_dir::TempDir;

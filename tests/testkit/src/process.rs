@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
-use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -76,6 +75,11 @@ impl Process {
         }
     }
 
+    /// Waits until a member serves clients. Returns the lines as [`Process::wait_for`] does.
+    pub fn wait_until_ready(&self) -> Vec<String> {
+        self.wait_for("ready to serve client requests")
+    }
+
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).expect("the process has not been waited for");
@@ -96,18 +100,6 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// The flags that give a member its name, data directory and addresses. etcd and Trilith take the same ones.
-pub fn member_flags(name: &str, data_dir: &Path, client: SocketAddr, peer: SocketAddr) -> Vec<String> {
-    vec![
-        format!("--name={name}"),
-        format!("--data-dir={}", data_dir.display()),
-        format!("--listen-client-urls=http://{client}"),
-        format!("--advertise-client-urls=http://{client}"),
-        format!("--listen-peer-urls=http://{peer}"),
-        format!("--initial-advertise-peer-urls=http://{peer}"),
-    ]
 }
 
 #[cfg(test)]

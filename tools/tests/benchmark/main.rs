@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use trilith_testkit::{Process, TempDir, free_address, member_flags, real_etcd};
+use trilith_testkit::{Launcher, Process, TempDir, free_address, real_etcd};
 
 const BENCHMARK: &str = env!("CARGO_BIN_EXE_benchmark");
 const ETCDCTL: &str = env!("CARGO_BIN_EXE_etcdctl");
@@ -28,9 +28,8 @@ impl Server {
         let identity = rcgen::generate_simple_self_signed([tls.ip().to_string()]).unwrap();
         std::fs::write(dir.join("cert.pem"), identity.cert.pem()).unwrap();
         std::fs::write(dir.join("key.pem"), identity.signing_key.serialize_pem()).unwrap();
-        let mut command = Command::new(real_etcd("etcd").unwrap());
-        command.current_dir(&*dir).args(member_flags("default", &dir.join("data"), plain, peer));
-        command.arg(format!("--initial-cluster=default=http://{peer}"));
+        let mut command = Launcher::new(real_etcd("etcd").unwrap(), &dir.join("data"), plain).alone(peer);
+        command.current_dir(&*dir);
         command.arg(format!("--listen-client-urls=http://{plain},https://{tls}"));
         command.args(["--cert-file=cert.pem", "--key-file=key.pem", "--unsafe-no-fsync"]);
         let server = Server { process: Process::spawn(command), dir, plain, tls };

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use trilith_testkit::{Process, free_address, member_flags, real_etcd};
+use trilith_testkit::{Launcher, Process, free_address, real_etcd};
 
 use super::*;
 
@@ -41,9 +41,8 @@ impl Host {
     }
 
     fn spawn_program(&self, program: &Path, dirs: &str) -> Process {
-        let mut command = Command::new(program);
-        command.current_dir(&*self.dir).env_clear();
-        command.args(member_flags(&self.name, "d".as_ref(), self.client, self.peer));
+        let mut command = Launcher::new(program, "d".as_ref(), self.client).in_cluster(&self.name, self.peer);
+        command.current_dir(&*self.dir);
         command.args(["--initial-cluster", &self.cluster]).args(dirs.split_whitespace());
         let _guard = STARTING.lock().unwrap();
         Process::spawn(command)
@@ -116,7 +115,7 @@ impl Host {
 }
 
 fn ready(member: Process) -> Process {
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     member
 }
 

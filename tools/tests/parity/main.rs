@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use proxy::Proxy;
 use real_etcd::{Etcd, THEIRS, binary};
 use rustix::process::{Pid, Signal, kill_process};
-use trilith_testkit::{Process, free_address, member_flags};
+use trilith_testkit::{Launcher, Process, free_address};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
 const SERVER_FLAGS: [&str; 3] = ["--unsafe-no-fsync", "--bcrypt-cost=4", "--strict-reconfig-check=false"];
@@ -119,12 +119,13 @@ impl Comparison {
         let (first, second) = (id(", started"), id(", unstarted"));
         self.case("member list");
         self.case(&format!("member update {second} --peer-urls=http://{peer}"));
-        let mut command = Command::new(binary("etcd"));
-        command.args(member_flags("second", &self.etcd.dir.join("second"), client, peer)).args(SERVER_FLAGS);
+        let launcher = Launcher::new(binary("etcd"), &self.etcd.dir.join("second"), client);
+        let mut command = launcher.in_cluster("second", peer);
+        command.args(SERVER_FLAGS);
         command.arg(format!("--initial-cluster=default=http://{},second=http://{peer}", self.etcd.peer));
         command.arg("--initial-cluster-state=existing");
         let member = Process::spawn(command);
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
         let started = Instant::now();
         while self.case(&format!("member promote {second}")).stderr.contains("in sync with leader") {
             assert!(started.elapsed() < Duration::from_secs(60), "the learner does not catch up");

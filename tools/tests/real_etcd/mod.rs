@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use trilith_testkit::{Process, TempDir, free_address, member_flags, real_etcd};
+use trilith_testkit::{Launcher, Process, TempDir, free_address, real_etcd};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
 
@@ -33,11 +33,11 @@ pub(crate) struct Etcd {
 
 /// Starts etcd. It serves clients over TLS if `flags` has a certificate.
 fn spawn(dir: &Path, client: SocketAddr, peer: SocketAddr, flags: &[&str]) -> Process {
-    let scheme = if flags.iter().any(|flag| flag.starts_with("--cert-file=")) { "https" } else { "http" };
-    let with_scheme = |flag: String| flag.replace("-client-urls=http:", &format!("-client-urls={scheme}:"));
-    let mut command = Command::new(binary("etcd"));
-    command.args(member_flags("default", &dir.join("data"), client, peer).into_iter().map(with_scheme));
-    command.arg(format!("--initial-cluster=default=http://{peer}")).args(flags);
+    let mut command = Launcher::new(binary("etcd"), &dir.join("data"), client).alone(peer);
+    if flags.iter().any(|flag| flag.starts_with("--cert-file=")) {
+        command.args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=https://{client}")));
+    }
+    command.args(flags);
     Process::spawn(command)
 }
 

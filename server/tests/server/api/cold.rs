@@ -71,6 +71,6 @@ fn a_budget_above_the_memory_limit_is_reported() {
     let dir = new_data_dir("budget");
     let member = crate::support::spawn(&dir, &["--trilith-memory-budget=100000GiB"]);
     member.wait_for("--trilith-memory-budget exceeds the memory limit");
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     member.stop();
 }

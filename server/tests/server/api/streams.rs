@@ -57,7 +57,7 @@ fn events(response: &WatchResponse) -> Vec<(i64, String, i32)> {
 fn shutdown_ends_watches_and_releases_the_data_directory() {
     let dir = new_data_dir("start");
     let member = spawn(&dir, &["--name=m1"]);
-    let lines = member.wait_for("ready to serve client requests");
+    let lines = member.wait_until_ready();
     assert!(lines.iter().any(|line| line.contains("\"snapshot-catchup-entries\":5000")));
     let address = member.address.to_string();
     assert!(lines.iter().any(|line| line.contains("serving client traffic") && line.contains(&address)));
@@ -81,7 +81,7 @@ fn shutdown_ends_watches_and_releases_the_data_directory() {
     }
 
     // The second process sees the first one's data.
-    second.wait_for("ready to serve client requests");
+    second.wait_until_ready();
     block_on(async { assert_eq!(Client::connect(second.address).await.put("b", "1").await, 3) });
     second.stop();
 
@@ -151,7 +151,7 @@ fn watch_from_now_and_from_the_past() {
         }
         let response: WatchResponse = now.next().await.unwrap();
         assert!(response.canceled && response.watch_id == 0 && response.cancel_reason.is_empty());
-        now.send.send_data(Bytes::new(), true).unwrap();
+        now.send_bytes(Bytes::new(), true);
         client.put("k1", "z").await;
         client.put("z", "z").await;
         let response: WatchResponse = now.next().await.unwrap();

@@ -170,7 +170,7 @@ fn an_address_is_used_again_while_a_member_is_away(servers: [Server; 3]) {
         until(async || member_add(cluster.client(0), &newcomer.peer_url(), true).await.ok()).await;
         let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&newcomer]));
         let member = newcomer.spawn(&initial_cluster, &["--initial-cluster-state=existing"]);
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
         cluster.members[down] = Some(cluster.specs[down].spawn(&initial_cluster, &[]));
         all_serve(&cluster, "key").await;
     });

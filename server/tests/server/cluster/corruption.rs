@@ -57,7 +57,7 @@ fn a_diverged_member_fails_the_initial_check() {
     let gate = "--feature-gates=InitialCorruptCheck=true";
     let member = cluster.specs[2].spawn(&cluster.initial_cluster, &[gate]);
     member.wait_for("initial corruption checking passed; no corruption");
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     cluster.members[2] = Some(member);
 
     stop(&mut cluster, 2);
@@ -114,7 +114,7 @@ fn a_cluster_that_starts_with_an_altered_member_finds_it() {
         cluster.members[at] = Some(cluster.specs[at].spawn(&cluster.initial_cluster, &[PERIODIC]));
     }
     for member in cluster.members.iter().flatten() {
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
     }
     block_on(wait_for_corrupt_alarm(&cluster, id));
 }

@@ -261,7 +261,7 @@ fn a_process_joins_and_ignores_the_token_later() {
     let listen = format!("--listen-peer-urls={peer}");
     let flags = [&endpoints, "--discovery-token=lone", "--name=m", &advertise, &listen];
     let member = spawn(&new, &flags);
-    let lines = member.wait_for("ready to serve client requests");
+    let lines = member.wait_until_ready();
     assert!(has(&lines, "discovery joined cluster successfully"), "{lines:#?}");
     let id = ids::member_id(std::slice::from_ref(&peer), "lone", None);
     assert!(has(&lines, &format!("\"member-id\":\"{id:x}\"")), "{lines:#?}");
@@ -276,7 +276,7 @@ fn a_process_joins_and_ignores_the_token_later() {
     // A member with data does not need the discovery service.
     registry.stop();
     let member = spawn(&new, &flags);
-    let lines = member.wait_for("ready to serve client requests");
+    let lines = member.wait_until_ready();
     assert!(
         has(&lines, "discovery token is ignored since cluster already initialized; valid logs are found"),
         "{lines:#?}"

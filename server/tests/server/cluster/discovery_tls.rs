@@ -60,7 +60,7 @@ fn three_members_find_each_other_through_another_cluster() {
     block_on(async { put(plain, &size, "3").await.unwrap() });
     let mut members: Vec<Member> = specs.iter().map(|spec| spawn(spec, &flags(TOKEN))).collect();
     for member in &members {
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
     }
     block_on(async {
         let mut expected: Vec<_> =
@@ -76,6 +76,6 @@ fn three_members_find_each_other_through_another_cluster() {
     service.stop();
     drop(members.pop());
     let again = spawn(&specs[2], &flags(TOKEN));
-    let lines = again.wait_for("ready to serve client requests");
+    let lines = again.wait_until_ready();
     assert!(has(&lines, "discovery token is ignored since cluster already initialized"), "{lines:#?}");
 }

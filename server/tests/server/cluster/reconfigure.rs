@@ -45,7 +45,7 @@ fn the_second_member_is_ready_without_waiting_for_a_timeout() {
 
     let (initial_cluster, began) = (initial_cluster_of(cluster.specs.iter().chain([&spec])), Instant::now());
     let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing", slow]);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     assert_eq!(block_on(put(spec.client, "key", "1")), Ok(2));
 }
@@ -73,7 +73,7 @@ fn a_member_is_added_and_another_removed() {
 
         let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&spec]));
         let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing"]);
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
         let promoted = until(async || promote(endpoint, id).await.ok()).await;
         assert!(promoted.members.iter().all(|member| !member.is_learner));
         let again = promote(endpoint, id).await.unwrap_err();
@@ -231,7 +231,7 @@ fn m9_a_learner_catches_up_and_is_promoted() {
 
         let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&spec]));
         let learner = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing"]);
-        learner.wait_for("ready to serve client requests");
+        learner.wait_until_ready();
         let refused = get(spec.client, "key1").await.unwrap_err();
         assert_eq!(refused, "9 etcdserver: rpc not supported for learner", "R14");
         assert!(put(spec.client, "key1", "2").await.unwrap_err().contains("not supported for learner"));

@@ -38,7 +38,7 @@ fn assert_repaired(cluster: &mut Cluster, source: &str) -> Vec<String> {
     let lines = member.wait_for("repaired the data directory from a peer");
     let line = lines.last().unwrap();
     assert!(line.contains(&format!(r#""source":"{source}""#)), "{line}");
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     cluster.members[0] = Some(member);
     block_on(async {
         assert_eq!(until(async || get(cluster.client(0), "key").await.ok()).await.unwrap(), source);

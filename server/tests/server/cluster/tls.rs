@@ -42,7 +42,7 @@ impl Fixture {
     fn start(&self, flags: impl Fn(usize) -> Vec<String>) -> Vec<Member> {
         let members: Vec<_> = (0..3).map(|at| self.spawn(at, &flags(at))).collect();
         for member in &members {
-            member.wait_for("ready to serve client requests");
+            member.wait_until_ready();
         }
         members
     }
@@ -125,7 +125,7 @@ fn members_verify_each_other_and_reload_certificates() {
     });
     // With a valid certificate the member rejoins, without any restart.
     files.files.pair("infra2", &files.pair("peer", 21));
-    mallory.wait_for("ready to serve client requests");
+    mallory.wait_until_ready();
     block_on(fixture.assert_replicates());
 
     // A revoked certificate is refused at its next connection.
@@ -145,7 +145,7 @@ fn members_verify_each_other_and_reload_certificates() {
         member.wait_for("transport: certificate revoked");
     }
     files.files.put("crl.pem", files.authority.revoke(&[]).0);
-    revoked.wait_for("ready to serve client requests");
+    revoked.wait_until_ready();
     block_on(fixture.assert_replicates());
 }
 
@@ -347,7 +347,7 @@ fn clients_use_mutual_tls_over_a_unix_socket() {
         "--client-cert-auth".to_owned(),
     ];
     let member = spawn(&data, &flags.each_ref().map(String::as_str));
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     let client = Settings { insecure_skip_verify: true, alpn: vec![b"h2".to_vec()], ..files.dialing(1) };
     block_on(put_at(&socket, Some(Arc::new(Source::open(client).unwrap()))));
     member.stop();
@@ -375,7 +375,7 @@ fn clients_connect_over_unix_sockets() {
     let urls = format!("unix://{},unixs://{}", plain.display(), secure.display());
     let both = ["--listen-client-urls", "--advertise-client-urls"].map(|flag| format!("{flag}={urls}"));
     let member = spawn(&data, &[&both[0], &both[1], "--auto-tls", "--trilith-io-threads=2"]);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     let source = Source::open(Settings {
         insecure_skip_verify: true,
         alpn: vec![b"h2".to_vec()],

@@ -371,7 +371,7 @@ async fn only_broken_requests_fail_streams(client: &Client, address: SocketAddr,
     assert!(!Scrape::fetch(address).await.types.contains_key(failed));
     let mut watching = client.open("/etcdserverpb.Watch/Watch", watch, false).await;
     watching.next::<pb::WatchResponse>().await.unwrap();
-    watching.send.send_data(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]), false).unwrap();
+    watching.send_bytes(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]), false);
     let refused = watching.next::<pb::WatchResponse>().await.unwrap_err();
     assert!(refused.starts_with("13 grpc: error unmarshalling request"), "{refused}");
     let scrape = Scrape::fetch(address).await;
@@ -415,7 +415,7 @@ fn peer_and_snapshot_metrics_are_served() {
     };
     let mut members = [0, 1, 2].map(|n| Some(launch(n)));
     for member in members.iter().flatten() {
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
     }
     block_on(async {
         let addresses = members.each_ref().map(|member| member.as_ref().unwrap().address);
@@ -534,7 +534,7 @@ fn the_nearest_valid_disk_check_is_exported_beside_the_members_syncs() {
     std::fs::write(wal.join(RESULT_FILE), "timestamp_seconds 7\nstalls NaN\n").unwrap();
     let member = spawn(&data, &[&flag]);
     member.wait_for("line 2 is not a name and a non-negative number");
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     assert_eq!(block_on(Scrape::fetch(member.address)).value("trilith_disk_check_timestamp_seconds"), 5.0);
     member.stop();
 }

@@ -83,7 +83,7 @@ fn probes_are_answered_during_a_conversion() {
     assert_alive_but_not_ready(monitoring, "converting etcd's database");
 
     let _writer = std::fs::File::options().write(true).open(&pipe).unwrap();
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     assert_eq!(["/livez", "/readyz", "/health", "/metrics"].map(|path| probe(monitoring, path).0), [200; 4]);
     member.stop();
 }

@@ -37,7 +37,7 @@ fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
     );
     let flags = ["--config-file={FILE}", "--name=flag", "--data-dir=/dev/null"];
     let member = start(&dir, yaml, &flags, &[("ETCD_NAME", "variable"), ("ETCD_NOPE", "1")]);
-    let lines = member.wait_for("ready to serve client requests");
+    let lines = member.wait_until_ready();
     let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
     assert_eq!(count(LOADED), 1, "{lines:#?}");
     assert!(count("\"name\":\"windows\"") > 0);
@@ -54,7 +54,7 @@ fn a_member_starts_from_a_file_and_ignores_flags_and_variables() {
     );
     let member = start(&dir, json, &[], &[("ETCD_CONFIG_FILE", "{FILE}"), ("ETCD_DATA_DIR", "/dev/null")]);
     member.wait_for(LOADED);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     block_on(async { assert_eq!(Client::connect(client).await.put("k", "v").await, 3) });
     member.stop();
 }

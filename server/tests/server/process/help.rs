@@ -85,7 +85,7 @@ fn a_member_of_an_older_release_keeps_its_flags() {
 
     let flags = ["--experimental-watch-progress-notify-interval=5s", "--enable-v2=false"];
     let member = spawn_with(&dir, &flags, &[("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")]);
-    let lines = member.wait_for("ready to serve client requests");
+    let lines = member.wait_until_ready();
     let count =
         |parts: [&str; 2]| lines.iter().filter(|line| parts.iter().all(|part| line.contains(part))).count();
     assert_eq!(count([r#""level":"warn""#, "is deprecated"]), 3, "{lines:#?}");
@@ -95,14 +95,14 @@ fn a_member_of_an_older_release_keeps_its_flags() {
     // A member with data needs no discovery.
     let member = spawn_with(&dir, &[discovery], &[]);
     member.wait_for(r#""member-initialized":true"#);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
 }
 
 #[test]
 fn values_of_unknown_variables_are_not_logged() {
     let dir = new_data_dir("secrets");
     let member = spawn_with(&dir, &[], &[("ETCD_ROOT_PASSWORD", "hunter2")]);
-    let log = member.wait_for("ready to serve client requests").join("\n");
+    let log = member.wait_until_ready().join("\n");
     assert!(log.contains("ETCD_ROOT_PASSWORD=***") && !log.contains("hunter2"), "{log}");
 }
 

@@ -3,18 +3,17 @@
 use std::path::Path;
 use std::process::Command;
 
-use trilith_testkit::{TempDir, free_address, member_flags};
+use trilith_testkit::{Launcher, TempDir, free_address};
 
 use crate::support::cluster::{get, put};
 use crate::support::{block_on, spawn_command};
 
-/// Starts a member through a command that ends with its program, and uses it. Returns whether its log uses io_uring.
-fn serve(mut command: Command, dir: &Path, expected: Option<&str>) -> bool {
-    let (client, peer) = (free_address(), free_address());
-    command.args(member_flags("default", dir, client, peer));
-    command.arg(format!("--initial-cluster=default=http://{peer}"));
-    let member = spawn_command(command, client);
-    let lines = member.wait_for("ready to serve client requests");
+/// Starts a member through a wrapper, and uses it. Returns whether its log uses io_uring.
+fn serve(wrapper: &[&str], dir: &Path, expected: Option<&str>) -> bool {
+    let client = free_address();
+    let launcher = Launcher::new(env!("CARGO_BIN_EXE_etcd"), dir, client).through(wrapper);
+    let member = spawn_command(launcher.alone(free_address()), client);
+    let lines = member.wait_until_ready();
     block_on(async {
         assert_eq!(get(client, "key").await.unwrap().as_deref(), expected);
         put(client, "key", "value").await.unwrap();
@@ -30,7 +29,7 @@ fn a_filter_that_kills_on_an_optional_call_costs_only_that_call() {
     assert!(Command::new("cc").args([source, "-o"]).arg(dir.join("kill_on")).status().unwrap().success());
 
     // The restarts read the key from the file.
-    let has_io_uring = serve(Command::new(env!("CARGO_BIN_EXE_etcd")), &dir.join("data"), None);
+    let has_io_uring = serve(&[], &dir.join("data"), None);
     for (call, keeps_io_uring) in [
         (libc::SYS_io_uring_setup, false),
         (libc::SYS_io_uring_enter, false),
@@ -38,10 +37,9 @@ fn a_filter_that_kills_on_an_optional_call_costs_only_that_call() {
         (libc::SYS_fadvise64, true),
         (libc::SYS_preadv2, true),
     ] {
-        let mut command = Command::new(dir.join("kill_on"));
-        command.args([&call.to_string(), env!("CARGO_BIN_EXE_etcd")]);
+        let (kill_on, call) = (dir.join("kill_on"), call.to_string());
         assert_eq!(
-            serve(command, &dir.join("data"), Some("value")),
+            serve(&[kill_on.to_str().unwrap(), &call], &dir.join("data"), Some("value")),
             has_io_uring && keeps_io_uring,
             "{call}"
         );
@@ -52,16 +50,17 @@ fn a_filter_that_kills_on_an_optional_call_costs_only_that_call() {
 fn a_file_system_without_a_size_is_not_full() {
     let dir = TempDir::new("no-size");
     for kind in ["ramfs", "tmpfs -o size=0"] {
-        let mounted = |program| {
-            let mut command = Command::new("unshare");
-            let script = format!("mount -t {kind} none \"$0\" && exec \"$@\"");
-            command.args(["-rm", "sh", "-c", &script]).arg(&*dir).arg(program);
-            command
-        };
-        if !mounted("true").status().is_ok_and(|status| status.success()) {
+        let script = format!("mount -t {kind} none \"$0\" && exec \"$@\"");
+        let mounted = ["unshare", "-rm", "sh", "-c", &script, dir.to_str().unwrap()];
+        if !Command::new(mounted[0])
+            .args(&mounted[1..])
+            .arg("true")
+            .status()
+            .is_ok_and(|status| status.success())
+        {
             eprintln!("skipping {kind}: this user cannot mount it");
             continue;
         }
-        serve(mounted(env!("CARGO_BIN_EXE_etcd")), &dir.join("data"), None);
+        serve(&mounted, &dir.join("data"), None);
     }
 }

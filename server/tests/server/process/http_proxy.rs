@@ -2,16 +2,10 @@
 
 use std::process::Command;
 
-use trilith_testkit::{MockHttpProxy, free_address, member_flags};
+use trilith_testkit::{MockHttpProxy, free_address};
 
 use crate::support::cluster::{MemberSpec, get, put, until};
 use crate::support::{Client, Member, block_on, new_data_dir, spawn_command, start};
-
-fn etcd(variable: &str, proxy: &MockHttpProxy) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-    command.env_clear().env(variable, proxy.url());
-    command
-}
 
 /// Replicates a key between two members. Returns the proxy's requests, and a member's peer address.
 fn replicate(scheme: &str, variable: &str) -> (Vec<String>, String) {
@@ -21,15 +15,15 @@ fn replicate(scheme: &str, variable: &str) -> (Vec<String>, String) {
     let cluster =
         specs.each_ref().map(|spec| format!("{}={scheme}://{}", spec.name, address(spec))).join(",");
     let members: [Member; 2] = specs.each_ref().map(|spec| {
-        let mut command = etcd(variable, &proxy);
-        command.args(member_flags(&spec.name, &spec.dir, spec.client, spec.peer));
+        let mut command = spec.command();
+        command.env(variable, proxy.url());
         command.arg(format!("--listen-peer-urls={scheme}://{}", spec.peer));
         command.arg(format!("--initial-advertise-peer-urls={scheme}://{}", address(spec)));
         command.args(["--initial-cluster", &cluster]).args((scheme == "https").then_some("--peer-auto-tls"));
         spawn_command(command, spec.client)
     });
     for member in &members {
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
     }
 
     block_on(async {
@@ -59,7 +53,8 @@ fn the_grpc_proxy_and_discovery_use_tunnels_of_https_proxy() {
     let port = service.address.port();
 
     let listen = free_address();
-    let mut command = etcd("HTTPS_PROXY", &proxy);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
+    command.env_clear().env("HTTPS_PROXY", proxy.url());
     command.args(["grpc-proxy", "start", &format!("--listen-addr={listen}")]);
     command.arg(format!("--endpoints=cluster.test:{port}"));
     let grpc_proxy = spawn_command(command, listen);
@@ -67,10 +62,10 @@ fn the_grpc_proxy_and_discovery_use_tunnels_of_https_proxy() {
     block_on(async { Client::connect(listen).await.put("/_etcd/registry/t/_config/size", "1").await });
 
     let spec = MemberSpec::new("tunneled-discovery", "a");
-    let mut command = etcd("HTTPS_PROXY", &proxy);
-    command.args(member_flags(&spec.name, &spec.dir, spec.client, spec.peer));
+    let mut command = spec.command();
+    command.env("HTTPS_PROXY", proxy.url());
     command.args(["--discovery-token=t", &format!("--discovery-endpoints=http://discovery.test:{port}")]);
-    spawn_command(command, spec.client).wait_for("ready to serve client requests");
+    spawn_command(command, spec.client).wait_until_ready();
 
     let requests = proxy.take_requests();
     for host in ["cluster.test", "discovery.test"] {

@@ -115,7 +115,7 @@ fn unusual_configurations_that_etcd_accepts_are_accepted() {
     let twice = format!("--listen-peer-urls=http://{own},http://{own}");
     let sample = "--initial-cluster=default=http://localhost:2380";
     let member = spawn(&dir, &["--name=a", sample, &twice, "--log-level=INFO"]);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     member.stop();
 }
 

@@ -29,7 +29,7 @@ fn last_lines(member: Member) -> Vec<String> {
 fn a_normal_start_logs_about_ten_lines_of_json() {
     let dir = new_data_dir("log-start");
     let member = spawn(&dir, &["--name=a"]);
-    let lines = member.wait_for("ready to serve client requests");
+    let lines = member.wait_until_ready();
     assert!((5..=12).contains(&lines.len()), "{lines:#?}");
     for line in &lines {
         let line = json(line);
@@ -186,7 +186,7 @@ fn alarms_are_logged_when_they_are_raised_and_disarmed() {
     // A restart logs the active alarm again.
     let member = spawn(&dir, &[quota]);
     check(&member.wait_for("alarm raised"));
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     let action = pb::alarm_request::AlarmAction::Deactivate as i32;
     let request = pb::AlarmRequest { action, member_id: id, alarm: pb::AlarmType::Nospace as i32 };
     let path = "/etcdserverpb.Maintenance/Alarm";

@@ -292,7 +292,7 @@ fn the_first_call_skips_dead_silent_and_leaderless_endpoints_and_learners() {
         until(async || member_add(good.client(0), &spec.peer_url(), true).await.ok()).await;
         let learner =
             spec.spawn(&initial_cluster_of([&good.specs[0], &spec]), &["--initial-cluster-state=existing"]);
-        learner.wait_for("ready to serve client requests");
+        learner.wait_until_ready();
         until(async || (leaderless.status(0).await.leader == 0).then_some(())).await;
         let endpoints =
             [leaderless.client(0), free_address(), silent.local_addr().unwrap(), spec.client, good.client(0)];

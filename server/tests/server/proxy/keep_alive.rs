@@ -59,7 +59,7 @@ fn each_request_is_answered_in_order_before_the_stream_ends() {
         for n in 1..300 {
             stream.send(&LeaseKeepAliveRequest { id: n % 3 });
         }
-        stream.send.send_data("".into(), true).unwrap();
+        stream.send_bytes("".into(), true);
         for n in 0..300 {
             assert_eq!(answer(&mut stream).await, Ok((n % 3, n % 3 * 100)));
         }

@@ -21,7 +21,7 @@ fn ten_thousand_concurrent_watchers_cost_one_watch_until_the_last_leaves() {
         for _ in 0..100 {
             let request = create(prefix(b'a', 0));
             let mut stream = connect(proxy.address()).await.open(WATCH, &request, false).await;
-            stream.send.send_data(frame(&request).repeat(99).into(), false).unwrap();
+            stream.send_bytes(frame(&request).repeat(99).into(), false);
             streams.push(stream);
         }
         for stream in &mut streams {

@@ -11,7 +11,7 @@ use prost::Message;
 use trilith_disk::RealDisk;
 use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::{etcdserverpb as pb, mvccpb};
-use trilith_testkit::{TempDir, free_address, member_flags};
+use trilith_testkit::{Launcher, TempDir, free_address};
 
 use crate::support::{Client, Member, WAIT_TIMEOUT, io_threads, new_data_dir, spawn_command};
 
@@ -45,6 +45,11 @@ impl MemberSpec {
         format!("http://{}", self.peer)
     }
 
+    /// The member's command, without the flags that say how it finds its cluster.
+    pub fn command(&self) -> Command {
+        Launcher::new(&self.program, &self.dir, self.client).in_cluster(&self.name, self.peer)
+    }
+
     /// Starts the member with a static `--initial-cluster`.
     pub fn spawn(&self, initial_cluster: &str, flags: &[&str]) -> Member {
         let bootstrap = ["--initial-cluster", initial_cluster, "--initial-cluster-token", TOKEN];
@@ -53,8 +58,7 @@ impl MemberSpec {
 
     /// Starts the member with only these bootstrap flags.
     pub fn spawn_with(&self, flags: &[&str]) -> Member {
-        let mut command = Command::new(&self.program);
-        command.env_clear().args(member_flags(&self.name, &self.dir, self.client, self.peer));
+        let mut command = self.command();
         if self.program == Path::new(env!("CARGO_BIN_EXE_etcd")) {
             command.arg(io_threads::flag());
         }
@@ -94,7 +98,7 @@ impl Cluster {
         let members: Vec<_> = specs.iter().map(|spec| Some(spec.spawn(&initial_cluster, flags))).collect();
         let cluster = Cluster { specs, members, initial_cluster };
         for member in cluster.members.iter().flatten() {
-            member.wait_for("ready to serve client requests");
+            member.wait_until_ready();
         }
         cluster
     }
@@ -105,7 +109,7 @@ impl Cluster {
 
     pub fn restart(&mut self, at: usize, flags: &[&str]) {
         let member = self.specs[at].spawn(&self.initial_cluster, flags);
-        member.wait_for("ready to serve client requests");
+        member.wait_until_ready();
         self.members[at] = Some(member);
     }
 

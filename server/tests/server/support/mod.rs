@@ -1,6 +1,7 @@
-//! Test support: a member as a child process, and a small gRPC client for it.
+//! Test support: the members of this crate's binary, and shorthands for calling them.
 #![allow(unreachable_pub, reason = "a module of test binaries")]
 
+mod client;
 pub mod cluster;
 pub mod io_threads;
 pub mod peers;
@@ -11,16 +12,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
-use h2::client::SendRequest;
-use h2::{RecvStream, SendStream};
-use http::Request;
-use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
-use trilith_testkit::{Process, TempDir, free_address, member_flags, real_etcd};
+use trilith_testkit::{Launcher, Process, TempDir, free_address, real_etcd};
+
+#[allow(unused_imports, reason = "some test binaries do not name them")]
+pub use {
+    client::{Client, Stream},
+    trilith_testkit::grpc::frame,
+};
 
 /// The exit status after a graceful shutdown on SIGTERM: the member raises the signal again when it is done.
 pub const TERMINATED: Option<i32> = Some(143);
@@ -48,16 +47,8 @@ pub fn spawn(dir: &Path, flags: &[&str]) -> Member {
 /// Like [`spawn`], with environment variables.
 pub fn spawn_with(dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Member {
     let address = free_address();
-    let url = format!("http://{address}");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-    command
-        .env_clear()
-        .envs(env.iter().copied())
-        .arg(format!("--data-dir={}", dir.display()))
-        .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
-        .arg("--listen-peer-urls=http://127.0.0.1:0")
-        .arg(io_threads::flag())
-        .args(flags);
+    let mut command = Launcher::new(env!("CARGO_BIN_EXE_etcd"), dir, address).without_peers();
+    command.envs(env.iter().copied()).arg(io_threads::flag()).args(flags);
     spawn_command(command, address)
 }
 
@@ -68,19 +59,18 @@ pub fn spawn_command(command: Command, address: SocketAddr) -> Member {
 
 /// Starts a real etcd as a single member and waits until it serves.
 pub fn start_real_etcd(dir: &Path, flags: &[String]) -> Member {
-    let (client, peer) = (free_address(), free_address());
-    let mut command = Command::new(real_etcd("etcd").unwrap());
-    command.args(member_flags("default", dir, client, peer));
-    command.arg(format!("--initial-cluster=default=http://{peer}")).args(flags);
+    let client = free_address();
+    let mut command = Launcher::new(real_etcd("etcd").unwrap(), dir, client).alone(free_address());
+    command.args(flags);
     let member = spawn_command(command, client);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     member
 }
 
 /// Starts a member and waits until it serves.
 pub fn start(dir: &Path, flags: &[&str]) -> Member {
     let member = spawn(dir, flags);
-    member.wait_for("ready to serve client requests");
+    member.wait_until_ready();
     if !flags.iter().any(|flag| flag.contains("-listen-client-urls")) {
         io_threads::pass_over_main_thread(member.address);
     }
@@ -141,173 +131,4 @@ pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new()
         .block_on(&runtime, async { tokio::time::timeout(WAIT_TIMEOUT, test).await.unwrap() })
-}
-
-/// A gRPC connection, and the metadata that each call sends.
-#[derive(Clone)]
-pub struct Client(SendRequest<Bytes>, Vec<(&'static str, String)>);
-
-/// A call in progress.
-pub struct Stream {
-    pub send: SendStream<Bytes>,
-    receive: RecvStream,
-    buffer: BytesMut,
-}
-
-impl Client {
-    pub async fn connect(address: SocketAddr) -> Client {
-        Client::over(TcpStream::connect(address).await.unwrap()).await.unwrap()
-    }
-
-    /// Uses an established connection.
-    pub async fn over(io: impl AsyncRead + AsyncWrite + Unpin + 'static) -> Result<Client, h2::Error> {
-        // By default, h2 closes a connection with about a hundred small replies that are not read yet.
-        let (send, connection) =
-            h2::client::Builder::new().data_frame_budget(usize::MAX / 2).handshake(io).await?;
-        tokio::task::spawn_local(async move {
-            let _ = connection.await;
-        });
-        Ok(Client(send, Vec::new()))
-    }
-
-    /// A client on the same connection with one more metadata entry.
-    pub fn with(&self, name: &'static str, value: &str) -> Client {
-        let mut metadata = self.1.clone();
-        metadata.push((name, value.to_owned()));
-        Client(self.0.clone(), metadata)
-    }
-
-    fn head(&self, path: &str) -> Request<()> {
-        let head = Request::post(format!("http://h{path}")).header("content-type", "application/grpc");
-        let head = self.1.iter().fold(head, |head, (name, value)| head.header(*name, value));
-        head.body(()).unwrap()
-    }
-
-    /// A put that returns connection errors instead of panicking.
-    pub async fn try_put(&self, key: &str) -> Result<(), h2::Error> {
-        let request = PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..PutRequest::default() };
-        let mut ready = self.0.clone().ready().await?;
-        let (response, mut send) = ready.send_request(self.head("/etcdserverpb.KV/Put"), false)?;
-        send.send_data(frame(&request), true)?;
-        let response = response.await?;
-        assert_eq!(response.headers().get("grpc-status"), None);
-        Ok(())
-    }
-
-    pub async fn try_connect(address: SocketAddr) -> Result<Client, String> {
-        let socket = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-        Client::over(socket).await.map_err(|error| error.to_string())
-    }
-
-    /// A unary call. The error is the gRPC code and message, or the transport error.
-    pub async fn try_call<M: Message, R: Message + Default>(
-        &self,
-        path: &str,
-        request: &M,
-    ) -> Result<R, String> {
-        let text = |error: h2::Error| error.to_string();
-        let mut ready = self.0.clone().ready().await.map_err(text)?;
-        let (response, mut send) = ready.send_request(self.head(path), false).map_err(text)?;
-        send.send_data(frame(request), true).map_err(text)?;
-        let response = response.await.map_err(text)?;
-        let header = |name| response.headers().get(name).map(|value| value.to_str().unwrap().to_owned());
-        if let Some(status) = header("grpc-status") {
-            return Err(format!("{status} {}", header("grpc-message").unwrap_or_default()));
-        }
-        Stream { send, receive: response.into_body(), buffer: BytesMut::new() }.next().await
-    }
-
-    /// Runs a call to its end and returns the gRPC code and message: `0 ` on success. `request` is already framed.
-    pub async fn status_of(&self, path: &str, request: Bytes, headers: &[(&str, &[u8])]) -> String {
-        let mut post = Request::post(format!("http://h{path}")).header("content-type", "application/grpc");
-        for (name, value) in headers {
-            post = post.header(*name, *value);
-        }
-        let mut ready = self.0.clone().ready().await.unwrap();
-        let (response, mut send) = ready.send_request(post.body(()).unwrap(), false).unwrap();
-        send.send_data(request, true).unwrap();
-        let response = response.await.unwrap();
-        let text = |name| response.headers().get(name).map_or("", |value| value.to_str().unwrap());
-        if response.headers().contains_key("grpc-status") {
-            return format!("{} {}", text("grpc-status"), text("grpc-message"));
-        }
-        let mut stream = Stream { send, receive: response.into_body(), buffer: BytesMut::new() };
-        loop {
-            if let Err(status) = stream.next::<()>().await {
-                return status;
-            }
-        }
-    }
-
-    /// Opens a call and sends its first message.
-    pub async fn open<M: Message>(&self, path: &str, first: &M, last: bool) -> Stream {
-        let mut ready = self.0.clone().ready().await.unwrap();
-        let (response, mut send) = ready.send_request(self.head(path), false).unwrap();
-        send.send_data(frame(first), last).unwrap();
-        let response = response.await.unwrap();
-        if let Some(status) = response.headers().get("grpc-status") {
-            let message = response.headers().get("grpc-message");
-            panic!("{path}: {status:?} {message:?}");
-        }
-        Stream { send, receive: response.into_body(), buffer: BytesMut::new() }
-    }
-
-    pub async fn call<M: Message, R: Message + Default>(&self, path: &str, request: &M) -> R {
-        let mut stream = self.open(path, request, true).await;
-        let reply = stream.next().await.unwrap();
-        assert_eq!(stream.next::<R>().await.err().as_deref(), Some("0 "));
-        reply
-    }
-
-    /// Puts a key and returns the new revision.
-    pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> i64 {
-        let request = PutRequest {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            value: value.into(),
-            ..PutRequest::default()
-        };
-        let response: PutResponse = self.call("/etcdserverpb.KV/Put", &request).await;
-        response.header.unwrap().revision
-    }
-}
-
-impl Stream {
-    pub fn send<M: Message>(&mut self, message: &M) {
-        self.send.send_data(frame(message), false).unwrap();
-    }
-
-    /// The next message, or the gRPC code and message at the end of the stream.
-    pub async fn next<R: Message + Default>(&mut self) -> Result<R, String> {
-        loop {
-            if self.buffer.len() >= 5 {
-                let len = u32::from_be_bytes(self.buffer[1..5].try_into().unwrap()) as usize;
-                if self.buffer.len() >= 5 + len {
-                    self.buffer.advance(5);
-                    return Ok(R::decode(self.buffer.split_to(len)).unwrap());
-                }
-            }
-            match self.receive.data().await {
-                Some(chunk) => {
-                    let chunk = chunk.map_err(|error| error.to_string())?;
-                    self.receive.flow_control().release_capacity(chunk.len()).unwrap();
-                    self.buffer.extend_from_slice(&chunk);
-                }
-                None => {
-                    let trailers = self.receive.trailers().await.map_err(|error| error.to_string())?;
-                    let trailers = trailers.unwrap_or_default();
-                    let text = |name| trailers.get(name).map_or("", |value| value.to_str().unwrap());
-                    return Err(format!("{} {}", text("grpc-status"), text("grpc-message")));
-                }
-            }
-        }
-    }
-}
-
-/// Encodes a message with gRPC's length prefix.
-pub fn frame<M: Message>(message: &M) -> Bytes {
-    let mut bytes = vec![0; 5];
-    message.encode(&mut bytes).unwrap();
-    let len = (bytes.len() - 5) as u32;
-    bytes[1..5].copy_from_slice(&len.to_be_bytes());
-    bytes.into()
 }

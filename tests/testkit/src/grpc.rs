@@ -1,6 +1,6 @@
 //! A minimal gRPC client on top of h2: unary calls that return code, message and bytes, and streams.
 //!
-//! It has no retries, load balancing or interceptors, so a harness sees exactly what the server sent. Clones of a
+//! It has no retries, load balancing or interceptors, so a test sees exactly what the server sent. Clones of a
 //! client share its connection.
 
 use std::net::SocketAddr;
@@ -9,10 +9,15 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
-use http::{HeaderMap, Request};
+use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use prost::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::{Error, Result};
+/// A failure of the connection, or a response that breaks the protocol.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// The result of an operation of the client.
+pub type Result<T> = std::result::Result<T, Error>;
 
 /// The flag and the length before each message.
 const FRAME_HEADER_BYTES: usize = 5;
@@ -24,10 +29,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Client {
     requests: SendRequest<Bytes>,
     authority: String,
-    /// The authentication token of each call, unless it is empty.
-    token: String,
-    /// The deadline that each call announces to the server.
-    timeout: Option<Duration>,
+    /// The headers that each call adds to those of gRPC.
+    metadata: HeaderMap,
 }
 
 /// The result of a unary call.
@@ -71,40 +74,67 @@ impl Client {
     pub async fn connect_with_window(address: SocketAddr, window_bytes: u32) -> Result<Client> {
         let socket = tokio::net::TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        let (requests, connection) = h2::client::Builder::new()
+        let mut settings = h2::client::Builder::new();
+        settings
             .initial_window_size(window_bytes)
             .initial_connection_window_size(64 << 20)
-            .max_frame_size(1 << 20)
-            .handshake::<_, Bytes>(socket)
-            .await?;
-        // Pending calls report the end of the connection.
-        tokio::spawn(async move { drop(connection.await) });
-        Ok(Client { requests, authority: address.to_string(), token: String::new(), timeout: None })
+            .max_frame_size(1 << 20);
+        Client::handshake(&settings, socket, address.to_string()).await
     }
 
-    /// A client on the same connection that sends this authentication token.
+    /// Uses an established connection, such as one with TLS. The windows have HTTP/2's default of 64 KiB.
+    pub async fn over(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Client> {
+        let mut settings = h2::client::Builder::new();
+        // By default, h2 closes a connection with about a hundred small responses that are not read yet.
+        settings.data_frame_budget(usize::MAX / 2);
+        Client::handshake(&settings, io, "h".to_owned()).await
+    }
+
+    async fn handshake(
+        settings: &h2::client::Builder,
+        io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        authority: String,
+    ) -> Result<Client> {
+        let (requests, connection) = settings.handshake::<_, Bytes>(io).await?;
+        // Pending calls report the end of the connection.
+        tokio::spawn(async move { drop(connection.await) });
+        Ok(Client { requests, authority, metadata: HeaderMap::new() })
+    }
+
+    /// A client on the same connection that adds this header to each call, after any earlier ones of that name.
+    /// Panics if HTTP forbids the name or the value.
+    pub fn with_metadata(&self, name: &str, value: &[u8]) -> Client {
+        let name = HeaderName::try_from(name).expect("a valid header name");
+        let mut client = self.clone();
+        client.metadata.append(name, HeaderValue::from_bytes(value).expect("a valid header value"));
+        client
+    }
+
+    /// A client on the same connection that sends this authentication token, or none if it is empty.
     pub fn with_token(&self, token: &str) -> Client {
-        Client { token: token.to_owned(), ..self.clone() }
+        let client = self.without_metadata("token");
+        if token.is_empty() { client } else { client.with_metadata("token", token.as_bytes()) }
     }
 
     /// A client on the same connection that announces this deadline with each call. It does not enforce it.
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client { timeout: Some(timeout), ..self.clone() }
+        let value = format!("{}m", timeout.as_millis());
+        self.without_metadata("grpc-timeout").with_metadata("grpc-timeout", value.as_bytes())
+    }
+
+    fn without_metadata(&self, name: &str) -> Client {
+        let mut client = self.clone();
+        client.metadata.remove(name);
+        client
     }
 
     async fn open(&mut self, path: &str) -> Result<(ResponseFuture, SendStream<Bytes>)> {
-        let mut request = Request::builder()
-            .method("POST")
-            .uri(format!("http://{}{path}", self.authority))
+        let mut request = Request::post(format!("http://{}{path}", self.authority))
             .header("content-type", "application/grpc")
-            .header("te", "trailers");
-        if !self.token.is_empty() {
-            request = request.header("token", &self.token);
-        }
-        if let Some(timeout) = self.timeout {
-            request = request.header("grpc-timeout", format!("{}m", timeout.as_millis()));
-        }
-        let request = request.body(())?;
+            .header("te", "trailers")
+            .body(())?;
+        request.headers_mut().extend(self.metadata.clone());
+
         std::future::poll_fn(|cx| self.requests.poll_ready(cx)).await?;
         Ok(self.requests.send_request(request, false)?)
     }
@@ -192,12 +222,37 @@ pub struct Stream {
 impl Stream {
     /// Sends a message.
     pub fn send<M: Message>(&mut self, message: &M) -> Result<()> {
-        Ok(self.send.send_data(frame(message), false)?)
+        self.send_bytes(frame(message), false)
+    }
+
+    /// Sends bytes as they are. `last` closes the sending direction.
+    pub fn send_bytes(&mut self, bytes: Bytes, last: bool) -> Result<()> {
+        Ok(self.send.send_data(bytes, last)?)
     }
 
     /// Closes the sending direction.
     pub fn finish(&mut self) -> Result<()> {
-        Ok(self.send.send_data(Bytes::new(), true)?)
+        self.send_bytes(Bytes::new(), true)
+    }
+
+    /// Waits for the response's headers. Returns the status if the call ends with them, as a refused call does.
+    pub async fn early_status(&mut self) -> Result<Option<Answer>> {
+        let (_, headers) = self.received().await?;
+        if !headers.contains_key("grpc-status") {
+            return Ok(None);
+        }
+        let (code, message) = status(None, headers)?;
+        Ok(Some(Answer { code, message, body: Bytes::new() }))
+    }
+
+    /// The body and the headers of the response, once the headers have arrived.
+    async fn received(&mut self) -> Result<&mut (Body, HeaderMap)> {
+        if let Some(response) = self.response.take() {
+            let response = response.await?;
+            let headers = response.headers().clone();
+            self.body = Some((Body::new(response.into_body()), headers));
+        }
+        self.body.as_mut().ok_or_else(|| "the stream has already failed".into())
     }
 
     /// Receives the next message. The inner result is the end of the stream: `Ok(None)` for the status OK, or the
@@ -211,14 +266,7 @@ impl Stream {
 
     /// Like [`Stream::next`], without decoding.
     pub async fn next_bytes(&mut self) -> Result<std::result::Result<Option<Bytes>, Answer>> {
-        if let Some(response) = self.response.take() {
-            let response = response.await?;
-            let headers = response.headers().clone();
-            self.body = Some((Body::new(response.into_body()), headers));
-        }
-        let Some((body, headers)) = &mut self.body else {
-            return Err("the stream has already failed".into());
-        };
+        let (body, headers) = self.received().await?;
         if let Some(message) = body.message().await? {
             return Ok(Ok(Some(message)));
         }
@@ -313,71 +361,39 @@ fn percent_decode(text: &[u8]) -> String {
 }
 
 /// The paths of gRPC methods.
+#[allow(missing_docs, reason = "each value names its method")]
 pub mod path {
-    /// KV.Range
     pub const RANGE: &str = "/etcdserverpb.KV/Range";
-    /// KV.RangeStream
     pub const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
-    /// KV.Put
     pub const PUT: &str = "/etcdserverpb.KV/Put";
-    /// KV.DeleteRange
     pub const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
-    /// KV.Txn
     pub const TXN: &str = "/etcdserverpb.KV/Txn";
-    /// KV.Compact
     pub const COMPACT: &str = "/etcdserverpb.KV/Compact";
-    /// Watch.Watch
     pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
-    /// Lease.LeaseGrant
     pub const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-    /// Lease.LeaseRevoke
     pub const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
-    /// Lease.LeaseKeepAlive
     pub const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-    /// Lease.LeaseTimeToLive
     pub const LEASE_TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
-    /// Lease.LeaseLeases
     pub const LEASE_LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
-    /// Cluster.MemberAdd.
     pub const MEMBER_ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
-    /// Cluster.MemberRemove.
     pub const MEMBER_REMOVE: &str = "/etcdserverpb.Cluster/MemberRemove";
-    /// Auth.AuthEnable
     pub const AUTH_ENABLE: &str = "/etcdserverpb.Auth/AuthEnable";
-    /// Auth.AuthDisable
     pub const AUTH_DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
-    /// Auth.Authenticate
     pub const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
-    /// Auth.UserAdd
     pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
-    /// Auth.UserGrantRole
     pub const USER_GRANT_ROLE: &str = "/etcdserverpb.Auth/UserGrantRole";
-    /// Lock.Lock
     pub const LOCK: &str = "/v3lockpb.Lock/Lock";
-    /// Lock.Unlock
     pub const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
-    /// Election.Campaign
     pub const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
-    /// Election.Proclaim
     pub const PROCLAIM: &str = "/v3electionpb.Election/Proclaim";
-    /// Election.Resign
     pub const RESIGN: &str = "/v3electionpb.Election/Resign";
-    /// Election.Leader
     pub const LEADER: &str = "/v3electionpb.Election/Leader";
-    /// Election.Observe
     pub const OBSERVE: &str = "/v3electionpb.Election/Observe";
-    /// Maintenance.Alarm
     pub const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
-    /// Maintenance.Downgrade
     pub const DOWNGRADE: &str = "/etcdserverpb.Maintenance/Downgrade";
-    /// Maintenance.MoveLeader
     pub const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
-    /// Maintenance.Status
     pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-    /// Maintenance.HashKV
     pub const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
-    /// Maintenance.Defragment
     pub const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
-    /// Maintenance.Snapshot
     pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 }

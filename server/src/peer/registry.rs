@@ -38,7 +38,7 @@ pub(super) struct Members {
     pub(super) stopped: bool,
 }
 
-/// State registry by the request handlers and the [`Transport`](super::Transport) handles.
+/// State shared by the request handlers and the [`Transport`](super::Transport) handles.
 pub(super) struct Registry {
     pub(super) link: Arc<Link>,
     pub(super) runtime: Handle,

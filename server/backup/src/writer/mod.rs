@@ -47,6 +47,7 @@ use crate::piece::Settings;
 
 /// How often [`Writer::step`] should be called.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
+/// A shorter interval reduces the lag of the backup, but each segment is a request that a bucket charges for.
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Retention runs this often, and after each base.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3600);
@@ -54,6 +55,7 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(3600);
 const FULL_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Entries are given up after this many failed reads in a row.
 const MAX_FAILED_READS: u32 = 3;
+/// Bounds how long uploads stay paused after an outage of the target has ended.
 const MAX_SEGMENT_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BASE_BACKOFF: Duration = Duration::from_secs(60);
 /// After a compaction a hash can need a scan of the index. So the next one waits this many times as long as it took.

@@ -9,7 +9,7 @@ use crate::terminal::{print_err, print_out};
 use crate::utl::print::{Column, Printer};
 use crate::utl::trial::Verified;
 
-/// A restored mark that is older than the requested time by more than this may deserve a warning.
+/// A restored sample that is older than the requested time by more than this may deserve a warning.
 const TIME_TOLERANCE_MICROS: u64 = 1_000_000;
 
 /// The numbers of bases and segments in a span.

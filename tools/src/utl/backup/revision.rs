@@ -18,7 +18,7 @@ pub(super) fn bump(flags: &FlagSet, chains: &[Chain], restored: i64) -> u64 {
     requested_bump(flags).saturating_add(highest.saturating_sub(restored.unsigned_abs()))
 }
 
-/// A revision that no entry of the chain exceeds. Each entry after the last mark may have added one.
+/// A revision that no entry of the chain exceeds. Each entry after the last sample may have added one.
 fn revision_bound(chain: &Chain) -> u64 {
     let Some(mark) = chain.points().max() else { return 0 };
     mark.revision.unsigned_abs() + chain.last_index().saturating_sub(mark.index)

@@ -1,4 +1,4 @@
-//! Repairs a damaged store while the member runs: see docs/repair.md.
+//! Repairs a damaged store while the member runs: see docs/internals/repair.md.
 //!
 //! The store counts as damaged from the first damaged page until a pass of the scrub finds nothing and all patches
 //! are durable. `pages` rebuilds single pages, and `whole_store` fetches a snapshot if that fails. This file decides

@@ -101,6 +101,6 @@ mod tests {
         look_up(module, [address].into_iter(), &mut found);
         let function = found[&address].last().unwrap();
         assert!(function.name.ends_with("symbols::tests::a_function_of_this_file_is_found"), "{function:?}");
-        assert!(function.file.ends_with("debug/symbols.rs") && function.line > 0, "{function:?}");
+        assert!(function.file.ends_with("profiles/symbols.rs") && function.line > 0, "{function:?}");
     }
 }

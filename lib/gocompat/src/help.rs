@@ -10,7 +10,7 @@ pub const LINE_COLUMNS_MAX: usize = 100;
 
 /// Longest word that gets a suggestion. All names are shorter, and this bounds the work.
 const WORD_BYTES_MAX: usize = 64;
-/// A suggestion may differ from the word by one edit, plus one for every so many letters of the word.
+/// Longer words tolerate more typos: the maximum edit distance is `1 + length / LETTERS_PER_EDIT`.
 const LETTERS_PER_EDIT: usize = 6;
 
 /// Appends `words` to `out` as lines of at most [`LINE_COLUMNS_MAX`] columns, indented by `indent`.

@@ -46,7 +46,7 @@ pub enum RequestError {
     Connect {
         /// The peer URL.
         url: String,
-        /// The cause.
+        /// What prevented the connection, such as a refused port or a failed TLS handshake.
         error: io::Error,
     },
     /// The connection broke, or the response is not valid HTTP.
@@ -54,7 +54,7 @@ pub enum RequestError {
     Http {
         /// The peer URL.
         url: String,
-        /// The cause.
+        /// Tells a closed connection from a malformed response.
         error: hyper::Error,
     },
     /// The request timed out.

@@ -1,9 +1,10 @@
 //! Generates Rust types from the .proto files. The compiler is written in Rust, so a build needs no protoc.
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "auth.proto",
     "etcdserver.proto",
     "health.proto",
+    "inspect.proto",
     "kv.proto",
     "lease.proto",
     "membership.proto",

@@ -2,7 +2,7 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = "../proto/proto";
-    let descriptors = protox::compile(["rpc.proto", "health.proto", "v3lock.proto"], [protos])?;
+    let descriptors = protox::compile(["rpc.proto", "health.proto", "inspect.proto", "v3lock.proto"], [protos])?;
     let mut config = tonic_prost_build::Config::new();
     config.bytes(["."]);
     let mut builder = tonic_prost_build::configure().build_server(false).build_transport(false);
@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         (".etcdserverpb", "etcdserverpb"),
         (".mvccpb", "mvccpb"),
         (".authpb", "authpb"),
+        (".trilithpb", "trilithpb"),
         (".v3lockpb", "v3lockpb"),
         (".grpc.health.v1", "healthpb"),
     ] {

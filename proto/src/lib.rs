@@ -43,6 +43,9 @@ mod generated {
     pub mod snappb {
         include!(concat!(env!("OUT_DIR"), "/snappb.rs"));
     }
+    pub mod trilithpb {
+        include!(concat!(env!("OUT_DIR"), "/trilithpb.rs"));
+    }
     pub mod v3electionpb {
         include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
     }

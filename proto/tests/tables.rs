@@ -28,10 +28,11 @@ fn table(name: &str) -> Vec<Vec<String>> {
     text.lines().skip(1).map(|line| line.split('\t').map(str::to_owned).collect()).collect()
 }
 
-/// All files except google/protobuf/descriptor.proto, which version.proto imports.
+/// All files except our own service, and google/protobuf/descriptor.proto, which version.proto imports.
 fn files() -> Vec<FileDescriptorProto> {
     let set = FileDescriptorSet::decode(trilith_proto::DESCRIPTORS).expect("the descriptors decode");
-    set.file.into_iter().filter(|file| !file.package().starts_with("google.")).collect()
+    let of_etcd = |package: &str| package != "trilithpb" && !package.starts_with("google.");
+    set.file.into_iter().filter(|file| of_etcd(file.package())).collect()
 }
 
 fn type_name(field: &FieldDescriptorProto, maps: &BTreeMap<String, String>) -> String {

@@ -3,3 +3,4 @@
 
 tonic::include_proto!("etcdserverpb");
 tonic::include_proto!("v3lockpb");
+tonic::include_proto!("trilithpb");

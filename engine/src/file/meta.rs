@@ -13,8 +13,10 @@ pub const COUNTERS: usize = 16;
 pub(crate) const UNSWEPT_REPAIRS: usize = 2;
 /// The counter that ties the store to its log. The engine only stores it; 0 means none.
 pub const HISTORY_ID: usize = 3;
-/// The version of the file format.
-pub(crate) const FORMAT: u32 = 2;
+/// The version of the file format that checkpoints write.
+pub(crate) const FORMAT: u32 = 3;
+/// The oldest version that opens. Its files are valid in the current one, with none of the additions in use.
+const FORMAT_MIN: u32 = 2;
 /// The highest valid checkpoint number. No store reaches it, and counting on from it cannot overflow.
 const CHECKPOINT_MAX: u64 = u64::MAX / 2;
 /// bbolt's overhead per entry.
@@ -149,8 +151,9 @@ impl Meta {
         }
 
         // The checksum comes first, so that damage to these fields is not taken for another format.
+        let version = get_u32(page, VERSION_AT);
         for (field, expected, found) in [
-            ("format version", FORMAT, get_u32(page, VERSION_AT)),
+            ("format version", version.clamp(FORMAT_MIN, FORMAT), version),
             ("page size", PAGE as u32, get_u32(page, PAGE_SIZE_AT)),
             ("tree count", ROOTS_USED, get_u32(page, ROOT_COUNT_AT)),
         ] {
@@ -261,13 +264,25 @@ mod tests {
         assert_eq!(Meta::decode(&last.encode()), Err(error));
     }
 
-    #[test]
-    fn a_newer_format_is_named() {
+    fn with_version(version: u32) -> PageBytes {
         let mut page = meta().encode();
-        put_u32(&mut page, VERSION_AT, 3);
+        put_u32(&mut page, VERSION_AT, version);
         let check = crc32c::crc32c(&page[..CHECKSUM_AT]);
         put_u32(&mut page, CHECKSUM_AT, check);
-        let error = MetaError::Unsupported { field: "format version", expected: 2, found: 3 };
-        assert_eq!(Meta::decode(&page), Err(error));
+        page
+    }
+
+    #[test]
+    fn format_3_is_written_and_format_2_is_read() {
+        assert_eq!(meta().encode(), with_version(3));
+        assert_eq!(Meta::decode(&with_version(2)), Ok(meta()));
+    }
+
+    #[test]
+    fn an_unknown_format_is_named() {
+        for (found, expected) in [(1, 2), (4, 3)] {
+            let error = MetaError::Unsupported { field: "format version", expected, found };
+            assert_eq!(Meta::decode(&with_version(found as u32)), Err(error));
+        }
     }
 }

@@ -135,7 +135,7 @@ class Reader:
         for slot in (0, 1):
             page = self.file[slot * PAGE:(slot + 1) * PAGE]
             if crc32c(page[:4092]) == integer(page, 4092, 4):
-                need(page[:8] == b"TRILITH\0" and integer(page, 8, 4) == 2, "meta page", slot, "is of another format")
+                need(page[:8] == b"TRILITH\0" and integer(page, 8, 4) in (2, 3), "format of meta page", slot)
                 need(integer(page, 12, 4) == PAGE and integer(page, 52, 4) == len(TREES), "meta page", slot)
                 whole.append(page)
         need(whole, "no meta page is intact")

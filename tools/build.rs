@@ -2,7 +2,8 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = "../proto/proto";
-    let descriptors = protox::compile(["rpc.proto", "health.proto", "inspect.proto", "v3lock.proto"], [protos])?;
+    let descriptors =
+        protox::compile(["rpc.proto", "health.proto", "inspect.proto", "v3lock.proto"], [protos])?;
     let mut config = tonic_prost_build::Config::new();
     config.bytes(["."]);
     let mut builder = tonic_prost_build::configure().build_server(false).build_transport(false);

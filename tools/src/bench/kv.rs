@@ -137,16 +137,26 @@ async fn read_stream(client: Client, request: pb::RangeRequest) -> Result<(), St
     Ok(())
 }
 
-async fn read_pages(client: Client, mut request: pb::RangeRequest) -> Result<(), Status> {
-    request.limit = PAGE_KEYS;
-    loop {
-        let page = client.kv().range(request.clone()).await?.into_inner();
-        let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
-        request.key = [&last.key[..], b"\0"].concat().into();
-        if request.revision == 0 {
-            request.revision = page.header.unwrap_or_default().revision;
-        }
+async fn read_pages(client: Client, request: pb::RangeRequest) -> Result<(), Status> {
+    let mut next = Some(pb::RangeRequest { limit: PAGE_KEYS, ..request });
+    while let Some(request) = next {
+        next = read_page(&client, request).await?;
     }
+    Ok(())
+}
+
+/// Returns the request for the next page, at the same revision.
+pub(super) async fn read_page(
+    client: &Client,
+    mut request: pb::RangeRequest,
+) -> Result<Option<pb::RangeRequest>, Status> {
+    let page = client.kv().range(request.clone()).await?.into_inner();
+    let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(None) };
+    request.key = [&last.key[..], b"\0"].concat().into();
+    if request.revision == 0 {
+        request.revision = page.header.unwrap_or_default().revision;
+    }
+    Ok(Some(request))
 }
 
 async fn compact(client: Client, kept_revisions: i64) -> Result<(), Status> {

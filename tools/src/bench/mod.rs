@@ -1,6 +1,7 @@
 //! `benchmark`: etcd's load generator, with the same commands, flags and report. See `docs/load-testing.md`.
 
 mod export;
+mod kubernetes;
 mod kv;
 mod lease;
 mod lock;
@@ -68,6 +69,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
 
 async fn dispatch(verb: Verb, flags: &FlagSet, args: &[Vec<u8>]) -> Result<(), Failure> {
     match verb {
+        Verb::Kubernetes => Box::pin(kubernetes::kubernetes(flags)).await,
         Verb::LeaseKeepalive => Box::pin(lease::keepalive(flags)).await,
         Verb::Put => Box::pin(kv::put(flags)).await,
         Verb::Range => Box::pin(kv::range(flags, args)).await,

@@ -8,6 +8,7 @@ use crate::commands::Path;
 /// Identifies the function of a command.
 #[derive(Clone, Copy)]
 pub(super) enum Verb {
+    Kubernetes,
     LeaseKeepalive,
     Put,
     Range,
@@ -39,6 +40,7 @@ const fn other(path: Path, arguments: &'static str, help: &'static str) -> Comma
 pub(super) static COMMANDS: &[Command] = &[
     other(&["completion"], " <shell>", "Prints the completion script for a shell"),
     other(&["help"], " [command]", "Shows the help for a command"),
+    load(&["kubernetes"], Verb::Kubernetes, KUBERNETES_FLAGS, "Measures the load of Kubernetes' API server"),
     load(&["lease-keepalive"], Verb::LeaseKeepalive, &[RATE, TOTAL], "Measures lease renewals"),
     other(&["mvcc"], "", "Not available: it measures etcd's own storage engine"),
     load(&["put"], Verb::Put, PUT_FLAGS, "Measures puts"),
@@ -84,6 +86,16 @@ const STREAMS: Flag = flag("streams", Int, "10", "number of watch streams");
 const TOTAL: Flag = flag("total", Int, "10000", "number of requests");
 const VAL_SIZE: Flag = flag("val-size", Int, "8", "value size in bytes");
 
+static KUBERNETES_FLAGS: &[Flag] = &[
+    flag("compact-interval", Duration, "5m0s", "time between compactions (0s: none)"),
+    flag("keys", Int, "3000", "objects of each resource"),
+    flag("objects", Str, "", "file of values, as JSON lines with key and value (default: generated pods)"),
+    flag("phases", List, "load,update,list", "phases to run, in order"),
+    RATE,
+    flag("resources", List, "pods", "resources, each with its own connections and watchers"),
+    flag("seconds", Int, "20", "duration of the phases update and list"),
+    flag("watchers", Int, "3", "watchers of each resource"),
+];
 pub(super) static PUT_FLAGS: &[Flag] = &[
     flag("check-hashkv", Bool, "false", "print the store's hash at the end"),
     flag("compact-index-delta", Int, "1000", "revisions that a compaction keeps"),

@@ -57,6 +57,15 @@ impl Watches {
         Ok(())
     }
 
+    /// Requests a progress notification for all watchers of the stream.
+    pub(super) fn request_progress(&self) {
+        let request_union = Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        if let Some((requests, _)) = &self.stream {
+            // If the stream has ended, `next` reports why.
+            let _ = requests.send(pb::WatchRequest { request_union });
+        }
+    }
+
     pub(super) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         let Some((_, answers)) = &mut self.stream else { return std::future::pending().await };
         let answer = answers.message().await?.ok_or_else(|| Status::unavailable("the watch stream ended"))?;

@@ -26,6 +26,9 @@ fn impossible_loads_are_refused_before_connecting() {
         ("put --clients 9999999999999", 1, "--clients between"),
         ("put --csv-file missing/a", 1, "cannot write \"missing/a\""),
         ("put --csv-file old --plot-file ./old", 1, "is used twice"),
+        ("kubernetes --phases load,lists", 1, "expected --phases of load, update and list, got \"lists\""),
+        ("kubernetes --objects old", 1, "line 1 is not a JSON object"),
+        ("kubernetes --resources a,a", 1, "each only once"),
         ("lease-keepalive --open-loop", 1, "needs a positive --rate"),
         ("txn-put --txn-ops 2", 1, "--txn-ops no larger"),
         ("txn-mixed --rw-ratio NaN", 1, "--rw-ratio"),
@@ -182,4 +185,24 @@ fn redirected_output_is_neither_truncated_nor_overwritten() {
             "{target}: {text}"
         );
     }
+}
+
+#[test]
+#[ignore = "needs real etcd"]
+fn the_kubernetes_load_creates_updates_and_lists_each_resource() {
+    let server = Server::start();
+    let line =
+        "kubernetes --resources pods,nodes --keys 510 --seconds 1 --clients 4 --compact-interval 300ms";
+    let out = server.run(BENCHMARK, line);
+    let [created, written, pages] = counts(&out)[..] else { panic!("{out}") };
+
+    assert_eq!(created, 1020);
+    // Conflicts add transactions, and each deletion is followed by a put.
+    assert!(server.calls("Txn") >= created + written);
+    let deletions = server.metric("etcd_mvcc_delete_total");
+    assert_eq!(server.puts() + deletions, created + written);
+    assert_eq!(deletions, (written - deletions).div_ceil(19));
+    assert!(pages >= 2 && server.calls("Range") > pages && server.calls("Watch") == 6, "{out}");
+    let keys = server.run(ETCDCTL, "get --prefix /benchmark/nodes/ --keys-only");
+    assert_eq!(keys.split_whitespace().count(), 510);
 }

@@ -33,6 +33,8 @@ pub(crate) enum Kind {
     Etcd,
     /// Trilith.
     Trilith,
+    /// An earlier release of Trilith.
+    Earlier,
 }
 
 /// The parameters of a run.
@@ -40,6 +42,7 @@ pub(crate) enum Kind {
 pub(crate) struct Setup {
     pub(crate) etcd: PathBuf,
     pub(crate) trilith: PathBuf,
+    pub(crate) earlier: Option<PathBuf>,
     /// Trilith's `etcdutl`.
     pub(crate) etcdutl: PathBuf,
     pub(crate) dir: PathBuf,
@@ -51,6 +54,9 @@ impl Setup {
         match kind {
             Kind::Etcd => &self.etcd,
             Kind::Trilith => &self.trilith,
+            Kind::Earlier => {
+                self.earlier.as_ref().expect("only the upgrade has members of an earlier release")
+            }
         }
     }
 }

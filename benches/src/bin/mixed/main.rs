@@ -7,6 +7,7 @@
 mod group;
 mod in_place;
 mod services;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -31,6 +32,9 @@ struct Args {
     /// Run only scenarios whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
+    /// Test only the rolling upgrade from this server binary, an earlier release of Trilith.
+    #[arg(long)]
+    upgrade_from: Option<PathBuf>,
     /// Seed of the run. Default: a new one.
     #[arg(long)]
     seed: Option<u64>,
@@ -48,6 +52,8 @@ enum Scenario {
     Replace { from: Kind, to: Kind },
     /// Converts each member of a cluster to the other kind, with its data directory.
     InPlace { from: Kind, to: Kind },
+    /// Restarts each member of an earlier release with the current one.
+    Upgrade,
 }
 
 const SCENARIOS: [(&str, Scenario); 6] = [
@@ -67,6 +73,7 @@ fn main() -> Result<()> {
     let setup = Setup {
         etcd: real_etcd("etcd")?,
         trilith: trilith_binary(),
+        earlier: args.upgrade_from.clone(),
         etcdutl: trilith_binary().with_file_name("etcdutl"),
         dir: temp_dir.to_path_buf(),
         seed,
@@ -81,7 +88,9 @@ fn main() -> Result<()> {
 
 fn run(args: &Args, setup: &Setup) -> Result<()> {
     let mut passed = 0;
-    for (name, scenario) in SCENARIOS.iter().filter(|(name, _)| name.contains(&args.only)) {
+    let scenarios =
+        if setup.earlier.is_some() { &[("a rolling upgrade", Scenario::Upgrade)][..] } else { &SCENARIOS };
+    for (name, scenario) in scenarios.iter().filter(|(name, _)| name.contains(&args.only)) {
         for round in 0..if args.long { LONG_ROUNDS } else { 1 } {
             let started = Instant::now();
             let mut rng = Rng::new(setup.seed.wrapping_add(round as u64));
@@ -101,6 +110,7 @@ impl Scenario {
     /// Runs the scenario. Returns a summary of the clients' requests.
     async fn run(self, setup: &Setup, dir: &Path, rng: &mut Rng) -> Result<String> {
         match self {
+            Scenario::Upgrade => upgrade::run(setup, dir).await,
             Scenario::Together(kinds) => {
                 let mut group = Group::start(setup, dir, &kinds).await?;
                 for kind in [Etcd, Trilith] {

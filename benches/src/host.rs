@@ -1,5 +1,6 @@
 //! Statistics of the machine and of processes, from /proc and /sys.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -39,6 +40,23 @@ pub fn usage(pid: u32) -> Result<Usage> {
 /// User and system time of the main thread of a process, in seconds.
 pub fn main_thread_cpu_seconds(pid: u32) -> Result<f64> {
     Ok(cpu_seconds(&std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/stat"))?))
+}
+
+/// User and system time of the processes' threads, in seconds, summed by thread name without its number. A process's
+/// first thread is called `main`. Threads that have ended are missing.
+pub fn thread_cpu_seconds(pids: &[u32]) -> Result<BTreeMap<String, f64>> {
+    let mut sums = BTreeMap::new();
+    for pid in pids {
+        for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+            let task = task?.path();
+            let read = |name| std::fs::read_to_string(task.join(name));
+            let (Ok(name), Ok(stat)) = (read("comm"), read("stat")) else { continue };
+            let name = name.trim_end_matches(|c: char| !c.is_alphabetic());
+            let name = if task.ends_with(pid.to_string()) { "main" } else { name };
+            *sums.entry(name.to_owned()).or_default() += cpu_seconds(&stat);
+        }
+    }
+    Ok(sums)
 }
 
 fn cpu_seconds(stat: &str) -> f64 {

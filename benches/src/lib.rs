@@ -9,6 +9,7 @@ pub mod agreement;
 pub mod cgroup;
 pub mod cluster;
 pub mod cluster_load;
+pub mod compaction;
 pub mod host;
 pub mod http;
 pub mod idle;

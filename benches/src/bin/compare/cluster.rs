@@ -9,7 +9,7 @@ use trilith_benches::member::{Member, cleared_path};
 
 use crate::args::Args;
 use crate::measure::{MANY_CLIENTS, ONE_CLIENT, Target, measure};
-use crate::table::Results;
+use crate::table::Round;
 
 const LOADS: [(&str, RequestKind, Concurrency); 4] = [
     ("put, 1 client at the leader", RequestKind::Put, ONE_CLIENT),
@@ -19,13 +19,7 @@ const LOADS: [(&str, RequestKind, Concurrency); 4] = [
 ];
 
 /// Starts a cluster, measures it and ends it.
-pub(crate) async fn one_round(
-    args: &Args,
-    target: &Target,
-    index: usize,
-    dir: &Path,
-    results: &mut Results,
-) -> Result<()> {
+pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &mut Round) -> Result<()> {
     let dir = cleared_path(dir, "cluster")?;
     let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
     let mut cluster = Cluster::new(&target.binary, &dir, args.members, &flags, Network::Loopback).await?;
@@ -37,16 +31,12 @@ pub(crate) async fn one_round(
     let pids = cluster.members.iter().flatten().map(Member::pid).collect();
     let server = Server { addresses, pids, dir: &dir };
     fill(server.clone(), Dataset::small(args.keys)).await?;
-    let mut measured = Vec::new();
-    measure(args, server, "", &LOADS, &mut measured).await?;
+    measure(args, server, "", &LOADS, &mut round.cells).await?;
     if cluster.leader().await? != leader {
         println!("  {}: the leader changed during the round", target.name);
     }
     for number in 0..args.members {
         cluster.kill(number)?;
-    }
-    for (line, cell) in measured {
-        results.add(index, line, cell);
     }
     Ok(())
 }

@@ -1,14 +1,16 @@
 //! Measures a real etcd and Trilith in turn, on the same disk and under the same load, and prints a table with ratios.
 //!
-//! `cargo run --release -p trilith-benches --bin compare` takes about ten minutes; `--rounds`, `--seconds` and
+//! After `cargo build --release`, `target/release/compare` takes half an hour; `--only`, `--rounds`, `--seconds` and
 //! `--memory-keys 0` shorten it. `--members 3` compares clusters.
 //!
 //! Client and server share the machine, so only the ratios are meaningful. Each is the median over all rounds, and
-//! each round measures both servers within the same minute. CPU per request varies least.
+//! each round measures the servers one after the other. CPU per request varies least.
 
 mod args;
 mod cluster;
+mod kubernetes;
 mod measure;
+mod snapshots;
 mod table;
 
 use std::path::Path;
@@ -16,16 +18,19 @@ use std::process::Command;
 
 use clap::Parser;
 use trilith_benches::load::{self, Concurrency, Dataset, RequestKind, Server};
-use trilith_benches::member::{Launch, Member, cleared_path, trilith_binary};
+use trilith_benches::member::{Launch, Member, trilith_binary};
 use trilith_benches::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
 use args::Args;
-use measure::{MANY_CLIENTS, MILLISECONDS_PER_SECOND, ONE_CLIENT, ONE_CONNECTION, Target, measure};
-use table::{Memory, Results};
+use measure::{MANY_CLIENTS, MILLISECONDS_PER_SECOND, ONE_CLIENT, ONE_CONNECTION, Target, launch, measure};
+use table::{Memory, Results, Round};
 
 /// The size of a put of 8 + 256 bytes in etcd's log, with its entry and padding.
 const LOG_RECORD_BYTES: usize = 320;
+
+/// A million keys with their history exceed the default quota of 2 GiB.
+const QUOTA: &str = "--quota-backend-bytes=8589934592";
 
 const PUTS: [(&str, RequestKind, Concurrency); 3] = [
     ("put, 1 client", RequestKind::Put, ONE_CLIENT),
@@ -55,19 +60,20 @@ fn targets(args: &Args) -> Result<Vec<Target>> {
     let etcd = Target {
         name: "etcd".into(),
         binary: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
-        // A million keys with their history exceed the default quota of 2 GiB.
-        flags: vec!["--quota-backend-bytes=8589934592".into(), "--log-level=error".into()],
+        flags: vec![QUOTA.into(), "--log-level=error".into()],
     };
-    let binary = args.ours.clone().unwrap_or_else(trilith_binary);
-    let ours = args.wal_io.split(',').map(|io| Target {
-        name: if io.is_empty() { "ours".into() } else { format!("ours, {io}") },
-        binary: binary.clone(),
-        flags: match io {
-            "" => Vec::new(),
-            io => vec![format!("--trilith-wal-io={io}")],
-        },
-    });
-    Ok(std::iter::once(etcd).chain(ours).collect())
+    let binaries = if args.ours.is_empty() { vec![trilith_binary()] } else { args.ours.clone() };
+    let mut targets = vec![etcd];
+    for binary in &binaries {
+        let name = if binaries.len() == 1 { "ours".into() } else { binary.display().to_string() };
+        let plain = Target { name, binary: binary.clone(), flags: vec![QUOTA.into()] };
+        for io in args.wal_io.split(',') {
+            let target = plain.with("wal-io", io, io);
+            let with_threads = |count| target.with("io-threads", count, &format!("I/O threads: {count}"));
+            targets.extend(args.io_threads.split(',').map(with_threads));
+        }
+    }
+    Ok(targets)
 }
 
 async fn compare(args: &Args, dir: &Path) -> Result<()> {
@@ -84,10 +90,14 @@ async fn compare(args: &Args, dir: &Path) -> Result<()> {
         // Each round begins with another server, since the speed of the machine may change during a round.
         for turn in 0..targets.len() {
             let index = (turn + round) % targets.len();
-            match args.members {
-                1 => one_round(args, &targets[index], index, dir, &mut results).await?,
-                _ => cluster::one_round(args, &targets[index], index, dir, &mut results).await?,
+            let (target, mut measured) = (&targets[index], Round::default());
+            if args.members == 1 {
+                one_round(args, target, dir, &mut measured).await?;
+                kubernetes::one_round(args, target, dir, &mut measured).await?;
+            } else {
+                cluster::one_round(args, target, dir, &mut measured).await?;
             }
+            results.add(index, measured);
         }
     }
     if args.memory_keys > 0 && args.members == 1 {
@@ -100,38 +110,22 @@ async fn compare(args: &Args, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn launch(target: &Target, dir: &Path) -> Result<Launch> {
-    let data = cleared_path(dir, "server")?;
-    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
-    Launch::new(&target.binary, data, &flags)
-}
-
-async fn one_round(
-    args: &Args,
-    target: &Target,
-    index: usize,
-    dir: &Path,
-    results: &mut Results,
-) -> Result<()> {
+async fn one_round(args: &Args, target: &Target, dir: &Path, round: &mut Round) -> Result<()> {
     let launch = launch(target, dir)?;
-    let mut measured = Vec::new();
     let mut member = launch.start().await?;
-    measure(args, server(&launch, &member), "", &PUTS, &mut measured).await?;
-    if RANGES.iter().any(|(name, ..)| name.contains(&args.only) || args.only.starts_with(AFTER_BURST)) {
+    measure(args, server(&launch, &member), "", &PUTS, &mut round.cells).await?;
+    if RANGES.iter().any(|(name, ..)| args.selects(&format!("{AFTER_BURST}{name}"))) {
         load::fill(server(&launch, &member), Dataset::small(args.keys)).await?;
         member.kill()?;
         member = launch.start().await?;
-        measure(args, server(&launch, &member), "", &RANGES, &mut measured).await?;
+        measure(args, server(&launch, &member), "", &RANGES, &mut round.cells).await?;
         load::fill(server(&launch, &member), Dataset::small(args.keys)).await?;
-        measure(args, server(&launch, &member), AFTER_BURST, &RANGES, &mut measured).await?;
+        measure(args, server(&launch, &member), AFTER_BURST, &RANGES, &mut round.cells).await?;
     }
     let usage = host::usage(member.pid())?;
     member.kill()?;
     let path = wal_io_log_line(&launch);
     println!("  {}: {} MB resident at the end of the round{path}", target.name, usage.rss_bytes >> 20);
-    for (line, cell) in measured {
-        results.add(index, line, cell);
-    }
     Ok(())
 }
 

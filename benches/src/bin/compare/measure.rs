@@ -1,9 +1,13 @@
 //! Runs a list of loads against a single server or a cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use trilith_benches::load::{self, Concurrency, Dataset, Measurement, RequestKind, Server};
+use tokio::time::sleep;
+use trilith_benches::compaction::{compact, compact_regularly};
+use trilith_benches::load::{Concurrency, Dataset, Load, RequestKind, Server};
+use trilith_benches::member::{Launch, cleared_path};
 use trilith_benches::{Result, host};
 
 use crate::args::Args;
@@ -23,6 +27,33 @@ pub(crate) struct Target {
     pub(crate) flags: Vec<String>,
 }
 
+impl Target {
+    /// Adds `--trilith-FLAG` and a label for it, unless the value is empty.
+    pub(crate) fn with(&self, flag: &str, value: &str, label: &str) -> Target {
+        let mut target = self.clone();
+        if !value.is_empty() {
+            target.flags.push(format!("--trilith-{flag}={value}"));
+            target.name += &format!(", {label}");
+        }
+        target
+    }
+}
+
+/// Prepares a single server with an empty directory.
+pub(crate) fn launch(target: &Target, dir: &Path) -> Result<Launch> {
+    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
+    Launch::new(&target.binary, cleared_path(dir, "server")?, &flags)
+}
+
+/// Runs a tool, and returns what it prints.
+pub(crate) fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().map_err(|error| format!("cannot run {command:?}: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 /// Runs the loads that `--only` selects, and appends their results to `measured`.
 pub(crate) async fn measure(
     args: &Args,
@@ -33,24 +64,43 @@ pub(crate) async fn measure(
 ) -> Result<()> {
     for (name, kind, concurrency) in loads {
         let name = format!("{prefix}{name}");
-        if !name.contains(&args.only) {
-            continue;
+        if args.selects(&name) {
+            measured.push((name, cell(args, &server, *kind, *concurrency).await?));
         }
-        let (warm, time) = (Duration::from_secs_f64(args.warm), Duration::from_secs_f64(args.seconds));
-        let result =
-            load::run(server.clone(), *kind, *concurrency, Dataset::small(args.keys), warm, time).await?;
-        measured.push((name, cell(&result, &server.pids)?));
     }
     Ok(())
 }
 
-fn cell(measured: &Measurement, pids: &[u32]) -> Result<Cell> {
+async fn cell(args: &Args, server: &Server<'_>, kind: RequestKind, concurrency: Concurrency) -> Result<Cell> {
+    let compacts = kind == RequestKind::Put && args.compact_seconds > 0;
+    let (data, warm) = (Dataset::small(args.keys), Duration::from_secs_f64(args.warm));
+    let load = Load::start(server.clone(), kind, concurrency, data, warm, Duration::ZERO).await?;
+    let threads_before = host::thread_cpu_seconds(&server.pids)?;
+    tokio::select! {
+        () = sleep(Duration::from_secs_f64(args.seconds)) => {}
+        error = compact_regularly(server.addresses[0], Duration::from_secs(args.compact_seconds)), if compacts => {
+            return Err(error);
+        }
+    }
+    let (threads, rss_bytes) =
+        (host::thread_cpu_seconds(&server.pids)?, host::usage_of(&server.pids)?.rss_bytes);
+    let measured = load.finish().await?;
+    if compacts {
+        // The next load must not pay for this one's last compaction.
+        compact(server.addresses[0], true).await?;
+    }
+
+    let per_request = |(name, seconds): (String, f64)| {
+        let spent = (seconds - threads_before.get(&name).unwrap_or(&0.0)).max(0.0);
+        (name, spent * 1e6 / measured.requests as f64)
+    };
     Ok(Cell {
         rate: measured.rate,
         p50_us: measured.p50_us,
         p99_us: measured.p99_us,
         cpu_ms_per_1000: measured.cpu_per_1000 * MILLISECONDS_PER_SECOND,
         written_per_1000: measured.written_per_1000,
-        rss_bytes: host::usage_of(pids)?.rss_bytes as f64,
+        rss_bytes: rss_bytes as f64,
+        thread_cpu_us: threads.into_iter().map(per_request).collect(),
     })
 }

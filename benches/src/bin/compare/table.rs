@@ -1,9 +1,12 @@
 //! The results of all rounds, and the table with them.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use trilith_benches::stats::median;
 
 /// A result of one server in one round.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Cell {
     pub(crate) rate: f64,
     pub(crate) p50_us: f64,
@@ -11,6 +14,58 @@ pub(crate) struct Cell {
     pub(crate) cpu_ms_per_1000: f64,
     pub(crate) written_per_1000: f64,
     pub(crate) rss_bytes: f64,
+    /// The CPU time of a request, by the name of the thread.
+    pub(crate) thread_cpu_us: BTreeMap<String, f64>,
+}
+
+/// A time or a size of one server in one round.
+#[derive(Debug, Clone)]
+pub(crate) struct Figure {
+    name: String,
+    value: f64,
+    /// The time of hashing, and where the step writes also copying, as many bytes as the snapshot has.
+    floor: Option<f64>,
+}
+
+impl Figure {
+    pub(crate) fn megabytes(name: &str, bytes: u64) -> Figure {
+        Figure { name: format!("{name}, MB"), value: bytes as f64 / 1e6, floor: None }
+    }
+
+    pub(crate) fn time(name: &str, time: Duration, floor: Duration) -> Figure {
+        Figure { name: format!("{name}, s"), value: time.as_secs_f64(), floor: Some(floor.as_secs_f64()) }
+    }
+}
+
+/// The results of one server in one round.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    pub(crate) cells: Vec<(String, Cell)>,
+    pub(crate) figures: Vec<Figure>,
+}
+
+/// The name of each result, and the rounds of each server.
+type Lines<T> = Vec<(String, Vec<Vec<T>>)>;
+
+fn add_to<T: Clone>(lines: &mut Lines<T>, servers: usize, server: usize, name: String, result: T) {
+    let index = lines.iter().position(|(known, _)| *known == name).unwrap_or_else(|| {
+        lines.push((name, vec![Vec::new(); servers]));
+        lines.len() - 1
+    });
+    lines[index].1[server].push(result);
+}
+
+/// Formats the median of the rounds, and the median of their ratios to the rounds of `base`.
+fn with_ratio<T>(rounds: &[T], base: Option<&[T]>, of: fn(&T) -> f64, digits: usize) -> String {
+    let value = median(rounds.iter().map(of));
+    match base {
+        // There is no ratio to zero: reads write nothing.
+        Some(base) if base.iter().all(|etcd| of(etcd) > 0.0) => {
+            let ratio = median(rounds.iter().zip(base).map(|(ours, etcd)| of(ours) / of(etcd)));
+            format!("{value:.digits$} ({ratio:.2}x)")
+        }
+        _ => format!("{value:.digits$}"),
+    }
 }
 
 /// The memory and start times of a server with many keys.
@@ -30,23 +85,24 @@ pub(crate) struct Memory {
 pub(crate) struct Results {
     /// The names of the servers. The others are compared with the first.
     servers: Vec<String>,
-    /// The name of each result, and the rounds of each server.
-    lines: Vec<(String, Vec<Vec<Cell>>)>,
+    lines: Lines<Cell>,
+    figures: Lines<Figure>,
     pub(crate) fio: Vec<f64>,
     pub(crate) memory: Vec<(usize, Memory)>,
 }
 
 impl Results {
     pub(crate) fn new(servers: Vec<String>) -> Results {
-        Results { servers, lines: Vec::new(), fio: Vec::new(), memory: Vec::new() }
+        Results { servers, lines: Vec::new(), figures: Vec::new(), fio: Vec::new(), memory: Vec::new() }
     }
 
-    pub(crate) fn add(&mut self, server: usize, line: String, cell: Cell) {
-        let index = self.lines.iter().position(|(name, _)| *name == line).unwrap_or_else(|| {
-            self.lines.push((line, vec![Vec::new(); self.servers.len()]));
-            self.lines.len() - 1
-        });
-        self.lines[index].1[server].push(cell);
+    pub(crate) fn add(&mut self, server: usize, round: Round) {
+        for (name, cell) in round.cells {
+            add_to(&mut self.lines, self.servers.len(), server, name, cell);
+        }
+        for figure in round.figures {
+            add_to(&mut self.figures, self.servers.len(), server, figure.name.clone(), figure);
+        }
     }
 
     /// Formats the results as Markdown tables.
@@ -62,6 +118,9 @@ impl Results {
                 put(self.row(name, server, &servers[index], (index > 0).then_some(&servers[0][..])));
             }
         }
+        for rows in [self.thread_rows(), self.figure_rows()].into_iter().filter(|rows| rows.len() > 1) {
+            rows.into_iter().for_each(&mut put);
+        }
         if !self.memory.is_empty() {
             put("\n| keys | server | loaded, puts/s | written B/put | RSS B/key | anonymous B/key | the same after a \
                  restart | start after SIGKILL, ms |"
@@ -74,20 +133,40 @@ impl Results {
         out
     }
 
-    /// Formats a row. Each figure is the median of the rounds, and each ratio the median of the rounds' ratios.
-    fn row(&self, name: &str, server: &str, rounds: &[Cell], base: Option<&[Cell]>) -> String {
-        let figure = |of: fn(&Cell) -> f64, digits: usize| {
-            let value = median(rounds.iter().map(of));
-            match base {
-                // There is no ratio to zero: reads write nothing.
-                Some(base) if base.iter().all(|etcd| of(etcd) > 0.0) => {
-                    let ratio = median(rounds.iter().zip(base).map(|(ours, etcd)| of(ours) / of(etcd)));
-                    format!("{value:.digits$} ({ratio:.2}x)")
+    /// The CPU time of Trilith's threads. Those of etcd are all alike.
+    fn thread_rows(&self) -> Vec<String> {
+        let mut rows = vec!["\n| load | server | CPU us per request, by thread |\n|---|---|---|".to_owned()];
+        for (name, servers) in &self.lines {
+            for (server, rounds) in self.servers.iter().zip(servers).skip(1) {
+                let threads: BTreeSet<_> = rounds.iter().flat_map(|cell| cell.thread_cpu_us.keys()).collect();
+                let time = |thread| {
+                    median(rounds.iter().map(|cell| *cell.thread_cpu_us.get(thread).unwrap_or(&0.0)))
+                };
+                let busy = threads.into_iter().filter(|thread| time(*thread) > 0.0);
+                let times: Vec<_> = busy.map(|thread| format!("{thread} {:.1}", time(thread))).collect();
+                if !times.is_empty() {
+                    rows.push(format!("| {name} | {server} | {} |", times.join(", ")));
                 }
-                Some(_) => format!("{value:.digits$}"),
-                None => format!("{value:.digits$}"),
             }
-        };
+        }
+        rows
+    }
+
+    fn figure_rows(&self) -> Vec<String> {
+        let mut rows = vec!["\n| what | server | result | floor |\n|---|---|---|---|".to_owned()];
+        for (name, servers) in &self.figures {
+            for (index, (server, rounds)) in self.servers.iter().zip(servers).enumerate() {
+                let result = with_ratio(rounds, (index > 0).then_some(&servers[0][..]), |f| f.value, 2);
+                let floors: Option<Vec<f64>> = rounds.iter().map(|figure| figure.floor).collect();
+                let floor = floors.map_or(String::new(), |floors| format!("{:.2}", median(floors)));
+                rows.push(format!("| {name} | {server} | {result} | {floor} |"));
+            }
+        }
+        rows
+    }
+
+    fn row(&self, name: &str, server: &str, rounds: &[Cell], base: Option<&[Cell]>) -> String {
+        let figure = |of, digits| with_ratio(rounds, base, of, digits);
         format!(
             "| {name} | {server} | {} | {} | {} | {} | {} | {} |",
             figure(|c| c.rate, 0),
@@ -133,16 +212,23 @@ mod tests {
             cpu_ms_per_1000: 1.0,
             written_per_1000: 1.0,
             rss_bytes: 1.0,
+            thread_cpu_us: [("main".to_owned(), 4.0), ("idle".to_owned(), 0.0)].into(),
+        };
+        let round = |rate: f64| {
+            let save = Figure::time("save", Duration::from_secs_f64(rate), Duration::from_secs(7));
+            Round { cells: vec![("put".into(), cell(rate))], figures: vec![save] }
         };
         let mut results = Results::new(vec!["etcd".into(), "ours".into()]);
         results.fio.push(1.0);
         // The machine was three times as fast in the second round. This must not affect the ratio.
         for (etcd, ours) in [(100.0, 200.0), (300.0, 630.0), (100.0, 250.0)] {
-            results.add(0, "put".into(), cell(etcd));
-            results.add(1, "put".into(), cell(ours));
+            results.add(0, round(etcd));
+            results.add(1, round(ours));
         }
         let text = results.render();
         assert!(text.contains("| put | etcd | 100 |"), "{text}");
         assert!(text.contains("| put | ours | 250 (2.10x) |"), "{text}");
+        assert!(text.contains("| put | ours | main 4.0 |"), "{text}");
+        assert!(text.contains("| save, s | ours | 250.00 (2.10x) | 7.00 |"), "{text}");
     }
 }

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use trilith_benches::Result;
-use trilith_benches::client::path;
+use trilith_benches::compaction::{compact, compact_regularly};
 use trilith_benches::load::{self, Dataset, Measurement, RequestKind};
-use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 
 use crate::target::{MANY_CLIENTS, Running, Target};
 
@@ -64,34 +63,14 @@ fn summary(measured: &Measurement) -> String {
 async fn measure(args: &Args, running: &Running, data: Dataset, compacting: bool) -> Result<Measurement> {
     // Old revisions are removed before the measurement, and the warm-up lasts as long as the interval between
     // compactions. So each measured compaction has the usual amount of work.
-    compact(running, true).await?;
+    compact(running.launch.client, true).await?;
     let (warm, time) = (Duration::from_secs(args.every), Duration::from_secs(args.seconds));
     let load = load::run(running.server(), RequestKind::Put, MANY_CLIENTS, data, warm, time);
     if !compacting {
         return load.await;
     }
-    let compactions = async {
-        loop {
-            tokio::time::sleep(Duration::from_secs(args.every)).await;
-            if let Err(error) = compact(running, false).await {
-                return error;
-            }
-        }
-    };
     tokio::select! {
         measured = load => measured,
-        error = compactions => Err(error),
+        error = compact_regularly(running.launch.client, Duration::from_secs(args.every)) => Err(error),
     }
-}
-
-/// Compacts at the current revision.
-async fn compact(running: &Running, physical: bool) -> Result<()> {
-    let revision = running.status().await?.header.map_or(0, |header| header.revision);
-    let request = CompactionRequest { revision, physical };
-    let answer = running.client().await?.unary(path::COMPACT, &request).await?;
-    // Nothing was written since the last compaction.
-    if !answer.message.contains("has been compacted") {
-        answer.decode::<CompactionResponse>()?;
-    }
-    Ok(())
 }

@@ -52,11 +52,12 @@ pub use file::meta::{COUNTERS, HISTORY_ID};
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, install_image, is_image};
 pub use mvcc::{
-    BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn,
-    parse_revision_key,
+    BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, MigrationScan, Pairs, Txn,
+    Usage, parse_revision_key,
 };
 pub use mvcc_state::Revision;
 pub use mvcc_state::compaction::ObsoleteRevisions;
+pub use mvcc_state::migration::MigrationPiece;
 pub use options::Options;
 pub use page::value::{KEY_MAX, VALUE_MAX, Value};
 pub use repair::{

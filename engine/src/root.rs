@@ -163,7 +163,7 @@ impl<'a> View<'a> {
         Cursor::last(tree, root)
     }
 
-    /// The sums of the entries in [from, to), where None is unbounded. Skips the keys in `skipped`, which must ascend
+    /// The sums of the content in [from, to), where None is unbounded. Skips the keys in `skipped`, which must ascend
     /// and be within the interval.
     pub(crate) fn sums_without<H: Deref<Target = [u8]>>(
         &self,
@@ -177,7 +177,7 @@ impl<'a> View<'a> {
         let (tree, root) = self.tree(tree);
         let mut steps = usize::MAX;
         tree.visit_sums(root, part, &mut steps, &mut |part| sums = sums.then(part))?;
-        Ok(sums)
+        Ok(sums.of_content())
     }
 
     /// The sums of the entries with from <= key < to.

@@ -28,6 +28,7 @@ use crate::file::damage::Damage;
 use crate::file::meta::BOLT_ENTRY_BYTES;
 use crate::file::space::Space;
 use crate::mvcc_state::compaction::{CompactionHash, Removal, with_hash};
+use crate::mvcc_state::migration::Migration;
 use crate::mvcc_state::newest::NewestCacheWriter;
 use crate::mvcc_state::{COUNTER_NAMES, TxnBuffers};
 use crate::options::Options;
@@ -111,6 +112,7 @@ pub struct Store {
     pub(crate) newest: NewestCacheWriter,
     pending_delta: PendingDelta,
     pub(crate) removal: Removal,
+    pub(crate) migration: Migration,
     /// Set in a fork.
     spilling: Option<Spilling>,
     /// Whether the trees use pages that a fork has written and no checkpoint has yet.
@@ -185,6 +187,7 @@ impl Store {
             newest: NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR),
             pending_delta: Default::default(),
             removal: Default::default(),
+            migration: Default::default(),
             spilling: None,
             has_spilled: false,
         })

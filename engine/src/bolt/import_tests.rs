@@ -9,6 +9,8 @@ use trilith_testkit::Rng;
 
 use super::tests::{SNAPSHOT, bytes_of, disk_with, facts, rounds, seed, store_on};
 use super::*;
+use crate::tree::lengths::Lengths;
+use crate::tree::sums::{content, follows_put};
 use crate::{KeyRange, Options, Store, TreeId, View};
 
 fn import_on(disk: &SimDisk, bump_revision: u64, memory: usize) -> Result<Imported, BoltError> {
@@ -49,7 +51,14 @@ fn tree(view: View<'_>, id: TreeId) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     let mut cursor = view.seek(id, b"").unwrap();
     while let Some(key) = cursor.key() {
-        all.push((key.to_vec(), cursor.value().unwrap().unwrap().to_vec()));
+        let mut value = cursor.value().unwrap().unwrap().to_vec();
+        // After a compaction, the oldest entry of a key keeps a length that is never used.
+        if let (_, Some(lengths)) = content(id, &value)
+            && !follows_put(&value)
+        {
+            Lengths { previous: Some(0), ..lengths }.set_in(&mut value);
+        }
+        all.push((key.to_vec(), value));
         cursor.next().unwrap();
     }
     all

@@ -4,6 +4,7 @@
 //! number is the state of the file. Decoding verifies the meta page itself, but not the pages that it refers to.
 
 use super::space::REGIONS_MAX;
+use crate::page::sizes::Sizes;
 use crate::page::{Link, PAGE, PageBytes, Sums, get_u32, get_u64, put_u32, put_u64};
 use crate::tree_id::{TREES, TreeId};
 
@@ -183,19 +184,20 @@ impl Meta {
             *counter = get_u64(page, COUNTERS_AT + 8 * i);
         }
         for (i, root) in meta.roots.iter_mut().chain([&mut meta.delta]).enumerate() {
-            *root = decode_root(&page[ROOTS_AT + ROOT_BYTES * i..][..ROOT_BYTES]);
+            *root = decode_root(i as u8, &page[ROOTS_AT + ROOT_BYTES * i..][..ROOT_BYTES]);
         }
         Ok(meta)
     }
 }
 
-fn decode_root(bytes: &[u8]) -> Option<Link> {
+fn decode_root(tree: u8, bytes: &[u8]) -> Option<Link> {
     let page = get_u64(bytes, 0);
     let sums = Sums {
         count: get_u64(bytes, ROOT_ENTRIES_AT),
         bytes: get_u64(bytes, ROOT_SIZE_AT),
         crc: get_u32(bytes, ROOT_CRC_AT),
         live: get_u64(bytes, ROOT_LIVE_AT) as i64,
+        sizes: Sizes::absent(tree),
     };
     (page != 0).then(|| Link { page, check: get_u32(bytes, ROOT_CHECKSUM_AT), sums })
 }
@@ -231,7 +233,7 @@ mod tests {
         meta.applied = (11, 3);
         meta.counters[15] = 42;
         meta.bitmap_slots = vec![0, 1, 1, 0, 0, 0, 0, 0, 1];
-        let sums = Sums { count: 5, bytes: 600, crc: 9, live: -3 };
+        let sums = Sums { count: 5, bytes: 600, crc: 9, live: -3, ..Sums::default() };
         meta.roots[11] = Some(Link { page: 70, check: 0xdead_beef, sums });
         meta
     }

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use crate::error::StoreError;
 use crate::mvcc_state::{Chunks, Revision};
 use crate::tree::cursor::Cursor;
+use crate::tree::lengths::{self, Lengths};
 use crate::tree::sums::{PUT_AGAIN, PUT_FIRST, TOMBSTONE, TOMBSTONE_FIRST};
 use crate::tree_id::TreeId;
 
@@ -91,8 +92,16 @@ pub(super) fn parse_index_key(entry: &[u8]) -> Option<(&[u8], Revision)> {
     Some((key, Revision { main, sub: i64::from(sub) }))
 }
 
-/// The value of a tombstone in tree `Index`. Only a live key can be deleted, so the entry before it is a put.
-pub(super) const TOMBSTONE_VALUE: [u8; 1] = [TOMBSTONE];
+/// Encodes the value of a tombstone in tree `Index`. `old` is the put before it, unless a compaction has removed that.
+pub(super) fn encode_index_tombstone(old: Option<Live>, buffer: &mut Vec<u8>) {
+    buffer.clear();
+    buffer.push(if old.is_some() { TOMBSTONE } else { TOMBSTONE_FIRST });
+    lengths_after(old, 0).append_to(buffer);
+}
+
+fn lengths_after(old: Option<Live>, value: u32) -> Lengths {
+    Lengths { value, previous: old.map_or(Some(0), |old| old.value_len) }
+}
 
 /// The value of an `Index` entry after the older entries of its key have been removed; None if it needs no change.
 ///
@@ -110,10 +119,7 @@ pub(super) fn as_first(value: &[u8]) -> Option<Vec<u8>> {
     Some(value)
 }
 
-/// The value of a tombstone in tree `Index` that is the oldest entry of its key.
-pub(super) const FIRST_TOMBSTONE_VALUE: [u8; 1] = [TOMBSTONE_FIRST];
-
-/// Turns the value of a key's oldest entry into that of an entry after a put.
+/// Turns the content of a key's oldest entry into that of an entry after a put.
 pub(super) fn after_a_put(value: &mut [u8]) {
     match value.first_mut() {
         Some(kind) if *kind == PUT_FIRST => *kind = PUT_AGAIN,
@@ -125,27 +131,38 @@ pub(super) fn after_a_put(value: &mut [u8]) {
 /// A put as recorded in tree `Index`.
 ///
 /// In the encoded value, a byte that says how the entry changes the number of live keys comes first (`sums.rs`). The
-/// value of a tombstone is that byte alone.
+/// content of a tombstone is that byte alone. The lengths follow the content (`lengths.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Live {
     pub(super) create_revision: i64,
     pub(super) version: i64,
     pub(super) lease: i64,
+    /// None for an entry that is not migrated yet.
+    pub(super) value_len: Option<u32>,
 }
 
 impl Live {
-    /// Encodes the value. `again` says that the entry before it, of the same key, is a put.
-    pub(super) fn encode(&self, again: bool, buffer: &mut Vec<u8>) {
+    /// The numbers of the put's pair, given its main revision.
+    pub(super) fn numbers(&self, modified: i64) -> [i64; 4] {
+        [self.create_revision, modified, self.version, self.lease]
+    }
+
+    /// Encodes the value. `old` is the entry before it, if that is a put of the same key.
+    pub(super) fn encode(&self, old: Option<Live>, buffer: &mut Vec<u8>) {
         buffer.clear();
-        buffer.push(if again { PUT_AGAIN } else { PUT_FIRST });
+        buffer.push(if old.is_some() { PUT_AGAIN } else { PUT_FIRST });
         for number in [self.create_revision, self.version, self.lease] {
             put_varint(number as u64, |byte| buffer.push(byte));
+        }
+        if let Some(value_len) = self.value_len {
+            lengths_after(old, value_len).append_to(buffer);
         }
     }
 
     /// Decodes an index value: `Some(None)` for a tombstone, None for malformed bytes.
     pub(super) fn parse(value: &[u8]) -> Option<Option<Live>> {
-        let rest = match value.split_first()? {
+        let (content, lengths) = lengths::split(value);
+        let rest = match content.split_first()? {
             (&(TOMBSTONE | TOMBSTONE_FIRST), rest) => return rest.is_empty().then_some(None),
             (&(PUT_AGAIN | PUT_FIRST), rest) => rest,
             _ => return None,
@@ -153,8 +170,12 @@ impl Live {
         let (create_revision, rest) = take_varint(rest)?;
         let (version, rest) = take_varint(rest)?;
         let (lease, rest) = take_varint(rest)?;
-        let live =
-            Live { create_revision: create_revision as i64, version: version as i64, lease: lease as i64 };
+        let live = Live {
+            create_revision: create_revision as i64,
+            version: version as i64,
+            lease: lease as i64,
+            value_len: lengths.map(|lengths| lengths.value),
+        };
         rest.is_empty().then_some(Some(live))
     }
 }
@@ -201,13 +222,7 @@ impl Pair<'_> {
 
     /// Encodes the pair as etcd does. Returns it, and the key as a slice of it.
     pub(super) fn encode(&self, chunks: &mut Chunks) -> (Bytes, Bytes) {
-        let numbers = self.numbers().into_iter().chain([(0x30, self.live.lease)]);
-        let len = bytes_field_len(self.key)
-            + bytes_field_len(self.value)
-            + numbers
-                .map(|(_, number)| if number == 0 { 0 } else { 1 + varint_len(number as u64) })
-                .sum::<usize>();
-
+        let len = pair_len(self.key.len(), self.value.len(), self.live.numbers(self.modified));
         let buffer = chunks.begin(len);
         put_bytes_field(buffer, 0x0a, self.key);
         for (tag, number) in self.numbers() {
@@ -219,9 +234,23 @@ impl Pair<'_> {
     }
 }
 
+/// The length of a stored pair, from those of its key and value, and its numbers.
+#[inline]
+pub(super) fn pair_len(key: usize, value: usize, numbers: [i64; 4]) -> usize {
+    let numbers = numbers.map(|number| if number == 0 { 0 } else { 1 + varint_len(number as u64) });
+    bytes_field_len(key) + bytes_field_len(value) + numbers.iter().sum::<usize>()
+}
+
+/// The length of the value in a stored pair of `len` bytes: the inverse of [`pair_len`].
+pub(super) fn value_len_in(len: usize, key: usize, modified: i64, live: &Live) -> u32 {
+    let field = len.saturating_sub(pair_len(key, 0, live.numbers(modified)));
+    // The field has a tag and a length of at most 5 bytes.
+    (field.saturating_sub(6)..field).find(|value| bytes_field_len(*value) == field).unwrap_or(0) as u32
+}
+
 /// Encodes the pair of a tombstone, which has only the key. Returns it, and the key as a slice of it.
 pub(super) fn encode_tombstone(chunks: &mut Chunks, key: &[u8]) -> (Bytes, Bytes) {
-    let len = bytes_field_len(key);
+    let len = bytes_field_len(key.len());
     put_bytes_field(chunks.begin(len), 0x0a, key);
     chunks.end(len, key.len())
 }
@@ -239,7 +268,7 @@ pub(super) fn key_of_pair(pair: &[u8]) -> Option<std::ops::Range<usize>> {
 /// Decodes a stored pair: the user key, the data for the index, and the mod revision.
 pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
     let mut key: &[u8] = b"";
-    let mut live = Live { create_revision: 0, version: 0, lease: 0 };
+    let mut live = Live { create_revision: 0, version: 0, lease: 0, value_len: Some(0) };
     let (mut modified, mut last, mut rest) = (0, 0, pair);
     while !rest.is_empty() {
         let (tag, after) = take_varint(rest)?;
@@ -255,6 +284,8 @@ pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
                 let (bytes, after) = rest.split_at_checked(usize::try_from(number).ok()?)?;
                 if tag == TAG_KEY {
                     key = bytes;
+                } else {
+                    live.value_len = Some(u32::try_from(number).ok()?);
                 }
                 rest = after;
             }
@@ -296,8 +327,8 @@ impl Chunks {
     }
 }
 
-fn bytes_field_len(bytes: &[u8]) -> usize {
-    if bytes.is_empty() { 0 } else { 1 + varint_len(bytes.len() as u64) + bytes.len() }
+fn bytes_field_len(len: usize) -> usize {
+    if len == 0 { 0 } else { 1 + varint_len(len as u64) + len }
 }
 
 fn put_bytes_field(buffer: &mut BytesMut, tag: u8, bytes: &[u8]) {
@@ -372,7 +403,7 @@ mod tests {
                 for (create_revision, modified, version, lease) in
                     [(2, 2, 1, 0), (127, 128, 16384, 1), (1, i64::MAX, 1 << 35, -1), (0, 0, 0, i64::MIN)]
                 {
-                    let live = Live { create_revision, version, lease };
+                    let live = Live { create_revision, version, lease, value_len: None };
                     let (pair, found) = Pair { key, value, modified, live }.encode(&mut chunks);
                     let expected = KeyValue {
                         key: key.to_vec().into(),
@@ -384,6 +415,7 @@ mod tests {
                     };
                     assert_eq!(pair, expected.encode_to_vec());
                     assert_eq!(found, key);
+                    assert_eq!(value_len_in(pair.len(), key.len(), modified, &live) as usize, value.len());
                     assert_eq!(&pair[key_of_pair(&pair).unwrap()], key);
                     assert_eq!(chunks.copy_pair(&pair), Some((pair, found)));
                 }
@@ -401,7 +433,7 @@ mod tests {
         let mut pairs = Vec::new();
         for i in 0..40usize {
             let value = vec![i as u8; i * 5000];
-            let live = Live { create_revision: 1, version: 1, lease: 0 };
+            let live = Live { create_revision: 1, version: 1, lease: 0, value_len: None };
             pairs.push(Pair { key: b"key", value: &value, modified: 1, live }.encode(&mut chunks));
         }
         for (i, (pair, key)) in pairs.iter().enumerate() {
@@ -429,19 +461,20 @@ mod tests {
     fn index_entries_round_trip() {
         let mut buffer = Vec::new();
         for live in [
-            Live { create_revision: 2, version: 1, lease: 0 },
-            Live { create_revision: i64::MAX, version: i64::MAX, lease: -1 },
+            Live { create_revision: 2, version: 1, lease: 0, value_len: None },
+            Live { create_revision: i64::MAX, version: i64::MAX, lease: -1, value_len: Some(0) },
         ] {
-            live.encode(true, &mut buffer);
+            live.encode(Some(live), &mut buffer);
             assert_eq!(Live::parse(&buffer), Some(Some(live)));
             let first = as_first(&buffer);
-            live.encode(false, &mut buffer);
+            live.encode(None, &mut buffer);
             assert_eq!(Live::parse(&buffer), Some(Some(live)));
             assert_eq!(first.as_deref(), Some(&buffer[..]));
             assert_eq!(as_first(&buffer), None);
         }
-        assert_eq!(Live::parse(&TOMBSTONE_VALUE), Some(None));
-        let first = as_first(&TOMBSTONE_VALUE);
+        encode_index_tombstone(Live::parse(&buffer).unwrap(), &mut buffer);
+        assert_eq!(Live::parse(&buffer), Some(None));
+        let first = as_first(&buffer);
         assert_eq!(first.as_deref().and_then(Live::parse), Some(None));
         assert_eq!(first.as_deref().and_then(as_first), None);
         let revision = Revision { main: 77, sub: 3 };

@@ -17,6 +17,7 @@ mod codec;
 mod compact;
 mod hash;
 mod inspect;
+mod migrate;
 mod obsolete;
 mod pairs;
 mod prefetch;
@@ -25,14 +26,17 @@ mod rebuild;
 pub(crate) mod reconstruct;
 mod scan;
 mod txn;
+mod usage;
 
 pub use hash::BUCKETS;
 pub use inspect::parse_revision_key;
+pub use migrate::MigrationScan;
 pub use obsolete::CompactionJob;
 pub use pairs::Pairs;
 pub use read::{Changes, Keys};
 pub use scan::ChangeRef;
 pub use txn::Txn;
+pub use usage::Usage;
 
 pub(crate) use inspect::current_revisions;
 pub(crate) use rebuild::{Indexer, bump_revision, index_record, indexed};
@@ -66,10 +70,27 @@ pub struct KeyMeta<'a> {
     pub version: i64,
     /// The lease that the key is attached to; 0 for none.
     pub lease: i64,
+    /// The length of the value. None for an entry that is not migrated yet.
+    pub value_len: Option<u32>,
     /// The stored pair, if the lookup has read it already. `View::pair` returns it in either case.
     pub(crate) pair: Option<Value<'a>>,
     /// Whether it comes from a range, so that the following keys are likely to be read, too.
     pub(crate) in_range: bool,
+}
+
+impl KeyMeta<'_> {
+    /// The length of the stored pair, if the index knows it.
+    #[inline]
+    pub fn pair_len(&self) -> Option<usize> {
+        let numbers = [self.create_revision, self.modified.main, self.version, self.lease];
+        self.value_len.map(|value_len| codec::pair_len(self.key.len(), value_len as usize, numbers))
+    }
+
+    /// The length that the pair would have without its value and lease.
+    #[inline]
+    pub fn key_only_len(&self) -> usize {
+        codec::pair_len(self.key.len(), 0, [self.create_revision, self.modified.main, self.version, 0])
+    }
 }
 
 /// A change made by a transaction: what a watcher receives.

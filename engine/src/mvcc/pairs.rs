@@ -47,10 +47,10 @@ impl<'a> Pairs<'a> {
         meta.pair.clone().map_or_else(|| self.read(meta, &Tree::value_in_run), Ok)
     }
 
-    /// The length of [`Pairs::get`] in bytes. Does not read large values.
+    /// The length of [`Pairs::get`] in bytes. Reads the history only for an entry that is not migrated.
     pub fn len_of(&mut self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
-        match &meta.pair {
-            Some(pair) => Ok(pair.len()),
+        match meta.pair_len() {
+            Some(len) => Ok(len),
             None => self.read(meta, &|_, leaf, i, _| Ok(leaf.page().value_len(i))),
         }
     }

@@ -166,7 +166,7 @@ impl<'a> View<'a> {
 
     /// The first change that a read at `revision` does not see.
     #[inline]
-    fn end_of(&self, revision: i64) -> Revision {
+    pub(super) fn end_of(&self, revision: i64) -> Revision {
         let end = Revision { main: revision, sub: SUB_MAX };
         self.state.horizon.map_or(end, |horizon| horizon.min(end))
     }
@@ -278,10 +278,19 @@ impl<'a> Keys<'a> {
     #[inline]
     pub fn next_within(&mut self, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
         let Some((modified, live, pair)) = self.advance(steps)? else { return Ok(None) };
-        let Live { create_revision, version, lease } = live;
+        let Live { create_revision, version, lease, value_len } = live;
         // Only a range read needs the key again, to compare it with the next one.
         let key = if self.begun { self.key.clone() } else { std::mem::take(&mut self.key) };
-        Ok(Some(KeyMeta { key, modified, create_revision, version, lease, pair, in_range: self.begun }))
+        Ok(Some(KeyMeta {
+            key,
+            modified,
+            create_revision,
+            version,
+            lease,
+            value_len,
+            pair,
+            in_range: self.begun,
+        }))
     }
 
     /// Moves to the next live key and stores it in `self.key`.

@@ -28,8 +28,7 @@ pub(crate) fn index_record(
 
     let (key, live, modified) = parse_pair(pair).ok_or("the value is not a key-value pair")?;
     if tombstone {
-        index_value.clear();
-        index_value.extend_from_slice(&codec::FIRST_TOMBSTONE_VALUE);
+        codec::encode_index_tombstone(None, index_value);
     } else {
         // An entry without a pair belongs to no key. It only raises the revision.
         if !pair.is_empty() && modified != revision.main {
@@ -38,7 +37,12 @@ pub(crate) fn index_record(
         if !(0..=revision.main).contains(&live.create_revision) || !(0..=NUMBER_MAX).contains(&live.version) {
             return Err("the pair's numbers are out of range");
         }
-        live.encode(false, index_value);
+        // Lists compute the length of a pair from its index entry.
+        let value_len = live.value_len.unwrap_or_default() as usize;
+        if pair.len() != codec::pair_len(key.len(), value_len, live.numbers(modified)) {
+            return Err("the pair is not in etcd's encoding");
+        }
+        live.encode(None, index_value);
     }
 
     codec::index_key(record, key, revision);
@@ -77,10 +81,9 @@ impl Indexer {
             self.key.extend_from_slice(key);
         }
 
-        self.value.clear();
-        self.value.extend_from_slice(index_value);
-        if self.live.is_some() {
-            codec::after_a_put(&mut self.value);
+        match live {
+            Some(live) => live.encode(self.live, &mut self.value),
+            None => codec::encode_index_tombstone(self.live, &mut self.value),
         }
         self.live = live;
         Ok(store.insert(TreeId::Index, record, &self.value)?)

@@ -18,6 +18,7 @@ use crate::page::Sums;
 use crate::page::order::Order;
 use crate::root::View;
 use crate::scrub::KeySpan;
+use crate::tree::lengths;
 use crate::tree_id::TreeId;
 
 /// A key and a value of a tree.
@@ -149,7 +150,7 @@ pub(crate) fn scan(view: View<'_>, tree: TreeId, parts: &mut [Reconstruction]) -
                 index_record(revision, &pair, &mut key, &mut value)
                     .map_err(|what| inconsistent(TreeId::Key, what, revision))?;
                 if let Some(part) = covering(parts, |part| &part.span, order, &key) {
-                    part.add(&key, value.clone());
+                    part.add(&key, lengths::split(&value).0.to_vec());
                 }
                 cursor.next()?;
             }
@@ -178,7 +179,8 @@ impl Indexed<'_> {
     /// Whether a stored pair has this key and these numbers.
     fn describes(&self, pair: &[u8]) -> bool {
         codec::parse_pair(pair).is_some_and(|(key, live, modified)| {
-            key == self.key && self.live.is_none_or(|own| own == live && modified == self.revision.main)
+            key == self.key
+                && self.live.is_none_or(|own| own.numbers(self.revision.main) == live.numbers(modified))
         })
     }
 }

@@ -5,7 +5,7 @@
 
 use super::codec::{self, Live, Pair, RevisionKey, inconsistent};
 use super::read::newest_of;
-use super::{Change, KeyRange};
+use super::{Change, KeyMeta, KeyRange};
 use crate::error::StoreError;
 use crate::mvcc_state::{CURRENT_REVISION, Revision, TxnBuffers};
 use crate::page::VALUE_INLINE_MAX;
@@ -18,8 +18,8 @@ use crate::tree_id::TreeId;
 const BATCH_KEYS: usize = 1024;
 const BATCH_BYTES: usize = 256 << 10;
 
-/// A key, and the lease that it is attached to.
-type LeasedKey = (Vec<u8>, i64);
+/// A live key, and its data in the index.
+type LiveKey = (Vec<u8>, Live);
 
 /// A transaction. Dropping it ends it; the revision advances if the transaction has changes.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Txn<'_> {
         // A value of up to this length always fits into a pair. A longer one may be refused by the store. That must
         // happen before anything has changed, so its index entry is written last.
         let indexed = match value.len() < VALUE_MAX / 2 {
-            true => self.index_put(buffers, key, lease)?,
+            true => self.index_put(buffers, key, value.len(), lease)?,
             false => None,
         };
         let old = match indexed {
@@ -78,10 +78,10 @@ impl Txn<'_> {
             None => self.view().newest_at(key, self.main, &mut buffers.key)?.and_then(|(_, live)| live),
         };
 
-        let live = next_version(key, old, self.main, lease)?;
+        let live = next_version(key, old, self.main, value.len(), lease)?;
         let (kv, kept_key) = Pair { key, value, modified: self.main, live }.encode(&mut buffers.chunks);
         if indexed.is_none() {
-            live.encode(old.is_some(), &mut buffers.value);
+            live.encode(old, &mut buffers.value);
         }
 
         let leases = (old.map_or(0, |live| live.lease), lease);
@@ -96,13 +96,14 @@ impl Txn<'_> {
         &mut self,
         buffers: &mut TxnBuffers,
         key: &[u8],
+        value_len: usize,
         lease: i64,
     ) -> Result<Option<Option<Live>>, StoreError> {
         codec::index_key(&mut buffers.key, key, self.next_revision());
         let (main, TxnBuffers { key: entry, value, .. }) = (self.main, buffers);
         let written = self.store.insert_after(TreeId::Index, entry, value, |before, before_value, value| {
             let old = newest_of(key, before, || Ok(Value::Page(before_value)))?.and_then(|(_, live)| live);
-            next_version(key, old, main, lease)?.encode(old.is_some(), value);
+            next_version(key, old, main, value_len, lease)?.encode(old, value);
             Ok(old)
         });
         // This put has written nothing yet, but the changes before it have.
@@ -123,7 +124,7 @@ impl Txn<'_> {
             let start = resume_at.as_deref().unwrap_or(range.start);
             let found = self.live_keys(KeyRange { start, ..range });
             let (keys, next) = found.inspect_err(|error| self.stop_if(self.count > 0, error))?;
-            self.delete_keys(keys.iter().map(|(key, lease)| (&key[..], *lease)))?;
+            self.delete_keys(keys.iter().map(|(key, live)| (&key[..], *live)))?;
             resume_at = next;
             if resume_at.is_none() {
                 return Ok(self.count - before);
@@ -133,7 +134,7 @@ impl Txn<'_> {
 
     /// Copies the first live keys of a range, since the deletes change the trees that the iterator reads. Also returns
     /// the key after them.
-    fn live_keys(&self, range: KeyRange<'_>) -> Result<(Vec<LeasedKey>, Option<Vec<u8>>), StoreError> {
+    fn live_keys(&self, range: KeyRange<'_>) -> Result<(Vec<LiveKey>, Option<Vec<u8>>), StoreError> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for found in self.view().keys(range, 0)? {
             let found = found?;
@@ -141,7 +142,8 @@ impl Txn<'_> {
                 return Ok((keys, Some(found.key.to_vec())));
             }
             bytes += found.key.len();
-            keys.push((found.key.to_vec(), found.lease));
+            let KeyMeta { create_revision, version, lease, value_len, .. } = found;
+            keys.push((found.key.to_vec(), Live { create_revision, version, lease, value_len }));
         }
         Ok((keys, None))
     }
@@ -165,14 +167,16 @@ impl Txn<'_> {
         }
     }
 
-    fn delete_keys<'k>(&mut self, mut keys: impl Iterator<Item = (&'k [u8], i64)>) -> Result<(), StoreError> {
+    fn delete_keys<'k>(
+        &mut self,
+        mut keys: impl Iterator<Item = (&'k [u8], Live)>,
+    ) -> Result<(), StoreError> {
         let mut buffers = std::mem::take(&mut self.store.mvcc);
-        let done = keys.try_for_each(|(key, lease)| {
+        let done = keys.try_for_each(|(key, old)| {
             let (kv, key) = codec::encode_tombstone(&mut buffers.chunks, key);
-            buffers.value.clear();
-            buffers.value.extend_from_slice(&codec::TOMBSTONE_VALUE);
+            codec::encode_index_tombstone(Some(old), &mut buffers.value);
             let change = Change { revision: self.next_revision(), deleted: true, key, kv };
-            self.write(&mut buffers, change, (lease, 0), false)
+            self.write(&mut buffers, change, (old.lease, 0), false)
         });
         self.store.mvcc = buffers;
         done.and_then(|()| self.store.spill_if_due())
@@ -260,9 +264,17 @@ impl Txn<'_> {
 }
 
 /// The state of a key after a put in transaction `main`. `old` is its state before the put, None if it was not live.
-fn next_version(key: &[u8], old: Option<Live>, main: i64, lease: i64) -> Result<Live, StoreError> {
-    let Some(old) = old else { return Ok(Live { create_revision: main, version: 1, lease }) };
+fn next_version(
+    key: &[u8],
+    old: Option<Live>,
+    main: i64,
+    value_len: usize,
+    lease: i64,
+) -> Result<Live, StoreError> {
+    // The store refuses a longer value before its index entry is written.
+    let value_len = u32::try_from(value_len).ok();
+    let Some(old) = old else { return Ok(Live { create_revision: main, version: 1, lease, value_len }) };
     let version = old.version.checked_add(1);
     let version = version.ok_or_else(|| inconsistent(TreeId::Index, "version overflow", key))?;
-    Ok(Live { create_revision: old.create_revision, version, lease })
+    Ok(Live { create_revision: old.create_revision, version, lease, value_len })
 }

@@ -14,6 +14,7 @@ pub(crate) mod crc;
 pub(crate) mod extent;
 mod heads;
 pub(crate) mod order;
+pub(crate) mod sizes;
 mod validate;
 pub(crate) mod value;
 
@@ -22,6 +23,7 @@ use std::ops::Range;
 use crate::page::extent::{CellPart, LARGE_REF_BYTES, LEN_AT, LargeRef};
 use crate::page::heads::head_of;
 use crate::page::order::{Order, common_prefix_len};
+use crate::page::sizes::{SIZES_BYTES, Sizes, sizes_bytes};
 
 /// Bytes of a page.
 pub(crate) const PAGE: usize = 4096;
@@ -49,7 +51,7 @@ pub(crate) const KIND_BRANCH: u8 = 2;
 
 /// Bytes before the key in a leaf's cell: flags, key length, value length.
 pub(crate) const LEAF_CELL_HEAD: usize = 5;
-/// Bytes before the key in a branch's cell: flags, key length, link.
+/// Bytes before the key in a branch's cell without sizes: flags, key length, link.
 pub(crate) const BRANCH_CELL_HEAD: usize = 3 + LINK_BYTES;
 const LINK_BYTES: usize = 32;
 const LINK_CHECKSUM_AT: usize = 6;
@@ -62,6 +64,11 @@ const LINK_LIVE_AT: usize = 26;
 pub(crate) const FLAG_LARGE_KEY: u8 = 1;
 /// The value is large: it is stored in an overflow extent.
 pub(crate) const FLAG_LARGE_VALUE: u8 = 2;
+/// The branch cell has room for [`Sizes`].
+const FLAG_SIZES: u8 = 4;
+
+/// The typical bytes of the lengths at the end of an index value.
+const LENGTHS_BYTES_TYPICAL: usize = 4;
 
 /// Keys up to this length are stored inline, so that a page holds at least two cells.
 pub(crate) const KEY_INLINE_MAX: usize = 960;
@@ -86,7 +93,7 @@ const _: () = {
     );
     assert!(LARGE_REF_BYTES <= VALUE_INLINE_MAX, "a large value takes no more room than an inline one");
     let leaf_cell_max = SLOT_BYTES + LEAF_CELL_HEAD + KEY_INLINE_MAX + VALUE_INLINE_MAX;
-    let branch_cell_max = SLOT_BYTES + BRANCH_CELL_HEAD + KEY_INLINE_MAX;
+    let branch_cell_max = SLOT_BYTES + BRANCH_CELL_HEAD + SIZES_BYTES + KEY_INLINE_MAX;
     assert!(2 * leaf_cell_max <= PAGE - HEADER, "a leaf holds at least two cells, so that it can split");
     assert!(2 * branch_cell_max <= PAGE - HEADER, "a branch holds at least two cells, so that it can split");
 };
@@ -146,7 +153,8 @@ pub(crate) fn slot_at(i: usize) -> usize {
     HEADER + SLOT_BYTES * i
 }
 
-/// Aggregates over a subtree. They answer counts and hashes without reading it.
+/// Aggregates over a subtree. They answer counts and hashes without reading it. In tree `Index`, bytes
+/// and checksum leave out the lengths at the end of each value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Sums {
     /// Entries.
@@ -158,6 +166,7 @@ pub(crate) struct Sums {
     /// In tree `Index`, the total weight of the entries, which counts the live keys; otherwise 0. It can be negative
     /// for a subtree that begins within the history of a key.
     pub(crate) live: i64,
+    pub(crate) sizes: Sizes,
 }
 
 impl Sums {
@@ -168,7 +177,20 @@ impl Sums {
             bytes: self.bytes.wrapping_add(next.bytes),
             crc: crate::page::crc::combine(self.crc, next.crc, next.bytes),
             live: self.live.wrapping_add(next.live),
+            sizes: self.sizes.plus(next.sizes),
         }
+    }
+
+    /// The sums without the sizes, which depend on the progress of the migration.
+    pub(crate) fn of_content(self) -> Sums {
+        Sums { sizes: Sizes::default(), ..self }
+    }
+
+    /// Estimates the bytes that the entries take in leaves, if no key or value is large.
+    pub(crate) fn leaf_bytes(self) -> u64 {
+        let lengths = if self.sizes == Sizes::default() { 0 } else { LENGTHS_BYTES_TYPICAL };
+        // The sums of a damaged root can have any value.
+        self.bytes.saturating_add(self.count.saturating_mul((SLOT_BYTES + LEAF_CELL_HEAD + lengths) as u64))
     }
 
     /// Whether a link can hold them.
@@ -217,8 +239,9 @@ pub(crate) fn leaf_cell_bytes(key: usize, value: usize) -> usize {
 }
 
 /// Bytes of a branch's cell with its slot.
-pub(crate) fn branch_cell_bytes(key: usize) -> usize {
-    SLOT_BYTES + BRANCH_CELL_HEAD + if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key }
+pub(crate) fn branch_cell_bytes(key: usize, has_sizes: bool) -> usize {
+    let key = if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key };
+    SLOT_BYTES + BRANCH_CELL_HEAD + usize::from(has_sizes) * SIZES_BYTES + key
 }
 
 /// A page to read.
@@ -261,8 +284,9 @@ impl<'p> PageView<'p> {
         debug_assert!(i < self.count());
         get_u16(self.0, slot_at(i))
     }
-    pub(crate) fn cell_head(self) -> usize {
-        if self.is_leaf() { LEAF_CELL_HEAD } else { BRANCH_CELL_HEAD }
+    /// Bytes before the key in a cell with these flags.
+    fn cell_head(self, flags: u8) -> usize {
+        if self.is_leaf() { LEAF_CELL_HEAD } else { BRANCH_CELL_HEAD + sizes_bytes(flags) }
     }
 
     /// How the page's keys compare.
@@ -288,7 +312,7 @@ impl<'p> PageView<'p> {
 
     pub(crate) fn key_range(self, i: usize) -> (Range<usize>, bool) {
         let at = self.cell(i);
-        let start = at + self.cell_head();
+        let start = at + self.cell_head(self.0[at]);
         (start..start + get_u16(self.0, at + 1), self.0[at] & FLAG_LARGE_KEY != 0)
     }
 
@@ -352,6 +376,7 @@ impl<'p> PageView<'p> {
                 bytes: get_u48(self.0, at + LINK_SIZE_AT),
                 crc: get_u32(self.0, at + LINK_CRC_AT),
                 live: get_i48(self.0, at + LINK_LIVE_AT),
+                sizes: self.sizes(i),
             },
         })
     }
@@ -509,10 +534,11 @@ impl PageMut<'_> {
         key: &[u8],
         large_key: Option<usize>,
         child: Location<Link>,
+        has_sizes: bool,
     ) {
-        let at = self.open_cell(i, branch_cell_bytes(key.len()) - SLOT_BYTES);
-        self.0[at] = 0;
-        self.put_key(at, BRANCH_CELL_HEAD, key, large_key);
+        let at = self.open_cell(i, branch_cell_bytes(key.len(), has_sizes) - SLOT_BYTES);
+        self.0[at] = if has_sizes { FLAG_SIZES } else { 0 };
+        self.put_key(at, self.view().cell_head(self.0[at]), key, large_key);
         self.set_child(i, child);
         self.set_head(i);
     }
@@ -572,6 +598,7 @@ impl PageMut<'_> {
                 put_u48(self.0, at + LINK_SIZE_AT, link.sums.bytes);
                 put_u32(self.0, at + LINK_CRC_AT, link.sums.crc);
                 put_i48(self.0, at + LINK_LIVE_AT, link.sums.live);
+                self.set_sizes(i, link.sums.sizes);
             }
         }
     }
@@ -579,9 +606,9 @@ impl PageMut<'_> {
     /// Removes the key from a branch cell, since the first cell of a branch has none.
     pub(crate) fn blank_key(&mut self, i: usize) {
         let (at, before) = (self.view().cell(i), self.view().cell_bytes(i));
-        self.0[at] = 0;
+        self.0[at] &= FLAG_SIZES;
         put_u16(self.0, at + 1, 0);
-        self.add_dead(before - BRANCH_CELL_HEAD);
+        self.add_dead(before - self.view().cell_bytes(i));
     }
 
     fn add_dead(&mut self, bytes: usize) {
@@ -677,5 +704,6 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("content checksum of what is below it", 3 + LINK_CRC_AT),
     ("live weight of what is below it", 3 + LINK_LIVE_AT),
     ("key", LEAF_CELL_HEAD),
-    ("key", BRANCH_CELL_HEAD),
+    ("total size", sizes::TOTAL_AT),
+    ("live size", sizes::LIVE_AT),
 ];

@@ -10,12 +10,12 @@ use super::extent::LARGE_REF_BYTES;
 use super::heads::head_of;
 use super::order::Order;
 use super::{
-    CELLS_AT, CellValue, DEAD_AT, FLAG_LARGE_KEY, FLAG_LARGE_VALUE, KEY_INLINE_MAX, KEY_PREFIX, KIND_AT,
-    KIND_BRANCH, KIND_LEAF, Location, Malformed, ORDER_AT, PAGE, PageView, VALUE_INLINE_MAX, get_u16,
-    slot_at,
+    CELLS_AT, CellValue, DEAD_AT, FLAG_LARGE_KEY, FLAG_LARGE_VALUE, FLAG_SIZES, KEY_INLINE_MAX, KEY_PREFIX,
+    KIND_AT, KIND_BRANCH, KIND_LEAF, Location, Malformed, ORDER_AT, PAGE, PageView, VALUE_INLINE_MAX,
+    get_u16, slot_at,
 };
+use crate::tree_id::TreeId;
 
-const FLAGS_KNOWN: u8 = FLAG_LARGE_KEY | FLAG_LARGE_VALUE;
 /// No tree gets this high: a new level needs at least twice as many pages as the one above it.
 const LEVEL_MAX: u8 = 64;
 
@@ -78,12 +78,12 @@ impl PageView<'_> {
         for i in 0..self.count() {
             let (at, end) = self.validate_cell(i, cells)?;
             live += end - at;
-            any_large |= self.0[at] != 0;
+            any_large |= self.0[at] & !FLAG_SIZES != 0;
             if !occupied.occupy(at, end) {
                 return bad("slot", at);
             }
             if i < self.first_keyed() {
-                if end - at != self.cell_head() {
+                if end - at != self.cell_head(self.0[at]) {
                     return bad("first separator", end - at);
                 }
                 continue;
@@ -146,14 +146,19 @@ impl PageView<'_> {
     #[inline]
     fn validate_cell(self, i: usize, cells: usize) -> Result<(usize, usize), Malformed> {
         let at = self.cell(i);
-        if at < cells || at + self.cell_head() > PAGE {
+        if at < cells || at + self.cell_head(0) > PAGE {
             return bad("slot", at);
         }
         let flags = self.0[at];
-        if flags & !FLAGS_KNOWN != 0 || (!self.is_leaf() && flags & FLAG_LARGE_VALUE != 0) {
+        let allowed = match self.is_leaf() {
+            true => FLAG_LARGE_KEY | FLAG_LARGE_VALUE,
+            false if self.tree() == TreeId::Index as u8 => FLAG_LARGE_KEY | FLAG_SIZES,
+            false => FLAG_LARGE_KEY,
+        };
+        if flags & !allowed != 0 {
             return bad("cell flags", usize::from(flags));
         }
-        let (key, mut end) = (get_u16(self.0, at + 1), at + self.cell_head());
+        let (key, mut end) = (get_u16(self.0, at + 1), at + self.cell_head(flags));
         let is_key = if flags & FLAG_LARGE_KEY != 0 { key == KEY_PREFIX } else { key <= KEY_INLINE_MAX };
         end += key + if flags & FLAG_LARGE_KEY != 0 { LARGE_REF_BYTES } else { 0 };
         if self.is_leaf() {

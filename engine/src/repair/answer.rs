@@ -6,6 +6,7 @@ use crate::mvcc::reconstruct::main_revision;
 use crate::page::PAGE;
 use crate::page::order::Order;
 use crate::root::{Root, View};
+use crate::tree::sums::content;
 use crate::tree_id::TreeId;
 
 /// Answers a request of [`Repair`](super::Repair). Blocks, so it must not run on the writer's thread.
@@ -56,7 +57,10 @@ impl ResponseBuilder<'_> {
                 // The history is sorted by revision, so all further entries are too new as well.
                 true if tree == TreeId::Key => break,
                 true => self.unsent_bytes += key.len(),
-                false => self.response.push(Record::Entry(key, &cursor.value()?.unwrap_or_default())),
+                false => {
+                    let value = cursor.value()?.unwrap_or_default();
+                    self.response.push(Record::Entry(key, content(tree, &value).0));
+                }
             }
             cursor.next()?;
         }

@@ -189,7 +189,7 @@ impl<'a> Search<'a> {
         for (i, _, large) in parts() {
             let (key, len) = (tree.key(node, i)?, u64::from(large.len));
             let crc = crc::combine(crc32c::crc32c(&key), large.crc, len);
-            let sums = Sums { count: 1, bytes: key.len() as u64 + len, crc, live: 0 };
+            let sums = Sums { count: 1, bytes: key.len() as u64 + len, crc, ..Sums::default() };
             let lost = LostSubtree {
                 damage: damage.clone(),
                 item: DamagedItem::Large(large),

@@ -5,8 +5,7 @@ use crate::mvcc::reconstruct::Entry;
 use crate::page::extent::LargeRef;
 use crate::page::{Link, PAGE, Sums};
 use crate::scrub::KeySpan;
-use crate::tree::sums::weight;
-use crate::tree_id::TreeId;
+use crate::tree::sums;
 
 /// The memory that a fetched entry takes beside its bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
@@ -40,13 +39,8 @@ impl LostSubtree {
 
     /// Whether these are exactly the lost entries.
     pub(super) fn matches(&self, entries: &[Entry]) -> bool {
-        let sums = entries.iter().fold(Sums::default(), |sums, (key, value)| Sums {
-            count: sums.count + 1,
-            bytes: sums.bytes + (key.len() + value.len()) as u64,
-            crc: crc32c::crc32c_append(crc32c::crc32c_append(sums.crc, key), value),
-            live: sums.live + if self.damage.tree == TreeId::Index { weight(value) } else { 0 },
-        });
-        sums == self.sums
+        let sums = entries.iter().map(|(key, value)| sums::of_entry(self.damage.tree, key, value));
+        sums.fold(Sums::default(), Sums::then).of_content() == self.sums.of_content()
     }
 }
 

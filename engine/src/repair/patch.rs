@@ -11,7 +11,7 @@ use crate::file::meta::UNSWEPT_REPAIRS;
 use crate::file::source::Source;
 use crate::mvcc::reconstruct::Entry;
 use crate::page::extent::Extent;
-use crate::page::{KEY_INLINE_MAX, Link, Location, PAGE, PageView, VALUE_INLINE_MAX};
+use crate::page::{KEY_INLINE_MAX, Link, Location, PAGE, PageView, Sums, VALUE_INLINE_MAX};
 use crate::root::State;
 use crate::store::Store;
 use crate::tree::edit::{Edit, Garbage};
@@ -86,7 +86,10 @@ impl Patch {
             (DamagedItem::Large(_), _) => return None,
             _ => {
                 let (node, dirty_bytes) = build(&state.source, lost.damage.tree, entries, level)?;
-                debug_assert!(is_compacted || sums::of_node(&node) == lost.sums, "a patch has the lost sums");
+                debug_assert!(
+                    is_compacted || sums::of_node(&node).of_content() == lost.sums.of_content(),
+                    "a patch has the lost sums"
+                );
                 Patch::new(state, lost, Content::Subtree(node), dirty_bytes)
             }
         };
@@ -146,6 +149,8 @@ impl Store {
         self.publish();
         source.damage_log().forget_page(page);
         self.rewrite_checkpoints();
+        // Entries from a peer have no lengths, and the migration may have waited for this page.
+        self.migration.is_settled = false;
         installed
     }
 
@@ -219,7 +224,7 @@ fn find(state: &State, lost: &LostSubtree) -> Result<Option<Vec<usize>>, StoreEr
                     NodeRef::Dirty(node) => Some(sums::of_node(node)),
                     _ => link.map(|link| link.sums),
                 };
-                return Ok((sums == Some(lost.sums)).then_some(path));
+                return Ok((sums.map(Sums::of_content) == Some(lost.sums.of_content())).then_some(path));
             }
             _ if page.is_leaf() => return Ok(None),
             _ => {}

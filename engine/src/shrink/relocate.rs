@@ -15,6 +15,7 @@ use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes}
 use crate::tree::edit::Edit;
 use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, TreeRoot};
+use crate::tree_id::TreeId;
 
 /// How the cells of neighbours will be laid out.
 struct Packing {
@@ -184,7 +185,7 @@ impl Edit<'_> {
                 };
                 let bytes = match is_leaf {
                     true => node.page().cell_bytes(cell) + SLOT_BYTES,
-                    false => branch_cell_bytes(key.len()),
+                    false => branch_cell_bytes(key.len(), self.id == TreeId::Index),
                 };
 
                 filled += bytes;
@@ -196,7 +197,7 @@ impl Edit<'_> {
                         false => Some(key.clone()),
                     };
                     let separator = separator.ok_or_else(|| tree.malformed(&node, KEY_ORDER, cell))?;
-                    let needed = branch_cell_bytes(separator.len());
+                    let needed = branch_cell_bytes(separator.len(), self.id == TreeId::Index);
                     if needed > free_bytes {
                         return Ok(None);
                     }

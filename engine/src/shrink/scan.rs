@@ -14,9 +14,7 @@ use std::sync::Arc;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::extent::{Extent, Usage};
-use crate::page::{
-    HEADER, KEY_INLINE_MAX, LEAF_CELL_HEAD, Link, Location, PAGE, PageView, SLOT_BYTES, VALUE_INLINE_MAX,
-};
+use crate::page::{HEADER, KEY_INLINE_MAX, Link, Location, PAGE, PageView, SLOT_BYTES, VALUE_INLINE_MAX};
 use crate::root::State;
 use crate::tree::node::NodeRef;
 use crate::tree::search::{Tree, TreeRoot};
@@ -249,9 +247,8 @@ impl<'a> Scanner<'_, 'a> {
             child.pages = self.pages_to_rewrite(leaf.page());
             child.must_move |= child.pages > 0;
         } else {
-            // Exact for a leaf without large keys or values, and too high otherwise.
-            let used = link.sums.bytes + link.sums.count * (SLOT_BYTES + LEAF_CELL_HEAD) as u64;
-            child.used = Some(used as usize).filter(|used| *used <= PAGE - HEADER);
+            // Too high for a leaf with large keys or values.
+            child.used = Some(link.sums.leaf_bytes() as usize).filter(|used| *used <= PAGE - HEADER);
         }
         Ok(child)
     }

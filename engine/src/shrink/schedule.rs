@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::scan::{Group, PACKED_BYTES, ScanPosition, ShrinkPlan, ShrinkScan};
 use crate::error::StoreError;
 use crate::file::space::Occupancy;
-use crate::page::{LEAF_CELL_HEAD, PAGE, SLOT_BYTES, Sums};
+use crate::page::{PAGE, Sums};
 use crate::root::State;
 use crate::tree::search::TreeRoot;
 use crate::tree_id::TreeId;
@@ -94,10 +94,7 @@ pub(crate) struct Shrink {
 /// Estimates the pages that the frozen trees would need if they were well packed.
 fn ideal_pages(trees: &[TreeRoot]) -> u64 {
     trees.iter().map(cached_sums).fold(0, |pages, sums| {
-        // The sums of a damaged root can have any value.
-        let bytes =
-            sums.bytes.saturating_add(sums.count.saturating_mul((SLOT_BYTES + LEAF_CELL_HEAD) as u64));
-        let leaves = bytes.div_ceil(PACKED_BYTES as u64);
+        let leaves = sums.leaf_bytes().div_ceil(PACKED_BYTES as u64);
         pages + leaves + leaves / 40
     })
 }

@@ -78,6 +78,7 @@ impl Store {
             newest: self.newest.fork(),
             pending_delta,
             removal: Default::default(),
+            migration: Default::default(),
             spilling: Some(spilling),
             has_spilled: false,
             ..*self

@@ -200,6 +200,7 @@ fn heads_narrow_to_what_comparing_every_key_finds() {
                         if i == 0 { b"" } else { key },
                         None,
                         Location::Disk(Link::default()),
+                        false,
                     ),
                 }
             }

@@ -16,6 +16,7 @@ mod image;
 mod index_delta;
 mod large_values;
 mod memory;
+mod migration;
 mod model;
 mod newest;
 mod node_pool;

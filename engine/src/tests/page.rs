@@ -147,9 +147,9 @@ fn a_page_that_cannot_be_edited_safely_is_refused() {
     let mut branch = [0; PAGE];
     let mut page = PageMut(&mut branch);
     page.init(0, 1, Order::Bytes);
-    page.insert_child(0, b"", None, Location::Disk(Link::default()));
-    page.insert_child(1, b"m", None, Location::Disk(Link::default()));
+    page.insert_child(0, b"", None, Location::Disk(Link::default()), false);
+    page.insert_child(1, b"m", None, Location::Disk(Link::default()), false);
     assert_eq!(page.view().validate(), Ok(()));
-    page.insert_child(0, b"a", None, Location::Disk(Link::default()));
+    page.insert_child(0, b"a", None, Location::Disk(Link::default()), false);
     assert_eq!(page.view().validate().unwrap_err().field, "first separator");
 }

@@ -9,6 +9,7 @@ use super::durable::checkpoint;
 use super::model::sim_options;
 use crate::page::PAGE;
 use crate::tree::node::NodeRef;
+use crate::tree::sums::content;
 use crate::{
     Damage, KeyRange, Options, Repair, Root, Scrub, Store, StoreError, TreeId, Unresolved, answer_repair,
     verify,
@@ -77,7 +78,8 @@ pub(super) fn assert_same(store: &Store, peer: &Store) {
         let [mut own, mut other] = [store, peer].map(|store| store.view().seek(tree, b"").unwrap());
         while own.key().or(other.key()).is_some() {
             assert_eq!(own.key(), other.key(), "{tree:?}");
-            assert_eq!(own.value().unwrap().as_deref(), other.value().unwrap().as_deref());
+            let values = [&own, &other].map(|cursor| cursor.value().unwrap().unwrap().to_vec());
+            assert_eq!(content(tree, &values[0]).0, content(tree, &values[1]).0);
             own.next().unwrap();
             other.next().unwrap();
         }
@@ -150,6 +152,7 @@ impl Pair {
     fn assert_healed(&mut self) {
         settle(&mut self.store, &self.disk);
         assert_same(&self.store, &self.peer);
+        super::migration::assert_migrates(&mut self.store);
     }
 }
 

@@ -4,7 +4,7 @@
 
 use super::node::NodeRef;
 use super::search::{Tree, TreeRoot};
-use super::sums::weight;
+use super::sums;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::source::Source;
@@ -72,11 +72,15 @@ impl<'a> Checker<'_, 'a> {
     }
 
     fn same_sums(&self, page: u64, expected: Sums, found: Sums) -> Result<(), StoreError> {
+        // A link may lack sizes that the entries below it have.
+        let sizes = if expected.sizes.is_known() { expected.sizes } else { found.sizes };
         for (field, expected, found) in [
             ("entry count", expected.count, found.count),
             ("byte count", expected.bytes, found.bytes),
             ("content checksum", u64::from(expected.crc), u64::from(found.crc)),
             ("live weight", expected.live as u64, found.live as u64),
+            ("total size", sizes.total, found.sizes.total),
+            ("live size", sizes.live as u64, found.sizes.live as u64),
         ] {
             if expected != found {
                 return Err(self.tree.source.corrupt(page, field, expected, found));
@@ -158,9 +162,7 @@ impl<'a> Checker<'_, 'a> {
         {
             return Err(self.bad(node, "value length", len as usize, value.len()));
         }
-        let crc = crc32c::crc32c_append(crc32c::crc32c(key), &value);
-        let live = if self.tree.id == TreeId::Index { weight(&value) } else { 0 };
-        Ok(Sums { count: 1, bytes: (key.len() + value.len()) as u64, crc, live })
+        Ok(sums::of_entry(self.tree.id, key, &value))
     }
 
     fn children(

@@ -6,6 +6,7 @@
 pub(crate) mod check;
 pub(crate) mod cursor;
 pub(crate) mod edit;
+pub(crate) mod lengths;
 pub(crate) mod node;
 pub(crate) mod pack;
 mod page_buffer;

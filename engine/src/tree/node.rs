@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::lengths;
 use super::page_buffer::PageBuffer;
 use super::written_at::WrittenAt;
 use crate::error::PageHint;
@@ -60,6 +61,22 @@ impl Blob {
 pub(crate) enum Child {
     Disk(Link),
     Memory(Arc<Node>),
+}
+
+impl Child {
+    /// Whether a new cell for the child gets room for sizes: the migration of the index has reached it. So entries
+    /// without lengths need no more pages than they did in format 2, which a repair relies on.
+    fn has_sizes(&self) -> bool {
+        let page = match self {
+            Child::Disk(link) => return link.sums.sizes.is_known(),
+            Child::Memory(node) => node.page(),
+        };
+        (0..page.count()).any(|i| match page.is_leaf().then(|| page.value(i)) {
+            None => page.has_sizes(i),
+            Some(CellValue::Inline(range)) => lengths::split(&page.0[range]).1.is_some(),
+            Some(CellValue::Large(..)) => false,
+        })
+    }
 }
 
 /// A readable page: dirty or clean.
@@ -323,9 +340,13 @@ impl Node {
         (bytes.len() > inline_max).then(|| self.add_blob(Blob::new(bytes.into(), self.reservation.memory())))
     }
 
-    /// Whether a child with a key of this length fits.
-    pub(crate) fn fits_child(&self, key: usize) -> bool {
-        self.page().free_bytes() >= branch_cell_bytes(key)
+    /// Bytes of a new cell for a child with a key of this length, with its slot.
+    pub(crate) fn child_bytes(&self, key: usize, child: &Child) -> usize {
+        branch_cell_bytes(key, self.stores_sizes_of(child))
+    }
+
+    fn stores_sizes_of(&self, child: &Child) -> bool {
+        self.page().tree() == TreeId::Index as u8 && child.has_sizes()
     }
 
     /// Inserts an entry that fits.
@@ -346,12 +367,12 @@ impl Node {
             self.assert_is_parent_of(node);
         }
 
-        let large_key = self.add_large(key, KEY_INLINE_MAX);
+        let (large_key, has_sizes) = (self.add_large(key, KEY_INLINE_MAX), self.stores_sizes_of(&child));
         let child = match child {
             Child::Disk(link) => Location::Disk(link),
             Child::Memory(node) => Location::Memory(self.children.add(node)),
         };
-        self.edit().insert_child(i, key, large_key, child);
+        self.edit().insert_child(i, key, large_key, child, has_sizes);
     }
 
     fn assert_is_parent_of(&self, child: &Node) {

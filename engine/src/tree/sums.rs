@@ -1,4 +1,4 @@
-//! Aggregates over a key range without scanning it: entries, bytes, content checksum and live keys.
+//! Aggregates over a key range without scanning it: entries, bytes, content checksum, live keys and sizes.
 //!
 //! A link stores the sums of its subtree, and a dirty node caches its own on first use. The sums of a range are
 //! combined from the links between two descents, so the number of page reads grows with the height of the tree.
@@ -8,11 +8,14 @@
 
 use std::ops::{Deref, Range};
 
+use super::lengths::{self, Lengths};
 use super::node::{Node, NodeRef};
 use super::search::{Tree, TreeRoot};
 use crate::error::StoreError;
 use crate::file::map::prefetch;
 use crate::page::extent::LargeRef;
+use crate::page::order::REVISION_BYTES;
+use crate::page::sizes::Sizes;
 use crate::page::{CellValue, Location, PAGE, PageView, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::TreeId;
 
@@ -27,11 +30,65 @@ pub(crate) const TOMBSTONE: u8 = 2;
 pub(crate) const TOMBSTONE_FIRST: u8 = 3;
 
 /// What an entry of tree `Index` adds to the number of live keys.
-pub(crate) fn weight(value: &[u8]) -> i64 {
+fn weight(value: &[u8]) -> i64 {
     match value.first() {
         Some(&PUT_FIRST) if value.len() <= VALUE_INLINE_MAX => 1,
         Some(&TOMBSTONE) if value.len() <= VALUE_INLINE_MAX => -1,
         _ => 0,
+    }
+}
+
+/// Whether the entry before this one in tree `Index` is a put of the same key.
+pub(crate) fn follows_put(value: &[u8]) -> bool {
+    matches!(value.first(), Some(&(PUT_AGAIN | TOMBSTONE)))
+}
+
+/// The part of a value that sums cover and repairs exchange, and the lengths after it.
+#[inline]
+pub(crate) fn content(tree: TreeId, value: &[u8]) -> (&[u8], Option<Lengths>) {
+    if tree == TreeId::Index && value.len() <= VALUE_INLINE_MAX {
+        lengths::split(value)
+    } else {
+        (value, None)
+    }
+}
+
+/// What an entry of tree `Index` adds to the sizes. A put adds its key and value to the live ones, and any entry
+/// subtracts those of the put before it.
+#[inline]
+fn sizes(entry_len: usize, content: &[u8], lengths: Option<Lengths>) -> Sizes {
+    let Some(Lengths { value, previous }) = lengths else { return Sizes::UNKNOWN };
+    let key = entry_len.saturating_sub(REVISION_BYTES) as i64;
+    let replaced = match (follows_put(content), previous) {
+        (false, _) => 0,
+        (true, Some(previous)) => key + i64::from(previous),
+        (true, None) => return Sizes::UNKNOWN,
+    };
+    let total = key + i64::from(value);
+    let added = if matches!(content.first(), Some(&(PUT_AGAIN | PUT_FIRST))) { total } else { 0 };
+    Sizes { total: total as u64, live: added - replaced }
+}
+
+/// The sums of one entry.
+pub(crate) fn of_entry(tree: TreeId, key: &[u8], value: &[u8]) -> Sums {
+    let (content, lengths) = content(tree, value);
+    let mut sums = append(append(Sums { count: 1, ..Sums::default() }, key), content);
+    if tree == TreeId::Index {
+        (sums.live, sums.sizes) = (weight(content), sizes(key.len(), content, lengths));
+    }
+    sums
+}
+
+/// The sizes of a page's subtree.
+pub(crate) fn sizes_of(node: &NodeRef<'_>) -> Sizes {
+    let page = node.page();
+    match node {
+        NodeRef::Dirty(node) => of_node(node).sizes,
+        _ if page.is_leaf() => cells(page, None, 0..page.count()).sizes,
+        _ => (0..page.count()).fold(Sizes::default(), |sizes, i| match page.child(i) {
+            Location::Disk(link) => sizes.plus(link.sums.sizes),
+            Location::Memory(_) => unreachable!("a validated page never refers to memory"),
+        }),
     }
 }
 
@@ -63,6 +120,9 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
                 Location::Disk(link) => link.sums,
                 Location::Memory(location) => of_node_within(node.child_at(location), steps)?,
             });
+            if !node.page().has_sizes(i) {
+                sums.sizes = Sizes::absent(node.page().tree());
+            }
         }
     }
 
@@ -73,18 +133,24 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
 
 /// The sums of some cells of a leaf. `node` is given if the leaf is dirty.
 fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
-    let counts = page.tree() == TreeId::Index as u8;
+    let is_index = page.tree() == TreeId::Index as u8;
     let mut sums = Sums::default();
     // Inline cells are gathered first: one checksum of a page is several times as fast as two for each cell.
     let mut gathered = Vec::with_capacity(PAGE);
     for i in range {
         let (key, large_key) = page.key(i);
-        let value = page.value(i);
+        let mut value = page.value(i);
         sums.count += 1;
-        if let CellValue::Inline(range) = &value
-            && counts
-        {
-            sums.live += weight(&page.0[range.clone()]);
+        match &mut value {
+            _ if !is_index => {}
+            CellValue::Inline(range) => {
+                let (content, lengths) = lengths::split(&page.0[range.clone()]);
+                let key_len = if large_key { page.large_key(i).1 as usize } else { key.len() };
+                sums.live += weight(content);
+                sums.sizes = sums.sizes.plus(sizes(key_len, content, lengths));
+                range.end = range.start + content.len();
+            }
+            CellValue::Large(..) => sums.sizes = Sizes::UNKNOWN,
         }
         if let (false, CellValue::Inline(range)) = (large_key, &value) {
             gathered.extend_from_slice(key);

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use mvcc_common::{ALL, open, seeded_rng};
 use trilith_engine::{
     Change, CompactionJob, KeyMeta, KeyRange, ObsoleteRevisions, Revision, Root, Store, StoreError, TreeId,
-    View,
+    Usage, View,
 };
+use trilith_proto::mvccpb::KeyValue;
 use trilith_testkit::{Rng, TempDir};
 
 use model::Model;
@@ -330,7 +331,7 @@ fn check_kinds(view: View<'_>) {
     while let Some(entry) = cursor.key() {
         let key = &entry[..entry.len() - 12];
         let value = cursor.value().unwrap().unwrap();
-        let tombstone = value.len() == 1;
+        let tombstone = value[0] >= 2;
         let again = before.as_ref().is_some_and(|(other, tombstone)| other == key && !tombstone);
         let expected = match (tombstone, again) {
             (false, true) => 0,
@@ -348,6 +349,14 @@ fn check_kinds(view: View<'_>) {
 fn check_whole_trees(view: View<'_>, model: &Model) {
     check_kinds(view);
     check_changes(view, model, 0, i64::MAX);
+    for range in [ALL, KeyRange { start: b"a\0", end: Some(b"hot") }, KeyRange { start: b"hot", end: None }] {
+        let live = model.live(range, i64::MAX);
+        let size = |kv: &KeyValue| (kv.key.len() + kv.value.len()) as u64;
+        let events = model.events.iter().filter(|event| model::holds(range, &event.kv.key));
+        let (keys, live_bytes) = (live.len() as u64, live.into_iter().map(size).sum());
+        let history_bytes = events.map(|event| size(&event.kv)).sum::<u64>() - live_bytes;
+        assert_eq!(view.usage(range).unwrap(), Usage { keys, live_bytes, history_bytes }, "{range:?}");
+    }
     let (found, expected) = (index_entries(view), model.index_entries());
     let same = found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
     assert_eq!(
@@ -389,6 +398,13 @@ fn check_all(rng: &mut Rng, view: View<'_>, model: &Model) {
     }
     check_leases(view, model);
     check_changes(view, model, model.compacted + 1, model.revision);
+
+    for key in [&b"hot"[..], b"ab", b"none"] {
+        let (up_to, limit) = (rng.between(1, model.revision + 1), rng.pick(&[1, 3, usize::MAX]));
+        let events = model.events.iter().rev().filter(|event| event.kv.key == key && event.at.main <= up_to);
+        let expected: Vec<_> = events.take(limit).map(|event| (event.at, event.deleted)).collect();
+        assert_eq!(view.revisions(key, up_to, limit).unwrap(), expected, "up to {up_to}");
+    }
 }
 
 /// The revision that a read must use, or the error that it must return.
@@ -415,7 +431,8 @@ fn check_range(rng: &mut Rng, view: View<'_>, model: &Model, range: KeyRange<'_>
         assert_eq!(&*key.key, &kv.key[..], "{range:?} at {revision}");
         assert_eq!(key.modified.main, kv.mod_revision);
         assert_eq!((key.create_revision, key.version), (kv.create_revision, kv.version));
-        assert_eq!(key.lease, kv.lease);
+        assert_eq!((key.lease, key.value_len), (kv.lease, Some(kv.value.len() as u32)));
+        assert_eq!(key.pair_len(), Some(prost::Message::encoded_len(*kv)));
         if rng.one_in(10) {
             let event = model.events.iter().find(|event| event.at == key.modified).expect("the model has it");
             assert_eq!(view.kv(key.modified).unwrap()[..], event.change().kv);

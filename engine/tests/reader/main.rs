@@ -109,8 +109,11 @@ fn trees(store: &Store) -> Vec<String> {
         let mut cursor = store.view().seek(tree, b"").unwrap();
         while let (Some(key), Some(value)) = (cursor.key(), cursor.value().unwrap()) {
             count += 1;
-            bytes += key.len() + value.len();
-            crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, key), &value);
+            let last = value.last().filter(|last| tree == TreeId::Index && **last >= 0x80);
+            let lengths = last.map_or(0, |last| usize::from(1 + (last & 7) + (last >> 3 & 7)));
+            let content = &value[..value.len() - lengths];
+            bytes += key.len() + content.len();
+            crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, key), content);
             digest.update((key.len() as u32).to_le_bytes());
             digest.update(key);
             digest.update((value.len() as u32).to_le_bytes());

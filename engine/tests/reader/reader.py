@@ -88,12 +88,14 @@ def combine(a, b, b_bytes):
 
 
 class Sums:
-    def __init__(self, count=0, size=0, crc=0, live=0):
-        self.all = (count, size, crc, live)
+    def __init__(self, count=0, size=0, crc=0, live=0, sizes=(0, 0)):
+        """`sizes`: total and live, or None if they are unknown."""
+        self.all, self.sizes = (count, size, crc, live), sizes
 
     def then(self, other):
         (c1, s1, r1, l1), (c2, s2, r2, l2) = self.all, other.all
-        return Sums(c1 + c2, s1 + s2, combine(r1, r2, s2), l1 + l2)
+        sizes = self.sizes and other.sizes and (self.sizes[0] + other.sizes[0], self.sizes[1] + other.sizes[1])
+        return Sums(c1 + c2, s1 + s2, combine(r1, r2, s2), l1 + l2, sizes)
 
 
 def integer(data, at, size, signed=False):
@@ -112,6 +114,19 @@ class Part:
 
 def short(data):
     return Part(data, len(data), crc32c(data))
+
+
+def index_value(key, data):
+    """The sums of an inline value of the index."""
+    own, previous, sizes = data[-1] & 7, data[-1] >> 3 & 7, None
+    if data[-1] & 128:
+        end, user_key = len(data) - 1 - own - previous, key.size - 12
+        total = user_key + integer(data, end, own)
+        replaced = user_key + integer(data, end + own, previous) if data[0] in (0, 2) else 0
+        if data[0] in (1, 3) or not data[-1] & 64:
+            sizes = (total, (total if data[0] < 2 else 0) - replaced)
+        data = data[:end]
+    return Sums(0, len(data), crc32c(data), {1: 1, 2: -1}.get(data[0], 0), sizes)
 
 
 class Reader:
@@ -218,23 +233,22 @@ class Reader:
             bounds = keys[i].data if i else low, keys[i + 1].data if i + 1 < cells else high
             found = self.node(tree, child, check, page[17] - 1, *bounds)
             need(found.all == expected.all, "sums of page", child, expected.all, found.all)
+            need(expected.sizes in (None, found.sizes), "sizes of page", child, expected.sizes, found.sizes)
             sums = sums.then(found)
         return sums
 
     def leaf(self, tree, keys, values):
         sums = Sums()
         for key, value in zip(keys, values):
-            live = 0
-            if tree == INDEX and value.size <= 512:
-                live = {1: 1, 2: -1}.get(value.data[0], 0)
-            sums = sums.then(key.sums()).then(value.sums()).then(Sums(1, 0, 0, live))
+            of_value = index_value(key, value.data) if tree == INDEX else value.sums()
+            sums = sums.then(key.sums()).then(of_value).then(Sums(1))
             self.entries.append((key, value))
         return sums
 
     def cell(self, page, at, kind, extents):
         flags, size = page[at], integer(page, at + 1, 2)
-        need(flags & ~(3 if kind == 1 else 1) == 0, "flags", flags)
-        key_at = at + (5 if kind == 1 else 35)
+        need(flags & ~(3 if kind == 1 else 5 if page[18] == INDEX else 1) == 0, "flags", flags)
+        key_at = at + (5 if kind == 1 else 47 if flags & 4 else 35)
         end = key_at + size
         key = short(page[key_at:end])
         if flags & 1:
@@ -246,7 +260,9 @@ class Reader:
             need(size <= 960, "short key", size)
         if kind == 2:
             sums = Sums(integer(page, at + 13, 6), integer(page, at + 19, 6), integer(page, at + 25, 4),
-                        integer(page, at + 29, 6, signed=True))
+                        integer(page, at + 29, 6, signed=True), None)
+            if flags & 4 and integer(page, at + 35, 6) != (1 << 48) - 1:
+                sums.sizes = (integer(page, at + 35, 6), integer(page, at + 41, 6, signed=True))
             return end, key, (integer(page, at + 3, 6), integer(page, at + 9, 4), sums)
         size = integer(page, at + 3, 2)
         if flags & 2:

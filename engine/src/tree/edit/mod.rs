@@ -6,6 +6,7 @@
 //! - An error leaves the content of the tree unchanged.
 //! - Edits never allocate pages on disk. Only checkpoints do.
 
+mod add_sizes;
 pub(crate) mod bulk;
 mod fast_put;
 pub(crate) mod overflow;
@@ -198,15 +199,19 @@ impl<'s> Edit<'s> {
             return Ok(());
         };
 
-        // A split of the root adds a level.
         if let Some(split) = self.insert_below(top, key, value, true)? {
-            let mut branch = self.new_node(top.page().level() + 1);
-            branch.insert_child(0, b"", Child::Memory(top.clone()));
-            self.count_large(&split.separator, KEY_INLINE_MAX);
-            branch.insert_child(1, &split.separator, Child::Memory(split.right));
-            *root = TreeRoot::Memory(Arc::new(branch));
+            self.add_level(top, split);
         }
         Ok(())
+    }
+
+    /// Puts a new root above the halves of the old one.
+    fn add_level(&mut self, top: &mut Arc<Node>, split: Split) {
+        let mut branch = self.new_node(top.page().level() + 1);
+        branch.insert_child(0, b"", Child::Memory(top.clone()));
+        self.count_large(&split.separator, KEY_INLINE_MAX);
+        branch.insert_child(1, &split.separator, Child::Memory(split.right));
+        *top = Arc::new(branch);
     }
 
     /// `edge`: the node is the last of its level.
@@ -354,14 +359,15 @@ impl<'s> Edit<'s> {
         self.check_new_separator(branch, i, &key)?;
 
         let child = Child::Memory(child);
-        if branch.fits_child(key.len()) {
+        let bytes = branch.child_bytes(key.len(), &child);
+        if bytes <= branch.page().free_bytes() {
             self.count_large(&key, KEY_INLINE_MAX);
             branch.insert_child(i, &key, child);
             branch.edit().set_run_position(i + 1);
             return Ok(None);
         }
 
-        let at = split_point(branch, i, branch_cell_bytes(key.len()), edge);
+        let at = split_point(branch, i, bytes, edge);
         self.separate_extents(branch, |cell| cell + usize::from(cell >= i) < at, None)?;
         let mut right = self.new_node(branch.page().level());
         if i == at {
@@ -485,7 +491,7 @@ impl<'s> Edit<'s> {
         let (a, b) = (tree.child(&parent, left)?, tree.child(&parent, left + 1)?);
         let separator = tree.key(&parent, left + 1)?;
         let level = a.page().level();
-        let extra = if level > 0 { branch_cell_bytes(separator.len()) } else { 0 };
+        let extra = if level > 0 { branch_cell_bytes(separator.len(), self.id == TreeId::Index) } else { 0 };
         if a.page().used_bytes() + b.page().used_bytes() + extra > MERGED_BYTES_MAX {
             return Ok(false);
         }

@@ -1,10 +1,10 @@
 //! Responses that are too large to be held in memory: the length is computed first, then the message is encoded in
 //! chunks.
 //!
-//! gRPC sends the length of a message before its first byte, so each range is read twice on the same root: once for
-//! the lengths, once for the bytes. Together the chunks are exactly the bytes of the response in one piece. Memory
-//! holds one chunk at a time, and for a sorted range one batch. If the second read finds a damaged page, the response
-//! ends with an error.
+//! gRPC sends the length of a message before its first byte. The index has the lengths of all pairs, so the history is
+//! read once, on the same root. Together the chunks are exactly the bytes of the response in one piece. Memory holds
+//! one chunk at a time, and for a sorted range one batch. If a chunk meets a damaged page, the response ends with an
+//! error.
 
 use std::collections::VecDeque;
 
@@ -15,10 +15,10 @@ use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
 use super::range::sorted::Sorted;
 use super::range::{self, Budget, FIELD_HEADER, FIELD_KVS, ReadError};
-use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, put_message};
+use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, embedded_len, put_message};
 use crate::status::Status;
 
-/// A chunk ends with the pair that makes it at least this long.
+/// A chunk ends at about this length, or with a single large pair beyond it.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes reserved for a response that may hold a pair.
 const REPLY_BYTES: usize = 4 << 10;
@@ -26,17 +26,23 @@ const REPLY_BYTES: usize = 4 << 10;
 /// Reads a range: in one piece if the response is small enough, otherwise in chunks. Blocks for as long as reading
 /// takes.
 pub fn answer(root: Root, request: RangeRequest, header: ResponseHeader) -> Result<Body, ReadError> {
-    let mut budget = if request.count_only { Budget::UNLIMITED } else { Budget::UNCHUNKED };
-    let whole = Reply::try_build(REPLY_BYTES, |buf| {
-        range::range(root.view().scanning(), &request, header, &mut budget, buf)
-    });
-    match whole {
-        Err(ReadError::OverBudget) => {}
-        done => return done.map(Body::Whole),
+    // Measuring a sorted range sorts it, so a small one is cheaper to attempt.
+    if range::sorted_order(&request).is_some() {
+        let whole = Reply::try_build(REPLY_BYTES, |buf| {
+            range::range(root.view().scanning(), &request, header, &mut { Budget::UNCHUNKED }, buf)
+        });
+        match whole {
+            Err(ReadError::OverBudget) => {}
+            done => return done.map(Body::Whole),
+        }
     }
 
     let (outline, size) = Outline::of_range(root, request, header)?;
-    outline.into_body(size)
+    let mut list = outline.into_list(size)?;
+    if list.outline.len > Budget::UNCHUNKED.left() as u64 {
+        return Ok(Body::Parts(Box::new(list)));
+    }
+    Ok(Body::Whole(Reply(list.chunk(list.unsent as usize)?)))
 }
 
 /// A message whose pairs are measured, but not read yet.
@@ -136,16 +142,20 @@ impl Outline {
     }
 
     /// Turns the outline into a response. Fails if it is too long to be sent.
-    pub(super) fn into_body(mut self, size: RangeSize) -> Result<Body, ReadError> {
+    pub(super) fn into_body(self, size: RangeSize) -> Result<Body, ReadError> {
+        Ok(Body::Parts(Box::new(self.into_list(size)?)))
+    }
+
+    fn into_list(mut self, size: RangeSize) -> Result<List, ReadError> {
         let mut frame_header = BytesMut::new();
         reply::put_frame_header(&mut frame_header, self.len)?;
         self.pieces.push_front(Piece::Encoded(frame_header));
         let unsent = self.len + FRAME_HEADER_BYTES as u64;
-        Ok(Body::Parts(Box::new(List { outline: self, size, unsent })))
+        Ok(List { outline: self, size, unsent })
     }
 }
 
-/// Reads a range to compute the length of its pairs, without encoding them.
+/// Computes the length of the pairs of a range. In key order, that reads only the index.
 fn measure(root: &Root, request: &RangeRequest) -> Result<Measured, ReadError> {
     let (view, mut budget) = (root.view().scanning(), Budget::UNLIMITED);
     let (mut pairs, mut len) = (0, 0);
@@ -171,15 +181,15 @@ fn measure(root: &Root, request: &RangeRequest) -> Result<Measured, ReadError> {
 }
 
 impl PairRun {
-    /// Encodes pairs until the chunk is full or none is left.
-    fn fill(&mut self, buf: &mut BytesMut) -> Result<(), ReadError> {
+    /// Encodes pairs until the chunk has `chunk_bytes` or none is left.
+    fn fill(&mut self, buf: &mut BytesMut, chunk_bytes: usize) -> Result<(), ReadError> {
         let (view, request, mut budget) = (self.root.view().scanning(), &self.request, Budget::UNLIMITED);
         if range::sorted_order(request).is_some() {
             let sorted = match &mut self.sorted {
                 Some(sorted) => sorted,
                 unsorted => unsorted.insert(Sorted::new(view, request, &mut budget)?),
             };
-            while self.left > 0 && buf.len() < CHUNK_BYTES {
+            while self.left > 0 && buf.len() < chunk_bytes {
                 let modified = sorted.next(view, request, &mut budget)?.ok_or_else(length_mismatch)?;
                 range::put_sorted_pair(view, request, modified, buf)?;
                 self.left -= 1;
@@ -193,7 +203,10 @@ impl PairRun {
             if !range::passes_filters(request, &meta) {
                 continue;
             }
-            if buf.len() >= CHUNK_BYTES {
+            // A pair that does not fit would make the buffer grow, and so copy it.
+            let fits =
+                meta.pair_len().is_none_or(|len| embedded_len(self.field, len) <= buf.capacity() - buf.len());
+            if buf.len() >= chunk_bytes || !fits && !request.keys_only && buf.len() >= chunk_bytes / 2 {
                 self.next_key = Bytes::copy_from_slice(&meta.key);
                 return Ok(());
             }
@@ -224,15 +237,15 @@ struct List {
 }
 
 impl List {
-    fn chunk(&mut self) -> Result<Bytes, ReadError> {
-        let mut buf = BytesMut::with_capacity((CHUNK_BYTES + REPLY_BYTES).min(self.unsent as usize));
+    fn chunk(&mut self, chunk_bytes: usize) -> Result<Bytes, ReadError> {
+        let mut buf = BytesMut::with_capacity((chunk_bytes + REPLY_BYTES).min(self.unsent as usize));
         let pieces = &mut self.outline.pieces;
         while let Some(piece) = pieces.front_mut() {
             match piece {
                 Piece::Encoded(bytes) => buf.extend_from_slice(bytes),
-                Piece::Pairs(_) if buf.len() >= CHUNK_BYTES => break,
+                Piece::Pairs(_) if buf.len() >= chunk_bytes => break,
                 Piece::Pairs(run) => {
-                    run.fill(&mut buf)?;
+                    run.fill(&mut buf, chunk_bytes)?;
                     if run.left > 0 {
                         break;
                     }
@@ -262,6 +275,6 @@ impl Parts for List {
         if self.outline.pieces.is_empty() {
             return None;
         }
-        Some(self.chunk().inspect_err(|_| self.outline.pieces.clear()).map_err(Status::from))
+        Some(self.chunk(CHUNK_BYTES).inspect_err(|_| self.outline.pieces.clear()).map_err(Status::from))
     }
 }

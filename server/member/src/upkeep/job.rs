@@ -5,7 +5,8 @@
 //! the simulator a delayed event, and tests run the job in place.
 
 use trilith_engine::{
-    CheckpointDone, CheckpointJob, CompactionJob, ObsoleteRevisions, ShrinkPlan, ShrinkScan, StoreError,
+    CheckpointDone, CheckpointJob, CompactionJob, MigrationPiece, MigrationScan, ObsoleteRevisions,
+    ShrinkPlan, ShrinkScan, StoreError,
 };
 use trilith_proto::raftpb;
 use trilith_wal::{EntryReader, ScrubStep, WalError};
@@ -26,6 +27,8 @@ pub enum JobKind {
     Scrub,
     /// Finds pages to relocate so that the file can shrink.
     ShrinkScan,
+    /// Finds the lengths that entries of the index lack.
+    MigrationScan,
     /// Reads old entries from the log for a lagging follower.
     LogRead,
     /// Verifies the checksums of the next part of the log.
@@ -40,11 +43,12 @@ pub enum JobKind {
 
 impl JobKind {
     /// All kinds, in the order in which to begin them. `kind as usize` is the position in this list.
-    pub const ALL: [JobKind; 9] = [
+    pub const ALL: [JobKind; 10] = [
         Self::Checkpoint,
         Self::CompactionScan,
         Self::Scrub,
         Self::ShrinkScan,
+        Self::MigrationScan,
         Self::LogRead,
         Self::LogScrub,
         Self::Install,
@@ -61,6 +65,7 @@ pub enum Job {
     CompactionScan(CompactionJob),
     Scrub(ScrubJob),
     ShrinkScan(ShrinkScan),
+    MigrationScan(MigrationScan),
     /// None if the log no longer has the entries.
     LogRead(Option<EntryReader>),
     LogScrub(ScrubStep),
@@ -78,6 +83,7 @@ pub enum JobResult {
     CompactionScan(Result<Box<ObsoleteRevisions>, StoreError>),
     Scrub(ScrubProgress),
     ShrinkScan(Result<ShrinkPlan, StoreError>),
+    MigrationScan(Result<MigrationPiece, StoreError>),
     LogRead(Result<Option<Vec<raftpb::Entry>>, WalError>),
     LogScrub(ScrubStep),
     Install(InstallResult),
@@ -91,6 +97,7 @@ impl Job {
         match self {
             Job::LogRead(_) | Job::Install(_) | Job::Repair(_) | Job::LongEntry(_) => true,
             Job::Scrub(job) => job.is_fast,
+            Job::MigrationScan(_) => false,
             Job::Checkpoint(_) | Job::CompactionScan(_) | Job::ShrinkScan(_) | Job::LogScrub(_) => false,
         }
     }
@@ -102,6 +109,7 @@ impl Job {
             Job::CompactionScan(job) => JobResult::CompactionScan(job.run().map(Box::new)),
             Job::Scrub(job) => JobResult::Scrub(job.run()),
             Job::ShrinkScan(job) => JobResult::ShrinkScan(job.run()),
+            Job::MigrationScan(job) => JobResult::MigrationScan(job.run()),
             Job::LogRead(reader) => JobResult::LogRead(reader.map(EntryReader::run).transpose()),
             Job::LogScrub(step) => JobResult::LogScrub(step.run()),
             Job::Install(job) => JobResult::Install(job.run()),

@@ -13,6 +13,7 @@ mod job;
 mod log_scrub;
 pub(crate) mod log_truncation;
 mod long_entry;
+mod migration;
 pub(crate) mod pressure;
 pub(crate) mod repair;
 mod scrub;
@@ -34,6 +35,7 @@ pub use self::job::{Job, JobKind, JobResult};
 use self::log_scrub::LogScrubber;
 use self::log_truncation::LogTruncation;
 pub use self::long_entry::{LongEntryJob, LongEntryResult};
+use self::migration::Migrator;
 use self::pressure::{DiskPressure, MemoryPressure};
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
@@ -56,6 +58,7 @@ pub(crate) struct Upkeep {
     pub(crate) compactor: Compactor,
     pub(crate) auto_compaction: AutoCompaction,
     pub(crate) shrinker: Shrinker,
+    pub(crate) migrator: Migrator,
     pub(crate) scrubber: Scrubber,
     pub(crate) repairer: Repairer,
     pub(crate) truncation: LogTruncation,
@@ -76,6 +79,7 @@ impl Upkeep {
             ),
             auto_compaction: AutoCompaction::new(config.retention),
             shrinker: Shrinker::default(),
+            migrator: Migrator::default(),
             scrubber: Scrubber::new(config),
             repairer: Repairer::new(config),
             truncation: LogTruncation::new(config.snapshot_count, config.catchup_entries),
@@ -92,6 +96,7 @@ impl Upkeep {
             .deadline(store)
             .into_iter()
             .chain(self.compactor.deadline())
+            .chain(self.migrator.deadline(store))
             .chain(self.log_scrubber.deadline(node))
             .chain(self.repairer.deadline())
             .chain(self.scrubber.deadline(store).filter(|_| !self.repairer.has_backlog()))

@@ -109,7 +109,13 @@ impl TestNode {
     pub(crate) fn step(&mut self) -> Result<(), Fatal> {
         self.core.step(self.now)?;
         // Tests that want a scrub run it themselves.
-        for kind in [JobKind::Checkpoint, JobKind::ShrinkScan, JobKind::CompactionScan, JobKind::LongEntry] {
+        for kind in [
+            JobKind::Checkpoint,
+            JobKind::ShrinkScan,
+            JobKind::MigrationScan,
+            JobKind::CompactionScan,
+            JobKind::LongEntry,
+        ] {
             if let Some(job) = self.core.begin_job(kind)? {
                 self.core.finish_job(job.run())?;
             }

@@ -9,6 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
+use trilith_engine::KeyRange;
 use trilith_member::auth::Caller;
 use trilith_member::config::Config;
 use trilith_member::service::{auth, maintenance};
@@ -157,7 +158,20 @@ fn assert_opens(archive: &[u8], hashes: [(i64, u32); 2]) {
     check(&mut node, hashes);
     let mut node = node.kill();
     check(&mut node, hashes);
+
+    let all = KeyRange { start: b"", end: Some(b"") };
+    let usage = node.handle.root().view().usage(all).unwrap();
+    let sizes = content(LAST_REVISION, 0).into_iter().map(|kv| (kv.key.len() + kv.value.len()) as u64);
+    assert_eq!((usage.keys, usage.live_bytes), (sizes.len() as u64, sizes.sum()));
+    node.advance(std::time::Duration::from_secs(1));
+
     let mut node = node.restart();
+    let root = node.handle.root();
+    assert!(
+        root.view().keys(all, 0).unwrap().all(|meta| meta.unwrap().value_len.is_some()),
+        "it is migrated"
+    );
+    assert_eq!(root.view().usage(all).unwrap(), usage);
     check(&mut node, hashes);
     assert_eq!(node.put("after", "it").header.unwrap().revision, LAST_REVISION + 1);
 }

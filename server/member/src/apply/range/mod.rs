@@ -377,7 +377,7 @@ pub(super) fn pair_len(
     request: &RangeRequest,
     meta: &KeyMeta<'_>,
 ) -> Result<usize, ReadError> {
-    let len = if request.keys_only { key_only(meta).encoded_len() } else { pairs.len_of(meta)? };
+    let len = if request.keys_only { meta.key_only_len() } else { pairs.len_of(meta)? };
     Ok(embedded_len(FIELD_KVS, len))
 }
 

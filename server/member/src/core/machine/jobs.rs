@@ -44,6 +44,7 @@ impl Core {
             JobKind::Scrub if upkeep.repairer.has_backlog() => None,
             JobKind::Scrub => upkeep.scrubber.begin(now, store).map(Job::Scrub),
             JobKind::ShrinkScan => upkeep.shrinker.begin_scan(store).map(Job::ShrinkScan),
+            JobKind::MigrationScan => store.begin_migration_scan().map(Job::MigrationScan),
             JobKind::LogScrub => upkeep.log_scrubber.begin(now, node).map(Job::LogScrub),
             JobKind::LogRead => node.begin_fetch().map(|fetch| {
                 Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
@@ -70,6 +71,7 @@ impl Core {
                 self.report_damage();
             }
             JobResult::ShrinkScan(plan) => self.upkeep.shrinker.finish_scan(&mut self.store, plan),
+            JobResult::MigrationScan(piece) => self.upkeep.migrator.finish_scan(&mut self.store, piece),
             JobResult::LogScrub(step) => {
                 self.upkeep.log_scrubber.finish(self.now, step, &mut self.node, &self.shared.metrics)
             }
@@ -158,8 +160,8 @@ impl Core {
         }
     }
 
-    /// Runs a slice of the compaction or of shrinking, if one is due. If it returns true, the caller must report the
-    /// duration of the call to [`Core::record_slice_time`].
+    /// Runs a slice of the compaction, the migration or shrinking, if one is due. If it returns true, the caller must
+    /// report the duration of the call to [`Core::record_slice_time`].
     pub fn run_slice(&mut self) -> Result<bool, Fatal> {
         let Core { upkeep, store, responses, .. } = self;
         if store.is_forked() {
@@ -170,7 +172,11 @@ impl Core {
         let removed = removed.or_else(|error| upkeep.block_compaction(error, store).map(|()| false))?;
 
         // A slice does one kind of work, and the compaction goes first.
-        let changed = if removed { Some(true) } else { upkeep.shrinker.step(self.now, store)? };
+        let changed = if removed || upkeep.migrator.step(self.now, store)? {
+            Some(true)
+        } else {
+            upkeep.shrinker.step(self.now, store)?
+        };
         if changed == Some(true) {
             upkeep.checkpoints.mark_dirty();
         }
@@ -183,6 +189,7 @@ impl Core {
     pub fn record_slice_time(&mut self, took: Duration) {
         let (applied, _) = self.store.applied();
         self.upkeep.compactor.record_slice_time(self.now, took, applied);
+        self.upkeep.migrator.end_slice(self.now + took, applied);
         self.upkeep.shrinker.end_slice(self.now + took, applied);
     }
 

@@ -98,8 +98,7 @@ impl Digest {
     }
 }
 
-/// Computes the digest for a peer at this position. Must run on the core's thread, so that term and role belong
-/// together.
+/// Computes the digest for a peer at this position.
 pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, Status> {
     if handle.is_damaged() {
         return Err(status::CORRUPT);

@@ -1,10 +1,14 @@
 //! Responses that are ready but not sent yet.
 //!
 //! A client must not see a response before its effect is published. So the core queues responses while it applies
-//! entries, and sends them afterwards.
+//! entries, and sends them afterwards. Those for an I/O thread go to its [`Mailbox`] as one batch.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
 
 use tokio::sync::oneshot;
 use trilith_engine::Root;
+use trilith_proto::etcdserverpb::ResponseHeader;
 
 use crate::apply::Answer;
 use crate::apply::deferred::Deferred;
@@ -16,16 +20,97 @@ use crate::status::Status;
 #[derive(Debug)]
 pub(crate) enum Response {
     Encoded(Reply),
+    /// The response to a put that has only this header. The handler encodes it.
+    Put(ResponseHeader),
     /// The handler builds it from this root.
     Deferred(Box<Deferred>, Root),
 }
 
+type Outcome = Result<Response, Status>;
+type Batch = Vec<(Responder, Outcome)>;
+
 /// The channel on which a request handler awaits its response.
-pub(crate) type Responder = oneshot::Sender<Result<Response, Status>>;
+#[derive(Debug)]
+pub(crate) struct Responder {
+    sender: oneshot::Sender<Outcome>,
+    /// The mailbox of the handler's thread, if it has one.
+    mailbox: Option<Arc<Mailbox>>,
+}
+
+impl From<oneshot::Sender<Outcome>> for Responder {
+    fn from(sender: oneshot::Sender<Outcome>) -> Responder {
+        Responder { sender, mailbox: None }
+    }
+}
+
+impl Responder {
+    pub(crate) fn route_through(&mut self, mailbox: &Arc<Mailbox>) {
+        self.mailbox = Some(Arc::clone(mailbox));
+    }
+
+    /// Whether the handler has stopped waiting.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    /// Wakes the handler directly.
+    pub(crate) fn send(self, outcome: Outcome) {
+        respond(self.sender, outcome);
+    }
+}
+
+/// The responses that one thread has yet to pass to its handlers.
+#[derive(Debug, Default)]
+pub(crate) struct Mailbox(Mutex<Mail>);
+
+#[derive(Debug, Default)]
+struct Mail {
+    batch: Batch,
+    waker: Option<Waker>,
+    is_closed: bool,
+}
+
+impl Mailbox {
+    fn lock(&self) -> MutexGuard<'_, Mail> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the responses from `batch` and wakes the owner. Returns false and takes none if the mailbox is closed.
+    pub(crate) fn post(&self, batch: &mut Batch) -> bool {
+        let mut mail = self.lock();
+        if mail.is_closed {
+            return false;
+        }
+        mail.batch.append(batch);
+        let waker = mail.waker.take();
+        drop(mail);
+
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        true
+    }
+
+    /// Exchanges the posted responses for an empty buffer. The next post wakes `waker`.
+    pub(crate) fn swap(&self, drained: &mut Batch, waker: &Waker) {
+        let mut mail = self.lock();
+        std::mem::swap(&mut mail.batch, drained);
+        mail.waker.get_or_insert_with(|| waker.clone());
+    }
+
+    /// Sends the posted responses. Later ones bypass the mailbox.
+    pub(crate) fn close(&self) {
+        let Mail { batch, .. } =
+            std::mem::replace(&mut *self.lock(), Mail { is_closed: true, ..Mail::default() });
+        batch.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct AnswerQueue {
-    queue: Vec<(Responder, Result<Response, Status>)>,
+    queue: Batch,
+    /// The buffers in which responses are sorted by mailbox. They are empty between calls.
+    sorted: Vec<(Arc<Mailbox>, Batch)>,
     bytes_in_step: usize,
 }
 
@@ -44,6 +129,10 @@ impl AnswerQueue {
         self.queue.push((responder, answer.map(Response::Encoded)));
     }
 
+    pub(crate) fn push_put(&mut self, responder: Responder, header: ResponseHeader) {
+        self.queue.push((responder, Ok(Response::Put(header))));
+    }
+
     pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {
         // Before it deferred the response, the writer may have built as much of it as the budget allows.
         self.bytes_in_step += Budget::UNCHUNKED.left();
@@ -57,13 +146,34 @@ impl AnswerQueue {
 
     /// Sends an error in place of each response.
     pub(crate) fn fail_all(&mut self, error: &Status) {
-        self.queue.drain(..).for_each(|(responder, _)| respond(responder, Err(error.clone())));
+        self.queue.drain(..).for_each(|(responder, _)| responder.send(Err(error.clone())));
     }
 
-    pub(crate) fn send_all(&mut self) {
-        for (responder, answer) in self.queue.drain(..) {
-            respond(responder, answer);
+    /// Sends all responses. Returns whether that has woken the owner of a mailbox.
+    pub(crate) fn send_all(&mut self) -> bool {
+        // The responses of a thread come in runs, so its buffer is mostly the one used last.
+        let mut last = 0;
+        for (responder, outcome) in self.queue.drain(..) {
+            let Some(mailbox) = &responder.mailbox else {
+                responder.send(outcome);
+                continue;
+            };
+            let is_wanted = |(known, _): &(Arc<Mailbox>, Batch)| Arc::ptr_eq(known, mailbox);
+            if !self.sorted.get(last).is_some_and(is_wanted) {
+                last = self.sorted.iter().position(is_wanted).unwrap_or(self.sorted.len());
+            }
+            if last == self.sorted.len() {
+                self.sorted.push((Arc::clone(mailbox), Batch::new()));
+            }
+            self.sorted[last].1.push((responder, outcome));
         }
+
+        let mut has_posted = false;
+        for (mailbox, batch) in self.sorted.iter_mut().filter(|(_, batch)| !batch.is_empty()) {
+            has_posted |= mailbox.post(batch);
+            batch.drain(..).for_each(|(responder, outcome)| responder.send(outcome));
+        }
+        has_posted
     }
 }
 

@@ -230,7 +230,7 @@ impl Config {
                 interval => interval.max(PROGRESS_INTERVAL_MIN),
             },
             warning_unary_request_duration: warning_unary_request_duration(&flags),
-            io_threads: io_threads(&flags)?,
+            io_threads: system::io_threads(&flags)?,
             system: system::System::read(&mut flags),
             tls,
             pprof: flags.bool("enable-pprof") || flags.string("log-level") == "debug",
@@ -372,16 +372,6 @@ fn checks(flags: &Flags) -> Result<Checks, String> {
 
     // etcd panics if this interval is negative.
     Ok(Checks { periodic: flags.non_negative_duration("corrupt-check-time")?, compactions })
-}
-
-/// Resolves --trilith-io-threads, where 0 selects half the cores, from 1 to 4.
-fn io_threads(flags: &Flags) -> Result<usize, String> {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    Ok(match flags.uint("trilith-io-threads")? {
-        0 if cores <= 2 => 1,
-        0 => (cores / 2).min(4),
-        threads => threads,
-    })
 }
 
 fn warning_unary_request_duration(flags: &Flags) -> Duration {

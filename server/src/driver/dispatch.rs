@@ -1,10 +1,9 @@
 //! Dispatches the core's output to the peer transport: raft messages, snapshots, and requests to other members.
 //!
-//! Dispatching never blocks the core. Anything slower than pushing to a queue runs as a separate task.
+//! Dispatching never blocks the core. Anything slower than pushing to a queue runs on the transport's thread.
 
 use std::time::Duration;
 
-use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until};
 use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, LeaseCall, LeaseTtl, Outgoing, PeerEvent};
@@ -38,13 +37,13 @@ pub(crate) fn to_peers(transport: &Transport, handle: &Handle, outgoing: Outgoin
         transport.send_snapshot(message, root);
     }
     for request in outgoing.leases {
-        spawn_local(forward_lease_request(transport.clone(), handle.clone(), request));
+        transport.spawn(forward_lease_request(transport.clone(), handle.clone(), request));
     }
     for call in outgoing.repairs {
         transport.send_repair(call);
     }
     if outgoing.asks_versions {
-        spawn_local(report_versions(transport.clone(), handle.clone()));
+        transport.spawn(report_versions(transport.clone(), handle.clone()));
     }
 }
 

@@ -3,8 +3,8 @@
 //! The driver makes no decisions of its own. On a current-thread runtime that also serves connections, the core's task
 //! runs after theirs. So all their proposals form one batch, and waking the core needs no system call.
 //!
-//! Three tasks run beside it: `dispatch` passes its output to the peers, `backup` steps the backup's writer, and
-//! `disk_space` watches the free space.
+//! `dispatch` passes its output to the peers, and `backup` steps the backup's writer, on the same thread. `disk_space`
+//! watches the free space.
 
 pub(crate) mod backup;
 pub(crate) mod disk_space;

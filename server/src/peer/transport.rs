@@ -129,8 +129,8 @@ impl Transport {
         self.spawn(async move { snapshot::report(&link, to, false).await });
     }
 
-    /// Spawns a task that is aborted when the transport stops.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns a task on the transport's thread. It is aborted when the transport stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut members = self.0.members();
         if !members.stopped {
             while members.tasks.try_join_next().is_some() {}

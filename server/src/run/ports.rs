@@ -23,6 +23,11 @@ use crate::peer::Transport;
 /// HTTP-only ports get the connection limit divided by this.
 const HTTP_SHARE_DIVISOR: usize = 8;
 
+/// The file descriptors of an I/O thread's runtime and ring.
+const FILES_PER_THREAD: usize = 8;
+/// The descriptors that [`max_connections`] keeps from clients suffice for this many I/O threads.
+const THREADS_IN_RESERVE: usize = 4;
+
 /// The listeners, of which only the monitoring ports are served yet. Dropping this stops them.
 #[derive(Debug)]
 pub(crate) struct Ports {
@@ -118,7 +123,8 @@ impl Ports {
             Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
 
-        let all = max_connections();
+        let for_threads = config.io_threads.saturating_sub(THREADS_IN_RESERVE) * FILES_PER_THREAD;
+        let all = max_connections().saturating_sub(for_threads).max(1);
         let for_http = if separate_http { (all / HTTP_SHARE_DIVISOR).max(1) } else { 0 };
         // etcd serves a TLS port that also has HTTP with Go's HTTP server, which allows any pings.
         let for_grpc = Options { limits_pings_over_tls: separate_http, ..options(config, all - for_http) };

@@ -1,7 +1,10 @@
 //! Runs an open member: its core, its periodic checks and its client ports.
 //!
+//! With I/O threads, the core has a thread of its own, and everything else here stays on the main thread.
+//!
 //! At shutdown the ports stop before the core, so that requests in flight still get their responses.
 
+use std::future::pending;
 use std::io;
 
 use rustix::process::Signal;
@@ -11,6 +14,7 @@ use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
 use trilith_member::quarantine::Quarantine;
 use trilith_net::tls::Connector;
+use trilith_process::runtime::spawn_thread;
 use trilith_process::signals::log_shutdown;
 use trilith_process::{memory, systemd};
 
@@ -27,7 +31,7 @@ use crate::peer::Transport;
 /// Runs the core until a signal arrives, and the client ports once the member is ready. Then stops them in order.
 pub(super) async fn serve(
     config: &Config,
-    mut core: Core,
+    core: Core,
     handle: Handle,
     ports: Ports,
     transport: &Transport,
@@ -40,19 +44,11 @@ pub(super) async fn serve(
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     }
 
-    let backup = Backup::start(config, &mut core)?;
     handle.set_peer_uptime(transport.peer_uptime());
 
     let (stop_core, stop_requested) = oneshot::channel::<()>();
-    let send = {
-        let (transport, handle) = (transport.clone(), handle.clone());
-        move |outgoing| dispatch::to_peers(&transport, &handle, outgoing)
-    };
-    let running = driver::run(core, send, async {
-        // A dropped sender also asks the core to stop.
-        let _ = stop_requested.await;
-    });
-    let core_task = tokio::task::spawn_local(running);
+    let core_task =
+        tokio::task::spawn_local(run_core(config.clone(), core, transport.clone(), stop_requested));
     let mut core_ended = std::pin::pin!(end_of(core_task, tokio::task::spawn_local(monitor.run())));
     spawn_background_tasks(config, &handle, dialer);
 
@@ -88,15 +84,50 @@ pub(super) async fn serve(
         served = served.and(ended);
     }
 
-    // The backup reads its last entries from the running core.
-    if let Some(backup) = backup {
-        backup.stop().await;
-    }
-    drop(stop_core);
+    let _ = stop_core.send(());
     match core_ended.await? {
         Ended::Requested => served.map(|()| Some(signal)).map_err(failure),
         Ended::Removed => Ok(None),
     }
+}
+
+/// Runs the core and its backup until `stop` receives. Dropping the future stops them at once.
+async fn run_core(
+    config: Config,
+    mut core: Core,
+    transport: Transport,
+    stop: oneshot::Receiver<()>,
+) -> Result<Ended, Failure> {
+    let has_own_thread = config.io_threads > 1;
+    let run = move || async move {
+        let (backup, handle) = (Backup::start(&config, &mut core)?, core.handle());
+        let send = move |outgoing| dispatch::to_peers(&transport, &handle, outgoing);
+        let shutdown = async {
+            // After a failure elsewhere the sender is dropped, and nothing more must be written.
+            if stop.await.is_err() {
+                pending().await
+            }
+            // The backup reads its last entries from the running core.
+            if let Some(backup) = backup {
+                backup.stop().await;
+            }
+        };
+        Ok(Box::pin(driver::run(core, send, shutdown)).await?)
+    };
+    if !has_own_thread {
+        return run().await;
+    }
+
+    let (_alive, abandoned) = oneshot::channel::<()>();
+    let until_abandoned = move || async move {
+        tokio::select! {
+            ended = run() => ended,
+            _ = abandoned => Ok(Ended::Requested),
+        }
+    };
+    let failed = |error: io::Error| format!("cannot start the core's thread: {error}");
+    let ended = spawn_thread("core".to_owned(), until_abandoned).map_err(failed)?;
+    ended.await.map_err(|_| "the core panicked".to_owned())?.map_err(failed)?
 }
 
 /// Starts the tasks that nothing waits for. They end with the runtime.
@@ -123,14 +154,14 @@ async fn follow_memory_limit(handle: Handle, budget: Budget) {
 
 /// Waits until the core ends, or a comparison finds that this member must stop.
 async fn end_of(
-    core: JoinHandle<Result<Ended, Fatal>>,
+    core: JoinHandle<Result<Ended, Failure>>,
     comparisons: JoinHandle<Quarantine>,
 ) -> Result<Ended, Failure> {
     let outcome = tokio::select! {
         outcome = core => outcome,
-        quarantine = comparisons => quarantine.map(|quarantine| Err(quarantine.into())),
+        quarantine = comparisons => quarantine.map(|quarantine| Err(Fatal::from(quarantine).into())),
     };
-    Ok(outcome.map_err(|panic| format!("the core panicked: {panic}"))??)
+    outcome.map_err(|panic| format!("the core panicked: {panic}"))?
 }
 
 /// The outcome of a core that ended before the server stopped it.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use tokio::runtime;
 use tokio::task::LocalSet;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
 use trilith_member::core::Handle;
@@ -16,7 +15,7 @@ use trilith_member::url::Url;
 use trilith_net::grpc::tracing::Exporter;
 use trilith_net::tls::Connector;
 use trilith_process::profiles;
-use trilith_process::runtime::{disable_io_uring, lower_thread_priority};
+use trilith_process::runtime::{disable_io_uring, single_threaded};
 use trilith_process::signals::{log_shutdown, shutdown_signal};
 use trilith_wal::{IoChoice, Wal};
 
@@ -54,11 +53,7 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> 
     if config.member.wal_io == IoChoice::Sync {
         disable_io_uring();
     }
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_all()
-        .on_thread_start(lower_thread_priority)
-        .build()
-        .map_err(|error| format!("failed to start the runtime: {error}"))?;
+    let runtime = single_threaded().map_err(|error| format!("failed to start the runtime: {error}"))?;
     let outcome = LocalSet::new().block_on(&runtime, bind_and_serve(config));
     // The remaining threads only read or look up names. All writes are complete.
     runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);

@@ -53,7 +53,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/proxy/src/grpc/watch/", CLOCK, "timing of progress requests"),
     ("server/net/src/grpc/server/", CLOCK, "deadlines and keepalive"),
     ("server/net/src/grpc/server/", SLEEP, "deadlines and keepalive"),
-    ("server/net/src/grpc/server/threads.rs", THREAD, "threads that serve connections"),
+    ("server/process/src/runtime/mod.rs", THREAD, "threads for connections and for the core"),
     ("server/src/run/data_dir.rs", SLEEP, "waits for a data directory that is in use"),
     ("server/src/run/repair.rs", CLOCK, "bounds the wait for a peer that can repair the member"),
     ("server/src/run/repair.rs", SLEEP, "the pause between attempts"),

@@ -32,6 +32,7 @@ pub use range::sorted;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use prost::Message;
 use trilith_engine::{Change, Store, StoreError, TreeId};
 use trilith_proto::{etcdserverpb as pb, leasepb, membershippb};
@@ -151,6 +152,8 @@ pub struct Context<'c> {
 pub enum Applied {
     /// The response can be sent now.
     Done(Answer),
+    /// A put has succeeded, and its response has only this header.
+    Put(pb::ResponseHeader),
     /// The response must wait until the compaction has deleted the old revisions.
     AfterCompaction(Answer),
     /// The request was carried out although it exceeds the quota. As in etcd, its client gets `NO_SPACE` once the
@@ -206,7 +209,9 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
     // response.
     let had_room = cx.quota.has_room(quota::db_size(store), quota::cost(&command));
     let reply = match command {
-        Command::Put(request) => apply_put(store, &request, cx)?,
+        Command::Put(request) => {
+            return apply_put(store, &request, cx).map(|put| if had_room { put } else { Applied::OverQuota });
+        }
         Command::DeleteRange(request) => {
             return apply_write(store, write::Request::Delete(request), had_room, cx);
         }
@@ -247,12 +252,16 @@ fn empty_reply() -> Reply {
     Reply::of(&pb::EmptyResponse {})
 }
 
-fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
-    // The response holds at most one pair, so it needs no budget.
-    let (mut txn, mut execution) = (store.txn(), Execution::new(Budget::UNLIMITED, cx.needs_response));
-    let reply = Reply::try_build(SMALL_REPLY_BYTES, |buf| {
-        txn::put(&mut txn, request, cx.header, &mut execution, buf)
-    });
+fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Applied, Failure> {
+    // The response holds at most one pair, so it needs no budget. Without that pair, the handler encodes it.
+    let builds_response = cx.needs_response && request.prev_kv;
+    let (mut txn, mut execution) = (store.txn(), Execution::new(Budget::UNLIMITED, builds_response));
+    let mut put = |buf: &mut _| txn::put(&mut txn, request, cx.header, &mut execution, buf);
+    let applied = match builds_response {
+        true => Reply::try_build(SMALL_REPLY_BYTES, put).map(|reply| Applied::Done(Ok(reply))),
+        false => put(&mut BytesMut::new())
+            .map(|()| Applied::Put(pb::ResponseHeader { revision: txn.revision(), ..cx.header })),
+    };
 
     // Later entries of this step get only the budget that the put leaves.
     for change in txn.end() {
@@ -260,7 +269,7 @@ fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) 
         cx.changes.push(change);
     }
     cx.metrics.count_ops(&execution.ops);
-    Ok(reply?)
+    Ok(applied?)
 }
 
 fn apply_write(

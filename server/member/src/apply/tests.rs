@@ -53,6 +53,7 @@ impl Fixture {
     fn apply(&mut self, command: Command, needs_response: bool) -> Answer {
         match self.try_apply(command, needs_response).unwrap() {
             Applied::Done(answer) | Applied::AfterCompaction(answer) => answer,
+            Applied::Put(header) => Ok(Reply::of(&pb::PutResponse { header: Some(header), prev_kv: None })),
             Applied::OverQuota => Err(status::NO_SPACE),
             Applied::Deferred(_) | Applied::Long(_) => unreachable!("the commands are small"),
         }

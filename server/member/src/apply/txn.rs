@@ -410,7 +410,7 @@ fn put_op(responses: &mut BytesMut, field: u32, message: &[u8]) {
     put_embedded(responses, field, message);
 }
 
-/// Executes a put outside a transaction, and appends its PutResponse.
+/// Executes a put outside a transaction, and appends its PutResponse if the execution builds one.
 pub fn put(
     txn: &mut Txn<'_>,
     request: &PutRequest,
@@ -446,7 +446,9 @@ fn run_put(
     execution.ops.puts += 1;
     execution.ops.put_bytes += (request.key.len() + request.value.len()) as u64;
 
-    put_message(buf, FIELD_HEADER, &ResponseHeader { revision: txn.revision(), ..header });
+    if execution.builds_response {
+        put_message(buf, FIELD_HEADER, &ResponseHeader { revision: txn.revision(), ..header });
+    }
     if let Some(Current { stored, .. }) = previous.filter(|_| request.prev_kv) {
         execution
             .read(|budget| budget.spend(stored.len()).map(|()| put_embedded(buf, PUT_PREV_KV, &stored)))?;

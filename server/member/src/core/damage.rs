@@ -233,7 +233,7 @@ mod tests {
     fn a_response_is_withheld_until_its_entry_is_published_again() {
         let (mut damage, mut responses) = (intact(), AnswerQueue::default());
         let (responder, mut response) = oneshot::channel();
-        responses.push(responder, Err(status::NO_SPACE));
+        responses.push(responder.into(), Err(status::NO_SPACE));
         damage.stall_at(Duration::ZERO, 10, 77, Some(9), &mut responses);
         assert_eq!(damage.awaited_page(), None, "the earlier entries need no repair");
 

@@ -1,9 +1,10 @@
-//! The member's raft position and store size, published by the core and readable without a lock.
+//! The member's raft position and store size, as the core publishes them.
 
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Mutex, PoisonError};
 
-/// The member's published status. Each field is read separately, so they may come from different steps.
+/// The member's published status. All fields are from the same moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemberStatus {
     /// The id that response headers carry for the cluster. It never changes.
@@ -32,55 +33,30 @@ pub struct MemberStatus {
     pub is_learner: bool,
 }
 
-/// The fields of [`MemberStatus`] that change.
+/// The latest [`MemberStatus`]. What every request checks is also readable without the lock.
 #[derive(Debug, Default)]
 pub(super) struct AtomicStatus {
-    leader: AtomicU64,
-    term: AtomicU64,
-    last_index: AtomicU64,
-    commit: AtomicU64,
-    applied: AtomicU64,
-    applied_term: AtomicU64,
+    whole: Mutex<MemberStatus>,
+    unapplied_entries: AtomicU64,
     db_size: AtomicU64,
-    db_size_in_use: AtomicU64,
-    no_space: AtomicBool,
     is_learner: AtomicBool,
 }
 
 impl AtomicStatus {
     pub(super) fn store(&self, status: &MemberStatus) {
-        self.leader.store(status.leader, Release);
-        self.term.store(status.term, Relaxed);
-        self.last_index.store(status.last_index, Relaxed);
-        self.commit.store(status.commit, Relaxed);
-        self.applied.store(status.applied, Relaxed);
-        self.applied_term.store(status.applied_term, Relaxed);
+        *self.whole.lock().unwrap_or_else(PoisonError::into_inner) = *status;
+        self.unapplied_entries.store(status.commit.saturating_sub(status.applied), Relaxed);
         self.db_size.store(status.db_size, Relaxed);
-        self.db_size_in_use.store(status.db_size_in_use, Relaxed);
-        self.no_space.store(status.no_space, Relaxed);
         self.is_learner.store(status.is_learner, Relaxed);
     }
 
     pub(super) fn load(&self, cluster_id: u64, member_id: u64) -> MemberStatus {
-        MemberStatus {
-            cluster_id,
-            member_id,
-            leader: self.leader.load(Acquire),
-            term: self.term.load(Relaxed),
-            last_index: self.last_index.load(Relaxed),
-            commit: self.commit.load(Relaxed),
-            applied: self.applied.load(Relaxed),
-            applied_term: self.applied_term.load(Relaxed),
-            db_size: self.db_size(),
-            db_size_in_use: self.db_size_in_use.load(Relaxed),
-            no_space: self.no_space.load(Relaxed),
-            is_learner: self.is_learner(),
-        }
+        MemberStatus { cluster_id, member_id, ..*self.whole.lock().unwrap_or_else(PoisonError::into_inner) }
     }
 
     /// The number of committed entries that are not applied yet.
     pub(super) fn unapplied_entries(&self) -> u64 {
-        self.commit.load(Relaxed).saturating_sub(self.applied.load(Relaxed))
+        self.unapplied_entries.load(Relaxed)
     }
 
     pub(super) fn db_size(&self) -> u64 {

@@ -11,7 +11,7 @@
 //!
 //! - `machine` is `Core` itself. It connects the components, and alone determines the order of effects.
 //! - Components such as `proposals`, `reads` and `leadership` each own one piece of state. None of them sees `Core`.
-//! - `handle`, `shared`, `inbox`, `member_status` and `entry_feed` are the boundary to other tasks.
+//! - `handle`, `shared`, `inbox`, `relay`, `member_status` and `entry_feed` are the boundary to other tasks.
 
 mod alarm;
 mod apply_queue;
@@ -31,6 +31,7 @@ mod member_status;
 mod peers;
 mod proposals;
 mod reads;
+mod relay;
 mod shared;
 mod timer;
 mod transfers;

@@ -4,6 +4,7 @@
 //! raft accepts it, for example while there is no leader.
 
 use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -108,9 +109,28 @@ pub(super) struct Timing {
     data_bytes: usize,
 }
 
+/// Hashes a request id with one multiplication. The keys are this member's own consecutive ids, so no client can make
+/// them collide.
+#[derive(Default)]
+struct IdHasher(u64);
+
+impl Hasher for IdHasher {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("a request id is one number");
+    }
+
+    fn write_u64(&mut self, id: u64) {
+        self.0 = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    waiters: HashMap<u64, (Waiter, Timing)>,
+    waiters: HashMap<u64, (Waiter, Timing), BuildHasherDefault<IdHasher>>,
     backlog: VecDeque<(u64, Payload)>,
     in_flight: InFlight,
 }
@@ -164,7 +184,8 @@ impl Proposals {
     ) -> Result<Vec<Waiter>, RaftError> {
         let is_leader = node.status().is_leader;
         let mut dropped = Vec::new();
-        for (id, payload) in std::mem::take(&mut self.backlog) {
+        for _ in 0..self.backlog.len() {
+            let Some((id, payload)) = self.backlog.pop_front() else { break };
             let Some((waiter, timing)) = self.waiters.get_mut(&id) else { continue };
             let must_wait = match payload {
                 Payload::ConfChange(_) => node.has_pending_conf_change(),

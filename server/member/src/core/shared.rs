@@ -14,6 +14,7 @@ use trilith_wal::Stats;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
+use crate::answers::Mailbox;
 use crate::apply::auth::{AuthStatus, PermissionCache};
 use crate::apply::quota::Quota;
 use crate::auth::Logins;
@@ -28,7 +29,9 @@ use crate::watch::Hub;
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
 const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
 
+/// The alignment keeps the reference count, which every request changes, off the cache lines that the core reads.
 #[derive(Debug)]
+#[repr(align(128))]
 pub(super) struct Shared {
     pub(super) ids: Ids,
     pub(super) limits: Limits,
@@ -39,6 +42,8 @@ pub(super) struct Shared {
 
     // Written by handles too.
     pub(super) inbox: Inbox,
+    /// The mailboxes of the I/O threads.
+    pub(super) relays: Mutex<Vec<Arc<Mailbox>>>,
     /// Large writes, from their submission until they are applied.
     pub(super) large_writes: Arc<Pool>,
     pub(super) lessor: Mutex<Lessor>,
@@ -47,7 +52,7 @@ pub(super) struct Shared {
     /// The merged permissions of users who have read recently.
     pub(super) rights: Mutex<PermissionCache>,
     pub(super) connections: Connections,
-    last_request_id: AtomicU64,
+    last_request_id: Isolated<AtomicU64>,
 
     // Written by the core only.
     pub(super) reader: Reader,
@@ -64,6 +69,11 @@ pub(super) struct Shared {
     now_nanos: AtomicU64,
     auth_revision: AtomicU64,
 }
+
+/// A value with cache lines of its own, so that changing it does not slow down the readers of its neighbours.
+#[derive(Debug)]
+#[repr(align(128))]
+struct Isolated<T>(T);
 
 /// The part of the configuration that request handlers need.
 #[derive(Debug)]
@@ -97,13 +107,14 @@ impl Shared {
             pools: config.pools.clone(),
             start_unix_ms: config.unix_ms,
             inbox: Inbox::default(),
+            relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
             lessor: Mutex::new(lessor),
             hub: Hub::new(reader.clone(), config.runtime, Arc::clone(&config.pools.watches)),
             logins: Logins::new(config.auth.clone(), config.runtime),
             rights: Mutex::default(),
             connections: Connections::default(),
-            last_request_id: AtomicU64::new(first_request_id(ids.member_id, config.start_id())),
+            last_request_id: Isolated(AtomicU64::new(first_request_id(ids.member_id, config.start_id()))),
             reader,
             status: AtomicStatus::default(),
             progress: Mutex::default(),
@@ -138,7 +149,7 @@ impl Shared {
     }
 
     pub(super) fn next_request_id(&self) -> u64 {
-        self.last_request_id.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
+        self.last_request_id.0.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
     }
 
     pub(super) fn lessor(&self) -> MutexGuard<'_, Lessor> {

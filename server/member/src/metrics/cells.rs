@@ -3,6 +3,7 @@
 //! Updates of a shared counter would move its cache line between processors. So each thread adds to its own cells, and
 //! readers sum them up. [`DurationHistograms`] is a histogram made of such cells.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -11,29 +12,35 @@ use prometheus::proto::{Bucket, Histogram, LabelPair, Metric, MetricFamily};
 use super::table::{Row, row};
 
 /// The number of sets of cells. If there are more threads, they share them.
-const SHARDS: usize = 4;
+const SHARDS: usize = 64;
 
 static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
 thread_local!(static SHARD: usize = NEXT_SHARD.fetch_add(1, Ordering::Relaxed) % SHARDS);
 
 /// A set of counters, identified by number.
 #[derive(Debug)]
-pub struct Cells([Box<[AtomicU64]>; SHARDS]);
+pub struct Cells {
+    count: usize,
+    /// Each is allocated by the first thread that adds to it.
+    shards: Box<[OnceLock<Box<[AtomicU64]>>]>,
+}
 
 impl Cells {
     /// Creates `count` counters.
     pub fn new(count: usize) -> Cells {
-        Cells(std::array::from_fn(|_| (0..count).map(|_| AtomicU64::new(0)).collect()))
+        Cells { count, shards: (0..SHARDS).map(|_| OnceLock::new()).collect() }
     }
 
     /// Adds to the calling thread's cell of a counter.
     pub fn add(&self, index: usize, amount: u64) {
-        self.0[SHARD.with(|shard| *shard)][index].fetch_add(amount, Ordering::Relaxed);
+        let shard = &self.shards[SHARD.with(|shard| *shard)];
+        let cells = shard.get_or_init(|| (0..self.count).map(|_| AtomicU64::new(0)).collect());
+        cells[index].fetch_add(amount, Ordering::Relaxed);
     }
 
     /// The value of a counter: the sum of its cells.
     pub fn sum(&self, index: usize) -> u64 {
-        self.0.iter().map(|shard| shard[index].load(Ordering::Relaxed)).sum()
+        self.shards.iter().filter_map(OnceLock::get).map(|shard| shard[index].load(Ordering::Relaxed)).sum()
     }
 }
 

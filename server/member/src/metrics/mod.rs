@@ -32,6 +32,8 @@ const API_VERSION: &str = "v3";
 
 /// The metrics that are updated as events happen.
 #[derive(Debug)]
+// Every request changes the reference count, which must not share a cache line with the fields.
+#[repr(align(128))]
 pub struct Metrics {
     registry: Registry,
     /// The kind of request that read-only transactions count as.

@@ -191,6 +191,7 @@ pub(crate) fn entry(metrics: &Metrics, took: Duration, expected: Duration, data:
         Applied::Done(body) | Applied::AfterCompaction(body) => {
             body.as_ref().map(|reply| format!("size:{}", reply.message().len()))
         }
+        Applied::Put(header) => Ok(format!("size:{}", prost::encoding::message::encoded_len(1, header))),
         Applied::OverQuota | Applied::Deferred(_) | Applied::Long(_) => Ok(String::new()),
     };
     log_slow_apply(metrics, (took, expected), "", &request, response);

@@ -27,6 +27,7 @@ mod transfer;
 mod model;
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
@@ -47,6 +48,9 @@ pub use encode::Encoder;
 pub use state::{Counts, Created, Refused};
 pub use transfer::{Chunk, Transfer};
 
+/// If more changes than this wait for another thread, the writer distributes them itself.
+const DEFERRED_BYTES_MAX: usize = 4 << 20;
+
 /// Distributes applied changes to all watch streams of a member.
 #[derive(Debug)]
 pub struct Hub {
@@ -55,6 +59,9 @@ pub struct Hub {
     pool: Arc<Pool>,
     pins: Pins,
     state: Mutex<State>,
+    /// Published changes that `state` does not have yet, and their size. Its lock is taken after that of `state`.
+    deferred: Mutex<(Vec<Change>, usize)>,
+    open_streams: AtomicUsize,
 }
 
 impl Hub {
@@ -62,14 +69,48 @@ impl Hub {
     pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
-        Arc::new(Hub { reader, runtime, pool, pins: Pins::default(), state })
+        let (pins, deferred, open_streams) = Default::default();
+        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
     /// revision order. Never waits for a watcher.
-    pub fn publish(&self, mut changes: Vec<Change>) {
+    pub fn publish(&self, changes: Vec<Change>) {
+        if self.publish_later(changes) {
+            self.distribute();
+        }
+    }
+
+    /// Like [`Hub::publish`], but leaves the work to [`Hub::distribute`] if there is any to speak of. Returns whether
+    /// that must be called.
+    pub(crate) fn publish_later(&self, mut changes: Vec<Change>) -> bool {
         self.pins.advance();
-        let wakers = self.lock().publish(&mut changes);
+        let mut deferred = self.deferred();
+        deferred.1 += changes.iter().map(delivery::change_bytes).sum::<usize>();
+        match deferred.0.is_empty() {
+            true => deferred.0 = changes,
+            false => deferred.0.append(&mut changes),
+        }
+
+        let may_wait = deferred.1 <= DEFERRED_BYTES_MAX && self.open_streams.load(Ordering::Relaxed) > 0;
+        drop(deferred);
+        if !may_wait {
+            self.distribute();
+        }
+        may_wait
+    }
+
+    /// Queues the changes that were published so far for their watchers. Any thread may call it.
+    pub(crate) fn distribute(&self) {
+        if self.deferred().0.is_empty() {
+            return;
+        }
+
+        // Taking the changes under the lock of the state keeps them in order.
+        let mut state = self.lock();
+        let (mut changes, _) = std::mem::take(&mut *self.deferred());
+        let wakers = state.publish(&mut changes);
+        drop(state);
         for waker in wakers {
             waker.wake();
         }
@@ -79,6 +120,7 @@ impl Hub {
     /// Watchers read what they miss, up to `revision`, from the store.
     pub fn restore(&self, revision: i64) {
         self.pins.advance();
+        self.distribute();
         let wakers = self.lock().restore(revision);
         for waker in wakers {
             waker.wake();
@@ -87,6 +129,7 @@ impl Hub {
 
     /// Opens a stream of watchers. Dropping it ends them.
     pub fn open(self: &Arc<Hub>) -> Stream {
+        self.open_streams.fetch_add(1, Ordering::Relaxed);
         let key = self.lock().open();
         Stream { hub: self.clone(), key, long_round: None, owes_progress: false }
     }
@@ -172,6 +215,10 @@ impl Hub {
         self.lock().counts()
     }
 
+    fn deferred(&self) -> MutexGuard<'_, (Vec<Change>, usize)> {
+        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         // A panic while the lock is held is a broken invariant, on which release builds abort.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -233,11 +280,14 @@ impl Stream {
 
     /// Cancels a watcher. Returns the revision for the response, or None if there is no such watcher.
     pub fn cancel(&mut self, watch_id: i64) -> Option<i64> {
+        self.hub.distribute();
         self.hub.lock().cancel(self.key, watch_id)
     }
 
     /// Queues one progress response for the whole stream, if all its watchers are synced.
     pub fn request_progress(&mut self) {
+        // The response must cover every write that the client has seen acknowledged.
+        self.hub.distribute();
         self.owes_progress |= self.hub.lock().request_progress(self.key);
     }
 
@@ -357,5 +407,6 @@ impl Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         self.hub.lock().close(self.key);
+        self.hub.open_streams.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -30,6 +30,7 @@ mod leases;
 mod lists;
 mod locks;
 mod older_stores;
+mod relay;
 mod shrink;
 mod single_member;
 mod snapshot;

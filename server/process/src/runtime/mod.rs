@@ -1,11 +1,15 @@
-//! The member's runtime on tokio, and the priority of the threads in tokio's blocking pool.
+//! The member's runtime on tokio, threads with runtimes of their own, and the priority of blocking threads.
 
 pub mod event_fd;
 mod page_loads;
 
+use std::io;
 use std::time::Duration;
 
 use rustix::process::setpriority_process;
+use tokio::runtime;
+use tokio::sync::oneshot;
+use tokio::task::LocalSet;
 use trilith_disk::OptionalCall;
 use trilith_member::runtime::{PageLoad, Runtime, Task};
 
@@ -16,6 +20,8 @@ pub use page_loads::disable_io_uring;
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
 const NICE: i32 = 5;
+/// The stack of a thread with a runtime: the usual size of the main thread's, whose work it shares.
+const STACK_BYTES: usize = 8 << 20;
 
 /// Uses the tokio runtime of the calling thread.
 #[derive(Debug)]
@@ -44,6 +50,35 @@ impl Runtime for Tokio {
     fn timer(&self, after: Duration) -> Task {
         Box::pin(tokio::time::sleep(after))
     }
+}
+
+/// Creates a single-threaded runtime, whose blocking threads have a lower priority.
+pub fn single_threaded() -> io::Result<runtime::Runtime> {
+    let mut builder = runtime::Builder::new_current_thread();
+    builder.enable_all().thread_name("blocking").on_thread_start(lower_thread_priority).build()
+}
+
+/// Runs `work` on a new thread, inside a `LocalSet` of its own runtime. The receiver gets the result once the thread's
+/// other tasks are dropped. It fails if the thread panics.
+pub fn spawn_thread<F>(
+    name: String,
+    work: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<oneshot::Receiver<io::Result<F::Output>>>
+where
+    F: Future<Output: Send + 'static>,
+{
+    let run = move || {
+        let runtime = single_threaded()?;
+        let outcome = LocalSet::new().block_on(&runtime, work());
+        // Do not wait for blocking reads whose callers are gone.
+        runtime.shutdown_background();
+        Ok(outcome)
+    };
+
+    let (ended, end) = oneshot::channel();
+    // The receiver is gone when the process ends early.
+    std::thread::Builder::new().name(name).stack_size(STACK_BYTES).spawn(move || drop(ended.send(run())))?;
+    Ok(end)
 }
 
 /// Lowers the priority of the calling thread below those that serve connections. It still makes progress when they are

@@ -99,6 +99,10 @@ impl Routes for Api {
         });
     }
 
+    fn begin_thread(&self) {
+        tokio::task::spawn_local(self.core.relay());
+    }
+
     fn pages(&self) -> Option<&dyn PlainHttp> {
         self.pages.as_deref()
     }

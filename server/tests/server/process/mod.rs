@@ -9,4 +9,5 @@ mod http_proxy;
 mod lifecycle;
 mod logs;
 mod tcp_gateway;
+mod threads;
 mod tracing;

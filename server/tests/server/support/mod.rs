@@ -71,9 +71,6 @@ pub fn start_real_etcd(dir: &Path, flags: &[String]) -> Member {
 pub fn start(dir: &Path, flags: &[&str]) -> Member {
     let member = spawn(dir, flags);
     member.wait_until_ready();
-    if !flags.iter().any(|flag| flag.contains("-listen-client-urls")) {
-        io_threads::pass_over_main_thread(member.address);
-    }
     member
 }
 

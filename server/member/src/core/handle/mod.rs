@@ -19,6 +19,7 @@ use trilith_wal::Stats;
 
 pub use self::requests::OverQuota;
 use super::member_status::MemberStatus;
+use super::relay;
 use super::shared::{Shared, lock};
 use crate::apply::Answer;
 use crate::apply::quota::Quota;
@@ -46,6 +47,13 @@ impl Handle {
     /// Waits until the core has new input. Only the task that steps the core may call this.
     pub async fn woken(&self) {
         self.shared.inbox.notified().await;
+    }
+
+    /// Makes the calling thread an I/O thread, for as long as the future lives: its requests and their responses cross
+    /// to and from the core in batches, and it distributes changes to watchers. The future never completes, and must
+    /// stay on that thread.
+    pub fn relay(&self) -> impl Future<Output = ()> + use<> {
+        relay::run(Arc::clone(&self.shared))
     }
 
     /// Waits until the member has published its attributes to the cluster, and may serve requests.

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use trilith_proto::etcdserverpb::AlarmType;
+use trilith_proto::etcdserverpb::{AlarmType, PutResponse};
 use trilith_proto::raftpb;
 
 use super::Handle;
@@ -19,9 +19,10 @@ use crate::core::inbox::{ConfProposal, QueueFull};
 use crate::core::peers::PeerEvent;
 use crate::core::proposals::Proposal;
 use crate::core::reads::{Need, ReadRequest};
+use crate::core::relay;
 use crate::core::transfers::Transfer;
 use crate::metrics::Stopwatch;
-use crate::reply::Body;
+use crate::reply::{Body, Reply};
 use crate::runtime::timeout;
 use crate::status::{self, Code, Status};
 use crate::upkeep::install::ReceivedSnapshot;
@@ -47,6 +48,7 @@ enum Submitted {
 fn encoded(response: Response) -> Answer {
     match response {
         Response::Encoded(reply) => Ok(reply),
+        Response::Put(header) => Ok(Reply::of(&PutResponse { header: Some(header), prev_kv: None })),
         Response::Deferred(deferred, root) => deferred.into_body(root)?.into_whole(),
     }
 }
@@ -71,10 +73,10 @@ impl Handle {
         let (response, runtime) = (self.propose_for_response(command), self.runtime());
         async move {
             match response.await? {
-                Response::Encoded(reply) => Ok(reply.into()),
                 Response::Deferred(deferred, root) => {
                     Box::pin(blocking::read(runtime, move || Ok(deferred.into_body(root)?))).await
                 }
+                small => encoded(small).map(Body::from),
             }
         }
     }
@@ -124,10 +126,11 @@ impl Handle {
         let must_wait = is_large && turn.is_none();
 
         let (responder, response) = oneshot::channel();
-        let mut proposal = Proposal { id, data, started: self.now(), stopwatch, turn, responder };
+        let mut proposal =
+            Proposal { id, data, started: self.now(), stopwatch, turn, responder: responder.into() };
         let prefetch = if must_wait { Prefetch::with_responses() } else { self.prefetch(command) };
         if !must_wait && prefetch.misses().is_empty() {
-            self.shared.inbox.push(|input| input.proposals.push(proposal))?;
+            relay::propose(&self.shared, proposal)?;
             return Ok(Submitted::Queued(response));
         }
 
@@ -145,7 +148,7 @@ impl Handle {
 
             let loaded = timeout(shared.runtime, limit, handle.load_pages(prefetch, &command)).await;
             loaded.ok_or(if shared.is_damaged() { status::TIMEOUT } else { status::TOO_MANY_REQUESTS })??;
-            shared.inbox.push(|input| input.proposals.push(proposal))?;
+            relay::propose(shared, proposal)?;
             response.await.unwrap_or(Err(status::STOPPED))
         })))
     }
@@ -176,7 +179,7 @@ impl Handle {
         let (id, started, inbox) = (self.shared.next_request_id(), self.now(), &self.shared.inbox);
         change.id = Some(id);
         let response = inbox.call(|input, responder| {
-            input.conf_changes.push(ConfProposal { id, change, started, responder })
+            input.conf_changes.push(ConfProposal { id, change, started, responder: responder.into() })
         });
         encoded(response.await??)
     }
@@ -225,8 +228,9 @@ impl Handle {
 
     async fn read_point_with(&self, need: Need) -> Result<(), Status> {
         scope::note_read();
-        let (started, inbox) = (self.now(), &self.shared.inbox);
-        inbox.call(|input, responder| input.reads.push(ReadRequest { started, need, responder })).await?
+        let (responder, response) = oneshot::channel();
+        relay::read(&self.shared, ReadRequest { started: self.now(), need, responder })?;
+        response.await.unwrap_or(Err(status::STOPPED))
     }
 
     /// Waits for a linearizable read point on behalf of a request that etcd sends through the log although it only

@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::core::apply_queue::ApplyQueue;
 use crate::core::peers::Membership;
 use crate::core::proposals::Waiter;
+use crate::core::shared::lock;
 use crate::error::Fatal;
 use crate::lease::Lessor;
 use crate::reply::Reply;
@@ -136,7 +137,15 @@ impl Core {
 
     pub(super) fn send_responses(&mut self) {
         assert!(self.batch.is_empty(), "a response is sent only after its entry is published");
-        self.responses.send_all();
+        let has_woken_relay = self.responses.send_all();
+
+        // A relay distributes the changes whenever it wakes, before it passes responses on.
+        if std::mem::take(&mut self.has_deferred_changes) && !has_woken_relay {
+            let is_woken = lock(&self.shared.relays).iter().any(|mailbox| mailbox.post(&mut Vec::new()));
+            if !is_woken {
+                self.shared.hub.distribute();
+            }
+        }
     }
 
     /// Decides which entries may be applied now. Returns whether there are any.
@@ -241,7 +250,12 @@ impl Core {
 
         // After the root, so that a watcher can read the revision of its event.
         if !self.state.unpublished.is_empty() {
-            self.shared.hub.publish(std::mem::take(&mut self.state.unpublished));
+            let changes = std::mem::take(&mut self.state.unpublished);
+            if lock(&self.shared.relays).is_empty() {
+                self.shared.hub.publish(changes);
+            } else {
+                self.has_deferred_changes |= self.shared.hub.publish_later(changes);
+            }
         }
         self.end_batch(index);
         trilith_failpoint::hit("trilithBeforeAnswers");
@@ -374,6 +388,8 @@ impl Core {
             (Applied::Deferred(deferred), Waiter::Client(responder)) => {
                 self.responses.push_deferred(responder, deferred, self.store.reader().root());
             }
+            (Applied::Put(header), Waiter::Client(responder)) => self.responses.push_put(responder, header),
+            (Applied::Put(_), waiter) => self.complete_proposal(waiter, Ok(Reply::of(&EmptyResponse {}))),
             (Applied::Deferred(_), _) => unreachable!("only a client wants a response"),
             (Applied::Long(_), _) => unreachable!("a long entry has no outcome before its job"),
             (Applied::OverQuota, waiter) => self.complete_proposal(waiter, Err(status::NO_SPACE)),
@@ -541,7 +557,7 @@ mod tests {
             let applied = handle.facts().applied;
             let (responder, _response) = oneshot::channel();
             let payload = Payload::Request(Bytes::copy_from_slice(data));
-            core.proposals.add(1, payload, Waiter::Client(responder), Duration::ZERO, None);
+            core.proposals.add(1, payload, Waiter::Client(responder.into()), Duration::ZERO, None);
             let error = core.step(Duration::ZERO).unwrap_err().to_string();
             assert!(
                 error.contains(&format!("log entry {}", applied + 1)) && error.contains(cause),

@@ -90,6 +90,8 @@ pub struct Core {
     transfers: Transfers,
     lease_calls: LeaseCalls,
     responses: AnswerQueue,
+    /// The hub holds changes that an I/O thread must be woken for.
+    has_deferred_changes: bool,
 
     // The member's own duties.
     leadership: Leadership,
@@ -140,6 +142,7 @@ impl Core {
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
             responses: AnswerQueue::default(),
+            has_deferred_changes: false,
             leadership: Leadership::new(&config),
             peers: Peers::default(),
             attributes: Announcement::Needed,

@@ -1,7 +1,7 @@
 //! The thread that accepts connections. It serves HTTP/1.1 itself, and hands HTTP/2 to the runtimes that serve gRPC.
 //!
 //! Probes and Prometheus speak HTTP/1.1. So health and metrics answer at once while a long apply blocks the core's
-//! thread, which also serves a share of the gRPC calls.
+//! thread, which may also serve the gRPC calls.
 //!
 //! This thread never waits for the core. A slow handshake or a silent client delays no other connection.
 

@@ -61,6 +61,9 @@ pub trait Routes: Clone + Send + 'static {
     /// Starts the handler of a call, or refuses it. `path` is `/package.Service/Method`. Runs inside a `LocalSet`.
     fn route(&self, path: &str, call: Call);
 
+    /// Prepares a thread that serves nothing but HTTP/2 connections. Runs on it, inside a `LocalSet`.
+    fn begin_thread(&self) {}
+
     /// The handler for plain HTTP; `None` on a gRPC-only port.
     fn pages(&self) -> Option<&dyn PlainHttp> {
         None

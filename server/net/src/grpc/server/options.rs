@@ -35,7 +35,7 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// Maximum open connections. Further clients wait in the listen backlog.
     pub max_connections: usize,
-    /// Runtimes that serve HTTP/2, the calling one included. With 0 the thread that accepts serves everything.
+    /// Threads that serve HTTP/2. With 1 that is the calling thread, and with 0 the one that accepts.
     pub io_threads: usize,
     /// The memory for connections and their calls.
     pub pools: &'static Pools,

@@ -1,18 +1,15 @@
 //! Binds ports, and runs the threads that serve them.
 //!
 //! One thread accepts connections and serves HTTP/1.1 (`accept.rs`). It assigns HTTP/2 connections to workers
-//! round-robin. The first worker is the runtime that calls [`Server::run`]; each other has its own thread. A
-//! connection stays with its worker.
+//! round-robin. A sole worker is the runtime that calls [`Server::run`]. Otherwise each has its own thread, and the
+//! caller serves nothing. A connection stays with its worker.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 
-use tokio::runtime;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::LocalSet;
+use tokio::sync::mpsc;
 use trilith_member::url::Url;
-use trilith_process::runtime::lower_thread_priority;
+use trilith_process::runtime::spawn_thread;
 
 use super::accept::{self, Incoming, Port};
 use super::stop::SHUTDOWN_GRACE;
@@ -82,20 +79,23 @@ impl Server {
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<R>> {
         let has_ports = !self.ports.is_empty();
         let io_threads = if has_ports { options.io_threads } else { 0 };
-        let (workers, mut incoming): (Vec<_>, VecDeque<_>) =
+        let (workers, mut incoming): (Vec<_>, Vec<_>) =
             (0..io_threads).map(|_| mpsc::unbounded_channel()).unzip();
-        let own = incoming.pop_front();
+        let own = if io_threads == 1 { incoming.pop() } else { None };
 
         let mut threads = Vec::new();
         for (number, incoming) in (1..).zip(incoming) {
             let (routes, stop) = (routes.clone(), stop.clone());
-            let worker = move || serve(incoming, routes, options, stop);
-            threads.push(start_thread(format!("rpc-{number}"), worker)?);
+            let worker = move || async move {
+                routes.begin_thread();
+                serve(incoming, routes, options, stop).await
+            };
+            threads.push(spawn_thread(format!("io-{number}"), worker)?);
         }
         if has_ports {
             let (routes, stop) = (routes.clone(), stop.clone());
             let accept = move || accept::run(self.ports, workers, routes, options, stop);
-            threads.push(start_thread("http".to_owned(), accept)?);
+            threads.push(spawn_thread("http".to_owned(), accept)?);
         }
 
         Ok(async move {
@@ -104,7 +104,7 @@ impl Server {
             }
             for ended in threads {
                 let panicked = |_| io::Error::other("a thread that serves client connections has panicked");
-                ended.await.map_err(panicked)??;
+                ended.await.map_err(panicked)???;
             }
             Ok(())
         })
@@ -142,28 +142,4 @@ async fn serve<R: Routes>(
     drop(alive);
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, ended.recv()).await;
     Ok(())
-}
-
-/// Runs `work` on a new thread and runtime. The receiver gets its result.
-fn start_thread<F: Future<Output = io::Result<()>>>(
-    name: String,
-    work: impl FnOnce() -> F + Send + 'static,
-) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-    let run = move || {
-        let runtime = runtime::Builder::new_current_thread()
-            .enable_all()
-            .on_thread_start(lower_thread_priority)
-            .build()?;
-        let outcome = LocalSet::new().block_on(&runtime, work());
-        // Do not wait for blocking reads whose callers are gone.
-        runtime.shutdown_background();
-        outcome
-    };
-
-    let (ended, end) = oneshot::channel();
-    std::thread::Builder::new().name(name).spawn(move || {
-        // The receiver is gone when the process ends early.
-        let _ = ended.send(run());
-    })?;
-    Ok(end)
 }

@@ -15,6 +15,10 @@ use trilith_member::status::{Code, Status};
 use super::tracing::Span;
 
 const METHODS_TABLE: &str = include_str!("../../../../proto/reference/rpcs.tsv");
+/// Trilith's own service and its methods, which are all unary.
+const INSPECT_SERVICE: &str = "trilithpb.Inspect";
+const INSPECT_METHODS: [&str; 7] =
+    ["Usage", "History", "Find", "Activity", "SlowRequests", "Watchers", "Overview"];
 /// These methods come first in the table, since they are called most often.
 const FREQUENT_METHODS: [&str; 4] = ["Put", "Range", "Txn", "DeleteRange"];
 
@@ -59,6 +63,12 @@ struct Method {
 
 static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
     let mut methods: Vec<Method> = METHODS_TABLE.lines().skip(1).map(method).collect();
+    methods.extend(INSPECT_METHODS.map(|name| Method {
+        path: format!("/{INSPECT_SERVICE}/{name}"),
+        service: INSPECT_SERVICE,
+        name,
+        kind: "unary",
+    }));
     methods.sort_by_key(|method| {
         FREQUENT_METHODS.iter().position(|name| *name == method.name).unwrap_or(usize::MAX)
     });
@@ -77,7 +87,7 @@ fn method(line: &'static str) -> Method {
     Method { path: format!("/{service}/{name}"), service, name, kind }
 }
 
-/// Whether etcd has a service of this name, such as `etcdserverpb.KV`.
+/// Whether a member has a service of this name, such as `etcdserverpb.KV`.
 pub(super) fn is_known_service(name: &str) -> bool {
     METHODS.iter().any(|method| method.service == name)
 }

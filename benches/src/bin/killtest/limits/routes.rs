@@ -69,6 +69,11 @@ async fn reads(session: &Session, list_bytes: usize) -> Result<()> {
     let sorted = all_keys(json!({ "sort_target": "MOD", "sort_order": "DESCEND" }));
     session.drain("KV.Txn", json!({ "success": [{ "request_range": sorted }] }), list_bytes).await?;
     session.drain("Maintenance.Snapshot", json!({}), list_bytes).await?;
+    session.call("Inspect.Usage", json!({ "depth": 3, "largest": 10 })).await?;
+    session.call("Inspect.Find", json!({ "text": base64("absent"), "values": true })).await?;
+    for name in ["Inspect.Activity", "Inspect.SlowRequests", "Inspect.Watchers", "Inspect.Overview"] {
+        session.call(name, json!({})).await?;
+    }
     if session.is_grpc() {
         session.drain("KV.RangeStream", all_keys(json!({})), list_bytes).await?;
         for name in ["Health.Check", "Health.List", "Health.Watch"] {
@@ -89,6 +94,7 @@ async fn keys_and_watches(session: &Session) -> Result<()> {
         let put = json!({ "key": first, "value": value(session, VALUE_BYTES), "prev_kv": true });
         session.call("KV.Put", put).await?;
     }
+    session.call("Inspect.History", json!({ "key": first, "decode": true })).await?;
     let part = value(session, 10 * VALUE_BYTES / TXN_PUTS);
     let key = |n| base64(format!("/own/{number}/{n}"));
     let put = |n| json!({ "request_put": { "key": key(n), "value": part, "lease": lease } });

@@ -73,6 +73,7 @@ fn value_from_json(kind: Kind, json: &Json) -> Result<Value> {
         Kind::String => Value::String(text()?.to_owned()),
         Kind::Bool => Value::Bool(json == true),
         Kind::Int64 => Value::I64(integer(json).try_into()?),
+        Kind::Uint32 => Value::U32(integer(json).try_into()?),
         Kind::Uint64 => Value::U64(integer(json).try_into()?),
         Kind::Enum(values) => {
             Value::EnumNumber(values.get_value_by_name(text()?).ok_or("no such name")?.number())
@@ -107,8 +108,8 @@ mod tests {
 
     #[test]
     fn all_methods_and_routes_are_found() {
-        assert_eq!(methods().len(), 52);
-        assert_eq!(methods().iter().flat_map(gateway_paths).count(), 51);
+        assert_eq!(methods().len(), 59);
+        assert_eq!(methods().iter().flat_map(gateway_paths).count(), 58);
         let revoke = method("Lease.LeaseRevoke").unwrap();
         assert_eq!(grpc_path(&revoke), "/etcdserverpb.Lease/LeaseRevoke");
         assert_eq!(gateway_paths(&revoke), ["/v3/lease/revoke", "/v3/kv/lease/revoke"]);

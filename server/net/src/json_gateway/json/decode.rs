@@ -105,6 +105,7 @@ impl Decoder<'_> {
         match field.kind {
             Kind::Message(index) => self.message(index)?,
             Kind::String | Kind::Bytes => self.text(field)?,
+            Kind::Double => return self.double(field),
             _ => {
                 if let Some(number) =
                     self.number(field)?.filter(|number| *number != 0 || field.oneof.is_some())
@@ -132,6 +133,20 @@ impl Decoder<'_> {
             return Ok(());
         }
         base64(&text, &mut self.wire).map_err(|_| self.invalid(field))
+    }
+
+    /// Reads a double, which may be in quotes, and appends it with its key.
+    fn double(&mut self, field: &Field) -> Result<(), Invalid> {
+        let number: Option<f64> = match self.lexer.token()? {
+            Token::Number => self.lexer.text().parse().ok(),
+            Token::String(text) => text.parse().ok(),
+            _ => None,
+        };
+        let number = number.ok_or_else(|| self.invalid(field))?;
+        if number.to_bits() != 0 || field.oneof.is_some() {
+            prost::encoding::double::encode(field.number, &number, &mut self.wire);
+        }
+        Ok(())
     }
 
     /// Reads an integer, bool or enum. Returns `None` for an unknown enum name, which etcd ignores.

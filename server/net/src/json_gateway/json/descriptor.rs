@@ -2,6 +2,7 @@
 //! prost-types drops.
 
 /// Values of [`Field::type`].
+pub(super) const DOUBLE: i32 = 1;
 pub(super) const INT64: i32 = 3;
 pub(super) const UINT64: i32 = 4;
 pub(super) const INT32: i32 = 5;

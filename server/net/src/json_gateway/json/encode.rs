@@ -7,6 +7,7 @@ use std::io::Write;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Buf;
 use prost::DecodeError;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
@@ -47,7 +48,9 @@ enum Value {
     Number(u64),
     /// The length of a string, bytes, a message or packed numbers.
     Delimited(usize),
-    /// The length of a fixed-width number. etcd's messages have none.
+    /// Any number of eight bytes.
+    Double(f64),
+    /// The length of a number of four bytes. The services have none.
     Fixed(usize),
 }
 
@@ -120,8 +123,10 @@ impl Encoder {
                 let content = if field.kind == Kind::String { Content::String } else { Content::Bytes };
                 self.content = Some((content, len));
             }
-            (Kind::Message(_) | Kind::String | Kind::Bytes, _) | (_, Value::Fixed(_)) => {
-                return Err(Invalid(format!("the response has a number for field {}", field.name)));
+            (Kind::Double, Value::Double(number)) => write_double(number, json),
+            (Kind::Message(_) | Kind::String | Kind::Bytes | Kind::Double, _)
+            | (_, Value::Double(_) | Value::Fixed(_)) => {
+                return Err(Invalid(format!("the response has another type for field {}", field.name)));
             }
             (kind, Value::Number(number)) => write_number(kind, number, json),
             (kind, Value::Delimited(len)) => self.content = Some((Content::Packed(kind), len)),
@@ -143,12 +148,10 @@ impl Scope {
 
         let used = available.len() - rest.len();
         let len = match value {
-            Value::Number(_) => 0,
+            Value::Number(_) | Value::Double(_) => 0,
             Value::Delimited(len) | Value::Fixed(len) => len,
         };
-        self.unread = (self.unread - used)
-            .checked_sub(len)
-            .ok_or_else(|| Invalid("the response ends within a field".into()))?;
+        self.unread = (self.unread - used).checked_sub(len).ok_or_else(ends_within_a_field)?;
         *wire = &wire[used..];
         Ok(Some((number, value)))
     }
@@ -183,11 +186,15 @@ fn decode_field(wire: &mut &[u8]) -> Result<(u32, Value), Invalid> {
     let value = match wire_type {
         WireType::Varint => Value::Number(decode_varint(wire)?),
         WireType::LengthDelimited => Value::Delimited(decode_varint(wire)?.try_into().unwrap_or(usize::MAX)),
-        WireType::SixtyFourBit => Value::Fixed(8),
+        WireType::SixtyFourBit => Value::Double(wire.try_get_f64_le().map_err(|_| ends_within_a_field())?),
         WireType::ThirtyTwoBit => Value::Fixed(4),
         WireType::StartGroup | WireType::EndGroup => return Err(Invalid("the response has a group".into())),
     };
     Ok((number, value))
+}
+
+fn ends_within_a_field() -> Invalid {
+    Invalid("the response ends within a field".into())
 }
 
 /// Whether a token that does not decode may only lack bytes. `unread` includes the `available` ones.
@@ -199,6 +206,7 @@ fn may_be_incomplete(available: &[u8], unread: usize) -> bool {
 fn is_omitted(field: &Field, value: Value) -> bool {
     let is_default = match value {
         Value::Number(number) => number == 0,
+        Value::Double(number) => number.to_bits() == 0,
         Value::Delimited(len) | Value::Fixed(len) => len == 0 && !matches!(field.kind, Kind::Message(_)),
     };
     is_default && !field.repeated && field.oneof.is_none()
@@ -257,6 +265,17 @@ fn write_number(kind: Kind, number: u64, json: &mut Vec<u8>) {
         _ => write!(json, "\"{number}\""),
     };
     written.expect("writing to a Vec cannot fail");
+}
+
+/// JSON has no numbers that are not finite, so protojson writes them as strings.
+fn write_double(number: f64, json: &mut Vec<u8>) {
+    let text = match number {
+        f64::INFINITY => "\"Infinity\"",
+        f64::NEG_INFINITY => "\"-Infinity\"",
+        _ if number.is_nan() => "\"NaN\"",
+        _ => &format!("{number:?}"),
+    };
+    json.extend_from_slice(text.as_bytes());
 }
 
 fn write_base64(bytes: &[u8], json: &mut Vec<u8>) {

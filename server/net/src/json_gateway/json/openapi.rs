@@ -110,6 +110,7 @@ fn property(schema: &Schema, field: &Field) -> Value {
         Kind::Uint32 => json!({ "type": "integer", "format": "int64" }),
         Kind::Int64 => json!({ "type": "string", "format": "int64" }),
         Kind::Uint64 => json!({ "type": "string", "format": "uint64" }),
+        Kind::Double => json!({ "type": "number", "format": "double" }),
         Kind::Enum(index) => reference(&schema.enums[index].definition),
         Kind::Message(index) => reference(&schema.messages[index].definition),
     };

@@ -56,7 +56,7 @@ pub(super) struct Field {
     pub(super) oneof: Option<usize>,
 }
 
-/// Type of a field. etcd's services use no others.
+/// Type of a field. The services use no others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Bool,
@@ -64,6 +64,7 @@ pub(super) enum Kind {
     Int64,
     Uint32,
     Uint64,
+    Double,
     String,
     Bytes,
     /// Position in [`Schema::enums`].
@@ -88,6 +89,7 @@ impl Kind {
             Kind::Int64 => "int64",
             Kind::Uint32 => "uint32",
             Kind::Uint64 => "uint64",
+            Kind::Double => "double",
             Kind::String => "string",
             Kind::Bytes => "bytes",
             Kind::Enum(_) => "enum",
@@ -204,6 +206,7 @@ impl<'d> Builder<'d> {
             descriptor::INT64 => Kind::Int64,
             descriptor::UINT64 => Kind::Uint64,
             descriptor::INT32 => Kind::Int32,
+            descriptor::DOUBLE => Kind::Double,
             descriptor::BOOL => Kind::Bool,
             descriptor::STRING => Kind::String,
             descriptor::BYTES => Kind::Bytes,
@@ -211,6 +214,11 @@ impl<'d> Builder<'d> {
             descriptor::MESSAGE | descriptor::ENUM => self.type_of(&field.type_name),
             other => panic!("the transcoder has no rules for type {other} of {}", field.name),
         };
+        assert!(
+            kind != Kind::Double || field.label != descriptor::REPEATED,
+            "{} is a list of doubles",
+            field.name
+        );
         Field {
             number: field.number,
             name: field.name.clone(),

@@ -11,10 +11,12 @@ use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::{Event, KeyValue, event::EventType};
+use trilith_proto::trilithpb::{ActivityResponse, Rate};
 use trilith_testkit::{Rng, mutate, run};
 
 use super::schema::{self, Kind};
 use super::*;
+use crate::grpc::metrics::CallRecorder;
 
 const HTTP_TABLE: &str = include_str!("../../../../../proto/reference/http.tsv");
 
@@ -64,7 +66,8 @@ fn every_route_of_etcd_leads_to_its_method() {
         assert_eq!(found.path, format!("/{service}/{name}"));
     }
     assert_eq!(routes().count(), 51);
-    assert_eq!(schema::get().methods.len(), 51, "etcd has no other routes");
+    let of_etcd = schema::get().methods.keys().filter(|path| !path.starts_with("/v3/trilith/"));
+    assert_eq!(of_etcd.count(), 51, "etcd has no other routes");
     assert!(method("/v3/kv/rangestream").is_none());
     let streams = |path| method(path).map(|method| (method.client_streams, method.server_streams));
     assert_eq!(streams("/v3/watch"), Some((true, true)));
@@ -302,6 +305,21 @@ fn a_response_is_written_as_etcd_writes_it() {
 }
 
 #[test]
+fn rates_are_numbers() {
+    let total = Rate { reads_per_second: 2.5, writes_per_second: f64::NAN, ..Default::default() };
+    let activity = ActivityResponse { total: Some(total), ..Default::default() };
+    let expected = r#"{"total":{"reads_per_second":2.5,"writes_per_second":"NaN"}}"#;
+    assert_eq!(response("/v3/trilith/activity", &activity), expected);
+}
+
+#[test]
+fn every_method_has_metrics() {
+    for method in schema::get().methods.values() {
+        assert!(CallRecorder::begin(&Default::default(), &method.path).method().is_some(), "{}", method.path);
+    }
+}
+
+#[test]
 fn a_damaged_response_is_refused() {
     for wire in [&[0x0a][..], &[0x0a, 2, 0], &[0xff], &[0x10, 1], &[0x18, 1, 0x18, 1], &[0x20, 1, 0x18, 1]] {
         for chunk_bytes in [1, usize::MAX] {
@@ -378,6 +396,11 @@ fn random(index: usize, depth: usize, rng: &mut Rng) -> Vec<u8> {
                         put(field.number, &content, &mut wire);
                     }
                 }
+            }
+            Kind::Double => {
+                let number =
+                    rng.pick(&[0.1, -3.0, 1e300, 5e-324, f64::INFINITY, f64::NEG_INFINITY, f64::NAN]);
+                prost::encoding::double::encode(field.number, &number, &mut wire);
             }
             _ if field.repeated => {
                 let mut packed = Vec::new();
@@ -470,7 +493,8 @@ fn the_description_is_valid_and_complete() {
     assert_eq!(references, defined, "what is used is defined, and the other way round");
 
     let paths = description["paths"].as_object().unwrap();
-    assert_eq!(paths.len(), routes().count());
+    assert_eq!(paths.len(), schema::get().methods.len());
+    assert_eq!(paths["/v3/trilith/usage"]["post"]["operationId"], "Inspect_Usage");
     for (path, name, is_additional) in routes() {
         let operation = &paths[path]["post"];
         let (_, name) = name.split_once('.').unwrap();

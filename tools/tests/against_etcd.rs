@@ -145,6 +145,12 @@ fn errors_match_etcd() {
     assert!(ours.stderr.starts_with(theirs.stderr.trim_ascii_end()), "{ours:?}");
 }
 
+/// Removes the commands and the flag of docs/inspect.md from a help text.
+fn without_inspection(help: &str) -> String {
+    let parts = help.split_inclusive("\n\n").filter(|part| !part.starts_with("Inspection commands"));
+    parts.flat_map(|part| part.split_inclusive('\n')).filter(|line| !line.contains(" --decode  ")).collect()
+}
+
 /// Compares the help of each command, and its usage text after an unknown flag.
 #[test]
 #[ignore = "needs a real etcd"]
@@ -173,7 +179,11 @@ fn help_texts_match_etcd() {
             });
             let lines = |text: &str| text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>();
             let expected = theirs.1.replace("  -h, --help   help for save", save_flags);
-            assert_eq!((ours.0, lines(&ours.1)), (theirs.0, lines(&expected)), "{args:?}");
+            assert_eq!(
+                (ours.0, lines(&without_inspection(&ours.1))),
+                (theirs.0, lines(&expected)),
+                "{args:?}"
+            );
             let command = |line: &str| {
                 let name = line.strip_prefix("  ")?.split_once(' ')?.0;
                 let is_command = name.starts_with(char::is_alphabetic)

@@ -20,6 +20,7 @@ const READS_MAX: usize = 4;
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static SCANS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
+static INSPECTIONS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static REPAIR_READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_recovery(work));
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -96,6 +97,14 @@ pub(crate) async fn scan<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     read_in(&SCANS, runtime, work).await
+}
+
+/// Like [`read`], for an operator's question. It takes no slot from the reads of applications.
+pub(crate) async fn inspect<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    scope::long_read(read_in(&INSPECTIONS, runtime, work)).await
 }
 
 /// Like [`read`], for a peer that repairs itself. It never queues behind the reads of clients.

@@ -12,6 +12,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("tests/testkit", &[]),
     ("lib/gocompat", &[]),
     ("lib/failpoint", &["gocompat"]),
+    ("lib/values", &["gocompat"]),
     ("proto", &[]),
     ("lib/disk", &[]),
     ("lib/tls", &[]),
@@ -19,7 +20,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("wal", &["disk", "failpoint", "proto"]),
     ("engine", &["disk", "failpoint", "proto"]),
     ("raft", &["disk", "failpoint", "proto", "wal"]),
-    ("server/member", &["disk", "engine", "failpoint", "gocompat", "proto", "raft", "wal"]),
+    ("server/member", &["disk", "engine", "failpoint", "gocompat", "proto", "raft", "values", "wal"]),
     ("lib/objects", &["disk", "tls"]),
     ("server/backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server/process", &["disk", "engine", "member", "proto"]),
@@ -45,7 +46,13 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("tests/sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
-    ("tools", &["backup", "disk", "dns", "engine", "gocompat", "member", "objects", "proto", "tls", "wal"]),
+    (
+        "tools",
+        &[
+            "backup", "disk", "dns", "engine", "gocompat", "member", "objects", "proto", "tls", "values",
+            "wal",
+        ],
+    ),
     ("benches", &["proto", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
 ];

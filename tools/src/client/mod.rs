@@ -26,6 +26,7 @@ use endpoints::Endpoints;
 use retry::{MAX_RESPONSE_BYTES, RETRY_PAUSE, Retry};
 use stubs::auth_client::AuthClient;
 use stubs::cluster_client::ClusterClient;
+use stubs::inspect_client::InspectClient;
 use stubs::kv_client::KvClient;
 use stubs::lease_client::LeaseClient;
 use stubs::lock_client::LockClient;
@@ -196,6 +197,12 @@ impl Client {
     service!(watch, WatchClient);
     service!(cluster, ClusterClient);
     service!(maintenance, MaintenanceClient);
+    service!(inspect, InspectClient);
+
+    /// The same client with another deadline, for a command that makes any number of calls.
+    pub(crate) fn with_deadline(&self, deadline: Instant) -> Client {
+        Client { deadline, ..self.clone() }
+    }
 
     /// Lets requests outside [`Client::call`] wait for the cluster beyond `--command-timeout`.
     pub(crate) fn retry_forever(mut self) -> Client {

@@ -87,6 +87,7 @@ fn is_read(method: &str, message: &[u8]) -> bool {
     match method {
         "Range" | "RangeStream" | "LeaseTimeToLive" | "LeaseLeases" | "MemberList" | "Status" | "Hash"
         | "HashKV" | "Snapshot" | "AuthStatus" | "UserGet" | "UserList" | "RoleGet" | "RoleList" => true,
+        "Usage" | "History" | "Find" | "Activity" | "SlowRequests" | "Watchers" | "Overview" => true,
         // The empty request lists the alarms.
         "Alarm" => message.len() == MESSAGE_HEADER_BYTES,
         _ => false,

@@ -49,6 +49,7 @@ static SECTIONS: &[(&str, &[&str])] = &[
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
     ("Utility commands", &["check", "completion", "help", "make-mirror", "options", "version"]),
+    ("Inspection commands", &["find", "history"]),
 ];
 
 /// The help text for a command, for a group of commands, or (with an empty path) for the tool.
@@ -143,10 +144,11 @@ fn sections(path: &[&str]) -> Vec<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ctl::table::OWN_COMMANDS;
 
     #[test]
     fn each_command_is_in_exactly_one_section() {
-        for command in COMMANDS {
+        for command in COMMANDS.iter().chain(OWN_COMMANDS) {
             let sections = SECTIONS.iter().filter(|section| section.1.contains(&command.path[0]));
             assert_eq!(sections.count(), 1, "{:?}", command.path);
             assert_eq!(command.path.len() > 1, group_of(command.path).is_some(), "{:?}", command.path);

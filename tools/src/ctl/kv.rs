@@ -9,7 +9,7 @@ use trilith_gocompat::{parse_int, quote};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use super::Session;
+use super::{Session, inspect};
 use crate::exit::Failure;
 use crate::key_range::{ZERO_KEY, prefix_range};
 use crate::print::{Answer, Format};
@@ -38,6 +38,9 @@ pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
         session.printer.value_only = true;
     }
 
+    if session.flags.bool("decode") {
+        return inspect::print_decoded(&session.printer, answer);
+    }
     session.print(&Answer::Get(&answer))
 }
 

@@ -12,6 +12,7 @@ mod endpoint;
 mod environment;
 mod exec;
 mod help;
+mod inspect;
 mod kv;
 mod lease;
 mod member;
@@ -36,7 +37,7 @@ use crate::print::{Answer, Printer};
 use crate::terminal::{columns, print_err, print_out, warn};
 use crate::utl::for_etcdctl;
 
-use table::{COMMANDS, Command, OLD_COMMANDS, Verb};
+use table::{COMMANDS, Command, OLD_COMMANDS, OWN_COMMANDS, Verb};
 
 const ENV_PREFIX: &str = "ETCDCTL";
 
@@ -179,6 +180,8 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
+        Verb::Find => inspect::find(&session).await,
+        Verb::History => inspect::history(&session).await,
         // These need no session, and have run already.
         Verb::Completion
         | Verb::Version
@@ -192,16 +195,19 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {
     let paths = all_paths();
     let tables = [GLOBAL_FLAGS, table::HELP_FLAG, table::ENDPOINT_FLAGS];
-    // Tries the current commands first, so that old ones make no abbreviation ambiguous.
-    let found = match commands::find("etcdctl", &paths[..COMMANDS.len()], &tables, args) {
-        Ok((path, _)) if table::lookup(&path).is_none() => commands::find("etcdctl", &paths, &tables, args),
-        found => found,
-    };
+    let among_first = |count: usize| commands::find("etcdctl", &paths[..count], &tables, args);
+    // Tries the commands of etcd 3.7 first, then its old ones, then ours. So no abbreviation becomes ambiguous.
+    let mut found = among_first(COMMANDS.len());
+    for count in [COMMANDS.len() + OLD_COMMANDS.len(), paths.len()] {
+        if !found.as_ref().is_ok_and(|(path, _)| table::lookup(path).is_some()) {
+            found = among_first(count).or_else(|failure| found.map_err(|_| failure));
+        }
+    }
     found.map_err(|failure| Failure { text: failure.text + "\nRun 'etcdctl --help' for usage.", ..failure })
 }
 
 fn all_paths() -> Vec<commands::Path> {
-    COMMANDS.iter().chain(OLD_COMMANDS).map(|command| command.path).collect()
+    COMMANDS.iter().chain(OLD_COMMANDS).chain(OWN_COMMANDS).map(|command| command.path).collect()
 }
 
 /// Prints the help for `path`. `unknown` is a word after it that is no command.
@@ -259,7 +265,7 @@ fn without_secret(name: &str, value: &str) -> String {
 
 fn completion(rest: &Positional) -> Result<(), Failure> {
     let entry = |command: &Command| Entry { path: command.path, help: command.help, flags: command.flags };
-    let entries: Vec<Entry> = COMMANDS.iter().map(entry).collect();
+    let entries: Vec<Entry> = COMMANDS.iter().chain(OWN_COMMANDS).map(entry).collect();
     match rest.args.as_slice() {
         [shell] => {
             let script = completion::script("etcdctl", shell, &entries, GLOBAL_FLAGS)?;
@@ -314,6 +320,8 @@ mod tests {
             ("snapshot s f", &["snapshot", "save"], "f"),
             ("-w json snap stat f", &["snapshot", "status"], "-w json f"),
             ("lease bogus", &["lease"], "bogus"),
+            ("h get", &["help"], "get"),
+            ("hist k", &["history"], "k"),
             ("-h", &[], "-h"),
             ("", &[], ""),
         ] {
@@ -353,6 +361,7 @@ mod tests {
                     if command.verb == Verb::SnapshotSave {
                         assert!(own.pop().is_some_and(|added| added.contains("verify")));
                     }
+                    own.retain(|flag| command.verb != Verb::Get || !flag.starts_with("--decode:"));
                     assert_eq!(own.join(" "), flags, "{line}");
                     assert_eq!(command.usage, format!("{} {}", path.join(" "), row[2]).trim_end());
                     commands += 1;
@@ -366,7 +375,7 @@ mod tests {
 
     #[test]
     fn every_command_has_valid_default_flags() {
-        for command in COMMANDS {
+        for command in COMMANDS.iter().chain(OWN_COMMANDS) {
             let flags = FlagSet::new(&[command.flags, GLOBAL_FLAGS, table::HELP_FLAG]);
             assert!(!flags.bool("help") && !flags.changed("help"));
             assert!(command.usage.starts_with(&command.path.join(" ")), "{:?}", command.path);

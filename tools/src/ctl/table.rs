@@ -56,6 +56,8 @@ pub(super) enum Verb {
     RoleGrantPermission,
     RoleList,
     RoleRevokePermission,
+    Find,
+    History,
     Completion,
     Version,
     Options,
@@ -77,6 +79,8 @@ pub(super) static HELP_FLAG: &[Flag] = &[short('h', flag("help", Bool, "false", 
 pub(super) static GET_FLAGS: &[Flag] = &[
     flag("consistency", Str, "l", "Linearizable(l) or Serializable(s)"),
     flag("count-only", Bool, "false", "Get only the count"),
+    // Only Trilith has this one.
+    flag("decode", Bool, "false", "Show values as text: JSON indented, and Kubernetes' objects by field"),
     flag(
         "from-key",
         Bool,
@@ -203,6 +207,24 @@ const fn command(
     Command { path, usage, help, flags, verb }
 }
 
+/// The commands that etcd's tool lacks.
+pub(super) static OWN_COMMANDS: &[Command] = &[
+    command(
+        &["find"],
+        "find [options] <text>",
+        "Finds the keys that contain a text, or whose values do",
+        super::inspect::FIND_FLAGS,
+        Verb::Find,
+    ),
+    command(
+        &["history"],
+        "history [options] <key>",
+        "Lists the revisions of a key",
+        super::inspect::HISTORY_FLAGS,
+        Verb::History,
+    ),
+];
+
 /// Commands of etcd 3.5 that later releases lack. Lists of commands omit them, so that those equal etcd 3.7's.
 pub(super) static OLD_COMMANDS: &[Command] = &[
     command(
@@ -228,7 +250,7 @@ pub(super) fn old_flags(path: &[&str]) -> &'static [Flag] {
 }
 
 pub(super) fn lookup(path: &[&str]) -> Option<&'static Command> {
-    COMMANDS.iter().chain(OLD_COMMANDS).find(|command| command.path == path)
+    COMMANDS.iter().chain(OLD_COMMANDS).chain(OWN_COMMANDS).find(|command| command.path == path)
 }
 
 /// The commands of etcd 3.7, in the order of the help texts. The commands of a group are adjacent.

@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod downgrade;
 mod duplicate_keys;
 pub mod election;
+pub mod inspect;
 pub mod kv;
 pub mod lease;
 mod lease_keys;

@@ -1,6 +1,7 @@
 //! Routes gRPC calls to their handlers, with one function per service, after the checks that apply to every call.
 
 mod health;
+mod inspect;
 mod watch;
 
 use std::sync::Arc;
@@ -29,7 +30,7 @@ const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 type RouteFn = fn(&Api, Handle, &str, Call);
 
 /// The path prefix of each service. Searched in order, so KV comes first.
-const SERVICES: [(&str, RouteFn); 9] = [
+const SERVICES: [(&str, RouteFn); 10] = [
     ("/etcdserverpb.KV/", route_kv),
     ("/etcdserverpb.Watch/", route_watch),
     ("/etcdserverpb.Lease/", route_lease),
@@ -39,6 +40,7 @@ const SERVICES: [(&str, RouteFn); 9] = [
     ("/v3lockpb.Lock/", route_lock),
     ("/v3electionpb.Election/", route_election),
     ("/grpc.health.v1.Health/", route_health),
+    (inspect::PREFIX, inspect::route),
 ];
 
 /// All services of a member's client port. Clones share it.
@@ -309,12 +311,12 @@ fn route_health(_: &Api, _: Handle, path: &str, call: Call) {
     }
 }
 
-/// A learner serves only its status and local reads. The Range handler checks that the read is serializable.
+/// A learner serves only its status, local reads and Inspect. The Range handler checks that the read is serializable.
 fn is_served_by_learners(path: &str) -> bool {
     matches!(
         path,
         "/etcdserverpb.KV/Range" | "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Maintenance/Snapshot"
-    )
+    ) || path.starts_with(inspect::PREFIX)
 }
 
 /// Refuses a call that a learner does not serve, has an API version that is not UTF-8, or requires a leader while

@@ -9,11 +9,11 @@ use trilith_engine::KeyRange;
 
 /// The keys from `start` up to, but not including, `end`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Interval {
+pub(crate) struct Interval {
     /// The first key.
-    pub(super) start: Bytes,
+    pub(crate) start: Bytes,
     /// The first key after the interval. None if it has no end.
-    pub(super) end: Option<Bytes>,
+    pub(crate) end: Option<Bytes>,
 }
 
 impl Interval {
@@ -33,7 +33,27 @@ impl Interval {
         Some(Interval { start, end })
     }
 
-    fn ends_after(&self, key: &[u8]) -> bool {
+    /// The keys that begin with a prefix.
+    pub(crate) fn of_prefix(prefix: &[u8]) -> Interval {
+        let last = prefix.iter().rposition(|byte| *byte != 0xff);
+        let end = last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat().into());
+        Interval { start: Bytes::copy_from_slice(prefix), end }
+    }
+
+    /// The keys that are in both intervals. None if there are none.
+    pub(crate) fn intersection(&self, other: &Interval) -> Option<Interval> {
+        let start = (&self.start).max(&other.start).clone();
+        let common = Interval { start, end: self.end.iter().chain(&other.end).min().cloned() };
+        common.ends_after(&common.start).then_some(common)
+    }
+
+    /// The same keys, for a read of the store.
+    pub(crate) fn range(&self) -> KeyRange<'_> {
+        KeyRange { start: &self.start, end: Some(self.end.as_deref().unwrap_or_default()) }
+    }
+
+    /// Whether the end of the interval is above the key.
+    pub(crate) fn ends_after(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 }
@@ -78,6 +98,11 @@ impl Intervals {
         let after = self.0.partition_point(|interval| *interval.start <= *key);
         let last = &self.0[after.checked_sub(1)?];
         last.ends_after(key).then_some(last)
+    }
+
+    /// The parts of an interval that the set contains, in order.
+    pub(super) fn within(&self, interval: &Interval) -> Vec<Interval> {
+        self.0.iter().filter_map(|own| own.intersection(interval)).collect()
     }
 
     /// Whether the set contains all keys of a range. For a range that ends before it starts, as in etcd, only its

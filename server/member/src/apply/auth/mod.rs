@@ -17,6 +17,7 @@ use trilith_engine::{Store, StoreError, View};
 
 use crate::auth::Identity;
 
+pub(crate) use intervals::Interval;
 pub(super) use manage::manage;
 pub use records::{AuthStatus, all, role, user};
 pub use rights::{Guard, PermissionCache};

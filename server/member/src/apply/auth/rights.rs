@@ -159,6 +159,15 @@ impl Guard {
         self.keys(range, |rights| &rights.read)
     }
 
+    /// The parts of an interval that the caller may read, in order. Fails if there are none.
+    pub(crate) fn readable(&self, interval: &Interval) -> Result<Vec<Interval>, Status> {
+        let parts = match self.keys.as_ref().map_err(Status::clone)? {
+            Scope::All => vec![interval.clone()],
+            Scope::Limited(rights) => rights.read.within(interval),
+        };
+        if parts.is_empty() { Err(status::PERMISSION_DENIED) } else { Ok(parts) }
+    }
+
     /// Checks that the caller may write all keys of a range.
     pub fn write(&self, range: KeyRange<'_>) -> Result<(), Status> {
         self.keys(range, |rights| &rights.write)

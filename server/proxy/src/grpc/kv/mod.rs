@@ -18,7 +18,7 @@ use prost::Message;
 use trilith_member::apply::txn::{is_read_only, is_serializable};
 use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
-use trilith_member::status::Status;
+use trilith_member::status::{Code, Status};
 use trilith_net::grpc::server::{Call, Outlet, Replies, no_such_method};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
@@ -131,6 +131,11 @@ impl Kv {
                     |response| Some(response),
                 );
             }
+            // Its answers would show the keys and callers of other namespaces.
+            _ if path.starts_with("/trilithpb.Inspect/") => call.refuse(Status::new(
+                Code::Unimplemented,
+                "trilith: a proxy with --namespace does not forward this call; connect to a member",
+            )),
             // A member may accept another spelling of the paths above, such as one without the first slash.
             _ if !path.starts_with('/') => call.refuse(no_such_method(path)),
             _ => forward(&self.cluster.upstream, &self.cluster.watermark, &self.cluster.pool, path, call),

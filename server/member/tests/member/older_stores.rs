@@ -1,7 +1,7 @@
 //! Data directories written by earlier releases and by etcd open with all their data, also after restarts.
 //!
 //! `tests/stores/make` creates the archives. Their content differs only in lease IDs, and therefore in hashes.
-//! Trilith's archives are from its first release: store format 2, log in etcd's format with typed batch ends.
+//! Trilith's archives have store format 2, and a log in etcd's format with typed batch ends.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -186,6 +186,12 @@ fn a_store_of_format_2_opens_after_a_clean_shutdown() {
 fn a_store_of_format_2_opens_after_its_server_was_killed() {
     let archive = include_bytes!("../../../../tests/stores/trilith-killed.tar.zst");
     assert_opens(archive, [(179, 89_632_706), (160, 2_216_921_886)]);
+}
+
+#[test]
+fn a_store_of_the_last_build_with_format_2_opens_after_its_server_was_killed() {
+    let archive = include_bytes!("../../../../tests/stores/trilith-format-2.tar.zst");
+    assert_opens(archive, [(179, 1_259_481_058), (160, 547_256_814)]);
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Measures the cost and benefit of compressing values, with objects like those of Kubernetes: bytes on disk, and CPU
-//! time of checkpoints, puts and a full list, with and without compression.
+//! time of checkpoints, puts and a full list. It compares no compression, each value alone, and dictionaries.
 //!
-//! `cargo run --release -p trilith-engine --example values_bench -- [OBJECTS]` (20,000 by default)
+//! `cargo run --release -p trilith-engine --example values_bench -- [OBJECTS [FILE [KEY_PREFIX]]]`
+//!
+//! The default is 20,000 generated objects. FILE has a JSON object on each line, with `key` and `value` in base64. Its
+//! values are repeated as necessary.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -9,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use trilith_disk::RealDisk;
 use trilith_engine::{KeyRange, Options, Store};
 use trilith_testkit::{Rng, TempDir};
@@ -180,7 +184,33 @@ fn list(store: &Store) -> Outcome<(usize, Duration)> {
     Ok((bytes, cpu()? - began))
 }
 
-fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
+/// Does the work of shrinking that is due, which includes training. Returns its CPU time.
+fn shrink(store: &mut Store) -> Outcome<Duration> {
+    let (began, mut writing) = (cpu()?, Duration::ZERO);
+    loop {
+        if let Some(scan) = store.begin_shrink_scan() {
+            store.finish_shrink_scan(scan.run());
+        }
+        if store.shrink_is_idle() {
+            return Ok(cpu()? - began);
+        }
+        store.shrink_step(256)?;
+        if store.shrink_wants_checkpoint() {
+            checkpoint(store, &mut writing)?;
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Plain,
+    /// Nothing runs the training.
+    Alone,
+    Dictionary,
+}
+
+fn run(name: &str, objects: &[Vec<u8>], mode: Mode) -> Outcome<()> {
+    let (compress, mut shrinking) = (mode != Mode::Plain, Duration::ZERO);
     let dir = TempDir::new("values-bench");
     let mut store = open(&dir, compress)?;
     let (mut applying, mut writing) = (Duration::ZERO, Duration::ZERO);
@@ -195,11 +225,18 @@ fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
         }
         if store.checkpoint_due() {
             checkpoint(&mut store, &mut writing)?;
+            if mode == Mode::Dictionary {
+                shrinking += shrink(&mut store)?;
+            }
         }
     }
     checkpoint(&mut store, &mut writing)?;
     checkpoint(&mut store, &mut writing)?;
-    let size = store.size_in_use_bytes();
+    if mode == Mode::Dictionary {
+        store.shrink_now();
+        shrinking += shrink(&mut store)?;
+    }
+    let size = store.file_bytes();
     drop(store);
     let store = open(&dir, compress)?;
     let mut lists = Vec::new();
@@ -210,20 +247,46 @@ fn run(name: &str, objects: &[Vec<u8>], compress: bool) -> Outcome<()> {
     let (bytes, time) = lists[2];
     let mb = bytes as f64 / 1e6;
     println!(
-        "{name:<9} {:<11} {:>7.1} MB of pairs {:>7.1} MB on disk  checkpoint {:>6.2} ms CPU/MB  \
-         apply {:>6.2} us/put  list {:>6.2} ms CPU/MB",
-        if compress { "compressed" } else { "plain" },
+        "{name:<9} {:<11} {:>6.1} MB of pairs {:>6.1} MB on disk  checkpoint {:>5.2} ms CPU/MB  \
+         apply {:>5.2} us/put  list {:>5.2} us/pair  shrinking {:.2} s CPU",
+        format!("{mode:?}").to_lowercase(),
         mb,
         size as f64 / 1e6,
         writing.as_secs_f64() * 1e3 / mb,
         applying.as_secs_f64() * 1e6 / objects.len() as f64,
-        time.as_secs_f64() * 1e3 / mb,
+        time.as_secs_f64() * 1e6 / objects.len() as f64,
+        shrinking.as_secs_f64(),
     );
     Ok(())
 }
 
+/// The values in a file whose keys have this prefix.
+fn read_values(path: &str, prefix: &str) -> Outcome<Vec<Vec<u8>>> {
+    let mut values = Vec::new();
+    for line in std::fs::read_to_string(path)?.lines().filter(|line| !line.trim().is_empty()) {
+        let object: serde_json::Value = serde_json::from_str(line)?;
+        let field = |name| -> Outcome<_> {
+            Ok(BASE64_STANDARD
+                .decode(object.get(name).and_then(|text| text.as_str()).ok_or("a field is missing")?)?)
+        };
+        if field("key")?.starts_with(prefix.as_bytes()) {
+            values.push(field("value")?);
+        }
+    }
+    if values.is_empty() { Err("no key has that prefix".into()) } else { Ok(values) }
+}
+
+fn run_all(name: &str, objects: &[Vec<u8>]) -> Outcome<()> {
+    [Mode::Plain, Mode::Alone, Mode::Dictionary].into_iter().try_for_each(|mode| run(name, objects, mode))
+}
+
 fn main() -> Outcome<()> {
     let count = std::env::args().nth(1).map_or(Ok(20_000), |n| n.parse())?;
+    if let Some(path) = std::env::args().nth(2) {
+        let values = read_values(&path, &std::env::args().nth(3).unwrap_or_default())?;
+        return run_all("file", &values.into_iter().cycle().take(count).collect::<Vec<_>>());
+    }
+
     let mut rng = Rng::new(1);
     let sized: Vec<_> = (0..count)
         .map(|_| {
@@ -233,10 +296,7 @@ fn main() -> Outcome<()> {
         .collect();
     for (name, encode) in [("json", json as fn(&[(String, String)]) -> Vec<u8>), ("protobuf", protobuf)] {
         let objects: Vec<_> = sized.iter().map(|fields| encode(fields)).collect();
-        for _ in 0..2 {
-            run(name, &objects, false)?;
-            run(name, &objects, true)?;
-        }
+        run_all(name, &objects)?;
     }
     Ok(())
 }

@@ -65,7 +65,7 @@ pub use repair::{
 };
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
-pub use shrink::scan::{ShrinkPlan, ShrinkScan};
+pub use shrink::job::{ShrinkPlan, ShrinkScan};
 pub use store::{Fork, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;

@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 
 use crate::error::StoreError;
 use crate::file::access::{Generation, ReadMode};
+use crate::file::dictionaries::Dictionaries;
 use crate::file::meta::COUNTERS;
 use crate::file::source::Source;
 use crate::mvcc_state::compaction::CompactionHash;
@@ -31,6 +32,8 @@ pub(crate) struct State {
     /// The batch that published this state. In the writer's own state, the current batch.
     pub(crate) batch: u64,
     pub(crate) generation: Arc<Generation>,
+    /// Those of the generation's checkpoint. The values of the root use no others.
+    pub(crate) dictionaries: Dictionaries,
     /// The hashes of the last compactions that finished in this process.
     pub(crate) hashes: Arc<[CompactionHash]>,
     /// The cache of newest revisions. None in the writer's own state, which is ahead of the cache.

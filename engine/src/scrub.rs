@@ -1,4 +1,4 @@
-//! The scrub: rereads every tree page and overflow extent from the disk to find latent damage.
+//! The scrub: rereads every tree page, overflow extent and dictionary from the disk to find latent damage.
 //!
 //! Readers verify a page only as they load it, and never verify pages that they do not need. The scrub bypasses all
 //! caches and checks checksums, structure and key bounds. It continues past damage. It changes nothing and uses no
@@ -12,10 +12,11 @@
 
 use crate::error::{PageHint, StoreError};
 use crate::file::damage::Damage;
+use crate::file::dictionaries::read_copy;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
 use crate::page::{Link, Location, PAGE};
-use crate::root::Root;
+use crate::root::{Root, State};
 use crate::tree::node::NodeRef;
 use crate::tree::search::{Bounds, Tree, TreeRoot};
 use crate::tree_id::{TREES, TreeId};
@@ -76,6 +77,25 @@ pub(crate) fn scrub_tree<'a>(tree: Tree<'a>, root: &'a TreeRoot, report: Report<
     scrubber.read
 }
 
+/// Has the next checkpoint replace each dictionary with a damaged copy. Returns the bytes read.
+fn scrub_dictionaries(state: &State) -> u64 {
+    let mut read = 0;
+    for stored in state.dictionaries.0.iter().filter(|stored| !stored.must_move()) {
+        for extent in stored.reference.extents() {
+            read += extent.bytes();
+            let Err(error) = read_copy(&state.source, &stored.reference, extent.page) else { continue };
+            match Damage::of(TreeId::Dictionaries, &error, PageHint::ROOT) {
+                Some(damage) => {
+                    stored.request_move();
+                    state.source.damage_log().add(damage, true);
+                }
+                None => log::warn!("the scrub skips a dictionary until its next pass: {error}"),
+            }
+        }
+    }
+    read
+}
+
 struct Scrubber<'a> {
     report: Report<'a>,
     tree: Tree<'a>,
@@ -108,12 +128,13 @@ impl Scrub {
     /// `Store::take_damage` returns the damage that it finds.
     pub fn run(&mut self, root: &Root, bytes: u64) -> ScrubPiece {
         let state = &root.0;
+        let (mut read, mut cost) = (0, 0);
         // A new pass reports the damage that remains again.
         if self.tree == 0 && self.from.is_empty() {
             state.source.damage_log().forget();
+            read += scrub_dictionaries(state);
         }
 
-        let (mut read, mut cost) = (0, 0);
         while cost < bytes {
             let id = TreeId::ALL[self.tree];
             let tree = Tree::new(&state.source, id);

@@ -7,6 +7,7 @@
 //! Batches and checkpoints are numbered in ascending order. One checkpoint or fork at a time has the space manager.
 
 mod fork;
+mod shrink;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -35,7 +36,7 @@ use crate::options::Options;
 use crate::page::PAGE;
 use crate::page::value::{KEY_MAX, VALUE_MAX};
 use crate::root::{Reader, State, View};
-use crate::shrink::scan::{ShrinkPlan, ShrinkScan};
+use crate::shrink::dictionaries::DictionarySchedule;
 use crate::shrink::schedule::Shrink;
 use crate::tree::check::{check_pages, walk};
 use crate::tree::edit::bulk::{SortedKeys, Successor};
@@ -108,6 +109,7 @@ pub struct Store {
     /// The limit for dirty nodes including those of the index.
     total_dirty_bytes_max: usize,
     shrink: Shrink,
+    pub(crate) dictionary_schedule: DictionarySchedule,
     pub(crate) mvcc: TxnBuffers,
     pub(crate) newest: NewestCacheWriter,
     pending_delta: PendingDelta,
@@ -142,6 +144,7 @@ impl Store {
             applied: opened.meta.applied,
             batch: 0,
             generation: generation.clone(),
+            dictionaries: opened.durable.dictionaries.clone(),
             hashes: Arc::new([]),
             newest: None,
             horizon: None,
@@ -167,6 +170,7 @@ impl Store {
             frozen: None,
             space: Some(opened.space),
             next_checkpoint: opened.next_checkpoint,
+            dictionary_schedule: DictionarySchedule::new(opened.durable.history_bytes()),
             durable: opened.durable,
             rewrite: Rewrite::default(),
             is_sweeping: false,
@@ -545,7 +549,19 @@ impl Store {
         let spent = self.removal.take_spent();
         self.inserted_bytes = [0, self.inserted_bytes.iter().sum()];
         self.sizes_before_batch.1 = 0;
-        Some(CheckpointJob { state, space, durable, checkpoint, light, pending_delta, freed, retired, spent })
+        Some(CheckpointJob {
+            state,
+            space,
+            durable,
+            checkpoint,
+            light,
+            pending_delta,
+            freed,
+            retired,
+            spent,
+            dictionary_change: self.dictionary_schedule.change().cloned(),
+            threads: 0,
+        })
     }
 
     /// Completes a checkpoint: the written nodes become clean. Freed pages can be reused one checkpoint later.
@@ -580,6 +596,8 @@ impl Store {
         assert!(self.used_pages <= self.high_water, "all used pages are below the high-water mark");
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.occupancy(), &done.state.trees, self.is_busy);
+        let (dictionaries, history_bytes) = (self.durable.dictionaries.clone(), self.durable.history_bytes());
+        self.dictionary_schedule.checkpoint(&dictionaries, done.compressed, history_bytes);
         let generation = Generation::new(&self.state.source, done.space.in_use());
         self.space = Some(done.space);
 
@@ -603,7 +621,7 @@ impl Store {
         }
 
         self.reclaimer.add(self.durable.checkpoint, generation.clone(), done.freed.others);
-        self.state.generation = generation;
+        (self.state.generation, self.state.dictionaries) = (generation, dictionaries);
         self.retire(&done.state);
         drop(done.state);
         self.relinked = true;
@@ -640,64 +658,6 @@ impl Store {
         self.durable.checkpoint
     }
 
-    /// Requests that the file shrinks as far as possible. [`Store::shrink_is_idle`] says when that is done.
-    pub fn shrink_now(&mut self) {
-        self.shrink.request();
-    }
-
-    /// Whether shrinking is idle: the file is small enough, or cannot shrink further.
-    pub fn shrink_is_idle(&self) -> bool {
-        self.shrink.is_idle()
-    }
-
-    /// Whether [`Store::shrink_step`] has something to do.
-    pub fn shrink_has_work(&self) -> bool {
-        self.shrink.has_work(self.dirty_bytes(), self.dirty_bytes_max)
-    }
-
-    /// Whether shrinking is waiting for a checkpoint.
-    pub fn shrink_wants_checkpoint(&self) -> bool {
-        self.shrink.wants_checkpoint(self.dirty_bytes(), self.dirty_bytes_max)
-    }
-
-    /// Creates a shrink scan, if one is due. Its result goes to [`Store::finish_shrink_scan`].
-    pub fn begin_shrink_scan(&mut self) -> Option<ShrinkScan> {
-        self.shrink.begin_scan(self.published(), self.dirty_bytes_max)
-    }
-
-    /// Takes the result of a scan. An error ends the pass: unreadable pages stay, and their readers get the error.
-    pub fn finish_shrink_scan(&mut self, outcome: Result<ShrinkPlan, StoreError>) {
-        match outcome {
-            Ok(plan) => self.shrink.finish_scan(plan),
-            Err(error) => self.shrink.give_up(&error),
-        }
-    }
-
-    /// Makes about `pages` pages dirty, so that the next checkpoint relocates them. Returns whether there is anything
-    /// to publish. Errors: Stopped. A read error only ends the pass.
-    pub fn shrink_step(&mut self, pages: usize) -> Result<bool, StoreError> {
-        self.state.source.check_running()?;
-        let Some(target_end) = self.shrink.target_end().filter(|_| self.shrink_has_work()) else {
-            return Ok(false);
-        };
-
-        let mut loaded = 0;
-        while loaded < pages
-            && let Some(work) = self.shrink.next_work()
-        {
-            let (mut edit, root) = self.edit(work.tree);
-            match edit.relocate(root, &work, target_end) {
-                Ok(count) => loaded += count,
-                Err(error) => {
-                    self.shrink.give_up(&error);
-                    return Ok(true);
-                }
-            }
-        }
-        self.shrink.finish_step(self.is_checkpointing());
-        Ok(true)
-    }
-
     /// Returns the damage that readers and the scrub have found since the last call. Cheap if there is none.
     pub fn take_damage(&self) -> Vec<Damage> {
         self.state.source.damage_log().take()
@@ -707,7 +667,7 @@ impl Store {
     /// exactly once. Reads the whole store: for tests and tools.
     /// Errors: the first invariant that does not hold, as Corrupt; Io.
     pub fn check(&self) -> Result<(), StoreError> {
-        let mut extents = Vec::new();
+        let mut extents = self.state.dictionaries.extents().collect();
         walk(&self.state.source, &self.state.trees, &mut extents)?;
 
         let Some(space) = &self.space else { return Ok(()) };

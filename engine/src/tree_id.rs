@@ -3,7 +3,7 @@
 /// The number of trees in a root.
 pub(crate) const TREES: usize = 12;
 
-/// The trees of a store. All but `Index`, `LeaseKey` and `IndexDelta` are etcd's buckets, byte for byte.
+/// The trees of a store. `Key` and those from `Meta` to `Cluster` are etcd's buckets, byte for byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum TreeId {
@@ -33,12 +33,14 @@ pub enum TreeId {
     Cluster = 11,
     /// The entries that the index on disk lacks. It exists only in the file, never in a root.
     IndexDelta = 12,
+    /// Not a tree: stands for the compression dictionaries in reports of damage.
+    Dictionaries = 13,
 }
 
 impl TreeId {
     /// Whether it is one of etcd's buckets.
     pub(crate) fn is_etcd_bucket(self) -> bool {
-        !matches!(self, TreeId::Index | TreeId::LeaseKey | TreeId::IndexDelta)
+        !matches!(self, TreeId::Index | TreeId::LeaseKey | TreeId::IndexDelta | TreeId::Dictionaries)
     }
 
     /// Every tree that a root has, in the order of their numbers.
@@ -73,6 +75,7 @@ impl TreeId {
             TreeId::MembersRemoved => "members_removed",
             TreeId::Cluster => "cluster",
             TreeId::IndexDelta => "index delta",
+            TreeId::Dictionaries => "dictionaries",
         }
     }
 }

@@ -9,7 +9,8 @@ use trilith_disk::Open;
 
 use crate::checkpoint::open::{load, read_bitmap, read_meta};
 use crate::error::StoreError;
-use crate::file::meta::{Meta, UNSWEPT_REPAIRS};
+use crate::file::dictionaries::read_copy;
+use crate::file::meta::{DictionaryRef, Meta, UNSWEPT_REPAIRS};
 use crate::file::source::Source;
 use crate::file::space::{Space, bitmap_page};
 use crate::mvcc::current_revisions;
@@ -34,6 +35,8 @@ pub enum FilePart {
     Checkpoint(u64),
     /// A free-space bitmap, which opening rebuilds.
     Bitmap,
+    /// One of the two copies of a dictionary.
+    Dictionary,
     /// The bitmaps have valid checksums, but contradict the trees.
     Allocation,
     /// Entries of a tree. For the index, the span consists of user keys, and includes its end.
@@ -90,7 +93,10 @@ pub fn verify(options: &Options, progress: &mut dyn FnMut(u64)) -> Result<Verifi
 
     for (slot, meta) in &metas {
         let loaded = load(&source, *slot, meta);
-        if let Some((space, index)) = result.attempt(FilePart::Checkpoint(meta.checkpoint), loaded)? {
+        // The dictionaries must stay in memory while values are read.
+        if let Some((space, index, _dictionaries)) =
+            result.attempt(FilePart::Checkpoint(meta.checkpoint), loaded)?
+        {
             result.opens = true;
             result.scrub(&source, meta, progress);
             match result.faults.iter().any(|fault| matches!(fault.part, FilePart::Tree(..))) {
@@ -146,6 +152,15 @@ impl Verification {
             }
         }
 
+        for dictionary in &meta.dictionaries {
+            for extent in dictionary.extents() {
+                self.bytes += extent.bytes();
+                if let Err(error) = read_copy(source, dictionary, extent.page) {
+                    self.add(FilePart::Dictionary, Some(extent.page), error.to_string());
+                }
+            }
+        }
+
         for (id, root) in stored_trees(meta) {
             let stem = |key: Vec<u8>| Order::of(id).stem(&key).to_vec();
             self.bytes += scrub_tree(Tree::new(source, id), &root, &mut |page, span, error, _| {
@@ -158,7 +173,8 @@ impl Verification {
 
     /// Finds what checksums cannot: wrong sums and order, and pages that are leaked or used twice.
     fn check(&mut self, source: &Source, meta: &Meta, space: &Space) -> Result<(), StoreError> {
-        let (mut extents, mut complete) = (Vec::new(), true);
+        let mut extents: Vec<_> = meta.dictionaries.iter().flat_map(DictionaryRef::extents).collect();
+        let mut complete = true;
         for (id, root) in stored_trees(meta) {
             let walked = walk_tree(source, id, &root, &mut extents);
             complete &= self.attempt(FilePart::Tree(id, KeySpan::default()), walked)?.is_some();

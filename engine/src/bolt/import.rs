@@ -27,6 +27,10 @@ const MEMORY_MIN: usize = 8 << 20;
 /// Larger checkpoints would only touch more memory: the import appends, so no page is written twice.
 const DIRTY_BYTES_MAX: usize = 16 << 20;
 
+/// From this size of the file on, a dictionary saves more time than its training takes. A member trains one for a
+/// smaller store after its start.
+const TRAINING_FILE_BYTES_MIN: u64 = if cfg!(test) { 8 << 20 } else { 256 << 20 };
+
 /// The options of an import.
 #[derive(Debug, Clone)]
 pub struct Import {
@@ -208,6 +212,9 @@ impl Importer<'_> {
             if tree == TreeId::Key {
                 self.newest = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
                 self.index.push(&record, &index_value)?;
+                if self.file.size() >= TRAINING_FILE_BYTES_MIN {
+                    self.store.train_dictionary();
+                }
             }
 
             self.entries += 1;

@@ -13,9 +13,11 @@
 //! Last, the file is truncated after the last page that is used or held. This is safe: a page stays held while the
 //! previous checkpoint or any root may refer to it (`reclaim.rs`).
 
+mod dictionaries;
 pub(crate) mod index_delta;
 pub(crate) mod open;
 pub(crate) mod pages;
+mod parallel;
 pub(crate) mod reclaim;
 pub(crate) mod relink;
 pub(crate) mod rewrite;
@@ -23,12 +25,15 @@ pub(crate) mod rewrite;
 use std::mem::take;
 use std::sync::Arc;
 
+use crate::checkpoint::dictionaries::DictionaryPlan;
 use crate::checkpoint::index_delta::{DeltaUpdate, Entries, StoredDelta};
 use crate::checkpoint::pages::{PageWriter, clear_locations};
 use crate::error::StoreError;
+use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::file::meta::Meta;
 use crate::file::space::Space;
 use crate::page::Link;
+use crate::page::compress::Compressed;
 use crate::page::extent::Extent;
 use crate::root::State;
 use crate::tree::edit::FreedExtents;
@@ -54,6 +59,7 @@ pub(crate) struct Durable {
     pub(crate) roots: [Option<Link>; TREES],
     /// The entries that the index in the file lacks.
     pub(crate) delta: Option<StoredDelta>,
+    pub(crate) dictionaries: Dictionaries,
     /// See [`Meta::bolt_bytes`].
     pub(crate) bolt_bytes: u64,
 }
@@ -62,6 +68,11 @@ impl Durable {
     /// The root of the index in the file.
     pub(crate) fn index(&self) -> Option<Link> {
         self.roots[TreeId::Index as usize]
+    }
+
+    /// The bytes of the history's keys and values.
+    pub(crate) fn history_bytes(&self) -> u64 {
+        self.roots[TreeId::Key as usize].map_or(0, |link| link.sums.bytes)
     }
 
     pub(crate) fn info(&self) -> CheckpointInfo {
@@ -102,6 +113,9 @@ pub struct CheckpointJob {
     pub(crate) retired: Vec<Arc<Node>>,
     /// Key lists of finished compactions, also to be dropped on this thread.
     pub(crate) spent: Vec<SortedKeys>,
+    pub(crate) dictionary_change: Option<DictionaryChange>,
+    /// See [`CheckpointJob::with_threads`].
+    pub(crate) threads: usize,
 }
 
 /// A checkpoint that is durable, or was abandoned.
@@ -118,6 +132,8 @@ pub struct CheckpointDone {
     pub(crate) light: bool,
     /// The index entries of an abandoned checkpoint, for the next attempt.
     pub(crate) pending_delta: Option<Vec<Entries>>,
+    /// See [`PageWriter::compressed`].
+    pub(crate) compressed: Compressed,
 }
 
 /// The result of the first phase: the roots for the meta page.
@@ -125,11 +141,19 @@ pub struct CheckpointDone {
 struct WrittenRoots {
     roots: [Option<Link>; TREES],
     delta: Option<StoredDelta>,
-    /// Freed pages of the previous index delta.
+    dictionaries: Dictionaries,
+    /// Freed pages of the previous index delta, and of dictionaries.
     replaced: Vec<Extent>,
+    compressed: Compressed,
 }
 
 impl CheckpointJob {
+    /// Lets the checkpoint start up to this many threads that compress values while it writes. By default it starts
+    /// none, and the bytes that it writes depend only on the store.
+    pub fn with_threads(self, threads: usize) -> CheckpointJob {
+        CheckpointJob { threads, ..self }
+    }
+
     /// Writes the checkpoint. Blocks, so it must not run on the writer's thread. A full disk is not an error here:
     /// `Store::finish_checkpoint` reports it.
     ///
@@ -139,7 +163,9 @@ impl CheckpointJob {
         self.spent.clear();
 
         self.space.begin();
+        let mut compressed = Compressed::default();
         let durable = self.write_new().and_then(|written| {
+            compressed = written.compressed;
             trilith_failpoint::hit("beforeCommit");
             let durable = self.commit(written);
             trilith_failpoint::hit("afterCommit");
@@ -160,7 +186,7 @@ impl CheckpointJob {
         }
         let CheckpointJob { state, space, freed, light, pending_delta, .. } = self;
         let pending_delta = pending_delta.filter(|_| durable.is_err());
-        Ok(CheckpointDone { state, space, durable, freed, light, pending_delta })
+        Ok(CheckpointDone { state, space, durable, freed, light, pending_delta, compressed })
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.
@@ -189,6 +215,8 @@ impl CheckpointJob {
             Some(delta) => take(&mut delta.replaced),
             None => self.durable.delta.iter().flat_map(|delta| delta.extents.iter().copied()).collect(),
         };
+        let change = self.dictionary_change.as_ref();
+        let mut dictionaries = DictionaryPlan::new(&self.durable.dictionaries, change, &mut written.replaced);
 
         // Freed pages are held, not released: the previous checkpoint still refers to them.
         let of_index = if self.light { &[][..] } else { &self.freed.index };
@@ -201,12 +229,17 @@ impl CheckpointJob {
         let caches_index = !source.fits_os_cache()
             || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN);
         let mut out = PageWriter::new(&source, &mut self.space, self.checkpoint, caches_index);
+        (out.dictionary, out.threads) = (dictionaries.newest().cloned(), self.threads);
+        // The trees come between the two copies, so that a run of bad sectors is less likely to hit both.
+        dictionaries.write(0, &mut out)?;
         for (tree, link) in written.roots.iter_mut().enumerate() {
             *link = match tree == TreeId::Index as usize && self.light {
                 true => self.durable.index(),
                 false => out.root(&self.state.trees[tree])?,
             };
         }
+        dictionaries.write(1, &mut out)?;
+        (written.dictionaries, written.compressed) = (dictionaries.finish(), out.compressed);
 
         if let Some(delta) = delta {
             out.allocated.clear();
@@ -229,7 +262,7 @@ impl CheckpointJob {
 
     /// The second phase: switches the file to the new checkpoint by writing its meta page.
     fn commit(&mut self, written: WrittenRoots) -> Result<Durable, StoreError> {
-        let WrittenRoots { roots, delta, mut replaced } = written;
+        let WrittenRoots { roots, delta, dictionaries, mut replaced, .. } = written;
         let source = &self.state.source;
         // The pages must be durable before a meta page refers to them.
         source.sync()?;
@@ -240,6 +273,7 @@ impl CheckpointJob {
             counters: self.state.counters,
             roots,
             delta: delta.as_ref().map(|delta| delta.root),
+            dictionaries: dictionaries.references(),
             high_water: self.space.used_end(),
             bitmap_slots: self.space.next_slots().collect(),
         };
@@ -261,6 +295,7 @@ impl CheckpointJob {
             previous_applied_index: self.durable.applied.0,
             roots,
             delta,
+            dictionaries,
             bolt_bytes: meta.bolt_bytes(),
         })
     }

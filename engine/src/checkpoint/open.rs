@@ -1,8 +1,8 @@
 //! Creates the store's file, or recovers its newest intact checkpoint.
 //!
-//! Opening reads only the meta pages, the bitmaps, the root pages, the index delta and the index pages that the delta
-//! touches. It walks the trees only if a bitmap is damaged. The previous checkpoint stays intact until the next one
-//! is durable.
+//! Opening reads only the meta pages, the bitmaps, the dictionaries, the root pages, the index delta and the index
+//! pages that the delta touches. It walks the trees only if a bitmap is damaged. The previous checkpoint stays intact
+//! until the next one is durable.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use trilith_disk::{File, Open};
 use super::Durable;
 use super::index_delta::{RestoredIndex, replay};
 use crate::error::StoreError;
+use crate::file::dictionaries::Dictionaries;
 use crate::file::meta::{Meta, MetaError};
 use crate::file::source::Source;
 use crate::file::space::{
@@ -74,7 +75,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                 );
                 errors.insert(i, error);
             }
-            Ok((mut space, mut index)) => {
+            Ok((mut space, mut index, dictionaries)) => {
                 let older = metas.get(i + 1).map(|(_, older)| older);
                 let held = older.map_or_else(Vec::new, |older| hold_older(&source, older, &mut space));
                 let durable = Durable {
@@ -84,6 +85,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     previous_applied_index: older.unwrap_or(meta).applied.0,
                     roots: meta.roots,
                     delta: index.delta.take(),
+                    dictionaries,
                     bolt_bytes: meta.bolt_bytes(),
                 };
 
@@ -152,8 +154,12 @@ pub(crate) fn read_meta(source: &Source, slot: u64) -> Result<Meta, StoreError> 
     })
 }
 
-/// Loads a checkpoint: verifies its root pages, reads its bitmaps, and replays its index delta.
-pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, RestoredIndex), StoreError> {
+/// Loads a checkpoint: verifies its root pages, reads its bitmaps and dictionaries, and replays its index delta.
+pub(crate) fn load(
+    source: &Source,
+    slot: u64,
+    meta: &Meta,
+) -> Result<(Space, RestoredIndex, Dictionaries), StoreError> {
     if meta.high_water > source.file_pages() {
         return Err(source.corrupt(
             slot,
@@ -173,6 +179,7 @@ pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Re
         Tree::new(source, id).top(&trees[id as usize])?;
     }
 
+    let dictionaries = Dictionaries::load(source, &meta.dictionaries)?;
     let (mut space, mut lost) = (Space::default(), false);
     for (region, bitmap_slot) in meta.bitmap_slots.iter().enumerate() {
         match read_bitmap(source, region, *bitmap_slot, meta.checkpoint) {
@@ -188,7 +195,7 @@ pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Re
     }
 
     if lost {
-        let mut extents = Vec::new();
+        let mut extents = dictionaries.extents().collect();
         walk(source, &trees, &mut extents)?;
         let delta = TreeRoot::from(meta.delta);
         walk_tree(source, TreeId::IndexDelta, &delta, &mut extents)?;
@@ -208,7 +215,7 @@ pub(crate) fn load(source: &Source, slot: u64, meta: &Meta) -> Result<(Space, Re
         None => RestoredIndex { root: index, ..RestoredIndex::default() },
         Some(delta) => replay(source, index, delta)?,
     };
-    Ok((space, index))
+    Ok((space, index, dictionaries))
 }
 
 pub(crate) fn read_bitmap(source: &Source, region: usize, bitmap_slot: usize, newest: u64) -> Option<Bitmap> {

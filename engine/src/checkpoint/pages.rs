@@ -4,11 +4,14 @@
 //! wait for.
 
 use std::mem::take;
+use std::sync::Arc;
 
+use super::parallel::Workers;
 use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::file::space::{REGION_PAGES, REGIONS_MAX, RESERVED_PAGES, Space};
-use crate::page::compress::Compressor;
+use crate::page::compress::{Compressed, Compressor};
+use crate::page::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary};
 use crate::page::extent::Extent;
 use crate::page::{Link, Location, PAGE, PageMut};
 use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
@@ -61,6 +64,12 @@ pub(crate) struct PageWriter<'o> {
     pub(super) allocated: Vec<Extent>,
     packer: Packer,
     compressor: Compressor,
+    /// The dictionary for the values of the history.
+    pub(crate) dictionary: Option<Arc<Dictionary>>,
+    /// The most threads that compress for this one.
+    pub(super) threads: usize,
+    /// The values of the history that were compressed, and are short enough for a dictionary.
+    pub(super) compressed: Compressed,
     /// Whether leaves of the index go to the cache.
     caches_index: bool,
 }
@@ -78,6 +87,9 @@ impl<'o> PageWriter<'o> {
             allocated: Vec::new(),
             packer: Packer::default(),
             compressor: Compressor::new(source.compresses()),
+            dictionary: None,
+            threads: 0,
+            compressed: Compressed::default(),
             caches_index,
         }
     }
@@ -87,15 +99,31 @@ impl<'o> PageWriter<'o> {
         Ok(match root {
             TreeRoot::Empty => None,
             TreeRoot::Disk(link) => Some(*link),
-            TreeRoot::Memory(node) => Some(self.node(node, true)?),
+            TreeRoot::Memory(node) => {
+                let is_history = node.page().tree() == TreeId::Key as u8;
+                self.compressor.set_dictionary(self.dictionary.clone().filter(|_| is_history));
+                Some(std::thread::scope(|scope| {
+                    let threads = if is_history { self.threads } else { 0 };
+                    let mut workers = Workers::start(scope, node, &self.compressor, threads);
+                    self.node(node, true, &mut workers)
+                })?)
+            }
         })
     }
 
+    /// Writes bytes to an extent of their own.
+    pub(super) fn extent(&mut self, bytes: &[u8]) -> Result<Extent, StoreError> {
+        let pages = bytes.len().div_ceil(PAGE) as u32;
+        let page = self.allocate(u64::from(pages))?;
+        self.append(page, bytes)?;
+        Ok(Extent { page, pages })
+    }
+
     /// Writes a node after its children. Returns the link for its parent. `is_last`: no node follows on its level.
-    fn node(&mut self, node: &Node, is_last: bool) -> Result<Link, StoreError> {
+    fn node(&mut self, node: &Node, is_last: bool, workers: &mut Workers) -> Result<Link, StoreError> {
         let mut bytes = *node.bytes();
         let mut page = PageMut(&mut bytes);
-        self.write_large(node, &mut page, is_last)?;
+        self.write_large(node, &mut page, is_last, workers)?;
 
         for i in 0..node.page().count() {
             if node.page().is_leaf() {
@@ -104,7 +132,7 @@ impl<'o> PageWriter<'o> {
             let link = match node.child(i) {
                 Location::Disk(link) => link,
                 Location::Memory(location) => {
-                    self.node(node.child_at(location), is_last && i + 1 == node.page().count())?
+                    self.node(node.child_at(location), is_last && i + 1 == node.page().count(), workers)?
                 }
             };
             page.set_child(i, Location::Disk(link));
@@ -136,7 +164,13 @@ impl<'o> PageWriter<'o> {
 
     /// Writes the large keys and values of a node. Caches the small extents of a last node: the next append gathers
     /// them.
-    fn write_large(&mut self, node: &Node, page: &mut PageMut<'_>, is_last: bool) -> Result<(), StoreError> {
+    fn write_large(
+        &mut self,
+        node: &Node,
+        page: &mut PageMut<'_>,
+        is_last: bool,
+        workers: &mut Workers,
+    ) -> Result<(), StoreError> {
         if node.blobs().next().is_none() {
             return Ok(());
         }
@@ -144,16 +178,21 @@ impl<'o> PageWriter<'o> {
         let (mut packer, mut compressor) = (take(&mut self.packer), take(&mut self.compressor));
         let mut small = Vec::new();
         let put = &mut |bytes: &[u8], pages| {
-            let first = self.allocate(u64::from(pages))?;
-            self.append(first, bytes)?;
+            let extent = self.extent(bytes)?;
             if is_last && pages <= SMALL_EXTENT_PAGES {
-                small.push((first, bytes.to_vec()));
+                small.push((extent.page, bytes.to_vec()));
             }
-            Ok(Extent { page: first, pages })
+            Ok(extent)
         };
 
         for (i, part, location) in node.memory_parts() {
-            packer.add(page, (i, part), stored_form(node.blob(location), part, &mut compressor), put)?;
+            let (blob, prepared) = (node.blob(location), workers.next());
+            let stored = match &prepared {
+                Some((large, compressed)) => (compressed.as_deref().unwrap_or(&blob.bytes), *large),
+                None => stored_form(blob, part, &mut compressor),
+            };
+            assert_eq!(stored.1.crc, blob.crc(), "the threads return the values in order");
+            packer.add(page, (i, part), stored, put)?;
         }
         packer.finish(page, put)?;
         (self.packer, self.compressor) = (packer, compressor);
@@ -161,6 +200,11 @@ impl<'o> PageWriter<'o> {
         for ((.., before), (.., large)) in node.page().large_parts().zip(page.view().large_refs()) {
             if let Location::Memory(location) = before {
                 node.blob(location).written_at.set(self.checkpoint, large);
+                let fits_dictionary = large.len as usize <= DICTIONARY_VALUE_BYTES_MAX;
+                if node.page().tree() == TreeId::Key as u8 && large.is_compressed() && fits_dictionary {
+                    self.compressed.len += u64::from(large.len);
+                    self.compressed.stored += u64::from(large.stored);
+                }
             }
             if let Some((_, bytes)) = small.iter().find(|(first, _)| *first == large.extent.page) {
                 self.source.cache_large(&large, bytes);

@@ -4,8 +4,12 @@
 //! number is the state of the file. Decoding verifies the meta page itself, but not the pages that it refers to.
 
 use super::space::REGIONS_MAX;
+use crate::page::dictionary::{DICTIONARIES_MAX, DICTIONARY_BYTES_MAX};
+use crate::page::extent::Extent;
 use crate::page::sizes::Sizes;
-use crate::page::{Link, PAGE, PageBytes, Sums, get_u32, get_u64, put_u32, put_u64};
+use crate::page::{
+    Link, PAGE, PageBytes, Sums, get_u16, get_u32, get_u48, get_u64, put_u16, put_u32, put_u48, put_u64,
+};
 use crate::tree_id::{TREES, TreeId};
 
 /// The number of counters that a root has in addition to its trees (`View::counter`).
@@ -38,6 +42,8 @@ const ROOTS_AT: usize = 192;
 const ROOT_BYTES: usize = 48;
 /// One root for each tree, and one for the index delta.
 const ROOTS_USED: u32 = TREES as u32 + 1;
+const DICTIONARIES_AT: usize = 1680;
+const DICTIONARY_REF_BYTES: usize = 24;
 const BITMAP_SLOTS_AT: usize = 2048;
 const CHECKSUM_AT: usize = PAGE - 4;
 
@@ -49,12 +55,56 @@ const ROOT_SIZE_AT: usize = 24;
 const ROOT_CRC_AT: usize = 32;
 const ROOT_LIVE_AT: usize = 40;
 
+const DICTIONARY_PAGES_AT: [usize; 2] = [0, 6];
+const DICTIONARY_LEN_AT: usize = 12;
+const DICTIONARY_CRC_AT: usize = 16;
+const DICTIONARY_PER_MILLE_AT: usize = 20;
+const DICTIONARY_NUMBER_AT: usize = 22;
+
 const _: () = {
     assert!(COUNTERS_AT + 8 * COUNTERS == ROOTS_AT, "the roots follow the counters");
-    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= BITMAP_SLOTS_AT, "the roots fit their area");
+    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= DICTIONARIES_AT, "the roots fit their area");
+    let dictionaries_end = DICTIONARIES_AT + DICTIONARY_REF_BYTES * DICTIONARIES_MAX as usize;
+    assert!(dictionaries_end <= BITMAP_SLOTS_AT, "the dictionaries fit their area");
     assert!(BITMAP_SLOTS_AT + REGIONS_MAX / 8 == CHECKSUM_AT, "the bitmap slots fill the rest of the page");
     assert!(UNSWEPT_REPAIRS < HISTORY_ID && HISTORY_ID < COUNTERS, "each counter has its own slot");
 };
+
+/// A reference to the two copies of a dictionary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DictionaryRef {
+    pub(crate) number: u8,
+    /// The first page of each copy.
+    pub(crate) pages: [u64; 2],
+    pub(crate) len: u32,
+    pub(crate) crc: u32,
+    /// See `Dictionary::stored_per_mille`.
+    pub(crate) stored_per_mille: u16,
+}
+
+impl DictionaryRef {
+    pub(crate) fn extents(&self) -> [Extent; 2] {
+        self.pages.map(|page| Extent { page, pages: self.len.div_ceil(PAGE as u32) })
+    }
+
+    fn write(&self, bytes: &mut [u8]) {
+        DICTIONARY_PAGES_AT.into_iter().zip(self.pages).for_each(|(at, page)| put_u48(bytes, at, page));
+        put_u32(bytes, DICTIONARY_LEN_AT, self.len);
+        put_u32(bytes, DICTIONARY_CRC_AT, self.crc);
+        put_u16(bytes, DICTIONARY_PER_MILLE_AT, self.stored_per_mille.into());
+        bytes[DICTIONARY_NUMBER_AT] = self.number;
+    }
+
+    fn read(bytes: &[u8]) -> DictionaryRef {
+        DictionaryRef {
+            number: bytes[DICTIONARY_NUMBER_AT],
+            pages: DICTIONARY_PAGES_AT.map(|at| get_u48(bytes, at)),
+            len: get_u32(bytes, DICTIONARY_LEN_AT),
+            crc: get_u32(bytes, DICTIONARY_CRC_AT),
+            stored_per_mille: get_u16(bytes, DICTIONARY_PER_MILLE_AT) as u16,
+        }
+    }
+}
 
 /// The content of a meta page.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +117,8 @@ pub(crate) struct Meta {
     pub(crate) roots: [Option<Link>; TREES],
     /// The root of the index delta, if there is one.
     pub(crate) delta: Option<Link>,
+    /// Oldest first.
+    pub(crate) dictionaries: Vec<DictionaryRef>,
     /// One more than the highest page in use.
     pub(crate) high_water: u64,
     /// The current bitmap slot of each region: 0 or 1.
@@ -91,6 +143,7 @@ impl Meta {
             counters: [0; COUNTERS],
             roots: [None; TREES],
             delta: None,
+            dictionaries: Vec::new(),
             high_water,
             bitmap_slots,
         }
@@ -131,6 +184,9 @@ impl Meta {
                 put_u32(&mut page, at + ROOT_CRC_AT, link.sums.crc);
                 put_u64(&mut page, at + ROOT_LIVE_AT, link.sums.live as u64);
             }
+        }
+        for (i, dictionary) in self.dictionaries.iter().enumerate() {
+            dictionary.write(&mut page[DICTIONARIES_AT + DICTIONARY_REF_BYTES * i..]);
         }
         for (region, bitmap_slot) in self.bitmap_slots.iter().enumerate() {
             page[BITMAP_SLOTS_AT + region / 8] |= (*bitmap_slot as u8) << (region % 8);
@@ -186,8 +242,25 @@ impl Meta {
         for (i, root) in meta.roots.iter_mut().chain([&mut meta.delta]).enumerate() {
             *root = decode_root(i as u8, &page[ROOTS_AT + ROOT_BYTES * i..][..ROOT_BYTES]);
         }
+        meta.dictionaries = decode_dictionaries(page)?;
         Ok(meta)
     }
+}
+
+fn decode_dictionaries(page: &PageBytes) -> Result<Vec<DictionaryRef>, MetaError> {
+    let damaged = |field, expected, found| Err(MetaError::Damaged { field, expected, found });
+    let all = page[DICTIONARIES_AT..].chunks(DICTIONARY_REF_BYTES).take(DICTIONARIES_MAX.into());
+    let mut list: Vec<DictionaryRef> = Vec::new();
+    for next in all.map(DictionaryRef::read).take_while(|next| next.number != 0) {
+        if next.number > DICTIONARIES_MAX || list.iter().any(|earlier| earlier.number == next.number) {
+            return damaged("number of a dictionary", u64::from(DICTIONARIES_MAX), u64::from(next.number));
+        }
+        if !(1..=DICTIONARY_BYTES_MAX).contains(&(next.len as usize)) {
+            return damaged("length of a dictionary", DICTIONARY_BYTES_MAX as u64, u64::from(next.len));
+        }
+        list.push(next);
+    }
+    Ok(list)
 }
 
 fn decode_root(tree: u8, bytes: &[u8]) -> Option<Link> {
@@ -216,6 +289,13 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("trees", ROOT_COUNT_AT),
     ("counters", COUNTERS_AT),
     ("roots", ROOTS_AT),
+    ("dictionaries", DICTIONARIES_AT),
+    ("first page of the first copy", DICTIONARY_PAGES_AT[0]),
+    ("first page of the second copy", DICTIONARY_PAGES_AT[1]),
+    ("length of the dictionary", DICTIONARY_LEN_AT),
+    ("checksum of the dictionary", DICTIONARY_CRC_AT),
+    ("stored size", DICTIONARY_PER_MILLE_AT),
+    ("number of the dictionary", DICTIONARY_NUMBER_AT),
     ("bitmap slots", BITMAP_SLOTS_AT),
     ("checksum of the bytes before", CHECKSUM_AT),
     ("entries in the tree", ROOT_ENTRIES_AT),
@@ -235,7 +315,24 @@ mod tests {
         meta.bitmap_slots = vec![0, 1, 1, 0, 0, 0, 0, 0, 1];
         let sums = Sums { count: 5, bytes: 600, crc: 9, live: -3, ..Sums::default() };
         meta.roots[11] = Some(Link { page: 70, check: 0xdead_beef, sums });
+        meta.dictionaries = vec![dictionary(15, 1), dictionary(2, DICTIONARY_BYTES_MAX as u32)];
         meta
+    }
+
+    fn dictionary(number: u8, len: u32) -> DictionaryRef {
+        DictionaryRef { number, pages: [9, 1 << 40], len, crc: 77, stored_per_mille: 125 }
+    }
+
+    #[test]
+    fn an_invalid_list_of_dictionaries_is_damage() {
+        for (number, len) in [(2, 5), (16, 5), (3, 0), (3, DICTIONARY_BYTES_MAX as u32 + 1)] {
+            let mut meta = meta();
+            meta.dictionaries.push(dictionary(number, len));
+            assert!(
+                matches!(Meta::decode(&meta.encode()), Err(MetaError::Damaged { .. })),
+                "{number}, {len}"
+            );
+        }
     }
 
     #[test]

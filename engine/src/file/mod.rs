@@ -6,6 +6,7 @@
 pub(crate) mod access;
 mod cache;
 pub(crate) mod damage;
+pub(crate) mod dictionaries;
 pub(crate) mod map;
 pub(crate) mod memory;
 pub(crate) mod meta;

@@ -8,8 +8,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use rustix::io::Errno;
 use trilith_disk::{AlignedBuf, File};
@@ -20,6 +21,7 @@ use super::memory::Memory;
 use super::os_cache::OsCache;
 use crate::error::StoreError;
 use crate::options::Options;
+use crate::page::dictionary::{DICTIONARIES_MAX, Dictionary};
 use crate::page::extent::{Extent, LargeRef};
 use crate::page::value::Value;
 use crate::page::{Link, ORDER_AT, PAGE, PageView};
@@ -68,6 +70,8 @@ pub(crate) struct Source {
     torn: AtomicBool,
     /// Whether large values are compressed when they are written.
     compress: bool,
+    /// The dictionaries by number. Roots keep theirs alive, so a number keeps its meaning while any root can use it.
+    dictionaries: ArcSwap<[Weak<Dictionary>; DICTIONARIES_MAX as usize + 1]>,
     memory: Memory,
     damage_log: DamageLog,
     /// The number of page reads.
@@ -91,6 +95,7 @@ impl Source {
             stopped: OnceLock::new(),
             torn: AtomicBool::new(false),
             compress: options.compress,
+            dictionaries: ArcSwap::default(),
             memory,
             damage_log: DamageLog::default(),
             #[cfg(test)]
@@ -116,6 +121,19 @@ impl Source {
 
     pub(crate) fn compresses(&self) -> bool {
         self.compress
+    }
+
+    /// Lets readers find a dictionary for as long as it lives. One thread at a time may call this.
+    pub(crate) fn register_dictionary(&self, dictionary: &Arc<Dictionary>) {
+        let mut all = (**self.dictionaries.load()).clone();
+        all[usize::from(dictionary.number)] = Arc::downgrade(dictionary);
+        self.dictionaries.store(Arc::new(all));
+    }
+
+    /// A number that no dictionary in memory has.
+    pub(crate) fn unused_dictionary_number(&self) -> Option<u8> {
+        let all = self.dictionaries.load();
+        (1..=DICTIONARIES_MAX).find(|number| all[usize::from(*number)].strong_count() == 0)
     }
 
     /// The memory counter for nodes and blobs.
@@ -349,17 +367,33 @@ impl Source {
         Ok(())
     }
 
+    /// Decompresses stored bytes that are verified. So is the dictionary, and a reader needs no second checksum.
     pub(super) fn decompress(&self, large: &LargeRef, stored: &[u8]) -> Result<Value<'static>, StoreError> {
-        let corrupt = |field, expected, found| {
-            Err(self.corrupt(large.extent.page, field, u64::from(expected), u64::from(found)))
+        let corrupt = |field, expected: u32| self.corrupt(large.extent.page, field, expected.into(), 0);
+        let dictionary = match large.dictionary {
+            0 => None,
+            number => {
+                let found = self.dictionaries.load().get(usize::from(number)).and_then(Weak::upgrade);
+                Some(found.ok_or_else(|| corrupt("dictionary of a value", number.into()))?)
+            }
         };
-        let Some(value) = crate::page::compress::decompress(stored, large.len as usize) else {
-            return corrupt("compressed value", large.len, 0);
-        };
-        match crc32c::crc32c(&value) {
-            found if found != large.crc => corrupt("checksum of a compressed value", large.crc, found),
-            _ => Ok(Value::Owned(value)),
+
+        let value = crate::page::compress::decompress(stored, large.len as usize, dictionary.as_deref());
+        value.map(Value::Owned).ok_or_else(|| corrupt("compressed value", large.len))
+    }
+
+    /// Checks the result of a decompression, if there was one. `crc` computes its checksum.
+    pub(crate) fn verify_decompressed(
+        &self,
+        large: &LargeRef,
+        crc: impl FnOnce() -> u32,
+    ) -> Result<(), StoreError> {
+        let found = if large.is_compressed() { crc() } else { large.crc };
+        if found != large.crc {
+            let field = "checksum of a compressed value";
+            return Err(self.corrupt(large.extent.page, field, large.crc.into(), found.into()));
         }
+        Ok(())
     }
 
     /// Bytes from the beginning of a page on, not verified. Errors: Io, Unreadable; Corrupt when the file is shorter.

@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{IMAGE_VERSION, MAGIC, META_RECORD, Placement, RECORD_HEAD_BYTES};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::file::meta::{HISTORY_ID, Meta, UNSWEPT_REPAIRS};
+use crate::file::meta::{DictionaryRef, HISTORY_ID, Meta, UNSWEPT_REPAIRS};
 use crate::file::window::Window;
 use crate::page::compress::Compressor;
 use crate::page::extent::{CellPart, Extent};
@@ -31,6 +31,8 @@ pub struct Image {
     root: Root,
     /// The roots of the finished trees.
     roots: Vec<Option<Link>>,
+    /// The dictionaries, with the places of the copies that have been sent.
+    dictionaries: Vec<DictionaryRef>,
     /// The traversal stack of the current tree.
     path: Vec<Visit>,
     packer: Packer,
@@ -181,13 +183,24 @@ impl Image {
         let mut bytes = BytesMut::from(&MAGIC[..]);
         bytes.put_u32_le(IMAGE_VERSION);
         let records = Records { bytes, placement: Placement::new() };
-        Image {
+        let mut image = Image {
+            dictionaries: root.0.dictionaries.references(),
             root,
             roots: Vec::new(),
             path: Vec::new(),
             packer: Packer::default(),
             records,
             has_ended: false,
+        };
+        image.push_dictionaries(0);
+        image
+    }
+
+    /// Sends copy 0 or 1 of every dictionary.
+    fn push_dictionaries(&mut self, copy: usize) {
+        for (stored, sent) in self.root.0.dictionaries.0.iter().zip(&mut self.dictionaries) {
+            let pages = stored.reference.extents()[copy].pages;
+            sent.pages[copy] = self.records.push_extent(&stored.dictionary.bytes, pages).page;
         }
     }
 
@@ -207,6 +220,7 @@ impl Image {
 
     fn advance(&mut self, compressor: &mut Compressor) -> Result<(), StoreError> {
         let Some(&id) = TreeId::ALL.get(self.roots.len()) else {
+            self.push_dictionaries(1);
             self.records.push(META_RECORD, &self.meta().encode());
             self.has_ended = true;
             return Ok(());
@@ -223,6 +237,8 @@ impl Image {
         };
 
         if !visit.is_packed {
+            let dictionary = self.root.0.dictionaries.current(tree.source);
+            compressor.set_dictionary(dictionary.filter(|_| id == TreeId::Key).cloned());
             return visit.pack(tree, &mut self.packer, compressor, &mut self.records);
         }
         if let Some(child) = visit.next_child(tree)? {
@@ -251,6 +267,7 @@ impl Image {
         let placement = &self.records.placement;
         let mut meta = Meta::empty(0, placement.end, vec![0; placement.regions()]);
         meta.roots.copy_from_slice(&self.roots[..TREES]);
+        meta.dictionaries.clone_from(&self.dictionaries);
         meta.applied = self.root.applied();
         meta.counters = self.root.0.counters;
         // These describe the sender's files.

@@ -4,20 +4,32 @@
 //! before they reach the decoder.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
-/// Compressing shorter values does not pay off: see the figures in `docs/internals/decisions.md`.
-const COMPRESS_BYTES_MIN: usize = 1024;
-const ZSTD_LEVEL: i32 = 1;
+use zstd::zstd_safe::{CCtx, DCtx};
+
+use super::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary, ZSTD_LEVEL};
+
+/// Shorter values are compressed only with a dictionary: see the figures in `docs/internals/decisions.md`.
+pub(crate) const COMPRESS_BYTES_MIN: usize = 1024;
 /// After this many values in a row have not compressed, only one in this many is tried. Attempts on encrypted values
 /// took a third of the CPU of installing a snapshot.
 const FAILURES_MAX: u32 = 16;
 
-/// Compresses the values of one checkpoint.
+/// The total size of some values that were compressed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Compressed {
+    pub(crate) len: u64,
+    pub(crate) stored: u64,
+}
+
+/// Compresses values on one thread.
 #[derive(Default)]
 pub(crate) struct Compressor {
     enabled: bool,
     /// Created on first use: most checkpoints of a small store have no value that is large enough.
-    zstd: Option<zstd::bulk::Compressor<'static>>,
+    zstd: Option<CCtx<'static>>,
+    dictionary: Option<Arc<Dictionary>>,
     buffer: Vec<u8>,
     /// The large values since the last one that compressed.
     failures: u32,
@@ -28,9 +40,25 @@ impl Compressor {
         Compressor { enabled: compress, ..Compressor::default() }
     }
 
+    /// A compressor with the same settings, for another thread. They share the prepared dictionary.
+    pub(crate) fn sibling(&self) -> Compressor {
+        Compressor { dictionary: self.dictionary.clone(), ..Compressor::new(self.enabled) }
+    }
+
+    /// Sets the dictionary for the following values. Only those of the history may use one.
+    pub(crate) fn set_dictionary(&mut self, dictionary: Option<Arc<Dictionary>>) {
+        self.dictionary = dictionary;
+    }
+
+    /// The number of the dictionary with which a value of this length is compressed; 0 for none.
+    pub(crate) fn dictionary_for(&self, len: usize) -> u8 {
+        self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX).map_or(0, |used| used.number)
+    }
+
     /// Returns the compressed value, if that saves at least an eighth.
     pub(crate) fn compress(&mut self, value: &[u8]) -> Option<&[u8]> {
-        if !self.enabled || value.len() < COMPRESS_BYTES_MIN {
+        let has_dictionary = self.dictionary_for(value.len()) != 0;
+        if !self.enabled || (value.len() < COMPRESS_BYTES_MIN && !has_dictionary) {
             return None;
         }
         self.failures = self.failures.wrapping_add(1);
@@ -41,14 +69,17 @@ impl Compressor {
         let zstd = match &mut self.zstd {
             Some(zstd) => zstd,
             // The only error is a lack of memory, and then values are stored as they are.
-            None => self.zstd.insert(zstd::bulk::Compressor::new(ZSTD_LEVEL).ok()?),
+            None => self.zstd.insert(CCtx::try_create()?),
         };
 
         let len_max = value.len() - value.len() / 8;
         self.buffer.clear();
         self.buffer.reserve(len_max);
-        let written = zstd.compress_to_buffer(value, &mut self.buffer).ok()?;
-        if written > len_max {
+        let written = match self.dictionary.as_ref().filter(|_| has_dictionary) {
+            Some(dictionary) => zstd.compress_using_cdict(&mut self.buffer, value, dictionary.encoder()?),
+            None => zstd.compress(&mut self.buffer, value, ZSTD_LEVEL),
+        };
+        if written.ok()? > len_max {
             return None;
         }
         self.failures = 0;
@@ -58,18 +89,21 @@ impl Compressor {
 
 thread_local! {
     /// Reused, because creating a context costs more than decompressing a short value.
-    static DECOMPRESSOR: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
+    static DECOMPRESSOR: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
 }
 
 /// Decompresses a value of `len` bytes. None if the input is invalid or has another length.
-pub(crate) fn decompress(stored: &[u8], len: usize) -> Option<Vec<u8>> {
+pub(crate) fn decompress(stored: &[u8], len: usize, dictionary: Option<&Dictionary>) -> Option<Vec<u8>> {
     let mut value = Vec::with_capacity(len);
     let found = DECOMPRESSOR.with_borrow_mut(|zstd| {
         let zstd = match zstd {
             Some(zstd) => zstd,
-            None => zstd.insert(zstd::bulk::Decompressor::new().ok()?),
+            None => zstd.insert(DCtx::try_create()?),
         };
-        zstd.decompress_to_buffer(stored, &mut value).ok()
+        match dictionary {
+            Some(dictionary) => zstd.decompress_using_ddict(&mut value, stored, &dictionary.decoder).ok(),
+            None => zstd.decompress(&mut value, stored).ok(),
+        }
     });
     (found == Some(len)).then_some(value)
 }
@@ -84,12 +118,12 @@ mod tests {
         let mut compressor = Compressor::new(true);
         let stored = compressor.compress(&text).unwrap().to_vec();
         assert!(stored.len() < text.len() / 10);
-        assert_eq!(&decompress(&stored, text.len()).unwrap()[..], text);
+        assert_eq!(&decompress(&stored, text.len(), None).unwrap()[..], text);
         for wrong in [0, text.len() - 1, text.len() + 1] {
-            assert_eq!(decompress(&stored, wrong), None, "{wrong}");
+            assert_eq!(decompress(&stored, wrong, None), None, "{wrong}");
         }
-        assert_eq!(decompress(&stored[..stored.len() - 1], text.len()), None);
-        assert_eq!(decompress(&text, text.len()), None, "not zstd's bytes");
+        assert_eq!(decompress(&stored[..stored.len() - 1], text.len(), None), None);
+        assert_eq!(decompress(&text, text.len(), None), None, "not zstd's bytes");
     }
 
     #[test]

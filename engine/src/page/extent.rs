@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use super::dictionary::DICTIONARIES_MAX;
 use super::value::VALUE_MAX;
 use super::{
     CellValue, KEY_INLINE_MAX, Location, Malformed, PAGE, PageView, VALUE_INLINE_MAX, get_u16, get_u32,
@@ -18,6 +19,9 @@ pub(crate) const LARGE_REF_BYTES: usize = 28;
 const PAGE_AT: usize = 0;
 const PAGES_AT: usize = 6;
 const OFFSET_AT: usize = 8;
+/// The offset has the three bytes before this one.
+const DICTIONARY_AT: usize = 11;
+const OFFSET_MAX: u32 = (1 << 24) - 1;
 const STORED_AT: usize = 12;
 /// A reference to a value in memory has only this field and the index in the side table.
 pub(crate) const LEN_AT: usize = 16;
@@ -60,6 +64,8 @@ pub(crate) struct LargeRef {
     pub(crate) extent: Extent,
     /// The offset in the extent, in bytes.
     pub(crate) at: u32,
+    /// The number of the dictionary with which the value is compressed; 0 for none.
+    pub(crate) dictionary: u8,
     /// Bytes in the extent.
     pub(crate) stored: u32,
     /// CRC-32C of those bytes.
@@ -74,7 +80,8 @@ impl LargeRef {
     pub(crate) fn read(bytes: &[u8]) -> LargeRef {
         LargeRef {
             extent: Extent { page: get_u48(bytes, PAGE_AT), pages: get_u16(bytes, PAGES_AT) as u32 },
-            at: get_u32(bytes, OFFSET_AT),
+            at: get_u32(bytes, OFFSET_AT) & OFFSET_MAX,
+            dictionary: bytes[DICTIONARY_AT],
             stored: get_u32(bytes, STORED_AT),
             stored_crc: get_u32(bytes, STORED_CRC_AT),
             len: get_u32(bytes, LEN_AT),
@@ -85,7 +92,9 @@ impl LargeRef {
     pub(crate) fn write(&self, bytes: &mut [u8]) {
         put_u48(bytes, PAGE_AT, self.extent.page);
         put_u16(bytes, PAGES_AT, self.extent.pages as usize);
+        assert!(self.at <= OFFSET_MAX, "only short extents have several values");
         put_u32(bytes, OFFSET_AT, self.at);
+        bytes[DICTIONARY_AT] = self.dictionary;
         put_u32(bytes, STORED_AT, self.stored);
         put_u32(bytes, LEN_AT, self.len);
         put_u32(bytes, STORED_CRC_AT, self.stored_crc);
@@ -112,6 +121,9 @@ impl LargeRef {
         }
         if !self.is_compressed() && self.crc != self.stored_crc {
             return Some(Malformed { field: "checksum of a large key or value", found: u64::from(self.crc) });
+        }
+        if self.dictionary > DICTIONARIES_MAX || (self.dictionary != 0 && !self.is_compressed()) {
+            return Some(Malformed { field: "dictionary of a value", found: u64::from(self.dictionary) });
         }
         if end > self.extent.bytes() {
             return Some(Malformed { field: "end of a large key or value", found: end });
@@ -181,6 +193,7 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("first page", PAGE_AT),
     ("pages of the extent", PAGES_AT),
     ("offset", OFFSET_AT),
+    ("dictionary", DICTIONARY_AT),
     ("stored bytes", STORED_AT),
     ("bytes of the key", LEN_AT),
     ("checksum of the stored", STORED_CRC_AT),

@@ -11,6 +11,7 @@
 
 pub(crate) mod compress;
 pub(crate) mod crc;
+pub(crate) mod dictionary;
 pub(crate) mod extent;
 mod heads;
 pub(crate) mod order;

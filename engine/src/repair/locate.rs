@@ -39,7 +39,7 @@ pub(super) fn locate(state: &State, reports: &[Damage], bytes_max: u64) -> Locat
 
     for damage in reports {
         let walk = (damage.tree, &damage.hint);
-        // The index delta is in no root. The next full checkpoint drops it.
+        // The index delta and the dictionaries are not trees of a root. The next full checkpoint replaces them.
         let Some(root) = state.trees.get(damage.tree as usize) else { continue };
         if found.pages.contains(&damage.page) || walked.contains(&walk) {
             continue;
@@ -177,10 +177,14 @@ impl<'a> Search<'a> {
     fn extent(&mut self, node: &NodeRef<'a>, extent: Extent) -> Result<(), StoreError> {
         let (tree, source) = (self.tree, self.tree.source);
         let parts = || node.page().large_refs().filter(|(.., large)| large.extent == extent);
+        let read = |i, large| {
+            let bytes = tree.large(node, i, Location::Disk(large))?;
+            source.verify_decompressed(&large, || crc32c::crc32c(&bytes)).map(|()| bytes)
+        };
         let checked = source.read_medium(extent.page, extent.bytes() as usize).and_then(|bytes| {
             parts().try_for_each(|(i, _, large)| {
                 source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])?;
-                tree.large(node, i, Location::Disk(large)).map(drop)
+                read(i, large).map(drop)
             })
         });
         let Err(error) = checked else { return Ok(()) };
@@ -197,7 +201,7 @@ impl<'a> Search<'a> {
                 sums,
             };
             // A cache may still hold a verified copy. Otherwise a peer must supply the entry.
-            match tree.large(node, i, Location::Disk(large)) {
+            match read(i, large) {
                 Ok(bytes) if self.reserve(&damage, len) => {
                     self.found.patches.push(Patch::of_large(self.state, lost, &bytes))
                 }

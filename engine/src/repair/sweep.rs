@@ -90,6 +90,7 @@ impl Store {
         let mut unreached = self.state.generation.in_use.clone();
         let delta = self.durable.delta.iter().flat_map(|delta| &delta.extents);
         delta.for_each(|extent| unreached.remove(*extent));
+        self.state.dictionaries.extents().for_each(|extent| unreached.remove(extent));
 
         let roots = TreeId::ALL.into_iter().zip(self.durable.roots);
         Some(Sweep {

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use super::scan::{Group, PACKED_BYTES, extents_to_rewrite};
+use super::scan::{Group, PACKED_BYTES, ShrinkTarget, extents_to_rewrite};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes};
@@ -28,13 +28,13 @@ struct Packing {
 }
 
 impl Edit<'_> {
-    /// Packs a group of neighbours, and loads those at or after `target_end`. Returns the work done, in pages.
+    /// Packs a group of neighbours, and loads those at or after the target end. Returns the work done, in pages.
     /// Errors: Io, Corrupt.
     pub(crate) fn relocate(
         &mut self,
         root: &mut TreeRoot,
         work: &Group,
-        target_end: u64,
+        target: ShrinkTarget,
     ) -> Result<usize, StoreError> {
         if let TreeRoot::Disk(link) = root {
             *root = TreeRoot::Memory(self.load_root(&link.clone())?);
@@ -45,9 +45,9 @@ impl Edit<'_> {
         let mut loaded = 1;
         if top.page().level() <= work.level {
             let top = self.own(top);
-            self.load_extents(top, target_end)?;
+            self.load_extents(top, target)?;
         } else {
-            loaded = self.relocate_below(top, work, target_end)?;
+            loaded = self.relocate_below(top, work, target)?;
             self.collapse_root(root);
         }
         Ok(loaded.max(self.dirty_bytes.saturating_sub(before) / PAGE))
@@ -57,13 +57,13 @@ impl Edit<'_> {
         &mut self,
         node: &mut Arc<Node>,
         work: &Group,
-        target_end: u64,
+        target: ShrinkTarget,
     ) -> Result<usize, StoreError> {
         let i = self.tree().covering(&NodeRef::Dirty(node), &work.key)?;
         let branch = self.own(node);
         if branch.page().level() > work.level + 1 {
             let child = self.child_mut(branch, i)?;
-            return self.relocate_below(child, work, target_end);
+            return self.relocate_below(child, work, target);
         }
 
         let count = work.count.min(branch.page().count() - i);
@@ -72,28 +72,33 @@ impl Edit<'_> {
             left = self.pack(branch, i, count)?;
         }
         for i in i..i + left {
-            self.load_if_misplaced(branch, i, target_end)?;
+            self.load_if_misplaced(branch, i, target)?;
         }
         Ok(count)
     }
 
-    fn load_extents(&mut self, node: &mut Node, target_end: u64) -> Result<(), StoreError> {
-        let extents = extents_to_rewrite(node.page(), target_end);
+    fn load_extents(&mut self, node: &mut Node, target: ShrinkTarget) -> Result<(), StoreError> {
+        let extents = extents_to_rewrite(node.page(), target);
         if extents.is_empty() { Ok(()) } else { self.load_large(node, |extent| extents.contains(&extent)) }
     }
 
-    /// Loads a child if it is at or after `target_end`, or has overflow extents that should be rewritten.
-    fn load_if_misplaced(&mut self, branch: &mut Node, i: usize, target_end: u64) -> Result<(), StoreError> {
+    /// Loads a child if it is at or after the target end, or has overflow extents that should be rewritten.
+    fn load_if_misplaced(
+        &mut self,
+        branch: &mut Node,
+        i: usize,
+        target: ShrinkTarget,
+    ) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
-        let has_extents = !extents_to_rewrite(child.page(), target_end).is_empty();
-        let is_past_end = matches!(branch.child(i), Location::Disk(link) if link.page >= target_end);
+        let has_extents = !extents_to_rewrite(child.page(), target).is_empty();
+        let is_past_end = matches!(branch.child(i), Location::Disk(link) if link.page >= target.end);
         drop(child);
 
         if is_past_end || has_extents {
             let child = self.child_mut(branch, i)?;
             if has_extents {
                 let child = self.own(child);
-                self.load_extents(child, target_end)?;
+                self.load_extents(child, target)?;
             }
         }
         Ok(())

@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::page::extent::{Extent, Usage};
+use crate::page::dictionary::DICTIONARY_VALUE_BYTES_MAX;
+use crate::page::extent::{Extent, LargeRef, Usage};
 use crate::page::{HEADER, KEY_INLINE_MAX, Link, Location, PAGE, PageView, SLOT_BYTES, VALUE_INLINE_MAX};
 use crate::root::State;
 use crate::tree::node::NodeRef;
@@ -34,7 +35,7 @@ const EXTENT_PAGES_PER_FREED: usize = 10;
 const PAGE_READS_MAX: usize = 16_384;
 
 /// The position where the next scan resumes: a tree, and its first key that was not visited.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ScanPosition {
     tree: usize,
     key: Vec<u8>,
@@ -51,12 +52,20 @@ pub(crate) struct Group {
     pub(crate) count: usize,
 }
 
-/// A scan of a published root, to be run on a thread that may block.
-#[derive(Debug)]
-pub struct ShrinkScan {
-    pub(crate) state: Arc<State>,
+/// What a pass aims at.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ShrinkTarget {
     /// The page at which the file could end.
-    pub(crate) target_end: u64,
+    pub(crate) end: u64,
+    /// If set, compressed values that could use the dictionary with this number, but do not, are rewritten.
+    pub(crate) dictionary: Option<u8>,
+}
+
+/// A scan of a published root.
+#[derive(Debug)]
+pub(crate) struct PageScan {
+    pub(crate) state: Arc<State>,
+    pub(crate) target: ShrinkTarget,
     /// The most pages that the plan may make dirty.
     pub(crate) pages_max: usize,
     /// Whether to read leaves that may own overflow extents.
@@ -66,16 +75,16 @@ pub struct ShrinkScan {
 
 /// The result of a shrink scan.
 #[derive(Debug)]
-pub struct ShrinkPlan {
+pub(crate) struct PagePlan {
     pub(crate) work: VecDeque<Group>,
     /// None if the scan has reached the end of the last tree.
     pub(crate) rest: Option<ScanPosition>,
 }
 
-impl ShrinkScan {
+impl PageScan {
     /// Scans until its budget is used up. Blocks. Errors: Io, Corrupt.
-    pub fn run(self) -> Result<ShrinkPlan, StoreError> {
-        let mut plan = ShrinkPlan { work: VecDeque::new(), rest: None };
+    pub(crate) fn run(self) -> Result<PagePlan, StoreError> {
+        let mut plan = PagePlan { work: VecDeque::new(), rest: None };
         let mut budget = Budget {
             pages: self.pages_max,
             reads: PAGE_READS_MAX,
@@ -118,7 +127,7 @@ struct Candidate {
 }
 
 struct Scanner<'w, 'a> {
-    scan: &'a ShrinkScan,
+    scan: &'a PageScan,
     tree: Tree<'a>,
     budget: Budget,
     work: &'w mut VecDeque<Group>,
@@ -131,7 +140,7 @@ impl<'a> Scanner<'_, 'a> {
         let level = top.page().level();
         let mut pages = self.pages_to_rewrite(top.page());
         if let TreeRoot::Disk(link) = root {
-            pages += usize::from(link.page >= self.scan.target_end);
+            pages += usize::from(link.page >= self.scan.target.end);
         }
         if level > 0 {
             self.branch(top, b"", from)?;
@@ -148,7 +157,7 @@ impl<'a> Scanner<'_, 'a> {
     }
 
     fn pages_to_rewrite(&self, page: PageView<'_>) -> usize {
-        extents_to_rewrite(page, self.scan.target_end).iter().map(|extent| extent.pages as usize).sum()
+        extents_to_rewrite(page, self.scan.target).iter().map(|extent| extent.pages as usize).sum()
     }
 
     /// Scans a branch whose keys begin at `low`, starting at the child that covers `from`. Returns the estimated size
@@ -181,7 +190,7 @@ impl<'a> Scanner<'_, 'a> {
                 match self.link(node, i) {
                     None => Candidate { used: None, must_move: pages > 0, pages },
                     Some(link) => {
-                        let must_move = pages > 0 || link.page >= self.scan.target_end;
+                        let must_move = pages > 0 || link.page >= self.scan.target.end;
                         Candidate { used: Some(used), must_move, pages }
                     }
                 }
@@ -205,7 +214,7 @@ impl<'a> Scanner<'_, 'a> {
 
         for node in &children {
             let page = node.page();
-            let mut extents = extents_to_rewrite(page, self.scan.target_end);
+            let mut extents = extents_to_rewrite(page, self.scan.target);
             if packs {
                 extents.extend(extents_split_by_packing(page, &mut filled));
             }
@@ -239,7 +248,7 @@ impl<'a> Scanner<'_, 'a> {
             // The next checkpoint writes a dirty leaf and its blobs anyway.
             return Ok(Candidate::default());
         };
-        let mut child = Candidate { used: None, must_move: link.page >= self.scan.target_end, pages: 0 };
+        let mut child = Candidate { used: None, must_move: link.page >= self.scan.target.end, pages: 0 };
         if link.sums.bytes > KEY_INLINE_MAX.min(VALUE_INLINE_MAX) as u64 && self.scan.leaves {
             self.budget.reads = self.budget.reads.saturating_sub(1);
             let leaf = self.tree.child(node, i)?;
@@ -299,9 +308,17 @@ impl<'a> Scanner<'_, 'a> {
     }
 }
 
-/// The extents of a page that should be rewritten: those past the target end, and partly dead ones if that saves
-/// enough pages.
-pub(crate) fn extents_to_rewrite(page: PageView<'_>, target_end: u64) -> Vec<Extent> {
+/// The extents of a page that should be rewritten: those past the target end, those with values to recompress, and
+/// partly dead ones if that saves enough pages.
+pub(crate) fn extents_to_rewrite(page: PageView<'_>, target: ShrinkTarget) -> Vec<Extent> {
+    let mut stale = Vec::new();
+    if let Some(number) = target.dictionary.filter(|_| page.tree() == TreeId::Key as u8) {
+        let compressed = page.large_refs().map(|(.., large)| large).filter(LargeRef::is_compressed);
+        let is_stale =
+            |large: &LargeRef| large.dictionary != number && large.len as usize <= DICTIONARY_VALUE_BYTES_MAX;
+        stale.extend(compressed.filter(is_stale).map(|large| large.extent));
+    }
+
     let mut usages = page.usages();
     let sparse = |usage: &Usage| usage.live * 16 < usage.extent.bytes() * 15;
     let (mut pages, mut live) = (0, 0);
@@ -311,7 +328,9 @@ pub(crate) fn extents_to_rewrite(page: PageView<'_>, target_end: u64) -> Vec<Ext
 
     let freed = pages - (live as usize).div_ceil(PAGE);
     let worth = freed > 0 && freed * EXTENT_PAGES_PER_FREED >= pages;
-    usages.retain(|usage| usage.extent.page >= target_end || worth && sparse(usage));
+    usages.retain(|usage| {
+        usage.extent.page >= target.end || stale.contains(&usage.extent) || worth && sparse(usage)
+    });
     usages.into_iter().map(|usage| usage.extent).collect()
 }
 

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::scan::{Group, PACKED_BYTES, ScanPosition, ShrinkPlan, ShrinkScan};
+use super::scan::{Group, PACKED_BYTES, PagePlan, PageScan, ScanPosition, ShrinkTarget};
 use crate::error::StoreError;
 use crate::file::space::Occupancy;
 use crate::page::{PAGE, Sums};
@@ -77,7 +77,7 @@ struct Pass {
 #[derive(Debug, Default)]
 pub(crate) struct Shrink {
     phase: Phase,
-    /// Shrinking was requested, so even a small gain counts.
+    /// Shrinking was requested, so even a small gain counts, and values get the current dictionary.
     eager: bool,
     /// A request arrived during a pass, which may have missed its pages. Another pass follows.
     requested_again: bool,
@@ -118,6 +118,18 @@ impl Shrink {
         }
     }
 
+    /// Like [`Shrink::request`], unless a requested pass is still to come.
+    pub(crate) fn request_once(&mut self) {
+        if !self.eager {
+            self.request();
+        }
+    }
+
+    /// Whether a requested pass has begun, and no further one is requested.
+    pub(crate) fn is_recompressing(&self) -> bool {
+        self.eager && self.pass.is_some() && !self.requested_again
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
         self.phase == Phase::Idle
     }
@@ -141,25 +153,26 @@ impl Shrink {
     }
 
     /// Creates the next scan, if one is due.
-    pub(crate) fn begin_scan(&mut self, state: Arc<State>, dirty_bytes_max: usize) -> Option<ShrinkScan> {
-        let pass = self.pass.as_ref().filter(|_| self.phase == Phase::Ready)?;
+    pub(crate) fn begin_scan(&mut self, state: Arc<State>, dirty_bytes_max: usize) -> Option<PageScan> {
+        let target = self.target(&state).filter(|_| self.phase == Phase::Ready)?;
+        let pass = self.pass.as_mut()?;
+        // Dictionaries move first, while the free space still has long runs.
+        if !pass.leaves && pass.from == ScanPosition::default() {
+            pass.found |= state.dictionaries.request_moves(target.end);
+        }
 
         let free = self.occupancy.free.max(GROW_PAGES + self.occupancy.high_water / GROW_DIVISOR);
         let pages_max =
             free.min((dirty_bytes_max / DIRTY_SCAN_DIVISOR / PAGE) as u64).min(SCAN_PAGES_MAX) as usize;
         self.phase = Phase::Scanning;
-        Some(ShrinkScan {
-            state,
-            target_end: pass.target_end,
-            pages_max,
-            leaves: pass.leaves,
-            from: pass.from.clone(),
-        })
+        Some(PageScan { state, target, pages_max, leaves: pass.leaves, from: pass.from.clone() })
     }
 
-    /// The page at which the running pass wants the file to end.
-    pub(crate) fn target_end(&self) -> Option<u64> {
-        self.pass.as_ref().map(|pass| pass.target_end)
+    /// The target of the running pass.
+    pub(crate) fn target(&self, state: &State) -> Option<ShrinkTarget> {
+        let current = state.dictionaries.current(&state.source).filter(|_| self.eager);
+        let dictionary = current.map(|current| current.number);
+        self.pass.as_ref().map(|pass| ShrinkTarget { end: pass.target_end, dictionary })
     }
 
     pub(crate) fn next_work(&mut self) -> Option<Group> {
@@ -253,7 +266,7 @@ impl Shrink {
         self.work.clear();
     }
 
-    pub(crate) fn finish_scan(&mut self, plan: ShrinkPlan) {
+    pub(crate) fn finish_scan(&mut self, plan: PagePlan) {
         let Some(pass) = &mut self.pass else { return self.end_pass() };
         pass.found |= !plan.work.is_empty();
         self.work = plan.work;

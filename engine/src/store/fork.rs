@@ -74,6 +74,7 @@ impl Store {
             reclaimer: Default::default(),
             retired: Vec::new(),
             shrink: Default::default(),
+            dictionary_schedule: Default::default(),
             mvcc: Default::default(),
             newest: self.newest.fork(),
             pending_delta,
@@ -164,6 +165,7 @@ impl Store {
         }
 
         let mut writer = PageWriter::new(source, space, self.next_checkpoint, false);
+        writer.dictionary = self.state.dictionaries.current(source).cloned();
         let mut links = [None; TREES];
         for (link, root) in links.iter_mut().zip(&self.state.trees) {
             *link = writer.root(root)?;

@@ -8,6 +8,7 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_testkit::Rng;
 use trilith_testkit::TempDir;
 
+use super::dictionaries::add_dictionary;
 use super::model::*;
 use crate::{CheckpointInfo, CheckpointJob, Options, Root, Store, StoreError, TreeId};
 
@@ -49,6 +50,15 @@ enum Stage {
     Idle,
     Begun(CheckpointJob),
     Written(crate::CheckpointDone),
+}
+
+/// Opens the store of [`run_model`], and compares it with its newest checkpoint.
+fn reopen(options: &Options, durable: &Model) -> Store {
+    let store = Store::open(options.clone()).unwrap();
+    store.check().unwrap();
+    assert_equal(store.view(), durable);
+    assert_eq!(store.view().counter(3), store.applied().0 * 2);
+    store
 }
 
 fn run_model(options: &Options, usual_seed: u64, ops: usize) {
@@ -101,6 +111,9 @@ fn run_model(options: &Options, usual_seed: u64, ops: usize) {
             1..=150 => _ = shrink_a_little(&mut store, 1 + rng.below(8)),
             _ => {}
         }
+        if op % 1700 == 1000 {
+            add_dictionary(&mut store, op);
+        }
         if rng.one_in(10) {
             let tree = TREES[rng.below(TREES.len())];
             assert_near(store.view(), &model, tree, &random_key(&mut rng, tree, 3000));
@@ -118,10 +131,7 @@ fn run_model(options: &Options, usual_seed: u64, ops: usize) {
             pinned.clear();
             (stage, just_finished) = (Stage::Idle, false);
             drop(store);
-            store = Store::open(options.clone()).unwrap();
-            store.check().unwrap();
-            assert_equal(store.view(), &durable);
-            assert_eq!(store.view().counter(3), store.applied().0 * 2);
+            store = reopen(options, &durable);
             (model, published) = (durable.clone(), durable.clone());
         }
     }

@@ -75,6 +75,9 @@ impl ValidFile {
         let mut rng = Rng::new(seed);
         let mut model = Model::new();
         for round in 0..3 {
+            if round == 1 && seed.is_multiple_of(3) {
+                super::dictionaries::add_dictionary(&mut store, 0);
+            }
             match seed % 2 {
                 0 => (0..120).for_each(|_| change(&mut rng, &mut store, &mut model, 200, true)),
                 _ => history(&mut rng, &mut store, round),

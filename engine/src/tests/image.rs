@@ -10,7 +10,7 @@ use super::durable::checkpoint;
 use super::model::{Model, assert_equal, change, seed, sim_options};
 use crate::{HISTORY_ID, Image, Options, Root, Store, StoreError, TreeId, install_image, is_image};
 
-fn chunks(root: Root) -> Result<Vec<Vec<u8>>, StoreError> {
+pub(super) fn chunks(root: Root) -> Result<Vec<Vec<u8>>, StoreError> {
     let (mut image, mut chunks) = (Image::new(root), Vec::new());
     while let Some(chunk) = image.next_chunk()? {
         chunks.push(chunk.to_vec());
@@ -18,7 +18,7 @@ fn chunks(root: Root) -> Result<Vec<Vec<u8>>, StoreError> {
     Ok(chunks)
 }
 
-fn install(image: &[u8]) -> Result<Store, StoreError> {
+pub(super) fn install(image: &[u8]) -> Result<Store, StoreError> {
     let (disk, from) = (SimDisk::new(), Path::new("d/image"));
     disk.open(from, Open::CreateNew).unwrap().write_all_at(image, 0).unwrap();
     install_image(&disk, from, Path::new("d/db"))?;

@@ -9,7 +9,7 @@ use super::model::*;
 use crate::{Root, Store, TreeId};
 
 /// Shrinks until nothing is left to do. Returns the number of checkpoints that it took.
-fn shrink_fully(store: &mut Store) -> usize {
+pub(super) fn shrink_fully(store: &mut Store) -> usize {
     let mut checkpoints = 0;
     for _ in 0..100_000 {
         if store.shrink_wants_checkpoint() {

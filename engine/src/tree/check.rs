@@ -157,6 +157,9 @@ impl<'a> Checker<'_, 'a> {
     fn entry(&mut self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<Sums, StoreError> {
         self.tree.before_value(node, i);
         let value = self.tree.value(node, i)?;
+        if let CellValue::Large(Location::Disk(large), _) = node.page().value(i) {
+            self.tree.source.verify_decompressed(&large, || crc32c::crc32c(&value))?;
+        }
         if let CellValue::Large(_, len) = node.page().value(i)
             && (value.len() != len as usize || value.len() <= VALUE_INLINE_MAX)
         {

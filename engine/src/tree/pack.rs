@@ -24,12 +24,14 @@ pub(crate) fn stored_form<'b>(
     part: CellPart,
     compressor: &'b mut Compressor,
 ) -> (&'b [u8], LargeRef) {
+    let dictionary = compressor.dictionary_for(blob.bytes.len());
     let compressed = if part == CellPart::Value { compressor.compress(&blob.bytes) } else { None };
     let stored = compressed.unwrap_or(&blob.bytes);
     let bytes = |len| u32::try_from(len).expect("the store bounds the length of keys and values");
     let large = LargeRef {
         extent: Extent { page: 0, pages: 0 },
         at: 0,
+        dictionary: compressed.map_or(0, |_| dictionary),
         stored: bytes(stored.len()),
         stored_crc: compressed.map_or_else(|| blob.crc(), crc32c::crc32c),
         len: bytes(blob.bytes.len()),

@@ -29,6 +29,22 @@ fn checkpoint(store: &mut Store, light: bool) {
     store.finish_checkpoint(done).unwrap();
 }
 
+/// Writes similar values until the store trains a dictionary, and recompresses them.
+fn train(store: &mut Store, rng: &mut Rng) {
+    let template: Vec<u8> = rng.bytes(6000).iter().map(|byte| b'a' + byte % 16).collect();
+    for n in 0..750 {
+        store.txn().put(format!("/similar/{n}").as_bytes(), &template, 0).unwrap();
+    }
+    store.shrink_now();
+    while !store.shrink_is_idle() {
+        checkpoint(store, false);
+        if let Some(scan) = store.begin_shrink_scan() {
+            store.finish_shrink_scan(scan.run());
+        }
+        store.shrink_step(1000).unwrap();
+    }
+}
+
 /// Makes a store with puts, deletes, a compaction, large keys and values, and several checkpoints.
 fn fill(path: &Path, compress: bool) -> Store {
     let (path, disk) = (path.to_owned(), Arc::new(RealDisk));
@@ -64,6 +80,9 @@ fn fill(path: &Path, compress: bool) -> Store {
         }
         store.set_applied(round * 250 + 7, round + 1);
         checkpoint(&mut store, false);
+    }
+    if compress {
+        train(&mut store, &mut rng);
     }
     store.insert(TreeId::Meta, b"large", &vec![5; 200_000]).unwrap();
     for tree in [TreeId::Alarm, TreeId::Cluster] {
@@ -145,6 +164,7 @@ fn another_reader_finds_the_same() {
         let lines: Vec<&str> = text.lines().collect();
         let has = |line: String| assert!(lines.contains(&&line[..]), "no line {line:?} in\n{text}");
         has(format!("checkpoint {}", store.checkpoint_number()));
+        has(format!("dictionaries {}", u8::from(compress)));
         has("applied 1257 6".to_owned());
         (0..16).for_each(|n| has(format!("counter {n} {}", store.view().counter(n))));
         trees(&store).into_iter().for_each(has);

@@ -13,6 +13,7 @@ import shutil
 import struct
 import subprocess
 import sys
+import tempfile
 
 PAGE = 4096
 REGION = 32768
@@ -134,7 +135,8 @@ class Reader:
         with open(path, "rb") as file:
             self.file = file.read()
         self.reached = set()
-        self.compressed = []
+        self.compressed = {}
+        self.dictionaries = {0: b""}
 
     def pages(self, first, count):
         need(first >= RESERVED and (first + count) * PAGE <= len(self.file), "pages", first, count, "leave the file")
@@ -162,6 +164,7 @@ class Reader:
         print("applied", integer(meta, 24, 8), integer(meta, 32, 8))
         for n in range(16):
             print("counter", n, integer(meta, 64 + 8 * n, 8))
+        self.read_dictionaries(meta)
         trees = []
         for number, name in enumerate(TREES):
             root = meta[192 + 48 * number:192 + 48 * (number + 1)]
@@ -188,6 +191,17 @@ class Reader:
                 digest.update(struct.pack("<II", value.size, value.crc))
             print("tree", name.replace(" ", "_"), *sums, digest.hexdigest())
         print("pages", len(self.reached))
+
+    def read_dictionaries(self, meta):
+        for at in range(1680, 1680 + 15 * 24, 24):
+            size, crc, number = integer(meta, at + 12, 4), integer(meta, at + 16, 4), meta[at + 22]
+            if number == 0:
+                break
+            need(number <= 15 and number not in self.dictionaries and 0 < size <= 112 << 10, "dictionary", number)
+            for copy in (0, 6):
+                self.dictionaries[number] = self.pages(integer(meta, at + copy, 6), -(-size // PAGE))[:size]
+                need(crc32c(self.dictionaries[number]) == crc, "checksum of dictionary", number)
+        print("dictionaries", len(self.dictionaries) - 1)
 
     def replay(self, entries, changes):
         index = {key.data: (key, value) for key, value in entries}
@@ -274,7 +288,9 @@ class Reader:
     def large(self, reference, inline, extents):
         """`extents`: those of the page so far, by first page: bytes, and what is referred to."""
         first, pages = integer(reference, 0, 6), integer(reference, 6, 2)
-        at, stored, size, stored_crc, crc = (integer(reference, n, 4) for n in (8, 12, 16, 20, 24))
+        at, dictionary = integer(reference, 8, 3), reference[11]
+        stored, size, stored_crc, crc = (integer(reference, n, 4) for n in (12, 16, 20, 24))
+        need(dictionary in self.dictionaries, "unknown dictionary", dictionary)
         if first not in extents:
             extents[first] = (self.pages(first, pages), [])
         data, parts = extents[first]
@@ -286,25 +302,29 @@ class Reader:
         data = data[at:at + stored]
         need(crc32c(data) == stored_crc, "checksum in extent", first)
         if stored == size:
-            need(crc == stored_crc, "checksums of a part that is not compressed")
+            need(crc == stored_crc and dictionary == 0, "reference to a part that is not compressed")
             return Part(data, size, crc)
-        need(inline == 512 and size >= 1024, "only values of 1 KiB are compressed")
+        need(inline == 512 and (size >= 1024 or dictionary), "a key or short value is compressed")
         part = Part(None, size, crc, data)
-        self.compressed.append(part)
+        self.compressed.setdefault(dictionary, []).append(part)
         return part
 
     def decompress(self):
         zstd = shutil.which("zstd")
-        print("compressed", len(self.compressed))
-        if not zstd or not self.compressed:
+        print("compressed", sum(len(parts) for parts in self.compressed.values()))
+        if not zstd:
             return
-        frames = b"".join(part.stored for part in self.compressed)
-        data = subprocess.run([zstd, "-dcq"], input=frames, stdout=subprocess.PIPE, check=True).stdout
-        at = 0
-        for part in self.compressed:
-            need(crc32c(data[at:at + part.size]) == part.crc, "checksum of a compressed value")
-            at += part.size
-        need(at == len(data), "bytes of the compressed values", at, len(data))
+        for number, parts in self.compressed.items():
+            with tempfile.NamedTemporaryFile(buffering=0) as dictionary:
+                dictionary.write(self.dictionaries[number])
+                command = [zstd, "-dcq"] + (["-D", dictionary.name] if number else [])
+                frames = b"".join(part.stored for part in parts)
+                data = subprocess.run(command, input=frames, stdout=subprocess.PIPE, check=True).stdout
+            at = 0
+            for part in parts:
+                need(crc32c(data[at:at + part.size]) == part.crc, "checksum of a compressed value")
+                at += part.size
+            need(at == len(data), "bytes of the compressed values", at, len(data))
 
     @staticmethod
     def filled(number, area, dead, taken):

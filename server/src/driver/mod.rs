@@ -14,6 +14,7 @@ use std::future::{pending, poll_fn, ready};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
+use std::sync::LazyLock;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -38,7 +39,14 @@ pub enum Ended {
 /// A job on another thread. It fails if the thread could not start or has panicked.
 type RunningJob = Pin<Box<dyn Future<Output = Result<JobResult, Fatal>> + Send>>;
 
+/// The threads that compress for a checkpoint: half the cores, from four on. Eight outpace most disks.
+static JOB_THREADS: LazyLock<usize> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    if cores < 4 { 0 } else { (cores / 2).min(8) }
+});
+
 fn spawn(job: Job) -> RunningJob {
+    let job = job.with_threads(*JOB_THREADS);
     match job.is_recovery() {
         true => join(worker::spawn(move || job.run())),
         false => join(spawn_blocking(move || job.run())),

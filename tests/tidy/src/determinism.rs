@@ -16,6 +16,7 @@ const EXEMPT: [&str; 4] = ["benches/", "tests/testkit/", "tests/tidy/", "tools/"
 
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
+    ("engine/src/checkpoint/parallel.rs", THREAD, "compresses values, if the caller asks for threads"),
     ("lib/disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
     ("lib/dns/src/exchange.rs", CLOCK, "timeout of a query"),
     ("lib/dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),

@@ -38,21 +38,29 @@ impl Edit<'_> {
         wanted: impl Fn(usize, Extent) -> bool,
     ) -> Result<(), StoreError> {
         let (tree, mut window) = (self.tree().with_mode(ReadMode::SinglePass), Window::default());
-        let mut loaded: Vec<(usize, CellPart, Extent, Arc<[u8]>)> = Vec::new();
+        let mut loaded: Vec<(usize, CellPart, Extent, Arc<Blob>)> = Vec::new();
         for (i, part, large) in node.page().large_refs().filter(|(i, _, large)| wanted(*i, large.extent)) {
             // If no job has loaded the extent, the writer waits for one read instead of one per value.
             if loaded.last().is_none_or(|(_, _, extent, _)| *extent != large.extent) {
                 tree.access().read_extent_ahead(&large, 0);
             }
-            let read = tree.access().large_in_run(&large, &mut window);
-            let bytes = tree.record_damage(read, || NodeRef::Dirty(node).page_hint(i))?[..].into();
-            loaded.push((i, part, large.extent, bytes));
+            let read = tree.access().large_in_run(&large, &mut window).and_then(|bytes| {
+                let blob = Blob::new(bytes[..].into(), self.source.memory());
+                // The blob gets new checksums, which must not vouch for a wrong result of the decompression.
+                self.source.verify_decompressed(&large, || blob.crc()).map(|()| blob)
+            });
+            loaded.push((
+                i,
+                part,
+                large.extent,
+                tree.record_damage(read, || NodeRef::Dirty(node).page_hint(i))?,
+            ));
         }
 
         let mut extents = Vec::new();
-        for (i, part, extent, bytes) in loaded {
-            *self.dirty_bytes += bytes.len();
-            node.set_blob(i, part, Blob::new(bytes, self.source.memory()));
+        for (i, part, extent, blob) in loaded {
+            *self.dirty_bytes += blob.bytes.len();
+            node.set_blob(i, part, blob);
             extents.push(extent);
         }
         self.free_unused(node, &mut extents);

@@ -25,7 +25,7 @@ pub enum JobKind {
     CompactionScan,
     /// Verifies the checksums of the next part of the store.
     Scrub,
-    /// Finds pages to relocate so that the file can shrink.
+    /// Finds pages to relocate so that the file can shrink, trains a dictionary, or finds unused ones.
     ShrinkScan,
     /// Finds the lengths that entries of the index lack.
     MigrationScan,
@@ -99,6 +99,14 @@ impl Job {
             Job::Scrub(job) => job.is_fast,
             Job::MigrationScan(_) => false,
             Job::Checkpoint(_) | Job::CompactionScan(_) | Job::ShrinkScan(_) | Job::LogScrub(_) => false,
+        }
+    }
+
+    /// Lets the job start up to this many more threads. Without this call it starts none.
+    pub fn with_threads(self, threads: usize) -> Job {
+        match self {
+            Job::Checkpoint(job) => Job::Checkpoint(Box::new(job.with_threads(threads))),
+            other => other,
         }
     }
 

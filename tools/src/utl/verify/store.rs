@@ -99,6 +99,9 @@ fn finding(path: &Path, fault: Fault, opens: bool, revision: u64) -> Finding {
             (Recoverable, format!("checkpoint {number}; the member needs the previous one and its log"))
         }
         FilePart::Bitmap => (Recoverable, "no data; the member rebuilds the bitmap".to_owned()),
+        FilePart::Dictionary => {
+            (Recoverable, "one of two copies of a compression dictionary; the member replaces it".to_owned())
+        }
         FilePart::Allocation => (Fatal, "the free-space bitmaps: later writes may overwrite data".to_owned()),
     };
     let Fault { page, problem, lost_key_count, lost_keys, .. } = fault;

@@ -1,0 +1,139 @@
+//! The dictionaries of a checkpoint, and their copies in the file.
+//!
+//! No peer has this member's dictionaries, and many values depend on each. So the file has two copies of each, and an
+//! open store keeps all of them in memory. A copy that is damaged, or in the way of shrinking, is only marked: the
+//! next checkpoint writes the dictionary again from memory.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::meta::DictionaryRef;
+use super::source::Source;
+use crate::error::StoreError;
+use crate::page::dictionary::Dictionary;
+use crate::page::extent::Extent;
+
+/// A dictionary with its place in the file. Checkpoints share it until one of them moves it.
+#[derive(Debug)]
+pub(crate) struct StoredDictionary {
+    pub(crate) dictionary: Arc<Dictionary>,
+    pub(crate) reference: DictionaryRef,
+    must_move: AtomicBool,
+}
+
+impl StoredDictionary {
+    pub(crate) fn new(dictionary: Arc<Dictionary>, pages: [u64; 2]) -> Arc<StoredDictionary> {
+        let reference = DictionaryRef {
+            number: dictionary.number,
+            pages,
+            len: dictionary.bytes.len() as u32,
+            crc: dictionary.crc,
+            stored_per_mille: dictionary.stored_per_mille,
+        };
+        Arc::new(StoredDictionary { dictionary, reference, must_move: AtomicBool::new(false) })
+    }
+
+    /// Makes the next checkpoint write both copies to new pages.
+    pub(crate) fn request_move(&self) {
+        self.must_move.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn must_move(&self) -> bool {
+        self.must_move.load(Ordering::Relaxed)
+    }
+
+    /// Reads both copies, and registers the dictionary. Errors: Io; Corrupt or Unreadable if neither is intact.
+    fn load(source: &Source, reference: &DictionaryRef) -> Result<Arc<StoredDictionary>, StoreError> {
+        let (bytes, damage) = match reference.pages.map(|page| read_copy(source, reference, page)) {
+            [Err(error @ StoreError::Io { .. }), _] | [_, Err(error @ StoreError::Io { .. })] => {
+                return Err(error);
+            }
+            [Err(error), Err(_)] => return Err(error),
+            [Ok(bytes), other] | [other, Ok(bytes)] => (bytes, other.err()),
+        };
+
+        let dictionary = Dictionary::new(reference.number, bytes, reference.stored_per_mille)
+            .ok_or_else(|| source.corrupt(reference.pages[0], "validity of a dictionary", 1, 0))?;
+        let stored = StoredDictionary::new(Arc::new(dictionary), reference.pages);
+        source.register_dictionary(&stored.dictionary);
+        if let Some(error) = damage {
+            log::warn!("one copy of a compression dictionary is damaged; using the other one: {error}");
+            stored.request_move();
+        }
+        Ok(stored)
+    }
+}
+
+/// Reads and verifies the copy that begins at `page`, bypassing all caches. Errors: Io, Unreadable, Corrupt.
+pub(crate) fn read_copy(
+    source: &Source,
+    reference: &DictionaryRef,
+    page: u64,
+) -> Result<Vec<u8>, StoreError> {
+    let blocks = source.read_medium(page, reference.extents()[0].bytes() as usize)?;
+    let bytes = &blocks[..reference.len as usize];
+    match crc32c::crc32c(bytes) {
+        found if found == reference.crc => Ok(bytes.to_vec()),
+        found => Err(source.corrupt(page, "checksum of a dictionary", reference.crc.into(), found.into())),
+    }
+}
+
+/// What a checkpoint changes about the dictionaries.
+#[derive(Debug, Clone)]
+pub(crate) enum DictionaryChange {
+    /// Stores a new one, and compresses with it.
+    Add(Arc<Dictionary>),
+    /// Frees those with these numbers. No value may use them.
+    Remove(Vec<u8>),
+}
+
+/// The dictionaries of one checkpoint, oldest first. A root keeps those of its checkpoint in memory.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Dictionaries(pub(crate) Arc<Vec<Arc<StoredDictionary>>>);
+
+impl Dictionaries {
+    /// Errors: Io; Corrupt or Unreadable if a dictionary has no intact copy.
+    pub(crate) fn load(source: &Source, references: &[DictionaryRef]) -> Result<Dictionaries, StoreError> {
+        let loaded = references.iter().map(|reference| StoredDictionary::load(source, reference));
+        Ok(Dictionaries(Arc::new(loaded.collect::<Result<_, _>>()?)))
+    }
+
+    /// The dictionary that compresses new values: the newest one, if the store compresses at all.
+    pub(crate) fn current(&self, source: &Source) -> Option<&Arc<Dictionary>> {
+        self.0.last().filter(|_| source.compresses()).map(|stored| &stored.dictionary)
+    }
+
+    /// The numbers of all the others. They get no new values.
+    pub(crate) fn retired(&self, source: &Source) -> Vec<u8> {
+        let count = self.0.len() - usize::from(self.current(source).is_some());
+        self.0[..count].iter().map(|stored| stored.reference.number).collect()
+    }
+
+    pub(crate) fn references(&self) -> Vec<DictionaryRef> {
+        self.0.iter().map(|stored| stored.reference).collect()
+    }
+
+    pub(crate) fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.0.iter().flat_map(|stored| stored.reference.extents())
+    }
+
+    /// Whether a checkpoint has made the change.
+    pub(crate) fn reflects(&self, change: &DictionaryChange) -> bool {
+        let has = |number: &u8| self.0.iter().any(|stored| stored.reference.number == *number);
+        match change {
+            DictionaryChange::Add(dictionary) => has(&dictionary.number),
+            DictionaryChange::Remove(numbers) => !numbers.iter().any(has),
+        }
+    }
+
+    pub(crate) fn must_move(&self) -> bool {
+        self.0.iter().any(|stored| stored.must_move())
+    }
+
+    /// Requests that the dictionaries with a copy at or after page `end` move. Returns whether any has to move.
+    pub(crate) fn request_moves(&self, end: u64) -> bool {
+        let past_end = self.0.iter().filter(|stored| stored.reference.pages.iter().any(|page| *page >= end));
+        past_end.for_each(|stored| stored.request_move());
+        self.must_move()
+    }
+}

@@ -1,0 +1,198 @@
+//! Decides when to train a dictionary and when to look for unused ones.
+//!
+//! One thing happens at a time: a training or a census runs, and then its change waits for a checkpoint. Decisions
+//! depend only on the bytes that checkpoints have compressed, so values that do not compress cause no work.
+
+use std::mem::take;
+use std::sync::Arc;
+
+use super::census::Census;
+use super::job::Task;
+use super::training::{SAMPLE_BYTES, Trained};
+use crate::error::StoreError;
+use crate::file::dictionaries::{Dictionaries, DictionaryChange};
+use crate::page::compress::Compressed;
+use crate::root::State;
+
+/// The compression is judged after each window of this many bytes of values.
+const WINDOW_BYTES_MIN: u64 = 16 << 20;
+/// After a training without gain, the window grows by this factor, up to the maximum.
+const WINDOW_GROWTH: u64 = 4;
+const WINDOW_BYTES_MAX: u64 = 1 << 30;
+/// The data has changed if a window takes this much more space than the dictionary's sample did.
+const WORSE_PERCENT_MIN: u64 = 20;
+/// A training also follows this many windows that were no worse: new data may allow much more than the old.
+const GOOD_WINDOWS_MAX: u64 = 64;
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    /// A job is running.
+    Running,
+    /// The census needs another piece.
+    Counting(Census),
+    /// The change waits for a checkpoint.
+    Changed(DictionaryChange),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct DictionarySchedule {
+    phase: Phase,
+    /// The size of the history as of the newest checkpoint.
+    history_bytes: u64,
+    window: Compressed,
+    /// The trainings without gain since the last one with it.
+    failures: u32,
+    /// The bytes of values that were compressed since the last training began. None before the first one.
+    since_training: Option<u64>,
+    since_census: u64,
+    is_training_due: bool,
+    is_census_due: bool,
+}
+
+impl DictionarySchedule {
+    pub(crate) fn new(history_bytes: u64) -> DictionarySchedule {
+        DictionarySchedule { history_bytes, ..DictionarySchedule::default() }
+    }
+
+    /// Requests a training, unless the last one has seen all values.
+    pub(crate) fn request_training(&mut self) {
+        self.is_training_due |= self.since_training != Some(0);
+    }
+
+    pub(crate) fn request_census(&mut self) {
+        self.is_census_due = true;
+    }
+
+    /// Whether a job is running, a census is incomplete, or a change waits for a checkpoint.
+    pub(crate) fn is_busy(&self) -> bool {
+        !matches!(self.phase, Phase::Idle)
+    }
+
+    /// Whether nothing is running or due.
+    pub(crate) fn is_done(&self, state: &State) -> bool {
+        let has_retired = || !state.dictionaries.retired(&state.source).is_empty();
+        !(self.is_busy() || self.is_training_due || self.is_census_due && has_retired())
+    }
+
+    /// The change for the next checkpoint.
+    pub(crate) fn change(&self) -> Option<&DictionaryChange> {
+        match &self.phase {
+            Phase::Changed(change) => Some(change),
+            _ => None,
+        }
+    }
+
+    /// Makes the next checkpoint store a dictionary that is registered.
+    pub(crate) fn add(&mut self, change: DictionaryChange) {
+        assert!(!self.is_busy(), "one change happens at a time");
+        self.phase = Phase::Changed(change);
+    }
+
+    /// Advances the state after a durable checkpoint.
+    pub(crate) fn checkpoint(&mut self, stored: &Dictionaries, compressed: Compressed, history_bytes: u64) {
+        if self.change().is_some_and(|change| stored.reflects(change)) {
+            (self.phase, self.window) = (Phase::Idle, Compressed::default());
+        }
+
+        self.history_bytes = history_bytes;
+        self.since_training = self.since_training.map(|bytes| bytes + compressed.len);
+        self.since_census += compressed.len;
+        // By then the history may have been replaced, and the census costs little in comparison.
+        self.is_census_due |= self.since_census >= history_bytes.max(WINDOW_BYTES_MIN);
+
+        self.window.len += compressed.len;
+        self.window.stored += compressed.stored;
+        let growth = WINDOW_GROWTH.saturating_pow(self.failures);
+        let window_bytes = WINDOW_BYTES_MIN.saturating_mul(growth).min(WINDOW_BYTES_MAX);
+        if self.window.len >= window_bytes && !self.is_busy() {
+            let window = take(&mut self.window);
+            let expected = stored.0.last().map_or(0, |newest| u64::from(newest.reference.stored_per_mille));
+            let is_worse = window.stored * 1000 / window.len * 100 > expected * (100 + WORSE_PERCENT_MIN);
+            let bytes = *self.since_training.get_or_insert(window.len);
+            self.is_training_due |= is_worse || bytes >= window_bytes * GOOD_WINDOWS_MAX;
+        }
+    }
+
+    /// Returns a training, if one is due. `state` is the writer's, and `published` supplies the root to read.
+    pub(crate) fn begin_training(
+        &mut self,
+        state: &State,
+        published: impl FnOnce() -> Arc<State>,
+    ) -> Option<Task> {
+        let is_first = self.since_training.is_none() && state.dictionaries.0.is_empty();
+        if self.is_busy() || !(take(&mut self.is_training_due) || is_first) {
+            return None;
+        }
+        if !state.source.compresses() || self.history_bytes < SAMPLE_BYTES as u64 {
+            return None;
+        }
+
+        (self.phase, self.since_training) = (Phase::Running, Some(0));
+        Some(Task::Training(published()))
+    }
+
+    /// Takes the result of a training. Returns whether all values should get the newest dictionary.
+    pub(crate) fn finish_training(&mut self, result: Result<Trained, StoreError>) -> bool {
+        (self.phase, self.failures) = (Phase::Idle, self.failures.saturating_add(1));
+        match result {
+            Ok(Trained::Better { dictionary, should_recompress }) => {
+                let (bytes, per_mille) = (dictionary.bytes.len(), dictionary.stored_per_mille);
+                log::info!(
+                    "trained a compression dictionary of {bytes} bytes; large values take {:.1} % of their size",
+                    f64::from(per_mille) / 10.0
+                );
+                self.add(DictionaryChange::Add(dictionary));
+                self.failures = 0;
+                should_recompress
+            }
+            // Recompressing leaves the retired dictionaries unused, and the census then frees their numbers.
+            Ok(Trained::NoNumber) => true,
+            Ok(Trained::NoGain) => false,
+            Err(error) => {
+                log::warn!(
+                    "cannot read values to train a compression dictionary; trying again later: {error}"
+                );
+                false
+            }
+        }
+    }
+
+    /// Returns the next piece of a census. A new census begins only if `may_begin`.
+    pub(crate) fn begin_census(
+        &mut self,
+        may_begin: bool,
+        published: impl FnOnce() -> Arc<State>,
+    ) -> Option<Task> {
+        match std::mem::replace(&mut self.phase, Phase::Running) {
+            Phase::Counting(census) => return Some(Task::Census(published(), census)),
+            unchanged => self.phase = unchanged,
+        }
+        if self.is_busy() || !may_begin || !take(&mut self.is_census_due) {
+            return None;
+        }
+
+        // The dictionaries that this root has retired are also retired in every running checkpoint and fork.
+        let state = published();
+        let retired = state.dictionaries.retired(&state.source);
+        self.since_census = 0;
+        if retired.is_empty() {
+            return None;
+        }
+        self.phase = Phase::Running;
+        Some(Task::Census(state, Census::new(retired)))
+    }
+
+    pub(crate) fn finish_census(&mut self, result: Result<Census, StoreError>) {
+        self.phase = match result {
+            Ok(census) if !census.is_complete() => Phase::Counting(census),
+            Ok(census) if census.unused.is_empty() => Phase::Idle,
+            Ok(census) => Phase::Changed(DictionaryChange::Remove(census.unused)),
+            Err(error) => {
+                log::warn!("cannot look for unused compression dictionaries; trying again later: {error}");
+                Phase::Idle
+            }
+        };
+    }
+}

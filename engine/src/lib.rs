@@ -49,6 +49,7 @@ pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, HISTORY_ID};
+pub use file::read_time::time_in_reads;
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, install_image, is_image};
 pub use mvcc::{

@@ -24,6 +24,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The member has no leader and cannot write. Check its peers and the network.
+      # A cluster of one or two members never tolerates a failure.
+      - alert: TrilithNoFailureTolerated
+        expr: |
+          trilith_failures_tolerated < 1
+          and on (job, instance) count by (job, instance) (etcd_network_known_peers) >= 3
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: One more failure ends the quorum, as this member sees it. Start, reconnect or replace the others.
       - alert: TrilithFrequentElections
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4
         for: 5m
@@ -95,6 +104,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The backup has a gap, or its target was emptied. Read the member's log, and run etcdutl backup list.
+      - alert: TrilithAuditLosesLines
+        expr: increase(trilith_audit_lost_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The audit log loses lines. Free space on its disk, or check the reader of its pipe.
       - alert: TrilithCertificateExpires
         expr: trilith_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 10m

@@ -21,6 +21,33 @@ tests:
         exp_samples: [{labels: '{alertname="TrilithNoLeader",instance="bad"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'up{instance="bad"}', values: '1x30'}
+      - {series: 'trilith_failures_tolerated{instance="bad"}', values: '0x30'}
+      - {series: 'etcd_network_known_peers{instance="bad",Local="a",Remote="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{instance="bad",Local="a",Remote="b"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{instance="bad",Local="a",Remote="c"}', values: '1x30'}
+      - {series: 'up{instance="good"}', values: '1x30'}
+      - {series: 'trilith_failures_tolerated{instance="good"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{instance="good",Local="a",Remote="a"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{instance="good",Local="a",Remote="b"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{instance="good",Local="a",Remote="c"}', values: '1x30'}
+      - {series: 'up{instance="single"}', values: '1x30'}
+      - {series: 'trilith_failures_tolerated{instance="single"}', values: '0x30'}
+      - {series: 'etcd_network_known_peers{instance="single",Local="a",Remote="a"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithNoFailureTolerated",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'trilith_audit_lost_lines_total{instance="bad"}', values: '0x10 7x20'}
+      - {series: 'trilith_audit_lost_lines_total{instance="good"}', values: '7x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithAuditLosesLines",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'etcd_server_leader_changes_seen_total{instance="bad"}', values: '0+1x30'}
       - {series: 'etcd_server_leader_changes_seen_total{instance="good"}', values: '1x10 2x20'}
     promql_expr_test:

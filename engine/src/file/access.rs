@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::cache::{Key, Origin};
 use super::os_cache::Attempt;
+use super::read_time::timed;
 use super::source::Source;
 use super::space::InUse;
 use super::window::Window;
@@ -265,7 +266,7 @@ impl<'a> Access<'a> {
     fn read(&self, item: Item) -> io::Result<Vec<u8>> {
         let os_cache = &self.source.os_cache;
         if self.mode.is_scan() {
-            return item.read(self.source, false);
+            return timed(|| item.read(self.source, false));
         }
         // The writer skips `prepare_write` on a warm store, so its own reads must notice when that ends.
         if !os_cache.is_cold()
@@ -274,7 +275,7 @@ impl<'a> Access<'a> {
         {
             os_cache.mark_cold();
         }
-        item.read(self.source, os_cache.is_bypassed())
+        timed(|| item.read(self.source, os_cache.is_bypassed()))
     }
 
     /// Reads from the operating system's cache. None if this reader waits for the disk. Errors: NotCached.

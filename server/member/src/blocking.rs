@@ -9,7 +9,10 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use trilith_engine::time_in_reads;
 
+use crate::activity::{self, Phase};
+use crate::metrics::Stopwatch;
 use crate::runtime::Runtime;
 use crate::scope;
 use crate::status::Status;
@@ -120,14 +123,20 @@ async fn read_in<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let (done, outcome) = oneshot::channel();
+    let ((done, outcome), stopwatch) = (oneshot::channel(), Stopwatch::start());
     let unless_cancelled = move || {
         if !done.is_closed() {
-            drop(done.send(work()));
+            let (queued, reads_before) = (stopwatch.elapsed(), time_in_reads());
+            let result = work();
+            drop(done.send((result, queued, time_in_reads() - reads_before)));
         }
     };
     queue.push(runtime, Box::new(unless_cancelled));
-    outcome.await.map_err(Status::internal)?
+
+    let (result, queued, reads) = outcome.await.map_err(Status::internal)?;
+    activity::move_time(Phase::Queue, queued);
+    activity::move_time(Phase::DiskRead, reads);
+    result
 }
 
 /// Triggers a failpoint. If it sleeps, only this call is delayed, like one goroutine in etcd.

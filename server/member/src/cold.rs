@@ -6,6 +6,7 @@
 
 use trilith_engine::{Miss, Root, StoreError, View};
 
+use crate::activity::{self, Phase};
 use crate::runtime::{PageLoad, Runtime};
 use crate::status::Status;
 use crate::{blocking, scope};
@@ -43,7 +44,10 @@ pub(crate) async fn try_read<T, E: ReadFailure>(
             Err(Err(error)) => return Some(Err(error)),
         };
         scope::note_read();
-        if let Err(error) = loaded.await.ok()? {
+        let phase = activity::enter_phase(Phase::DiskRead);
+        let loaded = loaded.await;
+        activity::enter_phase(phase);
+        if let Err(error) = loaded.ok()? {
             return Some(Err(error.into()));
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use trilith_disk::Disk;
 use trilith_wal::IoChoice;
 
+use crate::activity::{Activity, TRACE_THRESHOLD};
 use crate::apply::command::KINDS;
 use crate::apply::quota::Quota;
 use crate::auth;
@@ -152,6 +153,8 @@ pub struct Config {
     pub auth: auth::Options,
     /// The metrics that the core and the handlers update, and that the server exports.
     pub metrics: Arc<Metrics>,
+    /// Observes the calls of clients, and has the audit log.
+    pub activity: Arc<Activity>,
     /// The seed for election timeouts and request ids.
     pub seed: u64,
     /// The Unix time of the start, in milliseconds. It also seeds request ids.
@@ -210,6 +213,7 @@ impl Config {
             lease_checkpoints: false,
             lease_checkpoint_persist: false,
             auth: auth::Options::default(),
+            activity: Arc::new(Activity::new(TRACE_THRESHOLD, None)),
             metrics: Arc::new(Metrics::new(KINDS)),
             seed: 0,
             unix_ms: 0,

@@ -2,12 +2,13 @@
 //!
 //! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `upkeep` has
 //! its maintenance work. `apply` turns committed entries into changes, `watch` delivers them, and `auth` identifies
-//! callers. `service` has the request handlers.
+//! callers. `service` has the request handlers, and `activity` observes their calls.
 //!
 //! The server and the simulator embed this crate. They step the core, carry its messages, and supply a
 //! [`runtime::Runtime`].
 #![forbid(unsafe_code)]
 
+pub mod activity;
 pub mod agreement;
 mod answers;
 pub mod apply;

@@ -7,6 +7,7 @@
 //! releases, and the other modules each turn their flags into a part of [`Config`].
 
 mod advertise;
+mod audit;
 pub mod backup;
 pub mod budget;
 pub mod discovery;
@@ -140,6 +141,8 @@ pub struct Config {
     pub backup: Option<backup::Options>,
     /// Level, format and outputs of the log.
     pub logging: logging::Options,
+    /// The audit log, if it is enabled.
+    pub audit: Option<logging::AuditOptions>,
     /// The values in effect, by their names in the log.
     pub effective: Vec<(&'static str, Setting)>,
     /// Why the flags do not allow a start without data. [`Config::verify_bootstrap`] returns it.
@@ -238,6 +241,7 @@ impl Config {
             backup: backup::read(&flags)?,
             web,
             logging: logging_options(&flags)?,
+            audit: audit::read(&flags)?,
             effective: Vec::new(),
             first_start_error: older::first_start_error(&flags),
             notes: std::mem::take(&mut flags.notes),

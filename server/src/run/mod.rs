@@ -16,9 +16,11 @@ pub(crate) mod tls;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use rustix::process::Signal;
 use trilith_gocompat::help::show;
+use trilith_member::activity::Activity;
 use trilith_process::logging;
 
 use self::default_host::default_host;
@@ -71,7 +73,7 @@ fn run(
         _ => {}
     }
 
-    let config = match Config::read(args, env, default_host) {
+    let mut config = match Config::read(args, env, default_host) {
         Ok(config) => config,
         Err(EarlyExit::Print(text)) => {
             show(&text);
@@ -89,7 +91,16 @@ fn run(
     logging::init(&config.logging).map_err(|error| config_error(&error))?;
     config_log::log_config(&config, start::is_first_start(&config));
 
-    match start::run_member(config) {
+    let audit =
+        config.audit.as_ref().map(logging::start_audit).transpose().map_err(|error| config_error(&error))?;
+    let slow_threshold = config.member.slow_apply.min(config.warning_unary_request_duration);
+    config.member.activity = Arc::new(Activity::new(slow_threshold, audit.clone()));
+
+    let outcome = start::run_member(config);
+    if let Some(audit) = audit {
+        audit.flush(logging::FLUSH_TIMEOUT);
+    }
+    match outcome {
         Ok(signal) => {
             log::info!("closed etcd server");
             Ok(signal.map_or(End::Exit(ExitCode::SUCCESS), End::Signal))

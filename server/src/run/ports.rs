@@ -118,6 +118,7 @@ impl Ports {
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
+        let api = api.with_disk_check(self.metrics.disk_check);
         let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&core.pools().gateway)));
         let pages =
             Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);

@@ -10,9 +10,11 @@ use std::io;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval};
 use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
 use trilith_member::quarantine::Quarantine;
+use trilith_member::service::overview::{SAMPLE_INTERVAL, take_sample};
 use trilith_net::tls::Connector;
 use trilith_process::runtime::spawn_thread;
 use trilith_process::signals::log_shutdown;
@@ -134,11 +136,22 @@ async fn run_core(
 fn spawn_background_tasks(config: &Config, handle: &Handle, dialer: Connector) {
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
+    tokio::task::spawn_local(take_samples(handle.clone()));
     let dirs = config.member.wal_dir.iter().chain([&config.member.data_dir]).cloned().collect();
     tokio::task::spawn_local(disk_space::monitor(dirs));
     if config.defrag_threshold_bytes > 0 {
         let (handle, bytes) = (handle.clone(), config.defrag_threshold_bytes);
         tokio::task::spawn_local(async move { handle.defragment_if_it_frees(bytes).await });
+    }
+}
+
+/// Records the member's load and size for the overview.
+async fn take_samples(handle: Handle) {
+    let mut ticks = interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        take_sample(&handle, memory::resident().unwrap_or(0));
     }
 }
 

@@ -17,6 +17,7 @@ const EXEMPT: [&str; 4] = ["benches/", "tests/testkit/", "tests/tidy/", "tools/"
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("engine/src/checkpoint/parallel.rs", THREAD, "compresses values, if the caller asks for threads"),
+    ("engine/src/file/read_time.rs", CLOCK, "the time of reads is reported, and decides nothing"),
     ("lib/disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
     ("lib/dns/src/exchange.rs", CLOCK, "timeout of a query"),
     ("lib/dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),
@@ -35,6 +36,8 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/driver/backup.rs", WALL_CLOCK, "the time of each revision in a backup"),
     ("server/src/bin/etcd.rs", SLEEP, "returns free memory once a second"),
     ("server/src/bin/etcd.rs", THREAD, "returns free memory to the system"),
+    ("server/process/src/logging/audit.rs", SLEEP, "lines are written in batches"),
+    ("server/process/src/logging/audit.rs", THREAD, "writes the audit log"),
     ("server/process/src/profiles/", CLOCK, "the duration of a profile"),
     ("server/process/src/profiles/", SLEEP, "the collector waits for samples"),
     ("server/process/src/profiles/", WALL_CLOCK, "the timestamp of a profile"),

@@ -1,8 +1,10 @@
 //! A connection to one member, with the token that the member issued. Nothing here repeats a request.
 
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
+use http::header::USER_AGENT;
 use http::{HeaderValue, Request, Response, Uri};
 use http_body_util::BodyExt;
 use hyper::client::conn::http2::SendRequest;
@@ -10,6 +12,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::metadata::MetadataValue;
+use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{AuthenticateRequest, MemberListRequest};
 
 use super::stubs::auth_client::AuthClient;
@@ -18,6 +21,13 @@ use crate::login::{Login, token_header};
 use crate::transport::{DialTarget, root_cause};
 
 pub(super) const NO_LEADER_ERROR: &str = "etcdserver: no leader";
+
+/// The program's name and version, by which a member shows this caller.
+static AGENT: LazyLock<HeaderValue> = LazyLock::new(|| {
+    let program = std::env::args_os().next().unwrap_or_default();
+    let name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
+    HeaderValue::try_from(format!("{name}/{ETCD_VERSION}")).unwrap_or(HeaderValue::from_static("etcdctl"))
+});
 
 /// Why an attempt failed.
 pub(super) enum SendError {
@@ -79,6 +89,7 @@ impl Connection {
         uri.path_and_query = request.uri().path_and_query().cloned();
         *request.uri_mut() =
             Uri::from_parts(uri).expect("an origin has a scheme and a host, and a method has a path");
+        request.headers_mut().insert(USER_AGENT, AGENT.clone());
         if let Some(token) = &self.token {
             request.headers_mut().insert("token", token.clone());
         }

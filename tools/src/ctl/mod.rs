@@ -2,6 +2,7 @@
 //!
 //! Commands check their arguments before they connect, and print an answer only when it is complete.
 
+mod activity;
 mod alarm;
 mod auth;
 mod check;
@@ -182,6 +183,9 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
         Verb::Find => inspect::find(&session).await,
         Verb::History => inspect::history(&session).await,
+        Verb::Slow => activity::slow(&session).await,
+        Verb::Top => activity::top(&session).await,
+        Verb::Watchers => activity::watchers(&session).await,
         // These need no session, and have run already.
         Verb::Completion
         | Verb::Version
@@ -321,6 +325,7 @@ mod tests {
             ("-w json snap stat f", &["snapshot", "status"], "-w json f"),
             ("lease bogus", &["lease"], "bogus"),
             ("h get", &["help"], "get"),
+            ("wat k", &["watch"], "k"),
             ("hist k", &["history"], "k"),
             ("-h", &[], "-h"),
             ("", &[], ""),

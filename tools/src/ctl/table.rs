@@ -58,6 +58,9 @@ pub(super) enum Verb {
     RoleRevokePermission,
     Find,
     History,
+    Slow,
+    Top,
+    Watchers,
     Completion,
     Version,
     Options,
@@ -222,6 +225,27 @@ pub(super) static OWN_COMMANDS: &[Command] = &[
         "Lists the revisions of a key",
         super::inspect::HISTORY_FLAGS,
         Verb::History,
+    ),
+    command(
+        &["slow"],
+        "slow [options]",
+        "Lists recent slow requests, and where their time went",
+        super::activity::SLOW_FLAGS,
+        Verb::Slow,
+    ),
+    command(
+        &["top"],
+        "top [options]",
+        "Shows the busiest callers, prefixes or keys",
+        super::activity::TOP_FLAGS,
+        Verb::Top,
+    ),
+    command(
+        &["watchers"],
+        "watchers [options]",
+        "Lists who watches which keys, and how far behind",
+        super::activity::WATCHERS_FLAGS,
+        Verb::Watchers,
     ),
 ];
 

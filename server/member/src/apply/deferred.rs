@@ -36,6 +36,14 @@ pub struct Deferred {
 }
 
 impl Deferred {
+    /// Whether the transaction and each nested one succeeded, in the order of their execution. Empty for a delete.
+    pub(crate) fn branches(&self) -> Vec<bool> {
+        fn flatten(path: &Path) -> Vec<bool> {
+            [path.succeeded].into_iter().chain(path.nested().flat_map(flatten)).collect()
+        }
+        if let Request::Txn(_, path) = &self.request { flatten(path) } else { Vec::new() }
+    }
+
     /// Measures the response. `root` must have the request, and no later compaction. Blocks for as long as that takes.
     pub fn into_body(self, root: Root) -> Result<Body, TxnError> {
         let next = Revision { main: self.header.revision + 1, sub: 0 };

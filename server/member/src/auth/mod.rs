@@ -20,7 +20,7 @@ use tokens::Tokens;
 pub use bcrypt::{COSTS as BCRYPT_COSTS, DEFAULT_COST as BCRYPT_DEFAULT_COST};
 
 /// The credentials of a call. Clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Caller {
     token: Option<Arc<str>>,
     common_name: Option<Arc<str>>,

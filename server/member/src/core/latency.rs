@@ -6,8 +6,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::proposals::Timing;
+use crate::activity::{self, Activity, Breakdown, Phase};
+use crate::answers::Response;
 use crate::metrics::Stopwatch;
 use crate::request_log::trace;
+use crate::status::{Code, Status};
 
 /// Syncs within this time of each other are recorded as one.
 const SYNC_RESOLUTION: Duration = Duration::from_millis(5);
@@ -39,32 +42,66 @@ impl Latency {
         took
     }
 
-    /// The steps of a slow proposal whose entry was just applied in `took`. None for a fast or untraced one.
-    pub(super) fn breakdown(
-        &self,
-        now: Duration,
-        timing: Timing,
-        index: u64,
-        took: Duration,
-    ) -> Option<[(&'static str, Duration); 5]> {
-        let stopwatch = timing.stopwatch?;
+    /// Leaves the breakdown of a proposal for its handler, if it was slow. Its entry was just applied in `took`.
+    pub(super) fn report(&self, activity: &Activity, now: Duration, timing: Timing, applied: AppliedEntry) {
+        let Some(stopwatch) = timing.stopwatch else { return };
+        let AppliedEntry { id, index, revision, took, is_long } = applied;
 
-        // The core's time stands still between steps, so `started` may be too early but never too late. That is good
-        // enough to rule out fast requests without reading a clock.
-        if now.saturating_sub(timing.started) + self.batch_time <= trace::THRESHOLD {
-            return None;
+        // A long entry is applied before this step. Others are applied in it, while the core's time stands still.
+        let (committed, applying) =
+            if is_long { (now.saturating_sub(took), took) } else { (now, self.batch_time) };
+
+        // `started` may be too early but never too late. That rules out fast requests without reading a clock.
+        if committed.saturating_sub(timing.started) + applying <= activity.slow.breakdown_threshold() {
+            return;
         }
 
         let proposed = timing.proposed.unwrap_or(timing.started);
-        let queued = stopwatch.elapsed().saturating_sub(now.saturating_sub(proposed) + self.batch_time);
-        let durable = self.syncs.durable_at(index).unwrap_or(proposed).clamp(proposed, now.max(proposed));
-        Some([
-            ("wait for the leader to take the request", queued),
-            ("write and sync the log", durable - proposed),
-            ("agreement among raft nodes", now.saturating_sub(durable)),
-            ("apply earlier requests", self.batch_time.saturating_sub(took)),
-            ("apply the request", took),
-        ])
+        let durable =
+            self.syncs.durable_at(index).unwrap_or(proposed).clamp(proposed, committed.max(proposed));
+        let breakdown = Breakdown {
+            queue: stopwatch.elapsed().saturating_sub(committed.saturating_sub(proposed) + applying),
+            log: durable - proposed,
+            quorum: committed.saturating_sub(durable),
+            earlier: applying.saturating_sub(took),
+            apply: took,
+            revision,
+        };
+        activity.slow.put_breakdown(id, breakdown);
+    }
+}
+
+/// An entry that was just applied.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AppliedEntry {
+    /// The id of its request.
+    pub(super) id: u64,
+    pub(super) index: u64,
+    /// The store's revision after it.
+    pub(super) revision: i64,
+    pub(super) took: Duration,
+    pub(super) is_long: bool,
+}
+
+/// Tells the observation of a handler's call how its proposal has ended, and traces it if it was slow.
+pub(super) fn end_proposal(result: &Result<Response, Status>, is_compaction: bool, now: Stopwatch) {
+    match result {
+        Ok(Response::Deferred(deferred, root)) => {
+            activity::note_applied(root.view().revision(), deferred.branches())
+        }
+        Ok(_) => activity::note_applied(0, Vec::new()),
+        Err(_) => {}
+    }
+
+    let unexplained = match result {
+        // No majority has confirmed the entry in time.
+        Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => Phase::Quorum,
+        // A physical compaction responds when the old revisions are gone.
+        Ok(_) if is_compaction => Phase::Apply,
+        _ => Phase::Queue,
+    };
+    if let Some((breakdown, data)) = activity::end_proposal(now, unexplained) {
+        trace::entry(&breakdown, data);
     }
 }
 

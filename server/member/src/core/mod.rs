@@ -38,7 +38,7 @@ mod transfers;
 mod version;
 
 pub use self::entry_feed::{Entries, EntryFeed, Stamp, WallClock};
-pub use self::handle::{Handle, OverQuota};
+pub use self::handle::{Handle, LastCaller, OverQuota};
 pub use self::inbox::QueueFull;
 pub use self::leases::{LeaseCall, LeaseTtl};
 pub use self::machine::Core;

@@ -14,6 +14,7 @@ use trilith_wal::Stats;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
+use crate::activity::Activity;
 use crate::answers::Mailbox;
 use crate::apply::auth::{AuthStatus, PermissionCache};
 use crate::apply::quota::Quota;
@@ -37,6 +38,7 @@ pub(super) struct Shared {
     pub(super) limits: Limits,
     pub(super) runtime: &'static dyn Runtime,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) activity: Arc<Activity>,
     pub(super) pools: Pools,
     start_unix_ms: u64,
 
@@ -104,6 +106,7 @@ impl Shared {
             },
             runtime: config.runtime,
             metrics: Arc::clone(&config.metrics),
+            activity: Arc::clone(&config.activity),
             pools: config.pools.clone(),
             start_unix_ms: config.unix_ms,
             inbox: Inbox::default(),

@@ -6,6 +6,7 @@ pub mod zone;
 use std::cell::Cell;
 use std::fmt::{self, Write as _};
 
+pub(crate) use time::unix_time;
 pub use time::{Timestamp, time_before};
 #[doc(hidden)]
 pub use trilith_gocompat::format_duration as duration;
@@ -37,17 +38,20 @@ pub fn push_displayed(out: &mut String, value: &dyn fmt::Display, spaced: bool) 
     }
 }
 
-/// Appends a text as a JSON string.
+/// Appends a text as a JSON string. It also escapes the characters that control a terminal or reorder a line.
 pub fn push_json_string(out: &mut String, text: &str) {
+    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
+    let (plain, rest) = text.split_at(text.bytes().position(|byte| !is_plain(byte)).unwrap_or(text.len()));
     out.push('"');
-    for c in text.chars() {
+    out.push_str(plain);
+    for c in rest.chars() {
         match c {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
-            c if (c as u32) < 0x20 => {
+            '\0'..' ' | '\u{80}'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
                 let _ = write!(out, "\\u{:04x}", c as u32);
             }
             c => out.push(c),

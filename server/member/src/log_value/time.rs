@@ -10,10 +10,14 @@ use super::zone;
 /// Later times are shown as this one, which is a billion years away. The calendar ends after 2^31 years.
 const SECONDS_MAX: u64 = 1 << 55;
 
+/// The wall clock, for reports. No decision may depend on it.
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
 /// The local time `elapsed` ago, formatted for log lines.
 pub fn time_before(elapsed: Duration) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp::local(now.saturating_sub(elapsed)).to_string()
+    Timestamp::local(unix_time().saturating_sub(elapsed)).to_string()
 }
 
 /// A time as `2006-01-02T15:04:05.000000Z0700` in Go's notation: `Z` for UTC, otherwise the offset as `+0100`.

@@ -59,6 +59,16 @@ impl Stopwatch {
         self.0.elapsed()
     }
 
+    /// The time from the start of another stopwatch's lap to that of this one's. Reads no clock.
+    pub fn since(&self, earlier: Stopwatch) -> Duration {
+        self.0.saturating_duration_since(earlier.0)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn later(&self, time: Duration) -> Stopwatch {
+        Stopwatch(self.0 + time)
+    }
+
     /// The time since the start or the last lap. Starts a new lap.
     pub fn lap(&mut self) -> Duration {
         let now = Instant::now();

@@ -229,6 +229,11 @@ impl Metrics {
         self.backup.get_or_init(|| BackupMetrics::new(&Factory(&self.registry)))
     }
 
+    /// The metrics of the backup, if this member has one.
+    pub(crate) fn backup_if_enabled(&self) -> Option<&BackupMetrics> {
+        self.backup.get()
+    }
+
     /// Counts a successful request for the metrics.
     pub fn scraped(&self) {
         self.scrapes.with_label_values(&["200"]).inc();

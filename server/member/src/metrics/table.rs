@@ -14,6 +14,7 @@ const ETCD_METRICS: &str = include_str!("../../../../proto/reference/metrics.tsv
 
 /// Our own metrics, in the same format: name, type, labels, stability, description.
 const OWN_METRICS: &str = "\
+trilith_audit_lost_lines_total\tcounter\t\t\tlines of the audit log that its file was too slow for, or refused
 trilith_backup_age_seconds\tgauge\t\t\thow long the newest restorable revision has been out of date
 trilith_backup_bases_total\tcounter\t\t\tbase backups that this member has written
 trilith_backup_failures_total\tcounter\t\t\tfailed attempts to read or write the backup's target
@@ -31,6 +32,7 @@ trilith_disk_check_timestamp_seconds\tgauge\t\t\tunix time of the saved disk che
 trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
 trilith_disk_sync_seconds\thistogram\t\t\tlatency of this member's log syncs, in the log's own finer buckets
 trilith_damaged_files_total\tcounter\t\t\tdamaged segments of the log, and files too damaged for a start
+trilith_failures_tolerated\tgauge\t\t\thow many more voters may fail, as this member sees it; negative without a quorum
 trilith_repaired_pages_total\tcounter\t\t\tdamaged pages of the database file that were rebuilt
 trilith_repaired_stores_total\tcounter\t\t\tdamaged database files that a snapshot from the leader replaced
 trilith_store_damaged\tgauge\t\t\tthe database file has damage that is not repaired and verified yet: 1/0

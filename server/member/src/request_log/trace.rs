@@ -1,7 +1,7 @@
 //! Traces: log lines that show which steps made a request slow, in etcd's format.
 //!
 //! Each request that took longer than [`THRESHOLD`] gets a line with the steps that took a significant part of the
-//! time.
+//! time. Unlike etcd's, it names the caller, and the first key of a transaction.
 
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,15 +9,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use prost::Message;
 use trilith_gocompat::format_duration;
-use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use trilith_proto::etcdserverpb::request_op::Request as Op;
+use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest};
 
+use crate::activity::{self, Breakdown, TRACE_THRESHOLD as THRESHOLD};
 use crate::apply::command::{self, Command};
 use crate::log_value::{self, List};
 use crate::reply::Body;
 use crate::status::Status;
-
-/// Requests that take longer are traced, as in etcd.
-pub(crate) const THRESHOLD: Duration = Duration::from_millis(100);
 
 /// The step in which a read waits for its read index.
 pub(crate) const READ_INDEX: &str = "agreement among raft nodes before linearized reading";
@@ -37,6 +36,24 @@ impl Detail {
     fn text(self, name: &str, value: &[u8]) -> Detail {
         self.field(name, String::from_utf8_lossy(value))
     }
+
+    fn caller(self) -> Detail {
+        match activity::current_caller() {
+            Some(caller) => self.field("caller", caller),
+            None => self,
+        }
+    }
+}
+
+/// The key of a transaction's first operation, or else of its first comparison.
+fn first_key(txn: &TxnRequest) -> &[u8] {
+    match txn.success.iter().chain(&txn.failure).find_map(|op| op.request.as_ref()) {
+        Some(Op::RequestRange(range)) => &range.key,
+        Some(Op::RequestPut(put)) => &put.key,
+        Some(Op::RequestDeleteRange(delete)) => &delete.key,
+        Some(Op::RequestTxn(nested)) => first_key(nested),
+        None => txn.compare.first().map_or(&[], |compare| &compare.key),
+    }
 }
 
 /// Logs a range if it was slow.
@@ -54,13 +71,14 @@ pub(crate) fn range(steps: &[Step], request: &RangeRequest, body: &Result<Body, 
         Ok(Body::Parts(parts)) => detail.field("response_count", parts.range_size().pairs),
         Err(_) => detail,
     };
-    log("range", &detail, steps, true);
+    log("range", &detail.caller(), steps, true);
 }
 
 /// Logs a read-only transaction if it was slow.
-pub(crate) fn read_only_txn(steps: &[Step]) {
+pub(crate) fn read_only_txn(steps: &[Step], request: &TxnRequest) {
     if total(steps) > THRESHOLD {
-        log("transaction", &Detail::default().field("read_only", true), steps, true);
+        let detail = Detail::default().field("read_only", true).text("key", first_key(request));
+        log("transaction", &detail.caller(), steps, true);
     }
 }
 
@@ -72,9 +90,15 @@ pub(crate) fn read_index(steps: &[Step], read_index: u64, applied: u64) {
     }
 }
 
-/// Logs a request of the KV service that went through the log, if it was slow. `revision` is the store's revision
-/// after it.
-pub(crate) fn entry(steps: &[Step], data: Bytes, revision: i64) {
+/// Logs a request of the KV service that went through the log, if it was slow.
+pub(crate) fn entry(breakdown: &Breakdown, data: Bytes) {
+    let steps = &[
+        ("wait for the leader to take the request", breakdown.queue),
+        ("write and sync the log", breakdown.log),
+        ("agreement among raft nodes", breakdown.quorum),
+        ("apply earlier requests", breakdown.earlier),
+        ("apply the request", breakdown.apply),
+    ];
     if total(steps) <= THRESHOLD {
         return;
     }
@@ -86,11 +110,11 @@ pub(crate) fn entry(steps: &[Step], data: Bytes, revision: i64) {
         Command::DeleteRange(delete) => {
             ("delete_range", detail.text("key", &delete.key).text("range_end", &delete.range_end))
         }
-        Command::Txn(_) => ("transaction", detail.field("read_only", false)),
+        Command::Txn(txn) => ("transaction", detail.field("read_only", false).text("key", first_key(txn))),
         Command::Compaction(compaction) => ("compact", detail.field("revision", compaction.revision)),
         _ => return,
     };
-    log(operation, &detail.field("response_revision", revision), steps, true);
+    log(operation, &detail.field("response_revision", breakdown.revision).caller(), steps, true);
 }
 
 fn total(steps: &[Step]) -> Duration {

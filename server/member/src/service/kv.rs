@@ -125,7 +125,7 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
 
     handle.metrics().read_txn(response.is_ok(), took);
     slow::read_only_txn(handle.metrics(), took, handle.slow_apply(), &request, &response);
-    trace::read_only_txn(&[(trace::READ_INDEX, waited), (READ_STORE, took)]);
+    trace::read_only_txn(&[(trace::READ_INDEX, waited), (READ_STORE, took)], &request);
     response
 }
 

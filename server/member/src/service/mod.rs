@@ -5,6 +5,7 @@
 //! read that could take long starts on the current thread with a limited budget. If it exceeds that, it starts over on
 //! a thread that may block.
 
+pub mod activity;
 pub mod auth;
 mod claim;
 pub mod cluster;
@@ -17,5 +18,6 @@ pub mod lease;
 mod lease_keys;
 pub mod lock;
 pub mod maintenance;
+pub mod overview;
 pub mod snapshot;
 pub mod watch;

@@ -34,13 +34,14 @@ use std::task::{Context, Poll};
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 
-use crate::blocking;
 use crate::cold::{self, Misses};
 use crate::pool::{Pool, Reservation};
 use crate::reply::Reply;
 use crate::runtime::Runtime;
+use crate::{activity, blocking};
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
+use state::listing::Listed;
 use state::{State, Work};
 
 pub use delivery::{Delivery, Payload, Span};
@@ -127,10 +128,11 @@ impl Hub {
         }
     }
 
-    /// Opens a stream of watchers. Dropping it ends them.
+    /// Opens a stream of watchers for the caller of the current call. Dropping it ends them.
     pub fn open(self: &Arc<Hub>) -> Stream {
         self.open_streams.fetch_add(1, Ordering::Relaxed);
         let key = self.lock().open();
+        self.lock().set_caller(key, activity::current_caller());
         Stream { hub: self.clone(), key, long_round: None, owes_progress: false }
     }
 
@@ -208,6 +210,11 @@ impl Hub {
             return result;
         }
         read_blocking(self.runtime, move || read(pin.root().view().scanning())).await
+    }
+
+    /// Up to `limit` watchers, the furthest behind first, and the number of all.
+    pub(crate) fn list(&self, limit: usize) -> (Vec<Listed>, usize) {
+        self.lock().list(limit)
     }
 
     /// The numbers of streams, watchers and queued changes.

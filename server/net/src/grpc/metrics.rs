@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::HeaderMap;
 use prometheus::proto::{Counter, Metric, MetricFamily};
+use trilith_member::activity;
 use trilith_member::metrics::cells::{Cells, DurationHistograms, Stopwatch, family, labels};
 use trilith_member::metrics::table::row;
 use trilith_member::status::{Code, Status};
@@ -306,6 +307,7 @@ impl SendRecorder {
         if let Some((calls, method)) = &self.0 {
             calls.sent(*method, bytes);
         }
+        activity::note_sent(bytes);
     }
 }
 

@@ -111,10 +111,11 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Client {
         let gateway = pages.0.gateway.as_ref();
+        let name = (stream.peer_addr(), stream.common_name().cloned());
         Client {
             secure: stream.is_tls(),
             has_common_name: stream.common_name().is_some_and(|name| !name.is_empty()),
-            gateway: gateway.map(|backend| Gateway::new(backend, stream.peer_addr(), options, stop)),
+            gateway: gateway.map(|backend| Gateway::new(backend, name, options, stop)),
             websocket: RefCell::default(),
             pages,
         }

@@ -17,7 +17,6 @@ mod tests;
 mod transport;
 mod websocket;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -32,7 +31,7 @@ use memory::Memory;
 use requests::Reader;
 use responses::{Forwarding, Responses};
 use services::Services;
-use transport::{Channel, Pipes};
+use transport::{Channel, ClientName, Pipes};
 
 pub(crate) use json::openapi;
 pub(crate) use request_body::RequestBody;
@@ -82,14 +81,9 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    pub(crate) fn new(
-        backend: &Backend,
-        remote: Option<SocketAddr>,
-        options: Options,
-        stop: Stop,
-    ) -> Gateway {
+    pub(crate) fn new(backend: &Backend, client: ClientName, options: Options, stop: Stop) -> Gateway {
         let json_bytes_max = options.receive_limit.saturating_mul(JSON_SIZE_FACTOR);
-        let channel = backend.pipes.channel(remote, options, stop);
+        let channel = backend.pipes.channel(client, options, stop);
         Gateway { channel, memory: backend.memory.clone(), json_bytes_max }
     }
 

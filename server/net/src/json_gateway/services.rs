@@ -7,8 +7,10 @@ use http::HeaderName;
 
 use crate::grpc::server::{Call, Routes};
 
-/// Carries the client's address through a pipe, for the log.
+/// Carry the client's address and common name through a pipe, for the logs. Clients cannot set them: the gateway
+/// drops headers of these names, and only calls from a pipe are read for them.
 pub(super) const CLIENT_ADDRESS: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(super) const CLIENT_COMMON_NAME: HeaderName = HeaderName::from_static("x-forwarded-common-name");
 
 type Route = dyn Fn(&str, Call) + Send + Sync;
 
@@ -26,7 +28,8 @@ impl Routes for Services {
     fn route(&self, path: &str, mut call: Call) {
         let remote =
             call.headers().get(CLIENT_ADDRESS).and_then(|address| address.to_str().ok()?.parse().ok());
-        call.set_remote(remote);
+        let common_name = call.headers().get(CLIENT_COMMON_NAME);
+        call.set_client(remote, common_name.map(|name| String::from_utf8_lossy(name.as_bytes()).into()));
         (self.0)(path, call);
     }
 }

@@ -12,11 +12,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 
-use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use trilith_member::status::{self, Code, Status};
 
 use super::memory::FREE_BYTES;
-use super::services::{CLIENT_ADDRESS, Services};
+use super::services::{CLIENT_ADDRESS, CLIENT_COMMON_NAME, Services};
 use crate::grpc::client::{Connection, Receiver, Sender, Settings};
 use crate::grpc::server::{self, Options, Stop};
 
@@ -28,7 +28,7 @@ const PIPES_MAX: usize = 64;
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 /// Header names that gRPC, HTTP/2 or the gateway reserve. They are not forwarded as metadata.
-const RESERVED: [&str; 16] = [
+const RESERVED: [&str; 17] = [
     "connection",
     "content-length",
     "content-type",
@@ -44,8 +44,12 @@ const RESERVED: [&str; 16] = [
     "transfer-encoding",
     "upgrade",
     "user-agent",
+    "x-forwarded-common-name",
     "x-forwarded-for",
 ];
+
+/// A client's address, and the common name of its certificate.
+pub(super) type ClientName = (Option<SocketAddr>, Option<Arc<str>>);
 
 /// The pipes of one thread. The lock keeps a burst of calls from opening one each.
 type ThreadPipes = Arc<tokio::sync::Mutex<Vec<Connection>>>;
@@ -63,11 +67,13 @@ impl Pipes {
     }
 
     /// Returns the channel of a connection that the current thread serves.
-    pub(super) fn channel(&self, remote: Option<SocketAddr>, options: Options, stop: Stop) -> Channel {
+    pub(super) fn channel(&self, (remote, common_name): ClientName, options: Options, stop: Stop) -> Channel {
         let mut by_thread = self.by_thread.lock().unwrap_or_else(PoisonError::into_inner);
         Channel {
             api: self.api.clone(),
             remote: remote.and_then(|remote| remote.to_string().try_into().ok()),
+            common_name: common_name
+                .and_then(|name| name.replace(char::is_control, "\u{fffd}").try_into().ok()),
             // This limit applies to each client's connection, and a pipe serves many.
             options: Options { max_concurrent_streams: u32::MAX, ..options },
             stop,
@@ -83,6 +89,7 @@ pub(super) struct Channel {
     api: Services,
     /// The client's address, for the log.
     remote: Option<HeaderValue>,
+    common_name: Option<HeaderValue>,
     options: Options,
     stop: Stop,
     pipes: ThreadPipes,
@@ -99,6 +106,9 @@ impl Channel {
     ) -> Result<(Sender, Receiver), Status> {
         if let Some(remote) = &self.remote {
             metadata.insert(CLIENT_ADDRESS, remote.clone());
+        }
+        if let Some(name) = &self.common_name {
+            metadata.insert(CLIENT_COMMON_NAME, name.clone());
         }
 
         let mut pipes = self.pipes.lock().await;
@@ -142,7 +152,7 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(name) if !RESERVED.contains(&name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None if name == AUTHORIZATION => Some(AUTHORIZATION),
+            None if name == AUTHORIZATION || name == USER_AGENT => Some(name.clone()),
             _ => None,
         };
         if let Some(name) = name.filter(|_| value.to_str().is_ok()) {
@@ -216,6 +226,7 @@ mod tests {
             ("grpc-metadata-hasleader", "true"),
             ("grpc-metadata-content-length", "7"),
             ("grpc-metadata-x-forwarded-for", "127.0.0.9:9"),
+            ("grpc-metadata-x-forwarded-common-name", "root"),
             ("grpc-metadata-", "x"),
         ];
         assert_eq!(metadata(&headers).unwrap(), ["authorization: t", "hasleader: true"]);

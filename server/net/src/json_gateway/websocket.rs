@@ -106,11 +106,13 @@ pub(crate) fn accept(
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
 
-    // The call gets no header of the upgrade request but the token.
+    // The call gets no header of the upgrade request but the token and the user agent.
     let mut call = Request::post("/").body(()).expect("the path is valid").into_parts().0;
     if let Some(token) = token(&head.headers) {
         call.headers.insert(header::AUTHORIZATION, token);
     }
+    call.headers
+        .extend(head.headers.get(header::USER_AGENT).map(|agent| (header::USER_AGENT, agent.clone())));
     Ok((response, WebSocket { upgrade, path, head: call }))
 }
 

@@ -2,7 +2,10 @@
 //!
 //! The thread that logs a line formats it. A separate thread writes it (`queue.rs`), so a slow output delays no
 //! request. If an output fails, the line goes to standard error instead.
+//!
+//! The audit log has its own file and thread (`audit.rs`), and shares only the rotation.
 
+mod audit;
 mod format;
 mod journal;
 mod outputs;
@@ -22,11 +25,12 @@ use format::Line;
 use queue::Queue;
 use sampler::Sampler;
 
+pub use audit::{AuditOptions, start_audit};
 pub use outputs::{Output, read as read_outputs};
 pub use rotation::Rotation;
 
 /// How long the process waits at its end for an output that accepts no lines.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The logger's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -60,7 +60,11 @@ impl Rotation {
                 "--log-outputs requires a single file path when --log-rotate-config-json is defined".into()
             );
         }
+        Rotation::parse(json)
+    }
 
+    /// Like [`Rotation::read`], for a file that is not one of the log's outputs.
+    pub fn parse(json: &str) -> Result<Rotation, String> {
         let value: Value = serde_json::from_str(json).map_err(|error| {
             let reason = match error.classify() {
                 Category::Eof => "unexpected end of JSON input".to_owned(),
@@ -128,6 +132,8 @@ fn mismatch(value: &Value, target: &str, wanted: &str) -> String {
 pub(super) struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
+    /// The mode of a new file, unless it replaces one.
+    mode: u32,
     /// The open file and its size; None until the first line.
     open: Option<(File, u64)>,
     /// Held by the thread that compresses and removes old files.
@@ -136,7 +142,11 @@ pub(super) struct RotatingFile {
 
 impl RotatingFile {
     pub(super) fn new(path: PathBuf, rotation: Rotation) -> RotatingFile {
-        RotatingFile { path, rotation, open: None, cleaning: Arc::default() }
+        RotatingFile { path, rotation, mode: 0o644, open: None, cleaning: Arc::default() }
+    }
+
+    pub(super) fn with_mode(self, mode: u32) -> RotatingFile {
+        RotatingFile { mode, ..self }
     }
 
     /// Appends a line, and starts a new file first if this one has no room for it. Fails if the line is larger than a
@@ -158,8 +168,8 @@ impl RotatingFile {
             (file, size)
         };
 
-        let written = file.write_all(text);
-        self.open = Some((file, size + length));
+        let written = append_whole(&mut file, text);
+        self.open = Some((file, if written.is_ok() { size + length } else { size }));
         written
     }
 
@@ -187,7 +197,7 @@ impl RotatingFile {
             fs::rename(&self.path, self.free_name())?;
         }
 
-        let mode = old.as_ref().map_or(0o644, |old| old.permissions().mode());
+        let mode = old.as_ref().map_or(self.mode, |old| old.permissions().mode());
         let file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
         if let Some(old) = old {
             // Only root may change a file's owner. Other users own the old file already.
@@ -228,6 +238,27 @@ impl RotatingFile {
             }
         }));
     }
+}
+
+/// Appends lines. If that fails, as on a full disk, a regular file keeps no part of them.
+pub(super) fn append_whole(file: &mut File, text: &[u8]) -> io::Result<()> {
+    let mut written = 0;
+    while written < text.len() {
+        let error = match file.write(&text[written..]) {
+            Ok(0) => io::ErrorKind::WriteZero.into(),
+            Ok(len) => {
+                written += len;
+                continue;
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => error,
+        };
+        if let Some(found) = file.metadata().ok().filter(|found| written > 0 && found.is_file()) {
+            file.set_len(found.len().saturating_sub(written as u64))?;
+        }
+        return Err(error);
+    }
+    Ok(())
 }
 
 /// The parts of an old file's name before and after the time.

@@ -1,18 +1,26 @@
 //! Routes the calls of Inspect, Trilith's own service.
 
 use trilith_member::core::Handle;
-use trilith_member::service::inspect;
+use trilith_member::service::{activity, inspect, overview};
 use trilith_net::grpc::server::{Call, no_such_method};
+use trilith_proto::trilithpb::OverviewRequest;
 
 use super::Api;
 
 /// The start of the path of each method.
 pub(super) const PREFIX: &str = "/trilithpb.Inspect/";
 
-pub(super) fn route(_: &Api, core: Handle, path: &str, call: Call) {
+pub(super) fn route(api: &Api, core: Handle, path: &str, call: Call) {
     match path.strip_prefix(PREFIX).unwrap_or_default() {
         "History" => call.unary(async move |request| inspect::history(&core, request).await),
         "Find" => call.unary(async move |request| inspect::find(&core, request).await),
+        "Activity" => call.unary(async move |request| activity::activity(&core, request).await),
+        "SlowRequests" => call.unary(async move |request| activity::slow_requests(&core, request).await),
+        "Watchers" => call.unary(async move |request| activity::watchers(&core, request).await),
+        "Overview" => {
+            let disk_check = *api.disk_check;
+            call.unary(async move |_: OverviewRequest| overview::overview(&core, disk_check));
+        }
         _ => call.refuse(no_such_method(path)),
     }
 }

@@ -7,6 +7,7 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trilith_member::activity::{self, Phase};
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
@@ -18,6 +19,7 @@ use trilith_net::grpc::server::{
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
+use trilith_wal::disk_check::DiskCheck;
 
 use self::watch::Watches;
 
@@ -51,6 +53,7 @@ pub struct Api {
     calls: Arc<CallMetrics>,
     watches: Arc<Watches>,
     pages: Option<Arc<dyn PlainHttp>>,
+    disk_check: Arc<DiskCheck>,
 }
 
 impl Api {
@@ -64,7 +67,13 @@ impl Api {
         progress_interval: Duration,
     ) -> Api {
         let watches = Watches { hub: core.hub(), fragment_bytes, progress_interval };
-        Api { core, peers, calls, watches: Arc::new(watches), pages: None }
+        Api { core, peers, calls, watches: Arc::new(watches), pages: None, disk_check: Arc::default() }
+    }
+
+    /// Adds the saved result of `etcdutl disk check` to the overview.
+    #[must_use]
+    pub fn with_disk_check(self, check: DiskCheck) -> Api {
+        Api { disk_check: Arc::new(check), ..self }
     }
 
     /// Also serves plain HTTP on the same port.
@@ -75,6 +84,7 @@ impl Api {
 
     fn dispatch(&self, core: Handle, path: &str, mut call: Call) {
         call.count(&self.calls, path);
+        call.observe(&core, path);
         if let Err(status) = admit(&core, path, &call) {
             return call.refuse(status);
         }
@@ -359,7 +369,9 @@ async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replie
     let chunk_bytes = 2 * core.max_request_bytes();
     let mut stream = kv::range_stream(core, request).await?;
     loop {
+        activity::enter_phase(Phase::Send);
         let memory = replies.reserve_chunk(chunk_bytes).await?;
+        activity::enter_phase(Phase::Apply);
         let (Some(reply), rest) = stream.next_chunk().await? else { return Ok(()) };
         if replies.send_chunk(vec![reply], memory).is_err() {
             return Ok(());

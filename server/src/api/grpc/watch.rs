@@ -10,13 +10,13 @@ use bytes::Bytes;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
-use trilith_member::blocking;
 use trilith_member::core::Handle;
 use trilith_member::metrics::Stopwatch;
 use trilith_member::reply::Reply;
 use trilith_member::service::watch::refusal;
 use trilith_member::status::{self, Code, Status};
 use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
+use trilith_member::{activity, blocking};
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet, Replies, Requests};
 use trilith_process::runtime::Tokio;
@@ -232,6 +232,10 @@ impl Watches {
                     None => stream.create(&create),
                     Some(reason) => Err(Refused { reason, revision: stream.root().view().revision() }),
                 };
+                activity::note_watch(
+                    &create,
+                    created.map(|created| created.revision).map_err(|refused| refused.reason),
+                );
                 Some(self.encoder(core).created(created))
             }
             RequestUnion::CancelRequest(cancel) => {

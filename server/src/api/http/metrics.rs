@@ -11,6 +11,7 @@ use trilith_member::apply::members;
 use trilith_member::core::Handle;
 use trilith_member::metrics::cells::{family, histogram};
 use trilith_member::metrics::table::row;
+use trilith_member::service::overview::failures_tolerated;
 use trilith_member::status::Status;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::http::metrics::Page;
@@ -64,6 +65,8 @@ fn add_member(page: &mut Page, core: &Handle) {
     page.one("etcd_mvcc_db_total_size_in_use_in_bytes", facts.db_size_in_use as f64);
     page.one("trilith_disk_full", is(core.is_disk_full()));
     page.one("trilith_store_damaged", is(core.is_damaged()));
+    let lost = core.activity().audit.as_ref().map_or(0, |audit| audit.lost());
+    page.one("trilith_audit_lost_lines_total", lost as f64);
 }
 
 fn add_store(page: &mut Page, core: &Handle) -> Result<(), StoreError> {
@@ -82,8 +85,9 @@ fn add_store(page: &mut Page, core: &Handle) -> Result<(), StoreError> {
     let keys = view.keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
     page.one("etcd_debugging_mvcc_keys_total", keys as f64);
 
-    let known = members::list(view)?.into_iter();
-    let known = known.map(|member| ([own.clone(), format!("{:x}", member.id)], 1.0));
+    let known = members::list(view)?;
+    page.one("trilith_failures_tolerated", f64::from(failures_tolerated(core, &known)));
+    let known = known.into_iter().map(|member| ([own.clone(), format!("{:x}", member.id)], 1.0));
     page.all("etcd_network_known_peers", known);
 
     let alarms = Alarms::restore(view)?;

@@ -1,5 +1,7 @@
 //! The gRPC client API of a single member.
 
+mod activity;
+mod audit;
 mod cold;
 mod errors;
 mod jwt;

@@ -218,6 +218,7 @@ fn slow_requests_followers_and_leaders_get_a_line_each() {
     assert_eq!((&line["msg"], &line["step_count"]), (&"trace".into(), &steps.len().into()));
     assert!(steps[0].as_str().unwrap().starts_with("'agreement among raft nodes'  (duration: "), "{steps:?}");
     assert!(line["detail"].as_str().unwrap().starts_with("{key:slow; req_size:"), "{line}");
+    assert!(line["detail"].as_str().unwrap().contains("; caller:127."), "{line}");
 
     // One follower is paused while the others continue.
     let lagging = others[0];

@@ -2,10 +2,11 @@
 //!
 //! This file reads published state and never involves the core's task. `requests` sends work to that task, `leases`
 //! has the calls that only the leader can serve, and `access` identifies and authorizes the caller. `repair` and
-//! `startup_repair` serve damaged members.
+//! `startup_repair` serve damaged members, and `observe` begins the observation of a call.
 
 mod access;
 mod leases;
+mod observe;
 mod repair;
 mod requests;
 mod startup_repair;
@@ -17,10 +18,12 @@ use trilith_engine::{Reader, Root};
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
+pub use self::observe::LastCaller;
 pub use self::requests::OverQuota;
 use super::member_status::MemberStatus;
 use super::relay;
 use super::shared::{Shared, lock};
+use crate::activity;
 use crate::apply::Answer;
 use crate::apply::quota::Quota;
 use crate::auth::Caller;
@@ -146,8 +149,9 @@ impl Handle {
         self.shared.unix_seconds()
     }
 
-    /// A response header with the ids of this cluster and member.
+    /// A response header with the ids of this cluster and member. The audit log gets the revision too.
     pub fn header(&self, revision: i64, raft_term: u64) -> ResponseHeader {
+        activity::note_revision(revision);
         self.shared.header(revision, raft_term)
     }
 

@@ -8,19 +8,19 @@ use trilith_proto::etcdserverpb::{AlarmType, PutResponse};
 use trilith_proto::raftpb;
 
 use super::Handle;
+use crate::activity::{self, Phase};
 use crate::answers::Response;
 use crate::apply::Answer;
 use crate::apply::command::{self, Command};
 use crate::apply::prefetch::Prefetch;
 use crate::auth::Identity;
 use crate::config::MemorySizes;
-use crate::core::alarm;
 use crate::core::inbox::{ConfProposal, QueueFull};
 use crate::core::peers::PeerEvent;
 use crate::core::proposals::Proposal;
 use crate::core::reads::{Need, ReadRequest};
-use crate::core::relay;
 use crate::core::transfers::Transfer;
+use crate::core::{alarm, latency, relay};
 use crate::metrics::Stopwatch;
 use crate::reply::{Body, Reply};
 use crate::runtime::timeout;
@@ -86,6 +86,8 @@ impl Handle {
         command: &Command,
     ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
         let (kind, mut stopwatch) = (command.kind(), Stopwatch::start());
+        let is_compaction = matches!(command, Command::Compaction(_));
+        activity::enter_phase_at(Phase::Quorum, stopwatch);
         let (submitted, metrics) = (self.submit(command, stopwatch), Arc::clone(&self.shared.metrics));
         async move {
             let result = match submitted {
@@ -95,6 +97,7 @@ impl Handle {
                 Err(rejection) => Err(rejection),
             };
             metrics.observe_proposal(kind, &result, stopwatch.lap());
+            latency::end_proposal(&result, is_compaction, stopwatch);
             result
         }
     }
@@ -121,6 +124,7 @@ impl Handle {
         }
 
         scope::note_write();
+        activity::note_proposal(id, &data);
         let is_large = data.len() > SMALL_WRITE_BYTES_MAX;
         let turn = is_large.then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
         let must_wait = is_large && turn.is_none();
@@ -138,6 +142,7 @@ impl Handle {
         Ok(Submitted::Delayed(Box::pin(async move {
             let (shared, limit, mut prefetch) = (&handle.shared, handle.request_timeout(), prefetch);
             if must_wait {
+                activity::enter_phase(Phase::Queue);
                 let turn =
                     timeout(shared.runtime, limit, shared.large_writes.reserve(proposal.data.len())).await;
                 proposal.turn = Some(turn.ok_or(status::TOO_MANY_REQUESTS)?);
@@ -146,8 +151,10 @@ impl Handle {
                 prefetch = handle.prefetch(&command);
             }
 
+            activity::enter_phase(Phase::DiskRead);
             let loaded = timeout(shared.runtime, limit, handle.load_pages(prefetch, &command)).await;
             loaded.ok_or(if shared.is_damaged() { status::TIMEOUT } else { status::TOO_MANY_REQUESTS })??;
+            activity::enter_phase(Phase::Quorum);
             relay::propose(shared, proposal)?;
             response.await.unwrap_or(Err(status::STOPPED))
         })))
@@ -178,6 +185,7 @@ impl Handle {
     pub async fn propose_conf_change(&self, mut change: raftpb::ConfChange) -> Answer {
         let (id, started, inbox) = (self.shared.next_request_id(), self.now(), &self.shared.inbox);
         change.id = Some(id);
+        activity::enter_phase(Phase::Quorum);
         let response = inbox.call(|input, responder| {
             input.conf_changes.push(ConfProposal { id, change, started, responder: responder.into() })
         });
@@ -208,7 +216,10 @@ impl Handle {
         if self.shared.reads_are_local() {
             return Ok(());
         }
-        self.read_point_with(Need::AllEntries).await
+        let phase = activity::enter_phase(Phase::Quorum);
+        let reached = self.read_point_with(Need::AllEntries).await;
+        activity::enter_phase(phase);
+        reached
     }
 
     /// For health checks: like [`Handle::read_point`], but always goes through the core, and so proves that it is

@@ -24,13 +24,14 @@ use crate::apply::{self, Applied, ApplyError, Context, members};
 use crate::auth::Identity;
 use crate::config::Config;
 use crate::core::apply_queue::ApplyQueue;
+use crate::core::latency::AppliedEntry;
 use crate::core::peers::Membership;
-use crate::core::proposals::Waiter;
+use crate::core::proposals::{Timing, Waiter};
 use crate::core::shared::lock;
 use crate::error::Fatal;
 use crate::lease::Lessor;
 use crate::reply::Reply;
-use crate::request_log::{slow, trace};
+use crate::request_log::slow;
 use crate::status::{self, Status};
 use crate::upkeep::install::Progress;
 
@@ -346,9 +347,7 @@ impl Core {
         }
 
         let took = self.latency.entry_applied();
-        if let Some(steps) = timing.and_then(|timing| self.latency.breakdown(self.now, timing, index, took)) {
-            trace::entry(&steps, data.clone(), self.store.view().revision());
-        }
+        self.report_latency(timing, (request.id, index), took, false);
         self.observe_entry(kind, data, took, &outcome);
 
         match (outcome, waiter) {
@@ -358,6 +357,20 @@ impl Core {
             (outcome, waiter) => self.route_outcome(outcome, waiter),
         }
         Ok(EntryResult::Done)
+    }
+
+    /// Reports where the time of this member's own proposal went, if it was slow.
+    pub(super) fn report_latency(
+        &self,
+        timing: Option<Timing>,
+        (id, index): (u64, u64),
+        took: Duration,
+        is_long: bool,
+    ) {
+        if let Some(timing) = timing {
+            let applied = AppliedEntry { id, index, revision: self.store.view().revision(), took, is_long };
+            self.latency.report(&self.shared.activity, self.now, timing, applied);
+        }
     }
 
     /// Counts an applied entry, and logs it if it was slow.

@@ -137,7 +137,9 @@ impl Core {
         if let Body::Normal(data) = &entry.body {
             self.observe_entry(request.kind, data, took, &outcome);
         }
-        self.route_outcome(outcome, waiter.map(|(waiter, _)| waiter));
+        let (waiter, timing) = waiter.unzip();
+        self.report_latency(timing, (request.id, index), took, true);
+        self.route_outcome(outcome, waiter);
         self.send_responses();
         Ok(())
     }

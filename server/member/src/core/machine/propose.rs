@@ -114,6 +114,10 @@ impl Core {
             Purpose::ClusterVersion => self.version.proposal_finished(),
             Purpose::Revoke(lease) => {
                 self.lease_expiry.revoke_finished();
+                if let Some(audit) = &self.shared.activity.audit {
+                    let status = response.as_ref().err().unwrap_or(&status::OK);
+                    audit.lease_expired(lease, status, self.store.view().revision());
+                }
                 match response {
                     Ok(_) => self.shared.metrics.leases_expired.inc(),
                     Err(_) => self.shared.lessor().revoke_failed(lease),

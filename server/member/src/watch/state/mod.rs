@@ -9,6 +9,7 @@
 //! - A round continues exactly where its watcher stands, so no revision is skipped or repeated.
 //! - The counted memory returns to zero with the last stream.
 
+pub(super) mod listing;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +24,7 @@ use super::allowance::STALLED_BYTES_MIN;
 use super::catchup::{Round, RoundResult, RoundWatcher};
 use super::delivery::{Delivery, NO_WATCHER, OVERHEAD_BYTES, Payload, Selector, change_bytes};
 use super::matcher::Matcher;
+use crate::activity::CallerName;
 use crate::pool::{Pool, Reservation};
 
 /// If the queue of a stream would exceed this size, its watchers become lagging.
@@ -119,6 +121,7 @@ struct Stream {
     /// The task waits for its client instead of taking deliveries.
     is_stalled: bool,
     waker: Option<Waker>,
+    caller: Option<Arc<CallerName>>,
 }
 
 /// The stream and the id of a watcher.

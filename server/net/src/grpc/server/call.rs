@@ -16,12 +16,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
+use http::header::USER_AGENT;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, StatusCode, request};
 use prost::Message;
 use tokio::time::{Instant, Sleep};
+use trilith_member::activity::{self, Observation, Origin};
 use trilith_member::auth::Caller;
 use trilith_member::blocking;
+use trilith_member::core::{Handle, LastCaller};
 use trilith_member::metrics::Stopwatch;
 use trilith_member::pool::Reservation;
 use trilith_member::reply::{Body, Parts, Reply};
@@ -67,6 +70,7 @@ pub(super) struct Connection {
     pub(super) stop: Stop,
     pub(super) account: Rc<Account>,
     pub(super) windows: Rc<Windows>,
+    pub(super) last_caller: RefCell<LastCaller>,
 }
 
 impl Connection {
@@ -83,6 +87,7 @@ impl Connection {
             stop,
             account,
             windows,
+            last_caller: RefCell::default(),
         }
     }
 }
@@ -95,6 +100,9 @@ pub struct Call {
     respond: SendResponse<Bytes>,
     deadline: Option<Instant>,
     class: Class,
+    /// The common name of a client of the JSON gateway. It is shown to operators, and authenticates nobody.
+    gateway_common_name: Option<Arc<str>>,
+    observation: Observation,
 }
 
 /// The request messages of a call.
@@ -111,7 +119,7 @@ pub struct Requests {
 impl Requests {
     /// Returns the next encoded message, or `None` after the client's half-close. Cancel safe.
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
-        self.receive(false).await
+        Ok(self.receive(false).await?.inspect(|message| activity::note_received(message.len())))
     }
 
     async fn receive(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
@@ -134,6 +142,7 @@ impl Requests {
     }
 
     fn log_outcome(&mut self, status: &Status) {
+        activity::note_end(status);
         if let Some(mut log) = self.call_log.take() {
             log.code = status.code;
         }
@@ -453,6 +462,14 @@ async fn run_cancelable<T>(
     .await
 }
 
+/// Starts the task of a call. It takes a closure, because a future that is moved into another one is stored twice.
+fn spawn<F: Future<Output = ()>>(mut observation: Observation, task: impl FnOnce() -> F + 'static) {
+    tokio::task::spawn_local(async move {
+        let mut task = pin!(task());
+        poll_fn(|cx| observation.enter(|| task.as_mut().poll(cx))).await;
+    });
+}
+
 /// An HTTP/2 request that is not a valid gRPC call.
 pub struct PlainRequest {
     pub(crate) head: request::Parts,
@@ -520,7 +537,11 @@ impl Call {
             call_log: None,
         };
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        Ok(Some((path, Call { headers: head.headers, requests, respond, deadline, class })))
+        let (headers, (gateway_common_name, observation)) = (head.headers, Default::default());
+        Ok(Some((
+            path,
+            Call { headers, requests, respond, deadline, class, gateway_common_name, observation },
+        )))
     }
 
     /// Starts metrics and tracing for the call.
@@ -529,6 +550,21 @@ impl Call {
         if tracing::is_on() {
             self.requests.recorder.trace(&self.headers, self.requests.connection.local_addr);
         }
+    }
+
+    /// Lets a member observe the call, for its lists of callers and slow requests, and for its audit log.
+    pub fn observe(&mut self, core: &Handle, path: &str) {
+        let connection = &self.requests.connection;
+        let origin = Origin {
+            address: self.requests.remote,
+            common_name: connection
+                .common_name
+                .as_ref()
+                .or(self.gateway_common_name.as_ref())
+                .map_or("", |name| name),
+            agent: self.headers.get(USER_AGENT).map_or(&[], |agent| agent.as_bytes()),
+        };
+        self.observation = core.observe(path, origin, &mut connection.last_caller.borrow_mut());
     }
 
     /// Records the client's API version in the metrics.
@@ -547,8 +583,8 @@ impl Call {
     }
 
     /// Names the client on whose behalf the JSON gateway makes the call.
-    pub(crate) fn set_remote(&mut self, remote: Option<SocketAddr>) {
-        self.requests.remote = remote;
+    pub(crate) fn set_client(&mut self, remote: Option<SocketAddr>, common_name: Option<Arc<str>>) {
+        (self.requests.remote, self.gateway_common_name) = (remote, common_name);
     }
 
     /// Logs the call's start and end. Call this after [`Call::count`].
@@ -573,7 +609,7 @@ impl Call {
         if self.requests.recorder.is_unary() {
             return self.unary(async move |()| Err(status));
         }
-        self.requests.log_outcome(&status);
+        self.observation.enter(|| self.requests.log_outcome(&status));
         self.requests.recorder.end(&status);
         let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
     }
@@ -603,8 +639,8 @@ impl Call {
         F: Future<Output = Result<B, Status>>,
         B: Into<Body>,
     {
-        let Call { mut requests, mut respond, deadline, class, .. } = self;
-        tokio::task::spawn_local(async move {
+        let Call { mut requests, mut respond, deadline, class, observation, .. } = self;
+        spawn(observation, move || async move {
             let account = Rc::clone(&requests.connection.account);
             let (mut timer, mut execution) = (timer(deadline), Execution::new(&account));
             let mut started = None;
@@ -616,7 +652,9 @@ impl Call {
                         check_deadline(deadline)?;
                         let _decoded = charge_decoding(&account, class, &request)?;
                         let message = decode(request.clone())?;
-                        started = Some((request, Stopwatch::start()));
+                        let stopwatch = Stopwatch::start();
+                        activity::note_start(&request, stopwatch);
+                        started = Some((request, stopwatch));
                         handler(message).await
                     });
                     let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
@@ -631,6 +669,10 @@ impl Call {
             if let Some((request, mut stopwatch)) = started {
                 let response = outcome.as_ref().and_then(|outcome| outcome.as_ref().ok());
                 requests.log(request, stopwatch.lap(), response);
+                activity::note_response(
+                    outcome.as_ref().map_or(Err(&status::CANCELED), Result::as_ref),
+                    stopwatch,
+                );
             }
             let Some(outcome) = outcome else { return };
             requests.log_outcome(status_of(&outcome));
@@ -665,7 +707,9 @@ impl Call {
     ) {
         let deadline = self.deadline;
         self.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-            let request = decode(requests.single().await?)?;
+            let request = requests.single().await?;
+            activity::note_start(&request, Stopwatch::start());
+            let request = decode(request)?;
             check_deadline(deadline)?;
             handler(request, replies).await
         });
@@ -677,8 +721,8 @@ impl Call {
         self,
         handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,
     ) {
-        let Call { mut requests, respond, deadline, .. } = self;
-        tokio::task::spawn_local(async move {
+        let Call { mut requests, respond, deadline, observation, .. } = self;
+        spawn(observation, move || async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
             let mut scope = Scope::new(account.id);

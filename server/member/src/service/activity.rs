@@ -1,0 +1,62 @@
+//! Inspect's methods about this member's clients: Activity, SlowRequests and Watchers. They need root, and no quorum.
+//!
+//! A handler copies its data on the caller's thread, because a thread of low priority must not hold a lock that
+//! requests need. It leaves the rest of the work to such a thread.
+
+use bytes::Bytes;
+use trilith_proto::trilithpb::{
+    ActivityRequest, ActivityResponse, SlowRequestsRequest, SlowRequestsResponse, Watcher, WatchersRequest,
+    WatchersResponse,
+};
+
+use super::overview::header;
+use crate::blocking;
+use crate::core::Handle;
+use crate::metrics::Stopwatch;
+use crate::reply::Reply;
+use crate::status::Status;
+
+const WATCHERS_DEFAULT: usize = 1000;
+/// The writer waits while watchers are copied, about a millisecond for this many.
+const WATCHERS_MAX: usize = 10_000;
+/// The list of watchers cuts off longer keys.
+const KEY_BYTES_MAX: usize = 256;
+
+/// Returns the busiest callers, prefixes and keys.
+pub async fn activity(handle: &Handle, _: ActivityRequest) -> Result<Reply, Status> {
+    handle.require_root()?;
+    let (header, recent) = (header(handle), handle.activity().top.recent(Stopwatch::start()));
+    blocking::run(handle.runtime(), move || {
+        Ok(Reply::of(&ActivityResponse { header, ..recent.into_response() }))
+    })
+    .await
+}
+
+/// Returns the recent slow requests, newest first.
+pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Reply, Status> {
+    handle.require_root()?;
+    let slow = &handle.activity().slow;
+    let threshold_micros = slow.threshold.as_micros() as u64;
+    Ok(Reply::of(&SlowRequestsResponse { header: header(handle), requests: slow.list(), threshold_micros }))
+}
+
+/// Returns the watchers, the furthest behind first.
+pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Reply, Status> {
+    handle.require_root()?;
+    let limit = if request.limit == 0 { WATCHERS_DEFAULT } else { WATCHERS_MAX.min(request.limit as usize) };
+    let (header, (listed, count)) = (header(handle), handle.hub().list(limit));
+
+    blocking::run(handle.runtime(), move || {
+        let clipped = |key: Bytes| key.slice(..key.len().min(KEY_BYTES_MAX));
+        let watchers = listed.into_iter().map(|watcher| Watcher {
+            caller: watcher.caller.map(|caller| caller.to_proto()),
+            watch_id: watcher.watch_id,
+            key: clipped(watcher.key),
+            range_end: clipped(watcher.range_end),
+            prev_kv: watcher.prev_kv,
+            revisions_behind: watcher.revisions_behind,
+        });
+        Ok(Reply::of(&WatchersResponse { header, watchers: watchers.collect(), count: count as u64 }))
+    })
+    .await
+}

@@ -17,6 +17,7 @@ mod codec;
 mod compact;
 mod hash;
 mod inspect;
+mod key_usage;
 mod migrate;
 mod obsolete;
 mod pairs;

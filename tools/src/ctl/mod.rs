@@ -181,6 +181,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
+        Verb::Du => inspect::du(&session).await,
         Verb::Find => inspect::find(&session).await,
         Verb::History => inspect::history(&session).await,
         Verb::Slow => activity::slow(&session).await,

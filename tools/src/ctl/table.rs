@@ -56,6 +56,7 @@ pub(super) enum Verb {
     RoleGrantPermission,
     RoleList,
     RoleRevokePermission,
+    Du,
     Find,
     History,
     Slow,
@@ -212,6 +213,13 @@ const fn command(
 
 /// The commands that etcd's tool lacks.
 pub(super) static OWN_COMMANDS: &[Command] = &[
+    command(
+        &["du"],
+        "du [options] [prefix]",
+        "Shows what takes the space below a prefix, and the largest keys",
+        super::inspect::DU_FLAGS,
+        Verb::Du,
+    ),
     command(
         &["find"],
         "find [options] <text>",

@@ -20,6 +20,7 @@ mod flips;
 mod full_disk;
 mod harness;
 mod history;
+mod inspect;
 mod instant_start;
 mod kv_range;
 mod kv_txn;

@@ -12,6 +12,7 @@ pub(super) const PREFIX: &str = "/trilithpb.Inspect/";
 
 pub(super) fn route(api: &Api, core: Handle, path: &str, call: Call) {
     match path.strip_prefix(PREFIX).unwrap_or_default() {
+        "Usage" => call.unary(async move |request| inspect::usage(&core, request).await),
         "History" => call.unary(async move |request| inspect::history(&core, request).await),
         "Find" => call.unary(async move |request| inspect::find(&core, request).await),
         "Activity" => call.unary(async move |request| activity::activity(&core, request).await),

@@ -3,6 +3,7 @@
 //! Keys, values and other strings from clients never reach the terminal unescaped.
 
 mod decode;
+mod du;
 mod find;
 mod history;
 pub(super) mod output;
@@ -10,6 +11,7 @@ pub(super) mod output;
 use tonic::{Code, Response, Status};
 
 pub(super) use self::decode::print_decoded;
+pub(super) use self::du::{DU_FLAGS, du};
 pub(super) use self::find::{FIND_FLAGS, find};
 pub(super) use self::history::{HISTORY_FLAGS, history};
 use super::Session;

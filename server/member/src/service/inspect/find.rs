@@ -105,14 +105,20 @@ impl<'a> Step<'a> {
             return Ok(());
         }
 
-        let value = stored_value(Bytes::copy_from_slice(&self.pairs.get(meta)?))?;
-        self.searched_bytes += value.len().max(VALUE_BYTES_MIN);
-        if in_key || self.finder.find(&value).is_some() {
+        let (value_len, is_match) = match meta.value_len {
+            Some(len) if in_key => (len as usize, true),
+            _ => {
+                let value = stored_value(Bytes::copy_from_slice(&self.pairs.get(meta)?))?;
+                self.searched_bytes += value.len().max(VALUE_BYTES_MIN);
+                (value.len(), in_key || self.finder.find(&value).is_some())
+            }
+        };
+        if is_match {
             self.response_bytes += ITEM_BYTES + meta.key.len();
             self.response.matches.push(Match {
                 key: Bytes::copy_from_slice(&meta.key),
                 mod_revision: meta.modified.main,
-                value_bytes: value.len() as u64,
+                value_bytes: value_len as u64,
                 in_value: !in_key,
             });
         }

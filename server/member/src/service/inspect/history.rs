@@ -3,10 +3,8 @@
 //! It lists what a read or a watch could still see. Revisions that a compaction has yet to remove are left out, so all
 //! members give the same answer.
 
-use std::collections::VecDeque;
-
 use prost::Message;
-use trilith_engine::{KeyRange, Revision, StoreError, View};
+use trilith_engine::{KeyRange, Revision, View};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::trilithpb::{Change, HistoryRequest, HistoryResponse};
 use trilith_values::Decoded;
@@ -38,7 +36,9 @@ fn answer(state: &State<'_>, request: &HistoryRequest) -> Result<HistoryResponse
     let (view, key) = (state.view, &request.key[..]);
     state.guard.read(KeyRange { start: key, end: None })?;
     let limit = limit_or(request.limit, DEFAULT_CHANGES).min(CHANGES_MAX);
-    let revisions = readable_revisions(view, key, request.revision, limit + EXTRA_CHANGES)?;
+    // Refuses a revision that is compacted or in the future.
+    view.keys(KeyRange { start: key, end: None }, request.revision)?;
+    let revisions = view.revisions(key, request.revision, limit + EXTRA_CHANGES)?;
 
     let mut response = HistoryResponse {
         header: state.header,
@@ -68,44 +68,6 @@ fn answer(state: &State<'_>, request: &HistoryRequest) -> Result<HistoryResponse
         }
     }
     Ok(response)
-}
-
-/// The newest revisions of a key that are not compacted, each with whether it is a tombstone.
-fn readable_revisions(
-    view: View<'_>,
-    key: &[u8],
-    up_to: i64,
-    limit: usize,
-) -> Result<Vec<(Revision, bool)>, StoreError> {
-    let (compacted, up_to) = (view.compact_revision(), if up_to > 0 { up_to } else { view.revision() });
-    // Refuses a revision that is compacted or in the future.
-    view.keys(KeyRange { start: key, end: None }, up_to)?;
-
-    let mut newest = VecDeque::new();
-    view.scan_index(key, Revision::default(), &mut |found, at| {
-        let is_listed = found == key && at.main <= up_to;
-        if is_listed {
-            newest.push_front(at);
-            newest.truncate(limit);
-        }
-        is_listed
-    })?;
-    let mut revisions = Vec::new();
-    for at in newest {
-        let mut deleted = true;
-        view.scan_changes(at, at, &mut |change| {
-            deleted = change.deleted;
-            Ok(false)
-        })?;
-        revisions.push((at, deleted));
-    }
-
-    // A compaction keeps a key's last change before it, unless that deleted the key at an earlier revision.
-    if let Some(last) = revisions.iter().position(|(at, _)| at.main <= compacted) {
-        let (at, deleted) = revisions[last];
-        revisions.truncate(last + usize::from(!deleted || at.main == compacted));
-    }
-    Ok(revisions)
 }
 
 /// Reads a change. With `decode`, its value is returned as text instead.

@@ -6,6 +6,8 @@
 
 mod find;
 mod history;
+mod survey;
+mod usage;
 
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 
 pub use self::find::find;
 pub use self::history::history;
+pub use self::usage::usage;
 use crate::apply::auth::Guard;
 use crate::blocking;
 use crate::core::Handle;

@@ -14,6 +14,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("lib/failpoint", &["gocompat"]),
     ("lib/values", &["gocompat"]),
     ("proto", &[]),
+    ("lib/json", &["gocompat", "proto"]),
     ("lib/disk", &[]),
     ("lib/tls", &[]),
     ("lib/dns", &[]),
@@ -24,7 +25,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("lib/objects", &["disk", "tls"]),
     ("server/backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
     ("server/process", &["disk", "engine", "member", "proto"]),
-    ("server/net", &["disk", "dns", "gocompat", "member", "process", "proto", "tls"]),
+    ("server/net", &["disk", "dns", "gocompat", "json", "member", "process", "proto", "tls"]),
     ("server/proxy", &["dns", "gocompat", "member", "net", "process", "proto", "tls"]),
     (
         "server",

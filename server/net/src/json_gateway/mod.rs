@@ -1,12 +1,11 @@
 //! The JSON gateway: requests at `/v3/` become calls of the member's own gRPC services, as with etcd's grpc-gateway.
 //!
-//! `json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for their
+//! `trilith_json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for their
 //! buffers. `transport` makes the calls, `websocket` carries calls over a WebSocket, and `errors` formats failures.
 //!
 //! A disconnect cancels the call. Authorization is left to the gRPC services.
 
 mod errors;
-mod json;
 mod memory;
 mod request_body;
 mod requests;
@@ -22,6 +21,7 @@ use std::sync::Arc;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response};
+use trilith_json as json;
 use trilith_member::pool::Pool;
 use trilith_member::status::Status;
 
@@ -33,9 +33,9 @@ use responses::{Forwarding, Responses};
 use services::Services;
 use transport::{Channel, ClientName, Pipes};
 
-pub(crate) use json::openapi;
 pub(crate) use request_body::RequestBody;
 pub(crate) use responses::ResponseBody;
+pub(crate) use trilith_json::openapi;
 pub(crate) use websocket::{WebSocket, accept, is_requested as is_websocket};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");

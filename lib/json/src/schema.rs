@@ -5,60 +5,60 @@ use std::sync::LazyLock;
 
 use prost::Message as _;
 
-use super::descriptor::{self, DescriptorSet};
+use crate::descriptor::{self, DescriptorSet};
 
 /// Everything that the transcoder knows of etcd's messages.
 #[derive(Debug, Default)]
-pub(super) struct Schema {
-    pub(super) messages: Vec<Message>,
-    pub(super) enums: Vec<Enum>,
+pub(crate) struct Schema {
+    pub(crate) messages: Vec<Message>,
+    pub(crate) enums: Vec<Enum>,
     /// By HTTP path.
-    pub(super) methods: BTreeMap<String, Method>,
+    pub(crate) methods: BTreeMap<String, Method>,
 }
 
 /// A gRPC method with an HTTP binding.
 #[derive(Debug, Clone)]
-pub(crate) struct Method {
+pub struct Method {
     /// The gRPC path, such as `/etcdserverpb.KV/Range`.
-    pub(crate) path: String,
+    pub path: String,
     /// The client sends any number of messages.
-    pub(crate) client_streams: bool,
+    pub client_streams: bool,
     /// The server sends any number of messages.
-    pub(crate) server_streams: bool,
+    pub server_streams: bool,
     /// The request's type, in [`Schema::messages`].
-    pub(super) input: usize,
+    pub(crate) input: usize,
     /// The response's type.
-    pub(super) output: usize,
+    pub(crate) output: usize,
     /// The 1-based number of this HTTP binding among the method's bindings.
-    pub(super) binding: usize,
+    pub(crate) binding: usize,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Message {
+pub(crate) struct Message {
     /// Name of its definition in OpenAPI.
-    pub(super) definition: String,
+    pub(crate) definition: String,
     /// At most 64, ascending by number, which is also the order in which etcd declares them and writes them as JSON.
-    pub(super) fields: Vec<Field>,
+    pub(crate) fields: Vec<Field>,
     /// Full names.
-    pub(super) oneofs: Vec<String>,
+    pub(crate) oneofs: Vec<String>,
 }
 
 #[derive(Debug)]
-pub(super) struct Field {
-    pub(super) number: u32,
+pub(crate) struct Field {
+    pub(crate) number: u32,
     /// As declared, such as `range_end`; this is the name in responses.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// In camel case, such as `rangeEnd`.
-    pub(super) json_name: String,
-    pub(super) kind: Kind,
-    pub(super) repeated: bool,
+    pub(crate) json_name: String,
+    pub(crate) kind: Kind,
+    pub(crate) repeated: bool,
     /// Position in [`Message::oneofs`]. Such a field is sent even if it has its default value.
-    pub(super) oneof: Option<usize>,
+    pub(crate) oneof: Option<usize>,
 }
 
 /// Type of a field. The services use no others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Bool,
     Int32,
     Int64,
@@ -74,15 +74,15 @@ pub(super) enum Kind {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Enum {
+pub(crate) struct Enum {
     /// Name of its definition in OpenAPI.
-    pub(super) definition: String,
-    pub(super) values: Vec<(i32, String)>,
+    pub(crate) definition: String,
+    pub(crate) values: Vec<(i32, String)>,
 }
 
 impl Kind {
     /// The protobuf type name.
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Bool => "bool",
             Kind::Int32 => "int32",
@@ -100,13 +100,13 @@ impl Kind {
 
 impl Message {
     /// The position of a field by either of its names.
-    pub(super) fn position(&self, name: &str) -> Option<usize> {
+    pub(crate) fn position(&self, name: &str) -> Option<usize> {
         self.fields.iter().position(|field| field.name == name || field.json_name == name)
     }
 }
 
 /// Returns the schema, building it on first use.
-pub(super) fn get() -> &'static Schema {
+pub(crate) fn get() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let set =
             DescriptorSet::decode(trilith_proto::DESCRIPTORS).expect("the build encoded the descriptors");

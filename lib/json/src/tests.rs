@@ -14,11 +14,11 @@ use trilith_proto::mvccpb::{Event, KeyValue, event::EventType};
 use trilith_proto::trilithpb::{ActivityResponse, Rate};
 use trilith_testkit::{Rng, mutate, run};
 
-use super::schema::{self, Kind};
 use super::*;
 use crate::grpc::metrics::CallRecorder;
+use crate::schema::{self, Kind};
 
-const HTTP_TABLE: &str = include_str!("../../../../../proto/reference/http.tsv");
+const HTTP_TABLE: &str = include_str!("../../../proto/reference/http.tsv");
 
 /// Transcodes the first value of a body, as the gateway does.
 fn request(path: &str, body: &[u8]) -> Result<Bytes, String> {

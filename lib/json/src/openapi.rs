@@ -7,10 +7,10 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value, json};
 use trilith_proto::ETCD_VERSION;
 
-use super::schema::{self, Enum, Field, Kind, Message, Method, Schema};
+use crate::schema::{self, Enum, Field, Kind, Message, Method, Schema};
 
 /// The description of all methods, as JSON of OpenAPI 2.0.
-pub(crate) fn openapi() -> &'static str {
+pub fn openapi() -> &'static str {
     static DESCRIPTION: LazyLock<String> = LazyLock::new(|| describe(schema::get()).to_string());
     &DESCRIPTION
 }

@@ -7,11 +7,11 @@ use std::borrow::Cow;
 
 use trilith_gocompat::quote;
 
-use super::Invalid;
+use crate::Invalid;
 
 /// A JSON token. [`Lexer::text`] returns the digits of a `Number`.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Token<'j> {
+pub(crate) enum Token<'j> {
     Null,
     Bool(bool),
     Number,
@@ -22,7 +22,7 @@ pub(super) enum Token<'j> {
 
 /// A cursor over JSON text.
 #[derive(Debug)]
-pub(super) struct Lexer<'j> {
+pub(crate) struct Lexer<'j> {
     json: &'j [u8],
     /// The last token.
     token: std::ops::Range<usize>,
@@ -31,16 +31,16 @@ pub(super) struct Lexer<'j> {
 }
 
 impl<'j> Lexer<'j> {
-    pub(super) fn new(json: &'j [u8]) -> Lexer<'j> {
+    pub(crate) fn new(json: &'j [u8]) -> Lexer<'j> {
         Lexer { json, token: 0..0, next: 0 }
     }
 
     /// The text of the last token.
-    pub(super) fn text(&self) -> Cow<'j, str> {
+    pub(crate) fn text(&self) -> Cow<'j, str> {
         String::from_utf8_lossy(&self.json[self.token.clone()])
     }
 
-    pub(super) fn token(&mut self) -> Result<Token<'j>, Invalid> {
+    pub(crate) fn token(&mut self) -> Result<Token<'j>, Invalid> {
         self.skip_space();
         let rest = &self.json[self.next..];
         let (token, len) = match rest {
@@ -61,7 +61,7 @@ impl<'j> Lexer<'j> {
     }
 
     /// Reads `{` or `[`, and says whether the object or array has content.
-    pub(super) fn open(&mut self, open: u8) -> Result<bool, Invalid> {
+    pub(crate) fn open(&mut self, open: u8) -> Result<bool, Invalid> {
         if self.token()? != Token::Punctuation(open) {
             return Err(self.unexpected());
         }
@@ -72,7 +72,7 @@ impl<'j> Lexer<'j> {
     }
 
     /// Reads what follows an element of an object or array, and says whether there is another element.
-    pub(super) fn more(&mut self, open: u8) -> Result<bool, Invalid> {
+    pub(crate) fn more(&mut self, open: u8) -> Result<bool, Invalid> {
         match self.token()? {
             Token::Punctuation(b',') => Ok(true),
             Token::Punctuation(close) if close == open + 2 => Ok(false),
@@ -81,7 +81,7 @@ impl<'j> Lexer<'j> {
     }
 
     /// Reads the name of a member and its colon. The name stays the last token.
-    pub(super) fn name(&mut self) -> Result<Cow<'j, str>, Invalid> {
+    pub(crate) fn name(&mut self) -> Result<Cow<'j, str>, Invalid> {
         let Token::String(name) = self.token()? else { return Err(self.unexpected()) };
         if self.peek() != Some(b':') {
             return Err(self.unexpected());
@@ -91,14 +91,14 @@ impl<'j> Lexer<'j> {
     }
 
     /// Skips a value if it is null. Otherwise the last token stays the same.
-    pub(super) fn skip_null(&mut self) -> bool {
+    pub(crate) fn skip_null(&mut self) -> bool {
         let is_null = self.peek() == Some(b'n') && starts_with_word(&self.json[self.next..], b"null");
         self.next += if is_null { 4 } else { 0 };
         is_null
     }
 
     /// Skips a value of any kind.
-    pub(super) fn skip_value(&mut self) -> Result<(), Invalid> {
+    pub(crate) fn skip_value(&mut self) -> Result<(), Invalid> {
         let mut depth = 0_usize;
         loop {
             match self.token()? {
@@ -114,7 +114,7 @@ impl<'j> Lexer<'j> {
     }
 
     /// Makes sure that nothing follows.
-    pub(super) fn end(&mut self) -> Result<(), Invalid> {
+    pub(crate) fn end(&mut self) -> Result<(), Invalid> {
         if self.peek().is_none() {
             return Ok(());
         }
@@ -123,13 +123,13 @@ impl<'j> Lexer<'j> {
     }
 
     /// The error for a value at the last token.
-    pub(super) fn error(&self, text: &str) -> Invalid {
+    pub(crate) fn error(&self, text: &str) -> Invalid {
         let (line, column) = self.position(self.token.start);
         Invalid(format!("proto: (line {line}:{column}): {text}"))
     }
 
     /// The error for a token of the wrong kind.
-    pub(super) fn unexpected(&self) -> Invalid {
+    pub(crate) fn unexpected(&self) -> Invalid {
         self.syntax_error(self.token.start, &format!("unexpected token {}", self.text()))
     }
 
@@ -274,7 +274,7 @@ fn number_len(text: &[u8]) -> Option<usize> {
 }
 
 /// Parses a JSON number as an integer, such as 100 for `1e2`. Returns `None` for a fraction or on overflow.
-pub(super) fn integer(number: &str) -> Option<i128> {
+pub(crate) fn integer(number: &str) -> Option<i128> {
     let (is_negative, number) = number.strip_prefix('-').map_or((false, number), |number| (true, number));
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
@@ -302,7 +302,7 @@ fn decimal(mut digits: impl Iterator<Item = u8>) -> Option<u64> {
 
 /// Parses a quoted number. The protobuf-go of etcd 3.7.4 ignores text after the number, unless the string ends with
 /// whitespace.
-pub(super) fn integer_in_string(text: &str) -> Option<i128> {
+pub(crate) fn integer_in_string(text: &str) -> Option<i128> {
     let len = number_len(text.as_bytes()).filter(|_| text.trim().len() == text.len())?;
     integer(&text[..len])
 }

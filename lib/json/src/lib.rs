@@ -21,34 +21,34 @@ mod values;
 
 use bytes::{Bytes, BytesMut};
 
-pub(crate) use encode::Encoder;
-pub(crate) use openapi::openapi;
-pub(crate) use schema::Method;
-pub(crate) use values::Values;
+pub use encode::Encoder;
+pub use openapi::openapi;
+pub use schema::Method;
+pub use values::Values;
 
 /// A transcoding error. For a request, the text matches etcd's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Invalid(String);
+pub struct Invalid(String);
 
 /// Looks up the method for a path such as `/v3/kv/range`.
-pub(crate) fn method(http_path: &str) -> Option<&'static Method> {
+pub fn method(http_path: &str) -> Option<&'static Method> {
     schema::get().methods.get(http_path)
 }
 
 /// Removes the first JSON value from a buffer. For incremental input use [`Values`], which scans each byte only once.
-pub(crate) fn next_value(buffer: &mut BytesMut, ended: bool) -> Result<Option<Bytes>, Invalid> {
+pub fn next_value(buffer: &mut BytesMut, ended: bool) -> Result<Option<Bytes>, Invalid> {
     Values::default().next(buffer, ended)
 }
 
 impl Method {
     /// Translates one JSON value, as [`Values`] finds it, to an encoded request. No value at all is an empty request.
-    pub(crate) fn request(&self, json: &[u8]) -> Result<Bytes, Invalid> {
+    pub fn request(&self, json: &[u8]) -> Result<Bytes, Invalid> {
         if json.is_empty() { Ok(Bytes::new()) } else { decode::message(self.input, json).map(Bytes::from) }
     }
 
     /// Begins to append an encoded response of `len` bytes as JSON.
-    pub(crate) fn response(&self, len: usize, json: &mut Vec<u8>) -> Encoder {
+    pub fn response(&self, len: usize, json: &mut Vec<u8>) -> Encoder {
         Encoder::begin(self.output, len, json)
     }
 }

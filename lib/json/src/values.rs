@@ -3,14 +3,14 @@
 use bytes::{Buf, Bytes, BytesMut};
 use trilith_gocompat::escape;
 
-use super::Invalid;
+use crate::Invalid;
 
 /// How many objects and arrays a value may nest, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
 /// Splits a growing buffer into JSON values, scanning each byte once.
 #[derive(Debug, Default)]
-pub(crate) struct Values {
+pub struct Values {
     state: State,
     /// The enclosing objects and arrays, outermost first.
     scopes: Vec<Scope>,
@@ -70,7 +70,7 @@ enum Step {
 impl Values {
     /// Removes the next value from the buffer, without surrounding whitespace. Returns `None` if no complete value is
     /// left. Must not be called after an error.
-    pub(crate) fn next(&mut self, buffer: &mut BytesMut, ended: bool) -> Result<Option<Bytes>, Invalid> {
+    pub fn next(&mut self, buffer: &mut BytesMut, ended: bool) -> Result<Option<Bytes>, Invalid> {
         while let Some(byte) = buffer.get(self.scanned) {
             if matches!(self.state, State::InString) && is_plain(*byte) {
                 let plain = buffer[self.scanned..].iter().position(|byte| !is_plain(*byte));

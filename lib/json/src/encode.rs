@@ -11,8 +11,8 @@ use bytes::Buf;
 use prost::DecodeError;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-use super::Invalid;
-use super::schema::{self, Field, Kind};
+use crate::Invalid;
+use crate::schema::{self, Field, Kind};
 
 /// The longest token: a key and a length or number, as two varints.
 const TOKEN_BYTES_MAX: usize = 20;
@@ -25,7 +25,7 @@ impl From<DecodeError> for Invalid {
 
 /// Translates one message to JSON while its bytes arrive. Its fields must be ordered by number.
 #[derive(Debug)]
-pub(crate) struct Encoder {
+pub struct Encoder {
     /// The open messages, outermost first.
     scopes: Vec<Scope>,
     /// The open field of the innermost message, and the number of its unread bytes.
@@ -65,7 +65,7 @@ enum Content {
 
 impl Encoder {
     /// Begins a message of schema type `index` with `len` bytes.
-    pub(super) fn begin(index: usize, len: usize, json: &mut Vec<u8>) -> Encoder {
+    pub(crate) fn begin(index: usize, len: usize, json: &mut Vec<u8>) -> Encoder {
         let mut encoder = Encoder { scopes: Vec::new(), content: None };
         encoder.open_message(index, len, json);
         encoder
@@ -73,7 +73,7 @@ impl Encoder {
 
     /// Consumes bytes of `wire` and appends their JSON. Returns whether the message is complete. Otherwise it leaves
     /// less than 20 bytes, which the caller passes again with those that follow.
-    pub(crate) fn write(&mut self, wire: &mut &[u8], json: &mut Vec<u8>) -> Result<bool, Invalid> {
+    pub fn write(&mut self, wire: &mut &[u8], json: &mut Vec<u8>) -> Result<bool, Invalid> {
         loop {
             if let Some((content, unread)) = &mut self.content {
                 let used = write_content(*content, &wire[..wire.len().min(*unread)], *unread, json)?;

@@ -2,127 +2,127 @@
 //! prost-types drops.
 
 /// Values of [`Field::type`].
-pub(super) const DOUBLE: i32 = 1;
-pub(super) const INT64: i32 = 3;
-pub(super) const UINT64: i32 = 4;
-pub(super) const INT32: i32 = 5;
-pub(super) const BOOL: i32 = 8;
-pub(super) const STRING: i32 = 9;
-pub(super) const MESSAGE: i32 = 11;
-pub(super) const BYTES: i32 = 12;
-pub(super) const UINT32: i32 = 13;
-pub(super) const ENUM: i32 = 14;
+pub(crate) const DOUBLE: i32 = 1;
+pub(crate) const INT64: i32 = 3;
+pub(crate) const UINT64: i32 = 4;
+pub(crate) const INT32: i32 = 5;
+pub(crate) const BOOL: i32 = 8;
+pub(crate) const STRING: i32 = 9;
+pub(crate) const MESSAGE: i32 = 11;
+pub(crate) const BYTES: i32 = 12;
+pub(crate) const UINT32: i32 = 13;
+pub(crate) const ENUM: i32 = 14;
 
 /// Value of [`Field::label`].
-pub(super) const REPEATED: i32 = 3;
+pub(crate) const REPEATED: i32 = 3;
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct DescriptorSet {
+pub(crate) struct DescriptorSet {
     #[prost(message, repeated, tag = "1")]
-    pub(super) file: Vec<File>,
+    pub(crate) file: Vec<File>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct File {
+pub(crate) struct File {
     #[prost(string, tag = "2")]
-    pub(super) package: String,
+    pub(crate) package: String,
     #[prost(message, repeated, tag = "4")]
-    pub(super) message_type: Vec<Message>,
+    pub(crate) message_type: Vec<Message>,
     #[prost(message, repeated, tag = "5")]
-    pub(super) enum_type: Vec<Enum>,
+    pub(crate) enum_type: Vec<Enum>,
     #[prost(message, repeated, tag = "6")]
-    pub(super) service: Vec<Service>,
+    pub(crate) service: Vec<Service>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Message {
+pub(crate) struct Message {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(message, repeated, tag = "2")]
-    pub(super) field: Vec<Field>,
+    pub(crate) field: Vec<Field>,
     #[prost(message, repeated, tag = "3")]
-    pub(super) nested_type: Vec<Message>,
+    pub(crate) nested_type: Vec<Message>,
     #[prost(message, repeated, tag = "4")]
-    pub(super) enum_type: Vec<Enum>,
+    pub(crate) enum_type: Vec<Enum>,
     #[prost(message, repeated, tag = "8")]
-    pub(super) oneof_decl: Vec<Oneof>,
+    pub(crate) oneof_decl: Vec<Oneof>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Oneof {
+pub(crate) struct Oneof {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Field {
+pub(crate) struct Field {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(uint32, tag = "3")]
-    pub(super) number: u32,
+    pub(crate) number: u32,
     #[prost(int32, tag = "4")]
-    pub(super) label: i32,
+    pub(crate) label: i32,
     #[prost(int32, tag = "5")]
-    pub(super) r#type: i32,
+    pub(crate) r#type: i32,
     #[prost(string, tag = "6")]
-    pub(super) type_name: String,
+    pub(crate) type_name: String,
     #[prost(uint32, optional, tag = "9")]
-    pub(super) oneof_index: Option<u32>,
+    pub(crate) oneof_index: Option<u32>,
     #[prost(string, tag = "10")]
-    pub(super) json_name: String,
+    pub(crate) json_name: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Enum {
+pub(crate) struct Enum {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(message, repeated, tag = "2")]
-    pub(super) value: Vec<EnumValue>,
+    pub(crate) value: Vec<EnumValue>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct EnumValue {
+pub(crate) struct EnumValue {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(int32, tag = "2")]
-    pub(super) number: i32,
+    pub(crate) number: i32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Service {
+pub(crate) struct Service {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(message, repeated, tag = "2")]
-    pub(super) method: Vec<Method>,
+    pub(crate) method: Vec<Method>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Method {
+pub(crate) struct Method {
     #[prost(string, tag = "1")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[prost(string, tag = "2")]
-    pub(super) input_type: String,
+    pub(crate) input_type: String,
     #[prost(string, tag = "3")]
-    pub(super) output_type: String,
+    pub(crate) output_type: String,
     #[prost(message, optional, tag = "4")]
-    pub(super) options: Option<MethodOptions>,
+    pub(crate) options: Option<MethodOptions>,
     #[prost(bool, tag = "5")]
-    pub(super) client_streaming: bool,
+    pub(crate) client_streaming: bool,
     #[prost(bool, tag = "6")]
-    pub(super) server_streaming: bool,
+    pub(crate) server_streaming: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct MethodOptions {
+pub(crate) struct MethodOptions {
     /// The extension `google.api.http`.
     #[prost(message, optional, tag = "72295728")]
-    pub(super) http: Option<HttpRule>,
+    pub(crate) http: Option<HttpRule>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct HttpRule {
+pub(crate) struct HttpRule {
     #[prost(string, tag = "4")]
-    pub(super) post: String,
+    pub(crate) post: String,
     #[prost(message, repeated, tag = "11")]
-    pub(super) additional_bindings: Vec<HttpRule>,
+    pub(crate) additional_bindings: Vec<HttpRule>,
 }

@@ -5,15 +5,15 @@ use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use super::Invalid;
-use super::lexer::{Lexer, Token, integer, integer_in_string};
-use super::schema::{self, Field, Kind, Message, Schema};
+use crate::Invalid;
+use crate::lexer::{Lexer, Token, integer, integer_in_string};
+use crate::schema::{self, Field, Kind, Message, Schema};
 
 /// How deep messages may nest. The server's gRPC side refuses deeper ones, too.
-pub(super) const DEPTH_MAX: usize = 100;
+pub(crate) const DEPTH_MAX: usize = 100;
 
 /// Encodes a JSON object as the message type `index` of the schema.
-pub(super) fn message(index: usize, json: &[u8]) -> Result<Vec<u8>, Invalid> {
+pub(crate) fn message(index: usize, json: &[u8]) -> Result<Vec<u8>, Invalid> {
     let mut decoder = Decoder {
         schema: schema::get(),
         lexer: Lexer::new(json),

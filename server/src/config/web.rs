@@ -17,6 +17,8 @@ pub struct Web {
     pub access: Access,
     /// --enable-grpc-gateway: serve the JSON gateway.
     pub gateway: bool,
+    /// --trilith-console: serve the web console. Never without the gateway.
+    pub console: bool,
     /// --metrics=extensive: measure how long gRPC calls take.
     pub extensive_metrics: bool,
 }
@@ -37,6 +39,7 @@ impl Web {
         Ok(Web {
             extensive_metrics: flags.string("metrics") == "extensive",
             gateway: flags.bool("enable-grpc-gateway"),
+            console: flags.bool("enable-grpc-gateway") && flags.bool("trilith-console"),
             client_urls: urls("listen-client-http-urls")?,
             metrics_urls: urls("listen-metrics-urls")?,
             access: Access {

@@ -5,6 +5,7 @@
 //! its own accept thread, so HTTP/1.1 and monitoring wait neither for the core nor for other ports.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -115,13 +116,17 @@ impl Ports {
             }
         }
 
+        if config.web.console {
+            log_console(if separate_http { &self.http } else { &self.clients })?;
+        }
+
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
         let api = api.with_disk_check(self.metrics.disk_check);
         let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&core.pools().gateway)));
-        let pages =
-            Pages::for_clients(MemberSite::new(core, self.metrics), config.web.access.clone(), gateway);
+        let site = MemberSite::new(core, self.metrics).with_console(config.web.console);
+        let pages = Pages::for_clients(site, config.web.access.clone(), gateway);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
 
         let for_threads = config.io_threads.saturating_sub(THREADS_IN_RESERVE) * FILES_PER_THREAD;
@@ -133,6 +138,17 @@ impl Ports {
         let options = Options { io_threads: 0, ..options(config, for_http) };
         Ok(([spawn_local(clients), spawn_local(self.http.run(pages, options, self.stopped))], self.stop))
     }
+}
+
+fn log_console(server: &Server) -> io::Result<()> {
+    // A browser cannot reach a unix socket.
+    for (address, secure) in
+        server.addresses()?.iter().filter(|(address, _)| address.parse::<SocketAddr>().is_ok())
+    {
+        let url = format!("{}://{address}{}", if *secure { "https" } else { "http" }, trilith_console::PATH);
+        log::info!(url = url.as_str(); "serving the console");
+    }
+    Ok(())
 }
 
 fn options(config: &Config, max_connections: usize) -> Options {

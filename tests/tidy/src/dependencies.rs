@@ -15,6 +15,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("lib/values", &["gocompat"]),
     ("proto", &[]),
     ("lib/json", &["gocompat", "proto"]),
+    ("lib/console", &[]),
     ("lib/disk", &[]),
     ("lib/tls", &[]),
     ("lib/dns", &[]),
@@ -31,6 +32,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "server",
         &[
             "backup",
+            "console",
             "disk",
             "dns",
             "engine",
@@ -50,8 +52,8 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "tools",
         &[
-            "backup", "disk", "dns", "engine", "gocompat", "member", "objects", "proto", "tls", "values",
-            "wal",
+            "backup", "console", "disk", "dns", "engine", "gocompat", "json", "member", "objects", "proto",
+            "tls", "values", "wal",
         ],
     ),
     ("benches", &["proto", "testkit"]),

@@ -51,7 +51,8 @@ pub(crate) fn paths(suffix: &str) -> Vec<String> {
         for entry in std::fs::read_dir(&directory).unwrap() {
             let path = entry.unwrap().path();
             let name = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-            if name.starts_with('.') || path.ends_with("target") || path.join("CACHEDIR.TAG").exists() {
+            let is_built = path.ends_with("target") || path.ends_with("node_modules");
+            if name.starts_with('.') || is_built || path.join("CACHEDIR.TAG").exists() {
                 continue;
             }
             if path.is_dir() {

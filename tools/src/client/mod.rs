@@ -204,6 +204,14 @@ impl Client {
         Client { deadline, ..self.clone() }
     }
 
+    /// Makes a unary call to a gRPC path with an encoded request. Returns the encoded response.
+    ///
+    /// # Errors
+    /// The status of the call.
+    pub(crate) async fn call_encoded(&self, path: &str, request: &[u8]) -> Result<bytes::Bytes, Status> {
+        self.service.clone().call_encoded(path, request).await
+    }
+
     /// Lets requests outside [`Client::call`] wait for the cluster beyond `--command-timeout`.
     pub(crate) fn retry_forever(mut self) -> Client {
         self.service.max_outage = Duration::MAX;

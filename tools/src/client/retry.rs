@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
 use tonic::body::Body;
@@ -35,6 +36,19 @@ pub(crate) struct Retry {
 impl Retry {
     pub(super) fn is_exhausted(&self) -> bool {
         self.endpoints.outage_duration() > self.max_outage
+    }
+
+    pub(super) async fn call_encoded(self, path: &str, message: &[u8]) -> Result<Bytes, Status> {
+        let length =
+            u32::try_from(message.len()).map_err(|_| Status::invalid_argument("the request is too large"))?;
+        let frame = Body::new(Full::from([&[0], &length.to_be_bytes()[..], message].concat()));
+        let request = Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+        let request = request.body(frame).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let response = self.send(request).await?.into_body().collect().await?.to_bytes();
+        if response.len() < MESSAGE_HEADER_BYTES {
+            return Err(Status::internal("the response has no message"));
+        }
+        Ok(response.slice(MESSAGE_HEADER_BYTES..))
     }
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, Status> {

@@ -7,6 +7,7 @@ mod alarm;
 mod auth;
 mod check;
 mod concurrency;
+mod console;
 mod defrag;
 mod downgrade;
 mod endpoint;
@@ -181,6 +182,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
+        Verb::Console => console::console(&session).await,
         Verb::Du => inspect::du(&session).await,
         Verb::Find => inspect::find(&session).await,
         Verb::History => inspect::history(&session).await,

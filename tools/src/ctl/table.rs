@@ -56,6 +56,7 @@ pub(super) enum Verb {
     RoleGrantPermission,
     RoleList,
     RoleRevokePermission,
+    Console,
     Du,
     Find,
     History,
@@ -213,6 +214,13 @@ const fn command(
 
 /// The commands that etcd's tool lacks.
 pub(super) static OWN_COMMANDS: &[Command] = &[
+    command(
+        &["console"],
+        "console [options]",
+        "Serves the web console on this machine, with this tool's credentials",
+        super::console::CONSOLE_FLAGS,
+        Verb::Console,
+    ),
     command(
         &["du"],
         "du [options] [prefix]",

@@ -1,4 +1,4 @@
-//! The pages of a member: health, version, metrics and variables.
+//! The pages of a member: health, version, metrics, variables and the console.
 
 pub(crate) mod disk_check;
 mod health;
@@ -31,17 +31,27 @@ pub(crate) use monitoring::{MonitoringSite, Phase};
 pub struct MemberSite {
     core: Handle,
     metrics: Arc<ServerMetrics>,
+    has_console: bool,
 }
 
 impl MemberSite {
     /// Creates the pages of the member behind `core`.
     pub fn new(core: Handle, metrics: Arc<ServerMetrics>) -> MemberSite {
-        MemberSite { core, metrics }
+        MemberSite { core, metrics, has_console: false }
+    }
+
+    /// Turns the console on or off. It needs the JSON gateway on the same port.
+    #[must_use]
+    pub fn with_console(self, has_console: bool) -> MemberSite {
+        MemberSite { has_console, ..self }
     }
 }
 
 impl Site for MemberSite {
     fn page<'a>(&'a self, head: &'a Parts, at_client_port: bool) -> Option<Page<'a>> {
+        if let Some(file) = trilith_console::file(head.uri.path()).filter(|_| self.has_console) {
+            return Some(Box::pin(async { file }));
+        }
         let core = &self.core;
         Some(match head.uri.path() {
             "/metrics" => Box::pin(metrics_page(self.clone())),

@@ -436,3 +436,17 @@ fn idle_connections_do_not_delay_shutdown() {
     });
     assert!(ended < WAIT_TIMEOUT.min(Duration::from_secs(20)), "{ended:?}");
 }
+
+#[test]
+fn the_console_needs_its_flag_the_gateway_and_the_client_port() {
+    for (flag, code) in [("console=true", "200"), ("console=false", "404"), ("gateway=false", "404")] {
+        let flag =
+            format!("--{}-{flag}", if flag.starts_with("console") { "trilith" } else { "enable-grpc" });
+        let (dir, monitoring) = (new_data_dir("console"), free_address());
+        let member = start(&dir, &[&flag, &format!("--listen-metrics-urls=http://{monitoring}")]);
+        block_on(async {
+            assert_eq!(fetch(member.address, "GET", "/console/").await.code(), code, "{flag}");
+            assert_eq!(fetch(monitoring, "GET", "/console/").await.code(), "404");
+        });
+    }
+}

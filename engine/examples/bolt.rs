@@ -51,12 +51,7 @@ fn open(path: &str) -> Result<Store, Box<dyn std::error::Error>> {
 
 fn check(path: &str) -> Outcome {
     let file = BoltFile::open(&RealDisk, Path::new(path))?;
-    println!(
-        "pages of {} bytes, {} bytes, hash: {:?}",
-        file.page_size(),
-        file.size(),
-        file.verify(&mut |_| ())?
-    );
+    println!("pages of {} bytes, {} bytes, hash: {:?}", file.page_size(), file.size(), file.verify()?);
     file.check()?;
     for bucket in file.buckets()? {
         let (mut entries, mut count) = (file.entries(&bucket)?, 0);
@@ -69,16 +64,10 @@ fn check(path: &str) -> Outcome {
 }
 
 fn make(file: &str, store: &str, memory: usize) -> Outcome {
-    let options = Import {
-        disk: Arc::new(RealDisk),
-        from: file.into(),
-        to: store.into(),
-        skip_hash_check: false,
-        bump_revision: 0,
-        memory: memory << 20,
-    };
+    let cores = std::thread::available_parallelism()?.get();
+    let options = Import { memory: memory << 20, cores, ..Import::new(Arc::new(RealDisk), store.into()) };
     let begin = Instant::now();
-    let imported = import(&options, &mut |_, _| ())?;
+    let imported = import(&BoltFile::open(&RealDisk, Path::new(file))?, &options, &mut |_, _| ())?;
     let rate = imported.entries as f64 / begin.elapsed().as_secs_f64();
     println!("{imported:?}: {rate:.0} entries/s");
     let store = open(&options.to.to_string_lossy())?;

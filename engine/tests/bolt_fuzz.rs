@@ -54,7 +54,7 @@ fn a_randomly_changed_file_is_read_or_refused() {
         if bytes != SNAPSHOT
             && let Ok(file) = BoltFile::open(&disk, Path::new("d/snapshot"))
         {
-            assert_ne!(file.verify(&mut |_| ()).unwrap(), Trailer::Right, "the hash sees every change");
+            assert_ne!(file.verify().unwrap(), Trailer::Right, "the hash sees every change");
         }
     });
     println!("{refused} of {rounds} refused by their structure");
@@ -94,14 +94,12 @@ fn a_changed_file_with_a_valid_hash_is_refused_or_gives_a_valid_store() {
         bytes.extend_from_slice(&hash);
         let disk = disk_with(&bytes);
         let options = Import {
-            disk: Arc::new(disk.clone()),
-            from: "d/snapshot".into(),
-            to: "d/db".into(),
             skip_hash_check: rng.one_in(2),
             bump_revision: rng.below(2) as u64 * rng.number(),
-            memory: 0,
+            ..Import::new(Arc::new(disk.clone()), "d/db".into())
         };
-        match import(&options, &mut |_, _| ()) {
+        let file = BoltFile::open(&disk, Path::new("d/snapshot"));
+        match file.and_then(|file| import(&file, &options, &mut |_, _| ())) {
             Err(_) => {
                 refused += 1;
                 let names = disk.list(Path::new("d")).unwrap();

@@ -4,6 +4,7 @@ use super::entries::{BucketAt, Entries, VisitedPages};
 use super::error::BoltError;
 use super::file::{BoltFile, READ_BYTES, Trailer};
 use super::format::{BUCKET, COUNT_OVERFLOW, HEADER, Header, PAGE_FREELIST};
+use super::task::Task;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::page::get_u64;
 
@@ -81,8 +82,8 @@ impl BoltFile {
 
     /// Like [`BoltFile::verify`], but returns an error unless the hash matches. After a mismatch, the error names the
     /// first page that is visibly damaged, if there is one. Errors: HashMissing, HashMismatch, Io.
-    pub fn require_hash(&self, progress: &mut dyn FnMut(u64)) -> Result<(), BoltError> {
-        match self.verify(progress)? {
+    pub fn require_hash(&self) -> Result<(), BoltError> {
+        match self.verify()? {
             Trailer::Right => Ok(()),
             Trailer::Missing => Err(BoltError::HashMissing { path: self.path().to_owned(), len: self.len }),
             Trailer::Wrong { stored, computed } => {
@@ -96,16 +97,45 @@ impl BoltFile {
         }
     }
 
+    /// Runs `work`, and returns its result if the hash matches. With several cores, another thread computes the hash
+    /// meanwhile, so `work` may see a damaged file. Errors: those of [`BoltFile::require_hash`], then those of `work`.
+    pub fn with_hash_check<T>(
+        &self,
+        cores: usize,
+        work: impl FnOnce() -> Result<T, BoltError>,
+    ) -> Result<T, BoltError> {
+        if cores < 2 || !self.has_hash() {
+            return self.require_hash().and_then(|()| work());
+        }
+        let file = self.clone();
+        let hashing = Task::start(cores, move || file.require_hash());
+        let result = work();
+        hashing.join().and(result)
+    }
+
     /// Checks the whole structure. No page may be used twice, and if the file has a freelist, every page is either
     /// used or free. Errors: Damaged for the first violation; Io.
     pub fn check(&self) -> Result<(), BoltError> {
+        self.check_unvisited(self.walk(|_, _| Ok(()))?)
+    }
+
+    /// Checks the trees of all buckets, and lets `each` read their entries on the way. Returns the pages of the trees.
+    pub(super) fn walk(
+        &self,
+        mut each: impl FnMut(&Bucket, &mut Entries<'_>) -> Result<(), BoltError>,
+    ) -> Result<VisitedPages, BoltError> {
         let mut seen = VisitedPages::new(self);
         for bucket in self.read_buckets(&mut seen)? {
             let mut entries = Entries::new(self, bucket.at, false, seen)?;
+            each(&bucket, &mut entries)?;
             while entries.next()?.is_some() {}
             seen = entries.into_seen();
         }
+        Ok(seen)
+    }
 
+    /// Checks that the freelist, if there is one, has exactly the pages that a walk has not visited.
+    pub(super) fn check_unvisited(&self, mut seen: VisitedPages) -> Result<(), BoltError> {
         let Some(freelist) = self.freelist() else { return Ok(()) };
         self.check_freelist(freelist, &mut seen)?;
         match (2..self.pages()).find(|page| !seen.contains(*page)) {

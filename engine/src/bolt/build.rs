@@ -1,8 +1,11 @@
 //! Builds the trees of a bbolt file, page by page, from sorted entries.
 //!
 //! A tree grows from its leaves. When the entries of a page are complete, the page gets the next page number, and its
-//! first key goes to the level above. So parents follow their children, and memory is bounded by one page per level
-//! and one value.
+//! first key goes to the level above. So parents follow their children, and memory is bounded by one page per level,
+//! one leaf and one value.
+//!
+//! A leaf with overflow pages takes entries until they nearly fill its last page. With one value of 9 KB in each leaf,
+//! a fifth of the file would be padding.
 //!
 //! The layout depends only on the lengths of keys and values. So a first pass over the lengths gives the page numbers
 //! that a second pass will produce.
@@ -10,6 +13,11 @@
 use bytes::BytesMut;
 
 use super::format::{BUCKET, ELEMENT, HEADER, Header, PAGE_BRANCH, PAGE_LEAF};
+
+/// A leaf is full enough if it wastes at most this many bytes for each of its entries.
+const UNUSED_BYTES_PER_ENTRY_MAX: usize = 64;
+/// A leaf of this size gets no further overflow page. bbolt rewrites a whole leaf to change one entry.
+const LEAF_BYTES_MAX: usize = 128 << 10;
 
 /// A finished tree.
 #[derive(Debug, PartialEq, Eq)]
@@ -94,7 +102,10 @@ impl Builder {
     pub(super) fn add(&mut self, flags: u32, key: &[u8], value_len: usize, value: &[u8]) {
         let entry = Pending { number: u64::from(flags), key: key.len(), value: value_len };
         let full = self.levels.first().is_some_and(|leaf| {
-            !leaf.pending.is_empty() && HEADER + leaf.bytes + entry.bytes() > self.page_size
+            let used = HEADER + leaf.bytes;
+            let unused = used.next_multiple_of(self.page_size) - used;
+            let may_end = unused <= leaf.pending.len() * UNUSED_BYTES_PER_ENTRY_MAX || used >= LEAF_BYTES_MAX;
+            may_end && entry.bytes() > unused
         });
         if full {
             self.complete(0, self.levels[0].pending.len());
@@ -139,10 +150,13 @@ impl Builder {
         if !self.measuring {
             let data = &state.data[..bytes - ELEMENT * count];
             first.extend_from_slice(&data[..pending.first().map_or(0, |first| first.key)]);
-            let mut page = Vec::with_capacity(pages * self.page_size);
-            page_bytes(&mut page, id, level == 0, &pending, data, (pages - 1) as u32);
-            page.resize(pages * self.page_size, 0);
-            self.out.extend_from_slice(&page);
+            let mut head = Vec::with_capacity(HEADER + ELEMENT * count);
+            page_head(&mut head, id, level == 0, &pending, (pages - 1) as u32);
+            let end = self.out.len() + pages * self.page_size;
+            self.out.reserve(pages * self.page_size);
+            self.out.extend_from_slice(&head);
+            self.out.extend_from_slice(data);
+            self.out.resize(end, 0);
             state.data.drain(..bytes - ELEMENT * count);
         }
 
@@ -169,7 +183,8 @@ impl Builder {
         let leaf = &mut self.levels[0];
         if may_inline && leaf.pages == 0 && HEADER + leaf.bytes <= self.page_size / 4 {
             let mut page = Vec::with_capacity(HEADER + leaf.bytes);
-            page_bytes(&mut page, 0, true, &leaf.pending, &leaf.data, 0);
+            page_head(&mut page, 0, true, &leaf.pending, 0);
+            page.extend_from_slice(&leaf.data);
             if self.measuring {
                 page.resize(HEADER + leaf.bytes, 0);
             }
@@ -200,8 +215,8 @@ impl Builder {
     }
 }
 
-/// Writes a page: header, elements, keys and values.
-fn page_bytes(page: &mut Vec<u8>, id: u64, leaf: bool, pending: &[Pending], data: &[u8], overflow: u32) {
+/// Writes the header and the elements of a page. Its keys and values follow them.
+fn page_head(page: &mut Vec<u8>, id: u64, leaf: bool, pending: &[Pending], overflow: u32) {
     let flags = if leaf { PAGE_LEAF } else { PAGE_BRANCH };
     Header { id, flags, count: pending.len(), overflow }.encode(page);
 
@@ -222,5 +237,4 @@ fn page_bytes(page: &mut Vec<u8>, id: u64, leaf: bool, pending: &[Pending], data
         }
         at += element.key + element.value;
     }
-    page.extend_from_slice(data);
 }

@@ -1,11 +1,11 @@
 //! Iterates over the entries of one tree of a bbolt file, in key order.
 //!
 //! Every offset is checked before it is followed. The iteration always ends: no page is visited twice, a leaf below a
-//! branch is never empty, keys must ascend, and a tree has at most 16 levels. Memory holds one page per level, or the
-//! elements of a page if they are longer, and one value.
+//! branch is never empty, keys must ascend, and a tree has at most 16 levels. Memory holds the first 256 KiB of one
+//! page per level, or its elements if they are longer, and one value.
 
 use super::error::BoltError;
-use super::file::BoltFile;
+use super::file::{BoltFile, READ_BYTES};
 use super::format::{
     BOLT_KEY_MAX, COUNT_OVERFLOW, ELEMENT, ELEMENT_BUCKET, HEADER, Header, PAGE_BRANCH, PAGE_LEAF,
 };
@@ -81,12 +81,18 @@ struct Element {
 }
 
 impl Page {
-    fn open(file: &BoltFile, id: u64, seen: &mut VisitedPages) -> Result<Page, BoltError> {
+    /// Reads a page into `bytes`, whose content does not matter.
+    fn open(
+        file: &BoltFile,
+        id: u64,
+        seen: &mut VisitedPages,
+        mut bytes: Vec<u8>,
+    ) -> Result<Page, BoltError> {
         seen.add(file, id, 0)?;
         let size = file.page_size() as usize;
         let offset = id * file.page_size();
-        let mut bytes = vec![0; size];
-        file.read(&mut bytes, offset)?;
+        bytes.resize(bytes.len().max(size), 0);
+        file.read(&mut bytes[..size], offset)?;
 
         let header = Header::decode(&bytes);
         if header.id != id {
@@ -96,6 +102,10 @@ impl Page {
             seen.add(file, id + 1, header.overflow - 1)?;
         }
         let capacity = size * (header.overflow as usize + 1);
+        bytes.resize(capacity.min(READ_BYTES), 0);
+        if header.overflow > 0 {
+            file.read(&mut bytes[size..], offset + size as u64)?;
+        }
         Page::new(file, id, (offset, capacity), header, bytes)
     }
 
@@ -208,6 +218,8 @@ pub struct Entries<'f> {
     low: Vec<u8>,
     key: Vec<u8>,
     value: Vec<u8>,
+    /// The buffer of the last finished page, for the next one.
+    spare: Vec<u8>,
 }
 
 impl<'f> Entries<'f> {
@@ -218,11 +230,11 @@ impl<'f> Entries<'f> {
         mut seen: VisitedPages,
     ) -> Result<Entries<'f>, BoltError> {
         let page = match at {
-            BucketAt::Page(id) => Page::open(file, id, &mut seen)?,
+            BucketAt::Page(id) => Page::open(file, id, &mut seen, Vec::new())?,
             BucketAt::Inline { offset, len, page } => Page::inline(file, page, offset, len)?,
         };
-        let (last, low, key, value) = Default::default();
-        Ok(Entries { file, path: vec![(page, 0)], seen, of_buckets, last, low, key, value })
+        let (last, low, key, value, spare) = Default::default();
+        Ok(Entries { file, path: vec![(page, 0)], seen, of_buckets, last, low, key, value, spare })
     }
 
     pub(super) fn into_seen(self) -> VisitedPages {
@@ -279,6 +291,7 @@ impl<'f> Entries<'f> {
     fn descend(&mut self) -> Result<(), BoltError> {
         while let Some((page, next)) = self.path.last_mut() {
             if *next == page.count {
+                self.spare = std::mem::take(&mut page.bytes);
                 self.path.pop();
                 continue;
             }
@@ -300,7 +313,8 @@ impl<'f> Entries<'f> {
                 let problem = format!("more than {HEIGHT_MAX} levels");
                 return Err(self.file.damaged(element.child, "level", problem));
             }
-            let child = Page::open(self.file, element.child, &mut self.seen)?;
+            let child =
+                Page::open(self.file, element.child, &mut self.seen, std::mem::take(&mut self.spare))?;
             if child.count == 0 {
                 return Err(self.file.damaged(child.id, "count", "0 below a branch".to_owned()));
             }

@@ -4,9 +4,9 @@
 //! bucket's page, which the first page of the file must contain. The second pass produces the pages in the order of
 //! their numbers.
 //!
-//! Memory is bounded by a chunk and one page per level, whatever the size of the root. Nothing is written to disk,
-//! and neither the writer nor other readers wait, since a root never changes. Every bbolt can read the result, and
-//! every etcd from 3.4 on. A clone of an export continues from the same position with the same bytes.
+//! Memory is bounded by a chunk, a leaf and one page per level, whatever the size of the root. Nothing is written to
+//! disk, and neither the writer nor other readers wait, since a root never changes. Every bbolt can read the result,
+//! and every etcd from 3.4 on. A clone of an export continues from the same position with the same bytes.
 
 use std::path::Path;
 
@@ -51,6 +51,22 @@ struct Position {
     root: Option<u64>,
 }
 
+/// The hash that ends a snapshot.
+#[derive(Debug, Clone, Default)]
+pub struct ExportHash(Sha256);
+
+impl ExportHash {
+    /// Adds the next bytes of the database.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// The 32 bytes that follow the database.
+    pub fn finish(self) -> Bytes {
+        Bytes::copy_from_slice(&self.0.finalize())
+    }
+}
+
 /// An export of a root as a snapshot.
 #[derive(Debug, Clone)]
 pub struct Export {
@@ -60,7 +76,7 @@ pub struct Export {
     /// The result of the first pass: the root bucket's page, and the number of pages.
     measured: (u64, u64),
     /// None if the caller does not want a hash.
-    hash: Option<Sha256>,
+    hash: Option<ExportHash>,
     sent: u64,
     ended: bool,
 }
@@ -94,11 +110,11 @@ impl Export {
         let measured = (page, builder.high_water());
         let mut builder = Builder::new(page_size, FIRST, false);
         builder.out = head(page_size, measured);
-        let (position, hash) = (Position::default(), Some(Sha256::new()));
+        let (position, hash) = (Position::default(), Some(ExportHash::default()));
         Ok(Export { root, builder, position, measured, hash, sent: 0, ended: false })
     }
 
-    /// Leaves out the hash at the end, which makes the export cheaper.
+    /// Leaves out the hash at the end, for a caller that needs none, or computes it on another thread.
     pub fn without_hash(self) -> Export {
         Export { hash: None, ..self }
     }
@@ -133,7 +149,7 @@ impl Export {
                 let text = format!("export: {:?} measured, {found:?} written", self.measured);
                 return Err(StoreError::Inconsistent(text));
             }
-            return Ok(self.hash.take().map(|hash| Bytes::copy_from_slice(&hash.finalize())));
+            return Ok(self.hash.take().map(ExportHash::finish));
         }
 
         let len = self.builder.out.len().min(CHUNK_BYTES);

@@ -1,8 +1,8 @@
 //! A bbolt file opened for reading: its meta pages, and the hash of a snapshot.
 //!
 //! Nothing is read beyond the pages of the file, and nothing is written. Whatever the file contains, reading it does
-//! not panic or loop. It takes one page of memory per level of a tree, one value, and one bit per page of the file.
-//! Errors name the file, the page and the field.
+//! not panic or loop. It takes up to 256 KiB of memory per level of a tree, one value, and one bit per page of the
+//! file. Errors name the file, the page and the field.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use trilith_disk::{Disk, File, Open};
 use super::error::BoltError;
 use super::format::{META, Meta, NO_FREELIST, PAGE_SIZE_MAX, PAGE_SIZE_MIN, TRAILER};
 
-/// Size in bytes of the reads for hashing, and for the freelist.
-pub(super) const READ_BYTES: usize = 1 << 20;
+/// Size in bytes of the reads for hashing, for a page with overflow pages, and for the freelist. It fits a CPU cache.
+pub(super) const READ_BYTES: usize = 256 << 10;
 
 /// The result of checking the SHA-256 at the end of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum Trailer {
 }
 
 /// An open bbolt file.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct BoltFile {
     path: PathBuf,
     file: Arc<dyn File>,
@@ -140,9 +140,8 @@ impl BoltFile {
         })
     }
 
-    /// Reads the whole file and checks its hash. `progress` is called with the number of bytes read so far. Errors:
-    /// Io.
-    pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<Trailer, BoltError> {
+    /// Reads the whole file and checks its hash. Errors: Io.
+    pub fn verify(&self) -> Result<Trailer, BoltError> {
         if !self.has_hash() {
             return Ok(Trailer::Missing);
         }
@@ -156,7 +155,6 @@ impl BoltFile {
             self.read(chunk, at)?;
             hash.update(&*chunk);
             at += chunk.len() as u64;
-            progress(at);
         }
 
         let mut stored = [0; TRAILER as usize];

@@ -3,6 +3,9 @@
 //! The buckets are copied in key order, which fills the pages completely. The index entries for bucket `key` are
 //! sorted first, in temporary files if they do not fit into memory, and then also inserted in order.
 //!
+//! One pass checks the file's structure and copies it. With several cores, other threads compute its hash, write
+//! checkpoints and sync meanwhile.
+//!
 //! The store appears under its final name only when it is complete and durable. Memory is bounded by the options and
 //! one value. An entry that etcd would not have written is refused, with an error that names it.
 
@@ -11,21 +14,22 @@ use std::sync::Arc;
 
 use trilith_disk::Disk;
 
+use super::entries::Entries;
 use super::error::BoltError;
 use super::file::BoltFile;
+use super::loader::Loader;
 use super::sort::Sorter;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
 use crate::mvcc::{BUCKETS, Indexer, bump_revision, index_record};
 use crate::options::Options;
 use crate::page::order::Order;
-use crate::store::Store;
 use crate::tree_id::TreeId;
 
 /// The least memory that an import uses, in bytes.
 const MEMORY_MIN: usize = 8 << 20;
 /// Larger checkpoints would only touch more memory: the import appends, so no page is written twice.
-const DIRTY_BYTES_MAX: usize = 16 << 20;
+const DIRTY_BYTES_MAX: usize = 8 << 20;
 
 /// From this size of the file on, a dictionary saves more time than its training takes. A member trains one for a
 /// smaller store after its start.
@@ -34,10 +38,8 @@ const TRAINING_FILE_BYTES_MIN: u64 = if cfg!(test) { 8 << 20 } else { 256 << 20 
 /// The options of an import.
 #[derive(Debug, Clone)]
 pub struct Import {
-    /// The disk with both files.
+    /// The disk for the new store.
     pub disk: Arc<dyn Disk>,
-    /// The bbolt file: a snapshot, or the database of a data directory.
-    pub from: PathBuf,
     /// The path of the new store. Files in its directory whose names begin with its name and `.import` are
     /// overwritten.
     pub to: PathBuf,
@@ -48,6 +50,17 @@ pub struct Import {
     pub bump_revision: u64,
     /// Memory for unwritten data and for sorting, in bytes; at least 8 MiB are used.
     pub memory: usize,
+    /// See [`Options::compress`].
+    pub compress: bool,
+    /// The cores that the import may keep busy. With 1, it starts no thread.
+    pub cores: usize,
+}
+
+impl Import {
+    /// The options for a snapshot with a hash, with the least memory and one core.
+    pub fn new(disk: Arc<dyn Disk>, to: PathBuf) -> Import {
+        Import { disk, to, skip_hash_check: false, bump_revision: 0, memory: 0, compress: true, cores: 1 }
+    }
 }
 
 /// The result of an import.
@@ -66,28 +79,26 @@ pub struct Imported {
     pub skipped_buckets: Vec<String>,
 }
 
-/// Imports a file. `progress` is called from time to time with the bytes done and the total.
+/// Imports a snapshot, or the database of a data directory. `progress` is called from time to time with the bytes done
+/// and the total.
 ///
 /// Errors: Io; Damaged, HashMissing and HashMismatch for the file; Entry for an invalid entry; Store.
-pub fn import(options: &Import, progress: &mut dyn FnMut(u64, u64)) -> Result<Imported, BoltError> {
-    let file = BoltFile::open(options.disk.as_ref(), &options.from)?;
+pub fn import(
+    file: &BoltFile,
+    options: &Import,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Imported, BoltError> {
     let io = |action| move |source| BoltError::Io { path: options.to.clone(), action, source };
     if options.disk.exists(&options.to) {
         return Err(io("create")(std::io::ErrorKind::AlreadyExists.into()));
-    }
-
-    // The file is read twice: to check its hash, and to copy it.
-    let total = file.size() * 2;
-    match options.skip_hash_check {
-        true => file.check()?,
-        false => file.require_hash(&mut |done| progress(done, total))?,
     }
 
     let mut name = options.to.clone().into_os_string();
     name.push(".import");
     let new = PathBuf::from(name);
     remove(options.disk.as_ref(), &new).map_err(io("remove what an earlier import left"))?;
-    let built = build_store(options, &file, &new, progress);
+    let mut build = || build_store(options, file, &new, progress);
+    let built = if options.skip_hash_check { build() } else { file.with_hash_check(options.cores, build) };
     if built.is_err() {
         // The first error matters more than a leftover file.
         let _ = remove(options.disk.as_ref(), &new);
@@ -97,7 +108,7 @@ pub fn import(options: &Import, progress: &mut dyn FnMut(u64, u64)) -> Result<Im
     options.disk.rename(&new, &options.to).map_err(io("rename"))?;
     let dir = options.to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     options.disk.sync_dir(dir).map_err(io("sync the directory"))?;
-    progress(total, total);
+    progress(file.size(), file.size());
     Ok(imported)
 }
 
@@ -112,15 +123,15 @@ fn build_store(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, BoltError> {
     let memory = options.memory.max(MEMORY_MIN);
-    let store = Store::open(Options {
+    let store_options = Options {
         path: new.to_owned(),
         disk: options.disk.clone(),
         // The import only appends, so it reads little more than the last page of each level.
         cache_bytes: memory / 8,
         os_cache_bytes: u64::MAX,
-        dirty_bytes_max: (memory / 2).min(DIRTY_BYTES_MAX),
-        compress: true,
-    })?;
+        dirty_bytes_max: (memory / 4).min(DIRTY_BYTES_MAX),
+        compress: options.compress,
+    };
 
     let sorter = |end: &str, order| {
         let mut stem = new.as_os_str().to_owned();
@@ -129,7 +140,7 @@ fn build_store(
     };
     let mut importer = Importer {
         file,
-        store,
+        loader: Loader::create(store_options, options.cores)?,
         index: sorter(".index", Order::KeyThenRevision),
         applied: (0, 0),
         newest: 0,
@@ -139,45 +150,34 @@ fn build_store(
     };
 
     let mut skipped_buckets = Vec::new();
-    for bucket in file.buckets()? {
+    let visited = file.walk(|bucket, entries| {
         match BUCKETS.iter().find(|(name, _)| name.as_bytes() == bucket.name) {
-            Some((name, tree)) => importer.bucket(&bucket, name, *tree)?,
+            Some((name, tree)) => importer.bucket(entries, name, *tree)?,
             None => skipped_buckets.push(bucket.name.escape_ascii().to_string()),
         }
+        Ok(())
+    })?;
+    // A matching hash shows that no page was lost on the way, whatever the freelist says.
+    if options.skip_hash_check {
+        file.check_unvisited(visited)?;
     }
 
     importer.bump_revision(options.bump_revision)?;
     let (applied, newest, entries) = (importer.applied, importer.newest, importer.entries);
-    let mut store = importer.index_and_attachments(sorter(".attached", Order::Bytes))?;
-    store.set_history(newest)?;
-    store.set_applied(applied.0, applied.1);
-    checkpoint(&mut store)?;
+    let mut loader = importer.index_and_attachments(sorter(".attached", Order::Bytes))?;
+    loader.store.set_history(newest)?;
+    loader.store.set_applied(applied.0, applied.1);
 
-    let view = store.view();
+    let view = loader.store.view();
     let (revision, compact_revision) = (view.revision(), view.compact_revision());
+    loader.finish()?;
     Ok(Imported { applied, revision, compact_revision, entries, skipped_buckets })
-}
-
-fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
-    store.publish();
-    let job = store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
-    store.finish_checkpoint(job.run()?).map(|_| ())
-}
-
-/// Inserts an entry, and writes a checkpoint if memory is full.
-fn insert(store: &mut Store, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-    store.append(tree, key, value)?;
-    checkpoint_if_due(store)
-}
-
-fn checkpoint_if_due(store: &mut Store) -> Result<(), StoreError> {
-    if store.checkpoint_due() { checkpoint(store) } else { Ok(()) }
 }
 
 /// A running import.
 struct Importer<'c> {
     file: &'c BoltFile,
-    store: Store,
+    loader: Loader,
     index: Sorter,
     applied: (u64, u64),
     /// Main revision of the newest entry of bucket `key`; 0 before the first one.
@@ -189,9 +189,13 @@ struct Importer<'c> {
 }
 
 impl Importer<'_> {
-    fn bucket(&mut self, bucket: &super::Bucket, name: &'static str, tree: TreeId) -> Result<(), BoltError> {
+    fn bucket(
+        &mut self,
+        entries: &mut Entries<'_>,
+        name: &'static str,
+        tree: TreeId,
+    ) -> Result<(), BoltError> {
         let (mut record, mut index_value) = (Vec::new(), Vec::new());
-        let mut entries = self.file.entries(bucket)?;
         while let Some(entry) = entries.next()? {
             let (key, value) = (entry.key, entry.value);
             let bad = |problem| {
@@ -207,13 +211,13 @@ impl Importer<'_> {
                 // A store keeps these in its root.
                 (TreeId::Meta, CONSISTENT_INDEX) => self.applied.0 = number()?,
                 (TreeId::Meta, TERM) => self.applied.1 = number()?,
-                _ => insert(&mut self.store, tree, key, value)?,
+                _ => self.loader.append(tree, key, value)?,
             }
             if tree == TreeId::Key {
                 self.newest = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
                 self.index.push(&record, &index_value)?;
                 if self.file.size() >= TRAINING_FILE_BYTES_MIN {
-                    self.store.train_dictionary();
+                    self.loader.store.train_dictionary();
                 }
             }
 
@@ -221,7 +225,7 @@ impl Importer<'_> {
             self.done += (key.len() + value.len()) as u64;
             if self.entries.is_multiple_of(4096) {
                 let size = self.file.size();
-                (self.progress)(size + self.done.min(size), size * 2);
+                (self.progress)(self.done.min(size), size);
             }
         }
         Ok(())
@@ -243,23 +247,23 @@ impl Importer<'_> {
             StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}: {problem}", self.newest))
         })?;
 
-        insert(&mut self.store, TreeId::Key, &key, b"")?;
-        insert(&mut self.store, TreeId::Meta, marker, &compacted)?;
+        self.loader.append(TreeId::Key, &key, b"")?;
+        self.loader.append(TreeId::Meta, marker, &compacted)?;
         self.index.push(&record, &index_value)?;
         self.newest = main;
         Ok(())
     }
 
     /// Fills the two trees that etcd does not have: `Index` and `LeaseKey`.
-    fn index_and_attachments(self, mut attached: Sorter) -> Result<Store, BoltError> {
-        let Importer { mut store, index, .. } = self;
+    fn index_and_attachments(self, mut attached: Sorter) -> Result<Loader, BoltError> {
+        let Importer { mut loader, index, .. } = self;
         let mut indexer = Indexer::default();
         index.drain(|record, index_value| {
-            indexer.add(&mut store, record, index_value, |key| attached.push(key, b""))?;
-            Ok(checkpoint_if_due(&mut store)?)
+            indexer.add(&mut loader.store, record, index_value, |key| attached.push(key, b""))?;
+            Ok(loader.checkpoint_if_due()?)
         })?;
         indexer.end(|key| attached.push(key, b""))?;
-        attached.drain(|key, value| Ok(insert(&mut store, TreeId::LeaseKey, key, value)?))?;
-        Ok(store)
+        attached.drain(|key, value| Ok(loader.append(TreeId::LeaseKey, key, value)?))?;
+        Ok(loader)
     }
 }

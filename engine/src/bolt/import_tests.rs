@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_disk::{Disk, Open};
+use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_testkit::Rng;
 
 use super::tests::{SNAPSHOT, bytes_of, disk_with, facts, rounds, seed, store_on};
@@ -13,17 +14,18 @@ use crate::tree::lengths::Lengths;
 use crate::tree::sums::{content, follows_put};
 use crate::{KeyRange, Options, Store, TreeId, View};
 
+fn options(disk: &SimDisk) -> Import {
+    Import::new(Arc::new(disk.clone()), "d/db".into())
+}
+
 fn import_on(disk: &SimDisk, bump_revision: u64, memory: usize) -> Result<Imported, BoltError> {
-    let options = Import {
-        disk: Arc::new(disk.clone()),
-        from: "d/snapshot".into(),
-        to: "d/db".into(),
-        skip_hash_check: false,
-        bump_revision,
-        memory,
-    };
+    import_with(&Import { bump_revision, memory, ..options(disk) })
+}
+
+fn import_with(options: &Import) -> Result<Imported, BoltError> {
+    let file = BoltFile::open(&*options.disk, Path::new("d/snapshot"))?;
     let mut last = 0;
-    import(&options, &mut |done, total| {
+    import(&file, options, &mut |done, total| {
         assert!(last <= done && done <= total, "progress goes forward");
         last = done;
     })
@@ -272,6 +274,10 @@ fn damage_and_truncation_leave_no_store() {
         let error = import_on(&disk, 0, 0).unwrap_err().to_string();
         assert!(error.contains("d/snapshot"), "{error}");
         assert_eq!(names(&disk), ["snapshot"]);
+
+        // Now the store is built while the hash is unknown.
+        assert_eq!(import_with(&Import { cores: 4, ..options(&disk) }).unwrap_err().to_string(), error);
+        assert_eq!(names(&disk), ["snapshot"]);
     }
     let disk = disk_with(SNAPSHOT);
     import_on(&disk, 0, 0).unwrap();
@@ -304,4 +310,68 @@ fn a_power_cut_leaves_no_store_or_the_whole_one() {
         }
     }
     assert!(whole > 0);
+}
+
+/// A store and its snapshot: 12 MB of values, of which half the bytes compress. An import needs several checkpoints.
+fn large_snapshot() -> (Store, Vec<u8>) {
+    let mut store = store_on(&SimDisk::new());
+    let mut rng = Rng::new(seed(47));
+    for _ in 0..1300 {
+        let len = 2500 + rng.below(4500);
+        let mut txn = store.txn();
+        let value = [rng.bytes(len), vec![7; len]].concat();
+        txn.put(format!("pod/{}", rng.below(900)).as_bytes(), &value, rng.below(3) as i64).unwrap();
+        txn.end();
+    }
+    store.publish();
+    let bytes = bytes_of(Export::new(store.reader().root()).unwrap());
+    (store, bytes)
+}
+
+#[test]
+fn an_import_is_complete_and_durable_on_any_number_of_cores() {
+    let (store, bytes) = large_snapshot();
+    for (cores, compress) in [(1, true), (2, false), (8, true)] {
+        let disk = disk_with(&bytes);
+        import_with(&Import { cores, compress, ..options(&disk) }).unwrap();
+        let copy = open_on(&disk.crash(disk.op_count(), Survivors::None));
+        copy.check().unwrap();
+        assert!(copy.checkpoint_number() > 5);
+        for id in TreeId::ALL {
+            assert!(tree(copy.view(), id) == tree(store.view(), id), "{id:?} on {cores} cores");
+        }
+        assert_eq!(copy.size_in_use_bytes() < bytes.len() as u64 * 3 / 4, compress);
+    }
+}
+
+/// Fails the sync with this number, as if that data were lost. Later syncs succeed.
+#[derive(Debug)]
+struct FailingSync(Arc<AtomicI64>);
+
+impl Layer for FailingSync {
+    type FileState = Arc<AtomicI64>;
+
+    fn opened(&self, _: &Path) -> Arc<AtomicI64> {
+        self.0.clone()
+    }
+
+    fn sync_data(left: &Arc<AtomicI64>, file: &dyn File) -> std::io::Result<()> {
+        match left.fetch_sub(1, Ordering::Relaxed) {
+            0 => Err(std::io::Error::other("the device is gone")),
+            _ => file.sync_data(),
+        }
+    }
+}
+
+#[test]
+fn any_failed_sync_fails_the_import() {
+    let (_, bytes) = large_snapshot();
+    for failing in 0..3 {
+        let disk = disk_with(&bytes);
+        let layered = Arc::new(Layered(Arc::new(disk.clone()), FailingSync(Arc::new(failing.into()))));
+        let error = import_with(&Import { disk: layered, cores: 2, compress: false, ..options(&disk) });
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains("d/db.import") && error.contains("the device is gone"), "{error}");
+        assert_eq!(names(&disk), ["snapshot"]);
+    }
 }

@@ -16,8 +16,10 @@ mod file;
 mod format;
 mod import;
 mod kind;
+mod loader;
 mod sort;
 mod status;
+mod task;
 
 #[cfg(test)]
 mod import_tests;
@@ -27,7 +29,7 @@ mod tests;
 pub use buckets::Bucket;
 pub use entries::{Entries, Entry};
 pub use error::BoltError;
-pub use export::{CHUNK_BYTES, Export, exported_entries};
+pub use export::{CHUNK_BYTES, Export, ExportHash, exported_entries};
 pub use file::{BoltFile, Trailer};
 pub use import::{Import, Imported, import};
 pub use kind::{Kind, kind_of};

@@ -1,10 +1,11 @@
 //! Summarizes a bbolt file, or the export of a store, with the numbers that etcd's tools print.
 //!
-//! Nothing is written. Memory is bounded: if the live keys do not fit, they are counted in several passes.
+//! Nothing is written. One pass checks and summarizes a file. Memory is bounded: if the live keys do not fit, further
+//! passes count the rest.
 
 use std::collections::BTreeSet;
 
-use super::buckets::Bucket;
+use super::entries::Entry;
 use super::error::BoltError;
 use super::export::{Export, exported_entries};
 use super::file::BoltFile;
@@ -44,30 +45,43 @@ impl Summary {
     }
 }
 
-/// Summarizes a file. `memory` is the memory for counting keys, in bytes. `progress` is called with the number of
-/// bytes read. Errors: Io, Damaged, Entry.
+/// Summarizes a file, and checks its structure like [`BoltFile::check`]. `memory` is the memory for counting keys, in
+/// bytes. `progress` is called with the number of bytes read. Errors: Io, Damaged, Entry.
 pub fn summarize(
     file: &BoltFile,
     memory: usize,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Summary, BoltError> {
     let (mut summary, mut done) = (Summary { bytes: file.size(), ..Summary::default() }, 0);
-    for bucket in file.buckets()? {
+    let walked = file.walk(|bucket, entries| {
         summary.hash = crc32c::crc32c_append(summary.hash, &bucket.name);
-        let mut entries = file.entries(&bucket)?;
+        let mut live = LiveKeys { memory, ..LiveKeys::default() };
         while let Some(entry) = entries.next()? {
             summary.add(&bucket.name, entry.key, entry.value);
+            if bucket.name == b"key" {
+                live.add(file, &entry)?;
+            }
             done += (entry.key.len() + entry.value.len()) as u64;
             progress(done);
         }
 
-        let mut next = (bucket.name == b"key").then(Vec::new);
-        while let Some(from) = next {
-            let (count, end) = live_keys(file, &bucket, &from, memory)?;
-            summary.live_keys += count;
-            next = end;
+        summary.live_keys += live.keys.len() as u64;
+        while let Some(from) = live.end.take() {
+            live = LiveKeys { memory, from, ..LiveKeys::default() };
+            let mut entries = file.entries(bucket)?;
+            while let Some(entry) = entries.next()? {
+                live.add(file, &entry)?;
+            }
+            summary.live_keys += live.keys.len() as u64;
         }
+        Ok(())
+    });
+
+    // A damaged structure may be the cause of an invalid entry.
+    if matches!(walked, Err(BoltError::Entry { .. })) {
+        file.check()?;
     }
+    file.check_unvisited(walked?)?;
     Ok(summary)
 }
 
@@ -86,37 +100,41 @@ pub fn summarize_root(root: &Root) -> Result<Summary, StoreError> {
     Ok(summary)
 }
 
-/// Counts as many live keys from `from` on as fit in `memory`. Also returns the key at which to continue, if any.
-fn live_keys(
-    file: &BoltFile,
-    bucket: &Bucket,
-    from: &[u8],
+/// One pass over bucket `key`, which collects as many live keys from `from` on as fit in `memory`.
+#[derive(Default)]
+struct LiveKeys {
     memory: usize,
-) -> Result<(u64, Option<Vec<u8>>), BoltError> {
-    let (mut live, mut bytes, mut end) = (BTreeSet::new(), 0, None::<Vec<u8>>);
-    let (mut record, mut index_value) = (Vec::new(), Vec::new());
-    let mut entries = file.entries(bucket)?;
-    while let Some(entry) = entries.next()? {
-        index_record(entry.key, entry.value, &mut record, &mut index_value).map_err(|problem| {
+    from: Vec<u8>,
+    /// The key at which the next pass begins, if one is needed.
+    end: Option<Vec<u8>>,
+    keys: BTreeSet<Vec<u8>>,
+    bytes: usize,
+    record: Vec<u8>,
+    index_value: Vec<u8>,
+}
+
+impl LiveKeys {
+    fn add(&mut self, file: &BoltFile, entry: &Entry<'_>) -> Result<(), BoltError> {
+        index_record(entry.key, entry.value, &mut self.record, &mut self.index_value).map_err(|problem| {
             let key = entry.key.escape_ascii().to_string();
             BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
         })?;
-        let (key, is_put) = indexed(&record, &index_value);
+        let (key, is_put) = indexed(&self.record, &self.index_value);
         // An entry without a pair belongs to no key. It only raises the revision.
-        if entry.value.is_empty() || key < from || end.as_deref().is_some_and(|end| key >= end) {
-            continue;
+        if entry.value.is_empty() || key < &self.from[..] || self.end.as_deref().is_some_and(|end| key >= end)
+        {
+            return Ok(());
         }
 
-        if is_put && live.insert(key.to_vec()) {
-            bytes += key.len() + KEY_OVERHEAD_BYTES;
-        } else if !is_put && live.remove(key) {
-            bytes -= key.len() + KEY_OVERHEAD_BYTES;
+        if is_put && self.keys.insert(key.to_vec()) {
+            self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        } else if !is_put && self.keys.remove(key) {
+            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
         }
 
-        // Keys that do not fit are left to the next pass, which begins at `end`.
-        while bytes > memory && live.len() > 1 {
-            end = live.pop_last().inspect(|last| bytes -= last.len() + KEY_OVERHEAD_BYTES);
+        while self.bytes > self.memory && self.keys.len() > 1 {
+            self.end = self.keys.pop_last().inspect(|last| self.bytes -= last.len() + KEY_OVERHEAD_BYTES);
         }
+        Ok(())
     }
-    Ok((live.len() as u64, end))
 }

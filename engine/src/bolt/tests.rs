@@ -128,7 +128,7 @@ fn content_of(root: &Root) -> Content {
 #[test]
 fn a_snapshot_of_a_real_etcd_reads_as_etcd_says() {
     let file = open(SNAPSHOT).unwrap();
-    assert_eq!(file.verify(&mut |_| ()).unwrap(), Trailer::Right);
+    assert_eq!(file.verify().unwrap(), Trailer::Right);
     file.check().unwrap();
     let content = content(&file).unwrap();
     let names: Vec<&str> = content.keys().map(String::as_str).collect();
@@ -157,8 +157,8 @@ fn a_snapshot_of_a_real_etcd_reads_as_etcd_says() {
 
     // Without the hash it is a copy of the data directory's file.
     let bare = open(&SNAPSHOT[..SNAPSHOT.len() - 32]).unwrap();
-    assert_eq!(bare.verify(&mut |_| ()).unwrap(), Trailer::Missing);
-    assert!(matches!(bare.require_hash(&mut |_| ()), Err(BoltError::HashMissing { .. })));
+    assert_eq!(bare.verify().unwrap(), Trailer::Missing);
+    assert!(matches!(bare.require_hash(), Err(BoltError::HashMissing { .. })));
     assert_eq!(self::content(&bare).unwrap(), content);
 }
 
@@ -233,7 +233,7 @@ fn an_export_reads_back_at_every_page_size() {
             let bytes = bytes_of(Export::with_page_size(root.clone(), page_size, &mut || ()).unwrap());
             let file = open(&bytes).unwrap();
             assert_eq!(file.page_size(), page_size as u64);
-            assert_eq!(file.verify(&mut |_| ()).unwrap(), Trailer::Right);
+            assert_eq!(file.verify().unwrap(), Trailer::Right);
             assert_eq!(file.size() + 32, bytes.len() as u64);
             file.check().unwrap();
             assert!(content(&file).unwrap() == expected, "pages of {page_size} bytes, round {round}");
@@ -244,6 +244,30 @@ fn an_export_reads_back_at_every_page_size() {
             damaged[20] ^= 1;
             assert_eq!(open(&damaged).unwrap().page_size(), page_size as u64);
         }
+    }
+}
+
+#[test]
+fn large_values_share_leaves_and_leave_little_padding() {
+    let mut rng = Rng::new(seed(13));
+    for (shortest, spread) in [(1400, 1), (2100, 1), (4097, 1), (5000, 9000), (100, 30_000)] {
+        let (mut store, mut content_bytes) = (store_on(&SimDisk::new()), 0);
+        for number in 0..400u32 {
+            let value = vec![7; shortest + rng.below(spread)];
+            store.insert(TreeId::Key, &number.to_be_bytes(), &value).unwrap();
+            content_bytes += 20 + value.len() as u64;
+        }
+        store.publish();
+        let root = store.reader().root();
+        let file = open(&bytes_of(Export::new(root.clone()).unwrap())).unwrap();
+        file.check().unwrap();
+        assert!(content(&file).unwrap() == content_of(&root));
+
+        let padding = file.size() - content_bytes;
+        assert!(
+            padding < 8 * 4096 + content_bytes / 20,
+            "{padding} bytes for values from {shortest} bytes on"
+        );
     }
 }
 
@@ -285,7 +309,7 @@ fn a_truncated_snapshot_is_refused_wherever_it_is_cut() {
         let pages = whole.len().div_ceil(4096);
         let cuts = (0..pages).flat_map(|page| [page * 4096, page * 4096 + 32, page * 4096 + 1000]);
         for len in cuts.chain([whole.len() - 1, whole.len() - 32]).filter(|len| *len < whole.len()) {
-            let refused = open(&whole[..len]).and_then(|file| file.require_hash(&mut |_| ()));
+            let refused = open(&whole[..len]).and_then(|file| file.require_hash());
             let error = refused.expect_err("a truncated snapshot is refused").to_string();
             let names_it = ["truncated", "SHA-256"].iter().any(|word| error.contains(word));
             assert!(names_it && error.contains("d/snapshot"), "cut at {len}: {error}");
@@ -301,7 +325,7 @@ fn read_all(bytes: &[u8]) -> Result<(), BoltError> {
     if outcome.is_err() {
         assert!(checked.is_err(), "the check sees what reading sees");
     }
-    let error = file.require_hash(&mut |_| ()).expect_err("the hash sees every change");
+    let error = file.require_hash().expect_err("the hash sees every change");
     assert!(matches!(error, BoltError::HashMismatch { .. } | BoltError::HashMissing { .. }), "{error}");
     outcome.and(checked)
 }

@@ -14,7 +14,7 @@ use super::image::{chunks, install};
 use super::model::{Model, change, model_key, seed, sim_options};
 use super::repair::{assert_same, fetch, flip, open_uncached, scrub, settle};
 use super::shrink::shrink_fully;
-use crate::bolt::{Export, Import, import};
+use crate::bolt::{BoltFile, Export, Import, import};
 use crate::file::dictionaries::DictionaryChange;
 use crate::file::meta::DictionaryRef;
 use crate::page::dictionary::Dictionary;
@@ -311,15 +311,8 @@ fn a_snapshot_is_unchanged_and_a_large_import_trains() {
 
     let (disk, from) = (SimDisk::new(), Path::new("d/snapshot"));
     disk.open(from, Open::CreateNew).unwrap().write_all_at(&bytes, 0).unwrap();
-    let options = Import {
-        disk: Arc::new(disk.clone()),
-        from: from.to_owned(),
-        to: "d/db".into(),
-        skip_hash_check: false,
-        bump_revision: 0,
-        memory: 0,
-    };
-    import(&options, &mut |_, _| {}).unwrap();
+    let options = Import { cores: 2, ..Import::new(Arc::new(disk.clone()), "d/db".into()) };
+    import(&BoltFile::open(&disk, from).unwrap(), &options, &mut |_, _| {}).unwrap();
     let store = open_uncached(&disk);
     assert_eq!(numbers(&store), [1]);
     assert!(store.size_in_use_bytes() < 3000 * OBJECT_BYTES as u64 / 3, "{}", store.size_in_use_bytes());

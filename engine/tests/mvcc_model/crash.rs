@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_engine::bolt::{Export, Import, import};
+use trilith_engine::bolt::{BoltFile, Export, Import, import};
 use trilith_engine::{KeyRange, ObsoleteRevisions, Options, Revision, Store};
 use trilith_testkit::Rng;
 
@@ -209,15 +209,9 @@ impl<'r> Run<'r> {
         if self.disk.exists(Path::new(NEW)) {
             self.disk.remove(Path::new(NEW)).unwrap();
         }
-        let options = Import {
-            disk: Arc::new(self.disk.clone()),
-            from: SNAPSHOT.into(),
-            to: NEW.into(),
-            skip_hash_check: false,
-            bump_revision: 0,
-            memory: 0,
-        };
-        let imported = import(&options, &mut |_, _| ()).unwrap();
+        let file = BoltFile::open(&self.disk, Path::new(SNAPSHOT)).unwrap();
+        let options = Import::new(Arc::new(self.disk.clone()), NEW.into());
+        let imported = import(&file, &options, &mut |_, _| ()).unwrap();
         assert_eq!((imported.applied.0, imported.revision), (self.number, model.revision));
         (self.obsolete, self.store) = (None, None);
         self.disk.rename(Path::new(NEW), Path::new(STORE)).unwrap();

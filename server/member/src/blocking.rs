@@ -67,7 +67,7 @@ impl ReadQueue {
 }
 
 /// Starts work on a thread that may block. The receiver fails if the work panics, or if the runtime shuts down first.
-fn start<T: Send + 'static>(
+pub(crate) fn start<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {

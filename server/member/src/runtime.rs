@@ -25,6 +25,11 @@ pub trait Runtime: Debug + Send + Sync {
         self.spawn_blocking(work);
     }
 
+    /// The cores that one job may keep busy with threads of its own. With 1, it starts none.
+    fn cores(&self) -> usize {
+        1
+    }
+
     /// Continues a future whose caller is gone. A runtime that cannot run it drops it.
     fn spawn(&self, task: Task);
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use prometheus::Histogram;
 use trilith_disk::{Disk, File, Layer, Layered};
-use trilith_engine::bolt::Import;
+use trilith_engine::bolt::{self, BoltError, BoltFile, Import, Imported};
 use trilith_engine::{HISTORY_ID, Header, Store, StoreError};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, Wal, WalError};
@@ -58,16 +58,23 @@ pub(crate) fn open_store(config: &Config, path: &Path) -> Result<Store, StoreErr
     Store::open(trilith_engine::Options { disk, ..store_options(config, path) })
 }
 
-/// Options for converting an etcd database to a store. Unlike a backup, such a file has no trailing hash.
-pub(crate) fn import_options(config: &Config, from: &Path, to: &Path) -> Import {
-    Import {
+/// Converts an etcd database to a store. Unlike a backup, such a file has no trailing hash.
+pub(crate) fn import(
+    config: &Config,
+    from: &Path,
+    to: &Path,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Imported, BoltError> {
+    let options = Import {
         disk: Arc::clone(&config.disk),
-        from: from.to_owned(),
         to: to.to_owned(),
         skip_hash_check: true,
         bump_revision: 0,
         memory: (config.memory_budget / 4).min(DIRTY_BYTES_MAX),
-    }
+        compress: config.compress_values,
+        cores: config.runtime.cores(),
+    };
+    bolt::import(&BoltFile::open(config.disk.as_ref(), from)?, &options, progress)
 }
 
 /// Records the last applied entry and the member's history id in a newly imported store, and makes it durable.

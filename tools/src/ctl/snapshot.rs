@@ -3,17 +3,20 @@
 //! The file gets its final name only when it is complete, synced to disk and, with `--verify`, checked. If the name
 //! belongs to a pipe or a device, the snapshot is written to it. etcd's tool would replace it with a file.
 //!
+//! Receiving, writing and the disk's writeback overlap, so that the final sync has little left to do.
+//!
 //! Progress messages go to standard error in the format of etcd's tool. A terminal also shows a progress bar.
 
 use std::fs::File;
 use std::future::pending;
 use std::io::{self, Write};
+use std::num::NonZeroU64;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
+use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 use trilith_gocompat::format_duration;
 use trilith_member::log_value::human_bytes;
@@ -30,6 +33,8 @@ use crate::utl::trial::{Verified, verify_snapshot};
 /// `HASH_BYTES`.
 const SECTOR_BYTES: u64 = 512;
 const HASH_BYTES: u64 = 32;
+/// The size of a write. Each one crosses to another thread, so it combines many messages.
+const WRITE_BYTES: usize = 1 << 20;
 /// The `caller` field of etcd's log lines about snapshots.
 const CALLER: &str = "snapshot/v3_snapshot.go";
 
@@ -85,6 +90,12 @@ struct SnapshotOutput {
     /// Whether it is a pipe, a device or standard output. Otherwise, it is a temporary file that is renamed at the
     /// end.
     is_stream: bool,
+    /// Bytes for the next write.
+    buffer: Vec<u8>,
+    /// The write in progress, which returns its buffer.
+    writing: Option<JoinHandle<io::Result<Vec<u8>>>>,
+    /// The bytes of all writes that have begun.
+    written: u64,
 }
 
 impl SnapshotOutput {
@@ -100,12 +111,49 @@ impl SnapshotOutput {
             let (path, reason) = (path.display(), os_error_text(&error));
             Failure::interrupted(format_args!("could not open {path} (open {path}: {reason})"))
         })?;
-        Ok(SnapshotOutput { path, file: Arc::new(file), is_stream })
+        Ok(SnapshotOutput {
+            path,
+            file: Arc::new(file),
+            is_stream,
+            buffer: Vec::new(),
+            writing: None,
+            written: 0,
+        })
     }
 
-    async fn write(&self, part: Bytes) -> Result<(), Failure> {
-        let file = self.file.clone();
-        run_blocking(move || (&*file).write_all(&part)).await.map_err(|error| {
+    async fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
+        self.buffer.extend_from_slice(part);
+        if self.buffer.len() >= WRITE_BYTES { self.begin_write().await } else { Ok(()) }
+    }
+
+    async fn flush(&mut self) -> Result<(), Failure> {
+        self.begin_write().await?;
+        self.finish_write().await.map(|_| ())
+    }
+
+    /// Hands the buffer to another thread, after the previous write has ended.
+    async fn begin_write(&mut self) -> Result<(), Failure> {
+        let empty = self.finish_write().await?;
+        let mut bytes = std::mem::replace(&mut self.buffer, empty);
+        let (file, offset, is_stream) = (self.file.clone(), self.written, self.is_stream);
+        self.written += bytes.len() as u64;
+
+        self.writing = Some(tokio::task::spawn_blocking(move || {
+            (&*file).write_all(&bytes)?;
+            if !is_stream && trilith_disk::OptionalCall::Fadvise.check().is_ok() {
+                // For dirty pages, this advice only starts the writeback. They stay in the cache.
+                let _ = fadvise(&*file, offset, NonZeroU64::new(bytes.len() as u64), Advice::DontNeed);
+            }
+            bytes.clear();
+            Ok(bytes)
+        }));
+        Ok(())
+    }
+
+    /// Waits for the write in progress, if any. Returns an empty buffer.
+    async fn finish_write(&mut self) -> Result<Vec<u8>, Failure> {
+        let Some(writing) = self.writing.take() else { return Ok(Vec::new()) };
+        writing.await.map_err(io::Error::other).and_then(|written| written).map_err(|error| {
             if error.kind() == io::ErrorKind::BrokenPipe {
                 return Failure::output(&error);
             }
@@ -178,7 +226,7 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
         )));
     };
 
-    let output = SnapshotOutput::open(name).await?;
+    let mut output = SnapshotOutput::open(name).await?;
     if !output.is_stream {
         let path = output.path.display().to_string();
         info(CALLER, "created temporary db file", |line| line.text("path", &path));
@@ -192,7 +240,7 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
     let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
 
     info(CALLER, "fetching snapshot", |line| line.text("endpoint", endpoint));
-    let (size, version) = receive(&mut stream, &output).await?;
+    let (size, version) = receive(&mut stream, &mut output).await?;
     info(CALLER, "completed snapshot read; closing", |_| {});
 
     // A whole database is a multiple of the sector size, and its hash follows it.
@@ -223,7 +271,7 @@ fn report_broken(status: &Status) -> String {
 /// Writes the stream to the output. Returns the number of bytes and the server's version.
 async fn receive(
     stream: &mut Streaming<pb::SnapshotResponse>,
-    output: &SnapshotOutput,
+    output: &mut SnapshotOutput,
 ) -> Result<(u64, String), Failure> {
     let bar = progress_bar(0);
     let (mut size, mut version) = (0, String::new());
@@ -232,14 +280,14 @@ async fn receive(
         match stream.message().await {
             Ok(Some(message)) => {
                 size += message.blob.len() as u64;
-                if let Err(failure) = output.write(message.blob).await {
+                if let Err(failure) = output.write(&message.blob).await {
                     break Err(failure);
                 }
                 bar.set_length(size + message.remaining_bytes);
                 bar.set_position(size);
                 version = message.version;
             }
-            Ok(None) => break Ok((size, version)),
+            Ok(None) => break output.flush().await.map(|()| (size, version)),
             Err(status) => {
                 break Err(Failure::interrupted(format_args!(
                     "could not write snapshot: {}",

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
-use trilith_engine::bolt::{BoltError, Export, Import, Imported, Kind, import, kind_of};
+use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Root, Store, StoreError};
 
 use crate::exit::Failure;
@@ -22,6 +22,11 @@ const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk)
+}
+
+/// The cores that a command may keep busy. Follows the cgroup's quota.
+pub(super) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Formats an operating system error about a path like Go.
@@ -188,10 +193,20 @@ impl Drop for ScratchDir {
     }
 }
 
+/// Opens a snapshot, or a database of etcd. All commands read such files through this function.
+pub(super) fn open_bolt(path: &Path) -> Result<BoltFile, BoltError> {
+    BoltFile::open(&RealDisk, path)
+}
+
+/// The options for creating a store at `to` from a snapshot.
+pub(super) fn import_options(to: &Path) -> Import {
+    Import { memory: MEMORY_BYTES, cores: cores(), ..Import::new(disk(), to.to_owned()) }
+}
+
 /// Creates a store from a bbolt file. A terminal shows a progress bar.
-pub(super) fn import_with_progress(options: &Import) -> Result<Imported, BoltError> {
+pub(super) fn import_with_progress(file: &BoltFile, options: &Import) -> Result<Imported, BoltError> {
     let bar = progress_bar(0);
-    let imported = import(options, &mut |done, total| {
+    let imported = import(file, options, &mut |done, total| {
         bar.set_length(total);
         bar.set_position(done);
     });

@@ -22,7 +22,8 @@ use trilith_wal::{EntryRef, Metadata, Wal};
 
 use super::cluster::Cluster;
 use super::files::{
-    MEMORY_BYTES, disk, import_with_progress, kind, open_store, path_error, read_store, save_as_bolt,
+    disk, import_options, import_with_progress, kind, open_bolt, open_store, path_error, read_store,
+    save_as_bolt,
 };
 use super::wal::log_options;
 use crate::exit::Failure;
@@ -223,15 +224,10 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
 }
 
 pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
-    let options = Import {
-        disk: disk(),
-        from: snapshot.to_owned(),
-        to: db.to_owned(),
-        skip_hash_check: flags.bool("skip-hash-check"),
-        bump_revision: bump,
-        memory: MEMORY_BYTES,
-    };
-    let imported = import_with_progress(&options).map_err(|error| match error {
+    let options =
+        Import { skip_hash_check: flags.bool("skip-hash-check"), bump_revision: bump, ..import_options(db) };
+    let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, &options));
+    let imported = imported.map_err(|error| match error {
         BoltError::HashMissing { .. } => Failure::error(HASH_MISSING),
         error => Failure::error(error),
     })?;

@@ -1,34 +1,42 @@
 //! `snapshot status` and `hashkv`: print the size, revision and hash of a file.
 //!
-//! `snapshot status` first checks the whole file, including its SHA-256 if it has one. For a Trilith store, it
+//! `snapshot status` also checks the whole file, including its SHA-256 if it has one. For a Trilith store, it
 //! prints the status that its snapshot would have. It writes no file.
 
 use std::path::Path;
 
-use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltFile, Kind, Summary, summarize, summarize_root};
+use trilith_engine::bolt::{BoltError, Kind, Summary, summarize, summarize_root};
 use trilith_member::log_value::human_bytes;
 
-use super::files::{MEMORY_BYTES, ScratchDir, kind, read_store};
+use super::files::{MEMORY_BYTES, ScratchDir, cores, kind, open_bolt, read_store};
 use super::print::{Column, Printer};
 use super::trial;
 use crate::exit::Failure;
 use crate::terminal::progress_bar;
 
+/// Each update of a progress bar reads the clock.
+const PROGRESS_STEP_BYTES: u64 = 1 << 20;
+
 fn summarize_bolt(path: &Path) -> Result<Summary, Failure> {
-    let file = BoltFile::open(&RealDisk, path).map_err(Failure::error)?;
-    let bar = progress_bar(file.size() * 2);
-    if file.has_hash() {
-        file.require_hash(&mut |done| bar.set_position(done)).map_err(Failure::error)?;
-    }
-    file.check().map_err(|error| {
-        Failure::error(format_args!("snapshot file integrity check failed. 1 errors found.\n{error}"))
-    })?;
-    let summary = summarize(&file, MEMORY_BYTES, &mut |done| {
-        bar.set_position(file.size() + done);
-    });
+    let file = open_bolt(path).map_err(Failure::error)?;
+    let bar = progress_bar(file.size());
+    let mut shown = 0;
+    let mut progress = |done| {
+        if done >= shown + PROGRESS_STEP_BYTES {
+            shown = done;
+            bar.set_position(done);
+        }
+    };
+    let mut work = || summarize(&file, MEMORY_BYTES, &mut progress);
+    let summary = if file.has_hash() { file.with_hash_check(cores(), work) } else { work() };
     bar.finish_and_clear();
-    summary.map_err(Failure::error)
+
+    summary.map_err(|error| match error {
+        BoltError::Damaged { .. } => {
+            Failure::error(format_args!("snapshot file integrity check failed. 1 errors found.\n{error}"))
+        }
+        error => Failure::error(error),
+    })
 }
 
 pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {

@@ -3,11 +3,10 @@
 use std::fmt;
 use std::path::Path;
 
-use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltFile, Import};
+use trilith_engine::bolt::{BoltError, BoltFile, Import, Imported};
 use trilith_engine::{KeyRange, Store, StoreError, View};
 
-use super::files::{MEMORY_BYTES, ScratchDir, disk, import_with_progress, read_store};
+use super::files::{ScratchDir, cores, import_options, import_with_progress, open_bolt, read_store};
 use crate::exit::Failure;
 
 /// What a restore of a snapshot contains.
@@ -41,23 +40,19 @@ pub(crate) async fn verify_snapshot(path: &Path) -> Result<Verified, Failure> {
     let scratch = ScratchDir::new()?;
     let (from, to) = (path.to_owned(), scratch.path("db"));
     let verify = move || {
-        let file = BoltFile::open(&RealDisk, &from).map_err(Failure::error)?;
-        file.require_hash(&mut |_| {}).map_err(Failure::error)?;
-        Ok(Verified::of(restore(&from, &to)?.view())?)
+        let file = open_bolt(&from).map_err(Failure::error)?;
+        file.with_hash_check(cores(), || check_and_import(&file, &to)).map_err(Failure::error)?;
+        Ok(Verified::of(read_store(&to)?.view())?)
     };
     tokio::task::spawn_blocking(verify).await.map_err(Failure::error)?
 }
 
 /// Checks the structure of a bbolt file, and imports it. The file needs no SHA-256.
 pub(super) fn restore(from: &Path, to: &Path) -> Result<Store, Failure> {
-    let options = Import {
-        disk: disk(),
-        from: from.to_owned(),
-        to: to.to_owned(),
-        skip_hash_check: true,
-        bump_revision: 0,
-        memory: MEMORY_BYTES,
-    };
-    import_with_progress(&options).map_err(Failure::error)?;
+    open_bolt(from).and_then(|file| check_and_import(&file, to)).map_err(Failure::error)?;
     read_store(to)
+}
+
+fn check_and_import(file: &BoltFile, to: &Path) -> Result<Imported, BoltError> {
+    import_with_progress(file, &Import { skip_hash_check: true, ..import_options(to) })
 }

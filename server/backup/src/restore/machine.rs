@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use trilith_disk::{Disk, Open};
-use trilith_engine::bolt::{BoltError, Import, import};
+use trilith_engine::bolt::{BoltError, BoltFile, Import, import};
 use trilith_engine::{Options, Root, Store, StoreError, TreeId};
 use trilith_member::apply::alarm::Alarms;
 use trilith_member::apply::auth::Auth;
@@ -46,24 +46,24 @@ pub(super) struct Machine {
 impl Machine {
     /// Replaces the store at `scratch` with the content of a base.
     pub(super) fn load(name: &BaseName, base: Base, scratch: &Options) -> Result<Machine, RestoreError> {
+        let from = scratch.path.with_extension("base");
         let options = Import {
-            disk: scratch.disk.clone(),
-            from: scratch.path.with_extension("base"),
-            to: scratch.path.clone(),
-            skip_hash_check: false,
-            bump_revision: 0,
             memory: scratch.cache_bytes,
+            compress: scratch.compress,
+            ..Import::new(scratch.disk.clone(), scratch.path.clone())
         };
 
         remove(&*scratch.disk, &options.to)?;
-        let machine = download(base, &*scratch.disk, &options.from).and_then(|()| {
-            let opened = import(&options, &mut |_, _| {}).and_then(|_| Ok(Machine::open(scratch)?));
+        let machine = download(base, &*scratch.disk, &from).and_then(|()| {
+            let opened = BoltFile::open(&*scratch.disk, &from)
+                .and_then(|file| import(&file, &options, &mut |_, _| {}))
+                .and_then(|_| Ok(Machine::open(scratch)?));
             opened.map_err(|error| match error {
                 BoltError::Io { .. } | BoltError::Store(StoreError::Io { .. }) => error.into(),
                 _ => PieceError::damaged(name, error).into(),
             })
         });
-        remove(&*scratch.disk, &options.from)?;
+        remove(&*scratch.disk, &from)?;
         machine
     }
 

@@ -1,11 +1,15 @@
 //! Maintenance.Snapshot: streams the store as an etcd database file.
 //!
 //! A thread that may block reads the file from a published root, one batch of messages at a time. So a snapshot
-//! delays no other request, and a slow client holds little memory.
+//! delays no other request, and a slow client holds little memory. Another thread hashes each batch while it is sent
+//! and the next one is read. It never waits for the client, so it holds no batch for long.
 
+use bytes::Bytes;
 use prometheus::HistogramTimer;
+use prost::Message;
+use tokio::sync::oneshot;
 use trilith_engine::Root;
-use trilith_engine::bolt::{CHUNK_BYTES, Export};
+use trilith_engine::bolt::{CHUNK_BYTES, Export, ExportHash};
 use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 use crate::apply::members;
@@ -18,6 +22,9 @@ use crate::status::Status;
 /// The number of messages in a batch, which are half a MiB together.
 const BATCH_MESSAGES: usize = (512 << 10) / CHUNK_BYTES;
 
+/// Messages, and the parts of the database that they contain.
+type Batch = (Vec<Reply>, Vec<Bytes>);
+
 /// A snapshot that is being sent to a client.
 #[derive(Debug)]
 pub struct Snapshot {
@@ -25,6 +32,8 @@ pub struct Snapshot {
     root: Root,
     /// None before the first batch.
     reader: Option<Box<BatchReader>>,
+    /// The hash of the batches so far. None before the first batch, and after the hash was sent.
+    hash: Option<oneshot::Receiver<ExportHash>>,
     _timer: HistogramTimer,
 }
 
@@ -40,7 +49,7 @@ struct BatchReader {
 pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
     handle.require_root()?;
     let _timer = handle.metrics().snapshots.start_timer();
-    Ok(Snapshot { runtime: handle.runtime(), root: handle.root(), reader: None, _timer })
+    Ok(Snapshot { runtime: handle.runtime(), root: handle.root(), reader: None, hash: None, _timer })
 }
 
 impl Snapshot {
@@ -53,8 +62,21 @@ impl Snapshot {
                 blocking::scan(self.runtime, move || BatchReader::new(root).map(Box::new)).await?
             }
         };
-        let (reader, batch) = blocking::read(self.runtime, move || reader.read()).await?;
-        self.reader = Some(reader);
+        let (reader, (batch, blobs)) = blocking::read(self.runtime, move || reader.read()).await?;
+        let reader = self.reader.insert(reader);
+
+        let mut hash = match self.hash.take() {
+            Some(hash) => hash.await.map_err(Status::internal)?,
+            None if batch.is_empty() => return Ok(batch),
+            None => ExportHash::default(),
+        };
+        if batch.is_empty() {
+            return Ok(vec![reader.message(hash.finish()).0]);
+        }
+        self.hash = Some(blocking::start(self.runtime, move || {
+            blobs.iter().for_each(|blob| hash.update(blob));
+            hash
+        }));
         Ok(batch)
     }
 }
@@ -62,23 +84,25 @@ impl Snapshot {
 impl BatchReader {
     fn new(root: Root) -> Result<BatchReader, Status> {
         let version = members::storage_version(root.view())?.unwrap_or_default();
-        let export = Export::new(root)?;
+        let export = Export::new(root)?.without_hash();
         Ok(BatchReader { remaining_bytes: export.total_bytes(), export, version })
     }
 
-    fn read(mut self: Box<Self>) -> Result<(Box<BatchReader>, Vec<Reply>), Status> {
+    fn read(mut self: Box<Self>) -> Result<(Box<BatchReader>, Batch), Status> {
         let mut batch = Vec::with_capacity(BATCH_MESSAGES);
         while batch.len() < BATCH_MESSAGES {
             let Some(blob) = self.export.next_chunk()? else { break };
-            self.remaining_bytes = self.remaining_bytes.saturating_sub(blob.len() as u64);
-            let version = self.version.clone();
-            batch.push(Reply::of(&SnapshotResponse {
-                header: None,
-                remaining_bytes: self.remaining_bytes,
-                blob,
-                version,
-            }));
+            self.remaining_bytes -= blob.len() as u64;
+            batch.push(self.message(blob));
         }
-        Ok((self, batch))
+        Ok((self, batch.into_iter().unzip()))
+    }
+
+    /// Encodes a message. Also returns the blob, as a part of that message.
+    fn message(&self, blob: Bytes) -> (Reply, Bytes) {
+        let (remaining_bytes, version) = (self.remaining_bytes, self.version.clone());
+        let reply = Reply::of(&SnapshotResponse { header: None, remaining_bytes, blob, version });
+        let decoded = SnapshotResponse::decode(reply.message()).expect("the message was just encoded");
+        (reply, decoded.blob)
     }
 }

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Open;
-use trilith_engine::bolt::{BoltError, BoltFile, Imported, Kind, import, kind_of};
+use trilith_engine::bolt::{BoltError, BoltFile, Imported, Kind, kind_of};
 use trilith_engine::{Store, StoreError};
 use trilith_proto::raftpb;
 use trilith_wal::{Replay, Wal};
@@ -141,7 +141,7 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
 
 fn import_with_progress(config: &Config, from: &Path, to: &Path) -> Result<Imported, BoltError> {
     let mut logged_tenths = 0;
-    import(&storage::import_options(config, from, to), &mut |done, total| {
+    storage::import(config, from, to, &mut |done, total| {
         let tenths = done * 10 / total.max(1);
         if tenths > logged_tenths {
             logged_tenths = tenths;

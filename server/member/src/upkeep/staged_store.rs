@@ -7,7 +7,6 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
-use trilith_engine::bolt::import;
 use trilith_engine::{Store, StoreError, TreeId, install_image, is_image};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
@@ -42,7 +41,7 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallEr
     if is_image(config.disk.as_ref(), &received).map_err(FileError::at(&received))? {
         stage_image(config, &received)?;
     } else {
-        import(&storage::import_options(config, &received, &staged_path(config)), &mut |_, _| {})?;
+        storage::import(config, &received, &staged_path(config), &mut |_, _| {})?;
     }
 
     let mut store = open_imported(config)?;

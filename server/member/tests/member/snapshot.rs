@@ -31,6 +31,10 @@ fn x10_messages_match_etcd_and_the_file_matches_the_store() {
         node.put(&format!("k{:03}", i % 130), &"v".repeat(i));
     }
     node.try_put(pb::PutRequest { lease: 5, ..crate::messages::put("leased", "x") }).unwrap();
+    // The hash must cover several batches of messages.
+    for i in 0..3 {
+        node.put(&format!("large{i}"), &i.to_string().repeat(400_000));
+    }
     node.delete(delete("k01", "k02")).unwrap();
     node.compact(200, true).unwrap();
     let messages = messages(&mut node);

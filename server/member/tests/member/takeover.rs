@@ -10,6 +10,7 @@ use trilith_engine::{KeyRange, Store, TreeId};
 use trilith_member::apply::members::{self, Member};
 use trilith_member::apply::v2_store;
 use trilith_member::auth::Caller;
+use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::{service, status};
 use trilith_proto::{etcdserverpb as pb, raftpb};
@@ -51,6 +52,21 @@ fn the_database_is_converted_and_the_original_is_kept() {
 
     assert_eq!(node.range(get_range("k", "l")).unwrap().count, keys as i64);
     assert_eq!(names(&disk), ["db", "db.etcd"]);
+}
+
+#[test]
+fn the_conversion_compresses_values_only_if_the_member_does() {
+    let value = b"plain text ".repeat(1000);
+    for compress_values in [true, false] {
+        let (disk, _) = etcd_directory(|store| store.insert(TreeId::Cluster, b"large", &value).unwrap());
+        drop(Core::open(Config { compress_values, ..config(&disk) }).unwrap());
+
+        let file = disk.open(Path::new("data/member/snap/db"), Open::ReadOnly).unwrap();
+        let mut bytes = vec![0; file.len().unwrap() as usize];
+        file.read_exact_at(&mut bytes, 0).unwrap();
+        assert_eq!(names(&disk), ["db", "db.etcd"]);
+        assert_eq!(bytes.windows(value.len()).any(|stored| stored == value), !compress_values);
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
-use trilith_engine::bolt::{Import, import};
+use trilith_engine::bolt::{BoltFile, Import, import};
 use trilith_engine::{Options, Store};
 
 pub(crate) fn import_of(file: &[u8]) -> Store {
@@ -13,15 +13,8 @@ pub(crate) fn import_of(file: &[u8]) -> Store {
     disk.create_dir_all(Path::new("d")).unwrap();
     disk.open(Path::new("d/snapshot"), Open::CreateNew).unwrap().write_all_at(file, 0).unwrap();
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let options = Import {
-        disk: disk.clone(),
-        from: "d/snapshot".into(),
-        to: "d/db".into(),
-        skip_hash_check: false,
-        bump_revision: 0,
-        memory: 0,
-    };
-    import(&options, &mut |_, _| ()).unwrap();
+    let file = BoltFile::open(&*disk, Path::new("d/snapshot")).unwrap();
+    import(&file, &Import::new(disk.clone(), "d/db".into()), &mut |_, _| ()).unwrap();
     Store::open(Options {
         path: "d/db".into(),
         disk,

@@ -36,6 +36,11 @@ impl Runtime for Tokio {
         drop(worker::spawn(work));
     }
 
+    fn cores(&self) -> usize {
+        // Follows the cgroup's quota and the affinity mask.
+        std::thread::available_parallelism().map_or(1, usize::from)
+    }
+
     fn spawn(&self, task: Task) {
         // Without a runtime the process is shutting down.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
-use trilith_engine::bolt::{Export, Import, import};
+use trilith_engine::bolt::{BoltFile, Export, Import, import};
 use trilith_member::apply::members::Member;
 use trilith_member::core::PeerEvent;
 use trilith_member::url::Url;
@@ -275,15 +275,9 @@ fn peer_n1_n4_n5_a_snapshot_arrives_intact() {
         disk.create_dir_all(Path::new("d")).unwrap();
         disk.open(Path::new("d/snap"), Open::CreateNew).unwrap().write_all_at(&read, 0).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(disk);
-        let options = Import {
-            disk,
-            from: "d/snap".into(),
-            to: "d/db".into(),
-            skip_hash_check: true,
-            bump_revision: 0,
-            memory: 0,
-        };
-        import(&options, &mut |_, _| ()).unwrap();
+        let file = BoltFile::open(&*disk, Path::new("d/snap")).unwrap();
+        let options = Import { skip_hash_check: true, ..Import::new(disk, "d/db".into()) };
+        import(&file, &options, &mut |_, _| ()).unwrap();
     });
 }
 

@@ -2,15 +2,14 @@
 
 use std::path::Path;
 
-use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltFile, Kind, exported_entries};
+use trilith_engine::bolt::{Kind, exported_entries};
 use trilith_engine::{BUCKETS, TreeId, parse_revision_key};
 use trilith_gocompat::pflag::FlagSet;
 
 use super::fields::{Fields, decode, plain, text, word};
 use super::output::{Output, range};
 use crate::exit::Failure;
-use crate::utl::files::{kind, lock, read_store};
+use crate::utl::files::{kind, lock, open_bolt, read_store};
 
 pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let mut output = Output::new(flags)?;
@@ -34,7 +33,7 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
             exported_entries(&store.reader().root(), tree, &from, |key, value| print(tree, key, value))?;
         }
     } else {
-        let file = BoltFile::open(&RealDisk, path).map_err(Failure::error)?;
+        let file = open_bolt(path).map_err(Failure::error)?;
         for tree in trees {
             let Some(bucket) = file.bucket(tree.name().as_bytes()).map_err(Failure::error)? else { continue };
             let mut entries = file.entries(&bucket).map_err(Failure::error)?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use trilith_disk::RealDisk;
-use trilith_engine::bolt::{BoltError, BoltFile, Kind, kind_of, summarize};
+use trilith_engine::bolt::{BoltError, Kind, kind_of, summarize};
 use trilith_engine::{Fault, FilePart, KeySpan, TreeId};
 use trilith_gocompat::quote;
 use trilith_member::log_value::human_bytes;
@@ -12,7 +12,7 @@ use super::report::Severity::{Fatal, Note, Recoverable};
 use super::report::{Finding, Report};
 use crate::exit::Failure;
 use crate::terminal::progress_bar;
-use crate::utl::files::{MEMORY_BYTES, disk, path_error, store_options};
+use crate::utl::files::{MEMORY_BYTES, disk, open_bolt, path_error, store_options};
 
 /// The state from which a member would replay its log.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,10 +40,9 @@ pub(super) fn check(path: &Path, report: &mut Report) -> Result<Option<Applied>,
 
 fn check_bolt(path: &Path, report: &mut Report) -> Result<Option<Applied>, Failure> {
     let mut applied = None;
-    let summary = BoltFile::open(&RealDisk, path).and_then(|file| {
+    let summary = open_bolt(path).and_then(|file| {
         let (index, _) = file.applied()?;
         applied = Some(Applied { index, ..Applied::default() });
-        file.check()?;
         let revision = summarize(&file, MEMORY_BYTES, &mut |_| {})?.revision;
         Ok(format!(
             "{} in etcd's format, revision {revision}, applied entry {index}",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use prost::Message;
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
-use trilith_engine::bolt::{Import, import};
+use trilith_engine::bolt::{BoltFile, Import, import};
 use trilith_engine::{KeyRange, Options, Root, Store, View};
 use trilith_proto::mvccpb::KeyValue;
 
@@ -46,15 +46,9 @@ impl World {
         let (file, path) = (Path::new("r/snapshot"), Path::new("r/db"));
         store(&disk, Path::new("r/part"), file, &bytes).expect("an empty disk has room");
         let disk = Arc::new(disk) as Arc<dyn Disk>;
-        let options = Import {
-            disk: disk.clone(),
-            from: file.to_owned(),
-            to: path.to_owned(),
-            skip_hash_check: false,
-            bump_revision: 0,
-            memory: 0,
-        };
-        import(&options, &mut |_, _| {}).expect("the backup can be restored");
+        let file = BoltFile::open(&*disk, file).expect("the backup is a bbolt file");
+        let options = Import::new(disk.clone(), path.to_owned());
+        import(&file, &options, &mut |_, _| {}).expect("the backup can be restored");
         let options = Options {
             path: path.to_owned(),
             disk,

@@ -11,6 +11,7 @@ use trilith_objects::BackupTarget;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::error::PieceError;
+use crate::name::unencrypted_path;
 
 const MAGIC: &[u8; 8] = b"TRILITHB";
 const VERSION: u32 = 1;
@@ -35,7 +36,7 @@ impl<S: FnMut(&mut Vec<u8>) -> io::Result<()>> Encoder<S> {
         let mut out = MAGIC.to_vec();
         out.put_u32_le(VERSION);
         out.put_u32_le(crc32c(&out));
-        let blocks = Blocks { out, compressor: Compressor::new(zstd_level)?, crc: crc32c(name.as_bytes()) };
+        let blocks = Blocks { out, compressor: Compressor::new(zstd_level)?, crc: initial_crc(name) };
         Ok(Encoder { source: Some(source), content: Vec::new(), blocks, consumed: 0 })
     }
 
@@ -109,6 +110,10 @@ impl Blocks {
     }
 }
 
+fn initial_crc(name: &str) -> u32 {
+    crc32c(unencrypted_path(name).as_bytes())
+}
+
 fn continue_crc(crc: u32, stored: &[u8]) -> u32 {
     crc32c_append(crc32c_append(crc, &(stored.len() as u32).to_le_bytes()), stored)
 }
@@ -125,7 +130,7 @@ pub(crate) struct Decoder {
 impl Decoder {
     pub(crate) fn open(target: &dyn BackupTarget, name: String) -> Result<Decoder, PieceError> {
         let source = target.get(&name).map_err(|error| PieceError::from_target(&name, error))?;
-        let crc = crc32c(name.as_bytes());
+        let crc = initial_crc(&name);
         let mut decoder = Decoder { name, source, decompressor: Decompressor::default(), offset: 0, crc };
 
         let (magic, version) = (decoder.take(MAGIC.len())?, decoder.take_u32()?);

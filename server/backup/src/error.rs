@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::io;
 
+use crate::encryption::DecryptError;
+
 /// A base or segment cannot be used. `name` is its path in the archive.
 #[allow(missing_docs)]
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +18,9 @@ pub enum PieceError {
     /// A newer release wrote it.
     #[error("{name} has format {version}, which needs a newer release of Trilith")]
     Unsupported { name: String, version: u32 },
+    /// It is encrypted, and no key fits.
+    #[error("{name} cannot be decrypted: {cause}")]
+    Locked { name: String, cause: DecryptError },
     /// The target failed. Another attempt may succeed.
     #[error("cannot read {name}: {source}")]
     Unreadable { name: String, source: io::Error },
@@ -27,9 +32,11 @@ impl PieceError {
     }
 
     pub(crate) fn from_target(name: &str, source: io::Error) -> PieceError {
-        match source.kind() {
-            io::ErrorKind::NotFound => PieceError::Missing { name: name.to_owned() },
-            _ => PieceError::Unreadable { name: name.to_owned(), source },
+        match DecryptError::of(&source) {
+            Some(DecryptError::Damaged(problem)) => PieceError::damaged(name, problem),
+            Some(cause) => PieceError::Locked { name: name.to_owned(), cause: cause.clone() },
+            None if source.kind() == io::ErrorKind::NotFound => PieceError::Missing { name: name.to_owned() },
+            None => PieceError::Unreadable { name: name.to_owned(), source },
         }
     }
 }

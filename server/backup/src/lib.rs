@@ -9,10 +9,12 @@
 //! whatever is wrong with a piece is an error. Assertions cover only the state that this process has built itself.
 //!
 //! Nothing here reads a clock or starts a thread, so the simulator runs the same code as the server and the tools.
+//! Only encryption takes random numbers from the system. They decide nothing but the encrypted bytes.
 #![forbid(unsafe_code)]
 
 mod blocks;
 mod catalog;
+mod encryption;
 mod error;
 mod name;
 mod piece;
@@ -21,10 +23,11 @@ mod secrets;
 pub mod writer;
 
 pub use catalog::{Chain, Span, chains};
+pub use encryption::{DecryptError, Decrypting, Encrypter, Identities, Recipients, is_encrypted};
 pub use error::PieceError;
 pub use name::{BaseName, ChainId, Point, SegmentName};
 pub use piece::{Base, EncodedBase, Entry, Hash, Sample, Segment, Settings, encode_base, encode_segment};
-pub use restore::{Goal, Problem, Restore, RestoreError, Restored, choose};
+pub use restore::{Goal, KeyChange, Problem, Restore, RestoreError, Restored, choose};
 
 // Former names.
 #[doc(hidden)]

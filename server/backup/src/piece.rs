@@ -247,7 +247,7 @@ pub fn encode_base(name: &BaseName, root: Root, pace: &mut dyn FnMut()) -> io::R
     let mut header = Some(header.encode_to_vec());
     let mut export = Export::paced(root, pace).map_err(io::Error::other)?;
 
-    // Blocks that do not compress grow by far less than a hundredth.
+    // Blocks that do not compress grow by far less than a hundredth, also when they are encrypted.
     let max_bytes = export.total_bytes() + export.total_bytes() / 100 + BLOCK_BYTES as u64;
     let content = Encoder::new(&name.to_string(), BASE_ZSTD_LEVEL, move |block: &mut Vec<u8>| {
         if let Some(header) = header.take() {

@@ -1,5 +1,6 @@
 //! Flags for the continuous backup.
 
+use trilith_backup::Recipients;
 use trilith_backup::writer::Policy;
 use trilith_objects::Location;
 
@@ -12,6 +13,8 @@ pub struct Options {
     pub location: Location,
     /// When bases are written and deleted.
     pub policy: Policy,
+    /// The public keys to which each piece is encrypted. None for an unencrypted backup.
+    pub recipients: Option<Recipients>,
 }
 
 /// Parses the flags; None without a URL. No error repeats the URL, which may contain a password.
@@ -31,5 +34,10 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
     if policy.base_interval.as_secs() == 0 {
         return Err("--trilith-backup-base-interval must be at least 1s".to_owned());
     }
-    Ok(Some(Options { location, policy }))
+
+    // An empty value is refused: it may come from an unset variable, and must not turn encryption off.
+    let name = "trilith-backup-recipient";
+    let recipients = flags.is_set(name).then(|| Recipients::parse(&flags.list(name))).transpose();
+    let recipients = recipients.map_err(|error| format!("--{name} is invalid: {error}"))?;
+    Ok(Some(Options { location, policy, recipients }))
 }

@@ -130,8 +130,8 @@ impl Flags {
         }
 
         let value = match self.values.remove(row.name) {
-            // Repeated uses of this flag add up, as in etcd.
-            Some(mut all) if row.name == "feature-gates" => {
+            // Repeated uses of these flags add up; those of the first do so in etcd too.
+            Some(mut all) if ["feature-gates", "trilith-backup-recipient"].contains(&row.name) => {
                 all.push(",");
                 all.push(value);
                 all

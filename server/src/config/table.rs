@@ -9,7 +9,7 @@ const TABLE: &str = include_str!("../../../proto/reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const TRILITH_FLAGS: [(&str, &str, Type, &str); 12] = [
+const TRILITH_FLAGS: [(&str, &str, Type, &str); 13] = [
     ("trilith-wal-io", "ETCD_TRILITH_WAL_IO", Type::Choice("auto|uring|sync"), "auto"),
     ("trilith-io-threads", "ETCD_TRILITH_IO_THREADS", Type::Uint, "0"),
     ("trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", Type::Size, "0"),
@@ -22,6 +22,7 @@ const TRILITH_FLAGS: [(&str, &str, Type, &str); 12] = [
     ("trilith-backup-base-interval", "ETCD_TRILITH_BACKUP_BASE_INTERVAL", Type::Duration, "6h0m0s"),
     ("trilith-backup-max-age", "ETCD_TRILITH_BACKUP_MAX_AGE", Type::Duration, "168h0m0s"),
     ("trilith-backup-max-bases", "ETCD_TRILITH_BACKUP_MAX_BASES", Type::Uint, "0"),
+    ("trilith-backup-recipient", "ETCD_TRILITH_BACKUP_RECIPIENT", Type::List, ""),
 ];
 
 /// What a row of the table describes.

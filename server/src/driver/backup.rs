@@ -44,7 +44,8 @@ impl Backup {
         let Some(options) = &config.backup else { return Ok(None) };
         let target =
             options.location.open().map_err(|error| format!("cannot use --trilith-backup-url: {error}"))?;
-        let writer = Writer::new(core, &config.member, target, options.policy, Arc::new(SystemClock));
+        let (policy, recipients) = (options.policy, options.recipients.clone());
+        let writer = Writer::new(core, &config.member, target, policy, recipients, Arc::new(SystemClock));
         let (close, closed) = oneshot::channel();
         Ok(Some(Backup { close, task: tokio::task::spawn_local(drive(writer, closed)) }))
     }

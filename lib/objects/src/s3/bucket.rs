@@ -41,6 +41,27 @@ fn part_bytes(max_object_bytes: u64) -> u64 {
     max_object_bytes.div_ceil(MAX_PARTS as u64).clamp(MIN_PART_BYTES, MAX_PART_BYTES)
 }
 
+/// Adds the headers that ask for server-side encryption. The policies of some buckets refuse writes without them.
+fn with_encryption(mut builder: AmazonS3Builder, settings: &Settings) -> io::Result<AmazonS3Builder> {
+    let (kind, key) = (settings.get("server_side_encryption"), settings.get("sse_kms_key_id"));
+    if !matches!(kind, None | Some("AES256" | "aws:kms" | "aws:kms:dsse")) {
+        return Err(invalid("AWS_SERVER_SIDE_ENCRYPTION must be AES256, aws:kms or aws:kms:dsse"));
+    }
+    if key.is_some() && matches!(kind, None | Some("AES256")) {
+        return Err(invalid("AWS_SSE_KMS_KEY_ID needs AWS_SERVER_SIDE_ENCRYPTION=aws:kms or aws:kms:dsse"));
+    }
+    if key.is_some_and(|key| !key.bytes().all(|byte| byte.is_ascii_graphic())) {
+        return Err(invalid("AWS_SSE_KMS_KEY_ID must be the id, alias or ARN of a key"));
+    }
+
+    for (option, value) in [("server_side_encryption", kind), ("sse_kms_key_id", key)] {
+        if let Some(value) = value {
+            builder = builder.with_config(option.parse().expect("object_store has this option"), value);
+        }
+    }
+    Ok(builder)
+}
+
 /// Objects in a bucket that already exists. Clones share their connections.
 #[derive(Clone)]
 pub struct Bucket {
@@ -75,7 +96,7 @@ impl Bucket {
         let transport =
             Transport::new(settings.get("ca_bundle").unwrap_or_default(), &endpoint, stall_timeout)?;
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..Default::default() };
-        let store = AmazonS3Builder::new()
+        let store = with_encryption(AmazonS3Builder::new(), &settings)?
             .with_bucket_name(name)
             .with_region(settings.region()?)
             .with_endpoint(endpoint.as_str().trim_end_matches('/'))

@@ -133,6 +133,31 @@ fn all_parts_but_the_last_have_the_size_that_the_bound_needs() {
 }
 
 #[test]
+fn a_bucket_that_requires_encryption_headers_gets_them_where_s3_allows_them() {
+    let url = serve(|request| {
+        let headers = ["x-amz-server-side-encryption: aws:kms\r", "-aws-kms-key-id: alias/etcd\r"];
+        let head = request.head.clone() + "\r";
+        let creates_object = !head.starts_with("GET") && !head.contains("uploadId=");
+        match headers.iter().all(|header| head.contains(header)) {
+            false if creates_object => request.refuse("403 Forbidden", "AccessDenied"),
+            true if !creates_object => request.refuse("400 Bad Request", "InvalidArgument"),
+            _ => {
+                request.answer("200 OK\r\netag: x", "<Result><UploadId>id</UploadId><ETag>x</ETag></Result>")
+            }
+        }
+    });
+    let refused = open(&url, &[], PATIENT).unwrap().put("a", &mut io::empty());
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
+
+    let variables = [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "alias/etcd")];
+    let bucket = open(&url, &variables, PATIENT).unwrap();
+    for bytes in [1, 9 << 20] {
+        bucket.put("a", &mut &pattern(bytes)[..]).unwrap();
+    }
+    get(&bucket, "a").unwrap();
+}
+
+#[test]
 fn bad_settings_are_named_but_not_repeated() {
     let (url, dir) = (amazon(), TempDir::new("settings"));
     let sso = write(&dir, "config", "[default]\nsso_session = CLASSIFIED");
@@ -147,6 +172,12 @@ fn bad_settings_are_named_but_not_repeated() {
         (vec![("AWS_ENDPOINT_URL", &with_query)], "must not contain '?'"),
         (vec![("AWS_REGION", "eu\nwest")], "AWS_REGION must"),
         (vec![("AWS_S3_ADDRESSING_STYLE", "CLASSIFIED")], "must be path, virtual or auto"),
+        (vec![("AWS_SERVER_SIDE_ENCRYPTION", "CLASSIFIED")], "must be AES256, aws:kms or"),
+        (vec![("AWS_SSE_KMS_KEY_ID", "CLASSIFIED")], "needs AWS_SERVER_SIDE_ENCRYPTION"),
+        (
+            vec![("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "CLASSIFIED\n1")],
+            "alias or ARN",
+        ),
         (vec![("AWS_PROFILE", "none")], "AWS_PROFILE is neither"),
         (vec![("AWS_CONFIG_FILE", &sso)], "sso_session in an AWS profile is not supported"),
         (vec![("AWS_CA_BUNDLE", &missing)], "cannot use AWS_CA_BUNDLE"),

@@ -32,9 +32,17 @@ impl Extent<'_> {
     /// Whether this chain begins after the other one's end. Time alone does not decide, and neither do the ends: a
     /// cluster that has lost its data begins a newer, but empty chain, whose revision may overtake the old one.
     fn supersedes(&self, other: &Extent<'_>) -> bool {
-        self.chain.id.cluster == other.chain.id.cluster
-            && self.from.micros.min(self.to.micros) > other.to.micros
-            && self.from.revision >= other.to.revision
+        let follows =
+            self.from.micros.min(self.to.micros) > other.to.micros && self.from.revision >= other.to.revision;
+        self.chain.id.cluster == other.chain.id.cluster && (follows || self.encrypts(other))
+    }
+
+    /// Whether this chain began while the other one was written, and has outlasted it. That happens when members get
+    /// their first recipient one after the other.
+    fn encrypts(&self, other: &Extent<'_>) -> bool {
+        (self.chain.id.is_encrypted && !other.chain.id.is_encrypted)
+            && (other.from.micros..=other.to.micros).contains(&self.from.micros)
+            && self.to.revision >= other.to.revision
     }
 
     fn covers(&self, goal: Goal, all: &[Extent<'_>]) -> bool {

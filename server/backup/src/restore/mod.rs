@@ -1,23 +1,28 @@
-//! Restores a state from a chain, and verifies a whole chain. Both only read the archive.
+//! Restores a state from a chain, verifies a whole chain, and lists its changes. All only read the archive.
 //!
 //! A restore returns exactly the requested state or fails. It never falls back to an older state by itself.
 
 mod error;
 mod goal;
+mod history;
 mod machine;
 mod replay;
 mod segments;
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use trilith_engine::{Options, Root};
 use trilith_objects::BackupTarget;
 
 pub use self::error::{Problem, RestoreError};
 pub use self::goal::{Goal, choose};
+use self::history::History;
+pub use self::history::KeyChange;
 use self::replay::Replay;
 use self::segments::Segments;
 use crate::catalog::Chain;
+use crate::error::PieceError;
 use crate::name::{BaseName, Point, SegmentName};
 use crate::piece::Segment;
 
@@ -101,10 +106,31 @@ impl Restore<'_> {
         // Two replays, or a replay and the loop above, can meet the same problem.
         let mut reported = BTreeSet::new();
         problems.retain(|problem| reported.insert(problem.to_string()));
+        // A missing key concerns thousands of pieces alike.
+        let mut locked = 0..;
+        problems.retain(|problem| {
+            !matches!(problem, Problem::Piece(PieceError::Locked { .. })) || locked.next() == Some(0)
+        });
         match newest {
             Some(replay) if problems.is_empty() => finish(replay, |_| true),
             _ => Err(RestoreError::Incomplete { problems, complete }),
         }
+    }
+
+    /// Visits the changes of the selected keys, until `visit` breaks. Begins at the last base that is not later than
+    /// `since`, in microseconds since 1970, or else at the first. Returns the problems that hide changes.
+    pub fn history(
+        &self,
+        chain: &Chain,
+        since: u64,
+        is_selected: &dyn Fn(&[u8]) -> bool,
+        visit: &mut dyn FnMut(KeyChange) -> ControlFlow<()>,
+    ) -> Result<Vec<Problem>, RestoreError> {
+        if chain.bases.is_empty() {
+            return Ok(vec![Problem::NoBase(chain.id)]);
+        }
+        let first = chain.bases.iter().rposition(|base| base.point.micros <= since).unwrap_or(0);
+        History::new(is_selected, visit).run(&chain.bases[first..], || self.segments(chain), &self.scratch)
     }
 
     fn segments<'c>(&'c self, chain: &'c Chain) -> Segments<'c> {

@@ -25,6 +25,8 @@ pub(super) struct Replay<'a> {
     pub(super) machine: Machine,
     /// The newest state whose hash has matched the recorded one.
     pub(super) checked: Option<Point>,
+    /// The last sample that the replay has passed.
+    pub(super) sampled: Point,
     /// The segments that have been read.
     pub(super) intact: Vec<SegmentName>,
     segments: Segments<'a>,
@@ -43,7 +45,14 @@ impl<'a> Replay<'a> {
         let mut machine = Machine::load(name, base, scratch)?;
         machine.store.set_applied(name.point.index, term);
 
-        let mut replay = Replay { machine, checked: None, intact: Vec::new(), segments, pending: None };
+        let mut replay = Replay {
+            machine,
+            checked: None,
+            sampled: name.point,
+            intact: Vec::new(),
+            segments,
+            pending: None,
+        };
         replay.check(name, sample)?;
         Ok(replay)
     }
@@ -114,6 +123,7 @@ impl<'a> Replay<'a> {
     fn check(&mut self, name: impl Display, sample: Sample) -> Result<(), RestoreError> {
         let Sample { point, hash, uncompacted_hash } = sample;
         assert_eq!(point.index, self.index(), "a sample is compared with the state after its own entry");
+        self.sampled = point;
 
         if point.revision != self.revision() {
             let difference =

@@ -8,8 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 
 use trilith_member::pace::Pacer;
 
+use super::checksum::Recording;
 use super::context::Context;
 use crate::blocks::BLOCK_BYTES;
+use crate::encryption::{KeyCount, Summary, encrypt_piece};
 use crate::name::{BaseName, ChainId, Point};
 use crate::piece::encode_base;
 
@@ -29,15 +31,25 @@ impl BaseUpload {
 
 fn run(context: &Context, chain: ChainId, stream: &Weak<Stream>) -> io::Result<()> {
     let root = context.root().ok_or_else(released)?;
-    let (index, revision) = (root.applied().0, root.view().revision());
-    let name = BaseName { chain, point: Point { index, revision, micros: context.clock.micros() } };
+    let ((index, term), revision) = (root.applied(), root.view().revision());
+    let point = Point { index, revision, micros: context.clock.micros() };
+    let name = BaseName { chain, point, recipients: context.recipients_id() };
+    let encryption = context.recipients.as_ref().map(|recipients| {
+        let state = KeyCount::of(root.view(), revision);
+        (recipients, Summary { name: name.to_string(), term, request: None, state })
+    });
 
     let mut pacer = Pacer::default();
-    let encoded = Box::new(encode_base(&name, root, &mut || context.pause(&mut pacer))?);
+    let encoded = encode_base(&name, root, &mut || context.pause(&mut pacer))?;
     let max_bytes = encoded.max_bytes;
-    *stream.upgrade().ok_or_else(released)?.lock().expect("no holder of this lock panics") = encoded;
+    let content: Box<dyn Read + Send> = match encryption {
+        Some((recipients, summary)) => Box::new(encrypt_piece(recipients, &summary, encoded)),
+        None => Box::new(encoded),
+    };
+    *stream.upgrade().ok_or_else(released)?.lock().expect("no holder of this lock panics") = content;
 
-    let paced = BufReader::with_capacity(BLOCK_BYTES, PacedReader { context, stream, pacer });
+    let recorded = Recording::new(&*context.target, name, PacedReader { context, stream, pacer });
+    let paced = BufReader::with_capacity(BLOCK_BYTES, recorded);
     let bytes = context.store(&name.to_string(), paced, Some(max_bytes))?;
     context.metrics().bases.inc();
     log::info!(name:%, revision, bytes; "wrote a base backup");

@@ -12,6 +12,7 @@ use trilith_member::metrics::{BackupMetrics, Metrics};
 use trilith_member::pace::{Pacer, Urgency};
 use trilith_objects::BackupTarget;
 
+use crate::encryption::Recipients;
 use crate::piece::Settings;
 
 /// The time of the server or of the simulator.
@@ -41,6 +42,8 @@ pub(super) struct Context {
     pub(super) cluster_id: u64,
     pub(super) settings: Settings,
     pub(super) policy: Policy,
+    /// None if the member writes unencrypted pieces.
+    pub(super) recipients: Option<Recipients>,
     /// The member was started with `--force-new-cluster`, perhaps from a copy of one that still writes its chain.
     pub(super) is_fork: bool,
 }
@@ -48,6 +51,11 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn metrics(&self) -> &BackupMetrics {
         self.metrics.backup()
+    }
+
+    /// The id of the recipients, as the names of pieces have it.
+    pub(super) fn recipients_id(&self) -> u32 {
+        self.recipients.as_ref().map_or(0, Recipients::id)
     }
 
     /// The published root. None once the writer is gone.

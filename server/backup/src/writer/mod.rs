@@ -9,6 +9,8 @@
 
 mod base;
 mod check;
+mod checksum;
+mod compare;
 mod context;
 mod lane;
 mod position;
@@ -41,6 +43,7 @@ use self::role::{Role, SEARCH_INTERVAL};
 use self::search::PollResult;
 use self::segment::{SegmentOutcome, SegmentUpload};
 use self::watchdog::WatchedTarget;
+use crate::encryption::Recipients;
 use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
 use crate::piece::Settings;
@@ -109,6 +112,8 @@ pub struct Writer {
     /// Until then, a poll may list only the newest segments.
     search_due: Duration,
     full_poll_due: Duration,
+    /// When a writer of encrypted pieces next looks for a member that writes unencrypted ones.
+    unencrypted_search_due: Duration,
 
     /// Runs polls and segments, which both move the position.
     changes: Lane,
@@ -136,12 +141,13 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Creates the writer of a core that has not been stepped yet.
+    /// Creates the writer of a core that has not been stepped yet. With `recipients`, it encrypts every piece.
     pub fn new(
         core: &mut Core,
         config: &Config,
         target: Arc<dyn BackupTarget>,
         policy: Policy,
+        recipients: Option<Recipients>,
         clock: Arc<dyn Clock>,
     ) -> Writer {
         let (feed, member) = (core.tap(clock.clone()), Arc::new(core.handle()));
@@ -160,6 +166,7 @@ impl Writer {
                 cluster_id: member.facts().cluster_id,
                 settings,
                 policy,
+                recipients,
                 is_fork: config.force_new_cluster,
             },
             member,
@@ -172,6 +179,7 @@ impl Writer {
             polled_at: None,
             search_due: Duration::ZERO,
             full_poll_due: Duration::ZERO,
+            unencrypted_search_due: Duration::ZERO,
             changes: Lane::new(MAX_SEGMENT_BACKOFF),
             segment_due: Duration::ZERO,
             failed_reads: 0,
@@ -358,7 +366,18 @@ impl Writer {
         if let Some(known) = known.as_mut().filter(|_| now >= self.full_poll_due) {
             (known.restorable, self.full_poll_due) = (None, now + FULL_POLL_INTERVAL);
         }
+        let own = known.map(|known| known.chain);
+        let encrypted = own.filter(|own| own.is_encrypted && writes && now >= self.unencrypted_search_due);
+        if encrypted.is_some() {
+            self.unencrypted_search_due = now + SEARCH_INTERVAL;
+        }
+
         job(&self.context, &mut self.changes, move |context| {
+            if let Some(chain) =
+                encrypted.and_then(|own| search::growing_unencrypted_chain(context, own, SEARCH_INTERVAL))
+            {
+                report::unencrypted_chain(context, chain);
+            }
             let followed = known.filter(|_| may_follow).map(|known| search::follow(context, known, writes));
             Outcome::Poll(match followed.and_then(Result::transpose) {
                 Some(position) => position.map(PollResult::Chain),
@@ -498,6 +517,7 @@ impl Writer {
             (is_old && base.point.index < status.applied) || self.damaged_base == Some(base)
         });
 
+        let is_outdated = is_outdated || position.has_other_recipients(context.recipients_id());
         let is_due = position.lacks_base() || (is_outdated && self.closing_at.is_none());
         // A base must not end before the segments begin, and should not pin a root for a target that fails.
         let may_begin = position.written.last == status.applied

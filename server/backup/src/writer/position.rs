@@ -50,11 +50,20 @@ pub(super) struct Position {
     pub(super) base: Option<BaseName>,
     /// How far consecutive segments lead from that base.
     pub(super) restorable: Option<End>,
+    /// A segment after that base has other recipients than the base.
+    is_mixed: bool,
 }
 
 impl Position {
     pub(super) fn of_new_chain(chain: ChainId, feed: &EntryFeed) -> Position {
-        Position { chain, written: End::fresh(feed), next_number: 0, base: None, restorable: None }
+        Position {
+            chain,
+            written: End::fresh(feed),
+            next_number: 0,
+            base: None,
+            restorable: None,
+            is_mixed: false,
+        }
     }
 
     /// Lists a chain backwards, to its newest base or to what is `known` to be restorable. None if the chain is
@@ -84,8 +93,9 @@ impl Position {
 
         let written = known.map(|known| known.written).or(chain.last_segment().map(End::of)).or(at_base);
         let next_number = known.map_or(0, |known| known.next_number);
+        let is_mixed = known.is_some_and(|known| known.base == base && known.is_mixed);
         Ok(written.map(|written| {
-            let mut position = Position { chain: id, written, next_number, base, restorable };
+            let mut position = Position { chain: id, written, next_number, base, restorable, is_mixed };
             chain.segments.iter().for_each(|segment| position.add(segment));
             position
         }))
@@ -98,6 +108,9 @@ impl Position {
 
         self.written = self.written.max(End::of(segment));
         self.next_number = self.next_number.max(segment.number.saturating_add(1));
+        self.is_mixed |= self
+            .base
+            .is_some_and(|base| segment.last > base.point.index && segment.recipients != base.recipients);
         if let Some(end) = self.restorable.as_mut().filter(|end| continues(segment, end.last)) {
             *end = End { last: end.last.max(segment.last), point: end.point.max(segment.point) };
         }
@@ -112,6 +125,12 @@ impl Position {
     /// The newest entry that any piece covers.
     pub(super) fn last(&self) -> u64 {
         self.written.last.max(self.restorable.map_or(0, |end| end.last))
+    }
+
+    /// Whether the newest base, or a segment after it, has other recipients than these. Then one of them may be unable
+    /// to restore the newest revision.
+    pub(super) fn has_other_recipients(&self, recipients: u32) -> bool {
+        self.is_mixed || self.base.is_some_and(|base| base.recipients != recipients)
     }
 
     /// Whether the newest segments are useless without another base.

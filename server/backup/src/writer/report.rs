@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use super::context::Context;
-use crate::name::{BaseName, Point};
+use crate::name::{BaseName, ChainId, Point};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -63,6 +63,14 @@ pub(super) fn lost_base(context: &Context, base: BaseName) {
     log::warn!(base:%;
         "the backup's target has lost its newest base, so earlier revisions may not be restorable; the backup \
          continues from a new base; check what deletes files in the target, and that it is mounted");
+}
+
+/// Reports an unencrypted chain that grows beside the member's encrypted one.
+pub(super) fn unencrypted_chain(context: &Context, chain: ChainId) {
+    context.metrics().failures.inc();
+    log::warn!(chain:%;
+        "another member has written unencrypted changes to the backup's target; upgrade all members, give them \
+         --trilith-backup-recipient, and then delete that chain");
 }
 
 fn age(context: &Context, restorable: Option<Point>) -> Duration {

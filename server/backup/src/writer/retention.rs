@@ -10,6 +10,7 @@ use std::time::Duration;
 use trilith_member::pace::Pacer;
 use trilith_objects::BackupTarget;
 
+use super::checksum;
 use super::context::{Context, Policy};
 use super::search::chains_of_cluster;
 use crate::catalog::Chain;
@@ -48,10 +49,12 @@ pub(super) fn run(context: &Context, id: ChainId) -> Result<(), Failure> {
             "only earlier chains of this cluster expire"
         );
         delete(target, chain.bases.iter())?;
+        checksum::delete_before(target, chain.id, None)?;
         delete_segments(target, chain, u64::MAX)?;
     }
 
     delete(target, chain.bases[..expired].iter())?;
+    checksum::delete_before(target, id, Some(chain.bases[expired]))?;
     let oldest_kept = chain.bases[expired].point.index;
     Ok(delete_segments(target, chain, oldest_kept)?)
 }
@@ -95,8 +98,12 @@ fn expired_predecessors(context: &Context, own: &BaseName) -> io::Result<Vec<Cha
 }
 
 fn read_back(context: &Context, name: &BaseName) -> Result<(), PieceError> {
-    let mut base = Base::open(&*context.target, name)?;
     let mut pacer = Pacer::default();
+    if name.chain.is_encrypted {
+        return checksum::verify(&*context.target, name, || context.pause(&mut pacer));
+    }
+
+    let mut base = Base::open(&*context.target, name)?;
     while base.next_block()?.is_some() {
         context.pause(&mut pacer);
     }

@@ -3,20 +3,21 @@
 //! A restored cluster can have the id, indexes and terms of its predecessor. So a member joins a chain only if the
 //! chain's end matches its own data. A copy of a member can pass that test and then diverge, so writers keep
 //! comparing. If two members begin a chain each, all move to the newer one.
+//!
+//! A member with recipients considers only encrypted chains. One without them writes nothing beside such a chain.
 
 use std::io;
+use std::time::Duration;
 
+use super::compare::{has_two_histories, is_own_history};
 use super::context::Context;
 use super::position::Position;
 use crate::catalog::{self, Chain};
 use crate::error::PieceError;
 use crate::name::{ChainId, Point, SEGMENTS_PER_GROUP, SegmentName};
-use crate::piece::{Base, Entry, Hash, Segment};
 
 /// How many of the newest chains are compared with the member.
 const MAX_CANDIDATES: usize = 4;
-/// How many of a chain's last segments are searched for a request.
-const MAX_COMPARED_SEGMENTS: usize = 16;
 
 #[derive(Debug)]
 pub(super) enum PollResult {
@@ -83,13 +84,20 @@ pub(super) fn run(
     writes: bool,
 ) -> io::Result<PollResult> {
     let target = &*context.target;
-    let chains = chains_of_cluster(context)?;
+    let (chains, is_encrypted) = (chains_of_cluster(context)?, context.recipients.is_some());
+    if let Some(chain) = chains.iter().find(|chain| chain.is_encrypted && !is_encrypted) {
+        return Err(io::Error::other(format!(
+            "{chain} is encrypted, so this member adds no unencrypted pieces; give it --trilith-backup-recipient, \
+             or give the cluster another target"
+        )));
+    }
 
     // Join the newest chain that matches. A member that has a chain moves only to a newer one.
     let is_candidate =
         |id: &&ChainId| !foreign.contains(id) && known.map_or(!context.is_fork, |known| known.chain < **id);
     let mut newest_end = None;
-    for &id in chains.iter().rev().take(MAX_CANDIDATES).filter(is_candidate) {
+    let same_kind = chains.iter().rev().filter(|id| id.is_encrypted == is_encrypted);
+    for &id in same_kind.take(MAX_CANDIDATES).filter(is_candidate) {
         let chain = Chain::list_end(target, id)?;
         let last_base = chain.bases.last().map(|base| base.point.index);
         let Some(last) = chain.last_segment().map(|segment| segment.last).max(last_base) else { continue };
@@ -130,78 +138,13 @@ pub(super) fn run(
     let id = context.clock.micros().max(chains.last().map_or(0, |newest| newest.id.saturating_add(1)));
     let gap_after =
         newest_end.filter(|(last, _)| context.feed.read(last + 1).is_err()).map(|(_, point)| point);
-    Ok(PollResult::Nothing { chain: ChainId { cluster: context.cluster_id, id }, gap_after })
+    Ok(PollResult::Nothing { chain: ChainId { cluster: context.cluster_id, id, is_encrypted }, gap_after })
 }
 
-/// Whether the chain's last request contradicts the log, or its last two overlapping segments each other.
-fn has_two_histories(context: &Context, chain: &Chain) -> bool {
-    let read = |name: &SegmentName| Segment::read(&*context.target, name).ok();
-    let request = chain.last_segment().and_then(read).and_then(|segment| last_request(&segment));
-    if request.is_some_and(|request| compare_entry(context, &request) == Some(false)) {
-        return true;
-    }
-
-    let overlap = chain.segments.windows(2).rfind(|pair| pair[1].first <= pair[0].last);
-    overlap.and_then(|pair| read(&pair[0]).zip(read(&pair[1]))).is_some_and(|(one, other)| {
-        let shared = one.entries().skip_while(|entry| entry.index < other.name.first);
-        shared.zip(other.entries()).any(|(one, other)| one != other)
-    })
-}
-
-fn last_request(segment: &Segment) -> Option<Entry> {
-    segment.entries().filter(|entry| !entry.data.is_empty()).last()
-}
-
-/// Compares the chain's last request with the log. If the log no longer has it, the hash at the chain's end decides.
-fn is_own_history(context: &Context, chain: &Chain) -> Result<bool, PieceError> {
-    let mut names = chain.segments.clone();
-    names.sort_by_key(|name| name.last);
-    let final_base =
-        chain.bases.last().filter(|base| names.last().is_none_or(|name| name.last <= base.point.index));
-
-    let mut hash_matches = None;
-    if let Some(name) = final_base {
-        let base = Base::open(&*context.target, name)?;
-        hash_matches = compare_hash(context, name.point, base.hash);
-        if hash_matches == Some(false) || base.term != context.feed.term_of(name.point.index) {
-            return Ok(false);
-        }
-    }
-
-    let mut final_sample = None;
-    for (age, name) in names.iter().rev().take(MAX_COMPARED_SEGMENTS).enumerate() {
-        let segment = Segment::read(&*context.target, name)?;
-        if age == 0 && final_base.is_none() {
-            if segment.entries().last().is_some_and(|entry| entry.term != context.feed.term_of(entry.index)) {
-                return Ok(false);
-            }
-            final_sample = segment.marks.last().copied().filter(|sample| sample.point.index == name.last);
-        }
-        if let Some(request) = last_request(&segment) {
-            match compare_entry(context, &request) {
-                Some(matches) => return Ok(matches),
-                None => break,
-            }
-        }
-    }
-
-    Ok(final_sample.map_or(hash_matches, |sample| compare_hash(context, sample.point, sample.hash?))
-        == Some(true))
-}
-
-/// None if the log no longer has the entry.
-fn compare_entry(context: &Context, archived: &Entry) -> Option<bool> {
-    let entries = context.feed.read(archived.index).ok()??;
-    entries.iter().next().map(|(term, data)| archived.matches(term, data))
-}
-
-/// None if the store cannot compute the hash, as after a later compaction.
-fn compare_hash(context: &Context, point: Point, archived: Hash) -> Option<bool> {
-    let root = context.root()?;
-    if point.revision > root.view().revision() {
-        return Some(false);
-    }
-    let (hash, compact_revision, _) = root.view().hash_kv(point.revision).ok()?;
-    let is_comparable = [compact_revision, root.view().compact_revision()] == [archived.compact_revision; 2];
-    is_comparable.then_some(hash == archived.hash)
+/// Returns an unencrypted chain of this cluster that has grown since `own` began, and within the last `time`.
+pub(super) fn growing_unencrypted_chain(context: &Context, own: ChainId, time: Duration) -> Option<ChainId> {
+    let id = chains_of_cluster(context).ok()?.into_iter().rfind(|chain| !chain.is_encrypted)?;
+    let written = Chain::list_end(&*context.target, id).ok()?.points().max()?.micros;
+    // The id of a chain is the time at which it began.
+    (written > own.id && context.since(written) < time).then_some(id)
 }

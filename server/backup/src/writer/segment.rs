@@ -8,6 +8,7 @@ use trilith_member::core::Entries;
 
 use super::context::Context;
 use super::position::{Position, point_of};
+use crate::encryption::{KeyCount, RequestId, Summary, encrypt_piece};
 use crate::name::SegmentName;
 use crate::piece::{Hash, Sample, encode_segment};
 
@@ -56,6 +57,10 @@ impl SegmentUpload {
             },
         };
 
+        let final_root =
+            self.root.as_ref().filter(|root| chain.is_encrypted && root.applied().0 == entries.last());
+        let state = final_root.and_then(|root| KeyCount::of(root.view(), root.view().revision()));
+
         // This drops the root before the target can hang.
         let hash_time = self.root.and_then(|root| {
             let sample = samples.last_mut().filter(|sample| sample.point.index == root.applied().0)?;
@@ -69,11 +74,30 @@ impl SegmentUpload {
         });
 
         let point = samples.last().map_or(written.point, |sample| sample.point);
-        let name = SegmentName { chain, first, last: entries.last(), number, point };
+        let recipients = context.recipients_id();
+        let name = SegmentName { chain, first, last: entries.last(), number, point, recipients };
         assert!(point.index <= name.last, "a listing ignores a segment whose sample is beyond its end");
         let encoded = encode_segment(&name, context.settings, &samples, entries.iter())?;
-        context.store(&name.to_string(), encoded, None)?;
+        match &context.recipients {
+            Some(recipients) => {
+                let encrypted = encrypt_piece(recipients, &summarize(&name, &entries, state), encoded);
+                context.store(&name.to_string(), encrypted, None)?
+            }
+            None => context.store(&name.to_string(), encoded, None)?,
+        };
         Ok(SegmentOutcome::Stored { name, entry_bytes: entries.bytes() as u64, hash_time })
+    }
+}
+
+/// `state` is that after the last entry.
+fn summarize(name: &SegmentName, entries: &Entries, state: Option<KeyCount>) -> Summary {
+    let requests = (name.first..).zip(entries.iter()).filter(|(_, (_, data))| !data.is_empty());
+    Summary {
+        name: name.to_string(),
+        term: entries.iter().last().map_or(0, |(term, _)| term),
+        request: requests.last().map(|(index, (term, data))| RequestId::of(index, term, data)),
+        // A reader takes the state's revision from the name.
+        state: state.filter(|_| name.point.index == name.last),
     }
 }
 

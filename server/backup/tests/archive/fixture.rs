@@ -1,7 +1,7 @@
 //! Builds archives. The expected states come from direct changes to a store, not from applying entries.
 
 use std::io::{self, Read};
-use std::ops::RangeInclusive;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use trilith_member::apply::command::{self, Command};
 use trilith_objects::{BackupTarget, Folder};
 use trilith_proto::etcdserverpb as pb;
 
-pub(crate) const CHAIN: ChainId = ChainId { cluster: 0xc1, id: 7 };
+pub(crate) const CHAIN: ChainId = ChainId { cluster: 0xc1, id: 7, is_encrypted: false };
 pub(crate) const SETTINGS: Settings = Settings { min_lease_ttl: 5, persist_lease_checkpoints: false };
 
 /// So little memory that replays need checkpoints.
@@ -99,7 +99,7 @@ impl Fixture {
 
     pub(crate) fn base(&mut self) {
         self.store.publish();
-        let name = BaseName { chain: CHAIN, point: self.newest() };
+        let name = BaseName { chain: CHAIN, point: self.newest(), recipients: 0 };
         self.target
             .put(&name.to_string(), &mut encode_base(&name, self.store.reader().root(), &mut || ()).unwrap())
             .unwrap();
@@ -117,6 +117,7 @@ impl Fixture {
             last,
             number: first * 50,
             point: samples.last().unwrap().point,
+            recipients: 0,
         };
         self.write_segment(name, &samples, entries.iter().map(|entry| &*entry.0)).unwrap();
         name
@@ -163,6 +164,18 @@ impl Fixture {
 
     pub(crate) fn verify(&self) -> Result<Restored, RestoreError> {
         Restore { target: &self.target, scratch: options(), upcoming: &|_| () }.verify(&self.chain())
+    }
+
+    /// The revision and time of each change of a key, and the number of problems.
+    pub(crate) fn history(&self, key: &str, since: u64) -> (Vec<(i64, Option<u64>)>, usize) {
+        let mut changes = Vec::new();
+        let mut visit = |change: KeyChange| {
+            changes.push((change.revision, change.micros));
+            ControlFlow::Continue(())
+        };
+        let restore = Restore { target: &self.target, scratch: options(), upcoming: &|_| () };
+        let problems = restore.history(&self.chain(), since, &|found| found == key.as_bytes(), &mut visit);
+        (changes, problems.unwrap().len())
     }
 
     /// Asserts that a goal gives the state after the entry `index`.

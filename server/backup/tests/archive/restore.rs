@@ -189,11 +189,15 @@ fn alarms_act_during_the_replay_but_are_not_restored() {
 #[test]
 fn a_chain_is_chosen_only_if_no_other_history_matches() {
     let chain = |cluster, id, points: [(i64, u64); 2]| {
-        let id = ChainId { cluster, id };
-        let base =
-            |(revision, micros)| BaseName { chain: id, point: Point { index: micros, revision, micros } };
+        let id = ChainId { cluster, id, is_encrypted: false };
+        let base = |(revision, micros)| BaseName {
+            chain: id,
+            point: Point { index: micros, revision, micros },
+            recipients: 0,
+        };
         Chain { id, bases: points.map(base).into(), segments: Vec::new(), groups: Vec::new(), bytes: 0 }
     };
+    let encrypted = |chain: Chain| Chain { id: ChainId { is_encrypted: true, ..chain.id }, ..chain };
     let goals = [
         Goal::Newest,
         Goal::Revision(15),
@@ -209,6 +213,8 @@ fn a_chain_is_chosen_only_if_no_other_history_matches() {
         ("wiped and busy", chain(CHAIN.cluster, 2, [(1, 300), (70, 400)]), "??21-2"),
         ("a running copy", chain(CHAIN.cluster, 2, [(51, 120), (70, 400)]), "?12?22"),
         ("another cluster", chain(0xff, 2, [(51, 120), (70, 400)]), "?12???"),
+        ("encrypted member by member", encrypted(chain(CHAIN.cluster, 2, [(45, 180), (70, 400)])), "212122"),
+        ("wiped and encrypted", encrypted(chain(CHAIN.cluster, 2, [(1, 300), (70, 400)])), "??21-2"),
     ] {
         let chains = [chain(CHAIN.cluster, 1, [(10, 100), (50, 200)]), second];
         let chosen = goals.map(|goal| match choose(&chains, goal) {
@@ -218,4 +224,18 @@ fn a_chain_is_chosen_only_if_no_other_history_matches() {
         });
         assert_eq!(chosen.concat(), expected, "{case}");
     }
+}
+
+#[test]
+fn a_history_has_each_change_once_and_continues_after_a_lost_segment() {
+    let (fixture, chain) = Fixture::of_puts();
+    let timed = |revision: i64| (revision, Some(10 * revision as u64));
+    assert_eq!(fixture.history("key-3", 0), ([3, 10, 17, 24, 31, 38].map(timed).into(), 0));
+
+    // The second base still has the changes before it, but not their times.
+    let from_second = vec![(3, None), (10, None), (17, None), (24, None), timed(31), timed(38)];
+    assert_eq!(fixture.history("key-3", 260), (from_second, 0));
+    fixture.remove(chain.segments[1]);
+    let bridged = vec![timed(3), timed(10), (17, None), (24, None), timed(31), timed(38)];
+    assert_eq!(fixture.history("key-3", 0), (bridged, 1));
 }

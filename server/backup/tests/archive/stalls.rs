@@ -105,7 +105,7 @@ impl Member {
         });
         let clock = Arc::new(ManualClock::default());
         let policy = Policy { base_interval: Duration::MAX, max_age: Duration::ZERO, max_bases: 0 };
-        let writer = Writer::new(&mut core, &config, target.clone(), policy, clock.clone());
+        let writer = Writer::new(&mut core, &config, target.clone(), policy, None, clock.clone());
         while !handle.is_ready() {
             core.step(Duration::ZERO).unwrap();
             thread::yield_now();

@@ -63,6 +63,8 @@ fn invalid_settings_are_refused_without_showing_the_url() {
     for (url, flag, error) in [
         ("s3://user:hunter2@bucket", "--trilith-backup-max-bases=1", "--trilith-backup-url is invalid"),
         (folder.to_str().unwrap(), "--trilith-backup-base-interval=0", "must be at least 1s"),
+        (folder.to_str().unwrap(), "--trilith-backup-recipient=", "needs 1 to 32 public keys"),
+        (folder.to_str().unwrap(), "--trilith-backup-recipient=AGE-SECRET-KEY-hunter2", "is a secret key"),
     ] {
         // Should the URL ever be accepted, the invalid token type still ends the process before it opens a target.
         let flags = [flag, "--auth-token=nonexistent"];

@@ -13,8 +13,9 @@ use trilith_sim::{Crash, SimTarget, World, small_config};
 
 use crate::messages::put;
 
-const SECOND: Duration = Duration::from_secs(1);
-const KEEP_ALL: Policy = Policy { base_interval: Duration::MAX, max_age: Duration::ZERO, max_bases: 0 };
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const KEEP_ALL: Policy =
+    Policy { base_interval: Duration::MAX, max_age: Duration::ZERO, max_bases: 0 };
 
 /// A cluster whose log keeps about `max_wals` times 32 KiB, or everything for 0.
 fn cluster(members: u64, max_wals: usize, policy: Policy) -> World {
@@ -38,7 +39,7 @@ fn successor(target: &SimTarget, now: Duration, policy: Policy) -> World {
 }
 
 /// Writes five keys a second.
-fn write(world: &mut World, seconds: u32) {
+pub(crate) fn write(world: &mut World, seconds: u32) {
     let leader = world.elect();
     let handle = world.handle(leader);
     for n in 0..5 * seconds {
@@ -47,11 +48,11 @@ fn write(world: &mut World, seconds: u32) {
     }
 }
 
-fn metrics(world: &World, number: u64) -> &BackupMetrics {
+pub(crate) fn metrics(world: &World, number: u64) -> &BackupMetrics {
     world.members[&number].config.metrics.backup()
 }
 
-fn writers(world: &World) -> Vec<u64> {
+pub(crate) fn writers(world: &World) -> Vec<u64> {
     world
         .members
         .keys()
@@ -60,13 +61,13 @@ fn writers(world: &World) -> Vec<u64> {
         .collect()
 }
 
-fn only_chain(world: &World) -> Chain {
+pub(crate) fn only_chain(world: &World) -> Chain {
     let [chain] = world.chains().try_into().unwrap();
     chain
 }
 
 /// Checks for one base, and for each entry after it exactly once.
-fn assert_seamless(world: &mut World) {
+pub(crate) fn assert_seamless(world: &mut World) {
     world.complete_backup();
     let chain = only_chain(world);
     assert_eq!(chain.bases.len(), 1);

@@ -9,6 +9,7 @@ mod messages;
 mod auth;
 mod backup;
 mod conf_changes;
+mod encrypted_backup;
 mod etcd_bugs;
 mod history;
 mod long_entries;

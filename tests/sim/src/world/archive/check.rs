@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trilith_backup::{Chain, Goal, Restore, Span, chains};
+use trilith_backup::{Chain, Decrypting, Goal, Restore, Span, chains};
 use trilith_disk::sim::SimDisk;
 use trilith_engine::Options;
 
@@ -31,7 +31,9 @@ impl World {
             dirty_bytes_max: 1 << 20,
             compress: false,
         };
-        let restored = Restore { target: &self.archive.target, scratch, upcoming: &|_| () }.run(chain, goal);
+        let (target, identities) = (Arc::new(self.archive.target.clone()), self.archive.identities.clone());
+        let restored = Restore { target: &Decrypting { target, identities }, scratch, upcoming: &|_| () }
+            .run(chain, goal);
         let root =
             restored.unwrap_or_else(|error| panic!("cannot restore {goal:?} from {chain:?}: {error}")).root;
         let revision = root.view().revision();

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use trilith_backup::writer::{Clock, Job, Policy, STEP_INTERVAL, Writer};
+use trilith_backup::{Identities, Recipients};
 use trilith_member::core::WallClock;
 
 use self::target::Fault;
@@ -42,6 +43,10 @@ pub struct Archive {
     pub target: SimTarget,
     /// Members that cannot reach it.
     pub cut_off: Vec<u64>,
+    /// The recipients of the members that start from now on.
+    pub recipients: Option<Recipients>,
+    /// The keys with which restores decrypt.
+    pub identities: Identities,
     /// None if the world has no backup.
     policy: Option<Policy>,
     clock: Arc<SimClock>,
@@ -102,8 +107,9 @@ impl World {
         {
             archive.set_now(self.now);
             let (target, clock) = (Arc::new(archive.target.clone()), archive.clock.clone());
-            process.backup =
-                Some((Writer::new(&mut process.core, &member.config, target, policy, clock), Vec::new()));
+            let recipients = archive.recipients.clone();
+            let writer = Writer::new(&mut process.core, &member.config, target, policy, recipients, clock);
+            process.backup = Some((writer, Vec::new()));
         }
     }
 

@@ -5,6 +5,8 @@
 NODES=(m1 m2 m3)
 PKI=/etc/kubernetes/pki
 MANIFESTS=/etc/kubernetes/manifests
+# A folder that all nodes share.
+BACKUP=/mnt/backup
 # The process of each running member.
 declare -A MEMBER_PIDS
 
@@ -33,6 +35,8 @@ create_nodes() {
         done
         mount --mkdir --bind "$KUBERNETES" "$WORK/$node/opt/kubernetes"
         mount --mkdir --bind "$TRILITH" "$WORK/$node/opt/trilith"
+        mkdir -p "$WORK/backup"
+        mount --mkdir --bind "$WORK/backup" "$WORK/$node$BACKUP"
         mount --mkdir --bind "$ETCD37" "$WORK/$node/opt/etcd"
     done
 }
@@ -57,7 +61,8 @@ start_member() {
     manifest "$1" etcd >"$pod"
     [[ $(jq -r '.spec.containers[0].image' "$pod") != */trilith:* ]] || directory=/opt/trilith
     mapfile -t command < <(jq -r '.spec.containers[0].command[]' "$pod")
-    exec_on "$1" "$directory/${command[0]}" "${command[@]:1}" >>"$WORK/etcd-$1.log" 2>&1 &
+    exec_on "$1" ETCD_TRILITH_BACKUP_URL=$BACKUP "$directory/${command[0]}" "${command[@]:1}" \
+        >>"$WORK/etcd-$1.log" 2>&1 &
     MEMBER_PIDS[$1]=$!
 }
 
@@ -82,9 +87,16 @@ start_component() {
     local command
     mapfile -t command < <(manifest m1 "$1" | jq -r '.spec.containers[0].command[]')
     while :; do
-        on m1 "${command[@]}" >>"$WORK/$1.log" 2>&1 || echo "$1 exited with $?; restarting it"
-        sleep 1
+        exec_on m1 "${command[@]}" >>"$WORK/$1.log" 2>&1 &
+        echo $! >"$WORK/$1.pid"
+        wait $! || echo "$1 exited with $?"
+        until sleep 1 && [ -e "$WORK/m1$MANIFESTS/$1.yaml" ]; do :; done
     done &
+}
+
+# Like the kubelet, stops a component whose manifest has been removed. Succeeds once it has exited.
+stop_component() {
+    [ ! -e "$WORK/m1$MANIFESTS/$1.yaml" ] && ! kill "$(cat "$WORK/$1.pid")"
 }
 
 # api PATH [CURL ARGUMENTS...]: calls the API server as its administrator. curl takes far less CPU than kubectl.

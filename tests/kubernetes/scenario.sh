@@ -15,6 +15,7 @@ PODS=/api/v1/namespaces/default/pods
 DEPLOYMENT=/apis/apps/v1/namespaces/default/deployments/web
 PATCH=etc/kubernetes/patches/etcd-trilith.yaml
 LISTS=0
+NAMESPACE=/api/v1/namespaces/team-a
 
 # Standard error for `fail`, since `eventually` redirects it.
 exec 3>&2
@@ -45,9 +46,9 @@ eventually() {
     done
 }
 
-# Prints the indented block of docs/migration.md that begins with these words.
+# Prints the indented block of the docs that begins with these words.
 documented() {
-    sed -n "/^    $1/,/^\$/p" docs/migration.md | grep . || fail "docs/migration.md has no command '$1'"
+    sed -n "/^    $1/,/^\$/p" docs/{migration,operations}.md | grep . || fail "the docs have no command '$1'"
 }
 
 # Prints the URLs of all members on a port. With a second argument, prints them as --initial-cluster has them.
@@ -156,7 +157,7 @@ start_control_plane() {
 }
 
 deploy() {
-    apply $DEPLOYMENT <<END
+    apply "$DEPLOYMENT" <<END
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
@@ -175,10 +176,10 @@ END
 
 # Succeeds once the deployment has all its pods, available and with this image, and no others.
 rolled_out() {
-    report_running $PODS &&
-        api $DEPLOYMENT | jq -e --argjson n $REPLICAS '.status.observedGeneration == .metadata.generation
+    report_running "$PODS" &&
+        api "$DEPLOYMENT" | jq -e --argjson n "$REPLICAS" '.status.observedGeneration == .metadata.generation
             and ([.status | .replicas, .updatedReplicas, .availableReplicas] == [$n, $n, $n])' &&
-        api "$PODS?labelSelector=app=web" | jq -e --argjson n $REPLICAS --arg image "$1" \
+        api "$PODS?labelSelector=app=web" | jq -e --argjson n "$REPLICAS" --arg image "$1" \
             '[.items[].spec.containers[0].image] == [range($n) | $image]'
 }
 
@@ -248,6 +249,78 @@ run_workload() {
     ok "the killed member has caught up"
 }
 
+# Runs a block of the runbook for a deleted namespace on m1, with Trilith's tools.
+runbook() {
+    local commands
+    commands=$(documented "$1")
+    on m1 PATH=/opt/trilith:/usr/bin:/bin BACKUP=$BACKUP REVISION="${2:-}" ETCDCTL_ENDPOINTS="$(urls 2379)" \
+        ETCDCTL_CACERT="$PKI/etcd/ca.crt" ETCDCTL_CERT="$PKI/etcd/healthcheck-client.crt" \
+        ETCDCTL_KEY="$PKI/etcd/healthcheck-client.key" ETCDCTL_COMMAND_TIMEOUT=60s bash -ec "$commands"
+}
+
+# Gives the namespace team-a a deployment with this number of pods. Succeeds once they are available.
+run_in_namespace() {
+    local REPLICAS=$1 PODS=$NAMESPACE/pods DEPLOYMENT=/apis/apps/v1/namespaces/team-a/deployments/web
+    deploy web:1 && rolled_out web:1
+}
+
+fill_namespace() {
+    apply $NAMESPACE <<<'{apiVersion: v1, kind: Namespace, metadata: {name: team-a}}' &&
+        apply $NAMESPACE/secrets/db <<<'{apiVersion: v1, kind: Secret, metadata: {name: db}, stringData: {a: b}}' &&
+        apply $NAMESPACE/services/web <<<'{apiVersion: v1, kind: Service, metadata: {name: web},
+            spec: {selector: {app: web}, ports: [{port: 80}]}}' &&
+        run_in_namespace 5 && namespace_objects >"$WORK/objects" &&
+        [ "$(cut -d' ' -f1 "$WORK/objects" | uniq | wc -l)" = 11 ]
+}
+
+# Prints the kind, name and UID of the namespace and of its objects.
+namespace_objects() {
+    local path
+    for path in $NAMESPACE{,/{configmaps,endpoints,events,pods,secrets,serviceaccounts,services}} \
+        /apis/apps/v1/namespaces/team-a/{deployments,replicasets} \
+        /apis/discovery.k8s.io/v1/namespaces/team-a/endpointslices; do
+        api "$path" || exit
+    done | jq -r '.kind as $kind | (.items // [.])[].metadata | "\($kind) \(.name) \(.uid)"' | sort
+}
+
+# Sets REVISION to the one before the namespace was marked for deletion. Succeeds once the backup has the deletion.
+find_deletion() {
+    local history
+    history=$(runbook "etcdutl backup history") && grep -a ' delete ' <<<"$history" &&
+        REVISION=$(($(grep -a -m1 ' update ' <<<"$history" | cut -d' ' -f1) - 1))
+}
+
+is_not_found() {
+    [ "$(api "$1" | jq -r .reason)" = NotFound ]
+}
+
+is_compacted() {
+    { ctl get / --rev "$1" 2>&1 || true; } | grep 'has been compacted'
+}
+
+undo_namespace() {
+    eventually fill_namespace
+    eventually api $NAMESPACE -X DELETE
+    eventually is_not_found $NAMESPACE
+    eventually find_deletion
+    eventually is_compacted "$REVISION"
+
+    runbook "mv .etc.kubernetes.manifests"
+    eventually stop_component kube-controller-manager
+    runbook "etcdctl undo" "$REVISION" >"$WORK/undo.log"
+    expect "the summary of undo" "overwritten=0 transactions=1" "$(tail -n 1 "$WORK/undo.log" | cut -d' ' -f4,6)"
+    runbook "mv .etc.kubernetes.kube-controller-manager"
+    ok "a deleted namespace is copied back: $(tail -n 1 "$WORK/undo.log")"
+}
+
+# The controllers have resumed their work once they add a pod.
+check_namespace() {
+    eventually run_in_namespace 6
+    eventually namespace_objects
+    expect "objects that are lost or have another UID" "" "$(comm -23 "$WORK/objects" "$WORK/attempt.log")"
+    ok "all $(wc -l <"$WORK/objects") objects of the namespace have kept their UIDs"
+}
+
 # Succeeds once kubeadm has written a new manifest for etcd, or has exited.
 manifest_replaced() {
     ! kill -0 "$1" || { [ -e "$WORK/m1$MANIFESTS/etcd.yaml" ] && ! cmp "$WORK"/{m1$MANIFESTS/,}etcd.yaml; }
@@ -287,6 +360,8 @@ start_members
 replace_etcd
 start_control_plane
 run_workload
+undo_namespace
 upgrade
+check_namespace
 eventually ctl alarm list
 expect "alarms" "" "$(grep -o '"alarms":.*' "$WORK/attempt.log" || true)"

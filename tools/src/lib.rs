@@ -12,6 +12,7 @@ pub mod ctl;
 mod exit;
 mod global_flags;
 mod gojson;
+mod key_pattern;
 mod key_range;
 mod load;
 mod login;

@@ -160,12 +160,15 @@ fn help_texts_match_etcd() {
         output.expect("the program starts")
     };
     // Skips unsupported commands, and flags whose help text in etcd is wrong or has a typo.
-    let is_compared =
-        |line: &&str| !["make-mirror", "--interactive  ", "--once  "].iter().any(|part| line.contains(part));
-    // Only Trilith has --verify.
+    let is_compared = |line: &&str| {
+        !["make-mirror", "  undo  ", "--interactive  ", "--once  "].iter().any(|part| line.contains(part))
+    };
+    // Only Trilith has these flags.
     let save_flags = concat!(
-        "  -h, --help     help for save\n",
-        "      --verify   Check the file, and print its revision, keys and HashKV",
+        "      --encrypt-to strings   Encrypt the file to this public age key; may be repeated\n",
+        "  -h, --help                 help for save\n",
+        "      --identity strings     file with a secret age key, for encrypted snapshots and backups\n",
+        "      --verify               Check the file, and print its revision, keys and HashKV",
     );
     let mut paths = vec![Vec::new()];
     let mut seen = 0;

@@ -162,7 +162,9 @@ fn help_texts_and_usage_errors_match_etcd() {
     let dirs = WorkDirs::new("help");
     let theirs = binary("etcdutl");
     let only_ours = ["backup", "db", "disk", "export", "verify", "wal"];
-    let is_compared = |line: &&str| !only_ours.iter().any(|name| line.starts_with(&format!("  {name} ")));
+    let our_flags = ["    --bump-from-backup", "    --identity"];
+    let is_compared =
+        |line: &&str| !only_ours.iter().chain(&our_flags).any(|name| line.starts_with(&format!("  {name} ")));
     let assert_same = |args: &[&str]| {
         let [theirs, ours] = [theirs.as_str(), OURS].map(|program| {
             let output = run(program, &dirs.0[0], args);

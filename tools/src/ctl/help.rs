@@ -41,7 +41,7 @@ const SNAPSHOT: &str = "snapshot";
 
 /// The sections of the tool's main help, each with the first words of its commands.
 static SECTIONS: &[(&str, &[&str])] = &[
-    ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "watch"]),
+    ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "undo", "watch"]),
     (
         "Cluster maintenance commands",
         &["alarm", "defrag", "downgrade", "endpoint", "member", "move-leader", "snapshot"],
@@ -58,6 +58,7 @@ pub(super) fn help(path: &[&str]) -> String {
         [] => "A simple command line client for etcd3.",
         ["put"] => include_str!("help/put.txt"),
         ["txn"] => include_str!("help/txn.txt"),
+        ["undo"] => include_str!("help/undo.txt"),
         ["completion"] => include_str!("help/completion.txt"),
         ["endpoint", "status"] => include_str!("help/endpoint-status.txt"),
         ["member", "list"] => include_str!("help/member-list.txt"),

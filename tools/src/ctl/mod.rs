@@ -22,6 +22,7 @@ mod mirror;
 mod snapshot;
 mod table;
 mod txn;
+mod undo;
 mod watch;
 
 use std::io::IsTerminal;
@@ -141,6 +142,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::CheckPerf => check::perf(&session.flags, &session.config).await,
         Verb::Compaction => kv::compaction(&session).await,
         Verb::Txn => txn::txn(&session).await,
+        Verb::Undo => undo::undo(&session).await,
         Verb::Watch => watch::watch(&session).await,
         Verb::Lock => concurrency::lock(&session).await,
         Verb::Elect => concurrency::elect(&session).await,
@@ -367,7 +369,14 @@ mod tests {
                     let mut own: Vec<_> = command.flags.iter().map(notation).collect();
                     own.sort();
                     if command.verb == Verb::SnapshotSave {
-                        assert!(own.pop().is_some_and(|added| added.contains("verify")));
+                        assert_eq!(
+                            std::mem::take(&mut own),
+                            [
+                                "--encrypt-to:stringSlice:[]",
+                                "--identity:stringSlice:[]",
+                                "--verify:bool:false"
+                            ]
+                        );
                     }
                     own.retain(|flag| command.verb != Verb::Get || !flag.starts_with("--decode:"));
                     assert_eq!(own.join(" "), flags, "{line}");

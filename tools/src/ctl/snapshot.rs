@@ -5,6 +5,8 @@
 //!
 //! Receiving, writing and the disk's writeback overlap, so that the final sync has little left to do.
 //!
+//! With `--encrypt-to`, only encrypted bytes reach the file.
+//!
 //! Progress messages go to standard error in the format of etcd's tool. A terminal also shows a progress bar.
 
 use std::fs::File;
@@ -18,6 +20,7 @@ use std::sync::Arc;
 use rustix::fs::{Advice, fadvise};
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
+use trilith_backup::{Encrypter, Identities, Recipients};
 use trilith_gocompat::format_duration;
 use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
@@ -27,6 +30,7 @@ use crate::client::{DEADLINE_EXCEEDED, rpc_error_text};
 use crate::exit::Failure;
 use crate::stream::{is_stdout, is_stream, open_stream};
 use crate::terminal::{info, print_err, print_out, progress_bar, warn};
+use crate::utl::encrypted;
 use crate::utl::trial::{Verified, verify_snapshot};
 
 /// A database consists of whole sectors. A snapshot also ends with a hash, so its size modulo `SECTOR_BYTES` is
@@ -163,7 +167,7 @@ impl SnapshotOutput {
     }
 
     /// Reads the temporary file back from the disk, and checks it.
-    async fn verify(&self, name: &str) -> Result<Verified, Failure> {
+    async fn verify(&self, name: &str, identities: Identities) -> Result<Verified, Failure> {
         let failed = |cause: String| {
             Failure::error(format_args!("could not verify the snapshot, so {name} was not written: {cause}"))
         };
@@ -173,7 +177,7 @@ impl SnapshotOutput {
         if trilith_disk::OptionalCall::Fadvise.check().is_ok() {
             let _ = fadvise(&*self.file, 0, None, Advice::DontNeed);
         }
-        verify_snapshot(&self.path).await.map_err(|failure| failed(failure.text))
+        verify_snapshot(&self.path, identities).await.map_err(|failure| failed(failure.text))
     }
 
     /// Syncs the temporary file, and gives it its final name.
@@ -217,6 +221,26 @@ pub(super) fn os_error_text(error: &std::io::Error) -> String {
     text[..1].to_lowercase() + &text[1..]
 }
 
+/// The encrypter for `--encrypt-to`, and the identities with which `--verify` reads the file back.
+fn encryption(session: &Session) -> Result<(Option<Encrypter>, Identities), Failure> {
+    let flags = &session.flags;
+    let recipients =
+        flags.changed("encrypt-to").then(|| Recipients::parse(flags.list("encrypt-to"))).transpose();
+    let recipients =
+        recipients.map_err(|error| Failure::bad_args(format_args!("--encrypt-to is invalid: {error}")))?;
+    let identities = encrypted::identities(flags)?;
+    match (recipients.is_some() && flags.bool("verify"), identities.is_empty()) {
+        (true, true) => {
+            Err(Failure::bad_args("--verify needs --identity to read an encrypted snapshot back"))
+        }
+        // The user may expect --identity to encrypt.
+        (false, false) => {
+            Err(Failure::bad_args("--identity has no effect without both --encrypt-to and --verify"))
+        }
+        _ => Ok((recipients.as_ref().map(Encrypter::new), identities)),
+    }
+}
+
 /// Returns the server's version, and the result of `--verify`.
 async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified>), Failure> {
     let [endpoint] = session.config.endpoints.as_slice() else {
@@ -226,6 +250,7 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
         )));
     };
 
+    let (encrypter, identities) = encryption(session)?;
     let mut output = SnapshotOutput::open(name).await?;
     if !output.is_stream {
         let path = output.path.display().to_string();
@@ -240,7 +265,7 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
     let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
 
     info(CALLER, "fetching snapshot", |line| line.text("endpoint", endpoint));
-    let (size, version) = receive(&mut stream, &mut output).await?;
+    let (size, version) = receive(&mut stream, encrypter, &mut output).await?;
     info(CALLER, "completed snapshot read; closing", |_| {});
 
     // A whole database is a multiple of the sector size, and its hash follows it.
@@ -255,7 +280,8 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
     });
 
     // The file gets its final name only after it has passed the verification.
-    let verified = if session.flags.bool("verify") { Some(output.verify(name).await?) } else { None };
+    let verified =
+        if session.flags.bool("verify") { Some(output.verify(name, identities).await?) } else { None };
     output.finish(name)?;
     info(CALLER, "saved", |line| line.text("path", name));
     Ok((version, verified))
@@ -271,6 +297,7 @@ fn report_broken(status: &Status) -> String {
 /// Writes the stream to the output. Returns the number of bytes and the server's version.
 async fn receive(
     stream: &mut Streaming<pb::SnapshotResponse>,
+    mut encrypter: Option<Encrypter>,
     output: &mut SnapshotOutput,
 ) -> Result<(u64, String), Failure> {
     let bar = progress_bar(0);
@@ -280,14 +307,18 @@ async fn receive(
         match stream.message().await {
             Ok(Some(message)) => {
                 size += message.blob.len() as u64;
-                if let Err(failure) = output.write(&message.blob).await {
+                let encrypted = encrypter.as_mut().map(|encrypter| encrypter.push(&message.blob));
+                if let Err(failure) = output.write(encrypted.as_deref().unwrap_or(&message.blob)).await {
                     break Err(failure);
                 }
                 bar.set_length(size + message.remaining_bytes);
                 bar.set_position(size);
                 version = message.version;
             }
-            Ok(None) => break output.flush().await.map(|()| (size, version)),
+            Ok(None) => {
+                output.buffer.extend(encrypter.map(Encrypter::finish).unwrap_or_default());
+                break output.flush().await.map(|()| (size, version));
+            }
             Err(status) => {
                 break Err(Failure::interrupted(format_args!(
                     "could not write snapshot: {}",

@@ -1,7 +1,9 @@
 //! The tables of `etcdctl`'s commands and their flags. The descriptions are etcd's.
 
-use trilith_gocompat::pflag::Kind::{Bool, Int, Str};
+use trilith_gocompat::pflag::Kind::{Bool, Int, List, Str};
 use trilith_gocompat::pflag::{Flag, flag, short};
+
+use crate::utl::encrypted::IDENTITY_FLAG;
 
 /// Identifies the function of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,6 +12,7 @@ pub(super) enum Verb {
     Put,
     Del,
     Txn,
+    Undo,
     Watch,
     CheckDatascale,
     CheckPerf,
@@ -136,8 +139,11 @@ pub(super) static WATCH_FLAGS: &[Flag] = &[
 ];
 
 /// Only Trilith has these.
-static SAVE_FLAGS: &[Flag] =
-    &[flag("verify", Bool, "false", "Check the file, and print its revision, keys and HashKV")];
+static SAVE_FLAGS: &[Flag] = &[
+    flag("encrypt-to", List, "", "Encrypt the file to this public age key; may be repeated"),
+    IDENTITY_FLAG,
+    flag("verify", Bool, "false", "Check the file, and print its revision, keys and HashKV"),
+];
 
 static TXN_FLAGS: &[Flag] =
     &[short('i', flag("interactive", Bool, "false", "Input transaction in interactive mode"))];
@@ -257,6 +263,13 @@ pub(super) static OWN_COMMANDS: &[Command] = &[
         Verb::Top,
     ),
     command(
+        &["undo"],
+        "undo [options] <key or pattern>...",
+        "Copies keys back from an earlier revision, a backup or a snapshot",
+        super::undo::FLAGS,
+        Verb::Undo,
+    ),
+    command(
         &["watchers"],
         "watchers [options]",
         "Lists who watches which keys, and how far behind",
@@ -284,9 +297,14 @@ pub(super) static OLD_COMMANDS: &[Command] = &[
 ];
 
 /// The flags that a command had in etcd 3.5, and that later releases lack. The help omits them too.
+/// The old commands also get the global flag of `etcdutl` that they need.
 pub(super) fn old_flags(path: &[&str]) -> &'static [Flag] {
     static DEFRAG: &[Flag] = &[flag("data-dir", Str, "", "defragment the files of a stopped member")];
-    if path == ["defrag"] { DEFRAG } else { NO_FLAGS }
+    match path {
+        ["defrag"] => DEFRAG,
+        ["snapshot", "restore" | "status"] => &[IDENTITY_FLAG],
+        _ => NO_FLAGS,
+    }
 }
 
 pub(super) fn lookup(path: &[&str]) -> Option<&'static Command> {

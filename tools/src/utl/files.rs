@@ -1,4 +1,4 @@
-//! File access for the commands: stores and databases, temporary files and locks.
+//! File access for the commands: stores, databases and locks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,6 +11,7 @@ use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Root, Store, StoreError};
 
+use super::unnamed::UnnamedDisk;
 use crate::exit::Failure;
 use crate::terminal::progress_bar;
 
@@ -21,7 +22,7 @@ pub(super) const MEMORY_BYTES: usize = 256 << 20;
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) fn disk() -> Arc<dyn Disk> {
-    Arc::new(RealDisk)
+    Arc::new(UnnamedDisk)
 }
 
 /// The cores that a command may keep busy. Follows the cgroup's quota.
@@ -79,7 +80,7 @@ struct ReadOnlyDisk;
 
 impl Disk for ReadOnlyDisk {
     fn open(&self, path: &Path, _: Open) -> Result<Arc<dyn File>, Error> {
-        RealDisk.open(path, Open::ReadOnly)
+        UnnamedDisk.open(path, Open::ReadOnly)
     }
 
     fn rename(&self, from: &Path, _: &Path) -> Result<(), Error> {
@@ -111,7 +112,7 @@ impl Disk for ReadOnlyDisk {
     }
 
     fn exists(&self, path: &Path) -> bool {
-        RealDisk.exists(path)
+        UnnamedDisk.exists(path)
     }
 }
 
@@ -134,10 +135,16 @@ impl Layer for DiscardWrites {
     }
 }
 
-fn open_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, Failure> {
-    if let Err(error) = std::fs::metadata(path) {
-        return Err(path_error("stat", path, &error));
+/// Fails with etcd's error if a file does not exist.
+fn require(path: &Path) -> Result<(), Failure> {
+    match std::fs::metadata(path) {
+        Err(error) if !UnnamedDisk.exists(path) => Err(path_error("stat", path, &error)),
+        _ => Ok(()),
     }
+}
+
+fn open_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, Failure> {
+    require(path)?;
     Store::open(store_options(disk, path)).map_err(Failure::error)
 }
 
@@ -157,45 +164,17 @@ pub(super) fn store_options(disk: Arc<dyn Disk>, path: &Path) -> Options {
 /// # Errors
 /// The file cannot be read.
 pub(super) fn kind(path: &Path) -> Result<Kind, Failure> {
-    if let Err(error) = std::fs::metadata(path) {
-        return Err(path_error("stat", path, &error));
-    }
-    match kind_of(&RealDisk, path).map_err(|error| path_error("open", path, &error))? {
+    require(path)?;
+    match kind_of(&UnnamedDisk, path).map_err(|error| path_error("open", path, &error))? {
         // The parser for etcd's databases reports best what is wrong with the file.
         Kind::Unknown => Ok(Kind::Bolt),
         kind => Ok(kind),
     }
 }
 
-/// A temporary directory. It is removed with its contents when the value is dropped.
-#[derive(Debug)]
-pub(super) struct ScratchDir(PathBuf);
-
-impl ScratchDir {
-    pub(super) fn new() -> Result<ScratchDir, Failure> {
-        let path = std::env::temp_dir().join(format!("etcdutl-{}", std::process::id()));
-        disk().create_dir_all(&path).map_err(|error| {
-            let cause = path_error("mkdir", &path, &error).text;
-            Failure::error(format_args!("{cause}; set TMPDIR to a writable directory"))
-        })?;
-        Ok(ScratchDir(path))
-    }
-
-    pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.0.join(name)
-    }
-}
-
-impl Drop for ScratchDir {
-    fn drop(&mut self) {
-        // Leftovers in the system's temporary directory do no harm.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 /// Opens a snapshot, or a database of etcd. All commands read such files through this function.
 pub(super) fn open_bolt(path: &Path) -> Result<BoltFile, BoltError> {
-    BoltFile::open(&RealDisk, path)
+    BoltFile::open(&UnnamedDisk, path)
 }
 
 /// The options for creating a store at `to` from a snapshot.
@@ -222,7 +201,7 @@ pub(super) fn save_as_bolt(store: &Store, to: &Path) -> Result<(), Failure> {
 pub(super) fn save_root_as_bolt(root: Root, to: &Path) -> Result<(), Failure> {
     let export = Export::new(root).map_err(Failure::error)?;
     let bar = progress_bar(export.total_bytes());
-    let saved = export.save(&RealDisk, to, &mut |done| bar.set_position(done));
+    let saved = export.save(&UnnamedDisk, to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     if saved.is_err() {
         let mut part = to.as_os_str().to_owned();

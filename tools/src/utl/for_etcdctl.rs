@@ -5,7 +5,7 @@ use std::time::Duration;
 use trilith_gocompat::pflag::{FlagSet, Positional};
 
 use super::files::lock;
-use super::{maintenance, one_argument, restore, status};
+use super::{maintenance, restore_snapshot, snapshot_argument, status};
 use crate::exit::Failure;
 use crate::terminal::print_err;
 
@@ -16,13 +16,13 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn snapshot_status(flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     name_successor("snapshot status");
-    let file = one_argument(rest, "snapshot status requires exactly one argument")?;
+    let file = snapshot_argument(rest, flags, "snapshot status requires exactly one argument")?;
     status::status_of_3_5(&file, flags.string("write-out"))
 }
 
 pub(crate) fn snapshot_restore(flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     name_successor("snapshot restore");
-    restore::restore(&one_argument(rest, "snapshot restore requires exactly one argument")?, flags)
+    restore_snapshot(rest, flags)
 }
 
 pub(crate) fn defrag(data_dir: &str) -> Result<(), Failure> {

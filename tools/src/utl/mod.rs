@@ -10,9 +10,11 @@ mod cluster;
 mod data_dir;
 mod disk;
 mod dump;
+pub(crate) mod encrypted;
 mod export;
 mod files;
 pub(crate) mod for_etcdctl;
+pub(crate) mod for_undo;
 mod help;
 mod in_place;
 mod maintenance;
@@ -21,6 +23,7 @@ mod restore;
 mod status;
 mod table;
 pub(crate) mod trial;
+mod unnamed;
 mod verify;
 mod wal;
 
@@ -110,6 +113,7 @@ fn dispatch(verb: Verb, flags: &FlagSet, rest: &Positional) -> Result<(), Failur
         }
         Verb::Help => help_topic(&rest.args),
         Verb::Completion => completion(&rest.args[0]).map_err(|failure| with_usage(failure, &["completion"])),
+        Verb::BackupHistory => backup::history(rest, flags),
         Verb::BackupList => backup::list(rest, flags),
         Verb::BackupRestore => backup::restore(rest, flags),
         Verb::BackupVerify => backup::verify(rest, flags),
@@ -123,22 +127,20 @@ fn dispatch(verb: Verb, flags: &FlagSet, rest: &Positional) -> Result<(), Failur
             disk::check(&one_argument(rest, "disk check requires exactly one directory")?, flags)
         }
         Verb::Status => {
-            let file = one_argument(rest, "snapshot status requires exactly one argument")?;
+            let file = snapshot_argument(rest, flags, "snapshot status requires exactly one argument")?;
             status::status(&file, flags.string("write-out"))
         }
         Verb::HashKv => {
-            let file = one_argument(rest, "")?;
+            let file = snapshot_argument(rest, flags, "")?;
             status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
         }
         Verb::Verify => verify::verify(&one_argument(rest, "verify requires one data directory")?, flags),
         Verb::WalDump => dump::wal::dump(&one_argument(rest, "wal dump requires one data directory")?, flags),
-        Verb::DbDump => {
-            dump::db::dump(&one_argument(rest, "db dump requires one file or data directory")?, flags)
-        }
-        Verb::Restore => {
-            let file = one_argument(rest, "snapshot restore requires exactly one argument")?;
-            restore::restore(&file, flags)
-        }
+        Verb::DbDump => dump::db::dump(
+            &snapshot_argument(rest, flags, "db dump requires one file or data directory")?,
+            flags,
+        ),
+        Verb::Restore => restore_snapshot(rest, flags),
         Verb::Export => {
             if !flags.bool("in-place") {
                 let file = one_argument(rest, "export requires exactly one argument")?;
@@ -150,6 +152,23 @@ fn dispatch(verb: Verb, flags: &FlagSet, rest: &Positional) -> Result<(), Failur
             }
         }
     }
+}
+
+/// Runs `snapshot restore`.
+fn restore_snapshot(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let mut bump = restore::requested_bump(flags);
+    if flags.changed("bump-from-backup") && bump == 0 {
+        return Err(Failure::bad_args(
+            "--bump-from-backup needs --mark-compacted and a --bump-revision, such as 1000000000",
+        ));
+    }
+
+    let file = snapshot_argument(rest, flags, "snapshot restore requires exactly one argument")?;
+    if flags.changed("bump-from-backup") {
+        let highest = backup::highest_revision(flags.string("bump-from-backup"))?;
+        bump = bump.saturating_add(highest.saturating_sub(status::revision(&file)?.unsigned_abs()));
+    }
+    restore::restore(&file, flags, bump)
 }
 
 /// Runs `help` and `help COMMAND`.
@@ -179,6 +198,13 @@ fn one_argument(rest: &Positional, usage: &str) -> Result<std::path::PathBuf, Fa
         [only] => Ok(std::ffi::OsStr::from_bytes(only).into()),
         _ => Err(Failure::bad_args(usage)),
     }
+}
+
+/// The only argument. If it is an encrypted file, the commands find it decrypted.
+fn snapshot_argument(rest: &Positional, flags: &FlagSet, usage: &str) -> Result<std::path::PathBuf, Failure> {
+    let path = one_argument(rest, usage)?;
+    encrypted::decrypt(&path, &encrypted::identities(flags)?)?;
+    Ok(path)
 }
 
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {

@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use trilith_disk::Open;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_gocompat::pflag::FlagSet;
@@ -102,8 +103,8 @@ pub(super) fn requested_bump(flags: &FlagSet) -> u64 {
 }
 
 /// Runs `snapshot restore`. A snapshot cannot tell which revisions came after it, so the user has to compare.
-pub(super) fn restore(snapshot: &Path, flags: &FlagSet) -> Result<(), Failure> {
-    let revision = create_member(snapshot, flags, requested_bump(flags))?;
+pub(super) fn restore(snapshot: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
+    let revision = create_member(snapshot, flags, bump)?;
     let message = "if clients have seen a higher revision than the restored one, restart them, or restore again with \
                    --mark-compacted and a --bump-revision that exceeds the difference";
     info(CALLER, message, |line| line.plain("revision", revision));
@@ -125,7 +126,7 @@ pub(super) fn create_member(snapshot: &Path, flags: &FlagSet, bump: u64) -> Resu
         });
     };
     log_step("restoring snapshot");
-    std::fs::File::open(snapshot).map_err(|error| path_error("open", snapshot, &error))?;
+    disk().open(snapshot, Open::ReadOnly).map_err(|error| path_error("open", snapshot, &error))?;
     disk().create_dir_all(&snap_dir).map_err(|error| path_error("mkdir", &snap_dir, &error))?;
     let (staged, db) = (snap_dir.join(RESTORING_STORE_NAME), snap_dir.join("db"));
     if let Err(failure) = create_store(snapshot, &staged, flags, bump) {

@@ -8,9 +8,10 @@ use std::path::Path;
 use trilith_engine::bolt::{BoltError, Kind, Summary, summarize, summarize_root};
 use trilith_member::log_value::human_bytes;
 
-use super::files::{MEMORY_BYTES, ScratchDir, cores, kind, open_bolt, read_store};
+use super::files::{MEMORY_BYTES, cores, kind, open_bolt, read_store};
 use super::print::{Column, Printer};
 use super::trial;
+use super::unnamed::ScratchDir;
 use crate::exit::Failure;
 use crate::terminal::progress_bar;
 
@@ -44,6 +45,11 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
     let mut columns = common_columns(&summary, summary.live_keys);
     columns.push(Column::text("VERSION", "Version", "version", summary.version));
     printer.print(&columns)
+}
+
+/// Checks a file, and returns its revision.
+pub(super) fn revision(path: &Path) -> Result<i64, Failure> {
+    Ok(read(path, "simple")?.0.revision)
 }
 
 /// Prints the status as etcd 3.5 does: the entries of all buckets count as keys, and there is no version.

@@ -3,6 +3,9 @@
 use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, Str, Uint};
 use trilith_gocompat::pflag::{Flag, flag};
 
+use super::encrypted::IDENTITY_FLAG;
+use crate::key_pattern::PREFIX_FLAG;
+
 /// Identifies the function of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
@@ -19,6 +22,7 @@ pub(super) enum Verb {
     Verify,
     WalDump,
     DbDump,
+    BackupHistory,
     BackupList,
     BackupRestore,
     BackupVerify,
@@ -45,6 +49,7 @@ pub(super) static GROUPS: &[(&str, &str)] = &[
 ];
 
 pub(super) static GLOBAL_FLAGS: &[Flag] = &[
+    IDENTITY_FLAG,
     flag(
         "timeout",
         Duration,
@@ -104,6 +109,12 @@ const SKIP_HASH_CHECK: Flag = flag(
 const NEW_WAL_DIR: Flag =
     flag("wal-dir", Str, "", "Path to the WAL directory (use --data-dir if none given)");
 pub(crate) static RESTORE_FLAGS: &[Flag] = &[
+    flag(
+        "bump-from-backup",
+        Str,
+        "",
+        "Count --bump-revision from the highest revision in this continuous backup",
+    ),
     BUMP_REVISION,
     NEW_DATA_DIR,
     PEER_URLS,
@@ -192,6 +203,19 @@ const fn command(path: &'static [&'static str], help: &'static str, verb: Verb) 
 }
 
 pub(super) static COMMANDS: &[Command] = &[
+    Command {
+        usage: "backup history <url> <key or pattern>...",
+        flags: &[
+            CHAIN,
+            PREFIX_FLAG,
+            flag("since", Str, "", "Begin at the last base before this time, such as '1h ago'"),
+        ],
+        ..command(
+            &["backup", "history"],
+            "Lists the changes of keys, with revisions and times",
+            Verb::BackupHistory,
+        )
+    },
     Command {
         usage: "backup list <url>",
         flags: &[CHAIN],

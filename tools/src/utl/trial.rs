@@ -3,10 +3,13 @@
 use std::fmt;
 use std::path::Path;
 
+use trilith_backup::Identities;
 use trilith_engine::bolt::{BoltError, BoltFile, Import, Imported};
 use trilith_engine::{KeyRange, Store, StoreError, View};
 
-use super::files::{ScratchDir, cores, import_options, import_with_progress, open_bolt, read_store};
+use super::encrypted;
+use super::files::{cores, import_options, import_with_progress, open_bolt, read_store};
+use super::unnamed::ScratchDir;
 use crate::exit::Failure;
 
 /// What a restore of a snapshot contains.
@@ -36,15 +39,25 @@ impl fmt::Display for Verified {
 }
 
 /// Checks the SHA-256, the structure and the entries of a snapshot. Dropping the future removes the temporary store.
-pub(crate) async fn verify_snapshot(path: &Path) -> Result<Verified, Failure> {
+pub(crate) async fn verify_snapshot(path: &Path, identities: Identities) -> Result<Verified, Failure> {
     let scratch = ScratchDir::new()?;
     let (from, to) = (path.to_owned(), scratch.path("db"));
     let verify = move || {
+        encrypted::decrypt(&from, &identities)?;
         let file = open_bolt(&from).map_err(Failure::error)?;
         file.with_hash_check(cores(), || check_and_import(&file, &to)).map_err(Failure::error)?;
         Ok(Verified::of(read_store(&to)?.view())?)
     };
     tokio::task::spawn_blocking(verify).await.map_err(Failure::error)?
+}
+
+/// Like [`restore`], but also checks the SHA-256 if the file has one.
+pub(super) fn restore_checked(from: &Path, to: &Path) -> Result<Store, Failure> {
+    let file = open_bolt(from).map_err(Failure::error)?;
+    let import = || check_and_import(&file, to);
+    let imported = if file.has_hash() { file.with_hash_check(cores(), import) } else { import() };
+    imported.map_err(Failure::error)?;
+    read_store(to)
 }
 
 /// Checks the structure of a bbolt file, and imports it. The file needs no SHA-256.

@@ -3,9 +3,11 @@
 
 mod backup;
 mod dump;
+mod encrypted;
 mod fixture;
 mod older_releases;
 mod restores;
+mod undo;
 mod verify;
 
 use std::path::Path;

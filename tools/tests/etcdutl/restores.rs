@@ -11,20 +11,20 @@ use trilith_testkit::{Launcher, Process, free_address, real_etcd};
 
 use super::*;
 
-const ETCDCTL: &str = env!("CARGO_BIN_EXE_etcdctl");
+pub(super) const ETCDCTL: &str = env!("CARGO_BIN_EXE_etcdctl");
 const BENCHMARK: &str = env!("CARGO_BIN_EXE_benchmark");
 
 /// A working directory, and the addresses of the one member that runs in it at a time.
-struct Host {
-    dir: TempDir,
-    client: SocketAddr,
+pub(super) struct Host {
+    pub(super) dir: TempDir,
+    pub(super) client: SocketAddr,
     peer: SocketAddr,
     name: String,
     cluster: String,
 }
 
 impl Host {
-    fn new() -> Host {
+    pub(super) fn new() -> Host {
         let (dir, client, peer) = (TempDir::new("utl-restores"), free_address(), free_address());
         Host { dir, client, peer, name: "m".into(), cluster: format!("m=http://{peer}") }
     }
@@ -40,7 +40,7 @@ impl Host {
         host
     }
 
-    fn spawn_program(&self, program: &Path, dirs: &str) -> Process {
+    pub(super) fn spawn_program(&self, program: &Path, dirs: &str) -> Process {
         let mut command = Launcher::new(program, "d".as_ref(), self.client).in_cluster(&self.name, self.peer);
         command.current_dir(&*self.dir);
         command.args(["--initial-cluster", &self.cluster]).args(dirs.split_whitespace());
@@ -53,29 +53,29 @@ impl Host {
         self.spawn_program(&Path::new(ETCDUTL).with_file_name("etcd"), dirs)
     }
 
-    fn start(&self, dirs: &str) -> Process {
+    pub(super) fn start(&self, dirs: &str) -> Process {
         ready(self.spawn(dirs))
     }
 
-    fn output(&self, program: impl AsRef<Path>, line: &str) -> Output {
+    pub(super) fn output(&self, program: impl AsRef<Path>, line: &str) -> Output {
         let mut command = Command::new(program.as_ref());
         spawn(command.args(line.split_whitespace()).current_dir(&*self.dir)).wait_with_output().unwrap()
     }
 
     /// Returns standard output, followed by standard error.
     #[track_caller]
-    fn run(&self, program: impl AsRef<Path>, line: &str, code: i32) -> String {
+    pub(super) fn run(&self, program: impl AsRef<Path>, line: &str, code: i32) -> String {
         let output = self.output(program, line);
         assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     }
 
     #[track_caller]
-    fn ctl(&self, line: &str) -> String {
+    pub(super) fn ctl(&self, line: &str) -> String {
         self.run(ETCDCTL, &format!("{line} --endpoints {}", self.client), 0)
     }
 
-    fn restore_line(&self, args: &str) -> String {
+    pub(super) fn restore_line(&self, args: &str) -> String {
         let Host { name, cluster, peer, .. } = self;
         format!(
             "{args} --name {name} --initial-cluster {cluster} --initial-advertise-peer-urls http://{peer}"
@@ -83,7 +83,7 @@ impl Host {
     }
 
     #[track_caller]
-    fn restore(&self, dirs: &str) {
+    pub(super) fn restore(&self, dirs: &str) {
         self.run(ETCDUTL, &self.restore_line(&format!("snapshot restore s.db {dirs}")), 0);
     }
 
@@ -114,12 +114,12 @@ impl Host {
     }
 }
 
-fn ready(member: Process) -> Process {
+pub(super) fn ready(member: Process) -> Process {
     member.wait_until_ready();
     member
 }
 
-fn stop(member: Process) {
+pub(super) fn stop(member: Process) {
     member.signal(Signal::TERM);
     assert_eq!(member.wait().0, Some(143));
 }
@@ -300,7 +300,7 @@ fn restores_and_logs_of_etcd_follow_the_same_rules() {
     assert_eq!(run_etcd("--data-dir r --wal-dir empty", "get k --print-value-only"), "saved\n");
 }
 
-fn wait_until(done: impl Fn() -> bool) {
+pub(super) fn wait_until(done: impl Fn() -> bool) {
     let started = Instant::now();
     while !done() {
         assert!(started.elapsed() < Duration::from_secs(60), "timed out");

@@ -1,7 +1,9 @@
-//! `backup list`, `backup verify` and `backup restore`. They never write to the archive.
+//! `backup list`, `verify`, `restore` and `history`. They never write to the archive.
 //!
 //! The history is replayed into a temporary store. The output is created only after that has passed its checks.
 
+mod archive;
+mod history;
 mod output;
 mod read_ahead;
 mod report;
@@ -11,33 +13,31 @@ mod time;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use trilith_backup::{Chain, Goal, Problem, Restore, RestoreError, Restored, SegmentName, chains, choose};
-use trilith_engine::Options;
+use trilith_backup::{Chain, Goal, Identities, Problem, RestoreError, Restored};
+use trilith_engine::Root;
 use trilith_gocompat::pflag::{FlagSet, Positional};
-use trilith_objects::Location;
 
+use self::archive::Archive;
+use self::history::Listing;
 use self::output::Output;
-use self::read_ahead::ReadAhead;
-use super::files::{MEMORY_BYTES, ScratchDir, disk, store_options};
 use super::print::Printer;
 use super::trial::Verified;
+use super::unnamed::ScratchDir;
 use crate::exit::Failure;
+use crate::key_pattern::KeyPatterns;
 use crate::signals::Signals;
-use crate::terminal::{print_err, progress_bar};
 
-/// How far the clock of a member may be ahead of the local one.
-const CLOCK_SKEW_SECONDS: u64 = 300;
 /// The exit code of `verify` for an archive whose only problems are past gaps.
 const EXIT_ONLY_GAPS: u8 = 2;
 
 pub(super) fn list(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let printer = Printer::supported(flags.string("write-out"))?;
-    report::list(Archive::open(rest, flags)?.selected(), printer)
+    report::list(open(&rest.args, flags)?.selected(), printer)
 }
 
 pub(super) fn verify(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let (printer, goal) = (Printer::supported(flags.string("write-out"))?, goal(flags)?);
-    let archive = Archive::open(rest, flags)?;
+    let archive = open(&rest.args, flags)?;
     let print = move |chain: &Chain, restored: Restored| {
         report::state("Verified", chain, Verified::of(restored.root.view())?, printer)
     };
@@ -50,6 +50,11 @@ pub(super) fn verify(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> 
         let (mut failures, mut code) = (Vec::new(), EXIT_ONLY_GAPS);
         for chain in archive.selected() {
             report::end(chain);
+            if let Err(failure) = archive.check_identities(chain) {
+                code = failure.code;
+                failures.push(failure.text);
+                continue;
+            }
             match archive.replay(scratch, |restore| restore.verify(chain)) {
                 Ok(restored) => print(chain, restored)?,
                 Err(error) => {
@@ -74,7 +79,7 @@ fn has_only_past_gaps(chain: &Chain, error: &RestoreError) -> bool {
 
 pub(super) fn restore(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let (printer, goal) = (Printer::supported(flags.string("write-out"))?, goal(flags)?);
-    let (output, archive, flags) = (Output::new(flags)?, Archive::open(rest, flags)?, flags.clone());
+    let (output, archive, flags) = (Output::new(flags)?, open(&rest.args, flags)?, flags.clone());
     with_scratch(move |scratch| {
         let (chain, restored) = archive.restore(goal, scratch)?;
         let bump = revision::bump(&flags, &archive.chains, restored.root.view().revision());
@@ -82,6 +87,29 @@ pub(super) fn restore(rest: &Positional, flags: &FlagSet) -> Result<(), Failure>
         revision::warn_if_lower(&archive.chains, state.revision);
         report::state("Restored", chain, state, printer)
     })
+}
+
+pub(super) fn history(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let printer = Printer::supported(flags.string("write-out"))?;
+    let (url, keys) = rest.args.split_at(rest.args.len().min(1));
+    if keys.is_empty() {
+        return Err(Failure::bad_args("expected the backup's URL, and a key or pattern"));
+    }
+    let since = if flags.changed("since") { time_flag(flags, "since")? } else { 0 };
+    let listing = Listing { keys: KeyPatterns::new(keys, flags.bool("prefix"))?, since, printer };
+    let archive = open(url, flags)?;
+    with_scratch(move |scratch| listing.print(&archive, scratch))
+}
+
+/// Restores the state that the flags select into a temporary store.
+pub(super) fn load(url: &str, flags: &FlagSet, scratch: &Path) -> Result<Root, Failure> {
+    let goal = goal(flags)?;
+    Ok(Archive::open(url, flags)?.restore(goal, scratch)?.1.root)
+}
+
+/// A revision that no chain of an archive has exceeded.
+pub(super) fn highest_revision(url: &str) -> Result<u64, Failure> {
+    Ok(revision::highest(&Archive::list(url, Identities::default())?.chains))
 }
 
 fn goal(flags: &FlagSet) -> Result<Goal, Failure> {
@@ -92,19 +120,29 @@ fn goal(flags: &FlagSet) -> Result<Goal, Failure> {
             revision @ 1.. => Ok(Goal::Revision(revision)),
             _ => Err(Failure::bad_args("--to-revision must be at least 1; omit it for the newest revision")),
         },
-        (false, true) => {
-            let text = flags.string("to-time");
-            time::parse(text, UNIX_EPOCH.elapsed().unwrap_or_default()).map(Goal::Time).ok_or_else(|| {
-                Failure::bad_args(format_args!(
-                    "--to-time {text:?} is invalid or ambiguous; write it like 2026-03-01T12:30:00Z, \
-                     1772368200 (Unix seconds) or '10m ago'"
-                ))
-            })
-        }
+        (false, true) => time_flag(flags, "to-time").map(Goal::Time),
     }
 }
 
-/// Runs `work` with the path of a temporary store. That copy of the user's data is removed after a signal too.
+fn time_flag(flags: &FlagSet, name: &str) -> Result<u64, Failure> {
+    let text = flags.string(name);
+    time::parse(text, UNIX_EPOCH.elapsed().unwrap_or_default()).ok_or_else(|| {
+        Failure::bad_args(format_args!(
+            "--{name} {text:?} is invalid or ambiguous; write it like 2026-03-01T12:30:00Z, \
+             1772368200 (Unix seconds) or '10m ago'"
+        ))
+    })
+}
+
+/// Opens the archive that the only argument names.
+fn open(args: &[Vec<u8>], flags: &FlagSet) -> Result<Archive, Failure> {
+    let [url] = args else {
+        return Err(Failure::bad_args("expected one argument: the backup's folder, or s3://BUCKET/PREFIX"));
+    };
+    Archive::open(str::from_utf8(url).map_err(|_| Failure::bad_args("the backup's URL is not UTF-8"))?, flags)
+}
+
+/// Runs `work` with the path of a temporary store. A signal ends it with an error.
 fn with_scratch(work: impl FnOnce(&Path) -> Result<(), Failure> + Send + 'static) -> Result<(), Failure> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::error)?;
@@ -119,100 +157,4 @@ fn with_scratch(work: impl FnOnce(&Path) -> Result<(), Failure> + Send + 'static
     });
     runtime.shutdown_background();
     outcome
-}
-
-/// A listed archive.
-struct Archive {
-    target: ReadAhead,
-    /// The chains that have pieces, in the order of their last writes.
-    chains: Vec<Chain>,
-    /// The position of the one that `--chain` names.
-    named: Option<usize>,
-}
-
-impl Archive {
-    fn open(rest: &Positional, flags: &FlagSet) -> Result<Archive, Failure> {
-        let [url] = rest.args.as_slice() else {
-            return Err(Failure::bad_args(
-                "expected one argument: the backup's folder, or s3://BUCKET/PREFIX",
-            ));
-        };
-        let url = str::from_utf8(url).map_err(|_| Failure::bad_args("the backup's URL is not UTF-8"))?;
-        let location: Location = url.parse().map_err(Failure::bad_args)?;
-
-        let failed = |error| Failure::error(format_args!("cannot read the backup at {location}: {error}"));
-        let target = location.open().map_err(failed)?;
-        let listed = chains(&*target).map_err(failed)?.into_iter().map(|id| read_ahead::list(&*target, id));
-        let mut chains = listed.collect::<Result<Vec<_>, _>>().map_err(failed)?;
-        chains.retain(|chain| chain.points().next().is_some());
-        chains.sort_by_cached_key(|chain| chain.points().max().map(|point| point.micros));
-        if chains.is_empty() {
-            return Err(Failure::error(format_args!(
-                "{location} holds no backup: it has no folder chain-* with pieces; use the URL in --trilith-backup-url"
-            )));
-        }
-
-        let name = flags.string("chain").trim_end_matches('/');
-        let named = chains.iter().position(|chain| chain.id.to_string().eq_ignore_ascii_case(name));
-        if flags.changed("chain") && named.is_none() {
-            let contents = report::contents(&chains);
-            return Err(Failure::error(format_args!(
-                "the backup has no chain {name:?}; it has:\n{contents}"
-            )));
-        }
-
-        Ok(Archive { target: ReadAhead::new(target), chains, named })
-    }
-
-    fn selected(&self) -> &[Chain] {
-        self.named.map_or(&self.chains, |position| &self.chains[position..=position])
-    }
-
-    fn is_in_future(&self, micros: u64) -> bool {
-        UNIX_EPOCH.elapsed().is_ok_and(|now| micros / 1_000_000 > now.as_secs() + CLOCK_SKEW_SECONDS)
-            && self.chains.iter().flat_map(Chain::points).all(|point| point.micros < micros)
-    }
-
-    fn restore(&self, goal: Goal, scratch: &Path) -> Result<(&Chain, Restored), Failure> {
-        // A mistaken zone would restore the very changes that the user wants to undo.
-        if matches!(goal, Goal::Time(micros) if self.is_in_future(micros)) {
-            return Err(Failure::bad_args(
-                "--to-time is in the future; check its time zone, or omit it for the newest revision",
-            ));
-        }
-        let chain =
-            choose(self.selected(), goal).map_err(|error| report::failure(&error, None, self.selected()))?;
-        if self.selected().len() > 1 {
-            print_err(format_args!(
-                "Using {}, one of {} histories in the backup",
-                chain.id,
-                self.chains.len()
-            ));
-        }
-        let restored = self.replay(scratch, |restore| restore.run(chain, goal));
-        let restored = restored.map_err(|error| report::failure(&error, Some(chain), &self.chains))?;
-        match goal {
-            Goal::Newest => report::end(chain),
-            Goal::Time(micros) => report::selected_time(chain, &restored, micros),
-            Goal::Revision(_) => {}
-        }
-        Ok((chain, restored))
-    }
-
-    fn replay(
-        &self,
-        scratch: &Path,
-        run: impl FnOnce(Restore<'_>) -> Result<Restored, RestoreError>,
-    ) -> Result<Restored, RestoreError> {
-        let bar = progress_bar(0);
-        let upcoming = |segments: &[SegmentName]| {
-            self.target.prefetch(segments);
-            bar.set_length(bar.position() + segments.len() as u64);
-            bar.inc(1);
-        };
-        let scratch = Options { dirty_bytes_max: MEMORY_BYTES / 4, ..store_options(disk(), scratch) };
-        let outcome = run(Restore { target: &self.target, scratch, upcoming: &upcoming });
-        bar.finish_and_clear();
-        outcome.inspect(report::warnings)
-    }
 }

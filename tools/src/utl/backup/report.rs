@@ -137,9 +137,13 @@ fn later_base(chain: &Chain, problems: &[Problem], complete: i64) -> Option<Stri
 /// An error with what the user can do about it. `chain` is the one of `chains` that was being read.
 pub(super) fn failure(error: &RestoreError, chain: Option<&Chain>, chains: &[Chain]) -> Failure {
     let is_unread = |problem: &Problem| matches!(problem, Problem::Piece(PieceError::Unreadable { .. }));
+    let is_locked = |problem: &Problem| matches!(problem, Problem::Piece(PieceError::Locked { .. }));
     let retry = match error {
         RestoreError::Incomplete { problems, .. } if problems.iter().any(is_unread) => {
             "\nA piece that cannot be read may be intact: check the access to the backup, and try again first"
+        }
+        RestoreError::Incomplete { problems, .. } if problems.iter().any(is_locked) => {
+            "\nIf the recipients have changed over time, repeat --identity for each key"
         }
         _ => "",
     };

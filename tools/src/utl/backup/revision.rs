@@ -14,8 +14,12 @@ pub(super) fn bump(flags: &FlagSet, chains: &[Chain], restored: i64) -> u64 {
     if !flags.bool("bump-from-highest") {
         return requested_bump(flags);
     }
-    let highest = chains.iter().map(revision_bound).max().unwrap_or(0);
-    requested_bump(flags).saturating_add(highest.saturating_sub(restored.unsigned_abs()))
+    requested_bump(flags).saturating_add(highest(chains).saturating_sub(restored.unsigned_abs()))
+}
+
+/// A revision that no chain exceeds.
+pub(super) fn highest(chains: &[Chain]) -> u64 {
+    chains.iter().map(revision_bound).max().unwrap_or(0)
 }
 
 /// A revision that no entry of the chain exceeds. Each entry after the last sample may have added one.

@@ -1,0 +1,30 @@
+//! Loads the state from which `etcdctl undo` copies keys. It lives in a temporary store, which ends with its root.
+//!
+//! Both functions block.
+
+use std::path::Path;
+
+use trilith_engine::Root;
+use trilith_engine::bolt::Kind;
+use trilith_gocompat::pflag::FlagSet;
+
+use super::files::{kind, read_store};
+use super::unnamed::ScratchDir;
+use super::{backup, encrypted, trial};
+use crate::exit::Failure;
+
+/// Restores the backup in `--backup`, with the flags of `etcdutl backup restore`.
+pub(crate) fn load_backup(flags: &FlagSet) -> Result<Root, Failure> {
+    backup::load(flags.string("backup"), flags, &ScratchDir::new()?.path("db"))
+}
+
+/// Checks and loads the file in `--snapshot`.
+pub(crate) fn load_snapshot(flags: &FlagSet) -> Result<Root, Failure> {
+    let path = Path::new(flags.string("snapshot"));
+    encrypted::decrypt(path, &encrypted::identities(flags)?)?;
+    if kind(path)? == Kind::Store {
+        return Ok(read_store(path)?.reader().root());
+    }
+
+    Ok(trial::restore_checked(path, &ScratchDir::new()?.path("db"))?.reader().root())
+}

@@ -14,12 +14,10 @@ use crate::file::access::ReadMode;
 use crate::file::source::Source;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
-use crate::page::{LEAF_CELL_HEAD, Link, PAGE, SLOT_BYTES};
-use crate::tree::check::walk_tree;
-use crate::tree::cursor::Cursor;
-use crate::tree::edit::bulk::{SortedKeys, preload};
+use crate::page::{LEAF_CELL_HEAD, Link, Location, PAGE, SLOT_BYTES};
 use crate::tree::edit::{Edit, Garbage};
-use crate::tree::search::{Tree, TreeRoot};
+use crate::tree::node::NodeRef;
+use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
 use crate::tree_id::TreeId;
 
 /// Replaying this many entries at a start takes about 150 ms.
@@ -250,23 +248,12 @@ pub(crate) struct RestoredIndex {
 
 /// Applies a checkpoint's delta to its index, in memory. Errors: Corrupt, Io.
 pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<RestoredIndex, StoreError> {
-    let mut written = StoredDelta { root: *delta, runs: 0, extents: Vec::new() };
-    let root = TreeRoot::Disk(*delta);
-    walk_tree(source, TreeId::IndexDelta, &root, &mut written.extents)?;
-
-    let mut entries = Entries::default();
     let tree = Tree::new(source, TreeId::IndexDelta).with_mode(ReadMode::SinglePass);
-    let mut cursor = Cursor::at_or_after(tree, &root, b"")?;
-    while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
-        let Some((run, key)) = key.split_first() else {
-            return Err(source.corrupt(delta.page, "key length in the index delta", 1, 0));
-        };
-        written.runs = run.saturating_add(1);
-        entries.push(key, &value);
-        cursor.next()?;
-    }
+    let stored = StoredDelta { root: *delta, runs: 0, extents: vec![Extent::single(delta.page)] };
+    let mut reader = DeltaReader { tree, stored, entries: Entries::default(), last_key: Vec::new() };
+    reader.read(&tree.root_page(delta)?)?;
 
-    let mut restored = RestoredIndex { root: index, delta: Some(written), ..RestoredIndex::default() };
+    let mut restored = RestoredIndex { root: index, delta: Some(reader.stored), ..RestoredIndex::default() };
     let mut edit = Edit {
         source,
         id: TreeId::Index,
@@ -274,20 +261,57 @@ pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<R
         garbage: &mut restored.garbage,
         dirty_bytes: &mut restored.dirty_bytes,
     };
-
-    let entries = sorted(std::slice::from_ref(&entries));
-    let (mut keys, mut loaded) = (SortedKeys::default(), 0);
     // Of several entries for one key, the last one wins.
-    let newest: Vec<_> = entries.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last).collect();
-    newest.iter().for_each(|(key, _)| keys.push(key));
-
-    for (i, (key, value)) in newest.into_iter().enumerate() {
-        if i == loaded {
-            // An insert meets the error again if it matters.
-            loaded = preload(&edit.tree(), &restored.root, &keys, i, &mut source.preload_bytes())
-                .unwrap_or(keys.len());
-        }
-        edit.insert(&mut restored.root, key, value)?;
-    }
+    edit.insert_sorted(&mut restored.root, &sorted(std::slice::from_ref(&reader.entries)))?;
     Ok(restored)
+}
+
+/// Collects the entries and the pages of a delta in one pass.
+struct DeltaReader<'a> {
+    tree: Tree<'a>,
+    stored: StoredDelta,
+    entries: Entries,
+    /// The last key of the previous leaf.
+    last_key: Vec<u8>,
+}
+
+impl<'a> DeltaReader<'a> {
+    fn read(&mut self, node: &NodeRef<'a>) -> Result<(), StoreError> {
+        let (tree, page) = (self.tree, node.page());
+        self.stored.extents.extend(page.usages().iter().map(|usage| usage.extent));
+        if page.is_leaf() {
+            return self.read_leaf(node);
+        }
+
+        for i in 0..page.count() {
+            let Location::Disk(link) = page.child(i) else {
+                unreachable!("a validated page never refers to memory")
+            };
+            // The next light checkpoint needs the separators, too.
+            tree.key(node, i)?;
+            tree.before_child(node, i);
+            self.stored.extents.push(Extent::single(link.page));
+            self.read(&tree.child(node, i)?)?;
+        }
+        Ok(())
+    }
+
+    fn read_leaf(&mut self, leaf: &NodeRef<'a>) -> Result<(), StoreError> {
+        let (tree, page) = (self.tree, leaf.page());
+        // This refuses a leaf that is reached twice, and an empty key.
+        if tree.compare(leaf, 0, &self.last_key)?.is_le() {
+            return Err(tree.malformed(leaf, KEY_ORDER, 0));
+        }
+
+        // Borrowing the bytes saves counting a reference for each key and value.
+        let leaf = &NodeRef::Borrowed(page.0);
+        for i in 0..page.count() {
+            let (key, value) = (tree.key(leaf, i)?, tree.value(leaf, i)?);
+            let (run, key) = key.split_first().ok_or_else(|| tree.malformed(leaf, KEY_ORDER, i))?;
+            self.stored.runs = run.saturating_add(1);
+            self.entries.push(key, &value);
+        }
+        self.last_key = tree.key(leaf, page.count() - 1)?.to_vec();
+        Ok(())
+    }
 }

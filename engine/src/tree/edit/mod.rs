@@ -10,6 +10,7 @@ mod add_sizes;
 pub(crate) mod bulk;
 mod fast_put;
 pub(crate) mod overflow;
+mod sorted;
 
 use std::collections::HashMap;
 use std::sync::Arc;

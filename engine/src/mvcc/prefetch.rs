@@ -1,7 +1,8 @@
 //! Loads the pages of a write before the writer needs them.
 
-use super::codec;
+use super::codec::{self, RevisionKey};
 use crate::error::StoreError;
+use crate::mvcc_state::Revision;
 use crate::root::View;
 use crate::tree_id::TreeId;
 
@@ -17,6 +18,12 @@ impl View<'_> {
         tree.warm(root, &probes.collect::<Vec<_>>());
     }
 
+    /// Brings the pair of a put into the cache, without decompressing it. Errors: NotCached, Io, Corrupt.
+    pub fn load_pair(&self, revision: Revision) -> Result<(), StoreError> {
+        let (tree, root) = self.tree(TreeId::Key);
+        tree.load_value(root, &RevisionKey::new(revision, false))
+    }
+
     /// Loads the pages that a put, delete or compare of one key will read. `lease` is the lease of a put, or 0.
     /// `with_value` also loads the key's current pair. Errors: NotCached, Io, Corrupt.
     pub fn prepare_write(&self, key: &[u8], lease: i64, with_value: bool) -> Result<(), StoreError> {
@@ -25,7 +32,7 @@ impl View<'_> {
         if let Some((modified, Some(live))) = self.newest_at(key, self.revision() + 1, &mut probe)? {
             old_lease = live.lease;
             if with_value {
-                self.kv(modified)?;
+                self.load_pair(modified)?;
             }
         }
         for lease in [old_lease, lease].into_iter().filter(|lease| *lease != 0) {

@@ -342,6 +342,16 @@ impl<'a> Tree<'a> {
         Ok(found.map(|(leaf, i)| leaf.page().value_len(i)))
     }
 
+    /// Reads the value of a key as the file stores it, so that the cache has it.
+    pub(crate) fn load_value(&self, root: &'a TreeRoot, key: &[u8]) -> Result<(), StoreError> {
+        if let Some((leaf, i)) = self.find(root, key)?
+            && let CellValue::Large(Location::Disk(large), _) = leaf.page().value(i)
+        {
+            self.record_damage(self.access().stored(&large), || leaf.page_hint(i))?;
+        }
+        Ok(())
+    }
+
     /// The leaf and the cell that hold a key.
     #[inline]
     fn find(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<(NodeRef<'a>, usize)>, StoreError> {

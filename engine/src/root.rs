@@ -14,6 +14,7 @@ use crate::file::dictionaries::Dictionaries;
 use crate::file::meta::COUNTERS;
 use crate::file::source::Source;
 use crate::mvcc_state::compaction::CompactionHash;
+use crate::mvcc_state::continuations::Continuations;
 use crate::mvcc_state::newest::NewestCache;
 use crate::mvcc_state::{CURRENT_REVISION, Revision};
 use crate::page::Sums;
@@ -38,6 +39,7 @@ pub(crate) struct State {
     pub(crate) hashes: Arc<[CompactionHash]>,
     /// The cache of newest revisions. None in the writer's own state, which is ahead of the cache.
     pub(crate) newest: Option<Arc<NewestCache>>,
+    pub(crate) continuations: Arc<Continuations>,
     /// If set, reads of user keys ignore the changes from this revision on.
     pub(crate) horizon: Option<Revision>,
     pub(crate) source: Arc<Source>,

@@ -147,6 +147,7 @@ impl Store {
             dictionaries: opened.durable.dictionaries.clone(),
             hashes: Arc::new([]),
             newest: None,
+            continuations: Arc::default(),
             horizon: None,
             source: opened.source,
         };

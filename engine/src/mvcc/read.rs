@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::codec::{self, Live, RevisionKey, inconsistent, index_value, parse_pair};
 use super::{Change, KeyMeta, KeyRange};
 use crate::error::StoreError;
+use crate::mvcc_state::continuations::Continuations;
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION, Chunks, Revision};
 use crate::page::value::Value;
 use crate::root::View;
@@ -57,7 +58,16 @@ impl<'a> View<'a> {
             && let Some((key, found)) = self.newest_pair(range.start, revision)?
         {
             let (position, probe) = (Position::Single(found), Vec::new());
-            return Ok(Keys { view: *self, revision, end: None, position, key, begun: false, probe });
+            return Ok(Keys {
+                view: *self,
+                revision,
+                end: None,
+                position,
+                key,
+                begun: false,
+                left: None,
+                probe,
+            });
         }
 
         let mut probe = Vec::with_capacity(range.start.len() + codec::INDEX_SUFFIX);
@@ -80,7 +90,20 @@ impl<'a> View<'a> {
             }
             Some(_) => Value::default(),
         };
-        Ok(Keys { view: *self, revision, end, position, key, begun: false, probe })
+
+        // The next page of a list begins with the last key of the previous one and a zero byte.
+        let left = match (range.start.split_last(), range.end) {
+            (Some((0, after)), Some(end)) => {
+                self.continuations().and_then(|known| known.find(revision, after, end))
+            }
+            _ => None,
+        };
+        Ok(Keys { view: *self, revision, end, position, key, begun: false, left, probe })
+    }
+
+    /// None unless the view shows only whole, published revisions, as those with the cache of newest revisions do.
+    fn continuations(&self) -> Option<&'a Continuations> {
+        self.state.newest.is_some().then_some(&self.state.continuations)
     }
 
     /// Finds a live key and its newest pair through the cache. None if the cache does not have the key, or if the
@@ -228,6 +251,8 @@ pub struct Keys<'a> {
     key: Value<'a>,
     /// Whether `key` comes from the tree, so that the next one must be greater.
     begun: bool,
+    /// The number of remaining keys, if the previous page of the list has counted them.
+    left: Option<u64>,
     /// A buffer for index keys.
     probe: Vec<u8>,
 }
@@ -243,7 +268,7 @@ impl fmt::Debug for Keys<'_> {
 
 impl<'a> Keys<'a> {
     /// Counts the remaining keys. At the current revision the tree knows the number; at an older revision this steps
-    /// through the keys.
+    /// through the keys, unless the range continues one that was counted.
     pub fn remaining(self) -> Result<u64, StoreError> {
         let mut steps = usize::MAX;
         Ok(self.remaining_within(&mut steps)?.unwrap_or_default())
@@ -252,6 +277,18 @@ impl<'a> Keys<'a> {
     /// Counts the remaining keys within a budget of `steps` entries, and subtracts the steps it took. None if the
     /// budget is too small. The subtotals found so far are kept in memory, so the next attempt needs fewer steps.
     pub fn remaining_within(mut self, steps: &mut usize) -> Result<Option<u64>, StoreError> {
+        let after = self.begun.then(|| self.key.clone()).filter(|_| matches!(self.position, Position::At(_)));
+        let count = match self.left {
+            None => self.count_within(steps)?,
+            known => known,
+        };
+        if let (Some(count), Some(after), Some(known)) = (count, after, self.view.continuations()) {
+            known.add(self.revision, &after, self.end.as_deref().unwrap_or_default(), count);
+        }
+        Ok(count)
+    }
+
+    fn count_within(&mut self, steps: &mut usize) -> Result<Option<u64>, StoreError> {
         if self.revision == self.view.revision()
             && self.view.state.horizon.is_none()
             && let Position::At(cursor) = &self.position
@@ -279,6 +316,7 @@ impl<'a> Keys<'a> {
     pub fn next_within(&mut self, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
         let Some((modified, live, pair)) = self.advance(steps)? else { return Ok(None) };
         let Live { create_revision, version, lease, value_len } = live;
+        self.left = self.left.and_then(|left| left.checked_sub(1));
         // Only a range read needs the key again, to compare it with the next one.
         let key = if self.begun { self.key.clone() } else { std::mem::take(&mut self.key) };
         Ok(Some(KeyMeta {

@@ -4,6 +4,7 @@
 //! `store` do not depend on that layer.
 
 pub(crate) mod compaction;
+pub(crate) mod continuations;
 pub(crate) mod migration;
 pub(crate) mod newest;
 

@@ -9,7 +9,7 @@ use super::durable::checkpoint;
 use super::model::{Model, TREES, change, model_ops, random_key, seed, sim_options};
 use crate::page::Sums;
 use crate::tree::sums::content;
-use crate::{Store, TreeId, View};
+use crate::{KeyRange, Store, TreeId, View};
 
 /// Computes the sums from every entry.
 fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, skipped: &[Vec<u8>]) -> Sums {
@@ -187,4 +187,40 @@ fn a_bounded_count_stops_and_resumes() {
     // At an older revision, counting steps through all keys, also those that were created later.
     let old = |mut steps: usize| root.view().keys(all, 100).unwrap().remaining_within(&mut steps).unwrap();
     assert_eq!((old(keys as usize), old(keys as usize + 1)), (None, Some(99)));
+}
+
+#[test]
+fn the_pages_of_a_list_at_an_old_revision_are_counted_without_a_scan() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    let key = |n: u64| format!("pod/{n:04}").into_bytes();
+    (0..500).for_each(|n| store.txn().put(&key(2 * n), b"", 0).unwrap());
+    store.publish();
+
+    let (revision, mut start) = (store.view().revision(), b"pod/".to_vec());
+    for page in 1..10 {
+        let root = store.reader().root();
+        let range = KeyRange { start: &start, end: Some(b"pod0") };
+        let mut keys = root.view().keys(range, revision).unwrap();
+        let last = keys.nth(49).unwrap().unwrap().key.to_vec();
+        let mut steps = if page == 1 { usize::MAX } else { 1 };
+        assert_eq!(keys.remaining_within(&mut steps).unwrap(), Some(500 - 50 * page));
+        if page > 1 {
+            let count = |range, revision| root.view().keys(range, revision).unwrap().remaining_within(&mut 1);
+            assert_eq!(count(range, revision).unwrap(), Some(550 - 50 * page));
+            assert_eq!(count(range, revision - 1).unwrap(), None, "another revision");
+            assert_eq!(
+                count(KeyRange { end: Some(b"pod/09"), ..range }, revision).unwrap(),
+                None,
+                "another end"
+            );
+        }
+
+        start = [&last[..], b"\0"].concat();
+        store.txn().put(&key(999 - 2 * page), b"", 0).unwrap();
+        store
+            .txn()
+            .delete_range(KeyRange { start: &key(100 * page), end: Some(&key(100 * page + 9)) })
+            .unwrap();
+        store.publish();
+    }
 }

@@ -12,6 +12,10 @@ pub const STALLED_BYTES_MIN: usize = 4 << 10;
 const ACTIVE_BYTES_MIN: usize = 8 << 10;
 /// Enough for a put of the default maximum size with its previous value.
 const BYTES_MAX: usize = 4 << 20;
+/// The events that a stream may queue, or read in one round, if memory is plentiful. A stream keeps up only if it
+/// handles in one turn what the writer applies in one, which can be a thousand objects of Kubernetes.
+const EVENT_BYTES_MAX: usize = 8 << 20;
+const QUEUE_BYTES_MIN: usize = 1 << 20;
 
 /// The bytes that a stream may keep while its client does not read. Such streams get only the first half of the pool.
 pub fn stalled(pool: &Pool) -> usize {
@@ -21,4 +25,14 @@ pub fn stalled(pool: &Pool) -> usize {
 /// The bytes that a stream may take for a step that ends without its client's help.
 pub fn active(pool: &Pool) -> usize {
     (pool.limit().saturating_sub(pool.used()) / 16).clamp(ACTIVE_BYTES_MIN, BYTES_MAX)
+}
+
+/// The bytes that a round of catching up may find.
+pub(super) fn round(pool: &Pool) -> usize {
+    (pool.limit().saturating_sub(pool.used()) / 32).clamp(ACTIVE_BYTES_MIN / 2, EVENT_BYTES_MAX)
+}
+
+/// The size of a stream's queue beyond which its watchers become lagging, in a pool with this limit.
+pub(super) fn queue(pool_limit: usize) -> usize {
+    (pool_limit / 32).clamp(QUEUE_BYTES_MIN, EVENT_BYTES_MAX)
 }

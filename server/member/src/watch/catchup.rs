@@ -2,6 +2,8 @@
 //!
 //! A round moves each watcher forward by whole revisions, and finds all of the watcher's changes in them.
 
+use std::ops::RangeInclusive;
+
 use trilith_engine::{Change, ChangeRef, Revision, StoreError, View};
 
 use super::delivery::{Delivery, OVERHEAD_BYTES, Payload, Selector, Span};
@@ -12,8 +14,8 @@ use super::search::Search;
 /// many bytes. It leaves a revision that would take it beyond twice its limits to the next round.
 const ROUND_CHANGES_MAX: usize = 1000;
 const ROUND_READ_BYTES_MAX: usize = 8 << 20;
-/// The limit on the bytes that a round finds for watchers, even if memory is plentiful.
-const ROUND_BYTES_MAX: usize = 1 << 20;
+/// A response ends with the revision that takes it to this size. If memory allows, the round then begins another.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// For each watcher, a round reads this many entries of the index to rule out that a large revision concerns it.
 const SEARCH_ENTRIES_MAX: usize = 16;
 
@@ -92,8 +94,8 @@ pub(super) struct Advance {
     pub(super) from: i64,
     /// The next revision that the watcher needs. None if it was compacted, which ends the watcher.
     pub(super) next: Option<i64>,
-    /// None if the round found no change for the watcher.
-    pub(super) delivery: Option<Delivery>,
+    /// Empty if the round found no change for the watcher.
+    pub(super) deliveries: Vec<Delivery>,
 }
 
 impl Round {
@@ -121,11 +123,25 @@ impl Round {
 
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
-        match read(history, &watchers, from, revision, bytes_max.min(ROUND_BYTES_MAX))? {
-            Read::Changes(found, read_to) => {
-                for (watcher, changes) in watchers.into_iter().zip(found) {
-                    let next = watcher.next.max(read_to + 1);
-                    result.advances.push(watcher.advance(Some(next), payload(revision, changes)));
+        let mut work = Work::default();
+        match read(history, &watchers, from..=revision, bytes_max.min(RESPONSE_BYTES_MAX), &mut work)? {
+            Read::Changes(found, mut read_to) => {
+                let mut payloads: Vec<Vec<_>> =
+                    found.into_iter().map(|changes| Vec::from_iter(payload(revision, changes))).collect();
+                while read_to < revision
+                    && !work.is_spent()
+                    && work.found_bytes + 2 * RESPONSE_BYTES_MAX <= bytes_max
+                    && let Read::Changes(found, to) =
+                        read(history, &watchers, read_to + 1..=revision, RESPONSE_BYTES_MAX, &mut work)?
+                {
+                    payloads
+                        .iter_mut()
+                        .zip(found)
+                        .for_each(|(own, changes)| own.extend(payload(revision, changes)));
+                    read_to = to;
+                }
+                for (watcher, payloads) in watchers.into_iter().zip(payloads) {
+                    result.advances.push(watcher.advance(Some(watcher.next.max(read_to + 1)), payloads));
                 }
             }
             Read::TooLarge(main) => {
@@ -147,7 +163,7 @@ impl Round {
 impl RoundResult {
     /// The estimated memory that the result takes, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.advances.iter().flat_map(|advance| &advance.delivery).map(Delivery::bytes).sum()
+        self.advances.iter().flat_map(|advance| &advance.deliveries).map(Delivery::bytes).sum()
     }
 }
 
@@ -161,7 +177,21 @@ fn payload(revision: i64, changes: Vec<Change>) -> Option<Payload> {
     (!changes.is_empty()).then_some(Payload::Changes { revision, changes })
 }
 
-/// What a round has read.
+/// The work of a round so far.
+#[derive(Default)]
+struct Work {
+    changes: usize,
+    read_bytes: usize,
+    found_bytes: usize,
+}
+
+impl Work {
+    fn is_spent(&self) -> bool {
+        self.changes >= ROUND_CHANGES_MAX || self.read_bytes >= ROUND_READ_BYTES_MAX
+    }
+}
+
+/// What a round has read for one response.
 enum Read {
     /// The changes for each watcher, and the last revision that was read completely.
     Changes(Vec<Vec<Change>>, i64),
@@ -169,14 +199,15 @@ enum Read {
     TooLarge(i64),
 }
 
-/// Reads the changes of the revisions `from` to `to` for these watchers, until a limit of the round is reached.
+/// Reads the changes of some revisions for these watchers, until it has found `bytes_max` or the work is spent.
 fn read(
     history: &impl History,
     watchers: &[&RoundWatcher],
-    from: i64,
-    to: i64,
+    revisions: RangeInclusive<i64>,
     bytes_max: usize,
+    work: &mut Work,
 ) -> Result<Read, StoreError> {
+    let (from, to) = revisions.into_inner();
     let mut found: Vec<Vec<Change>> = vec![Vec::new(); watchers.len()];
     if from > to {
         return Ok(Read::Changes(found, to));
@@ -191,22 +222,20 @@ fn read(
     }
     // One small change for all watchers always fits.
     let bytes_max = bytes_max + watchers.len() * OVERHEAD_BYTES;
-    let (mut changes, mut read_bytes, mut found_bytes) = (0, 0, 0);
+    let mut found_bytes = 0;
     let (mut first, mut reading, mut is_complete) = (None, None, true);
 
     history.scan(from, to, &mut |change| {
         let main = change.revision.main;
         first.get_or_insert(main);
         let begins_revision = reading.replace(main).is_some_and(|before| before != main);
-        let is_full =
-            changes >= ROUND_CHANGES_MAX || read_bytes >= ROUND_READ_BYTES_MAX || found_bytes >= bytes_max;
-        if begins_revision && is_full {
+        if begins_revision && (work.is_spent() || found_bytes >= bytes_max) {
             is_complete = false;
             return false;
         }
 
-        changes += 1;
-        read_bytes += change.kv.len();
+        work.changes += 1;
+        work.read_bytes += change.kv.len();
         // All watchers of a change share one copy of it.
         let mut copy = None;
         matcher.matches(change.key, |n| {
@@ -218,11 +247,12 @@ fn read(
             }
         });
 
-        is_complete = changes <= 2 * ROUND_CHANGES_MAX
-            && read_bytes <= 2 * ROUND_READ_BYTES_MAX
+        is_complete = work.changes <= 2 * ROUND_CHANGES_MAX
+            && work.read_bytes <= 2 * ROUND_READ_BYTES_MAX
             && found_bytes <= 2 * bytes_max;
         is_complete
     })?;
+    work.found_bytes += found_bytes;
 
     let Some(unfinished) = reading.filter(|_| !is_complete) else { return Ok(Read::Changes(found, to)) };
     if first == reading {
@@ -236,9 +266,10 @@ fn read(
 }
 
 impl RoundWatcher {
-    fn advance(&self, next: Option<i64>, payload: Option<Payload>) -> Advance {
+    fn advance(&self, next: Option<i64>, payloads: impl IntoIterator<Item = Payload>) -> Advance {
         let (watch_id, prev_kv, fragment) = (self.watch_id, self.prev_kv, self.fragment);
-        let delivery = payload.map(|payload| Delivery { watch_id, prev_kv, fragment, payload });
-        Advance { watch_id, serial: self.serial, from: self.next, next, delivery }
+        let deliveries =
+            payloads.into_iter().map(|payload| Delivery { watch_id, prev_kv, fragment, payload }).collect();
+        Advance { watch_id, serial: self.serial, from: self.next, next, deliveries }
     }
 }

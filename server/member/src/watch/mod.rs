@@ -52,6 +52,9 @@ pub use transfer::{Chunk, Transfer};
 /// If more changes than this wait for another thread, the writer distributes them itself.
 const DEFERRED_BYTES_MAX: usize = 4 << 20;
 
+/// The most changes whose previous pairs are loaded together. Looking them up takes a few milliseconds.
+const PREVIOUS_LOADS_MAX: usize = 1024;
+
 /// Distributes applied changes to all watch streams of a member.
 #[derive(Debug)]
 pub struct Hub {
@@ -145,15 +148,16 @@ impl Hub {
         let mut pending: Vec<&Change> = Vec::new();
         for delivery in deliveries {
             if let Delivery { prev_kv: true, payload: Payload::Changes { changes, .. }, .. } = delivery {
-                pending.extend(changes);
+                pending.extend(changes.iter().take(PREVIOUS_LOADS_MAX - pending.len()));
             }
         }
 
         let find = |misses: &mut Misses| {
             let view = root.view().nonblocking();
-            pending.retain(|change| {
-                misses.is_full() || misses.record(event::previous_pair(&view, change.as_ref())).is_none()
-            });
+            let load = |change: &Change| {
+                event::previous(&view, change.as_ref())?.map_or(Ok(()), |meta| view.load_pair(meta.modified))
+            };
+            pending.retain(|change| misses.is_full() || misses.record(load(change)).is_none());
         };
         Misses::default().load(self.runtime, find).await
     }
@@ -251,8 +255,8 @@ fn run_round(
     pin: &HistoryPin,
     pool: &Arc<Pool>,
 ) -> Result<(RoundResult, Reservation), StoreError> {
-    let mut result = round.run(&view, allowance::active(pool) / 2)?;
-    for delivery in result.advances.iter_mut().flat_map(|advance| &mut advance.delivery) {
+    let mut result = round.run(&view, allowance::round(pool))?;
+    for delivery in result.advances.iter_mut().flat_map(|advance| &mut advance.deliveries) {
         if let Payload::Stored { span, .. } = &mut delivery.payload {
             span.pin = Some(pin.clone());
         }

@@ -95,7 +95,7 @@ struct World {
 impl World {
     fn new(seed: u64, value_bytes: usize) -> World {
         // Every third run is short of memory.
-        let pool = Pool::new(if seed.is_multiple_of(3) { SHORT_POOL_BYTES } else { 1 << 30 });
+        let pool = Pool::new(if seed.is_multiple_of(3) { SHORT_POOL_BYTES } else { 32 << 20 });
         let mut state = State::new(1, Arc::clone(&pool));
         let streams = (0..3).map(|_| state.open()).collect();
         let log = Log { changes: Vec::new(), visible: 1, compacted: -1 };
@@ -326,6 +326,27 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
     assert_eq!(world.state.counts(), Counts::default());
     assert_eq!(world.pool.used(), 0);
     (changes, world.ended.len())
+}
+
+#[test]
+fn a_round_with_enough_memory_finds_several_responses() {
+    let change = |main| {
+        let (key, kv) = (Bytes::from_static(b"k"), Bytes::from(vec![0; 10_000]));
+        Change { revision: Revision { main, sub: 0 }, deleted: false, key, kv }
+    };
+    let log = Log { changes: (2..2000).map(change).collect(), visible: 1999, compacted: -1 };
+    for (bytes_max, responses) in [(2 << 20, 1), (8 << 20, 6)] {
+        let mut state = State::new(log.visible, Pool::new(1 << 30));
+        let stream = state.open();
+        let request = WatchCreateRequest { key: "k".into(), start_revision: 2, ..Default::default() };
+        state.create(stream, &request, log.visible).unwrap();
+
+        let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
+        let deliveries = state.finish_round(stream, round.run(&log, bytes_max).unwrap());
+        let found: Vec<_> =
+            deliveries.iter().map(|delivery| (delivery.first_revision(), delivery.events())).collect();
+        assert_eq!(found, Vec::from_iter((0..responses).map(|n| (Some(2 + 103 * n), 103))));
+    }
 }
 
 #[test]

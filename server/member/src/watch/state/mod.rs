@@ -20,16 +20,14 @@ use std::task::Waker;
 use trilith_engine::Change;
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 
-use super::allowance::STALLED_BYTES_MIN;
+use super::allowance::{self, STALLED_BYTES_MIN};
 use super::catchup::{Round, RoundResult, RoundWatcher};
 use super::delivery::{Delivery, NO_WATCHER, OVERHEAD_BYTES, Payload, Selector, change_bytes};
 use super::matcher::Matcher;
 use crate::activity::CallerName;
 use crate::pool::{Pool, Reservation};
 
-/// If the queue of a stream would exceed this size, its watchers become lagging.
-const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// An empty queue accepts one delivery of up to this size: a put of the default maximum size fits.
+/// The largest delivery that is queued. An empty queue always accepts it: a put of the default maximum size fits.
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
@@ -454,8 +452,9 @@ impl State {
 
         watcher.quiet = false;
         let (prev_kv, fragment) = (watcher.prev_kv, watcher.fragment);
-        let limit = if stream.queue.is_empty() { DELIVERY_BYTES_MAX } else { QUEUE_BYTES_MAX };
-        if stream.queue_bytes + bytes <= limit && self.memory.has_room(stream, bytes) {
+        let fits =
+            stream.queue.is_empty() || stream.queue_bytes + bytes <= allowance::queue(self.memory.limit);
+        if fits && bytes <= DELIVERY_BYTES_MAX && self.memory.has_room(stream, bytes) {
             let mut selected = Vec::with_capacity(count);
             selected.extend(changes.cloned());
             let payload = Payload::Changes { revision, changes: selected };
@@ -617,7 +616,7 @@ impl State {
             let Some(next) = advance.next else {
                 self.remove_watcher(key, watch_id);
                 self.stream(key).compacted.insert(watch_id);
-                deliveries.extend(advance.delivery);
+                deliveries.extend(advance.deliveries);
                 continue;
             };
 
@@ -625,12 +624,12 @@ impl State {
             assert_eq!(advance.from, watcher.next, "a watcher neither skips nor repeats a revision");
             assert!(next >= watcher.next, "a round never takes a watcher back");
             watcher.next = next;
-            watcher.quiet &= advance.delivery.is_none();
+            watcher.quiet &= advance.deliveries.is_empty();
             if next > published {
                 stream.lagging.remove(&watch_id);
                 self.synced.insert((key, watch_id), &watcher.selector.interval);
             }
-            deliveries.extend(advance.delivery);
+            deliveries.extend(advance.deliveries);
         }
         deliveries
     }

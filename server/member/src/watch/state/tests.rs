@@ -131,7 +131,8 @@ fn w17_w18_progress() {
 
 #[test]
 fn a_full_queue_makes_watchers_lag_at_a_whole_revision() {
-    let mut state = State::new(1, Pool::new(1 << 30));
+    const QUEUE_BYTES_MAX: usize = 1 << 20;
+    let mut state = State::new(1, Pool::new(32 * QUEUE_BYTES_MAX));
     let stream = state.open();
     state.create(stream, &request("a", b"z"), 1).unwrap();
     let half = QUEUE_BYTES_MAX / 2;
@@ -146,6 +147,17 @@ fn a_full_queue_makes_watchers_lag_at_a_whole_revision() {
     state.create(other, &request("k", b""), 4).unwrap();
     state.publish(&mut [change(5, 0, "k", 2 * QUEUE_BYTES_MAX)]);
     assert_eq!(deliveries(&mut state, other), [(0, "5:0".to_owned())]);
+}
+
+#[test]
+fn with_enough_memory_a_batch_of_large_objects_is_queued() {
+    let mut state = State::new(1, Pool::new(1 << 30));
+    let stream = state.open();
+    state.create(stream, &request("k", b""), 1).unwrap();
+    state.publish(&mut Vec::from_iter((2..802).map(|main| change(main, 0, "k", 10_000))));
+    assert_eq!((state.counts().lagging, state.counts().queued), (0, 800));
+    state.publish(&mut Vec::from_iter((802..902).map(|main| change(main, 0, "k", 10_000))));
+    assert_eq!(state.counts().lagging, 1);
 }
 
 #[test]
@@ -190,7 +202,9 @@ fn w8_a_compacted_watcher_keeps_its_id_until_canceled() {
     let serial = state.streams[&stream].watchers[&0].serial;
     state.finish_round(
         stream,
-        RoundResult { advances: vec![Advance { watch_id: 0, serial, from: 2, next: None, delivery: None }] },
+        RoundResult {
+            advances: vec![Advance { watch_id: 0, serial, from: 2, next: None, deliveries: Vec::new() }],
+        },
     );
     assert_eq!(state.counts().watchers, 0);
     state.create(stream, &request("k", b""), 9).unwrap();
@@ -211,7 +225,8 @@ fn a_new_watcher_does_not_get_the_end_of_a_canceled_one_with_its_id() {
     let serial = state.streams[&stream].watchers[&7].serial;
     let payload = Payload::Compacted { compact_revision: 5 };
     let delivery = Some(Delivery { watch_id: 7, prev_kv: false, fragment: false, payload });
-    let advances = vec![Advance { watch_id: 7, serial, from: 2, next: None, delivery }];
+    let advances =
+        vec![Advance { watch_id: 7, serial, from: 2, next: None, deliveries: Vec::from_iter(delivery) }];
     let unsent = state.finish_round(stream, RoundResult { advances });
     state.give_back(stream, unsent);
 

@@ -8,6 +8,7 @@ use http::{Method, header};
 use prost::Message as _;
 use tokio::time::timeout;
 use trilith_net::http::client::{Connection, Payload, read_response};
+use trilith_proto::raftpb::MessageType;
 
 use super::PeerError;
 use super::link::{Link, Peer};
@@ -29,7 +30,9 @@ pub(super) async fn post(link: Arc<Link>, peer: Arc<Peer>, take: LaneFilter) {
         let url = peer.url();
 
         let timed_out = || PeerError::Timeout { url: url.clone() };
-        let delivered = timeout(limit, deliver(&link, &url, &mut idle, body)).await;
+        // The peer may have received a message whose response is lost, and would execute a proposal twice.
+        let may_repeat = message.r#type() != MessageType::MsgProp;
+        let delivered = timeout(limit, deliver(&link, &url, &mut idle, body, may_repeat)).await;
         match delivered.unwrap_or_else(|_| Err(timed_out())) {
             Ok(()) => {
                 peer.metrics.sent_bytes.inc_by(bytes as u64);
@@ -46,16 +49,17 @@ pub(super) async fn post(link: Arc<Link>, peer: Arc<Peer>, take: LaneFilter) {
     }
 }
 
-/// Posts one message. If the peer has closed the idle connection, retries on a new one.
+/// Posts one message. If the peer has closed the idle connection and `may_repeat` is set, retries on a new one.
 async fn deliver(
     link: &Link,
     url: &str,
     idle: &mut Option<Connection>,
     body: Bytes,
+    may_repeat: bool,
 ) -> Result<(), PeerError> {
     if let Some(mut connection) = idle.take().filter(|idle| idle.is_open() && idle.url() == url) {
         match exchange(link, &mut connection, body.clone()).await {
-            Err(PeerError::Http { .. }) => {}
+            Err(PeerError::Http { .. }) if may_repeat => {}
             outcome => {
                 *idle = Some(connection);
                 return outcome;

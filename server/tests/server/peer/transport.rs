@@ -218,6 +218,51 @@ fn peer_p4_s3_only_a_member_of_this_cluster_can_report_a_removal() {
     });
 }
 
+/// The peer reads the second message on a connection, and closes it without a response.
+#[test]
+fn a_proposal_whose_response_is_lost_is_not_posted_again() {
+    block_on(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut node = Node::new(1);
+        node.transport
+            .add_remotes(vec![Remote { id: 2, urls: vec![url_of(listener.local_addr().unwrap())] }]);
+        let (received, mut posts) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            loop {
+                let (mut socket, received) =
+                    (BufReader::new(listener.accept().await.unwrap().0), received.clone());
+                tokio::spawn(async move {
+                    for is_answered in [true, false] {
+                        let mut line = Vec::new();
+                        while !line.ends_with(b"\r\n\r\n") {
+                            if socket.read_until(b'\n', &mut line).await.unwrap() == 0 {
+                                return;
+                            }
+                        }
+                        received.send(is_answered).unwrap();
+                        if is_answered {
+                            socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+                        }
+                    }
+                });
+            }
+        });
+
+        // Each of the pipeline's senders has a connection of its own.
+        loop {
+            node.transport.send(vec![message(MessageType::MsgProp, 1, 2)]);
+            if !posts.recv().await.unwrap() {
+                break;
+            }
+        }
+        tokio::select! {
+            biased;
+            _ = posts.recv() => panic!("the proposal was posted again"),
+            () = node.wait_for_event(PeerEvent::Unreachable(2)) => {}
+        }
+    });
+}
+
 #[test]
 fn undeliverable_messages_are_reported() {
     block_on(async {

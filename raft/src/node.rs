@@ -12,6 +12,7 @@
 mod catch_up;
 mod committed;
 mod damaged_log;
+mod failover;
 mod forwarded;
 mod lost_entries;
 mod reads;
@@ -29,6 +30,7 @@ use trilith_wal::{Replay, Stats, Ticket, Wal, WalError};
 
 use self::committed::ApplyCursor;
 pub use self::damaged_log::AppliedEntries;
+use self::failover::Failover;
 use self::forwarded::DeferredChanges;
 use self::reads::DeferredReads;
 use crate::error::RaftError;
@@ -59,6 +61,7 @@ pub struct Node<L: Log = Wal> {
     barrier: Ticket,
     durable: Ticket,
     campaign_due: bool,
+    failover: Failover,
     /// The oldest batch that is not durable, and for how many ticks it has been the oldest.
     oldest_write: (Ticket, usize),
     /// Ticks since the last retry on a full disk.
@@ -158,6 +161,7 @@ impl<L: Log> Node<L> {
             barrier: Ticket::default(),
             durable: Ticket::default(),
             campaign_due: false,
+            failover: Failover::default(),
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
             pending_snapshot: None,
@@ -231,20 +235,23 @@ impl<L: Log> Node<L> {
     pub fn tick(&mut self) {
         self.flush_proposals();
         self.deferred_changes.tick();
+        self.failover.tick();
         self.step_down_if_stalled();
         self.raw.raft.msgs.extend(self.last_heartbeat.clone());
-        // The clock pauses whenever this member must not campaign:
-        // - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
-        // - A member with a stalled disk cannot serve as leader.
-        // - During a snapshot installation, a candidate would read entries that were discarded.
-        if !self.is_single_voter_with_unsynced_log()
-            && !self.is_disk_stalled()
-            && !self.is_installing_snapshot()
-        {
+        // The clock pauses whenever this member must not campaign.
+        if self.may_campaign() {
             self.raw.tick();
             self.reseed_election_timeout();
         }
         self.retry_full_log();
+    }
+
+    /// Whether none of these obstacles exists:
+    /// - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
+    /// - A member with a stalled disk cannot serve as leader.
+    /// - During a snapshot installation, a candidate would read entries that were discarded.
+    fn may_campaign(&self) -> bool {
+        !self.is_single_voter_with_unsynced_log() && !self.is_disk_stalled() && !self.is_installing_snapshot()
     }
 
     /// Steps down if a log write has stalled for an election timeout. A leader can run ahead of its disk only so far,
@@ -365,7 +372,7 @@ impl<L: Log> Node<L> {
             Err(error) => return self.recover_from(error),
         };
 
-        // A member must not campaign during an installation: see `tick`.
+        // A member must not campaign during an installation: see `may_campaign`.
         if self.is_installing_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
             return Ok(());
         }
@@ -377,6 +384,7 @@ impl<L: Log> Node<L> {
             return Ok(());
         }
 
+        self.observe_vote_request(&message);
         let (from, kind) = (message.from, message.msg_type as i32);
         let result = self.raw.step(message);
         self.reseed_election_timeout();

@@ -1,5 +1,9 @@
 //! The reading side of a stream: dials a member, reads until the stream ends, and dials again.
+//!
+//! If the port refuses after a stream has ended, the core learns that the member is down. It is told once for each
+//! stream, because a member whose URL is wrong can still lead through the pipeline.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +21,9 @@ use super::link::{Link, Peer};
 
 /// Minimum time between two dials, as in etcd.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after the first failed dial after a stream. It doubles up to [`DIAL_INTERVAL`]. A process that ends
+/// may close its port a moment after its connections.
+const FIRST_REDIAL_PAUSE: Duration = Duration::from_millis(2);
 /// The oldest etcd version that supports both streams.
 const STREAMS_SINCE: (u32, u32) = (2, 1);
 /// The peer does not know this member, for example because it has not caught up yet.
@@ -28,8 +35,10 @@ const PRECONDITION_FAILED: u16 = 412;
 pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
     let (local_id, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
     let mut last_logged = String::new();
+    // Set from the end of a stream until the peer is reported as down.
+    let mut redial_pause = None;
     loop {
-        let next_dial = Instant::now() + DIAL_INTERVAL;
+        let mut next_dial = Instant::now() + DIAL_INTERVAL;
         let url = peer.url();
         match dial(&link, &peer, kind, &url).await {
             Ok((connection, body)) => {
@@ -41,6 +50,7 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
                 );
 
                 let ended = read(&link, &peer, kind, connection.url(), body).await;
+                redial_pause = Some(FIRST_REDIAL_PAUSE);
                 peer.metrics.received_failures.inc();
                 let error = ended.as_ref().map_or_else(ToString::to_string, |()| "EOF".to_owned());
                 log::warn!(
@@ -55,6 +65,15 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
                 }
             }
             Err(error) => {
+                match redial_pause.take() {
+                    Some(_) if is_port_closed(&error) => link.notify(PeerEvent::Down(peer.id)),
+                    Some(pause) if pause < DIAL_INTERVAL => {
+                        next_dial = next_dial.min(Instant::now() + pause);
+                        redial_pause = Some(2 * pause);
+                    }
+                    unchanged => redial_pause = unchanged,
+                }
+
                 peer.failed(&url);
                 let code = log_refusal(&id, &error, &mut last_logged);
                 // A peer that does not know this member yet still accepts pipeline messages.
@@ -65,6 +84,12 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
         }
         sleep_until(next_dial).await;
     }
+}
+
+/// Whether no process listens at the URL. A unix socket may also have been removed.
+fn is_port_closed(error: &PeerError) -> bool {
+    let PeerError::Connect { error, .. } = error else { return false };
+    matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound)
 }
 
 /// Logs a refusal that may need an operator, unless it repeats the last one. Returns the HTTP status, if the peer

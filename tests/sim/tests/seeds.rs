@@ -65,6 +65,8 @@ fn rare_states(reports: &[Report]) -> Vec<(&'static str, u64)> {
         ("logs repaired at startup", sum(|r| r.counts.rescues_with_entries)),
         ("stores replaced at startup", sum(|r| r.counts.rescues_with_store)),
         ("stalled links", sum(|r| r.counts.stalls)),
+        ("refused dials", sum(|r| r.counts.refused_dials)),
+        ("wrong hints about the leader", sum(|r| r.counts.wrong_hints)),
         ("misdelivered messages", sum(|r| r.messages_misdelivered)),
         ("pages repaired", sum(|r| r.counts.pages_repaired)),
         ("stores replaced while running", sum(|r| r.counts.stores_repaired)),

@@ -41,6 +41,8 @@ pub(super) struct Leadership {
     leaderless_since: Option<Duration>,
     /// The term in which this member became primary; 0 if it is not.
     primary_term: u64,
+    /// The term of the last applied entry.
+    applied_term: u64,
     has_campaigned: bool,
     /// The ticks to skip before the first election. None once that is no longer allowed.
     ticks_to_skip: Option<usize>,
@@ -103,6 +105,11 @@ impl Leadership {
         }
         metrics.leader_changes.inc();
         self.elected_at.replace(now).is_some()
+    }
+
+    /// Returns whether this member has applied the first entry of a term since the last call.
+    pub(super) fn observe_applied_term(&mut self, term: u64) -> bool {
+        std::mem::replace(&mut self.applied_term, term) != term
     }
 
     /// Records raft's current role. Returns a change if this member has become or ceased to be the primary.

@@ -31,6 +31,8 @@ pub enum PeerEvent {
     Message(Message),
     /// A message to this peer was dropped.
     Unreachable(u64),
+    /// A stream from this peer has closed, and its port refuses connections. Its process has probably ended.
+    Down(u64),
     /// A snapshot transfer has ended.
     SnapshotSent {
         /// The receiver's member id.

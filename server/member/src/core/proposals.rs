@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb;
-use trilith_raft::{Node, RaftError};
+use trilith_raft::{Node, RaftError, Status as RaftStatus};
 
 use super::in_flight::InFlight;
 use crate::answers::Responder;
@@ -104,6 +104,8 @@ pub(super) struct Timing {
     pub(super) started: Duration,
     /// When raft accepted the proposal. From then on it may be in the log.
     pub(super) proposed: Option<Duration>,
+    /// Raft's term at that time.
+    term: u64,
     /// Real time since the request arrived. None for proposals that are not traced.
     pub(super) stopwatch: Option<Stopwatch>,
     data_bytes: usize,
@@ -145,8 +147,9 @@ impl Proposals {
         stopwatch: Option<Stopwatch>,
     ) {
         let data_bytes = if let Payload::Request(data) = &payload { data.len() } else { 0 };
-        let previous =
-            self.waiters.insert(id, (waiter, Timing { started, proposed: None, stopwatch, data_bytes }));
+        let previous = self
+            .waiters
+            .insert(id, (waiter, Timing { started, proposed: None, term: 0, stopwatch, data_bytes }));
         debug_assert!(previous.is_none(), "request ids are unique");
         self.backlog.push_back((id, payload));
     }
@@ -182,7 +185,7 @@ impl Proposals {
         now: Duration,
         node: &mut Node,
     ) -> Result<Vec<Waiter>, RaftError> {
-        let is_leader = node.status().is_leader;
+        let RaftStatus { is_leader, term, .. } = node.status();
         let mut dropped = Vec::new();
         for _ in 0..self.backlog.len() {
             let Some((id, payload)) = self.backlog.pop_front() else { break };
@@ -203,7 +206,7 @@ impl Proposals {
                 Payload::ConfChange(change) => node.propose_conf_change(change),
             };
             match (result, retry) {
-                (Ok(()), _) => timing.proposed = Some(now),
+                (Ok(()), _) => (timing.proposed, timing.term) = (Some(now), term),
                 (Err(RaftError::Dropped), Some(payload)) => self.backlog.push_back((id, payload)),
                 (Err(RaftError::Dropped), None) => dropped.extend(self.take(id).map(|(waiter, _)| waiter)),
                 (Err(error), _) => return Err(error),
@@ -237,6 +240,15 @@ impl Proposals {
             })
             .map(|(_, (waiter, _))| waiter)
             .collect()
+    }
+
+    /// Removes the proposals that raft has accepted before `term`, oldest first.
+    pub(super) fn take_proposed_before(&mut self, term: u64) -> Vec<Waiter> {
+        let earlier =
+            self.waiters.iter().filter(|(_, (_, timing))| timing.proposed.is_some() && timing.term < term);
+        let mut ids: Vec<u64> = earlier.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids.into_iter().filter_map(|id| Some(self.take(id)?.0)).collect()
     }
 
     /// Removes proposals that started at or before `cutoff`, or whose client is gone. Those still in the backlog never

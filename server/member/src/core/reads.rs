@@ -1,7 +1,7 @@
 //! Batches linearizable reads into read-index rounds.
 //!
 //! All reads that arrive between two steps share one request to the leader. They proceed once the index in its
-//! response is applied. A change of leader fails the rounds in flight.
+//! response is applied. After a change of leader, the reads without a response begin a new round.
 //!
 //! No two requests have the same context, not even a request and its retry. An older leader confirms its leadership
 //! with the requester's context, and would take a late acknowledgement of the first request for one of the second.
@@ -156,7 +156,9 @@ impl Reads {
                 ("applied index is now lower than readState.Index", now.saturating_sub(confirmed)),
             ];
             trace::read_index(&steps, index, applied);
-            self.finish_oldest(&Ok(()));
+            for reader in self.rounds.pop_front().into_iter().flat_map(|round| round.readers) {
+                respond(reader.responder, Ok(()));
+            }
         }
     }
 
@@ -172,13 +174,20 @@ impl Reads {
         }
     }
 
-    /// Fails all rounds in flight, and returns their number.
+    /// Queues the reads again whose request the previous leader has not answered. An index that it has confirmed stays
+    /// valid. Lease renewals fail, since they ask whether this member leads. Returns the number of rounds given up.
     pub(super) fn leader_changed(&mut self) -> u64 {
-        let rounds = self.rounds.len() as u64;
-        while !self.rounds.is_empty() {
-            self.finish_oldest(&Err(status::LEADER_CHANGED));
+        let all = self.rounds.iter_mut().map(|round| &mut round.readers);
+        for readers in all {
+            for reader in readers.extract_if(.., |reader| matches!(reader.need, Need::Revocations(_))) {
+                respond(reader.responder, Err(status::LEADER_CHANGED));
+            }
         }
-        rounds
+
+        let confirmed = self.rounds.iter().take_while(|round| round.index.is_some()).count();
+        let given_up = (self.rounds.len() - confirmed) as u64;
+        self.queued.extend(self.rounds.drain(confirmed..).flat_map(|round| round.readers));
+        given_up
     }
 
     /// Fails the reads that started at or before `cutoff`. Returns whether there were any.
@@ -198,12 +207,6 @@ impl Reads {
         }
         self.rounds.retain(|round| !round.readers.is_empty());
         any
-    }
-
-    fn finish_oldest(&mut self, result: &Result<(), Status>) {
-        for reader in self.rounds.pop_front().into_iter().flat_map(|round| round.readers) {
-            respond(reader.responder, result.clone());
-        }
     }
 }
 
@@ -298,10 +301,11 @@ mod tests {
         assert_eq!(reads.retry(ms(500), || 2), Some(2));
         assert_eq!(reads.retry(ms(501), || 3), None);
         let mut two = reader(&mut reads, 600);
-        reads.leader_changed();
-        assert_eq!(one.try_recv(), Ok(Err(status::LEADER_CHANGED)));
-        assert!(two.try_recv().is_err(), "its round has not begun");
+        assert_eq!(reads.leader_changed(), 1);
+        assert_eq!(reads.begin(ms(600), || 4), Some(4), "the new leader is asked at once");
+        assert!(one.try_recv().is_err());
         reads.expire(ms(599));
+        assert_eq!(one.try_recv(), Ok(Err(status::TIMEOUT)));
         assert!(two.try_recv().is_err());
         reads.expire(ms(600));
         assert_eq!(two.try_recv(), Ok(Err(status::TIMEOUT)));

@@ -129,20 +129,23 @@ fn m6_without_a_majority_nothing_is_written() {
     let mut cluster = Cluster::start("m6most", 3, &["--election-timeout=500", "--heartbeat-interval=50"]);
     block_on(async {
         put(cluster.client(0), "key", "1").await.unwrap();
-        cluster.kill(1);
-        cluster.kill(2);
-        let refused = put(cluster.client(0), "key", "2").await.unwrap_err();
+        // A follower would notice at once that its leader is gone, and never propose the write.
+        let leader = cluster.leader().await;
+        let other = (leader + 1) % 3;
+        cluster.kill(other);
+        cluster.kill((leader + 2) % 3);
+        let refused = put(cluster.client(leader), "key", "2").await.unwrap_err();
         assert!(refused.starts_with("14 etcdserver: request timed out"), "{refused}");
         let require_leader: &[(&str, &[u8])] = &[("hasleader", b"true")];
-        let client = Client::connect(cluster.client(0)).await;
+        let client = Client::connect(cluster.client(leader)).await;
         for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"] {
             let refused = client.status_of(path, frame(&pb::PutRequest::default()), require_leader).await;
             assert_eq!(refused, "14 etcdserver: no leader", "G5: {path}");
         }
         // Two members are a majority, so the restarted one must not wait for the third.
-        cluster.restart(1, &[]);
-        until(async || put(cluster.client(0), "key", "3").await.ok()).await;
-        assert_eq!(get(cluster.client(1), "key").await.unwrap().as_deref(), Some("3"));
+        cluster.restart(other, &[]);
+        until(async || put(cluster.client(leader), "key", "3").await.ok()).await;
+        assert_eq!(get(cluster.client(other), "key").await.unwrap().as_deref(), Some("3"));
     });
 }
 

@@ -4,6 +4,7 @@ mod addresses;
 mod corruption;
 mod discovery;
 mod discovery_tls;
+mod failover;
 mod history;
 mod lagging;
 mod lifecycle;

@@ -1,10 +1,11 @@
-//! Network partitions, simulated by a proxy in front of each peer port.
+//! Network partitions and reset connections, simulated by a proxy in front of each peer port.
 //!
 //! A partition is silent: connections stay open, and data is held until the partition heals. The proxy identifies the
 //! sender by the `X-Server-From` header of a connection's first request, if there is one.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -14,17 +15,24 @@ use tokio::task::{LocalSet, spawn_local};
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_testkit::free_address;
 
+use super::failover::start_with_patient_followers;
 use crate::support::block_on;
 use crate::support::cluster::{Cluster, MemberSpec, TOKEN, call, get, hash, put, until};
 
-/// The id of the isolated member, if any. Clones share it.
-#[derive(Clone)]
-struct Network(Arc<watch::Sender<Option<u64>>>);
+/// The faults of the network. Clones share them.
+#[derive(Clone, Default)]
+struct Network {
+    /// The id of the isolated member, if any.
+    isolated: Arc<watch::Sender<Option<u64>>>,
+    /// Each id that is sent resets the connections from and to that member.
+    reset: Arc<watch::Sender<u64>>,
+    connections_reset: Arc<watch::Sender<usize>>,
+}
 
 impl Network {
     /// Puts a proxy at each member's advertised peer address, and moves the member's listener elsewhere.
     fn in_front_of(specs: &mut [MemberSpec]) -> Network {
-        let network = Network(Arc::new(watch::Sender::new(None)));
+        let network = Network::default();
         let mut proxies = Vec::new();
         for spec in specs {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -50,17 +58,17 @@ impl Network {
     }
 
     fn isolate(&self, id: u64) {
-        self.0.send_replace(Some(id));
+        self.isolated.send_replace(Some(id));
     }
 
     fn heal(&self) {
-        self.0.send_replace(None);
+        self.isolated.send_replace(None);
     }
 
     async fn wait_until_reachable(&self, from: Option<u64>, to: u64) {
         let is_open = |cut: &Option<u64>| cut.is_none_or(|id| id != to && from != Some(id));
         // Cannot fail: `self` keeps the sender alive.
-        let _ = self.0.subscribe().wait_for(is_open).await;
+        let _ = self.isolated.subscribe().wait_for(is_open).await;
     }
 
     async fn relay(self, listener: TcpListener, target: SocketAddr, id: u64) {
@@ -84,7 +92,16 @@ impl Network {
         self.wait_until_reachable(sender, id).await;
         let (to_read, mut to_write) = TcpStream::connect(target).await?.into_split();
         to_write.write_all(&head).await?;
+
+        let mut reset = self.reset.subscribe();
+        let is_reset = async {
+            while reset.changed().await.is_ok() && ![sender, Some(id)].contains(&Some(*reset.borrow())) {}
+        };
         tokio::select! {
+            () = is_reset => {
+                self.connections_reset.send_modify(|count| *count += 1);
+                Ok(())
+            }
             ended = self.forward(from_read, to_write, sender, id) => ended,
             ended = self.forward(to_read, from_write, sender, id) => ended,
         }
@@ -151,5 +168,40 @@ fn m6_only_the_majoritys_side_of_a_partition_writes() {
         let hashes =
             [hash(cluster.client(leader), revision).await, hash(cluster.client(other), revision).await];
         assert_eq!(hashes[0], hashes[1]);
+    });
+}
+
+/// A member reconnects ten times a second, with eight streams. `TRILITH_RESETS` sets the number of connections.
+#[test]
+fn resetting_a_followers_connections_causes_no_election_and_repeats_no_write() {
+    let resets = std::env::var("TRILITH_RESETS").map_or(1000, |text| text.parse().unwrap());
+    let mut specs: Vec<_> = (0..3).map(|at| MemberSpec::new("resets", &format!("infra{at}"))).collect();
+    let network = Network::in_front_of(&mut specs);
+    let cluster = start_with_patient_followers(specs);
+    let (follower, before) = block_on(async { (cluster.ids().await[1].unwrap(), cluster.status(0).await) });
+
+    for round in (0..).take_while(|_| *network.connections_reset.borrow() < resets) {
+        assert!(round < 10 * resets, "the follower does not reconnect");
+        let key = format!("key{round}");
+        let pause = Duration::from_millis(50);
+        block_on(async {
+            let write = tokio::time::timeout(pause, put(cluster.client(1), &key, ""));
+            let reset = async {
+                tokio::time::sleep(pause * (round % 10) as u32 / 10).await;
+                network.reset.send_replace(follower);
+            };
+            // A write may be lost with its connection.
+            let _ = tokio::join!(write, reset, tokio::time::sleep(pause));
+        });
+    }
+
+    block_on(async {
+        let all = pb::RangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() };
+        let found: pb::RangeResponse = call(cluster.client(1), "/etcdserverpb.KV/Range", &all).await.unwrap();
+        assert!(found.count > 0 && found.kvs.iter().all(|kv| kv.version == 1), "{found:?}");
+        for at in 0..3 {
+            let after = cluster.status(at).await;
+            assert_eq!((after.leader, after.raft_term), (before.leader, before.raft_term));
+        }
     });
 }

@@ -492,6 +492,9 @@ impl World {
         };
         member.disk_faults.lost_sync = false;
         self.trace.event(self.now, &[5, number, ops as u64], format_args!("m{number} is down: {end:?}"));
+        if matches!(end, Crash::Killed) {
+            self.close_streams(number);
+        }
         self.disconnect(number);
     }
 

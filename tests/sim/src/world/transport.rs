@@ -205,6 +205,31 @@ impl World {
         }
     }
 
+    /// Lets the peers of a killed process find its port closed. In a script they learn it at different times, and
+    /// some never, as if the process had restarted at once.
+    pub(crate) fn close_streams(&mut self, killed: u64) {
+        let id = self.members[&killed].id;
+        let peers =
+            self.members.keys().copied().filter(|peer| self.is_up(*peer) && self.connects(*peer, killed));
+        for peer in peers.collect::<Vec<_>>() {
+            let delay = match self.play.is_active() {
+                true if self.random.one_in(8) => continue,
+                true => self.random.time(Duration::from_micros(100), Duration::from_millis(20)),
+                false => Duration::from_millis(1),
+            };
+            self.play.counts.refused_dials += 1;
+            let stall = self.net.resumes_at(self.now, killed, peer) - self.now;
+            self.notify_later(peer, stall + delay, PeerEvent::Down(id));
+        }
+    }
+
+    /// Tells a member that its leader's port refuses, although the leader may be running. A firewall can do that.
+    pub fn refuse_dial_to_leader(&mut self, number: u64) {
+        let Some(facts) = self.members.get(&number).and_then(Member::facts) else { return };
+        self.play.counts.wrong_hints += 1;
+        self.notify_later(number, LATENCY, PeerEvent::Down(facts.leader));
+    }
+
     /// Delivers a message in its wire format, if the receiver is up.
     pub(crate) fn arrive(&mut self, packet: Packet) {
         let Packet { from, message, database } = packet;

@@ -11,6 +11,7 @@ mod backup;
 mod conf_changes;
 mod encrypted_backup;
 mod etcd_bugs;
+mod failover;
 mod history;
 mod long_entries;
 mod members;

@@ -426,7 +426,7 @@ fn calls_without_a_leader_wait_and_then_fail() {
     try_put(&mut sim, follower, "k", "2").unwrap();
     assert_eq!(read(&mut sim, leader, "k").unwrap().as_deref(), Some("2"));
 
-    // A read that waits for a lost leader fails once there is a new one.
+    // A read that waits for a lost leader succeeds once there is a new one.
     let leader = sim.elect();
     let handle = sim.handle(leader);
     sim.isolated = vec![leader];
@@ -435,7 +435,7 @@ fn calls_without_a_leader_wait_and_then_fail() {
     sim.run_for(4 * SECOND);
     sim.isolated.clear();
     sim.elect();
-    assert_eq!(sim.poll(reading.as_mut()), Some(Err(status::LEADER_CHANGED)));
+    assert_eq!(sim.run(reading), Ok(()));
 }
 
 /// A leader that has lost the quorum accepts requests until it steps down. Their outcome is unknown.

@@ -23,13 +23,13 @@ pub(crate) struct Responses {
     forwarded_time_to_live: Result<bool, Status>,
 }
 
-/// The member passes its own client's renewal on to the new leader. All other callers must try again.
+/// The member repeats its reads under the new leader, and passes its own client's renewal on.
 pub(crate) const CORRECT: Responses = Responses {
-    read: Err(status::LEADER_CHANGED),
+    read: Ok(false),
     renewal: Ok(false),
     forwarded_renewal: Err(status::NOT_PRIMARY),
-    time_to_live: Err(status::LEADER_CHANGED),
-    forwarded_time_to_live: Err(status::LEADER_CHANGED),
+    time_to_live: Ok(false),
+    forwarded_time_to_live: Ok(false),
 };
 
 #[allow(dead_code, reason = "only planted bugs lead to these responses")]

@@ -211,7 +211,7 @@ impl Core {
         // Snapshots must get their root before further entries are applied.
         self.queue_snapshots()?;
         self.apply_committed()?;
-        self.observe_leadership();
+        let has_new_leader = self.observe_leadership();
         self.release_reads();
 
         let (applied, _) = self.store.applied();
@@ -219,7 +219,7 @@ impl Core {
         let proposed = self.propose_duties();
         let installed = self.advance_installation()?;
         self.peers.outgoing.messages.append(&mut self.raft_output.messages);
-        Ok(polled || campaigned || proposed || installed)
+        Ok(polled || has_new_leader || campaigned || proposed || installed)
     }
 
     /// Passes raft's snapshots to the transport. If damage prevents that, they count as undelivered.
@@ -293,6 +293,7 @@ impl Core {
             PeerEvent::Message(message) if self.must_hold(&message) => self.forwarded.hold(self.now, message),
             PeerEvent::Message(message) => self.peers.deliver(self.now, message, &mut self.node)?,
             PeerEvent::Unreachable(id) => self.node.report_unreachable(id),
+            PeerEvent::Down(id) => self.node.report_down(id),
             PeerEvent::SnapshotSent { to, delivered } => {
                 self.node.report_snapshot(to, delivered);
                 self.upkeep.truncation.snapshot_sent(to, delivered, self.now);
@@ -310,7 +311,10 @@ impl Core {
         // A member must not become the leader while its store is being replaced.
         match self.upkeep.installer.is_replacing() && !self.node.is_installing_snapshot() {
             true => self.leadership.skip_tick(self.now),
-            false => self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics),
+            false => {
+                self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics);
+                self.node.campaign_in_turn();
+            }
         }
 
         if self.housekeeping.fire(self.now, HOUSEKEEPING_INTERVAL) {
@@ -375,16 +379,20 @@ impl Core {
         });
     }
 
-    /// Reacts to a new leader, and to a change of this member's role.
-    fn observe_leadership(&mut self) {
+    /// Reacts to a new leader, and to a change of this member's role. Returns whether there is a new leader.
+    fn observe_leadership(&mut self) -> bool {
         let (status, metrics) = (self.node.status(), &self.shared.metrics);
-        if self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics) {
+        let has_new_leader = self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics);
+        if has_new_leader {
             metrics.reads_failed.inc_by(self.reads.leader_changed());
             self.proposals.leader_changed();
             self.repeat_attributes();
         }
 
         let (_, applied_term) = self.store.applied();
+        if self.leadership.observe_applied_term(applied_term) {
+            self.fail_proposals_before(applied_term);
+        }
         match self.leadership.observe_role(&status, applied_term) {
             Some(RoleChange::Promoted) => {
                 self.version.schedule_check(self.now);
@@ -398,6 +406,7 @@ impl Core {
             let cutoff = self.now.saturating_sub(self.config.request_timeout());
             self.transfers.respond_to_finished(status.leader, cutoff);
         }
+        has_new_leader
     }
 
     /// Shows raft's position and the store's size to the handles.

@@ -68,6 +68,19 @@ impl Core {
         }
     }
 
+    /// Fails the proposals that went to the leaders before `term`, once an entry of that term is applied. Those that
+    /// survived the change of leader precede that entry, and have their results.
+    ///
+    /// The outcome of the others is unknown, so they are never proposed again: a former leader that is still running
+    /// may yet forward them.
+    pub(super) fn fail_proposals_before(&mut self, term: u64) {
+        for waiter in self.proposals.take_proposed_before(term) {
+            self.shared.metrics.proposals_failed.inc();
+            self.complete_proposal(waiter, Err(status::TIMEOUT_LEADER_FAIL));
+        }
+        self.send_responses();
+    }
+
     /// The error for a proposal that timed out. As in etcd, it names the likely cause.
     fn timeout_status(&self, timing: Timing) -> Status {
         if timing.proposed.is_none() {

@@ -32,6 +32,7 @@ impl World {
 
     /// Injects a fault. It selects among the members `numbers` by position.
     pub(super) fn inject(&mut self, fault_number: usize, fault: Fault, numbers: Vec<u64>) {
+        self.give_wrong_hints(&numbers);
         let at = |nth: u64| at_position(&numbers, nth);
         let both = |one: u64, other: u64| [(one, other), (other, one)];
         let duration = match fault {
@@ -100,6 +101,18 @@ impl World {
             }
         };
         self.schedule(self.now + duration, Event::Play(PlayEvent::Heal(fault_number)));
+    }
+
+    /// With every fourth fault, about half of the members take their leader for dead.
+    fn give_wrong_hints(&mut self, numbers: &[u64]) {
+        if !self.random.one_in(4) {
+            return;
+        }
+        for number in numbers {
+            if self.random.one_in(2) {
+                self.refuse_dial_to_leader(*number);
+            }
+        }
     }
 
     fn crash_at(&mut self, number: u64, when: CrashPoint, end: Crash, downtime: Duration) {

@@ -92,6 +92,9 @@ pub struct Counts {
     pub stores_repaired: u64,
     pub faults_injected: u64,
     pub stalls: u64,
+    /// Reports that a peer is down: true ones, and those about a leader that may be running.
+    pub refused_dials: u64,
+    pub wrong_hints: u64,
     /// Repairs at startup.
     pub rescues_with_entries: u64,
     pub rescues_with_store: u64,

@@ -9,6 +9,9 @@ x-member: &member
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
     ETCD_INITIAL_CLUSTER: m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
+    # A member that has lost its volume joins again. A new cluster begins only if all three volumes are empty.
+    ETCD_TRILITH_JOIN: http://m1:2379,http://m2:2379,http://m3:2379
+    ETCD_TRILITH_BOOTSTRAP: "true"
   healthcheck:
     test: [CMD, etcdctl, endpoint, health]
     interval: 10s

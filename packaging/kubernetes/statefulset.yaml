@@ -37,7 +37,7 @@ spec:
   serviceName: trilith
   # Must match --initial-cluster. Changing it does not add or remove members.
   replicas: 3
-  # The first member is not ready until a second one runs.
+  # The first member is not ready until the others run.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: trilith}}
   volumeClaimTemplates:
@@ -85,6 +85,11 @@ spec:
             - "--initial-cluster=trilith-0=http://trilith-0.$(DOMAIN):2380,\
               trilith-1=http://trilith-1.$(DOMAIN):2380,\
               trilith-2=http://trilith-2.$(DOMAIN):2380"
+            # A member that has lost its volume joins again. A new cluster begins only if all three volumes are empty.
+            - "--trilith-join=http://trilith-0.$(DOMAIN):2379,\
+              http://trilith-1.$(DOMAIN):2379,\
+              http://trilith-2.$(DOMAIN):2379"
+            - --trilith-bootstrap
             - --listen-metrics-urls=http://0.0.0.0:2381
           ports:
             - {name: client, containerPort: 2379}

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -60,6 +61,7 @@ class Container:
         ]
 
     def start(self, command):
+        self.command = command = list(command)
         self.log = tempfile.TemporaryFile("w+")
         self.process = subprocess.Popen(self.inside(*command), stderr=self.log)
 
@@ -83,6 +85,24 @@ def check_cluster(title, members, *flags):
     for member in members:
         assert member.wait_for(member.inside("etcdctl", *flags, "get", "key")) == f"key\n{title}\n"
     print(f"ok: {title}")
+
+
+def check_lost_volume(title, members):
+    """Empties the volume of the first member, which must come back with a new id and the cluster's data."""
+    lost, other = members[:2]
+    before = other.wait_for(other.inside("etcdctl", "member", "list"))
+    lost.process.kill()
+    lost.process.wait()
+    for entry in Path(f"{lost.root}/var/lib/etcd").iterdir():
+        shutil.rmtree(entry)
+
+    # This shortens the wait for the old member's silence.
+    lost.env |= {"ETCD_HEARTBEAT_INTERVAL": "50", "ETCD_ELECTION_TIMEOUT": "250"}
+    lost.start(lost.command)
+    assert lost.wait_for(lost.inside("etcdctl", "get", "key")) == f"key\n{title}\n"
+    after = other.wait_for(other.inside("etcdctl", "member", "list"))
+    assert len(after.splitlines()) == 3 and after != before, after
+    print(f"ok: {title} after the loss of a volume")
 
 
 def save_metrics(member, port):
@@ -115,6 +135,7 @@ def test_compose():
         member.wait_for(member.inside(*service["healthcheck"]["test"][1:]))
     check_cluster("the compose file", members)
     save_metrics(members[0], 2379)
+    check_lost_volume("the compose file", members)
 
 
 class Pod(Container):
@@ -155,6 +176,7 @@ def test_stateful_set():
     for pod in pods:
         pod.probe()
     check_cluster("the StatefulSet", pods)
+    check_lost_volume("the StatefulSet", pods)
 
 
 def test_static_pod():

@@ -161,7 +161,9 @@ fn help_texts_match_etcd() {
     };
     // Skips unsupported commands, and flags whose help text in etcd is wrong or has a typo.
     let is_compared = |line: &&str| {
-        !["make-mirror", "  undo  ", "--interactive  ", "--once  "].iter().any(|part| line.contains(part))
+        !["make-mirror", "  replace  ", "  undo  ", "--interactive  ", "--once  "]
+            .iter()
+            .any(|part| line.contains(part))
     };
     // Only Trilith has these flags.
     let save_flags = concat!(

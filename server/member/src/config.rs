@@ -103,6 +103,8 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// --initial-cluster-state existing: a member without a log joins, and gets the log from the others.
     pub existing: bool,
+    /// --trilith-join: the member may have got its id from a running cluster, even without `existing`.
+    pub may_join: bool,
     /// --force-new-cluster: an existing member removes all others from its cluster.
     pub force_new_cluster: bool,
     /// Needed only for the first start of a joining member.
@@ -191,6 +193,7 @@ impl Config {
             }],
             initial_cluster_token: "etcd-cluster".into(),
             existing: false,
+            may_join: false,
             force_new_cluster: false,
             join: None,
             snapshot_count: 10_000,

@@ -133,7 +133,11 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
 
     let endpoints: Vec<String> = endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
     endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
+    Ok(Discovery::Service(Box::new(service(flags, endpoints))))
+}
 
+/// The settings for calls to another cluster at these endpoints.
+pub(super) fn service(flags: &Flags, endpoints: Vec<String>) -> Service {
     let credentials = ["discovery-user", "discovery-password"].map(|name| flags.string(name).to_owned());
     let user = match credentials {
         [user, password] if !user.is_empty() && !password.is_empty() => Some((user, password)),
@@ -152,8 +156,8 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
     let has_tls_files = !tls.is_empty() || !tls.trusted_ca_file.as_os_str().is_empty();
     let secure = has_tls_files || tls.insecure_skip_verify || !flags.bool("discovery-insecure-transport");
 
-    Ok(Discovery::Service(Box::new(Service {
-        token: token.to_owned(),
+    Service {
+        token: flags.string("discovery-token").to_owned(),
         endpoints,
         secure,
         tls,
@@ -163,7 +167,7 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
         keepalive_timeout: flags.duration("discovery-keepalive-timeout"),
         user,
         backoff: Duration::from_secs(1),
-    })))
+    }
 }
 
 fn check_endpoint(endpoint: &str) -> Result<(), String> {

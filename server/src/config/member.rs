@@ -33,6 +33,7 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
         name,
         wal_dir: flags.path("wal-dir").map(PathBuf::from),
         existing: flags.string("initial-cluster-state") == "existing",
+        may_join: !flags.list("trilith-join").is_empty(),
         force_new_cluster: flags.bool("force-new-cluster"),
         pre_vote: flags.bool("pre-vote"),
         fast_first_election: flags.bool("initial-election-tick-advance"),

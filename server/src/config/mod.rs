@@ -17,6 +17,7 @@ mod file;
 mod flags;
 mod gates;
 pub(crate) mod help;
+pub mod join;
 mod member;
 mod older;
 mod parse;
@@ -104,6 +105,8 @@ pub struct Config {
     pub initial_cluster: Vec<(String, Vec<Url>)>,
     /// How a first start finds the initial cluster.
     pub discovery: Discovery,
+    /// The running cluster that a member without data joins. It takes the place of `discovery`.
+    pub join: Option<join::Options>,
     /// The member defragments its store at startup if that frees at least this many bytes; 0 disables it.
     pub defrag_threshold_bytes: u64,
     /// How often the leader compares the members' data.
@@ -219,6 +222,7 @@ impl Config {
             advertise_peer_urls,
             initial_cluster,
             discovery,
+            join: join::read(&flags)?,
             defrag_threshold_bytes: defrag_threshold_mib.saturating_mul(1 << 20),
             checks: checks(&flags)?,
             gates: flags.gates(),

@@ -9,7 +9,7 @@ const TABLE: &str = include_str!("../../../proto/reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const TRILITH_FLAGS: [(&str, &str, Type, &str); 13] = [
+const TRILITH_FLAGS: [(&str, &str, Type, &str); 15] = [
     ("trilith-wal-io", "ETCD_TRILITH_WAL_IO", Type::Choice("auto|uring|sync"), "auto"),
     ("trilith-io-threads", "ETCD_TRILITH_IO_THREADS", Type::Uint, "0"),
     ("trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", Type::Size, "0"),
@@ -18,6 +18,8 @@ const TRILITH_FLAGS: [(&str, &str, Type, &str); 13] = [
     ("trilith-scrub-interval", "ETCD_TRILITH_SCRUB_INTERVAL", Type::Duration, "24h0m0s"),
     ("trilith-audit-log", "ETCD_TRILITH_AUDIT_LOG", Type::String, ""),
     ("trilith-audit-reads", "ETCD_TRILITH_AUDIT_READS", Type::Bool, "false"),
+    ("trilith-join", "ETCD_TRILITH_JOIN", Type::String, ""),
+    ("trilith-bootstrap", "ETCD_TRILITH_BOOTSTRAP", Type::Bool, "false"),
     ("trilith-backup-url", "ETCD_TRILITH_BACKUP_URL", Type::String, ""),
     ("trilith-backup-base-interval", "ETCD_TRILITH_BACKUP_BASE_INTERVAL", Type::Duration, "6h0m0s"),
     ("trilith-backup-max-age", "ETCD_TRILITH_BACKUP_MAX_AGE", Type::Duration, "168h0m0s"),

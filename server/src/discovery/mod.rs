@@ -9,6 +9,7 @@ mod srv;
 use trilith_member::url::{self, Url};
 
 pub use crate::config::discovery::Members;
+pub(crate) use registry::client;
 pub use registry::{JoinError, join};
 pub use srv::{SrvError, cluster_from_srv};
 

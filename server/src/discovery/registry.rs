@@ -160,7 +160,8 @@ pub async fn join(service: &Service, name: &str, urls: &[Url]) -> Result<Members
     outcome
 }
 
-fn client(service: &Service) -> Client {
+/// A client for the service's endpoints.
+pub(crate) fn client(service: &Service) -> Client {
     Client::new(Options {
         endpoints: service.endpoints.clone(),
         secure: service.secure,

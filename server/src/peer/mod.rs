@@ -36,6 +36,7 @@ mod snapshot;
 mod stream;
 mod transfer;
 mod transport;
+mod vacant;
 pub mod versions;
 
 use std::future::Future;
@@ -63,6 +64,7 @@ pub use port::Listener;
 pub(crate) use repair::StartupRepairClient;
 pub use transport::Transport;
 pub use trilith_net::http::client::RequestError as PeerError;
+pub(crate) use vacant::is_vacant;
 
 /// The id and addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]

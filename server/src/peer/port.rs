@@ -23,16 +23,16 @@ use super::registry::Registry;
 use super::{Options, route};
 
 /// Buffer size per connection, which also limits the request headers.
-const BUFFER_BYTES: usize = 64 << 10;
+pub(super) const BUFFER_BYTES: usize = 64 << 10;
 /// Delay after a failed accept, for example when file descriptors run out.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The pages that a probe may ask for. Any other request ends when its sender closes.
 const PROBE_PATHS: [&str; 3] = ["/version", "/members", "/raft/probing"];
 
 /// The peer port. It is bound before the core opens, so that a bad address fails fast.
 #[derive(Debug)]
 pub struct Listener {
-    bound: Vec<(socket::Listener, Option<Acceptor>)>,
+    pub(super) bound: Vec<(socket::Listener, Option<Acceptor>)>,
 }
 
 impl Listener {

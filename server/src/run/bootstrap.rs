@@ -15,7 +15,7 @@ use trilith_proto::{ETCD_VERSION, ids};
 
 use crate::config::Config;
 use crate::peer::versions::Versions;
-use crate::peer::{self, Remote};
+use crate::peer::{self, PeerError, Remote};
 
 /// Time limit for a request to a member of the cluster to join.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,6 +59,24 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     let remotes = remote.into_iter().filter(|member| member.id != member_id);
     let remotes = remotes.map(|member| Remote { id: member.id, urls: member.peer_urls });
     Ok((Join { cluster_id, member_id }, remotes.collect()))
+}
+
+/// Checks that this member can run in the cluster of the member at a peer URL. The outer error is that of a request.
+pub(super) async fn check_version(dialer: &Connector, url: &str) -> Result<Result<(), String>, PeerError> {
+    let versions = peer::fetch_version(dialer, url, FETCH_TIMEOUT).await?;
+    let version = versions.etcdcluster.clone();
+    if members::parse_version(&version).is_none() {
+        let what = "the cluster has no version yet".to_owned();
+        return Err(PeerError::Answer { url: url.to_owned(), what });
+    }
+
+    // etcd 3.4 does not know this request.
+    let downgrade =
+        peer::fetch_downgrade_enabled(dialer, &[url.to_owned()], FETCH_TIMEOUT).await.unwrap_or(false);
+    Ok(match is_compatible(&[Some(versions)], downgrade) {
+        true => Ok(()),
+        false => Err(format!("incompatible with current running cluster, which has version {version}")),
+    })
 }
 
 /// Whether the others have no quorum without this member, even if all of them run: it is one of two voters.

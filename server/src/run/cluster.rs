@@ -4,14 +4,29 @@ use trilith_member::config::Join;
 use trilith_member::quarantine::{Cause, Quarantine};
 use trilith_net::tls::Connector;
 
-use super::bootstrap;
+use super::{bootstrap, join};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::discovery::{self, JoinError};
-use crate::peer::Remote;
+use crate::peer::{Listener, Remote};
+
+/// Checks the flags that only a first start uses.
+pub(super) fn prepare_first_start(config: &mut Config) -> Result<(), String> {
+    match &config.join {
+        Some(_) if config.member.force_new_cluster => {
+            Err("--force-new-cluster needs a member with data; remove it to let --trilith-join add this one"
+                .into())
+        }
+        Some(options) if !options.may_bootstrap => Ok(()),
+        _ => {
+            discover_by_dns(config)?;
+            config.verify_bootstrap()
+        }
+    }
+}
 
 /// Looks up the initial cluster in DNS, if --discovery-srv asks for that.
-pub(super) fn discover_by_dns(config: &mut Config) -> Result<(), String> {
+fn discover_by_dns(config: &mut Config) -> Result<(), String> {
     let srv = match &config.discovery {
         Discovery::Srv(srv) => srv,
         Discovery::Service(_) if config.member.existing => {
@@ -47,10 +62,20 @@ async fn discover_by_service(config: &mut Config) -> Result<(), String> {
 pub(super) async fn contact_peers(
     config: &mut Config,
     dialer: &Connector,
+    listener: &Listener,
     first_start: bool,
 ) -> Result<Option<(Join, Vec<Remote>)>, String> {
     if !first_start {
         return Ok(None);
+    }
+
+    if let Some(options) = &config.join {
+        let joined = tokio::select! {
+            joined = Box::pin(join::enter(config, options, dialer)) => joined?,
+            never = listener.serve_vacant() => match never {},
+        };
+        config.member.existing = joined.is_some();
+        return Ok(joined);
     }
 
     discover_by_service(config).await?;

@@ -8,6 +8,7 @@ mod config_log;
 mod data_dir;
 mod default_host;
 mod failure;
+mod join;
 mod ports;
 mod repair;
 mod serve;

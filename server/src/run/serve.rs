@@ -21,6 +21,7 @@ use trilith_process::signals::log_shutdown;
 use trilith_process::{memory, systemd};
 
 use super::failure::Failure;
+use super::join;
 use super::ports::Ports;
 use crate::config::Config;
 use crate::config::budget::Budget;
@@ -134,6 +135,9 @@ async fn run_core(
 
 /// Starts the tasks that nothing waits for. They end with the runtime.
 fn spawn_background_tasks(config: &Config, handle: &Handle, dialer: Connector) {
+    if let Some(options) = &config.join {
+        tokio::task::spawn_local(join::promote(config, options, dialer.clone(), handle.clone()));
+    }
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
     tokio::task::spawn_local(take_samples(handle.clone()));

@@ -37,8 +37,7 @@ const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> {
     config.member.auth = auth::open(&config.auth_token, config.auth_token_ttl, config.bcrypt_cost)?;
     if is_first_start(&config) {
-        cluster::discover_by_dns(&mut config)?;
-        config.verify_bootstrap()?;
+        cluster::prepare_first_start(&mut config)?;
     } else if matches!(config.discovery, Discovery::Service(_)) {
         let dir = config.wal_dir().display().to_string();
         log::warn!("wal-dir" = dir.as_str();
@@ -104,7 +103,7 @@ async fn open_and_serve(
 
     ports.set_phase(Phase::Joining);
     let joined = tokio::select! {
-        joined = cluster::contact_peers(&mut config, &tls.dialer, first_start) => joined?,
+        joined = cluster::contact_peers(&mut config, &tls.dialer, &listener, first_start) => joined?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     let (join, remotes) = joined.unzip();

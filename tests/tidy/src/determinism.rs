@@ -60,6 +60,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/net/src/grpc/server/", SLEEP, "deadlines and keepalive"),
     ("server/process/src/runtime/mod.rs", THREAD, "threads for connections and for the core"),
     ("server/src/run/data_dir.rs", SLEEP, "waits for a data directory that is in use"),
+    ("server/src/run/join/mod.rs", SLEEP, "the pause between attempts to join"),
     ("server/src/run/repair.rs", CLOCK, "bounds the wait for a peer that can repair the member"),
     ("server/src/run/repair.rs", SLEEP, "the pause between attempts"),
     ("server/src/run/start.rs", WALL_CLOCK, "request ids begin at the start time"),

@@ -2,7 +2,7 @@
 
 use trilith_gocompat::pflag::{Flag, describe};
 
-use super::table::{COMMANDS, ENDPOINT_FLAGS, lookup};
+use super::table::{COMMANDS, ENDPOINT_FLAGS, OWN_COMMANDS, lookup};
 use crate::commands::{Usage, listing, suggestions};
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::terminal::print_err;
@@ -124,8 +124,9 @@ fn group_of(path: &[&str]) -> Option<&'static Group> {
 /// Lists the commands of a group, or all commands of the tool in sections.
 fn sections(path: &[&str]) -> Vec<(&'static str, String)> {
     if let [group] = path {
-        let below = COMMANDS.iter().filter(|command| command.path[0] == *group);
-        let lines: Vec<_> = below.map(|command| (command.path[1], command.help.to_owned())).collect();
+        let below = COMMANDS.iter().chain(OWN_COMMANDS).filter(|command| command.path[0] == *group);
+        let mut lines: Vec<_> = below.map(|command| (command.path[1], command.help.to_owned())).collect();
+        lines.sort();
         return vec![("Available Commands:", listing(&lines))];
     }
     let line = |name: &&'static str| {
@@ -145,7 +146,6 @@ fn sections(path: &[&str]) -> Vec<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::table::OWN_COMMANDS;
 
     #[test]
     fn each_command_is_in_exactly_one_section() {

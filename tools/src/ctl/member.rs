@@ -41,17 +41,20 @@ pub(super) async fn add(session: &Session) -> Result<(), Failure> {
 
     if session.printer.format == Format::Simple {
         let cluster = initial_cluster(&answer, &name);
-        let advertised = session.flags.string("peer-urls");
-        let settings = [
-            ("NAME", name.as_str()),
-            ("INITIAL_CLUSTER", &cluster),
-            ("INITIAL_ADVERTISE_PEER_URLS", advertised),
-            ("INITIAL_CLUSTER_STATE", "existing"),
-        ];
-        let lines = settings.map(|(key, value)| format!("ETCD_{key}={}\n", quote(value.as_bytes())));
-        print_out(format!("\n{}", lines.concat()).as_bytes())?;
+        print_out(format!("\n{}", settings(&name, &cluster, session.flags.string("peer-urls"))).as_bytes())?;
     }
     Ok(())
+}
+
+/// The environment variables for the first start of a member that was added.
+pub(super) fn settings(name: &str, cluster: &str, peer_urls: &str) -> String {
+    let settings = [
+        ("NAME", name),
+        ("INITIAL_CLUSTER", cluster),
+        ("INITIAL_ADVERTISE_PEER_URLS", peer_urls),
+        ("INITIAL_CLUSTER_STATE", "existing"),
+    ];
+    settings.map(|(key, value)| format!("ETCD_{key}={}\n", quote(value.as_bytes()))).concat()
 }
 
 /// The value of `--initial-cluster` for the new member. The server's answer does not have its name yet.
@@ -122,7 +125,7 @@ fn member_id(session: &Session) -> Result<u64, Failure> {
     parse_uint(&session.text(0), 16).map_err(bad)
 }
 
-fn peer_urls(session: &Session) -> Result<Vec<String>, Failure> {
+pub(super) fn peer_urls(session: &Session) -> Result<Vec<String>, Failure> {
     match session.flags.string("peer-urls") {
         "" => Err(Failure::bad_args("member peer urls not provided")),
         urls => Ok(urls.split(',').map(str::to_owned).collect()),
@@ -130,7 +133,7 @@ fn peer_urls(session: &Session) -> Result<Vec<String>, Failure> {
 }
 
 /// Checks URLs like etcd's client, before they are sent.
-fn check_urls(urls: &[String]) -> Result<(), Failure> {
+pub(super) fn check_urls(urls: &[String]) -> Result<(), Failure> {
     for url in urls.iter().map(|url| url.trim()) {
         check_url(url).map_err(Failure::error)?;
     }

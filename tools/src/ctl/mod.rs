@@ -19,6 +19,7 @@ mod kv;
 mod lease;
 mod member;
 mod mirror;
+mod replace;
 mod snapshot;
 mod table;
 mod txn;
@@ -164,6 +165,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::MemberAdd => member::add(&session).await,
         Verb::MemberPromote => member::promote(&session).await,
         Verb::MemberRemove => member::remove(&session).await,
+        Verb::MemberReplace => replace::replace(&session).await,
         Verb::MemberUpdate => member::update(&session).await,
         Verb::MoveLeader => member::move_leader(&session).await,
         Verb::MemberList => member::list(&session).await,

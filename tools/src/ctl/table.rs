@@ -36,6 +36,7 @@ pub(super) enum Verb {
     MemberList,
     MemberPromote,
     MemberRemove,
+    MemberReplace,
     MemberUpdate,
     MoveLeader,
     SnapshotRestore,
@@ -169,6 +170,10 @@ static MEMBER_ADD_FLAGS: &[Flag] = &[
     flag("learner", Bool, "false", "indicates if the new member is raft learner"),
     flag("peer-urls", Str, "", "comma separated peer URLs for the new member."),
 ];
+static MEMBER_REPLACE_FLAGS: &[Flag] = &[
+    flag("dry-run", Bool, "false", "print the steps, and change nothing"),
+    flag("peer-urls", Str, "", "comma separated peer URLs for the new member."),
+];
 static MEMBER_UPDATE_FLAGS: &[Flag] =
     &[flag("peer-urls", Str, "", "comma separated peer URLs for the updated member.")];
 const INTERACTIVE: Flag = flag(
@@ -275,6 +280,13 @@ pub(super) static OWN_COMMANDS: &[Command] = &[
         "Lists who watches which keys, and how far behind",
         super::activity::WATCHERS_FLAGS,
         Verb::Watchers,
+    ),
+    command(
+        &["member", "replace"],
+        "member replace <memberName or memberID> [options]",
+        "Replaces a member by a new one, in a safe order of steps",
+        MEMBER_REPLACE_FLAGS,
+        Verb::MemberReplace,
     ),
 ];
 

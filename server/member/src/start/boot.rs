@@ -75,7 +75,7 @@ fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
     bind::begin(config, &mut store)?;
     let metadata = Metadata { node_id: ids.member_id, cluster_id: ids.cluster_id };
     let wal = Wal::create(storage::log_options(config), metadata)?;
-    Ok(Opened { node: new_node(config, wal, Replay::default(), ids)?, store, ids })
+    Ok(Opened { node: new_node(config, wal, Replay::default(), ids, config.existing)?, store, ids })
 }
 
 /// Restarts raft from an existing log.
@@ -93,12 +93,15 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
 
     if applied == 0 && was_never_used(&replay) {
         // A joining member got its id from the cluster before it created the log, and does not ask again.
-        let found = ids.member_id;
-        let expected = if config.existing { found } else { initial_ids(config)?.member_id };
-        if found != expected {
-            return Err(StartError::WrongMember { log_dir: config.log_dir(), found, expected }.into());
+        let (found, expected) = (ids.member_id, initial_ids(config).map(|ids| ids.member_id));
+        let has_joined = config.existing || (config.may_join && expected.as_ref().ok() != Some(&found));
+        if !has_joined {
+            let expected = expected?;
+            if found != expected {
+                return Err(StartError::WrongMember { log_dir: config.log_dir(), found, expected }.into());
+            }
         }
-        return Ok(Opened { node: new_node(config, wal, replay, ids)?, store, ids });
+        return Ok(Opened { node: new_node(config, wal, replay, ids, has_joined)?, store, ids });
     }
 
     if members::is_removed(store.view(), ids.member_id)? {
@@ -132,9 +135,9 @@ fn was_never_used(replay: &Replay) -> bool {
 
 /// Creates raft for the first start. All members of a new cluster begin with identical bootstrap entries. A joining
 /// member begins with an empty log and an empty conf state.
-fn new_node(config: &Config, wal: Wal, replay: Replay, ids: Ids) -> Result<Node, Fatal> {
+fn new_node(config: &Config, wal: Wal, replay: Replay, ids: Ids, joins: bool) -> Result<Node, Fatal> {
     let raft = raft_config(config, ids.member_id);
-    if config.existing {
+    if joins {
         return Ok(Node::restart(raft, wal, replay, 0, 0, raftpb::ConfState::default())?);
     }
 

@@ -1,0 +1,72 @@
+//! The peer port of a member that has no data yet: it refuses every request, and says why.
+//!
+//! Other members can then tell such a member from one that is slow or unreachable, which may have data.
+
+use std::convert::Infallible;
+use std::future::{poll_fn, ready};
+use std::task::Poll;
+use std::time::Duration;
+
+use http::StatusCode;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+use trilith_net::socket::{self, Socket};
+use trilith_net::tls::{Acceptor, Stream};
+
+use super::PeerError;
+use super::port::{ACCEPT_BACKOFF, BUFFER_BYTES, Listener};
+use super::response::ErrorResponse;
+
+const NO_DATA: &str = "this member has no data yet, and waits to join its cluster";
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether a request has failed because it reached a member without data.
+pub(crate) fn is_vacant(error: &PeerError) -> bool {
+    matches!(error, PeerError::Refused { text, .. } if text.trim_end() == NO_DATA)
+}
+
+impl Listener {
+    /// Refuses requests until the future is dropped. The port stays bound.
+    pub(crate) async fn serve_vacant(&self) -> Infallible {
+        let mut ports: Vec<_> = self
+            .bound
+            .iter()
+            .map(|(bound, acceptor)| Box::pin(serve_one(bound, acceptor.as_ref())))
+            .collect();
+        poll_fn(|context| {
+            let mut polls = ports.iter_mut().map(|port| port.as_mut().poll(context));
+            polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+        })
+        .await
+    }
+}
+
+async fn serve_one(bound: &socket::Listener, acceptor: Option<&Acceptor>) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        match bound.accept().await {
+            Ok(socket) => {
+                drop(connections.spawn(timeout(CONNECTION_TIMEOUT, refuse(socket, acceptor.cloned()))))
+            }
+            Err(_) => sleep_until(Instant::now() + ACCEPT_BACKOFF).await,
+        }
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+async fn refuse(socket: Socket, acceptor: Option<Acceptor>) -> Option<()> {
+    let stream = match acceptor {
+        None => Stream::from(socket),
+        Some(acceptor) => acceptor.accept(socket).await?,
+    };
+    let service = service_fn(|_| {
+        let response = ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, NO_DATA).into_response();
+        ready(Ok::<_, Infallible>(response))
+    });
+    let mut builder = http1::Builder::new();
+    builder.keep_alive(false).max_buf_size(BUFFER_BYTES);
+    builder.serve_connection(TokioIo::new(stream), service).await.ok()
+}

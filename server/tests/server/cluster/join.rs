@@ -1,0 +1,295 @@
+//! Members that join by themselves: `--trilith-join` and `--trilith-bootstrap`.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::grpc::path;
+use trilith_testkit::{free_address, real_etcd};
+
+use crate::authority::{Authority, Files, unchanged};
+use crate::support::cluster::{Cluster, MemberSpec, call, get, initial_cluster_of, member_add, put, until};
+use crate::support::{Client, Member, block_on};
+
+/// With these flags, a member counts as silent after [`SILENCE`].
+const FAST: [&str; 2] = ["--heartbeat-interval=25", "--election-timeout=125"];
+const SILENCE: Duration = Duration::from_millis(30 * 125);
+const PROMOTED: &str = "promoted this member to a voter";
+
+fn join_flag<'a>(specs: impl IntoIterator<Item = &'a MemberSpec>) -> String {
+    let urls: Vec<_> = specs.into_iter().map(|spec| format!("http://{}", spec.client)).collect();
+    format!("--trilith-join={}", urls.join(","))
+}
+
+fn spawn_joiner(spec: &MemberSpec, cluster: &Cluster, flags: &[&str]) -> Member {
+    spec.spawn_with(&[&FAST[..], &[&join_flag(&cluster.specs)], flags].concat())
+}
+
+/// Starts a member with the flags of the StatefulSet.
+fn spawn_founder(cluster: &mut Cluster, at: usize) {
+    let flags = ["--trilith-bootstrap", "--initial-cluster", &cluster.initial_cluster];
+    cluster.members[at] = Some(spawn_joiner(&cluster.specs[at], cluster, &flags));
+}
+
+fn found(test: &str) -> Cluster {
+    let specs: Vec<_> = (0..3).map(|at| MemberSpec::new(test, &format!("infra{at}"))).collect();
+    let initial_cluster = initial_cluster_of(&specs);
+    let mut cluster = Cluster { specs, members: vec![None, None, None], initial_cluster };
+    (0..3).for_each(|at| spawn_founder(&mut cluster, at));
+    cluster.members.iter().flatten().for_each(|member| drop(member.wait_until_ready()));
+    cluster
+}
+
+fn wipe(cluster: &mut Cluster, at: usize) {
+    cluster.kill(at);
+    std::fs::remove_dir_all(&*cluster.specs[at].dir).unwrap();
+}
+
+fn running(cluster: &Cluster, at: usize) -> &Member {
+    cluster.members[at].as_ref().unwrap()
+}
+
+/// Waits until the cluster has exactly these members, all of them voters. Returns their ids in that order.
+pub(super) fn voters(address: SocketAddr, names: &[&str]) -> Vec<u64> {
+    block_on(until(async || {
+        let request = pb::MemberListRequest { linearizable: true };
+        let list: pb::MemberListResponse =
+            call(address, "/etcdserverpb.Cluster/MemberList", &request).await.ok()?;
+        let id_of = |name: &&str| {
+            list.members
+                .iter()
+                .find(|member| member.name == *name && !member.is_learner)
+                .map(|member| member.id)
+        };
+        names.iter().map(id_of).collect::<Option<Vec<_>>>().filter(|ids| ids.len() == list.members.len())
+    }))
+}
+
+pub(super) const NAMES: [&str; 3] = ["infra0", "infra1", "infra2"];
+
+fn write(address: SocketAddr) {
+    block_on(until(async || put(address, "key", "kept").await.ok()));
+}
+
+fn assert_kept(address: SocketAddr) {
+    assert_eq!(block_on(until(async || get(address, "key").await.ok())).as_deref(), Some("kept"));
+}
+
+/// Writes new keys through the members in turn. Returns those that were acknowledged.
+fn write_until(stop: &AtomicBool, clients: [SocketAddr; 3]) -> Vec<String> {
+    let mut acknowledged = Vec::new();
+    // The limit ends the thread if the test has failed.
+    let deadline = Instant::now() + Duration::from_secs(300);
+    for number in (0..).take_while(|_| !stop.load(Ordering::Relaxed) && Instant::now() < deadline) {
+        let key = format!("load/{number:08}");
+        let written = block_on(async {
+            tokio::time::timeout(Duration::from_millis(200), put(clients[number % 3], &key, "")).await
+        });
+        acknowledged.extend(matches!(written, Ok(Ok(_))).then_some(key));
+    }
+    acknowledged
+}
+
+#[test]
+fn each_member_is_wiped_in_turn_under_load() {
+    let mut cluster = found("join-wipe");
+    let (clients, stop) = ([0, 1, 2].map(|at| cluster.client(at)), AtomicBool::new(false));
+    let before = voters(clients[0], &NAMES);
+
+    let acknowledged = std::thread::scope(|scope| {
+        let load = scope.spawn(|| write_until(&stop, clients));
+        for (at, client) in clients.into_iter().enumerate() {
+            wipe(&mut cluster, at);
+            let wiped = Instant::now();
+            spawn_founder(&mut cluster, at);
+            running(&cluster, at).wait_for("it will be removed if it stays silent for 3.75s");
+            running(&cluster, at).wait_until_ready();
+            assert!(wiped.elapsed() >= SILENCE, "{:?}", wiped.elapsed());
+            assert!(!before.contains(&voters(client, &NAMES)[at]), "the member has a new id");
+        }
+        stop.store(true, Ordering::Relaxed);
+        load.join().unwrap()
+    });
+
+    assert!(acknowledged.len() >= 10, "{acknowledged:?}");
+    let request = pb::RangeRequest { key: "load/".into(), range_end: "load0".into(), ..Default::default() };
+    for client in clients {
+        let found: pb::RangeResponse =
+            block_on(until(async || call(client, path::RANGE, &request).await.ok()));
+        let is_lost =
+            |key: &&String| found.kvs.binary_search_by(|kv| kv.key[..].cmp(key.as_bytes())).is_err();
+        assert_eq!(acknowledged.iter().find(is_lost), None);
+    }
+
+    // With data, the flags do nothing.
+    let ids = voters(clients[0], &NAMES);
+    cluster.kill(0);
+    spawn_founder(&mut cluster, 0);
+    assert_eq!(voters(clients[0], &NAMES), ids);
+}
+
+#[test]
+fn two_wiped_members_of_three_wait_until_the_survivor_has_a_quorum() {
+    let mut cluster = found("join-two");
+    write(cluster.client(0));
+    (1..3).for_each(|at| wipe(&mut cluster, at));
+    (1..3).for_each(|at| spawn_founder(&mut cluster, at));
+    for at in 1..3 {
+        let lines = running(&cluster, at).wait_for("infra0 has the data of an existing one");
+        assert!(
+            lines.last().unwrap().contains("no member at --trilith-join answers with a quorum"),
+            "{lines:#?}"
+        );
+    }
+
+    cluster.kill(0);
+    for at in 1..3 {
+        running(&cluster, at).wait_for("infra0 may have the data of an existing one");
+        assert!(!cluster.specs[at].dir.join("member").exists());
+    }
+
+    let survivor = spawn_joiner(&cluster.specs[0], &cluster, &["--force-new-cluster"]);
+    survivor.wait_until_ready();
+    voters(cluster.client(0), &NAMES);
+    (1..3).for_each(|at| assert_kept(cluster.client(at)));
+}
+
+#[test]
+fn a_joiner_never_creates_a_cluster_without_being_told() {
+    let spec = MemberSpec::new("join-alone", "infra0");
+    let join = format!("--trilith-join={}", free_address());
+    spec.spawn(&initial_cluster_of([&spec]), &[&join]).wait_for("waiting to join the cluster");
+    assert!(!spec.dir.join("member").exists());
+
+    for (flags, error) in [
+        (&[&join, "--force-new-cluster"][..], "--force-new-cluster needs a member with data"),
+        (&[&join, "--trilith-bootstrap"], "--trilith-bootstrap needs"),
+        (&["--trilith-join=m1"], "--trilith-join takes client URLs"),
+    ] {
+        let (code, lines) = spec.spawn_with(flags).wait();
+        assert!(code == Some(1) && lines.concat().contains(error), "{lines:#?}");
+    }
+}
+
+#[test]
+fn one_of_two_joiners_with_the_same_name_wins() {
+    let cluster = Cluster::start("join-twins", 1, &FAST);
+    let twins = ["a", "b", "late"].map(|test| MemberSpec::new(&format!("join-twins-{test}"), "twin"));
+    let _running = [&twins[0], &twins[1]].map(|twin| spawn_joiner(twin, &cluster, &[]));
+    let ids = voters(cluster.client(0), &["infra0", "twin"]);
+
+    // The reason is logged again after as many rounds as a silent member would have.
+    let late = spawn_joiner(&twins[2], &cluster, &[]);
+    (0..2).for_each(|_| drop(late.wait_for("it is running; stop it, or choose another --name")));
+    assert_eq!(voters(cluster.client(0), &["infra0", "twin"]), ids);
+}
+
+/// Both may become learners if neither has published its name when the other looks.
+#[test]
+fn of_two_learners_with_the_same_name_one_leaves() {
+    let flags = [FAST[0], FAST[1], "--max-learners=2"];
+    let cluster = Cluster::start("join-learners", 1, &flags);
+    let twins = ["a", "b"].map(|test| MemberSpec::new(&format!("join-learners-{test}"), "twin"));
+    let add = |twin: &MemberSpec| block_on(member_add(cluster.client(0), &twin.peer_url(), true)).unwrap();
+    let ids = twins.each_ref().map(|twin| add(twin).member.unwrap().id);
+    for (twin, other) in [(&twins[0], &twins[1]), (&twins[1], &twins[0])] {
+        let members = format!("{},other={}", initial_cluster_of([&cluster.specs[0], twin]), other.peer_url());
+        twin.spawn(&members, &[&flags[..], &["--initial-cluster-state=existing"]].concat())
+            .wait_until_ready();
+    }
+
+    let [a, b] = twins.each_ref().map(|twin| spawn_joiner(twin, &cluster, &flags));
+    let (winner, loser) = if ids[0] < ids[1] { (a, b) } else { (b, a) };
+    loser.wait_for("another member has joined with this name");
+    assert_eq!(loser.wait().0, Some(0));
+    assert_eq!(voters(cluster.client(0), &["infra0", "twin"])[1], ids[0].min(ids[1]));
+    drop(winner);
+}
+
+#[test]
+fn a_joiner_is_killed_at_each_step() {
+    let mut cluster = Cluster::start("join-kill", 3, &FAST);
+    write(cluster.client(0));
+    for step in ["removed a silent member", "joined the cluster as a learner", "opened the data directory"] {
+        let before = voters(cluster.client(0), &NAMES);
+        wipe(&mut cluster, 2);
+        spawn_joiner(&cluster.specs[2], &cluster, &[]).wait_for(step);
+
+        cluster.members[2] = Some(spawn_joiner(&cluster.specs[2], &cluster, &[]));
+        running(&cluster, 2).wait_until_ready();
+        let after = voters(cluster.client(2), &NAMES);
+        assert!(after[..2] == before[..2] && after[2] != before[2], "{step}: {before:?}, {after:?}");
+        assert_kept(cluster.client(2));
+    }
+}
+
+async fn enable_auth(address: SocketAddr) {
+    let client = Client::connect(address).await;
+    let user =
+        pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    client.call::<_, ()>(path::USER_ADD, &user).await;
+    client.call::<_, ()>(path::USER_GRANT_ROLE, &grant).await;
+    client.call::<_, ()>(path::AUTH_ENABLE, &pb::AuthEnableRequest {}).await;
+}
+
+fn join_with_tls_and_a_password(first: MemberSpec) {
+    let (files, authority) = (Files::new(&format!("join-{}", first.name)), Authority::new("the authority"));
+    files.put("ca.pem", authority.pem());
+    files.pair("member", &authority.pair("member", &["127.0.0.1"], 10, unchanged));
+    let file = |flag: &str, name: &str| format!("--{flag}={}", files.path(name).display());
+    let secure = format!("https://{}", free_address());
+    let flags = [
+        &format!("--listen-client-urls=http://{},{secure}", first.client),
+        &file("cert-file", "member.crt"),
+        &file("key-file", "member.key"),
+        &file("trusted-ca-file", "ca.pem"),
+        "--bcrypt-cost=4",
+    ];
+    let spec = MemberSpec::new(&format!("join-{}", first.name), "joiner");
+    let cluster = Cluster::start_with(vec![first], &flags);
+    block_on(enable_auth(cluster.client(0)));
+
+    let spawn = |password: &str| {
+        spec.spawn_with(&[
+            &format!("--trilith-join={secure}"),
+            &file("discovery-cacert", "ca.pem"),
+            &file("discovery-cert", "member.crt"),
+            &file("discovery-key", "member.key"),
+            "--discovery-user=root",
+            &format!("--discovery-password={password}"),
+        ])
+    };
+    let (code, lines) = spawn("wrong").wait();
+    assert!(code == Some(1) && lines.concat().contains("authentication failed"), "{lines:#?}");
+    assert!(!spawn("secret").wait_for(PROMOTED).concat().contains("secret"));
+}
+
+#[test]
+fn a_member_joins_with_tls_and_a_password() {
+    join_with_tls_and_a_password(MemberSpec::new("join-tls", "trilith"));
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_member_joins_etcd_with_tls_and_a_password() {
+    let program = real_etcd("etcd").unwrap();
+    join_with_tls_and_a_password(MemberSpec { program, ..MemberSpec::new("join-tls", "etcd") });
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_member_takes_the_place_of_a_wiped_etcd_member() {
+    let spec =
+        |name| MemberSpec { program: real_etcd("etcd").unwrap(), ..MemberSpec::new("join-etcd", name) };
+    let mut cluster = Cluster::start_with(NAMES.map(spec).into(), &FAST);
+    write(cluster.client(0));
+    let before = voters(cluster.client(0), &NAMES);
+
+    wipe(&mut cluster, 0);
+    cluster.specs[0].program = env!("CARGO_BIN_EXE_etcd").into();
+    cluster.restart(0, &[FAST[0], FAST[1], &join_flag(&cluster.specs)]);
+    assert_ne!(voters(cluster.client(1), &NAMES)[0], before[0]);
+    assert_kept(cluster.client(0));
+}

@@ -33,7 +33,7 @@ const DIRTY_BYTES_MAX: usize = 8 << 20;
 
 /// From this size of the file on, a dictionary saves more time than its training takes. A member trains one for a
 /// smaller store after its start.
-const TRAINING_FILE_BYTES_MIN: u64 = if cfg!(test) { 8 << 20 } else { 256 << 20 };
+const TRAINING_FILE_BYTES_MIN: u64 = if cfg!(test) { 8 << 20 } else { 128 << 20 };
 
 /// The options of an import.
 #[derive(Debug, Clone)]

@@ -33,6 +33,8 @@ const LOOKUP_REVISIONS_MAX: i64 = 16 << 10;
 const BYTES_PER_LISTED_ENTRY: usize = 48;
 /// A piece may scan one index entry per this many bytes of its memory limit. This bounds a search that finds nothing.
 const BYTES_PER_SCANNED_ENTRY: usize = 12;
+/// The pages that one job loads for the writer. They are about to be freed, so more would only swell the cache.
+const PRELOAD_BYTES_MAX: usize = 8 << 20;
 
 /// The size limits of a piece.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +92,7 @@ impl CompactionJob {
             None => self.scan()?,
         };
 
-        let mut budget = self.state.source.preload_bytes();
+        let mut budget = self.state.source.preload_bytes().min(PRELOAD_BYTES_MAX);
         for (tree, list) in [(TreeId::Key, &mut obsolete.history), (TreeId::Index, &mut obsolete.index)] {
             list.loaded = list.removed..list.removed;
             // The index gets its turn only when all of the history is loaded, which keeps the order of removal.

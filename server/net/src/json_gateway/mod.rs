@@ -1,7 +1,8 @@
 //! The JSON gateway: requests at `/v3/` become calls of the member's own gRPC services, as with etcd's grpc-gateway.
 //!
-//! `trilith_json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for their
-//! buffers. `transport` makes the calls, `websocket` carries calls over a WebSocket, and `errors` formats failures.
+//! `trilith_json` transcodes messages, `requests` and `responses` apply that to bodies, and `memory` accounts for
+//! their buffers. `transport` makes the calls, `websocket` carries them over a WebSocket, and `errors` formats
+//! failures.
 //!
 //! A disconnect cancels the call. Authorization is left to the gRPC services.
 

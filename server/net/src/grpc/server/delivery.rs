@@ -21,8 +21,8 @@ use trilith_member::status::Status;
 use super::account::{Account, Transfer};
 use super::patience::{Progress, eviction};
 
-/// A longer chunk is copied into pieces of this size. h2 keeps the piece that it is writing even after a reset, and a
-/// slice would keep the whole chunk.
+/// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
+/// after a reset, and a slice would keep the whole chunk.
 const PIECE_BYTES: usize = 32 << 10;
 /// Resets the stream of a stalled client. gRPC reports it as ResourceExhausted, which clients do not retry.
 pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
@@ -119,7 +119,9 @@ impl Delivery {
         }
 
         for part in chunk {
-            for piece in part.chunks(PIECE_BYTES) {
+            for piece in
+                part.chunks(if part.len() <= 2 * PIECE_BYTES { 2 * PIECE_BYTES } else { PIECE_BYTES })
+            {
                 let bytes =
                     if piece.len() == part.len() { part.clone() } else { Bytes::copy_from_slice(piece) };
                 self.queued.bytes.fetch_add(bytes.len(), Ordering::Relaxed);

@@ -15,7 +15,6 @@ use trilith_proto::trilithpb::{ActivityResponse, Rate};
 use trilith_testkit::{Rng, mutate, run};
 
 use super::*;
-use crate::grpc::metrics::CallRecorder;
 use crate::schema::{self, Kind};
 
 const HTTP_TABLE: &str = include_str!("../../../proto/reference/http.tsv");
@@ -310,13 +309,6 @@ fn rates_are_numbers() {
     let activity = ActivityResponse { total: Some(total), ..Default::default() };
     let expected = r#"{"total":{"reads_per_second":2.5,"writes_per_second":"NaN"}}"#;
     assert_eq!(response("/v3/trilith/activity", &activity), expected);
-}
-
-#[test]
-fn every_method_has_metrics() {
-    for method in schema::get().methods.values() {
-        assert!(CallRecorder::begin(&Default::default(), &method.path).method().is_some(), "{}", method.path);
-    }
 }
 
 #[test]

@@ -15,6 +15,7 @@ use super::memory::FREE_BYTES;
 use super::responses::Chunk;
 use super::*;
 use crate::grpc::client::{Connection, Settings};
+use crate::grpc::metrics::CallRecorder;
 
 const JSON_BYTES_MAX: usize = 1 << 20;
 
@@ -136,5 +137,15 @@ async fn a_failure_is_a_line_unless_a_part_of_another_has_been_sent() {
         let (chunks, error) = snapshot_chunks(&Pool::new(0), cut.clone(), code).await;
         assert!(!chunks.is_empty() && !chunks.concat().contains('\n'));
         assert_eq!(error.unwrap().code, expected);
+    }
+}
+
+#[test]
+fn every_method_has_metrics() {
+    let document: serde_json::Value = serde_json::from_str(openapi()).unwrap();
+    let routes = document["paths"].as_object().unwrap();
+    assert!(routes.contains_key("/v3/trilith/usage"));
+    for path in routes.keys().map(|route| &json::method(route).unwrap().path) {
+        assert!(CallRecorder::begin(&Default::default(), path).method().is_some(), "{path}");
     }
 }

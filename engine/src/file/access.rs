@@ -118,11 +118,11 @@ impl Item {
     fn read(&self, source: &Source, direct: bool) -> io::Result<Vec<u8>> {
         if direct {
             let (offset, len) = self.blocks();
-            return self.extract(&source.file.read_direct_at(offset, len)?);
+            return self.extract(&timed(|| source.file.read_direct_at(offset, len))?);
         }
         let (offset, len) = self.span();
         let mut bytes = vec![0; len];
-        source.file.read_exact_at(&mut bytes, offset)?;
+        timed(|| source.file.read_exact_at(&mut bytes, offset))?;
         Ok(bytes)
     }
 
@@ -266,7 +266,7 @@ impl<'a> Access<'a> {
     fn read(&self, item: Item) -> io::Result<Vec<u8>> {
         let os_cache = &self.source.os_cache;
         if self.mode.is_scan() {
-            return timed(|| item.read(self.source, false));
+            return item.read(self.source, false);
         }
         // The writer skips `prepare_write` on a warm store, so its own reads must notice when that ends.
         if !os_cache.is_cold()
@@ -275,7 +275,7 @@ impl<'a> Access<'a> {
         {
             os_cache.mark_cold();
         }
-        timed(|| item.read(self.source, os_cache.is_bypassed()))
+        item.read(self.source, os_cache.is_bypassed())
     }
 
     /// Reads from the operating system's cache. None if this reader waits for the disk. Errors: NotCached.

@@ -157,6 +157,9 @@ fn reads_of_a_cold_store_and_syncs_of_the_log_are_phases() {
         }
     });
     member.stop();
+    // A read from the operating system's cache is no wait for the disk.
+    let store = std::fs::File::open(dir.join("member/snap/db")).unwrap();
+    rustix::fs::fadvise(store, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 
     std::fs::write(dir.join(RESULT_FILE), "timestamp_seconds 7\nsync_seconds/0.99 0.002\n").unwrap();
     let member = start(&dir, &["--warning-apply-duration=1us"]);

@@ -171,7 +171,7 @@ impl Store {
             frozen: None,
             space: Some(opened.space),
             next_checkpoint: opened.next_checkpoint,
-            dictionary_schedule: DictionarySchedule::new(opened.durable.history_bytes()),
+            dictionary_schedule: DictionarySchedule::new(opened.durable.history()),
             durable: opened.durable,
             rewrite: Rewrite::default(),
             is_sweeping: false,
@@ -597,7 +597,7 @@ impl Store {
         assert!(self.used_pages <= self.high_water, "all used pages are below the high-water mark");
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.occupancy(), &done.state.trees, self.is_busy);
-        let (dictionaries, history_bytes) = (self.durable.dictionaries.clone(), self.durable.history_bytes());
+        let (dictionaries, history_bytes) = (self.durable.dictionaries.clone(), self.durable.history().bytes);
         self.dictionary_schedule.checkpoint(&dictionaries, done.compressed, history_bytes);
         let generation = Generation::new(&self.state.source, done.space.in_use());
         self.space = Some(done.space);

@@ -32,9 +32,9 @@ use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::file::meta::Meta;
 use crate::file::space::Space;
-use crate::page::Link;
 use crate::page::compress::Compressed;
 use crate::page::extent::Extent;
+use crate::page::{Link, Sums};
 use crate::root::State;
 use crate::tree::edit::FreedExtents;
 use crate::tree::edit::bulk::SortedKeys;
@@ -70,9 +70,9 @@ impl Durable {
         self.roots[TreeId::Index as usize]
     }
 
-    /// The bytes of the history's keys and values.
-    pub(crate) fn history_bytes(&self) -> u64 {
-        self.roots[TreeId::Key as usize].map_or(0, |link| link.sums.bytes)
+    /// The sums of the history.
+    pub(crate) fn history(&self) -> Sums {
+        self.roots[TreeId::Key as usize].map(|link| link.sums).unwrap_or_default()
     }
 
     pub(crate) fn info(&self) -> CheckpointInfo {

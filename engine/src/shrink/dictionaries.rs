@@ -12,6 +12,7 @@ use super::training::{SAMPLE_BYTES, Trained};
 use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::page::compress::Compressed;
+use crate::page::{Sums, VALUE_INLINE_MAX};
 use crate::root::State;
 
 /// The compression is judged after each window of this many bytes of values.
@@ -41,6 +42,9 @@ pub(crate) struct DictionarySchedule {
     phase: Phase,
     /// The size of the history as of the newest checkpoint.
     history_bytes: u64,
+    /// Whether the store was opened with mostly small values. Every start would sample them in vain, so the first
+    /// training then waits for a window.
+    has_small_values: bool,
     window: Compressed,
     /// The trainings without gain since the last one with it.
     failures: u32,
@@ -52,8 +56,11 @@ pub(crate) struct DictionarySchedule {
 }
 
 impl DictionarySchedule {
-    pub(crate) fn new(history_bytes: u64) -> DictionarySchedule {
-        DictionarySchedule { history_bytes, ..DictionarySchedule::default() }
+    /// The schedule of a store that was opened with this history.
+    pub(crate) fn new(history: Sums) -> DictionarySchedule {
+        let has_small_values =
+            history.bytes >= SAMPLE_BYTES as u64 && history.bytes <= history.count * VALUE_INLINE_MAX as u64;
+        DictionarySchedule { history_bytes: history.bytes, has_small_values, ..DictionarySchedule::default() }
     }
 
     /// Requests a training, unless the last one has seen all values.
@@ -121,7 +128,8 @@ impl DictionarySchedule {
         state: &State,
         published: impl FnOnce() -> Arc<State>,
     ) -> Option<Task> {
-        let is_first = self.since_training.is_none() && state.dictionaries.0.is_empty();
+        let is_first =
+            self.since_training.is_none() && state.dictionaries.0.is_empty() && !self.has_small_values;
         if self.is_busy() || !(take(&mut self.is_training_due) || is_first) {
             return None;
         }

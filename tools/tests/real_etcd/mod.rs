@@ -137,5 +137,8 @@ pub(crate) fn compare(args: &[&str], theirs: &Output, ours: &Output) {
         let text = shown(text);
         text.lines().filter(|line| !is_log(line)).map(str::to_owned).collect::<Vec<_>>()
     };
-    assert_eq!(errors(&ours.stderr), errors(&theirs.stderr), "standard error of {args:?}");
+    // A usage text also lists the global flag that only our tools have.
+    let mut our_errors = errors(&ours.stderr);
+    our_errors.retain(|line| !line.starts_with("      --identity strings "));
+    assert_eq!(our_errors, errors(&theirs.stderr), "standard error of {args:?}");
 }

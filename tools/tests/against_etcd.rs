@@ -13,7 +13,7 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Duration;
 
 use authority::{Authority, Files, unchanged};
-use real_etcd::{Etcd, THEIRS, compare};
+use real_etcd::{Etcd, THEIRS, compare, without_own_help};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
 
@@ -145,12 +145,6 @@ fn errors_match_etcd() {
     assert!(ours.stderr.starts_with(theirs.stderr.trim_ascii_end()), "{ours:?}");
 }
 
-/// Removes the commands and the flag of docs/inspect.md from a help text.
-fn without_inspection(help: &str) -> String {
-    let parts = help.split_inclusive("\n\n").filter(|part| !part.starts_with("Inspection commands"));
-    parts.flat_map(|part| part.split_inclusive('\n')).filter(|line| !line.contains(" --decode  ")).collect()
-}
-
 /// Compares the help of each command, and its usage text after an unknown flag.
 #[test]
 #[ignore = "needs a real etcd"]
@@ -160,16 +154,12 @@ fn help_texts_match_etcd() {
         output.expect("the program starts")
     };
     // Skips unsupported commands, and flags whose help text in etcd is wrong or has a typo.
-    let is_compared = |line: &&str| {
-        !["make-mirror", "  replace  ", "  undo  ", "--interactive  ", "--once  "]
-            .iter()
-            .any(|part| line.contains(part))
-    };
+    let is_compared =
+        |line: &&str| !["make-mirror", "--interactive  ", "--once  "].iter().any(|part| line.contains(part));
     // Only Trilith has these flags.
     let save_flags = concat!(
         "      --encrypt-to strings   Encrypt the file to this public age key; may be repeated\n",
         "  -h, --help                 help for save\n",
-        "      --identity strings     file with a secret age key, for encrypted snapshots and backups\n",
         "      --verify               Check the file, and print its revision, keys and HashKV",
     );
     let mut paths = vec![Vec::new()];
@@ -185,7 +175,7 @@ fn help_texts_match_etcd() {
             let lines = |text: &str| text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>();
             let expected = theirs.1.replace("  -h, --help   help for save", save_flags);
             assert_eq!(
-                (ours.0, lines(&without_inspection(&ours.1))),
+                (ours.0, lines(&String::from_utf8_lossy(&without_own_help(ours.1.as_bytes())))),
                 (theirs.0, lines(&expected)),
                 "{args:?}"
             );

@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use proxy::Proxy;
-use real_etcd::{Etcd, THEIRS, binary};
+use real_etcd::{Etcd, THEIRS, binary, without_own_help};
 use rustix::process::{Pid, Signal, kill_process};
 use trilith_testkit::{Launcher, Process, free_address};
 
@@ -71,8 +71,8 @@ impl Comparison {
         let output = child.wait_with_output().expect("the process can be waited for");
         Outcome {
             code: output.status.code(),
-            stdout: normalize(case, &stdout),
-            stderr: normalize(case, &output.stderr),
+            stdout: normalize(case, &without_own_help(&stdout)),
+            stderr: normalize(case, &without_own_help(&output.stderr)),
         }
     }
 

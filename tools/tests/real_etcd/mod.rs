@@ -116,6 +116,18 @@ impl Etcd {
     }
 }
 
+/// Removes the commands and flags that only our tools have from any help text in an output.
+pub(crate) fn without_own_help(output: &[u8]) -> Vec<u8> {
+    const OWN: [&[u8]; 4] = [b"  replace  ", b"  undo  ", b"      --decode  ", b"      --identity strings  "];
+    let mut is_in_own_section = false;
+    let is_shared = |line: &&[u8]| {
+        let is_own = is_in_own_section || *line == b"Inspection commands\n";
+        is_in_own_section = is_own && *line != b"\n";
+        !is_own && !OWN.iter().any(|start| line.starts_with(start))
+    };
+    output.split_inclusive(|byte| *byte == b'\n').filter(is_shared).flatten().copied().collect()
+}
+
 /// Asserts that both tools have the same standard output, exit code and error text.
 pub(crate) fn compare(args: &[&str], theirs: &Output, ours: &Output) {
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -137,8 +149,5 @@ pub(crate) fn compare(args: &[&str], theirs: &Output, ours: &Output) {
         let text = shown(text);
         text.lines().filter(|line| !is_log(line)).map(str::to_owned).collect::<Vec<_>>()
     };
-    // A usage text also lists the global flag that only our tools have.
-    let mut our_errors = errors(&ours.stderr);
-    our_errors.retain(|line| !line.starts_with("      --identity strings "));
-    assert_eq!(our_errors, errors(&theirs.stderr), "standard error of {args:?}");
+    assert_eq!(errors(&without_own_help(&ours.stderr)), errors(&theirs.stderr), "standard error of {args:?}");
 }

@@ -129,7 +129,7 @@ impl Identity for SummaryFinder {
 /// A target that decrypts the pieces that are read from it. Unencrypted pieces pass unchanged.
 #[derive(Debug)]
 pub struct Decrypting {
-    /// The archive.
+    /// The folder or bucket that holds the pieces as they were written.
     pub target: Arc<dyn BackupTarget>,
     /// The keys to try for each piece.
     pub identities: Identities,

@@ -12,7 +12,7 @@
 //! | [`auth`] | signed tokens |
 //!
 //! The network stack is `trilith_net`. Logging, profiles and the memory limit are in `trilith_process`. The
-//! binary also runs the two proxies of `trilith_proxy`.
+//! binary also runs the two proxies of `trilith_proxy`, and serves the v2 API of `trilith_v2`.
 #![forbid(unsafe_code)]
 
 pub mod api;

@@ -133,6 +133,12 @@ session() {
     found=$("${CTLS[0]}" --endpoints=127.0.0.1:23791 --dial-timeout=30s --command-timeout=30s \
         get by --print-value-only) || cat "$WORK/proxy.log" >&2
     [ "$found" = "${CTLS[-1]}" ] || fail "$scheme: through the gRPC proxy: found $found"
+    # So does a proxy for the v2 API.
+    env -i PATH="$PATH" "$SERVER" --proxy=on --discovery-srv=example.com --data-dir="$WORK/infra-v2" \
+        --listen-client-urls=http://127.0.0.1:23792 "${flags[@]:2}" 2>"$WORK/v2.log" &
+    PIDS+=($!)
+    curl --silent --fail --output /dev/null --retry 30 --retry-delay 1 --retry-connrefused \
+        http://127.0.0.1:23792/v2/keys/ || { cat "$WORK/v2.log" >&2; fail "$scheme: the v2 proxy does not serve"; }
     stop_members
     echo "DNS SRV, $scheme: ok"
 }

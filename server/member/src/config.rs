@@ -107,6 +107,8 @@ pub struct Config {
     pub may_join: bool,
     /// --force-new-cluster: an existing member removes all others from its cluster.
     pub force_new_cluster: bool,
+    /// --trilith-discard-v2-store: a data directory of etcd is converted even if its v2 store holds keys.
+    pub discards_v2_store: bool,
     /// Needed only for the first start of a joining member.
     pub join: Option<Join>,
     /// --snapshot-count: applied entries between two truncations of raft's log.
@@ -195,6 +197,7 @@ impl Config {
             existing: false,
             may_join: false,
             force_new_cluster: false,
+            discards_v2_store: false,
             join: None,
             snapshot_count: 10_000,
             catchup_entries: 5000,

@@ -149,6 +149,12 @@ pub enum TakeoverError {
     Removed(u64),
     #[error("it lists no members")]
     NoMembers,
+    #[error(
+        "etcd's v2 store holds {0}, which the conversion would lose. Start etcd again with --enable-v2, stop its v2 \
+         clients, and copy the keys with 'etcdctl copy-v2 CLIENT_URL --source-data-dir DATA_DIR'. Then start Trilith \
+         with --trilith-discard-v2-store and --enable-v2. If nobody needs this data, the first flag is enough"
+    )]
+    V2Store(String),
 }
 
 /// A store cannot be built from the leader's snapshot, or cannot replace the current store.

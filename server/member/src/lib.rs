@@ -38,7 +38,7 @@ pub mod upkeep;
 pub mod url;
 pub mod watch;
 
-pub use start::{history, repair};
+pub use start::{history, repair, v2_nodes};
 
 /// The former path of [`repair`].
 #[doc(hidden)]

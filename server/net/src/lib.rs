@@ -17,6 +17,7 @@ pub mod grpc;
 pub mod http;
 mod json_gateway;
 pub mod outbound;
+mod payload;
 mod percent;
 pub mod socket;
 pub mod tls;

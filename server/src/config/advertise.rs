@@ -6,6 +6,7 @@ use trilith_member::url::{self, Url};
 
 use super::flags::{Flags, Note};
 use super::table::flag;
+use super::v2::may_be_proxy;
 
 const PEER_FLAG: &str = "initial-advertise-peer-urls";
 const CLIENT_FLAG: &str = "advertise-client-urls";
@@ -47,6 +48,16 @@ pub(super) fn read(
         }
     }
     Ok(advertised)
+}
+
+/// Refuses a member that listens on its own client URLs, and would advertise the default ones.
+pub(super) fn check_client_urls(flags: &Flags) -> Result<(), String> {
+    if flags.is_set("listen-client-urls") && !flags.is_set(CLIENT_FLAG) && !may_be_proxy(flags) {
+        return Err(
+            "--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()
+        );
+    }
+    Ok(())
 }
 
 /// Whether --initial-cluster is set to something other than its default. The sample configurations of packages set

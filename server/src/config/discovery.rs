@@ -1,4 +1,4 @@
-//! Flags that say how a new member finds its cluster: through a discovery service or DNS SRV records.
+//! Flags that say how a new member finds its cluster: through a discovery service, a v2 directory or DNS SRV records.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use trilith_net::grpc::client::endpoint;
 use trilith_tls::Settings;
 
 use super::advertise::lists_cluster;
-use super::flags::Flags;
+use super::flags::{Flags, Note};
 use super::parse_cluster;
 
 /// Members with their peer URLs, by name.
@@ -21,6 +21,8 @@ pub enum Discovery {
     Off,
     /// The members find each other through another etcd cluster.
     Service(Box<Service>),
+    /// The members find each other in a directory of the v2 API.
+    Directory(Box<Directory>),
     /// DNS SRV records list it.
     Srv(Srv),
 }
@@ -65,6 +67,26 @@ impl Service {
     }
 }
 
+/// The directory of `--discovery`. Only a first start checks its URLs, because a member with data ignores them.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Directory {
+    /// Member ids and the cluster id are derived from it.
+    pub url: String,
+    /// `--discovery-proxy`; may be empty.
+    pub http_proxy: String,
+    /// Whether the process becomes a proxy if the cluster is full.
+    pub falls_back_to_proxy: bool,
+    /// The TLS settings, credentials and time limits of the `--discovery-` flags. It has no endpoints.
+    pub service: Service,
+}
+
+impl std::fmt::Debug for Directory {
+    /// Omits the URLs, which may contain passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Directory").finish_non_exhaustive()
+    }
+}
+
 /// Which SRV records to look up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Srv {
@@ -79,6 +101,7 @@ impl Discovery {
     pub(super) fn token(&self, flags: &Flags) -> String {
         match self {
             Discovery::Service(service) => service.token.clone(),
+            Discovery::Directory(directory) => directory.url.clone(),
             Discovery::Off | Discovery::Srv(_) => flags.string("initial-cluster-token").to_owned(),
         }
     }
@@ -86,8 +109,13 @@ impl Discovery {
 
 /// Parses how the initial cluster is found, and its members as far as the flags list them. `name` and `urls` are those
 /// of this member.
-pub(super) fn read(flags: &Flags, name: &str, urls: &[Url]) -> Result<(Discovery, Members), String> {
+pub(super) fn read(flags: &mut Flags, name: &str, urls: &[Url]) -> Result<(Discovery, Members), String> {
     let discovery = read_flags(flags)?;
+    if !flags.string("discovery").is_empty() && !matches!(discovery, Discovery::Directory(_)) {
+        let text = "--discovery has no effect, because another flag names the initial cluster";
+        flags.notes.push(Note::Warning(text.to_owned()));
+    }
+
     let is_set = flags.is_set("initial-cluster");
     let has_srv_flag =
         ["discovery-srv", "discovery-srv-name"].iter().any(|name| !flags.string(name).is_empty());
@@ -126,6 +154,14 @@ fn read_flags(flags: &Flags) -> Result<Discovery, String> {
     if !domain.is_empty() {
         let (domain, service_name) = (domain.to_owned(), flags.string("discovery-srv-name").to_owned());
         return Ok(Discovery::Srv(Srv { domain, service_name }));
+    }
+    if methods == 0 && !flags.string("discovery").is_empty() {
+        return Ok(Discovery::Directory(Box::new(Directory {
+            url: flags.string("discovery").to_owned(),
+            http_proxy: flags.string("discovery-proxy").to_owned(),
+            falls_back_to_proxy: flags.string("discovery-fallback") == "proxy",
+            service: service(flags, Vec::new()),
+        })));
     }
     if endpoints.is_empty() {
         return Ok(Discovery::Off);

@@ -7,6 +7,7 @@ use trilith_member::config::Retention;
 use trilith_member::url::{self, Url};
 
 use super::Config;
+use super::discovery::Discovery;
 use super::flags::{Flags, SECRET_FLAG};
 use super::table::{Kind, ROWS, Row, Support, Type};
 
@@ -26,9 +27,10 @@ pub enum Setting {
 /// Lists every flag that is not secret, and the other fields of etcd's log line.
 pub(super) fn settings(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
     // The key `logger` has another meaning in log lines: the part of the program that logs.
-    let hidden = ["version", "logger", SECRET_FLAG];
+    // The two URLs may contain passwords.
+    let hidden = ["version", "logger", SECRET_FLAG, "discovery", "discovery-proxy"];
     let is_shown = |row: &&Row| {
-        let is_current = matches!(row.support, Support::Works | Support::NoEffect);
+        let is_current = matches!(row.support, Support::Works | Support::V2 | Support::NoEffect);
         row.kind == Kind::Flag && is_current && !hidden.contains(&row.name)
     };
     let mut settings: Vec<_> =
@@ -60,6 +62,9 @@ fn addresses(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
     let mut hosts = flags.list("host-whitelist");
     hosts.sort();
     hosts.dedup();
+    // The URL of --discovery is a token too, and is logged once it is known to have no password.
+    let is_url = matches!(config.discovery, Discovery::Directory(_));
+    let token = if is_url { "" } else { &config.member.initial_cluster_token };
     vec![
         ("initial-advertise-peer-urls", urls(&config.advertise_peer_urls)),
         ("listen-peer-urls", urls(&config.listen_peer_urls)),
@@ -70,7 +75,7 @@ fn addresses(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
         ("cors", origins.map_or_else(|_| Setting::List(vec!["*".to_owned()]), |origins| urls(&origins))),
         ("host-whitelist", Setting::List(hosts)),
         ("initial-cluster", string(config.format_initial_cluster())),
-        ("initial-cluster-token", string(&config.member.initial_cluster_token)),
+        ("initial-cluster-token", string(token)),
     ]
 }
 

@@ -35,6 +35,7 @@ pub(super) fn read(flags: &Flags) -> Result<Config, String> {
         existing: flags.string("initial-cluster-state") == "existing",
         may_join: !flags.list("trilith-join").is_empty(),
         force_new_cluster: flags.bool("force-new-cluster"),
+        discards_v2_store: flags.bool("trilith-discard-v2-store"),
         pre_vote: flags.bool("pre-vote"),
         fast_first_election: flags.bool("initial-election-tick-advance"),
         downgrade_check_interval: flags

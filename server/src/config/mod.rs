@@ -26,6 +26,7 @@ pub mod system;
 mod table;
 pub mod tls;
 pub mod tracing;
+pub mod v2;
 mod value;
 pub mod web;
 mod yaml;
@@ -97,6 +98,8 @@ pub struct Config {
     pub listen_client_urls: Vec<Url>,
     /// Plain HTTP, metrics and health checks.
     pub web: web::Web,
+    /// The v2 API and its proxy.
+    pub v2: v2::V2,
     /// URLs to listen on for peers.
     pub listen_peer_urls: Vec<Url>,
     /// URLs that this member advertises to peers.
@@ -148,8 +151,6 @@ pub struct Config {
     pub audit: Option<logging::AuditOptions>,
     /// The values in effect, by their names in the log.
     pub effective: Vec<(&'static str, Setting)>,
-    /// Why the flags do not allow a start without data. [`Config::verify_bootstrap`] returns it.
-    first_start_error: Option<String>,
     /// Notes about the configuration, to be logged as soon as the logger is set up.
     pub notes: Vec<Note>,
 }
@@ -197,13 +198,9 @@ impl Config {
             advertise::read(&mut flags, &name, listeners, default_host)?;
 
         let (heartbeat, election) = raft_timing(&flags)?;
-        if flags.is_set("listen-client-urls") && !flags.is_set("advertise-client-urls") {
-            return Err(
-                "--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()
-            );
-        }
+        advertise::check_client_urls(&flags)?;
 
-        let (discovery, initial_cluster) = discovery::read(&flags, &name, &advertise_peer_urls)?;
+        let (discovery, initial_cluster) = discovery::read(&mut flags, &name, &advertise_peer_urls)?;
         let mut member = MemberConfig {
             client_urls: advertise_client_urls.iter().map(Url::to_string).collect(),
             initial_cluster_token: discovery.token(&flags),
@@ -215,6 +212,7 @@ impl Config {
 
         let defrag_threshold_mib: u64 = flags.uint("bootstrap-defrag-threshold-megabytes")?;
         let config = Config {
+            v2: v2::V2::read(&mut flags, member.retention)?,
             member,
             budget,
             listen_client_urls,
@@ -247,7 +245,6 @@ impl Config {
             logging: logging_options(&flags)?,
             audit: audit::read(&flags)?,
             effective: Vec::new(),
-            first_start_error: older::first_start_error(&flags),
             notes: std::mem::take(&mut flags.notes),
         };
 
@@ -257,10 +254,6 @@ impl Config {
     /// Checks what only a first start needs: the initial cluster lists this member with the URLs that it advertises,
     /// and no URL twice. A member that joins a running cluster may advertise other URLs than the cluster lists.
     pub fn verify_bootstrap(&self) -> Result<(), String> {
-        if let Some(error) = &self.first_start_error {
-            return Err(error.clone());
-        }
-
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.member.name);
         let Some((_, own)) = own else {
             return Err(format!(

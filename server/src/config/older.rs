@@ -7,26 +7,16 @@ use trilith_gocompat::parse_bool;
 use super::flags::{Flags, Note};
 use super::table::{ROWS, Row, Support, flag};
 
-const NO_V2_API: &str = "Trilith does not serve the v2 API";
-const NO_V2_PROXY: &str = "Trilith has no v2 proxy; 'etcd grpc-proxy' serves clients of the v3 API";
-const NO_V2_DISCOVERY: &str =
-    "Trilith has no v2 discovery; use --discovery-endpoints and --discovery-token, or --initial-cluster";
-
-/// Flags that Trilith cannot honour: the prefix of their names, and the reason.
-const NOT_HONOURED: [(&str, &str); 6] = [
-    ("discovery", NO_V2_DISCOVERY),
-    ("enable-v2", NO_V2_API),
-    ("experimental-enable-v2v3", NO_V2_API),
+/// Flags that Trilith cannot honour, and the reason.
+const NOT_HONOURED: [(&str, &str); 3] = [
+    ("experimental-enable-v2v3", "--enable-v2 serves the v2 API from v3 keys, but in another layout"),
     ("log-package-levels", "Trilith's log has one level; use --log-level"),
     ("next-cluster-version-compatible", "it only lets etcd 3.4 join a cluster of etcd 3.5"),
-    ("proxy", NO_V2_PROXY),
 ];
 
 /// Values that etcd 3.7 refuses for a flag that it still has: flag, value, and why the default applies instead.
-const RETIRED_VALUES: [[&str; 3]; 2] = [
-    ["discovery-fallback", "proxy", NO_V2_PROXY],
-    ["logger", "capnslog", "Trilith logs like --logger=zap; --log-format=console gives plain text"],
-];
+const RETIRED_VALUES: [[&str; 3]; 1] =
+    [["logger", "capnslog", "Trilith logs like --logger=zap; --log-format=console gives plain text"]];
 
 /// Flags that etcd 3.7 has deprecated, with its warning.
 const DEPRECATED: [[&str; 2]; 2] = [
@@ -66,7 +56,7 @@ pub(super) fn translate(flags: &mut Flags) {
 
 /// Sets the successor of an older flag, unless it is set already. Returns the last sentence of the warning.
 fn apply(flags: &mut Flags, row: &Row) -> String {
-    if let Some((_, reason)) = NOT_HONOURED.iter().find(|(prefix, _)| row.name.starts_with(prefix)) {
+    if let Some((_, reason)) = NOT_HONOURED.iter().find(|(name, _)| row.name == *name) {
         return format!("It has no effect: {reason}.");
     }
 
@@ -92,20 +82,6 @@ fn apply(flags: &mut Flags, row: &Row) -> String {
         flags.set(successor, value.into());
     }
     format!("Use '{shown}' instead.")
-}
-
-/// Refuses a first start with `--proxy` or `--discovery`. Ignoring them would create a new cluster of one member.
-/// A member that has data ignores these flags in every release of etcd.
-pub(super) fn first_start_error(flags: &Flags) -> Option<String> {
-    let successors = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
-    let has_successor = successors.iter().any(|name| flags.is_set(name) && !flags.string(name).is_empty());
-    if flags.string("proxy") != "off" {
-        Some(format!("cannot start with --proxy={}: {NO_V2_PROXY}", flags.string("proxy")))
-    } else if !flags.string("discovery").is_empty() && !has_successor {
-        Some(format!("cannot find the initial cluster with --discovery: {NO_V2_DISCOVERY}"))
-    } else {
-        None
-    }
 }
 
 #[cfg(test)]

@@ -80,7 +80,9 @@ fn syntax_error(error: go_flag::Error) -> EarlyExit {
 /// Refuses the flag that asks for the v2 store. The error begins like etcd's, which etcd's tests expect.
 fn refuse_v2_store(row: &Row, value: &OsStr) -> Result<(), String> {
     match row.name == "v2-deprecation" && value == V2_STORE_KEPT {
-        true => Err(format!("invalid value {V2_STORE_KEPT:?}: Trilith keeps no v2 store; remove the flag")),
+        true => Err(format!(
+            "invalid value {V2_STORE_KEPT:?}: Trilith keeps no v2 store, not even with --enable-v2; remove the flag"
+        )),
         false => Ok(()),
     }
 }
@@ -110,7 +112,7 @@ fn read_env(flags: &mut Flags, env: impl IntoIterator<Item = (OsString, OsString
             // An empty variable counts as not set, as in etcd.
             Some(_) if value.is_empty() => {}
             // The value of an older flag is not logged, because it may be a URL with a password.
-            Some(row) if row.support == Support::Older => match check(row, &value) {
+            Some(row) if row.is_of_older_release() => match check(row, &value) {
                 Ok(()) => flags.set(row, value),
                 // etcd 3.7 starts with such a variable, which another program may have set.
                 Err(_) => {

@@ -89,7 +89,7 @@ mod tests {
         let removed = for_variable("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK").unwrap();
         assert_eq!(removed, "etcd 3.7 has removed it: use --feature-gates=InitialCorruptCheck=true.");
         assert_eq!(
-            for_variable("ETCD_ENABLE_V2").unwrap(),
+            for_variable("ETCD_EXPERIMENTAL_ENABLE_V2V3").unwrap(),
             "etcd 3.6 has removed it, and nothing takes its place."
         );
         // All suggested flags exist.

@@ -9,7 +9,7 @@ const TABLE: &str = include_str!("../../../proto/reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const TRILITH_FLAGS: [(&str, &str, Type, &str); 15] = [
+const TRILITH_FLAGS: [(&str, &str, Type, &str); 16] = [
     ("trilith-wal-io", "ETCD_TRILITH_WAL_IO", Type::Choice("auto|uring|sync"), "auto"),
     ("trilith-io-threads", "ETCD_TRILITH_IO_THREADS", Type::Uint, "0"),
     ("trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", Type::Size, "0"),
@@ -20,12 +20,16 @@ const TRILITH_FLAGS: [(&str, &str, Type, &str); 15] = [
     ("trilith-audit-reads", "ETCD_TRILITH_AUDIT_READS", Type::Bool, "false"),
     ("trilith-join", "ETCD_TRILITH_JOIN", Type::String, ""),
     ("trilith-bootstrap", "ETCD_TRILITH_BOOTSTRAP", Type::Bool, "false"),
+    ("trilith-discard-v2-store", "ETCD_TRILITH_DISCARD_V2_STORE", Type::Bool, "false"),
     ("trilith-backup-url", "ETCD_TRILITH_BACKUP_URL", Type::String, ""),
     ("trilith-backup-base-interval", "ETCD_TRILITH_BACKUP_BASE_INTERVAL", Type::Duration, "6h0m0s"),
     ("trilith-backup-max-age", "ETCD_TRILITH_BACKUP_MAX_AGE", Type::Duration, "168h0m0s"),
     ("trilith-backup-max-bases", "ETCD_TRILITH_BACKUP_MAX_BASES", Type::Uint, "0"),
     ("trilith-backup-recipient", "ETCD_TRILITH_BACKUP_RECIPIENT", Type::List, ""),
 ];
+
+/// The flags of the v2 API, apart from those that begin with `proxy-`.
+const V2_FLAGS: [&str; 4] = ["enable-v2", "discovery", "discovery-proxy", "proxy"];
 
 /// What a row of the table describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +100,8 @@ pub(super) enum Support {
     /// etcd 3.7 lacks the flag, but a release from 3.4 to 3.6 has it. Trilith sets its successor instead, if there is
     /// one.
     Older,
+    /// etcd 3.7 lacks the flag, because it belongs to the v2 API. In Trilith it does what its help text says.
+    V2,
     /// etcd has removed the flag before 3.4.
     Removed,
 }
@@ -137,9 +143,14 @@ impl Row {
         self.note.split("; ").find_map(|part| part.strip_prefix("use "))
     }
 
+    /// Whether etcd 3.7 lacks the flag, and so starts with any value of its variable.
+    pub(super) fn is_of_older_release(&self) -> bool {
+        matches!(self.support, Support::Older | Support::V2)
+    }
+
     /// Whether the flag has a key in the configuration file only in releases before 3.7.
     pub(super) fn has_older_key(&self) -> bool {
-        self.support == Support::Older || self.name == "discovery-fallback"
+        self.is_of_older_release() || self.name == "discovery-fallback"
     }
 }
 
@@ -217,9 +228,11 @@ fn row(line: &'static str) -> Row {
     let support = match status {
         "accepted-and-ignored" => Support::Ignored,
         "removed-in-3.4" => Support::Removed,
+        _ if V2_FLAGS.contains(&name) || name.starts_with("proxy-") => Support::V2,
         _ if status.starts_with("removed") => Support::Older,
         _ => Support::Works,
     };
+    let group = if support == Support::V2 { "The v2 API" } else { group };
 
     let value_type =
         Type::from_name(type_name).expect("the table has only known types: tests read every row");

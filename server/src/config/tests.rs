@@ -74,7 +74,7 @@ fn every_flag_is_handled_according_to_its_support() {
                 let warnings = usize::from(older::is_deprecated(row));
                 assert_eq!(read(&[&default], &[]).unwrap().notes.len(), warnings, "{default}");
             }
-            Support::Works => {
+            Support::Works | Support::V2 => {
                 seen[3] += 1;
                 let needs_more = ["listen-client-urls", "feature-gates"].contains(&row.name);
                 if !needs_more {
@@ -233,6 +233,7 @@ fn help_describes_every_flag() {
         "Distributed tracing:",
         "Features:",
         "Unsafe feature:",
+        "The v2 API:",
         "Trilith:",
     ];
     assert_eq!(groups, expected);

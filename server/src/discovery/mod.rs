@@ -1,8 +1,10 @@
-//! Finds the members of a new cluster: through another etcd cluster (`registry`) or DNS SRV records (`srv`).
+//! Finds the members of a new cluster: through another etcd cluster (`registry`), a directory of the v2 API
+//! (`directory`), or DNS SRV records (`srv`).
 //!
-//! Both return what `--initial-cluster` would list. Only a first start uses them, since a member with a log knows its
+//! All return what `--initial-cluster` would list. Only a first start uses them, since a member with a log knows its
 //! cluster. Data from the service or DNS is validated like the value of a flag.
 
+pub(crate) mod directory;
 mod registry;
 mod srv;
 
@@ -11,6 +13,7 @@ use trilith_member::url::{self, Url};
 pub use crate::config::discovery::Members;
 pub(crate) use registry::client;
 pub use registry::{JoinError, join};
+pub(crate) use srv::listed_members;
 pub use srv::{SrvError, cluster_from_srv};
 
 /// The members as the value of `--initial-cluster`, sorted.

@@ -25,7 +25,7 @@ use crate::config::parse_cluster;
 
 const PREFIX: &str = "/_etcd/registry";
 /// How many times the pause between retries doubles.
-const DOUBLINGS_MAX: u32 = 8;
+pub(super) const DOUBLINGS_MAX: u32 = 8;
 
 /// Why a member cannot join its cluster. The messages are etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +45,12 @@ pub enum JoinError {
     /// The service does not accept the credentials.
     #[error("failed to join discovery cluster ({0})")]
     Refused(Status),
+    /// The flags of `--discovery` are invalid, or its URL is not that of a usable directory.
+    #[error("failed to join discovery cluster ({0})")]
+    BadDirectory(String),
+    /// Another member has registered with this one's peer URLs.
+    #[error("failed to join discovery cluster (discovery: found duplicate id)")]
+    DuplicateId,
     /// Two members have the same URL.
     #[error("discovery cluster {0} has duplicate url")]
     DuplicateUrl(String),
@@ -117,20 +123,25 @@ impl Registrations {
     fn members(&self, size: usize) -> Result<Members, JoinError> {
         let mut values: Vec<&str> = self.0.iter().map(|entry| entry.value.as_str()).collect();
         values.truncate(size);
-        let members = parse_cluster(&values.join(",")).map_err(|_| JoinError::InvalidUrl)?;
-
-        let mut urls: Vec<&Url> = members.iter().flat_map(|(_, urls)| urls).collect();
-        let count = urls.len();
-        urls.sort();
-        urls.dedup();
-        if urls.len() < count {
-            return Err(JoinError::DuplicateUrl(format_cluster(&members)));
-        }
-        if members.len() < values.len() {
-            return Err(JoinError::DuplicateName(format_cluster(&members)));
-        }
-        Ok(members)
+        parse_members(&values)
     }
+}
+
+/// Parses and checks the values that members have registered.
+pub(super) fn parse_members(values: &[&str]) -> Result<Members, JoinError> {
+    let members = parse_cluster(&values.join(",")).map_err(|_| JoinError::InvalidUrl)?;
+
+    let mut urls: Vec<&Url> = members.iter().flat_map(|(_, urls)| urls).collect();
+    let count = urls.len();
+    urls.sort();
+    urls.dedup();
+    if urls.len() < count {
+        return Err(JoinError::DuplicateUrl(format_cluster(&members)));
+    }
+    if members.len() < values.len() {
+        return Err(JoinError::DuplicateName(format_cluster(&members)));
+    }
+    Ok(members)
 }
 
 /// Registers this member, waits for the others, and returns the whole cluster.

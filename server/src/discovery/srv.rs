@@ -54,12 +54,30 @@ pub fn cluster_from_srv(
         own.push((address, url));
     }
 
+    let members = members_of(resolver, srv, name, &own)?;
+    check(resolver, &members, name, &own)?;
+    Ok(members)
+}
+
+/// Looks up the cluster for a proxy, which is not among its members.
+pub(crate) fn listed_members(resolver: &Resolver, srv: &Srv) -> Result<Members, SrvError> {
+    members_of(resolver, srv, "", &[])
+}
+
+/// The members in the records. The one at an address in `own` gets `name`.
+fn members_of(
+    resolver: &Resolver,
+    srv: &Srv,
+    name: &str,
+    own: &[(SocketAddr, &Url)],
+) -> Result<Members, SrvError> {
+    let advertised: Vec<Url> = own.iter().map(|(_, url)| (*url).clone()).collect();
     let mut listed = Vec::new();
     let mut errors = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let suffix = if srv.service_name.is_empty() { "" } else { "-" };
         let service = format!("{service}{suffix}{}", srv.service_name);
-        let outcome = service_members(resolver, srv, name, &own, scheme, &service);
+        let outcome = service_members(resolver, srv, name, own, scheme, &service);
         let (found, error) = match outcome {
             Ok(found) => (found, None),
             Err(error) => {
@@ -67,7 +85,7 @@ pub fn cluster_from_srv(
             }
         };
         listed.extend(found);
-        let (cluster, urls) = (listed.join(","), url::join(advertised));
+        let (cluster, urls) = (listed.join(","), url::join(&advertised));
         log::info!(
             "service-scheme" = scheme, "service-name" = service.as_str(), "server-name" = name,
             "discovery-srv" = srv.domain.as_str(), "advertise-peer-urls" = urls.as_str(),
@@ -88,9 +106,7 @@ pub fn cluster_from_srv(
         log::info!(node = node.as_str(); "got bootstrap from DNS for etcd-server");
     }
 
-    let members = parse_cluster(&listed.join(",")).map_err(SrvError::Bad)?;
-    check(resolver, &members, name, &own)?;
-    Ok(members)
+    parse_cluster(&listed.join(",")).map_err(SrvError::Bad)
 }
 
 /// Returns `name=url` for each record of one service.

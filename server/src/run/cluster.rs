@@ -4,10 +4,11 @@ use trilith_member::config::Join;
 use trilith_member::quarantine::{Cause, Quarantine};
 use trilith_net::tls::Connector;
 
+use super::failure::Failure;
 use super::{bootstrap, join};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
-use crate::discovery::{self, JoinError};
+use crate::discovery::{self, JoinError, directory};
 use crate::peer::{Listener, Remote};
 
 /// Checks the flags that only a first start uses.
@@ -29,9 +30,10 @@ pub(super) fn prepare_first_start(config: &mut Config) -> Result<(), String> {
 fn discover_by_dns(config: &mut Config) -> Result<(), String> {
     let srv = match &config.discovery {
         Discovery::Srv(srv) => srv,
-        Discovery::Service(_) if config.member.existing => {
+        Discovery::Service(_) | Discovery::Directory(_) if config.member.existing => {
             return Err("discovery URL should not be set when joining existing initial cluster".to_owned());
         }
+        Discovery::Directory(found) => return directory::check(found).map_err(|error| error.to_string()),
         Discovery::Service(_) | Discovery::Off => return Ok(()),
     };
     let resolver = trilith_dns::Resolver::system();
@@ -57,6 +59,17 @@ async fn discover_by_service(config: &mut Config) -> Result<(), String> {
     config.verify_bootstrap()
 }
 
+/// Finds the initial cluster in the directory of --discovery, if there is one.
+async fn discover_by_directory(config: &mut Config) -> Result<(), Failure> {
+    let Discovery::Directory(settings) = &config.discovery else { return Ok(()) };
+    let found = Box::pin(directory::join(settings, &config.member.name, &config.advertise_peer_urls)).await;
+    config.initial_cluster = found.map_err(|error| Failure {
+        needs_proxy: error == JoinError::Full && settings.falls_back_to_proxy,
+        ..error.to_string().into()
+    })?;
+    Ok(config.verify_bootstrap()?)
+}
+
 /// Checks a first start with the other members. Returns this member's ids and the others if it joins a running
 /// cluster.
 pub(super) async fn contact_peers(
@@ -64,7 +77,7 @@ pub(super) async fn contact_peers(
     dialer: &Connector,
     listener: &Listener,
     first_start: bool,
-) -> Result<Option<(Join, Vec<Remote>)>, String> {
+) -> Result<Option<(Join, Vec<Remote>)>, Failure> {
     if !first_start {
         return Ok(None);
     }
@@ -79,13 +92,14 @@ pub(super) async fn contact_peers(
     }
 
     discover_by_service(config).await?;
+    discover_by_directory(config).await?;
     if config.member.existing {
-        bootstrap::join(config, dialer).await.map(Some)
+        Ok(Some(bootstrap::join(config, dialer).await?))
     } else {
         let Err(error) = bootstrap::check_new(config, dialer).await else { return Ok(None) };
         let (disk, snap_dir) = (&*config.member.disk, config.member.snap_dir());
         if !disk.exists(&config.member.store_path()) {
-            return Err(error);
+            return Err(error.into());
         }
         // The log was lost before the first checkpoint.
         Quarantine::impose(disk, &snap_dir, Cause::LostEntries, "the cluster knows it, but it has no log");

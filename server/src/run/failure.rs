@@ -8,11 +8,13 @@ pub(super) struct Failure {
     pub(super) message: String,
     /// The member has recorded that it lost entries, so its next start repairs it.
     pub(super) needs_restart: bool,
+    /// Discovery has found the cluster full, and --discovery-fallback asks for a proxy instead.
+    pub(super) needs_proxy: bool,
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Failure {
-        Failure { message, needs_restart: false }
+        Failure { message, needs_restart: false, needs_proxy: false }
     }
 }
 
@@ -23,6 +25,6 @@ impl From<Fatal> for Failure {
             Fatal::Quarantine(found) => found.cause == Cause::LostEntries && found.marker.exists(),
             _ => false,
         };
-        Failure { message: error.to_string(), needs_restart }
+        Failure { message: error.to_string(), needs_restart, needs_proxy: false }
     }
 }

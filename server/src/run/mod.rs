@@ -10,6 +10,7 @@ mod default_host;
 mod failure;
 mod join;
 mod ports;
+mod proxy;
 mod repair;
 mod serve;
 mod start;
@@ -97,7 +98,7 @@ fn run(
     let slow_threshold = config.member.slow_apply.min(config.warning_unary_request_duration);
     config.member.activity = Arc::new(Activity::new(slow_threshold, audit.clone()));
 
-    let outcome = start::run_member(config);
+    let outcome = run_member_or_proxy(config);
     if let Some(audit) = audit {
         audit.flush(logging::FLUSH_TIMEOUT);
     }
@@ -106,7 +107,7 @@ fn run(
             log::info!("closed etcd server");
             Ok(signal.map_or(End::Exit(ExitCode::SUCCESS), End::Signal))
         }
-        Err(Failure { message: error, needs_restart: true }) => {
+        Err(Failure { message: error, needs_restart: true, .. }) => {
             log::warn!(error; "restarting to repair the data directory");
             Ok(End::Restart)
         }
@@ -114,6 +115,25 @@ fn run(
             log::error!(error; "etcd stopped because of an error");
             Err(ExitCode::from(1))
         }
+    }
+}
+
+/// Runs a member. As in etcd, only a process without a member's data can be a proxy of the v2 API instead.
+fn run_member_or_proxy(config: Config) -> Result<Option<Signal>, Failure> {
+    let may_be_proxy = start::is_first_start(&config) && config.join.is_none();
+    if may_be_proxy && (config.v2.is_proxy || proxy::has_run_before(&config)) {
+        return Ok(Some(proxy::run(&config)?));
+    }
+    if config.v2.is_proxy {
+        log::warn!("--proxy has no effect, because the data directory or --trilith-join makes this a member");
+    }
+
+    match start::run_member(config.clone()) {
+        Err(Failure { message: error, needs_proxy: true, .. }) => {
+            log::warn!(error; "discovery cluster is full, falling back to proxy");
+            Ok(Some(proxy::run(&config)?))
+        }
+        outcome => outcome,
     }
 }
 

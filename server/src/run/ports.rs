@@ -15,6 +15,7 @@ use trilith_member::url::Url;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{IDLE_TIMEOUT, Options, Server, Stop, max_connections, monitoring_options};
 use trilith_net::http::Pages;
+use trilith_net::http::v2::LocalServices;
 
 use super::tls;
 use crate::api::{Api, MemberSite, MonitoringSite, Phase, ServerMetrics, disk_check};
@@ -124,9 +125,7 @@ impl Ports {
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
         let api = api.with_disk_check(self.metrics.disk_check);
-        let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&core.pools().gateway)));
-        let site = MemberSite::new(core, self.metrics).with_console(config.web.console);
-        let pages = Pages::for_clients(site, config.web.access.clone(), gateway);
+        let pages = client_pages(config, core, &api, self.metrics);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
 
         let for_threads = config.io_threads.saturating_sub(THREADS_IN_RESERVE) * FILES_PER_THREAD;
@@ -140,6 +139,23 @@ impl Ports {
     }
 }
 
+fn client_pages(config: &Config, core: Handle, api: &Api, metrics: Arc<ServerMetrics>) -> Pages {
+    let (pool, cluster_id) = (Arc::clone(&core.pools().gateway), core.facts().cluster_id);
+    let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&pool)));
+    let site = MemberSite::new(core, metrics).with_console(config.web.console);
+    let pages = Pages::for_clients(site, config.web.access.clone(), gateway);
+    if !config.v2.is_enabled {
+        return pages;
+    }
+
+    let options = trilith_v2::Options {
+        cluster_id,
+        request_timeout: config.member.request_timeout(),
+        is_read_only: false,
+    };
+    pages.with_v2(trilith_v2::Api::new(LocalServices::new(api.clone()), options), &pool)
+}
+
 fn log_console(server: &Server) -> io::Result<()> {
     // A browser cannot reach a unix socket.
     for (address, secure) in
@@ -151,7 +167,7 @@ fn log_console(server: &Server) -> io::Result<()> {
     Ok(())
 }
 
-fn options(config: &Config, max_connections: usize) -> Options {
+pub(super) fn options(config: &Config, max_connections: usize) -> Options {
     let (keepalive_interval, keepalive_timeout, ping_interval_min) = config.grpc_keepalive;
     Options {
         receive_limit: config.grpc_message_bytes(),

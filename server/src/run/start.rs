@@ -38,7 +38,7 @@ pub(super) fn run_member(mut config: Config) -> Result<Option<Signal>, Failure> 
     config.member.auth = auth::open(&config.auth_token, config.auth_token_ttl, config.bcrypt_cost)?;
     if is_first_start(&config) {
         cluster::prepare_first_start(&mut config)?;
-    } else if matches!(config.discovery, Discovery::Service(_)) {
+    } else if matches!(config.discovery, Discovery::Service(_) | Discovery::Directory(_)) {
         let dir = config.wal_dir().display().to_string();
         log::warn!("wal-dir" = dir.as_str();
             "discovery token is ignored since cluster already initialized; valid logs are found");

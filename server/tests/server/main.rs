@@ -16,3 +16,4 @@ mod peer;
 mod process;
 mod proxy;
 mod support;
+mod v2;

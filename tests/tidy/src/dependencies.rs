@@ -28,6 +28,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/process", &["disk", "engine", "member", "proto"]),
     ("server/net", &["disk", "dns", "gocompat", "json", "member", "process", "proto", "tls"]),
     ("server/proxy", &["dns", "gocompat", "member", "net", "process", "proto", "tls"]),
+    ("server/v2", &["gocompat", "member", "net", "proto"]),
     (
         "server",
         &[
@@ -45,6 +46,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "proto",
             "proxy",
             "tls",
+            "v2",
             "wal",
         ],
     ),
@@ -52,8 +54,8 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "tools",
         &[
-            "backup", "console", "disk", "dns", "engine", "gocompat", "json", "member", "objects", "proto",
-            "tls", "values", "wal",
+            "backup", "console", "disk", "dns", "engine", "gocompat", "json", "member", "net", "objects",
+            "proto", "tls", "v2", "values", "wal",
         ],
     ),
     ("benches", &["proto", "testkit"]),

@@ -48,7 +48,7 @@ static SECTIONS: &[(&str, &[&str])] = &[
     ),
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
-    ("Utility commands", &["check", "completion", "help", "make-mirror", "options", "version"]),
+    ("Utility commands", &["check", "completion", "copy-v2", "help", "make-mirror", "options", "version"]),
     ("Inspection commands", &["console", "du", "find", "history", "slow", "top", "watchers"]),
 ];
 
@@ -58,6 +58,7 @@ pub(super) fn help(path: &[&str]) -> String {
         [] => "A simple command line client for etcd3.",
         ["put"] => include_str!("help/put.txt"),
         ["txn"] => include_str!("help/txn.txt"),
+        ["copy-v2"] => include_str!("help/copy-v2.txt"),
         ["undo"] => include_str!("help/undo.txt"),
         ["completion"] => include_str!("help/completion.txt"),
         ["endpoint", "status"] => include_str!("help/endpoint-status.txt"),

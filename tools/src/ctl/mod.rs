@@ -8,6 +8,7 @@ mod auth;
 mod check;
 mod concurrency;
 mod console;
+mod copy_v2;
 mod defrag;
 mod downgrade;
 mod endpoint;
@@ -187,6 +188,7 @@ async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
         Verb::RoleList => auth::role_list(&session).await,
         Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
         Verb::Console => console::console(&session).await,
+        Verb::CopyV2 => copy_v2::copy(&session).await,
         Verb::Du => inspect::du(&session).await,
         Verb::Find => inspect::find(&session).await,
         Verb::History => inspect::history(&session).await,

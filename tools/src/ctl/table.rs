@@ -17,6 +17,7 @@ pub(super) enum Verb {
     CheckDatascale,
     CheckPerf,
     Compaction,
+    CopyV2,
     Elect,
     Lock,
     LeaseGrant,
@@ -231,6 +232,13 @@ pub(super) static OWN_COMMANDS: &[Command] = &[
         "Serves the web console on this machine, with this tool's credentials",
         super::console::CONSOLE_FLAGS,
         Verb::Console,
+    ),
+    command(
+        &["copy-v2"],
+        "copy-v2 [options] <source URL> [hidden path]...",
+        "Copies the keys of a running v2 server into the cluster",
+        super::copy_v2::FLAGS,
+        Verb::CopyV2,
     ),
     command(
         &["du"],

@@ -36,7 +36,7 @@ pub enum Protocol {
 
 /// The proxy for one target.
 pub struct HttpProxy {
-    /// The environment variable that names the proxy.
+    /// The environment variable or the flag that names the proxy.
     variable: &'static str,
     /// `host:port` of the proxy.
     address: String,
@@ -59,6 +59,18 @@ impl HttpProxy {
         static SETTINGS: LazyLock<Settings> =
             LazyLock::new(|| Settings::read(|name| std::env::var(name).ok()));
         SETTINGS.select(protocol, host, port)
+    }
+
+    /// The proxy at `url`, which `flag` has named for a target of HTTP. None unless it is an `http` URL.
+    pub fn from_flag(
+        flag: &'static str,
+        url: &str,
+        protocol: Protocol,
+        host: &str,
+        port: u16,
+    ) -> Option<HttpProxy> {
+        let url = ProxyUrl::parse(flag, url).filter(|url| url.scheme == "http")?;
+        Some(url.for_target(protocol, host, port))
     }
 
     /// `host:port` of the proxy.
@@ -85,8 +97,8 @@ impl HttpProxy {
         };
         connect.await.map_err(|error: io::Error| {
             let (address, variable) = (&self.address, self.variable);
-            let advice = format!("correct {variable}, or add the host to NO_PROXY");
-            io::Error::new(error.kind(), format!("proxy {address}: {error}; {advice}"))
+            let or_else = if variable.starts_with("--") { "" } else { ", or add the host to NO_PROXY" };
+            io::Error::new(error.kind(), format!("proxy {address}: {error}; correct {variable}{or_else}"))
         })
     }
 
@@ -176,18 +188,11 @@ impl Settings {
             return None;
         }
 
-        let default_port = if protocol == Protocol::Grpc { 443 } else { 80 };
-        let address = join_port(&url.host, url.port.unwrap_or(default_port));
+        let proxy = url.for_target(protocol, host, port);
         url.logged.call_once(|| {
-            log::info!(proxy = address.as_str(); "connecting through {variable}, except to hosts in NO_PROXY");
+            log::info!(proxy = proxy.address(); "connecting through {variable}, except to hosts in NO_PROXY");
         });
-        Some(HttpProxy {
-            variable,
-            address,
-            target: join_port(host, port),
-            authorization: url.authorization.clone(),
-            is_tunnel: protocol != Protocol::Http,
-        })
+        Some(proxy)
     }
 }
 
@@ -220,6 +225,17 @@ impl ProxyUrl {
         });
         let (scheme, host) = (scheme.to_ascii_lowercase(), host.to_owned());
         Some(ProxyUrl { variable, scheme, host, port, authorization, logged: Once::new() })
+    }
+
+    fn for_target(&self, protocol: Protocol, host: &str, port: u16) -> HttpProxy {
+        let default_port = if protocol == Protocol::Grpc { 443 } else { 80 };
+        HttpProxy {
+            variable: self.variable,
+            address: join_port(&self.host, self.port.unwrap_or(default_port)),
+            target: join_port(host, port),
+            authorization: self.authorization.clone(),
+            is_tunnel: protocol != Protocol::Http,
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use serde::de::Error;
 use serde::{Deserialize, Serialize};
 use trilith_engine::{StoreError, View};
 
+use super::command::v2::is_client_path;
 use super::members::{self, Member, go_json};
 
 #[derive(Serialize)]
@@ -156,6 +157,20 @@ pub fn decode(document: &[u8]) -> Result<Membership, serde_json::Error> {
     Ok(Membership { members: members.collect::<Result<_, _>>()?, removed: removed.collect() })
 }
 
+/// The paths of the nodes that clients have stored in a v2 store.
+///
+/// This searches for their field instead of parsing the tree, which may be too deep for the parser. No string can
+/// contain the field's name, because its quotes would be escaped.
+pub fn client_paths(document: &[u8]) -> impl Iterator<Item = String> {
+    const FIELD: &[u8] = br#""Path":"#;
+    let values = memchr::memmem::find_iter(document, FIELD).map(|at| &document[at + FIELD.len()..]);
+    let string = |value| String::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok();
+    values
+        .filter(|value| value.starts_with(b"\""))
+        .filter_map(string)
+        .filter(|path| is_client_path(path.as_bytes()))
+}
+
 #[cfg(test)]
 mod tests {
     use trilith_engine::TreeId;
@@ -195,6 +210,14 @@ mod tests {
         );
         let read = decode(&encode(store.view()).unwrap()).unwrap();
         assert_eq!(read, Membership { members: vec![learner], removed: vec![0xcd] });
+    }
+
+    #[test]
+    fn only_the_paths_of_clients_are_found() {
+        let leaf = |path: &str| Node::leaf(path.to_owned(), r#"{"Path":"/1/in-a-value"}"#.to_owned());
+        let keys = Node::directory("/1", [leaf("/1/Path"), leaf("/1/a\"<")]);
+        let document = go_json(&Node::directory("/", [leaf("/0/version"), keys, leaf("/2/users/u")]));
+        assert_eq!(client_paths(&document).collect::<Vec<_>>(), ["/1/Path", "/1/a\"<", "/2/users/u"]);
     }
 
     #[test]

@@ -6,5 +6,6 @@ pub mod history;
 mod old_members;
 pub mod repair;
 mod takeover;
+pub mod v2_nodes;
 
 pub(crate) use boot::{Ids, Opened, open};

@@ -7,6 +7,7 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use prost::Message;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Store, TreeId};
@@ -34,13 +35,7 @@ pub(super) struct OldMembers {
 impl OldMembers {
     /// Reads the newest readable snapshot file whose index is at most `applied`.
     pub(super) fn find(disk: &dyn Disk, dir: &Path, applied: u64) -> Result<OldMembers, FileError> {
-        let paths = disk.list(dir).map_err(FileError::at(dir))?;
-        let named = paths.into_iter().filter_map(|path| Some((snapshot_file::parse_name(&path)?, path)));
-        let mut files: Vec<((u64, u64), PathBuf)> =
-            named.filter(|((_, index), _)| *index <= applied).collect();
-        files.sort();
-
-        for ((_, index), path) in files.into_iter().rev() {
+        for (index, path) in snapshot_files(disk, dir)?.into_iter().filter(|(index, _)| *index <= applied) {
             match read_snapshot_file(disk, &path) {
                 Ok(membership) => return Ok(OldMembers { index, membership }),
                 // Fall back to an older file, as etcd does. The log may not reach back that far.
@@ -120,13 +115,26 @@ fn attributes(entry: &raftpb::Entry) -> Option<membershippb::ClusterMemberAttrSe
     }
 }
 
-/// The membership in a snapshot file, or None if its v2 store is empty.
-fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<Option<Membership>, Box<dyn Error>> {
+/// etcd's snapshot files with their indexes, the newest first.
+pub(super) fn snapshot_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, FileError> {
+    let paths = disk.list(dir).map_err(FileError::at(dir))?;
+    let mut files: Vec<_> =
+        paths.into_iter().filter_map(|path| Some((snapshot_file::parse_name(&path)?, path))).collect();
+    files.sort();
+    Ok(files.into_iter().rev().map(|((_, index), path)| (index, path)).collect())
+}
+
+/// The v2 store in a snapshot file.
+pub(super) fn read_v2_store(disk: &dyn Disk, path: &Path) -> Result<Bytes, Box<dyn Error>> {
     let file = disk.open(path, Open::ReadOnly)?;
     let mut bytes = vec![0; usize::try_from(file.len()?)?];
     file.read_exact_at(&mut bytes, 0)?;
-    let snapshot = snapshot_file::decode(&bytes)?;
-    let document = snapshot.data();
+    Ok(snapshot_file::decode(&bytes)?.data.unwrap_or_default())
+}
+
+/// The membership in a snapshot file, or None if its v2 store is empty.
+fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<Option<Membership>, Box<dyn Error>> {
+    let document = &read_v2_store(disk, path)?;
     if document.is_empty() { Ok(None) } else { Ok(Some(v2_store::decode(document)?)) }
 }
 

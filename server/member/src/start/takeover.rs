@@ -16,6 +16,7 @@ use trilith_proto::raftpb;
 use trilith_wal::{Replay, Wal};
 
 use super::old_members::OldMembers;
+use super::v2_nodes::V2Nodes;
 use crate::apply::members;
 use crate::config::Config;
 use crate::error::{Fatal, FileError, StartError, TakeoverError};
@@ -121,6 +122,8 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
         return Err(TakeoverError::MissingLog(config.log_dir()));
     }
 
+    check_v2_store(config)?;
+
     let (applied, _) = BoltFile::open(disk, &database)?.applied()?;
     let old_members = OldMembers::find(disk, &snap_dir, applied)?;
     let (log, replay) = storage::open_log(config, applied, applied - old_members.index)?;
@@ -137,6 +140,22 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
         "etcd was stopped while it installed a snapshot; converting the snapshot's database instead");
     let old_members = OldMembers::find(disk, &snap_dir, log_after)?;
     Ok(Source { log, replay, database: snapshot, old_members })
+}
+
+/// Refuses to leave the data of v2 clients behind, unless the operator has allowed that.
+fn check_v2_store(config: &Config) -> Result<(), TakeoverError> {
+    let nodes = V2Nodes::read(config.disk.as_ref(), &config.snap_dir(), &config.log_dir())?;
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    if !config.discards_v2_store {
+        return Err(TakeoverError::V2Store(nodes.summary()));
+    }
+    log::warn!(
+        "discarding etcd's v2 store, as --trilith-discard-v2-store allows; it holds {}",
+        nodes.summary()
+    );
+    Ok(())
 }
 
 fn import_with_progress(config: &Config, from: &Path, to: &Path) -> Result<Imported, BoltError> {

@@ -3,25 +3,25 @@
 //! It follows no redirects, and retries a request only when a pooled connection fails.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Mutex, MutexGuard};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::request::Builder;
 use http::response::Parts;
 use http::{HeaderValue, Request, Response, header};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use trilith_dns::HttpProxy;
 use trilith_member::url::Url;
 
 use crate::outbound::proxy_for_http;
+pub use crate::payload::Payload;
 use crate::tls::Connector;
 
 /// etcd's default read and write timeout between peers.
@@ -83,65 +83,6 @@ pub enum RequestError {
     },
 }
 
-/// The body of a request.
-#[derive(Debug)]
-pub enum Payload {
-    /// A single buffer.
-    Whole(Option<Bytes>),
-    /// A stream of chunks.
-    Parts {
-        /// An error aborts the request.
-        parts: mpsc::Receiver<io::Result<Bytes>>,
-        /// The bytes that remain, if the length is known.
-        left: Option<u64>,
-    },
-}
-
-impl Payload {
-    /// A body that is already in memory. It may be empty.
-    pub fn of(bytes: Bytes) -> Payload {
-        Payload::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
-    }
-}
-
-impl Body for Payload {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let next = match &mut *self {
-            Payload::Whole(bytes) => bytes.take().map(Ok),
-            Payload::Parts { left: Some(0), .. } => None,
-            Payload::Parts { parts, left: None } => ready!(parts.poll_recv(context)),
-            Payload::Parts { parts, left: Some(left) } => Some(match ready!(parts.poll_recv(context)) {
-                Some(Ok(part)) if part.len() as u64 <= *left => {
-                    *left -= part.len() as u64;
-                    Ok(part)
-                }
-                Some(Err(error)) => Err(error),
-                _ => Err(io::ErrorKind::UnexpectedEof.into()),
-            }),
-        };
-        Poll::Ready(next.map(|bytes| bytes.map(Frame::data)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self, Payload::Whole(None) | Payload::Parts { left: Some(0), .. })
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Payload::Whole(bytes) => {
-                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
-            }
-            Payload::Parts { left, .. } => left.map_or_else(SizeHint::new, SizeHint::with_exact),
-        }
-    }
-}
-
 /// Returns the next chunk of a body, skipping trailers, or `None` at its end.
 pub async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, hyper::Error> {
     while let Some(frame) = std::future::poll_fn(|context| pin!(&mut *body).poll_frame(context)).await {
@@ -176,9 +117,20 @@ impl Connection {
         limit: Duration,
         stall: Duration,
     ) -> Result<Connection, RequestError> {
+        Connection::open_through(None, dialer, url, limit, stall).await
+    }
+
+    /// Like [`Connection::open`]. A `proxy` replaces the one that the environment selects.
+    pub async fn open_through(
+        proxy: Option<HttpProxy>,
+        dialer: &Connector,
+        url: &str,
+        limit: Duration,
+        stall: Duration,
+    ) -> Result<Connection, RequestError> {
         let parsed = Url::parse(url).map_err(RequestError::Url)?;
         let connect = |error| RequestError::Connect { url: url.to_owned(), error };
-        let proxy = proxy_for_http(&parsed);
+        let proxy = proxy.or_else(|| proxy_for_http(&parsed));
         let stream = dialer.dial(&parsed, proxy.as_ref(), limit, stall).await.map_err(connect)?;
 
         let http = |error| RequestError::Http { url: url.to_owned(), error };

@@ -4,7 +4,8 @@
 //! request body and is buffered in full, so it must be short. Pages need no authentication. Gateway calls are
 //! authorized like any gRPC call.
 //!
-//! [`health`], [`metrics`] and [`text`] format pages. [`client`] sends HTTP/1.1 requests to members.
+//! [`health`], [`metrics`] and [`text`] format pages. [`client`] sends HTTP/1.1 requests to members. [`v2`] passes
+//! requests on to the v2 API.
 
 mod access;
 pub mod client;
@@ -14,10 +15,12 @@ pub mod health;
 pub mod metrics;
 mod short_reads;
 pub mod text;
+pub mod v2;
 
 use std::cell::RefCell;
 use std::fmt::Debug;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use http::header::{self, HeaderValue};
@@ -27,7 +30,7 @@ use trilith_member::pool::Pool;
 use trilith_process::profiles;
 
 use crate::grpc::server::{Options, Routes, Stop};
-use crate::json_gateway::{self, Backend, Gateway, RequestBody, ResponseBody, WebSocket};
+use crate::json_gateway::{self, Backend, Gateway, Memory, RequestBody, ResponseBody, WebSocket};
 use crate::tls::Stream;
 use text::{Query, error, with_type};
 
@@ -56,6 +59,8 @@ struct Shared {
     access: Option<Access>,
     /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
     gateway: Option<Backend>,
+    /// The v2 API, with the memory for its bodies; None without `--enable-v2`.
+    v2: Option<(Box<dyn v2::Handler>, Memory)>,
 }
 
 impl Pages {
@@ -66,12 +71,21 @@ impl Pages {
         gateway: Option<(impl Routes + Sync, Arc<Pool>)>,
     ) -> Pages {
         let gateway = gateway.map(|(routes, pool)| Backend::new(routes, pool));
-        Pages(Arc::new(Shared { site: Box::new(site), access: Some(access), gateway }))
+        Pages(Arc::new(Shared { site: Box::new(site), access: Some(access), gateway, v2: None }))
+    }
+
+    /// Also serves the v2 API. Its buffers come from the gateway's pool, or from `pool` if there is no gateway.
+    #[must_use]
+    pub fn with_v2(mut self, handler: impl v2::Handler, pool: &Arc<Pool>) -> Pages {
+        let shared = Arc::get_mut(&mut self.0).expect("pages are complete before they are cloned");
+        let memory = shared.gateway.as_ref().map(|gateway| gateway.memory.clone());
+        shared.v2 = Some((Box::new(handler), memory.unwrap_or_else(|| Memory::new(Arc::clone(pool)))));
+        self
     }
 
     /// The pages of a monitoring port.
     pub fn for_monitoring(site: impl Site) -> Pages {
-        Pages(Arc::new(Shared { site: Box::new(site), access: None, gateway: None }))
+        Pages(Arc::new(Shared { site: Box::new(site), access: None, gateway: None, v2: None }))
     }
 
     /// Answers a request for a page.
@@ -104,6 +118,7 @@ pub(crate) struct Client {
     /// Whether the certificate has a common name that would authenticate a gRPC call.
     has_common_name: bool,
     gateway: Option<Gateway>,
+    v2: Option<Rc<v2::ClientInfo>>,
     /// Set once a WebSocket upgrade is accepted.
     websocket: RefCell<Option<WebSocket>>,
 }
@@ -112,8 +127,14 @@ impl Client {
     pub(crate) fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Client {
         let gateway = pages.0.gateway.as_ref();
         let name = (stream.peer_addr(), stream.common_name().cloned());
+        let secure = stream.is_tls();
+        let v2 = pages.0.v2.as_ref().map(|(_, memory)| {
+            let (name, stop, memory) = (name.clone(), stop.clone(), memory.clone());
+            Rc::new(v2::ClientInfo { name, secure, options, stop, memory })
+        });
         Client {
-            secure: stream.is_tls(),
+            secure,
+            v2,
             has_common_name: stream.common_name().is_some_and(|name| !name.is_empty()),
             gateway: gateway.map(|backend| Gateway::new(backend, name, options, stop)),
             websocket: RefCell::default(),
@@ -146,13 +167,27 @@ impl Client {
             }
             Some((_, path)) if json_gateway::is_websocket(&head) => self.upgrade(path, &mut head),
             Some((gateway, path)) => gateway.respond(&path, &head, body).await,
-            None => match profiles::page(&head, |name| Query::of(&head).first(name)).await {
-                Some(profile) => profile.map(ResponseBody::Whole),
-                None => self.pages.page(&head).await.map(ResponseBody::from),
-            },
+            None => self.respond_without_gateway(&head, body).await,
         };
         access::allow_origin(access, &head, &mut response);
         response
+    }
+
+    async fn respond_without_gateway(&self, head: &Parts, body: &mut RequestBody) -> Response<ResponseBody> {
+        if let Some((handler, client)) = self.v2_for(head) {
+            let body = Box::pin(client.read(body)).await;
+            return handler.respond(client, head, body).await.map(ResponseBody::V2);
+        }
+        match profiles::page(head, |name| Query::of(head).first(name)).await {
+            Some(profile) => profile.map(ResponseBody::Whole),
+            None => self.pages.page(head).await.map(ResponseBody::from),
+        }
+    }
+
+    /// The v2 API, if the port serves it and the request is for it.
+    fn v2_for(&self, head: &Parts) -> Option<(&dyn v2::Handler, &Rc<v2::ClientInfo>)> {
+        let ((handler, _), client) = self.pages.0.v2.as_ref().zip(self.v2.as_ref())?;
+        head.uri.path().starts_with(v2::PREFIX).then_some((&**handler, client))
     }
 
     /// Responds to a request for a WebSocket, and keeps an accepted one for [`Client::serve_websocket`].
@@ -166,9 +201,9 @@ impl Client {
         }
     }
 
-    /// Whether a request is for a page rather than for the gateway.
+    /// Whether a request is for a page rather than for the gateway or the v2 API.
     pub(crate) fn is_page(&self, head: &Parts) -> bool {
-        self.gateway.is_none() || json_gateway::path_of(head).is_none()
+        (self.gateway.is_none() || json_gateway::path_of(head).is_none()) && self.v2_for(head).is_none()
     }
 
     /// Whether a request soon ends by itself. A gateway call or a profile may end only with its client.

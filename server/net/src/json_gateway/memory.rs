@@ -10,11 +10,11 @@ use bytes::Bytes;
 use trilith_member::pool::{Pool, Reservation};
 
 /// The size up to which a buffer needs no reservation.
-pub(super) const FREE_BYTES: usize = 16 << 10;
+pub const FREE_BYTES: usize = 16 << 10;
 
-/// The gateway's pool. Clones share it.
+/// The pool of the gateway and the v2 API. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Memory {
+pub struct Memory {
     pool: Arc<Pool>,
     /// Counts the reservations that a client may hold indefinitely.
     lasting: Arc<Pool>,
@@ -22,7 +22,7 @@ pub(super) struct Memory {
 
 /// A reservation that a client may hold indefinitely.
 #[derive(Debug)]
-pub(super) struct Lasting {
+pub struct Lasting {
     share: Reservation,
     _total: Reservation,
 }
@@ -34,7 +34,7 @@ impl Lasting {
 }
 
 impl Memory {
-    pub(super) fn new(pool: Arc<Pool>) -> Memory {
+    pub(crate) fn new(pool: Arc<Pool>) -> Memory {
         Memory { pool, lasting: Pool::new(0) }
     }
 
@@ -64,22 +64,27 @@ impl Memory {
         Lasting { share, _total: self.reserve(bytes).await }
     }
 
-    /// Like [`Memory::reserve_lasting`], without waiting.
-    pub(super) fn try_reserve_lasting(&self, bytes: usize) -> Option<Lasting> {
+    /// Reserves memory that a client may hold indefinitely, if it is free.
+    pub fn try_reserve_lasting(&self, bytes: usize) -> Option<Lasting> {
         let lasting = self.lasting();
         let share = lasting.try_reserve(bytes).filter(|_| bytes <= lasting.limit())?;
         Some(Lasting { share, _total: self.pool.try_reserve(bytes)? })
     }
 
+    /// The most that lasting reservations may take together, in bytes.
+    pub fn lasting_limit(&self) -> usize {
+        self.pool.limit() / 2
+    }
+
     /// The pool's size may change at any time.
     fn lasting(&self) -> &Arc<Pool> {
-        self.lasting.set_limit(self.pool.limit() / 2);
+        self.lasting.set_limit(self.lasting_limit());
         &self.lasting
     }
 }
 
 /// Returns bytes that keep `guard` until their last part has been written or dropped.
-pub(super) fn guarded(bytes: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
+pub(crate) fn guarded(bytes: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
     struct Guarded<B, G> {
         bytes: B,
         _guard: G,

@@ -16,6 +16,7 @@ mod services;
 mod tests;
 mod transport;
 mod websocket;
+mod whole_body;
 
 use std::sync::Arc;
 
@@ -28,16 +29,18 @@ use trilith_member::status::Status;
 
 use crate::grpc::server::{Options, Routes, Stop};
 use crate::percent;
-use memory::Memory;
 use requests::Reader;
 use responses::{Forwarding, Responses};
-use services::Services;
-use transport::{Channel, ClientName, Pipes};
+use transport::Channel;
 
+pub(crate) use memory::guarded;
+pub use memory::{FREE_BYTES, Lasting, Memory};
 pub(crate) use request_body::RequestBody;
 pub(crate) use responses::ResponseBody;
+pub(crate) use transport::{ClientName, Pipes};
 pub(crate) use trilith_json::openapi;
 pub(crate) use websocket::{WebSocket, accept, is_requested as is_websocket};
+pub(crate) use whole_body::WholeBody;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// grpc-gateway forwards gRPC response headers with a prefix. This is the only such header.
@@ -63,12 +66,12 @@ pub(crate) fn path_of(head: &Parts) -> Option<String> {
 #[derive(Debug)]
 pub(crate) struct Backend {
     pipes: Pipes,
-    memory: Memory,
+    pub(crate) memory: Memory,
 }
 
 impl Backend {
     pub(crate) fn new(routes: impl Routes + Sync, pool: Arc<Pool>) -> Backend {
-        Backend { pipes: Pipes::new(Services::new(routes)), memory: Memory::new(pool) }
+        Backend { pipes: Pipes::new(routes), memory: Memory::new(pool) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The body of a request, independent of the HTTP version. Only the gateway reads it.
+//! The body of a request, independent of the HTTP version. Only the gateway and the v2 API read it.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -20,6 +20,7 @@ use super::memory::{FREE_BYTES, Lasting, Memory, guarded};
 use super::{errors, success};
 use crate::grpc::client::Receiver;
 use crate::grpc::frame::HEADER_BYTES;
+use crate::payload::Payload;
 
 /// The largest message that may become a single chunk. An event with two values of the default maximum size fits.
 const WHOLE_MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -32,6 +33,8 @@ pub(crate) enum ResponseBody {
     Whole(Bytes),
     /// The results of a streaming call, or a large result of a unary one.
     Chunks(Box<Responses>),
+    /// A response of the v2 API.
+    V2(Payload),
 }
 
 impl From<String> for ResponseBody {
@@ -51,18 +54,24 @@ impl Body for ResponseBody {
                 Ok(chunk) => Ok(chunk.map(|chunk| chunk.json)),
                 Err(status) => Err(io::Error::other(status.message)),
             },
+            ResponseBody::V2(payload) => return Pin::new(payload).poll_frame(cx),
         };
         Poll::Ready(part.map(|part| part.map(Frame::data)).transpose())
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, ResponseBody::Whole(rest) if rest.is_empty())
+        match self {
+            ResponseBody::Whole(rest) => rest.is_empty(),
+            ResponseBody::Chunks(_) => false,
+            ResponseBody::V2(payload) => payload.is_end_stream(),
+        }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             ResponseBody::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
             ResponseBody::Chunks(_) => SizeHint::default(),
+            ResponseBody::V2(payload) => payload.size_hint(),
         }
     }
 }

@@ -18,7 +18,7 @@ use trilith_member::status::{self, Code, Status};
 use super::memory::FREE_BYTES;
 use super::services::{CLIENT_ADDRESS, CLIENT_COMMON_NAME, Services};
 use crate::grpc::client::{Connection, Receiver, Sender, Settings};
-use crate::grpc::server::{self, Options, Stop};
+use crate::grpc::server::{self, Options, Routes, Stop};
 
 /// Capacity of the pipe in each direction.
 const PIPE_BYTES: usize = 32 << 10;
@@ -49,25 +49,25 @@ const RESERVED: [&str; 17] = [
 ];
 
 /// A client's address, and the common name of its certificate.
-pub(super) type ClientName = (Option<SocketAddr>, Option<Arc<str>>);
+pub(crate) type ClientName = (Option<SocketAddr>, Option<Arc<str>>);
 
 /// The pipes of one thread. The lock keeps a burst of calls from opening one each.
 type ThreadPipes = Arc<tokio::sync::Mutex<Vec<Connection>>>;
 
 /// The pipes of all threads.
 #[derive(Debug)]
-pub(super) struct Pipes {
+pub(crate) struct Pipes {
     api: Services,
     by_thread: Mutex<HashMap<ThreadId, ThreadPipes>>,
 }
 
 impl Pipes {
-    pub(super) fn new(api: Services) -> Pipes {
-        Pipes { api, by_thread: Mutex::default() }
+    pub(crate) fn new(routes: impl Routes + Sync) -> Pipes {
+        Pipes { api: Services::new(routes), by_thread: Mutex::default() }
     }
 
     /// Returns the channel of a connection that the current thread serves.
-    pub(super) fn channel(&self, (remote, common_name): ClientName, options: Options, stop: Stop) -> Channel {
+    pub(crate) fn channel(&self, (remote, common_name): ClientName, options: Options, stop: Stop) -> Channel {
         let mut by_thread = self.by_thread.lock().unwrap_or_else(PoisonError::into_inner);
         Channel {
             api: self.api.clone(),
@@ -85,7 +85,7 @@ impl Pipes {
 
 /// The calls of one client's connection.
 #[derive(Debug)]
-pub(super) struct Channel {
+pub(crate) struct Channel {
     api: Services,
     /// The client's address, for the log.
     remote: Option<HeaderValue>,
@@ -99,7 +99,7 @@ pub(super) struct Channel {
 
 impl Channel {
     /// Starts a call and returns its two halves. Dropping both cancels it.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         &self,
         path: &str,
         mut metadata: HeaderMap,

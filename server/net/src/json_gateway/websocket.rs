@@ -173,6 +173,7 @@ async fn write_messages(writer: &Mutex<impl AsyncWrite + Unpin>, body: ResponseB
             return write_frame(writer, FINAL | TEXT, json.trim_ascii_end()).await.map(|()| NORMAL);
         }
         ResponseBody::Chunks(responses) => responses,
+        ResponseBody::V2(_) => unreachable!("a WebSocket carries only calls of the gateway"),
     };
 
     let mut kind = TEXT;

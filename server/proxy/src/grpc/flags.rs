@@ -149,7 +149,7 @@ fn upstream_options(values: &FlagSet) -> upstream::Options {
         permit_without_stream: values.bool("permit-without-stream"),
         max_send_bytes: values.size("max-send-bytes"),
         max_recv_bytes: values.size("max-recv-bytes"),
-        window_bytes: None,
+        ..upstream::Options::default()
     }
 }
 

@@ -25,4 +25,6 @@ mod upstream;
 mod watch;
 mod watermark;
 
+pub use pages::site_of;
 pub use run::main;
+pub use upstream::{Options as UpstreamOptions, Upstream};

@@ -43,6 +43,16 @@ pub(super) struct ProxySite {
     pub(super) proxy_metrics: Arc<ProxyMetrics>,
 }
 
+/// The same pages for the proxy of the v2 API. `dialer` connects to the members' client ports.
+pub fn site_of(
+    cluster: Upstream,
+    dialer: Connector,
+    certificates: Vec<(&'static str, Arc<Source>)>,
+) -> impl Site {
+    let (own, calls, proxy_metrics) = Default::default();
+    ProxySite { cluster, own_options: None, own, dialer, calls, certificates, proxy_metrics }
+}
+
 impl Site for ProxySite {
     fn page<'a>(&'a self, head: &'a Parts, _at_client_port: bool) -> Option<Page<'a>> {
         Some(match head.uri.path() {

@@ -4,6 +4,7 @@
 //! failover does not depend on any caller's deadline. If the endpoint is unreachable, silent, without a leader or
 //! a learner, the task switches to a better one as soon as it finds one. No request is ever sent twice.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use trilith_member::status::{self, Code, Status};
 use trilith_member::url::Url;
 use trilith_net::grpc::client::{Connection, Keepalive, Receiver, Sender, Settings, endpoint, unavailable};
@@ -23,7 +24,7 @@ use trilith_net::tls::{Connector, Handshakes};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for connecting to an endpoint and getting its response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection fails when it cannot be written for this long.
+/// The default of [`Options::write_timeout`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -36,23 +37,29 @@ const HEADER_OVERHEAD_BYTES: usize = 32;
 
 /// How to connect to the cluster.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Options {
+pub struct Options {
     /// URLs, or `host:port`, which uses TLS if `tls` has a certificate or a CA or skips verification.
-    pub(crate) endpoints: Vec<String>,
+    pub endpoints: Vec<String>,
     /// The proxy's certificate, and the CAs of the cluster.
-    pub(crate) tls: trilith_tls::Settings,
+    pub tls: trilith_tls::Settings,
     /// Time between keepalive pings; zero disables them.
-    pub(crate) keepalive_time: Duration,
+    pub keepalive_time: Duration,
     /// Time limit for the acknowledgement of a ping; zero means 20 seconds.
-    pub(crate) keepalive_timeout: Duration,
+    pub keepalive_timeout: Duration,
     /// Whether to ping while no call is open.
-    pub(crate) permit_without_stream: bool,
+    pub permit_without_stream: bool,
     /// Largest request message; zero means 2 MiB, as in etcd's client.
-    pub(crate) max_send_bytes: usize,
+    pub max_send_bytes: usize,
     /// Largest response message; zero means gRPC's maximum.
-    pub(crate) max_recv_bytes: usize,
+    pub max_recv_bytes: usize,
     /// Limits the unread responses of one call; `None` means the default.
-    pub(crate) window_bytes: Option<u32>,
+    pub window_bytes: Option<u32>,
+    /// Time limit for opening a socket. That of a probe applies too.
+    pub dial_timeout: Option<Duration>,
+    /// A connection fails when it cannot be written for this long; `None` means a minute.
+    pub write_timeout: Option<Duration>,
+    /// For this long, an endpoint that has failed is tried only after all others.
+    pub failure_wait: Duration,
 }
 
 impl Options {
@@ -81,7 +88,7 @@ pub(crate) fn credentials(headers: &HeaderMap) -> HeaderMap {
 
 /// Makes calls to the cluster. Clones share the connections.
 #[derive(Debug, Clone)]
-pub(crate) struct Upstream {
+pub struct Upstream {
     shared: Arc<Shared>,
     /// Ends the task with the last clone.
     _task: Arc<JoinSet<()>>,
@@ -92,9 +99,9 @@ impl Upstream {
     ///
     /// # Errors
     /// An endpoint or a TLS file is invalid.
-    pub(crate) fn new(options: Options) -> Result<Upstream, String> {
+    pub fn new(options: Options) -> Result<Upstream, String> {
         let settings = options.settings();
-        let Options { endpoints, tls, .. } = options;
+        let Options { endpoints, tls, dial_timeout, write_timeout, failure_wait, .. } = options;
 
         let files = [&tls.cert_file, &tls.client_cert_file, &tls.trusted_ca_file];
         let secure = tls.insecure_skip_verify || files.iter().any(|file| !file.as_os_str().is_empty());
@@ -112,9 +119,20 @@ impl Upstream {
             current,
             connections: Vec::new(),
             switches: watch::Sender::new(()),
+            failures: HashMap::new(),
         });
         let (wanted, ready) = (Notify::new(), Notify::new());
-        let shared = Arc::new(Shared { connector, secure, settings, state, wanted, ready });
+        let shared = Arc::new(Shared {
+            connector,
+            secure,
+            settings,
+            dial_timeout: dial_timeout.unwrap_or(WRITE_TIMEOUT),
+            write_timeout: write_timeout.unwrap_or(WRITE_TIMEOUT),
+            failure_wait,
+            state,
+            wanted,
+            ready,
+        });
 
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).maintain());
@@ -122,7 +140,7 @@ impl Upstream {
     }
 
     /// Starts a call. Waits without a time limit for an endpoint that answers. Cancel safe.
-    pub(crate) async fn open(&self, path: &str, metadata: &HeaderMap) -> Result<(Sender, Receiver), Status> {
+    pub async fn open(&self, path: &str, metadata: &HeaderMap) -> Result<(Sender, Receiver), Status> {
         let sizes =
             metadata.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES);
         if path.len() + sizes.sum::<usize>() > METADATA_BYTES_MAX {
@@ -167,7 +185,7 @@ impl Upstream {
     }
 
     /// Replaces the endpoints. Invalid ones are ignored, and so is an empty list.
-    pub(crate) fn set_endpoints(&self, mut endpoints: Vec<String>) {
+    pub fn set_endpoints(&self, mut endpoints: Vec<String>) {
         endpoints.retain(|endpoint| self.url(endpoint).is_ok());
         let Some(first) = endpoints.first() else { return };
         let mut state = self.shared.state();
@@ -196,6 +214,8 @@ struct State {
     /// The connections to `current`.
     connections: Vec<Connection>,
     switches: watch::Sender<()>,
+    /// When each endpoint last failed a probe, within [`Options::failure_wait`].
+    failures: HashMap<String, Instant>,
 }
 
 impl State {
@@ -203,9 +223,12 @@ impl State {
         self.connections.iter().find(|connection| connection.has_room())
     }
 
-    /// The other endpoints, beginning after the current one.
+    /// The other endpoints, beginning after the current one. Those that have failed recently come last.
     fn others(&self) -> Vec<String> {
-        self.endpoints.rsplit(|endpoint| *endpoint == self.current).flatten().cloned().collect()
+        let mut others: Vec<String> =
+            self.endpoints.rsplit(|endpoint| *endpoint == self.current).flatten().cloned().collect();
+        others.sort_by_key(|endpoint| self.failures.contains_key(endpoint));
+        others
     }
 
     fn switch_to(&mut self, endpoint: String) {
@@ -236,6 +259,9 @@ struct Shared {
     connector: Connector,
     secure: bool,
     settings: Settings,
+    dial_timeout: Duration,
+    write_timeout: Duration,
+    failure_wait: Duration,
     state: Mutex<State>,
     /// A call waits for a connection.
     wanted: Notify,
@@ -273,6 +299,7 @@ impl Shared {
         let (current, others, free, count) = {
             let mut state = self.state();
             state.prune();
+            state.failures.retain(|_, at| at.elapsed() < self.failure_wait);
             (state.current.clone(), state.others(), state.with_room().cloned(), state.connections.len())
         };
         if free.is_some() && others.is_empty() {
@@ -337,6 +364,9 @@ impl Shared {
         };
 
         let outcome = timeout(PROBE_TIMEOUT, probe).await.unwrap_or(Err(status::DEADLINE_EXCEEDED));
+        if outcome.is_err() && !self.failure_wait.is_zero() {
+            self.state().failures.insert(endpoint.to_owned(), Instant::now());
+        }
         outcome
             .map_err(|status| Status { message: format!("{endpoint}: {}", status.message).into(), ..status })
     }
@@ -344,8 +374,7 @@ impl Shared {
     async fn dial(&self, endpoint: &str) -> Result<Connection, Status> {
         let url = endpoint::parse(endpoint, self.secure).map_err(unavailable)?;
         let proxy = proxy_for_grpc(&url);
-        // The probe's own time limit ends a slow attempt.
-        let socket = self.connector.dial(&url, proxy.as_ref(), WRITE_TIMEOUT, WRITE_TIMEOUT).await;
+        let socket = self.connector.dial(&url, proxy.as_ref(), self.dial_timeout, self.write_timeout).await;
         Connection::start(socket.map_err(unavailable)?, Some(&url), self.settings.clone()).await
     }
 }

@@ -11,7 +11,7 @@ use crate::config::{Config, EarlyExit, Setting};
 const LISTS: &str = include_str!("../../../../proto/reference/older-flags.tsv");
 
 /// Older flags without an `experimental-` twin: name, value, and the flag that means the same, if there is one.
-const MEANINGS: [[&str; 3]; 21] = [
+const MEANINGS: [[&str; 3]; 11] = [
     ["debug", "true", "--log-level=debug"],
     ["log-output", "stdout", "--log-outputs=stdout"],
     ["experimental-compact-hash-check-enabled", "true", "--feature-gates=CompactHashCheck=true"],
@@ -24,19 +24,9 @@ const MEANINGS: [[&str; 3]; 21] = [
         "false",
         "--feature-gates=TxnModeWriteWithSharedBuffer=false",
     ],
-    ["discovery", "https://example.com/token", ""],
-    ["discovery-proxy", "http://example.com:3128", ""],
-    ["enable-v2", "true", ""],
     ["experimental-enable-v2v3", "v2/", ""],
     ["log-package-levels", "etcdserver=DEBUG", ""],
     ["next-cluster-version-compatible", "true", ""],
-    ["proxy", "off", ""],
-    ["proxy-dial-timeout", "7", ""],
-    ["proxy-failure-wait", "7", ""],
-    ["proxy-read-timeout", "7", ""],
-    ["proxy-refresh-interval", "7", ""],
-    ["proxy-write-timeout", "7", ""],
-    ["discovery-fallback", "proxy", ""],
 ];
 
 fn listed(kind: &str) -> Vec<&'static str> {
@@ -123,8 +113,8 @@ fn every_name_of_the_older_releases_is_known() {
 #[test]
 fn every_older_flag_variable_and_key_has_its_meaning_and_one_warning() {
     let rows: Vec<_> =
-        listed("flag").into_iter().filter_map(flag).filter(|row| row.has_older_key()).collect();
-    assert_eq!(rows.len(), 39);
+        listed("flag").into_iter().filter_map(flag).filter(|row| row.support == Support::Older).collect();
+    assert_eq!(rows.len(), 29);
     for row in rows {
         let (value, same) = meaning(row);
         let expected = if same.is_empty() { read(&[], &[]) } else { read(&[&same], &[]) };
@@ -189,17 +179,6 @@ fn an_invalid_value_stops_the_start_only_on_the_command_line() {
     for arg in ["--debug=all", "--experimental-initial-corrupt-check="] {
         assert!(matches!(try_read(&[arg], &[]), Err(EarlyExit::Usage(_))), "{arg}");
     }
-}
-
-#[test]
-fn flags_of_v2_stop_only_a_start_that_would_create_the_wrong_cluster() {
-    let first_start = |args: &[&str]| read(args, &[]).verify_bootstrap();
-    let discovery = "--discovery=https://example.com/token";
-    assert!(first_start(&[discovery]).unwrap_err().contains("use --discovery-endpoints"));
-    assert!(first_start(&["--proxy=on"]).unwrap_err().starts_with("cannot start with --proxy=on: "));
-    assert!(first_start(&["--proxy=readonly"]).is_err());
-    assert_eq!(first_start(&[discovery, "--initial-cluster=default=http://localhost:2380"]), Ok(()));
-    assert_eq!(first_start(&["--proxy=off", "--discovery=", "--enable-v2"]), Ok(()));
 }
 
 /// etcd's end-to-end tests expect these texts.

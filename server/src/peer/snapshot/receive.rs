@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use http::StatusCode;
 use hyper::body::Incoming;
+use trilith_member::apply::v2_store;
 use trilith_proto::raftpb::{Message, MessageType};
 
 use super::metadata_index;
@@ -48,6 +49,15 @@ pub(in crate::peer) async fn receive(
     link.check(&message).map_err(|error| not_processed(&error))?;
     let index = metadata_index(&message);
     let from = format!("{:x}", message.from());
+    if message
+        .snapshot
+        .as_ref()
+        .is_some_and(|snapshot| v2_store::client_paths(snapshot.data()).next().is_some())
+    {
+        log::warn!("remote-peer-id" = from.as_str();
+            "the snapshot has keys in etcd's v2 store, which only members of etcd 3.5 or older keep; run \
+             'etcdctl copy-v2' before you replace those members, unless you have done so");
+    }
 
     // Wait for a running install. A sender that lost its connection during one would resend everything needlessly.
     drop(link.installing.lock().await);

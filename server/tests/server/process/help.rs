@@ -78,9 +78,9 @@ fn a_misspelt_name_gets_a_suggestion() {
 #[test]
 fn a_member_of_an_older_release_keeps_its_flags() {
     let dir = new_data_dir("older-flags");
-    let discovery = "--discovery=http://127.0.0.1:1/token";
+    let discovery = "--discovery=127.0.0.1:1/token";
     let (code, lines) = spawn_with(&dir, &[discovery], &[]).wait();
-    assert!(code == Some(1) && lines.concat().contains("cannot find the initial cluster"), "{lines:#?}");
+    assert!(code == Some(1) && lines.concat().contains("--discovery must be a URL"), "{lines:#?}");
     assert!(!dir.exists());
 
     let flags = ["--experimental-watch-progress-notify-interval=5s", "--enable-v2=false"];
@@ -88,7 +88,7 @@ fn a_member_of_an_older_release_keeps_its_flags() {
     let lines = member.wait_until_ready();
     let count =
         |parts: [&str; 2]| lines.iter().filter(|line| parts.iter().all(|part| line.contains(part))).count();
-    assert_eq!(count([r#""level":"warn""#, "is deprecated"]), 3, "{lines:#?}");
+    assert_eq!(count([r#""level":"warn""#, "is deprecated"]), 2, "{lines:#?}");
     assert_eq!(count([r#""initial-corrupt-check":true"#, r#""watch-progress-notify-interval":"5s""#]), 1);
     member.stop();
 

@@ -1,7 +1,9 @@
 //! Entries of etcd's v2 API, by which etcd 3.4 and older publish members' attributes and the cluster version.
 //!
 //! Such an entry is either a bare request or field 2 of an InternalRaftRequest. Attributes and versions are applied.
-//! Writes to the v2 store have no effect, because that store no longer exists.
+//! Writes to the v2 store have no effect, because that store no longer exists. Those of clients get a warning.
+
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,15 +14,35 @@ use crate::auth::Identity;
 
 /// The fields of etcdserverpb.Request that are used here.
 #[derive(Clone, PartialEq, prost::Message)]
-struct V2Request {
+pub(crate) struct V2Request {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
-    method: String,
-    #[prost(string, tag = "3")]
-    path: String,
-    #[prost(string, tag = "4")]
-    value: String,
+    pub(crate) method: String,
+    /// Clients' paths and values need not be UTF-8.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) path: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) value: Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub(crate) prev_value: Bytes,
+    #[prost(uint64, tag = "7")]
+    pub(crate) prev_index: u64,
+    #[prost(bool, optional, tag = "8")]
+    pub(crate) prev_exist: Option<bool>,
+    /// In nanoseconds since 1970; 0 without a TTL.
+    #[prost(int64, tag = "9")]
+    pub(crate) expiration: i64,
+    #[prost(bool, tag = "12")]
+    pub(crate) recursive: bool,
+    /// A SYNC removes the nodes whose expiration is not after this.
+    #[prost(int64, tag = "15")]
+    pub(crate) time: i64,
+}
+
+/// Whether a path of the v2 store holds data of clients: a key, a directory, a user or a role.
+pub(crate) fn is_client_path(path: &[u8]) -> bool {
+    ["/1/", "/2/users/", "/2/roles/"].iter().any(|prefix| path.starts_with(prefix.as_bytes()))
 }
 
 #[derive(Deserialize, Serialize)]
@@ -41,8 +63,9 @@ pub(crate) fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
     let request = V2Request {
         id,
         method: "PUT".to_owned(),
-        path: format!("/0/members/{:x}/attributes", set.member_id),
-        value: serde_json::to_string(&json).expect("strings always encode"),
+        path: format!("/0/members/{:x}/attributes", set.member_id).into(),
+        value: serde_json::to_vec(&json).expect("strings always encode").into(),
+        ..V2Request::default()
     };
     prost::Message::encode_to_vec(&request).into()
 }
@@ -50,20 +73,23 @@ pub(crate) fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
 /// Decodes a v2 request. None if the bytes are not one, or if the attributes of a member are malformed.
 pub(super) fn decode(data: &[u8]) -> Option<Request> {
     let request = <V2Request as prost::Message>::decode(data).ok()?;
-    if !METHODS.contains(&request.method.as_str())
-        || !(request.path.is_empty() || request.path.starts_with('/'))
-    {
+    let path = String::from_utf8_lossy(&request.path);
+    if !METHODS.contains(&request.method.as_str()) || !(path.is_empty() || path.starts_with('/')) {
         return None;
     }
+    if ["POST", "PUT"].contains(&request.method.as_str()) && is_client_path(&request.path) {
+        warn_about_write();
+    }
 
-    let member = || request.path.strip_prefix("/0/members/")?.strip_suffix("/attributes");
+    let member = || path.strip_prefix("/0/members/")?.strip_suffix("/attributes");
     let command = if request.method != "PUT" {
         None
-    } else if request.path == "/0/version" {
-        Some(Command::ClusterVersionSet(ClusterVersionSetRequest { ver: request.value.clone() }))
+    } else if path == "/0/version" {
+        let ver = String::from_utf8(request.value.to_vec()).ok()?;
+        Some(Command::ClusterVersionSet(ClusterVersionSetRequest { ver }))
     } else if let Some(id) = member() {
         let member_id = u64::from_str_radix(id, 16).ok()?;
-        let json: AttributesJson = serde_json::from_str(&request.value).ok()?;
+        let json: AttributesJson = serde_json::from_slice(&request.value).ok()?;
         let client_urls = json.client_urls.unwrap_or_default();
         let attributes = Attributes { name: json.name, client_urls };
         let set = ClusterMemberAttrSetRequest { member_id, member_attributes: Some(attributes) };
@@ -72,6 +98,18 @@ pub(super) fn decode(data: &[u8]) -> Option<Request> {
         None
     };
     Some(Request { id: request.id, identity: Identity::default(), command })
+}
+
+/// Warns about the first write to the v2 store, and then about ever fewer.
+fn warn_about_write() {
+    static SEEN: AtomicU64 = AtomicU64::new(0);
+    let seen = SEEN.fetch_add(1, Ordering::Relaxed);
+    if seen == 0 || (seen >= 1 << 10 && seen.is_power_of_two()) {
+        log::warn!(
+            "the log has writes to etcd's v2 store, which only members of etcd 3.5 or older keep; stop their v2 \
+             clients and run 'etcdctl copy-v2' before you replace those members, unless you have done so"
+        );
+    }
 }
 
 #[cfg(test)]
@@ -83,7 +121,9 @@ mod tests {
 
     /// Encodes a request as etcd does, with fields that are zero or empty.
     fn v2_entry(method: &str, path: &str, value: &str) -> Bytes {
-        let request = V2Request { id: 7, method: method.into(), path: path.into(), value: value.into() };
+        let bytes = |text: &str| Bytes::from(text.to_owned());
+        let (method, default) = (method.into(), V2Request::default());
+        let request = V2Request { id: 7, method, path: bytes(path), value: bytes(value), ..default };
         let mut bytes = request.encode_to_vec();
         for (tag, text) in [(0x1a, path), (0x22, value)] {
             if text.is_empty() {
@@ -147,6 +187,10 @@ mod tests {
                 Ok(Request { id: 7, identity: Identity::default(), command: None })
             );
         }
+        let (path, value) = (Bytes::from_static(b"/1/\xff"), Bytes::from_static(b"\xff"));
+        let binary = V2Request { method: "PUT".into(), path, value, ..V2Request::default() };
+        assert_eq!(command::decode(binary.encode_to_vec().into()).unwrap().command, None);
+
         let malformed = v2_entry("PUT", "/0/members/xyz/attributes", "{}");
         assert!(matches!(command::decode(malformed), Err(BadRequest::Malformed(_))));
         assert!(command::decode(v2_entry("PATCH", "/1/key", "")).is_err());

@@ -1,0 +1,149 @@
+//! Serves `wait=true`.
+//!
+//! A waiting client asks the `hub` for one event at a time, from an index on. So a stream needs no queue, and a slow
+//! one misses nothing. The hub's `feed`s are the v3 watches, and `revision` turns their changes into events.
+
+mod feed;
+mod hub;
+pub(crate) mod revision;
+
+use std::io;
+
+use http::{Response, StatusCode};
+use prost::Message;
+use tokio::sync::mpsc;
+use trilith_member::pool::Reservation;
+use trilith_member::status::{self, Status};
+use trilith_net::http::client::Payload;
+use trilith_proto::etcdserverpb as pb;
+
+use crate::error::{self, Error};
+use crate::path::Path;
+use crate::request::Request;
+use crate::response::{self, Chunks};
+use crate::session::Session;
+use crate::txn::{self, Keys};
+pub(crate) use hub::Hub;
+use hub::{Group, Interest, Outcome};
+
+/// The revision of the first write to any cluster.
+const FIRST_INDEX: i64 = 2;
+
+/// Checks the request, and returns the headers at once. The events follow in the body. `memory` lasts as long.
+pub(crate) async fn wait(
+    hub: &Hub,
+    session: &mut Session,
+    request: &Request,
+    memory: Option<Reservation>,
+) -> Result<Response<Payload>, Error> {
+    let (scope, header) = check(session, request).await?;
+    let since = since(request).unwrap_or(header.revision + 1);
+    let mut waiter = Waiter {
+        hub: hub.clone(),
+        group: Group { fingerprint: session.fingerprint(), scope },
+        interest: Interest { path: request.path.clone(), recursive: request.recursive, since },
+        reached: header.revision,
+        session: session.fork(),
+    };
+
+    let ((chunks, parts), stream) = (mpsc::channel(1), request.stream);
+    let stopped = session.client.stop.wait_owned();
+    tokio::task::spawn_local(async move {
+        let _memory = memory;
+        let sent = tokio::select! {
+            sent = waiter.send_events(&chunks, stream) => sent,
+            () = stopped => None,
+            () = chunks.closed() => return,
+        };
+        // Clients would take a body that just ends for an event. They repeat an aborted request, and get its error.
+        if sent.is_none() {
+            let _ = chunks.send(Err(io::ErrorKind::ConnectionAborted.into())).await;
+        }
+    });
+    Ok(response::of_keys(StatusCode::OK, &header, Payload::Parts { parts, left: None }))
+}
+
+fn since(request: &Request) -> Option<i64> {
+    (request.wait_index > 0).then(|| i64::try_from(request.wait_index).unwrap_or(i64::MAX).max(FIRST_INDEX))
+}
+
+/// Finds the widest directory around the path that the user may watch, and checks that the history reaches back far
+/// enough. An event needs the revision before its own for its `prevNode`.
+async fn check(session: &mut Session, request: &Request) -> Result<(Path, pb::ResponseHeader), Error> {
+    let path = &request.path;
+    let mut revision = since(request).map_or(0, |since| since - 1);
+    loop {
+        let build = |depth| {
+            let history = pb::RangeRequest { count_only: true, ..Keys::record(path).read(revision) };
+            feed::with_permission(&path.ancestor(depth), txn::of([txn::read(history)]))
+        };
+        match session.read_in_scope(path, 0, build).await {
+            Ok((depth, response)) => return Ok((path.ancestor(depth), response.header.unwrap_or_default())),
+            Err(status) if status == status::FUTURE_REV && revision > 0 => revision = 0,
+            Err(status) if status == status::COMPACTED => {
+                return Err(cleared(session, request, revision).await?);
+            }
+            Err(status) => return Err(status.into()),
+        }
+    }
+}
+
+/// The error for a compacted revision. Only a watch tells where the history begins.
+async fn cleared(session: &mut Session, request: &Request, start_revision: i64) -> Result<Error, Status> {
+    let create =
+        pb::WatchCreateRequest { key: request.path.record_key(), start_revision, ..Default::default() };
+    let (_sender, mut responses) = session.watch(create).await?;
+    let mut current = 0;
+    loop {
+        let response = responses.next(&mut session.holding).await?.ok_or(status::WATCH_CANCELED)?;
+        let response = pb::WatchResponse::decode(response).map_err(Status::internal)?;
+        current = response.header.map_or(0, |header| header.revision).max(current);
+        if response.compact_revision > 0 {
+            let (first, wanted) = (response.compact_revision + 1, request.wait_index);
+            let cause = format!("the requested history has been cleared [{first}/{wanted}]");
+            return Ok(error::INDEX_CLEARED.because(cause).at(current.max(response.compact_revision)));
+        }
+        if response.canceled {
+            return Err(status::WATCH_CANCELED);
+        }
+    }
+}
+
+/// A waiting client.
+struct Waiter {
+    hub: Hub,
+    group: Group,
+    interest: Interest,
+    /// A revision that the cluster is known to have reached.
+    reached: i64,
+    session: Session,
+}
+
+impl Waiter {
+    /// Sends the next event, or all of them. Returns None if it has to give up.
+    async fn send_events(&mut self, chunks: &Chunks, stream: bool) -> Option<()> {
+        loop {
+            // A new feed never begins in the future, so that later clients can join it.
+            let first = self.interest.since.min(self.reached + 1);
+            let start = |handle| feed::start(self.session.fork(), handle, first);
+            let next = match self.hub.next(&self.group, &self.interest, first, start).await? {
+                Outcome::Moved(next) => next,
+                Outcome::Event(notice) => {
+                    response::send(
+                        chunks,
+                        notice.json.as_bytes(),
+                        notice.memory.is_some(),
+                        &self.session.holding,
+                    )
+                    .await?;
+                    if !stream {
+                        return Some(());
+                    }
+                    notice.index + 1
+                }
+            };
+            self.interest.since = self.interest.since.max(next);
+            self.reached = self.reached.max(next - 1);
+        }
+    }
+}

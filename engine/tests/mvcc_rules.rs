@@ -379,6 +379,36 @@ fn x8_x9_hash_kv_by_hand() {
 }
 
 #[test]
+fn x8_a_key_that_one_transaction_deletes_and_puts_is_not_in_the_keep_set() {
+    let (_dir, mut store) = store();
+    let entry = |change: &Change| {
+        let (at, mark) = (change.revision, &b"t"[..usize::from(change.deleted)]);
+        [&at.main.to_be_bytes()[..], b"_", &at.sub.to_be_bytes(), mark, &change.kv].concat()
+    };
+    let crc = |changes: &[Change]| {
+        let entries: Vec<u8> = changes.iter().flat_map(entry).collect();
+        crc32c::crc32c_append(crc32c::crc32c(b"key"), &entries)
+    };
+    let mut changes = put(&mut store, "k", "old", 0);
+    compact(&mut store, 2);
+    let mut txn = store.txn();
+    txn.delete_range(ALL).unwrap();
+    txn.put(b"k", b"new", 0).unwrap();
+    changes.extend(txn.end());
+
+    // The keep set is empty, so the superseded entry counts.
+    let expected = (crc(&changes), 2, 3);
+    assert_eq!(store.view().hash_kv(3).unwrap(), expected);
+    changes.extend(put(&mut store, "other", "v", 0));
+    assert_eq!(store.view().hash_kv(3).unwrap(), expected);
+    assert_eq!(store.view().hash_kv(4).unwrap(), (crc(&changes[1..]), 2, 4));
+
+    // etcd loses the key in this compaction.
+    compact(&mut store, 3);
+    assert_eq!(listed(&store, one(b"k"), 0), ["k 3.1 3 1 0"]);
+}
+
+#[test]
 fn x7_hash_skips_what_differs_between_members() {
     let (_dir, mut store) = store();
     let names: Vec<u8> = BUCKETS.iter().flat_map(|(name, _)| name.bytes()).collect();

@@ -5,7 +5,7 @@
 
 use super::KeyRange;
 use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
-use super::read::parse_index_key;
+use super::read::{Keys, parse_index_key};
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::compaction::CompactionHash;
@@ -64,11 +64,11 @@ impl<'a> View<'a> {
     /// revision. Errors: Compacted, Future.
     ///
     /// All entries above the compacted revision count, up to `revision`. Of the entries at or below it, only the
-    /// *keep set* counts: the newest entry of each key at `revision`, unless it is a tombstone. If the keep set is
-    /// empty, because no key is live at `revision`, etcd hashes everything that its backend holds, which is what the
-    /// compaction has kept. Tombstones at the compacted revision never count, since some versions of etcd keep them
-    /// and others do not. The keep set is computed from the index, so the hash does not depend on how much a running
-    /// compaction has removed.
+    /// *keep set* counts: the newest entry of each key at `revision`, unless it is a tombstone or `revision` deleted
+    /// the key before it put it. If the keep set is empty, etcd hashes everything that its backend holds, which is
+    /// what the compaction has kept. Tombstones at the compacted revision never count, since some versions of etcd
+    /// keep them and others do not. The keep set is computed from the index, so the hash does not depend on how much
+    /// a running compaction has removed.
     ///
     /// The part above the compacted revision is one stored sum. Below it, once a compaction has finished, all entries
     /// count except those that were superseded since. So the work grows with the smaller of two numbers, the entries
@@ -309,10 +309,13 @@ impl<'a> View<'a> {
     /// The revision at which the keep set is taken: `revision`, or the compacted revision if the keep set at
     /// `revision` is empty. For a compaction, a tombstone at `revision` is in the keep set.
     fn kept_at(&self, compacted: i64, revision: i64, compacts: bool) -> Result<i64, StoreError> {
-        let mut live = self.keys_at(KeyRange { start: b"", end: Some(b"") }, revision)?;
-        let mut any = match revision == self.revision() {
-            true => live.remaining()? > 0,
-            false => live.next().transpose()?.is_some(),
+        let live = || self.keys_at(KeyRange { start: b"", end: Some(b"") }, revision);
+        // At the current revision the tree counts the live keys, so the deleted ones before the first cost nothing.
+        let count = if revision == self.revision() { Some(live()?.remaining()?) } else { None };
+        let mut any = match count {
+            Some(0) => false,
+            Some(count) if count > self.changes_at(revision)? => true,
+            _ => self.any_not_recreated(live()?, revision)?,
         };
         if compacts && !any {
             self.each(revision, revision, |_, tombstone, _| {
@@ -321,6 +324,30 @@ impl<'a> View<'a> {
             })?;
         }
         Ok(if any { revision } else { compacted })
+    }
+
+    /// Whether one of the keys is live at `revision` without having been deleted in it. For a key that one
+    /// transaction deleted and put again, etcd's search for the entry to keep ends at the tombstone.
+    fn any_not_recreated(&self, live: Keys<'a>, revision: i64) -> Result<bool, StoreError> {
+        let mut probe = Vec::new();
+        for key in live {
+            let key = key?;
+            if key.create_revision != revision {
+                return Ok(true);
+            }
+
+            // A transaction can put a key several times, so the tombstone may be further back.
+            let mut before = key.modified;
+            loop {
+                codec::index_key(&mut probe, &key.key, before);
+                match self.newest_before(key.key.len(), &probe)?.filter(|(at, _)| at.main == revision) {
+                    None => return Ok(true),
+                    Some((_, None)) => break,
+                    Some((at, Some(_))) => before = at,
+                }
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -123,7 +123,10 @@ impl Model {
 
     /// etcd's HashKV, computed as its specification reads.
     pub(crate) fn hash_kv(&self, revision: i64) -> u32 {
-        let newest = self.newest(revision);
+        let mut newest = self.newest(revision);
+        for event in self.events.iter().filter(|event| event.deleted && event.at.main == revision) {
+            newest.remove(&event.kv.key[..]);
+        }
         self.hash_with(revision, newest.into_values().filter(|event| !event.deleted).collect())
     }
 

@@ -1,5 +1,7 @@
 //! Random requests: mostly valid ones on few keys, so that they interact, and some of every invalid kind.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::*;
@@ -42,6 +44,9 @@ pub(crate) struct Generator {
     /// Both in one transaction would crash etcd: it checks that the key exists, then deletes it, then fails in the
     /// put.
     deleting: bool,
+    /// Revisions whose transaction may have deleted a key and put it again. A compaction at such a revision makes
+    /// etcd lose the key, and crash when it is read.
+    recreating: BTreeSet<i64>,
 }
 
 impl Generator {
@@ -58,6 +63,7 @@ impl Generator {
             controller: Controller::default(),
             values: 0,
             deleting: false,
+            recreating: BTreeSet::new(),
         }
     }
 
@@ -67,6 +73,11 @@ impl Generator {
         self.controller.learn(op, response);
         if let Response::Campaign(elected) = response {
             self.leader = elected.leader.clone();
+        }
+        if let Response::Txn(txn) = response
+            && puts_after_deleting(txn, &mut false)
+        {
+            self.recreating.insert(response.revision());
         }
         if let Op::Compact(request) = op {
             if matches!(response, Response::Compact(_)) && request.revision > self.compacted {
@@ -299,6 +310,7 @@ impl Generator {
             80..92 => -1,
             _ => self.revision + self.rng.between(1, 10),
         };
+        let revision = (revision..).find(|revision| !self.recreating.contains(revision)).unwrap_or(revision);
         CompactionRequest { revision, physical: self.rng.chance(60) }
     }
 
@@ -414,4 +426,18 @@ impl Generator {
             (maybe_undefined(&mut self.rng, target as i32), maybe_undefined(&mut self.rng, result as i32));
         Compare { result, target, key, range_end, target_union }
     }
+}
+
+/// Whether a transaction put a key after it had deleted some. `deleted` says whether its earlier part did.
+fn puts_after_deleting(txn: &TxnResponse, deleted: &mut bool) -> bool {
+    use response_op::Response as Inner;
+    txn.responses.iter().any(|op| match &op.response {
+        Some(Inner::ResponsePut(_)) => *deleted,
+        Some(Inner::ResponseTxn(inner)) => puts_after_deleting(inner, deleted),
+        Some(Inner::ResponseDeleteRange(delete)) => {
+            *deleted |= delete.deleted > 0;
+            false
+        }
+        Some(Inner::ResponseRange(_)) | None => false,
+    })
 }

@@ -157,7 +157,7 @@ import json, sys
 described = json.load(sys.stdin)["paths"]
 rows = [line.split("\t") for line in open(sys.argv[1])]
 print(*[row[1] for row in rows if row[3].startswith("gateway to ") and row[1] not in described])
-' "$ROOT/reference/http.tsv")"
+' "$ROOT/proto/reference/http.tsv" 2>&1)"
 fi
 
 python3 -m venv "$WORK/venv"

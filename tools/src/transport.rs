@@ -29,6 +29,9 @@ use crate::exit::Failure;
 
 /// The frame type SETTINGS of HTTP/2.
 const SETTINGS_FRAME: u8 = 4;
+/// The largest window. Those of the streams bound the memory, and a few streams that are not read must not block the
+/// other calls of their connection.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// The TLS settings from the flags.
 #[derive(Clone, Debug, Default)]
@@ -216,6 +219,7 @@ impl DialTarget {
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .keep_alive_interval(self.keep_alive.interval)
             .keep_alive_timeout(self.keep_alive.timeout);
         let stream = TokioIo::new(PrefaceCheck { stream, report: Some(report) });

@@ -5,10 +5,11 @@ mod objects;
 mod resource;
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use trilith_gocompat::pflag::FlagSet;
 use trilith_proto::etcdserverpb as pb;
@@ -194,13 +195,17 @@ impl Run<'_> {
 /// Counts a stream's events, and requests its progress at intervals, until it fails.
 async fn watch(resource: &Resource, mut stream: Watches, received: &Cell<u64>) -> Result<(), Status> {
     loop {
-        let due = Instant::now() + CACHED_LIST_INTERVAL;
-        while Instant::now() < due
-            && let Ok(response) = timeout_at(due, stream.next()).await
-        {
-            received.set(received.get() + response?.events.len() as u64);
-        }
-        if resource.revision().await.is_ok() {
+        let mut list = pin!(async {
+            sleep(CACHED_LIST_INTERVAL).await;
+            resource.revision().await
+        });
+        let listed = loop {
+            tokio::select! {
+                listed = &mut list => break listed,
+                response = stream.next() => received.set(received.get() + response?.events.len() as u64),
+            }
+        };
+        if listed.is_ok() {
             stream.request_progress();
         }
     }

@@ -2,7 +2,7 @@
 # Trilith takes over a real etcd's data directory: after SIGTERM and after SIGKILL, with and without raft snapshots.
 # Keys, revisions and HashKV must match, and watches from old revisions and new writes must work. The data then returns
 # to etcd through a snapshot that etcd's etcdutl restores, and Trilith takes it over again. Finally, Trilith takes over
-# a running etcd 3.4 cluster, one member at a time.
+# a running etcd 3.4 cluster, one member at a time, and joins one.
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
@@ -184,9 +184,26 @@ check_cluster_takeover() {
     stop_members
 }
 
+# A new member has no cluster version until it has applied the log, and must not propose anything before that.
+check_join() {
+    local cluster=m5=http://127.0.0.1:${PEERS[1]} first=${CLIENTS[1]}
+    CLIENTS[5]=$first PEERS[5]=${PEERS[1]}
+    SERVER=$ETCD_3_4 start_member 5 --initial-cluster="$cluster"
+    eventually at "$first" put /joined there
+    eventually at "$first" member add m4 --learner --peer-urls="http://127.0.0.1:${PEERS[4]}"
+    rm -r "$WORK/m4"
+    SERVER=$OURS start_member 4 --initial-cluster="$cluster,m4=http://127.0.0.1:${PEERS[4]}" \
+        --initial-cluster-state=existing
+    eventually learner_has /joined
+    eventually at "$first" put /later there
+    at "$first" member list | grep -q ', started, m4,' || fail "etcd 3.4 does not know the new member's name"
+    stop_members
+}
+
 check_takeover TERM 60
 check_takeover KILL 60
 check_takeover KILL 150 --snapshot-count=100
 check_takeover TERM 150 --snapshot-count=100
 check_cluster_takeover
+check_join
 echo "takeover of etcd's data directories and return to etcd: ok"

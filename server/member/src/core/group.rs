@@ -30,6 +30,10 @@ impl Group {
         self.conf_state.learners.contains(&self.own_id)
     }
 
+    pub(super) fn is_member(&self) -> bool {
+        self.has_voter(self.own_id) || self.is_learner()
+    }
+
     /// Whether this member is a quorum by itself.
     pub(super) fn is_sole_voter(&self) -> bool {
         self.conf_state.voters == [self.own_id] && self.conf_state.voters_outgoing.is_empty()

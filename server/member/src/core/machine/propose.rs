@@ -170,7 +170,8 @@ impl Core {
 
     /// Publishes the member's name and client URLs, once after each start.
     fn propose_attributes(&mut self) {
-        if self.leadership.knows_leader() && self.attributes.begin() {
+        // The entry's form depends on the cluster version, which a new member has once it has applied its addition.
+        if self.leadership.knows_leader() && self.group.is_member() && self.attributes.begin() {
             trilith_failpoint::hit("beforePublishing");
             let attributes =
                 Attributes { name: self.config.name.clone(), client_urls: self.config.client_urls.clone() };

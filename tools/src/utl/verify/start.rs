@@ -46,7 +46,8 @@ impl Start {
     pub(super) fn explanation(self) -> &'static str {
         match self {
             Start::Converts => {
-                "The member converts etcd's database first, and exits if that or the log is damaged."
+                "The member converts etcd's database first. It exits if that or the log is damaged, or if etcd's v2 \
+                 store holds keys."
             }
             Start::Starts => {
                 "The member opens its files. Only its peers can tell whether these are out of date: it then fetches \

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
-use trilith_disk::{Disk, File, Open};
+use trilith_disk::{AlignedBuf, Disk, File, Open};
 
 use super::error::BoltError;
 use super::format::{META, Meta, NO_FREELIST, PAGE_SIZE_MAX, PAGE_SIZE_MIN, TRAILER};
@@ -148,7 +148,9 @@ impl BoltFile {
 
         let end = self.content_len();
         let mut hash = Sha256::new();
-        let mut buf = vec![0; READ_BYTES];
+        // On some processors, the kernel copies three times as fast to the start of a page as to a few bytes after it.
+        let mut buf = AlignedBuf::with_capacity(READ_BYTES);
+        buf.pad_to(READ_BYTES);
         let mut at = 0;
         while at < end {
             let chunk = &mut buf[..(end - at).min(READ_BYTES as u64) as usize];

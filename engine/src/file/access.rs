@@ -225,7 +225,8 @@ impl<'a> Access<'a> {
         self.stored(large)
     }
 
-    fn decode(&self, large: &LargeRef, stored: Bytes) -> Result<Value<'a>, StoreError> {
+    /// Decompresses the stored bytes of a large key or value, if they are compressed.
+    pub(crate) fn decode(&self, large: &LargeRef, stored: Bytes) -> Result<Value<'a>, StoreError> {
         if large.is_compressed() { self.source.decompress(large, &stored) } else { Ok(Value::Shared(stored)) }
     }
 
@@ -256,7 +257,8 @@ impl<'a> Access<'a> {
 
         source.os_cache.count_transit(item.blocks().1);
         // Reading a value from the operating system's cache again costs less than a second copy of a whole list.
-        let is_cheap = matches!(item, Item::Large(_)) && source.fits_os_cache();
+        // With a dictionary, that copy is so small that the system call costs more.
+        let is_cheap = matches!(item, Item::Large(large) if large.dictionary == 0) && source.fits_os_cache();
         if is_branch || !(is_cheap || self.mode == ReadMode::SinglePass) {
             item.cache(source, bytes.clone(), Origin::Scan);
         }

@@ -1,4 +1,4 @@
-//! The engine's only unsafe code: a memory map that locks the store's file in memory, and the CPU's [`prefetch`].
+//! A memory map that locks the store's file in memory, and the CPU's [`prefetch`].
 //!
 //! The map is never read, so neither a truncation nor a bad sector can cause a fault.
 #![allow(unsafe_code)]

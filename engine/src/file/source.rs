@@ -130,6 +130,11 @@ impl Source {
         self.dictionaries.store(Arc::new(all));
     }
 
+    /// The dictionary with this number, if it is in memory. None has the number 0.
+    pub(crate) fn dictionary(&self, number: u8) -> Option<Arc<Dictionary>> {
+        self.dictionaries.load().get(usize::from(number)).and_then(Weak::upgrade)
+    }
+
     /// A number that no dictionary in memory has.
     pub(crate) fn unused_dictionary_number(&self) -> Option<u8> {
         let all = self.dictionaries.load();
@@ -373,8 +378,7 @@ impl Source {
         let dictionary = match large.dictionary {
             0 => None,
             number => {
-                let found = self.dictionaries.load().get(usize::from(number)).and_then(Weak::upgrade);
-                Some(found.ok_or_else(|| corrupt("dictionary of a value", number.into()))?)
+                Some(self.dictionary(number).ok_or_else(|| corrupt("dictionary of a value", number.into()))?)
             }
         };
 

@@ -8,6 +8,7 @@
 
 use bytes::{Bytes, BytesMut};
 
+use super::Change;
 use crate::error::StoreError;
 use crate::mvcc_state::{Chunks, Revision};
 use crate::tree::cursor::Cursor;
@@ -301,17 +302,30 @@ pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
 
 impl Chunks {
     fn begin(&mut self, len: usize) -> &mut BytesMut {
-        assert!(self.0.is_empty(), "the last piece was taken");
-        if self.0.capacity() < len {
-            self.0 = BytesMut::with_capacity(len.max(CHUNK_BYTES));
+        let (buffer, capacity) = match len < Change::OWN_BUFFER_BYTES_MIN {
+            true => (&mut self.shared, CHUNK_BYTES),
+            false => (&mut self.own, len),
+        };
+        assert!(buffer.is_empty(), "the last piece was taken");
+        if buffer.capacity() < len {
+            *buffer = BytesMut::with_capacity(capacity);
         }
-        &mut self.0
+        buffer
+    }
+
+    fn take(&mut self, len: usize) -> Bytes {
+        let pair = if len < Change::OWN_BUFFER_BYTES_MIN {
+            self.shared.split()
+        } else {
+            std::mem::take(&mut self.own)
+        };
+        assert_eq!(pair.len(), len, "a pair is as long as it was counted");
+        pair.freeze()
     }
 
     /// Returns the pair just written, and the key as a slice of it.
     fn end(&mut self, len: usize, key_len: usize) -> (Bytes, Bytes) {
-        assert_eq!(self.0.len(), len, "a pair is as long as it was counted");
-        let pair = self.0.split().freeze();
+        let pair = self.take(len);
         let key_start = if key_len == 0 { 0 } else { 1 + varint_len(key_len as u64) };
         let key = pair.slice(key_start..key_start + key_len);
         (pair, key)
@@ -321,7 +335,7 @@ impl Chunks {
     pub(super) fn copy_pair(&mut self, pair: &[u8]) -> Option<(Bytes, Bytes)> {
         let key = key_of_pair(pair)?;
         self.begin(pair.len()).extend_from_slice(pair);
-        let pair = self.0.split().freeze();
+        let pair = self.take(pair.len());
         let key = pair.slice(key);
         Some((pair, key))
     }

@@ -106,3 +106,8 @@ pub struct Change {
     /// The stored mvccpb.KeyValue. That of a deletion has only the key.
     pub kv: Bytes,
 }
+
+impl Change {
+    /// A pair of this length has a buffer to itself. A shorter one may keep a much larger buffer alive.
+    pub const OWN_BUFFER_BYTES_MIN: usize = 2 << 10;
+}

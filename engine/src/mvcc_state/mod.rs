@@ -35,6 +35,10 @@ pub(crate) struct TxnBuffers {
     pub(crate) value: Vec<u8>,
 }
 
-/// Allocates `Bytes` from large shared buffers. A buffer is freed when none of its slices is left.
+/// Allocates small pairs from large shared buffers. A buffer is freed when none of its slices is left.
 #[derive(Debug, Default)]
-pub(crate) struct Chunks(pub(crate) BytesMut);
+pub(crate) struct Chunks {
+    pub(crate) shared: BytesMut,
+    /// The buffer of a large pair while it is written.
+    pub(crate) own: BytesMut,
+}

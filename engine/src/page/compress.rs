@@ -4,7 +4,7 @@
 //! before they reach the decoder.
 
 use std::cell::RefCell;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use zstd::zstd_safe::{CCtx, DCtx};
 
@@ -21,6 +21,14 @@ const FAILURES_MAX: u32 = 16;
 pub(crate) struct Compressed {
     pub(crate) len: u64,
     pub(crate) stored: u64,
+}
+
+/// A value as it was compressed earlier. Compressing it again would cost three times as much as reading it.
+#[derive(Debug)]
+pub(crate) struct FormerForm {
+    pub(crate) bytes: Box<[u8]>,
+    /// Not its number, which a later dictionary may get.
+    pub(crate) dictionary: Weak<Dictionary>,
 }
 
 /// Compresses values on one thread.
@@ -53,6 +61,12 @@ impl Compressor {
     /// The number of the dictionary with which a value of this length is compressed; 0 for none.
     pub(crate) fn dictionary_for(&self, len: usize) -> u8 {
         self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX).map_or(0, |used| used.number)
+    }
+
+    /// Whether a value was compressed as this compressor would do it.
+    pub(crate) fn would_repeat(&self, former: &FormerForm) -> bool {
+        let is_same = |dictionary| Arc::as_ptr(dictionary) == former.dictionary.as_ptr();
+        self.enabled && self.dictionary.as_ref().is_some_and(is_same)
     }
 
     /// Returns the compressed value, if that saves at least an eighth.

@@ -8,6 +8,7 @@
 
 mod census;
 pub(crate) mod dictionaries;
+mod fast_cover;
 pub(crate) mod job;
 mod relocate;
 pub(crate) mod scan;

@@ -2,11 +2,12 @@
 //!
 //! The sample is spread evenly over the bytes of the tree, and depends only on its content. Every eighth value is kept
 //! from the training, to compare the new dictionary with the current one. Reads, memory and time are bounded: about
-//! 5 MiB of values, and 0.3 s of CPU.
+//! 5 MiB of values, and 0.1 s of CPU.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use super::fast_cover;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::compress::{COMPRESS_BYTES_MIN, Compressor};
@@ -68,8 +69,7 @@ pub(super) fn train(state: Arc<State>) -> Result<Trained, StoreError> {
         return Ok(Trained::NoGain);
     }
 
-    // zstd refuses a sample that is too small or too uniform.
-    let bytes = zstd::dict::from_continuous(&sample.bytes, &sample.lens, DICTIONARY_BYTES_MAX).ok();
+    let bytes = fast_cover::build(&sample.bytes, &sample.lens, DICTIONARY_BYTES_MAX);
     let Some(mut dictionary) = bytes.and_then(|bytes| Dictionary::new(number, bytes, 0)).map(Arc::new) else {
         return Ok(Trained::NoGain);
     };

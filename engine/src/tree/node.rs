@@ -19,6 +19,7 @@ use crate::error::PageHint;
 use crate::file::access::CleanPage;
 use crate::file::map::prefetch;
 use crate::file::memory::{Memory, Reservation};
+use crate::page::compress::FormerForm;
 use crate::page::extent::{CellPart, Extent, LargeRef, add_usage};
 use crate::page::order::Order;
 use crate::page::value::Value;
@@ -36,13 +37,21 @@ pub(crate) struct Blob {
     pub(crate) written_at: WrittenAt<LargeRef>,
     /// CRC-32C of the bytes, computed on first use.
     crc: OnceLock<u32>,
+    /// The form in which it was read, if it is only being moved within the file.
+    pub(crate) former: Option<Box<FormerForm>>,
     _reservation: Reservation,
 }
 
 impl Blob {
     pub(crate) fn new(bytes: Arc<[u8]>, memory: &Memory) -> Arc<Blob> {
-        let _reservation = memory.reserve(bytes.len() + size_of::<Blob>());
-        Arc::new(Blob { bytes, written_at: WrittenAt::default(), crc: OnceLock::new(), _reservation })
+        Blob::moved(bytes, None, memory)
+    }
+
+    pub(crate) fn moved(bytes: Arc<[u8]>, former: Option<FormerForm>, memory: &Memory) -> Arc<Blob> {
+        let former_bytes = former.as_ref().map_or(0, |former| former.bytes.len());
+        let _reservation = memory.reserve(bytes.len() + former_bytes + size_of::<Blob>());
+        let (written_at, crc) = Default::default();
+        Arc::new(Blob { bytes, written_at, crc, former: former.map(Box::new), _reservation })
     }
 
     /// CRC-32C of the bytes.

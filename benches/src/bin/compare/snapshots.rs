@@ -18,6 +18,7 @@ use crate::measure::{Target, run};
 use crate::table::Figure;
 
 const COPY_BUFFER_BYTES: usize = 256 << 10;
+const PAGE_BYTES: usize = 4096;
 
 /// Replaces the running member by one that is restored from its snapshot, and ends that one too.
 pub(crate) async fn measure(
@@ -68,8 +69,12 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<Duration> {
 
 /// The floor: one thread hashes a file, and writes a durable copy if there is one.
 fn hash(path: &Path, mut copy: Option<File>) -> Result<()> {
-    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; COPY_BUFFER_BYTES]);
-    while let length @ 1.. = file.read(&mut buffer)? {
+    let (mut file, mut hasher) = (File::open(path)?, Sha256::new());
+    // On some processors, the kernel copies much faster to the start of a page.
+    let mut memory = vec![0; COPY_BUFFER_BYTES + PAGE_BYTES];
+    let start = memory.as_ptr().align_offset(PAGE_BYTES);
+    let buffer = &mut memory[start..start + COPY_BUFFER_BYTES];
+    while let length @ 1.. = file.read(buffer)? {
         hasher.update(&buffer[..length]);
         if let Some(copy) = &mut copy {
             copy.write_all(&buffer[..length])?;

@@ -12,6 +12,7 @@ use super::Edit;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::window::Window;
+use crate::page::compress::FormerForm;
 use crate::page::extent::{CellPart, Extent, Usage, add_usage};
 use crate::tree::node::{Blob, Node, NodeRef};
 
@@ -44,8 +45,14 @@ impl Edit<'_> {
             if loaded.last().is_none_or(|(_, _, extent, _)| *extent != large.extent) {
                 tree.access().read_extent_ahead(&large, 0);
             }
-            let read = tree.access().large_in_run(&large, &mut window).and_then(|bytes| {
-                let blob = Blob::new(bytes[..].into(), self.source.memory());
+            let read = tree.access().stored_in_run(&large, &mut window).and_then(|stored| {
+                let dictionary = self.source.dictionary(large.dictionary);
+                let former = dictionary.map(|dictionary| FormerForm {
+                    bytes: stored[..].into(),
+                    dictionary: Arc::downgrade(&dictionary),
+                });
+                let bytes = tree.access().decode(&large, stored)?;
+                let blob = Blob::moved(bytes[..].into(), former, self.source.memory());
                 // The blob gets new checksums, which must not vouch for a wrong result of the decompression.
                 self.source.verify_decompressed(&large, || blob.crc()).map(|()| blob)
             });

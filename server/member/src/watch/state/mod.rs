@@ -39,8 +39,6 @@ const TXN_COMPARISONS_MAX: usize = 1 << 20;
 const WATCHER_OVERHEAD_BYTES: usize = 400;
 /// A stream may always have watchers of this total size, so that one client cannot keep all others from watching.
 const STREAM_WATCHER_BYTES_MIN: usize = 4 << 10;
-/// The engine allocates smaller pairs from shared buffers of this size.
-const SHARED_BUFFER_BYTES: usize = 64 << 10;
 
 /// The id and the revision with which the client learns that its watcher was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -395,7 +393,7 @@ impl State {
             }
             self.synced.matches(&change.key, |watcher| hits.push((watcher, n)));
             // A queued change must not keep a buffer alive that is much larger than it is accounted for.
-            if hits.len() > before && change.kv.len() < SHARED_BUFFER_BYTES {
+            if hits.len() > before && change.kv.len() < Change::OWN_BUFFER_BYTES_MIN {
                 *change = change.as_ref().to_change();
             }
         }

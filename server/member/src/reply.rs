@@ -11,6 +11,8 @@ use crate::status::{Code, Status};
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum length of a message that may be sent, as in etcd.
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
+/// Copying a shorter piece costs less than sending it as an HTTP/2 frame of its own.
+pub(crate) const PIECE_BYTES_MIN: usize = 4 << 10;
 
 /// One response message as an uncompressed gRPC frame. A call's whole response is a [`Body`].
 #[derive(Debug, Clone)]
@@ -48,6 +50,36 @@ impl Reply {
     /// The message without its frame header.
     pub fn message(&self) -> Bytes {
         self.0.slice(FRAME_HEADER_BYTES..)
+    }
+}
+
+/// One response message as a frame in several pieces, so that a large piece is sent without a copy.
+#[derive(Debug, Clone)]
+pub struct Pieces(pub(crate) Vec<Bytes>);
+
+impl Pieces {
+    /// The length of the message without its frame header, in bytes.
+    pub fn message_len(&self) -> usize {
+        self.0.iter().map(Bytes::len).sum::<usize>() - FRAME_HEADER_BYTES
+    }
+
+    /// The bytes of consecutive messages, with each run of short pieces joined.
+    pub fn gather(messages: Vec<Pieces>) -> Vec<Bytes> {
+        let pieces: Vec<Bytes> = messages.into_iter().flat_map(|message| message.0).collect();
+        let runs = pieces.chunk_by(|first, second| first.len().max(second.len()) < PIECE_BYTES_MIN);
+        runs.map(|run| if let [piece] = run { piece.clone() } else { run.concat().into() }).collect()
+    }
+}
+
+impl From<Reply> for Pieces {
+    fn from(reply: Reply) -> Pieces {
+        Pieces(vec![reply.0])
+    }
+}
+
+impl From<Pieces> for Reply {
+    fn from(pieces: Pieces) -> Reply {
+        Reply(pieces.0.concat().into())
     }
 }
 
@@ -104,6 +136,11 @@ pub trait Parts: std::fmt::Debug + Send + 'static {
     /// The numbers of pairs and keys, if the message is a range response.
     fn range_size(&self) -> RangeSize {
         RangeSize { pairs: 0, count: 0 }
+    }
+
+    /// A sender should take chunks until it has this many bytes, or at least one.
+    fn batch_bytes(&self) -> usize {
+        0
     }
 
     /// Returns the next bytes of the frame. None after the last ones, and after an error. Blocks for as long as

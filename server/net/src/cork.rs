@@ -12,8 +12,11 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// At most this much output is held back.
-const PENDING_BYTES_MAX: usize = 64 << 10;
+/// At most this much output is held back: four full frames of HTTP/2 with their headers.
+const PENDING_BYTES_MAX: usize = 65 << 10;
+/// glibc before 2.40 copies longer blocks with `rep movsb`. On AMD's Zen 3 and 4, that is several times slower if the
+/// target is a few bytes further into its page than the source, as it is after a frame's header.
+const COPY_BYTES_MAX: usize = 2 << 10;
 /// The initial size of the buffer. An idle connection has none.
 const PENDING_BYTES_MIN: usize = 4 << 10;
 
@@ -60,6 +63,25 @@ impl<S: AsyncWrite + Unpin> Output<S> {
         Poll::Ready(Ok(()))
     }
 
+    /// Writes the pending output and then `parts`, with one call and no copy. Returns how much of `parts` that took.
+    fn poll_write_through(
+        &mut self,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let all = [&[IoSlice::new(&self.pending)], parts].concat();
+        self.is_blocked = true;
+        let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(context, &all))?;
+        self.is_blocked = false;
+        if written == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+
+        let of_pending = written.min(self.pending.len());
+        self.pending.advance(of_pending);
+        Poll::Ready(Ok(written - of_pending))
+    }
+
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_drain(context))?;
         self.pending = BytesMut::new();
@@ -92,16 +114,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     ) -> Poll<io::Result<usize>> {
         let output = &mut *lock(&self.0);
         let len: usize = parts.iter().map(|part| part.len()).sum();
-        if output.is_blocked || output.pending.len() + len > PENDING_BYTES_MAX {
+        if output.is_blocked {
             ready!(output.poll_drain(context))?;
         }
-        // A large write is not copied. All earlier output has been written by now, so the order holds.
-        if len > PENDING_BYTES_MAX {
-            return Pin::new(&mut output.socket).poll_write_vectored(context, parts);
+        while output.pending.len() + len > PENDING_BYTES_MAX {
+            if let written @ 1.. = ready!(output.poll_write_through(context, parts))? {
+                return Poll::Ready(Ok(written));
+            }
         }
 
         output.pending.reserve(if output.pending.is_empty() { len.max(PENDING_BYTES_MIN) } else { len });
-        parts.iter().for_each(|part| output.pending.extend_from_slice(part));
+        let blocks = parts.iter().flat_map(|part| part.chunks(COPY_BYTES_MAX));
+        blocks.for_each(|block| output.pending.extend_from_slice(block));
         Poll::Ready(Ok(len))
     }
 

@@ -3,8 +3,8 @@
 //!
 //! gRPC sends the length of a message before its first byte. The index has the lengths of all pairs, so the history is
 //! read once, on the same root. Together the chunks are exactly the bytes of the response in one piece. Memory holds
-//! one chunk at a time, and for a sorted range one batch. If a chunk meets a damaged page, the response ends with an
-//! error.
+//! a few chunks at a time, and for a sorted range one batch of pairs. If a chunk meets a damaged page, the response
+//! ends with an error.
 
 use std::collections::VecDeque;
 
@@ -18,8 +18,10 @@ use super::range::{self, Budget, FIELD_HEADER, FIELD_KVS, ReadError};
 use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, embedded_len, put_message};
 use crate::status::Status;
 
-/// A chunk ends at about this length, or with a single large pair beyond it.
-const CHUNK_BYTES: usize = 256 << 10;
+/// A chunk ends at about this length, or with a single large pair beyond it. The transport copies one above 64 KiB.
+const CHUNK_BYTES: usize = 56 << 10;
+/// Chunks are read in batches of this size, since each batch crosses between threads.
+const BATCH_BYTES: usize = 384 << 10;
 /// Bytes reserved for a response that may hold a pair.
 const REPLY_BYTES: usize = 4 << 10;
 
@@ -269,6 +271,10 @@ impl Parts for List {
 
     fn range_size(&self) -> RangeSize {
         self.size
+    }
+
+    fn batch_bytes(&self) -> usize {
+        BATCH_BYTES
     }
 
     fn next(&mut self) -> Option<Result<Bytes, Status>> {

@@ -4,9 +4,10 @@
 //! delays no other request, and a slow client holds little memory. Another thread hashes each batch while it is sent
 //! and the next one is read. It never waits for the client, so it holds no batch for long.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prometheus::HistogramTimer;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::oneshot;
 use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export, ExportHash};
@@ -15,15 +16,17 @@ use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::apply::members;
 use crate::blocking;
 use crate::core::Handle;
-use crate::reply::Reply;
+use crate::reply::{Pieces, embedded_len, put_frame_header};
 use crate::runtime::Runtime;
 use crate::status::Status;
 
 /// The number of messages in a batch, which are half a MiB together.
 const BATCH_MESSAGES: usize = (512 << 10) / CHUNK_BYTES;
+/// Field number in SnapshotResponse.
+const FIELD_BLOB: u32 = 3;
 
 /// Messages, and the parts of the database that they contain.
-type Batch = (Vec<Reply>, Vec<Bytes>);
+type Batch = (Vec<Pieces>, Vec<Bytes>);
 
 /// A snapshot that is being sent to a client.
 #[derive(Debug)]
@@ -54,7 +57,7 @@ pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
 
 impl Snapshot {
     /// Returns the next messages. Empty after the last one. An error ends the snapshot.
-    pub async fn next_part(&mut self) -> Result<Vec<Reply>, Status> {
+    pub async fn next_part(&mut self) -> Result<Vec<Pieces>, Status> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
@@ -71,7 +74,7 @@ impl Snapshot {
             None => ExportHash::default(),
         };
         if batch.is_empty() {
-            return Ok(vec![reader.message(hash.finish()).0]);
+            return Ok(vec![reader.message(hash.finish())?]);
         }
         self.hash = Some(blocking::start(self.runtime, move || {
             blobs.iter().for_each(|blob| hash.update(blob));
@@ -93,16 +96,22 @@ impl BatchReader {
         while batch.len() < BATCH_MESSAGES {
             let Some(blob) = self.export.next_chunk()? else { break };
             self.remaining_bytes -= blob.len() as u64;
-            batch.push(self.message(blob));
+            batch.push((self.message(blob.clone())?, blob));
         }
         Ok((self, batch.into_iter().unzip()))
     }
 
-    /// Encodes a message. Also returns the blob, as a part of that message.
-    fn message(&self, blob: Bytes) -> (Reply, Bytes) {
-        let (remaining_bytes, version) = (self.remaining_bytes, self.version.clone());
-        let reply = Reply::of(&SnapshotResponse { header: None, remaining_bytes, blob, version });
-        let decoded = SnapshotResponse::decode(reply.message()).expect("the message was just encoded");
-        (reply, decoded.blob)
+    /// Encodes the fields before and after the blob.
+    fn message(&self, blob: Bytes) -> Result<Pieces, Status> {
+        let before = SnapshotResponse { remaining_bytes: self.remaining_bytes, ..Default::default() };
+        let after = SnapshotResponse { version: self.version.clone(), ..Default::default() }.encode_to_vec();
+        let len = before.encoded_len() + embedded_len(FIELD_BLOB, blob.len()) + after.len();
+
+        let mut head = BytesMut::new();
+        put_frame_header(&mut head, len as u64)?;
+        before.encode_raw(&mut head);
+        encode_key(FIELD_BLOB, WireType::LengthDelimited, &mut head);
+        encode_varint(blob.len() as u64, &mut head);
+        Ok(Pieces(vec![head.freeze(), blob, after.into()]))
     }
 }

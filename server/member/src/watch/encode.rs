@@ -1,22 +1,44 @@
 //! Encodes deliveries as WatchResponse frames in memory.
 
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
 use prost::Message;
-use trilith_engine::{Root, StoreError, View};
+use trilith_engine::{ChangeRef, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 
 use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
+use super::shared::{EventId, SharedEvents};
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
-use crate::reply::{FRAME_HEADER_BYTES, Reply};
+use crate::reply::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Reply, put_frame_header};
 
 /// Encodes the responses of a watch stream.
 #[derive(Debug, Clone)]
 pub struct Encoder {
     /// The header for all responses: cluster, member and term. The revision is set in each response.
-    pub header: ResponseHeader,
+    pub(super) header: ResponseHeader,
     /// Responses of at least this many bytes are split for clients that accept fragments.
-    pub fragment_bytes: usize,
+    pub(super) fragment_bytes: usize,
+    pub(super) events: Arc<SharedEvents>,
+}
+
+/// An event on its way into a response.
+enum Prepared<'a> {
+    /// It is encoded into the response.
+    Small(Event<'a>),
+    /// It is encoded already, and becomes a piece of the response.
+    Shared(Bytes),
+}
+
+impl Prepared<'_> {
+    fn len(&self) -> usize {
+        match self {
+            Prepared::Small(event) => event.len(),
+            Prepared::Shared(bytes) => bytes.len(),
+        }
+    }
 }
 
 impl Encoder {
@@ -44,7 +66,8 @@ impl Encoder {
     /// Encodes a delivery of any size as whole responses. Blocks while it reads the store.
     pub fn delivery(&self, delivery: &Delivery, root: &Root) -> Result<Vec<Reply>, StoreError> {
         let Payload::Stored { revision, span } = &delivery.payload else {
-            return Ok(self.delivery_within(delivery, root.view(), usize::MAX)?.unwrap_or_default());
+            let responses = self.delivery_within(delivery, root.view(), usize::MAX)?;
+            return Ok(responses.into_iter().flatten().map(Reply::from).collect());
         };
 
         let mut transfer = self.transfer(delivery, *revision, (**span).clone());
@@ -69,7 +92,7 @@ impl Encoder {
         delivery: &Delivery,
         view: View<'_>,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Reply>>, StoreError> {
+    ) -> Result<Option<Vec<Pieces>>, StoreError> {
         let id = delivery.watch_id;
         let response = match &delivery.payload {
             Payload::Progress { revision } => self.response(id, *revision),
@@ -80,12 +103,11 @@ impl Encoder {
             Payload::Changes { revision, changes } => {
                 let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
                 for change in changes.iter().map(|change| change.as_ref()) {
-                    let prev_kv = if delivery.prev_kv { previous_pair(&view, change)? } else { None };
-                    let event = Event { change, prev_kv };
-                    bytes += event.len();
-                    if bytes > bytes_max {
+                    let Some(event) = self.prepare(&view, change, delivery.prev_kv, bytes_max - bytes)?
+                    else {
                         return Ok(None);
-                    }
+                    };
+                    bytes += event.len();
                     events.push(event);
                 }
 
@@ -97,7 +119,35 @@ impl Encoder {
                 }));
             }
         };
-        Ok(Some(vec![Reply::of(&response)]))
+        Ok(Some(vec![Reply::of(&response).into()]))
+    }
+
+    /// Reads an event, unless it is large and another stream has encoded it. None if it exceeds `bytes_max`.
+    fn prepare<'a>(
+        &self,
+        view: &View<'a>,
+        change: ChangeRef<'a>,
+        wants_previous: bool,
+        bytes_max: usize,
+    ) -> Result<Option<Prepared<'a>>, StoreError> {
+        // After a compaction at its revision, an event has no previous pair.
+        let has_previous = wants_previous && change.revision.main > view.compact_revision();
+        let id = EventId { revision: change.revision, has_previous };
+        let is_large = change.kv.len() >= PIECE_BYTES_MIN;
+        if is_large && let Some(shared) = self.events.get(id) {
+            return Ok((shared.len() <= bytes_max).then_some(Prepared::Shared(shared)));
+        }
+
+        let event = Event { change, prev_kv: if has_previous { previous_pair(view, change)? } else { None } };
+        if event.len() > bytes_max {
+            return Ok(None);
+        }
+        if !is_large {
+            return Ok(Some(Prepared::Small(event)));
+        }
+        let mut bytes = Vec::with_capacity(event.len());
+        event.encode(&mut |piece| bytes.extend_from_slice(piece));
+        Ok(Some(Prepared::Shared(self.events.add(id, bytes))))
     }
 
     pub(super) fn transfer(&self, delivery: &Delivery, revision: i64, span: Span) -> Transfer {
@@ -115,9 +165,9 @@ impl Encoder {
 
     /// Splits a response into fragments below the limit. A fragment exceeds it only if a single event does. All but
     /// the last are marked as fragments.
-    fn fragments(&self, mut head: WatchResponse, events: &[Event<'_>]) -> Vec<Reply> {
+    fn fragments(&self, mut head: WatchResponse, events: &[Prepared<'_>]) -> Vec<Pieces> {
         let head_bytes = head.encoded_len();
-        let total: usize = head_bytes + events.iter().map(Event::len).sum::<usize>();
+        let total: usize = head_bytes + events.iter().map(Prepared::len).sum::<usize>();
         if total < self.fragment_bytes || events.len() < 2 {
             return vec![encode_response(&head, events)];
         }
@@ -142,22 +192,33 @@ impl Encoder {
     }
 }
 
-fn encode_response(head: &WatchResponse, events: &[Event<'_>]) -> Reply {
-    let bytes = head.encoded_len() + events.iter().map(Event::len).sum::<usize>();
-    let reply = Reply::build(bytes, |buf| {
-        head.encode_raw(buf);
-        for event in events {
-            event.encode(&mut |piece| buf.extend_from_slice(piece));
+fn encode_response(head: &WatchResponse, events: &[Prepared<'_>]) -> Pieces {
+    let len = head.encoded_len() + events.iter().map(Prepared::len).sum::<usize>();
+    let shared = events.iter().filter(|event| matches!(event, Prepared::Shared(_))).map(Prepared::len);
+    let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES + len - shared.sum::<usize>());
+    put_frame_header(&mut buf, len as u64).expect("a delivery in memory is below the maximum length");
+    head.encode_raw(&mut buf);
+
+    let mut pieces = Vec::new();
+    for event in events {
+        match event {
+            Prepared::Small(event) => event.encode(&mut |piece| buf.extend_from_slice(piece)),
+            Prepared::Shared(bytes) => {
+                pieces.extend((!buf.is_empty()).then(|| buf.split().freeze()));
+                pieces.push(bytes.clone());
+            }
         }
-    });
-    assert_eq!(reply.0.len(), FRAME_HEADER_BYTES + bytes, "an event is as long as it was measured");
-    reply
+    }
+    pieces.extend((!buf.is_empty()).then(|| buf.freeze()));
+
+    let response = Pieces(pieces);
+    assert_eq!(response.message_len(), len, "an event is as long as it was measured");
+    response
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
     use trilith_engine::{Change, Revision, Value};
     use trilith_proto::mvccpb::{Event as PbEvent, KeyValue, event::EventType};
 
@@ -174,11 +235,11 @@ mod tests {
 
     fn encoder(fragment_bytes: usize) -> Encoder {
         let header = ResponseHeader { cluster_id: 1, member_id: 2, revision: 0, raft_term: 3 };
-        Encoder { header, fragment_bytes }
+        Encoder { header, fragment_bytes, events: Arc::default() }
     }
 
-    fn decode(reply: &Reply) -> WatchResponse {
-        WatchResponse::decode(&reply.0[5..]).unwrap()
+    fn decode(reply: &Pieces) -> WatchResponse {
+        WatchResponse::decode(Reply::from(reply.clone()).message()).unwrap()
     }
 
     #[test]
@@ -188,7 +249,8 @@ mod tests {
         let events = [
             Event { change: put.as_ref(), prev_kv: None },
             Event { change: delete.as_ref(), prev_kv: Some(Value::Owned(prev_kv.encode_to_vec())) },
-        ];
+        ]
+        .map(Prepared::Small);
         let head = encoder(0).response(-1, 301);
         let expected = WatchResponse {
             events: vec![
@@ -207,7 +269,7 @@ mod tests {
         };
         let reply = encode_response(&head, &events);
         assert_eq!(decode(&reply), expected);
-        assert_eq!(&reply.0[5..], expected.encode_to_vec());
+        assert_eq!(Reply::from(reply).message(), expected.encode_to_vec());
     }
 
     /// W16: a response is split into fragments below the limit.
@@ -215,8 +277,10 @@ mod tests {
     fn fragments_stay_below_the_limit_and_keep_all_events() {
         let changes: Vec<Change> =
             (0..20).map(|n| change(10 + n, false, 100 + (n as usize * 37) % 300)).collect();
-        let events: Vec<_> =
-            changes.iter().map(|change| Event { change: change.as_ref(), prev_kv: None }).collect();
+        let events: Vec<_> = changes
+            .iter()
+            .map(|change| Prepared::Small(Event { change: change.as_ref(), prev_kv: None }))
+            .collect();
         let encoder = encoder(700);
         let parts = encoder.fragments(encoder.response(4, 30), &events);
         assert!(parts.len() > 3);

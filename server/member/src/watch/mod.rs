@@ -20,6 +20,7 @@ mod event;
 mod matcher;
 mod pins;
 mod search;
+mod shared;
 mod state;
 mod transfer;
 
@@ -32,15 +33,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use trilith_engine::{Change, Reader, Root, StoreError, View};
-use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 
 use crate::cold::{self, Misses};
 use crate::pool::{Pool, Reservation};
-use crate::reply::Reply;
+use crate::reply::Pieces;
 use crate::runtime::Runtime;
 use crate::{activity, blocking};
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
+use shared::SharedEvents;
 use state::listing::Listed;
 use state::{State, Work};
 
@@ -66,6 +68,7 @@ pub struct Hub {
     /// Published changes that `state` does not have yet, and their size. Its lock is taken after that of `state`.
     deferred: Mutex<(Vec<Change>, usize)>,
     open_streams: AtomicUsize,
+    events: Arc<SharedEvents>,
 }
 
 impl Hub {
@@ -73,8 +76,8 @@ impl Hub {
     pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
-        let (pins, deferred, open_streams) = Default::default();
-        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams })
+        let (pins, deferred, open_streams, events) = Default::default();
+        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams, events })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
@@ -168,7 +171,7 @@ impl Hub {
         encoder: &Encoder,
         delivery: &Delivery,
         root: &Root,
-    ) -> Result<Option<Vec<Reply>>, StoreError> {
+    ) -> Result<Option<Vec<Pieces>>, StoreError> {
         let (encoder, delivery, pool) = (encoder.clone(), delivery.clone(), Arc::clone(&self.pool));
         let encode =
             move |view: View<'_>| encoder.delivery_within(&delivery, view, allowance::stalled(&pool));
@@ -407,6 +410,12 @@ impl Stream {
         let pin = self.hub.pins.pin(&self.hub.reader);
         let selector = self.hub.lock().selector(self.key, watch_id)?;
         (first.main >= pin.compact_revision()).then_some(Span { first, last, selector, pin: Some(pin) })
+    }
+
+    /// An encoder for the responses of this stream. The revision of `header` is set in each response. Responses of at
+    /// least `fragment_bytes` are split for clients that accept fragments.
+    pub fn encoder(&self, header: ResponseHeader, fragment_bytes: usize) -> Encoder {
+        Encoder { header, fragment_bytes, events: Arc::clone(&self.hub.events) }
     }
 
     /// The current root of the store, for the pairs before a change.

@@ -10,10 +10,10 @@ use std::time::Duration;
 use trilith_disk::{ReadRequest, RealDisk};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
+use trilith_member::reply::Reply;
 use trilith_member::runtime::{Inline, PageLoad, Runtime, Task};
 use trilith_member::service::{kv, maintenance};
 use trilith_member::status;
-use trilith_member::watch::Encoder;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::{Rng, TempDir};
 
@@ -227,13 +227,13 @@ fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
     stream.create(&request).unwrap();
     let deliveries = member.overtake(poll_fn(|cx| stream.poll_deliveries(cx))).unwrap();
 
-    let (encoder, root) = (Encoder { header: Default::default(), fragment_bytes: 0 }, handle.root());
+    let (encoder, root) = (stream.encoder(Default::default(), 0), handle.root());
     member.hold(pin!(hub.encode(&encoder, &deliveries[0], &root)));
     member.overtake(hub.load_previous(&deliveries, &root)).unwrap();
     let Poll::Ready(replies) = poll(pin!(hub.encode(&encoder, &deliveries[0], &root))) else {
         panic!("the previous pair is not cached");
     };
-    let response: pb::WatchResponse = decode(replies.unwrap().unwrap().remove(0));
+    let response: pb::WatchResponse = decode(Reply::from(replies.unwrap().unwrap().remove(0)));
     assert_eq!(response.events[0].prev_kv.as_ref().unwrap().value, value(1000));
 }
 

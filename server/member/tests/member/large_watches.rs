@@ -7,7 +7,8 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
-use trilith_member::service::{election, lock};
+use trilith_member::reply::Pieces;
+use trilith_member::service::{election, kv, lock};
 use trilith_member::watch::{Delivery, Encoder, Payload, Stream, Transfer};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::Event;
@@ -21,8 +22,8 @@ use crate::messages::{bytes, decode, delete, op_delete, op_put, text, txn};
 const KEYS: usize = 2500;
 const FRAGMENT_BYTES: usize = 20_000;
 
-fn encoder() -> Encoder {
-    Encoder { header: Default::default(), fragment_bytes: FRAGMENT_BYTES }
+fn encoder(stream: &Stream) -> Encoder {
+    stream.encoder(Default::default(), FRAGMENT_BYTES)
 }
 
 fn key(number: usize) -> String {
@@ -57,7 +58,7 @@ fn poll(node: &mut TestNode, stream: &mut Stream) -> Vec<Delivery> {
 
 fn begin(node: &mut TestNode, stream: &mut Stream) -> Transfer {
     let delivery = poll(node, stream).remove(0);
-    stream.transfer(&encoder(), delivery, Vec::new()).unwrap()
+    stream.transfer(&encoder(stream), delivery, Vec::new()).unwrap()
 }
 
 /// Runs up to `steps` steps of a transfer. Returns the output and the number of steps.
@@ -123,15 +124,43 @@ fn a_transfer_yields_the_bytes_of_the_encoder_at_any_chunk_size() {
         let delivery = poll(&mut node, &mut stream).remove(0);
         assert!(matches!(delivery.payload, Payload::Changes { .. }));
         let root = node.handle.root();
-        assert!(encoder().delivery_within(&delivery, root.view(), 50).unwrap().is_none());
-        let expected = encoder().delivery(&delivery, &root).unwrap();
+        assert!(encoder(&stream).delivery_within(&delivery, root.view(), 50).unwrap().is_none());
+        let expected = encoder(&stream).delivery(&delivery, &root).unwrap();
         assert_eq!(expected.len() > 1, chunk_bytes == 5000);
-        let mut transfer = stream.transfer(&encoder(), delivery, Vec::new()).unwrap();
+        let mut transfer = stream.transfer(&encoder(&stream), delivery, Vec::new()).unwrap();
         let (output, _) = run(&mut node, &mut transfer, chunk_bytes, usize::MAX);
         assert!(
             output == expected.into_iter().flat_map(|reply| reply.0).collect::<Vec<u8>>(),
             "{chunk_bytes}"
         );
+    }
+}
+
+#[test]
+fn streams_share_a_large_event_only_if_they_get_the_same_previous_pair() {
+    let mut node = filled(1 << 20);
+    let mut streams = [true, true, false, true]
+        .map(|prev_kv| watch(&node, &key(1), "", pb::WatchCreateRequest { prev_kv, ..Default::default() }));
+    let large = "v".repeat(10_000);
+    node.put(&key(1), &large);
+    let mut encode = |node: &mut TestNode, stream: usize| {
+        let (delivery, root) = (poll(node, &mut streams[stream]).remove(0), node.handle.root());
+        let encoded = encoder(&streams[stream]).delivery_within(&delivery, root.view(), usize::MAX);
+        Pieces::gather(encoded.unwrap().unwrap())
+    };
+
+    let mut outputs: Vec<_> = (0..3).map(|stream| encode(&mut node, stream)).collect();
+    let request = pb::CompactionRequest { revision: node.revision(), physical: false };
+    let handle = node.handle.clone();
+    node.run(kv::compact(&handle, request)).unwrap();
+    outputs.push(encode(&mut node, 3));
+
+    let buffers: Vec<_> = outputs.iter().map(|pieces| pieces[1].as_ptr()).collect();
+    assert!(buffers[0] == buffers[1] && buffers[1] != buffers[2] && buffers[2] == buffers[3]);
+    for (pieces, previous) in outputs.iter().zip([Some(key(1)), Some(key(1)), None, None]) {
+        let event = responses(pieces.concat()).remove(0).events.remove(0);
+        assert_eq!(event.kv.unwrap().value, large);
+        assert_eq!(event.prev_kv.map(|pair| pair.value), previous.map(Bytes::from));
     }
 }
 
@@ -167,7 +196,7 @@ fn changes_that_are_compacted_before_their_transfer_end_the_watcher() {
     node.put("k", "2");
     let mut deliveries = poll(&mut node, &mut stream);
     node.compact(node.revision(), true).unwrap();
-    assert!(stream.transfer(&encoder(), deliveries.remove(0), deliveries).is_none());
+    assert!(stream.transfer(&encoder(&stream), deliveries.remove(0), deliveries).is_none());
     let ended = poll(&mut node, &mut stream);
     assert!(matches!(ended[..], [Delivery { payload: Payload::Compacted { compact_revision: 3 }, .. }]));
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
+use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::Rng;
@@ -114,7 +115,13 @@ fn a_stalled_snapshot_pins_only_its_own_pages() {
 
     let (mut remaining, mut chunk) = (0, first);
     while !chunk.is_empty() {
-        remaining = chunk.into_iter().map(decode::<pb::SnapshotResponse>).last().unwrap().remaining_bytes;
+        remaining = chunk
+            .into_iter()
+            .map(Reply::from)
+            .map(decode::<pb::SnapshotResponse>)
+            .last()
+            .unwrap()
+            .remaining_bytes;
         let next;
         (stream, next) = node.run(async move {
             let next = stream.next_part().await.unwrap();

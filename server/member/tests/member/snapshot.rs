@@ -1,5 +1,6 @@
 //! Maintenance.Snapshot: the messages and the content of the file.
 
+use trilith_member::reply::Reply;
 use trilith_member::service::snapshot;
 use trilith_proto::etcdserverpb as pb;
 
@@ -18,7 +19,7 @@ fn messages(node: &mut TestNode) -> Vec<pb::SnapshotResponse> {
             if chunk.is_empty() {
                 return all;
             }
-            all.extend(chunk.into_iter().map(decode::<pb::SnapshotResponse>));
+            all.extend(chunk.into_iter().map(Reply::from).map(decode::<pb::SnapshotResponse>));
         }
     })
 }

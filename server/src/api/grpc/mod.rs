@@ -373,7 +373,7 @@ async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replie
         let memory = replies.reserve_chunk(chunk_bytes).await?;
         activity::enter_phase(Phase::Apply);
         let (Some(reply), rest) = stream.next_chunk().await? else { return Ok(()) };
-        if replies.send_chunk(vec![reply], memory).is_err() {
+        if replies.send_chunk(vec![reply.into()], memory).is_err() {
             return Ok(());
         }
         stream = rest;

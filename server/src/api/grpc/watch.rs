@@ -6,13 +6,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
 use trilith_member::core::Handle;
 use trilith_member::metrics::Stopwatch;
-use trilith_member::reply::Reply;
+use trilith_member::reply::{Pieces, Reply};
 use trilith_member::service::watch::refusal;
 use trilith_member::status::{self, Code, Status};
 use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
@@ -34,7 +33,7 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    fn encoder(&self, core: &Handle) -> Encoder {
+    fn encoder(&self, core: &Handle, stream: &Stream) -> Encoder {
         let facts = core.facts();
         let header = ResponseHeader {
             cluster_id: facts.cluster_id,
@@ -42,7 +41,7 @@ impl Watches {
             revision: 0,
             raft_term: facts.applied_term,
         };
-        Encoder { header, fragment_bytes: self.fragment_bytes }
+        stream.encoder(header, self.fragment_bytes)
     }
 
     /// Serves one stream until the client is gone. Events continue after a half-close.
@@ -119,7 +118,7 @@ impl Watches {
         mut deliveries: Vec<Delivery>,
         outlet: &mut Outlet<'_>,
     ) -> Result<(), Status> {
-        let encoder = self.encoder(core);
+        let encoder = self.encoder(core, stream);
         while !deliveries.is_empty() {
             let (count, chunk) = self.encode_chunk(core, &encoder, &deliveries, outlet).await?;
             if count == 0 {
@@ -129,7 +128,7 @@ impl Watches {
             }
 
             deliveries.drain(..count);
-            deliveries = send(outlet.send_chunk(chunk), stream, deliveries).await?;
+            deliveries = send(outlet.queue(chunk), stream, deliveries).await?;
         }
         Ok(())
     }
@@ -141,7 +140,7 @@ impl Watches {
         encoder: &Encoder,
         deliveries: &[Delivery],
         outlet: &mut Outlet<'_>,
-    ) -> Result<(usize, Bytes), Status> {
+    ) -> Result<(usize, Vec<Pieces>), Status> {
         let root = core.root();
         let mut limit = allowance::stalled(&outlet.pool);
         if limit < CHUNK_BYTES_MAX {
@@ -161,9 +160,8 @@ impl Watches {
 
             for reply in replies {
                 blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
-                outlet.replies.count(reply.0.len() - HEADER_BYTES);
-                bytes += reply.0.len();
-                frames.push(reply.0);
+                bytes += HEADER_BYTES + reply.message_len();
+                frames.push(reply);
             }
 
             core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
@@ -172,7 +170,7 @@ impl Watches {
                 break;
             }
         }
-        Ok((count, if frames.len() == 1 { frames.remove(0) } else { frames.concat().into() }))
+        Ok((count, frames))
     }
 
     /// Encodes the first delivery, whose previous pairs are on the disk. If one is damaged, waits for its repair.
@@ -182,7 +180,7 @@ impl Watches {
         encoder: &Encoder,
         deliveries: &[Delivery],
         root: &Root,
-    ) -> Result<Option<Vec<Reply>>, Status> {
+    ) -> Result<Option<Vec<Pieces>>, Status> {
         // An error is ignored here, because the encoding reads the same pages and reports it.
         let _ = self.hub.load_previous(deliveries, root).await;
         let encode = || async { Ok(self.hub.encode(encoder, &deliveries[0], &core.root()).await?) };
@@ -236,11 +234,11 @@ impl Watches {
                     &create,
                     created.map(|created| created.revision).map_err(|refused| refused.reason),
                 );
-                Some(self.encoder(core).created(created))
+                Some(self.encoder(core, stream).created(created))
             }
             RequestUnion::CancelRequest(cancel) => {
                 let revision = stream.cancel(cancel.watch_id)?;
-                Some(self.encoder(core).canceled(cancel.watch_id, revision))
+                Some(self.encoder(core, stream).canceled(cancel.watch_id, revision))
             }
             RequestUnion::ProgressRequest(_) => {
                 trilith_failpoint::hit("beforeProgressIfSync");

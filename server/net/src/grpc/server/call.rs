@@ -27,7 +27,7 @@ use trilith_member::blocking;
 use trilith_member::core::{Handle, LastCaller};
 use trilith_member::metrics::Stopwatch;
 use trilith_member::pool::Reservation;
-use trilith_member::reply::{Body, Parts, Reply};
+use trilith_member::reply::{Body, Parts, Pieces, Reply};
 use trilith_member::request_log::slow;
 use trilith_member::scope::Scope;
 use trilith_member::status::{self, Code, Status};
@@ -272,9 +272,9 @@ impl Replies {
     }
 
     /// Hands the replies of a chunk to h2 at once.
-    pub fn send_chunk(&mut self, chunk: Vec<Reply>, memory: Reservation) -> Result<(), ClientGone> {
-        chunk.iter().for_each(|reply| self.recorder.sent(reply.0.len() - HEADER_BYTES));
-        self.outgoing.borrow_mut().send_chunk(&Vec::from_iter(chunk.into_iter().map(|reply| reply.0)), memory)
+    pub fn send_chunk(&mut self, chunk: Vec<Pieces>, memory: Reservation) -> Result<(), ClientGone> {
+        chunk.iter().for_each(|reply| self.recorder.sent(reply.message_len()));
+        self.outgoing.borrow_mut().send_chunk(&Pieces::gather(chunk), memory)
     }
 
     /// Like [`Replies::open`], with another server's headers.
@@ -293,6 +293,13 @@ impl Replies {
     /// Like [`Replies::send`], for a part of a frame.
     pub async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
         send(&self.outgoing, part).await
+    }
+
+    /// Hands a part to h2 at once, whatever the client's window. The caller bounds the memory.
+    pub(super) fn queue_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
+        let outgoing = &mut *self.outgoing.borrow_mut();
+        assert!(outgoing.rest.is_empty(), "the previous part has been handed over");
+        outgoing.stream()?.send_data(part, false).map_err(|_| ClientGone)
     }
 
     /// Reserves up to `wanted` bytes of the client's window for the next part.
@@ -382,10 +389,12 @@ async fn send_parts(
     let outcome = {
         let sending = pin!(async {
             let mut unsent = HEADER_BYTES as u64 + message_bytes;
-            while let Some(bytes) = part {
-                let len = bytes.len();
+            while !part.is_empty() {
+                let len: usize = part.iter().map(Bytes::len).sum();
                 unsent = unsent.saturating_sub(len as u64);
-                if outgoing.borrow_mut().send_chunk(&[bytes], memory).is_err() || unsent == 0 {
+                if outgoing.borrow_mut().send_chunk(&std::mem::take(&mut part), memory).is_err()
+                    || unsent == 0
+                {
                     break;
                 }
                 memory = reserve_chunk(&outgoing, PART_BYTES.max(len)).await?;
@@ -406,12 +415,19 @@ fn status_of<T>(outcome: &Result<T, Status>) -> &Status {
     outcome.as_ref().err().unwrap_or(&status::OK)
 }
 
+/// Reads the chunks of the next part. Empty after the last one.
 async fn next_part(
     account: &Account,
     mut parts: Box<dyn Parts>,
-) -> Result<(Option<Bytes>, Box<dyn Parts>), Status> {
+) -> Result<(Vec<Bytes>, Box<dyn Parts>), Status> {
     let mut read = pin!(blocking::read(&Tokio, move || {
-        let part = parts.next().transpose()?;
+        let (mut part, mut len) = (Vec::new(), 0);
+        while len <= parts.batch_bytes()
+            && let Some(chunk) = parts.next().transpose()?
+        {
+            len += chunk.len();
+            part.push(chunk);
+        }
         Ok((part, parts))
     }));
     poll_fn(|cx| Scope::new(account.id).enter(|| read.as_mut().poll(cx))).await

@@ -10,7 +10,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use tokio::sync::Notify;
 use trilith_member::pool::{Pool, Reservation};
-use trilith_member::reply::Reply;
+use trilith_member::reply::{Pieces, Reply};
 use trilith_member::status::{self, Status};
 use trilith_member::watch::allowance;
 
@@ -82,15 +82,38 @@ impl<'r> Outlet<'r> {
         if bytes.is_empty() {
             return Ok(());
         }
+        let chunk = self.charged(bytes);
+        self.replies.send_part(chunk).await.map_err(|_| status::CANCELED)?;
+        self.within_allowance().await;
+        Ok(())
+    }
+
+    /// Like [`Outlet::send_chunk`] for whole responses, but does not wait for the client's window.
+    ///
+    /// Each wait for the window takes a turn of the thread, in which all other connections may write. A stream that
+    /// sent only one chunk in each turn would fall behind their writes.
+    pub async fn queue(&mut self, responses: Vec<Pieces>) -> Result<(), Status> {
+        responses.iter().for_each(|response| self.replies.count(response.message_len()));
+        for piece in Pieces::gather(responses) {
+            let piece = self.charged(piece);
+            self.replies.queue_part(piece).map_err(|_| status::CANCELED)?;
+        }
+        self.within_allowance().await;
+        Ok(())
+    }
+
+    /// Makes bytes count for the pool and the backlog until they are dropped.
+    fn charged(&self, bytes: Bytes) -> Bytes {
         let memory = self.pool.charge(bytes.len() + FRAME_OVERHEAD_BYTES);
         self.backlog.bytes.fetch_add(memory.bytes(), Ordering::SeqCst);
-        let chunk = Bytes::from_owner(Unwritten { bytes, memory, backlog: Arc::clone(&self.backlog) });
-        self.replies.send_part(chunk).await.map_err(|_| status::CANCELED)?;
+        Bytes::from_owner(Unwritten { bytes, memory, backlog: Arc::clone(&self.backlog) })
+    }
 
+    async fn within_allowance(&self) {
         loop {
             let bytes = self.backlog.bytes.load(Ordering::SeqCst);
             if bytes <= allowance::STALLED_BYTES_MIN || bytes <= allowance::stalled(&self.pool) {
-                return Ok(());
+                return;
             }
             self.backlog.shrunk.notified().await;
         }

@@ -19,13 +19,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
+use trilith_member::pool::Pool;
 use trilith_member::reply::{Body, Parts, RangeSize, Reply};
 use trilith_member::status::{Code, Status};
 use trilith_member::url::Url;
 use trilith_proto::healthpb::HealthCheckResponse;
 use trilith_proto::mvccpb::KeyValue;
 
-use super::{Call, Options, Replies, Requests, Routes, Server, Stop, serve_local};
+use super::{Call, Options, Outlet, Replies, Requests, Routes, Server, Stop, serve_local};
 use crate::http::{Page, Pages, Site};
 
 const LIMIT: usize = 100_000;
@@ -133,6 +134,15 @@ impl Routes for TestRoutes {
                     Ok(())
                 });
             }
+            // 300 replies of 10,000 bytes through an outlet, of whose pool a stalled stream may keep a ninth of 8 MiB.
+            "/t.T/Queue" => call.server_streaming(async move |_: KeyValue, replies: &mut Replies| {
+                let mut outlet = Outlet::new(replies, &Pool::new(16 << 20));
+                for number in 0..300 {
+                    outlet.queue(vec![Reply::of(&pair(10_000 + number)).into()]).await?;
+                    sent.fetch_add(1, Ordering::SeqCst);
+                }
+                Ok(())
+            }),
             "/t.T/Chat" => call.streaming(async |requests: &mut Requests, replies: &mut Replies| {
                 while let Some(message) = requests.next::<KeyValue>().await? {
                     let _ = replies.send(Reply::of(&message)).await;
@@ -320,6 +330,22 @@ fn a_reply_in_parts_is_one_message() {
         let outcome = client.call("/t.T/Parts", &[], message(99_000)).await;
         assert_eq!(outcome, Outcome { replies: vec![message(99_000)], ..refused(Code::Ok, "") });
         assert_eq!(routes.sent.load(Ordering::SeqCst), 20);
+    });
+}
+
+#[test]
+fn an_outlet_queues_its_allowance_without_waiting_for_the_window() {
+    with_server(1, async |address, routes, _| {
+        let mut client = Client::connect(address).await;
+        let (response, mut stream) = client.start("/t.T/Queue", &[]).await;
+        send_all(&mut stream, message(0)).await.unwrap();
+        let sent = || routes.sent.load(Ordering::SeqCst);
+        until(|| sent() > 0).await;
+        // The client's window takes six replies.
+        assert!((85..100).contains(&sent()), "{} replies in one turn", sent());
+
+        let expected: Vec<_> = (0..300).map(|number| message(10_000 + number)).collect();
+        assert!(finish(response).await.replies == expected);
     });
 }
 

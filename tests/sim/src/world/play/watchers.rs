@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_member::watch::{Encoder, Stream};
+use trilith_member::watch::Stream;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event as WatchEvent, KeyValue};
@@ -191,7 +191,7 @@ impl World {
 
 /// Reads all pending responses of a stream, in their wire format. Returns None if the member cannot read its store.
 fn drain_responses(stream: &mut Stream) -> Option<Vec<pb::WatchResponse>> {
-    let encoder = Encoder { header: pb::ResponseHeader::default(), fragment_bytes: 1 << 20 };
+    let encoder = stream.encoder(pb::ResponseHeader::default(), 1 << 20);
     let mut context = Context::from_waker(Waker::noop());
     let mut responses = Vec::new();
     while let Poll::Ready(deliveries) = stream.poll_deliveries(&mut context) {

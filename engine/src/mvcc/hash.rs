@@ -35,6 +35,9 @@ const SCAN_LOOKUPS_MIN: u64 = if cfg!(test) { 5 } else { 1000 };
 /// [`View::hash_of_kept`] reads at most this many changes, which takes a few milliseconds.
 const KEPT_CHANGES_MAX: u64 = if cfg!(test) { 100 } else { 64 << 10 };
 
+/// The first live key mostly shows that the keep set is not empty. It is looked for among this many keys.
+const FIRST_KEY_STEPS: usize = 16;
+
 /// Keys of bucket `meta` that differ between members of a cluster, and are not hashed.
 const META_SKIPPED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
 
@@ -310,13 +313,17 @@ impl<'a> View<'a> {
     /// `revision` is empty. For a compaction, a tombstone at `revision` is in the keep set.
     fn kept_at(&self, compacted: i64, revision: i64, compacts: bool) -> Result<i64, StoreError> {
         let live = || self.keys_at(KeyRange { start: b"", end: Some(b"") }, revision);
-        // At the current revision the tree counts the live keys, so the deleted ones before the first cost nothing.
-        let count = if revision == self.revision() { Some(live()?.remaining()?) } else { None };
-        let mut any = match count {
-            Some(0) => false,
-            Some(count) if count > self.changes_at(revision)? => true,
-            _ => self.any_not_recreated(live()?, revision)?,
-        };
+        let first = live()?.next_within(&mut { FIRST_KEY_STEPS })?;
+        let mut any = first.is_some_and(|first| first.create_revision != revision);
+        if !any {
+            // At the current revision the tree counts the live keys, so the deleted ones cost nothing.
+            let count = if revision == self.revision() { Some(live()?.remaining()?) } else { None };
+            any = match count {
+                Some(0) => false,
+                Some(count) if count > self.changes_at(revision)? => true,
+                _ => self.any_not_recreated(live()?, revision)?,
+            };
+        }
         if compacts && !any {
             self.each(revision, revision, |_, tombstone, _| {
                 any |= tombstone;

@@ -1,8 +1,11 @@
 //! The log lines about connections to other members are those of etcd 3.7.4: scripts wait for some of them.
 
+use std::time::{Duration, Instant};
+
 use serde_json::{Map, Value};
 
 use super::addresses::{Server, start};
+use crate::support::cluster::Cluster;
 use crate::support::{Member, block_on};
 
 /// A line's level, message and specific keys, and the value of the first key if it is fixed.
@@ -16,6 +19,10 @@ const BROKEN_READER: &[&str] = &["stream-reader-type", "local-member-id", "remot
 const PROBE: &[&str] = &["round-tripper-name", "remote-peer-id", "rtt", "error"];
 const APPENDS: Option<&str> = Some("stream MsgApp v2");
 const MESSAGES: Option<&str> = Some("stream Message");
+const UNHEALTHY: Line =
+    ("warn", "prober detected unhealthy status", PROBE, Some("ROUND_TRIPPER_RAFT_MESSAGE"));
+/// The prober repeats its line, so the wait for another one needs its own limit.
+const WAIT_MAX: Duration = Duration::from_secs(90);
 
 /// Logged when a peer is killed.
 const ON_DISCONNECT: &[Line] = &[
@@ -24,7 +31,7 @@ const ON_DISCONNECT: &[Line] = &[
     ("warn", LOST, WRITER, APPENDS),
     ("warn", LOST, WRITER, MESSAGES),
     ("warn", "peer became inactive (message send to peer failed)", &["peer-id", "error"], None),
-    ("warn", "prober detected unhealthy status", PROBE, Some("ROUND_TRIPPER_RAFT_MESSAGE")),
+    UNHEALTHY,
 ];
 
 /// Logged when the peer has restarted.
@@ -47,8 +54,9 @@ fn matches_line(logged: &Map<String, Value>, (level, message, keys, first): Line
 }
 
 fn wait_for_all(member: &Member, lines: &[Line], peer: &str) {
-    let mut missing = lines.to_vec();
+    let (mut missing, started) = (lines.to_vec(), Instant::now());
     while !missing.is_empty() {
+        assert!(started.elapsed() < WAIT_MAX, "still missing: {missing:#?}");
         eprintln!("still missing: {missing:#?}");
         // Each line is about this peer.
         let line = member.wait_for(peer).pop().unwrap();
@@ -60,14 +68,17 @@ fn wait_for_all(member: &Member, lines: &[Line], peer: &str) {
 fn kill_and_restart_a_peer(servers: [Server; 3]) {
     let mut cluster = start("log-lines", servers);
     let peer = format!("{:x}", block_on(cluster.ids())[2].unwrap());
+    let others_log = |cluster: &Cluster, lines| {
+        cluster.members[..2].iter().for_each(|member| wait_for_all(member.as_ref().unwrap(), lines, &peer));
+    };
+
+    // A cluster serves before all its streams are open, and only an open one can be lost.
     cluster.kill(2);
-    for member in cluster.members.iter().flatten() {
-        wait_for_all(member, ON_DISCONNECT, &peer);
-    }
+    others_log(&cluster, &[UNHEALTHY]);
     cluster.restart(2, &[]);
-    for member in &cluster.members[..2] {
-        wait_for_all(member.as_ref().unwrap(), ON_RECONNECT, &peer);
-    }
+    others_log(&cluster, ON_RECONNECT);
+    cluster.kill(2);
+    others_log(&cluster, ON_DISCONNECT);
 }
 
 #[test]

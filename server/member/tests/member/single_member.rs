@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
-use trilith_member::config::{Config, Join};
+use trilith_member::config::{Config, Join, Peer};
 use trilith_member::core::{Core, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::upkeep::{Job, JobKind};
@@ -359,21 +359,38 @@ fn replaying_a_long_log_restores_the_state() {
     assert_eq!(node.get("key/20").unwrap(), "020".repeat(70_000));
 }
 
-/// A joining member may first hear from a leader that has already stepped down, and that drops its proposal.
-#[test]
-fn a_starting_member_publishes_its_attributes_to_each_new_leader() {
-    let join = Some(Join { cluster_id: 9, member_id: 1 });
-    let (mut core, handle) = Core::open(Config { existing: true, join, ..config(&SimDisk::new()) }).unwrap();
+/// The leaders to which a new member sends proposals while it hears from 2 and then from 3.
+fn recipients_of_proposals(config: Config) -> Vec<u64> {
+    let (mut core, handle) = Core::open(config).unwrap();
     let mut recipients = Vec::new();
+    core.step(Duration::ZERO).unwrap();
     for (leader, term) in [(2, 2), (2, 2), (3, 3), (3, 3)] {
-        let mut heartbeat =
-            Message { from: Some(leader), to: Some(1), term: Some(term), ..Message::default() };
+        let to = Some(handle.facts().member_id);
+        let mut heartbeat = Message { from: Some(leader), to, term: Some(term), ..Message::default() };
         heartbeat.set_type(MessageType::MsgHeartbeat);
         handle.peer_event(PeerEvent::Message(heartbeat)).unwrap();
+        core.step(Duration::ZERO).unwrap();
+        core.flush().unwrap();
         core.step(Duration::ZERO).unwrap();
         let messages = core.take_outgoing().unwrap().messages;
         let proposals = messages.iter().filter(|message| message.r#type() == MessageType::MsgProp);
         recipients.extend(proposals.map(Message::to));
     }
-    assert_eq!(recipients, [2, 3]);
+    recipients
+}
+
+/// A member may first hear from a leader that has already stepped down, and that drops its proposal.
+#[test]
+fn a_starting_member_publishes_its_attributes_to_each_new_leader() {
+    let mut config = config(&SimDisk::new());
+    let peer = |name: &str| Peer { name: name.into(), peer_urls: vec![format!("http://{name}:2380")] };
+    config.initial_cluster.extend(["second", "third"].map(peer));
+    assert_eq!(recipients_of_proposals(config), [2, 3]);
+}
+
+/// Until then it does not know the cluster version, and etcd 3.4 panics at the attributes of a later one.
+#[test]
+fn a_joining_member_proposes_nothing_before_it_has_applied_its_addition() {
+    let join = Some(Join { cluster_id: 9, member_id: 1 });
+    assert_eq!(recipients_of_proposals(Config { existing: true, join, ..config(&SimDisk::new()) }), [0; 0]);
 }

@@ -102,6 +102,11 @@ impl Watches {
 
                     damaged_since = None;
                     self.deliver(core, &mut stream, deliveries, outlet).await?;
+                    let drained = async {
+                        outlet.drained().await;
+                        Ok(())
+                    };
+                    send(drained, &mut stream, Vec::new()).await?;
                     // A watcher that is catching up is always ready, and would starve other tasks.
                     yield_now().await;
                 }

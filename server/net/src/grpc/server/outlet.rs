@@ -102,6 +102,14 @@ impl<'r> Outlet<'r> {
         Ok(())
     }
 
+    /// Waits until at most a chunk is unwritten. So the rest for a client that has stopped reading stays with the
+    /// caller, which can show it and give it up.
+    pub async fn drained(&self) {
+        while self.backlog.bytes.load(Ordering::SeqCst) > CHUNK_BYTES_MAX {
+            self.backlog.shrunk.notified().await;
+        }
+    }
+
     /// Makes bytes count for the pool and the backlog until they are dropped.
     fn charged(&self, bytes: Bytes) -> Bytes {
         let memory = self.pool.charge(bytes.len() + FRAME_OVERHEAD_BYTES);

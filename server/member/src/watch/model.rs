@@ -75,6 +75,8 @@ struct Client {
     /// The watcher was canceled, so its client may lack the last changes, or ended by a compaction.
     ended: bool,
     progress: i64,
+    /// The compacted revision at the round that ended the watcher. The client may hear of it after later compactions.
+    compacted: Option<i64>,
 }
 
 struct World {
@@ -162,7 +164,15 @@ impl World {
         let created = self.state.create(stream, &request, self.log.visible).unwrap();
         assert_eq!(created.revision, self.log.visible);
         let start = if start == 0 { created.revision + 1 } else { start };
-        let client = Client { start, range: (key, end), no_put, got: vec![], ended: false, progress: 0 };
+        let client = Client {
+            start,
+            range: (key, end),
+            no_put,
+            got: vec![],
+            ended: false,
+            progress: 0,
+            compacted: None,
+        };
         assert!(self.clients.insert((stream, created.watch_id), client).is_none());
     }
 
@@ -192,7 +202,14 @@ impl World {
                     self.cancel();
                     self.create();
                 }
-                self.state.finish_round(stream, done)
+                let deliveries = self.state.finish_round(stream, done);
+                for ended in
+                    deliveries.iter().filter(|found| matches!(found.payload, Payload::Compacted { .. }))
+                {
+                    self.clients.get_mut(&(stream, ended.watch_id)).unwrap().compacted =
+                        Some(self.log.compacted);
+                }
+                deliveries
             }
         };
         // Sometimes the client stops reading.
@@ -233,7 +250,7 @@ impl World {
                 }
             }
             Payload::Compacted { compact_revision } => {
-                assert_eq!(compact_revision, self.log.compacted);
+                assert_eq!(Some(compact_revision), self.clients[&key].compacted);
                 if self.rng.below(2) == 0 {
                     assert!(self.state.cancel(key.0, key.1).is_some(), "the client can still cancel it");
                 }

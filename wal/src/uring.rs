@@ -24,7 +24,7 @@ use crate::io::{Batch, BatchIo, Completion, Notifier, ThreadedIo};
 use crate::segment::{Segment, assert_aligned};
 use crate::window::MAX_IN_FLIGHT;
 
-/// A kernel thread starts a write of this size, which otherwise takes a tenth of a busy core's time. A smaller batch
+/// A kernel thread starts a write of this size, which otherwise takes 8 % of a busy core's time. A smaller batch
 /// means that few clients wait, so its latency matters more.
 const WORKER_BYTES_MIN: usize = 16 << 10;
 const RING_ENTRIES: u32 = 8;

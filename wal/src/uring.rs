@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use io_uring::{IoUring, Probe, opcode, squeue, types};
+use io_uring::{IoUring, Probe, opcode, types};
 use rustix::io::ReadWriteFlags;
 use trilith_disk::{ALIGNMENT, AlignedBuf};
 use trilith_disk::{Disk, Open, OptionalCall};
@@ -24,9 +24,6 @@ use crate::io::{Batch, BatchIo, Completion, Notifier, ThreadedIo};
 use crate::segment::{Segment, assert_aligned};
 use crate::window::MAX_IN_FLIGHT;
 
-/// A kernel thread starts a write of this size, which otherwise takes 8 % of a busy core's time. A smaller batch
-/// means that few clients wait, so its latency matters more.
-const WORKER_BYTES_MIN: usize = 16 << 10;
 const RING_ENTRIES: u32 = 8;
 const _: () = assert!(RING_ENTRIES as usize >= MAX_IN_FLIGHT, "every batch in flight needs a queue entry");
 
@@ -201,7 +198,7 @@ fn is_busy(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::ResourceBusy)
 }
 
-fn write_entry(fd: BorrowedFd<'_>, write: &PendingWrite, fsync: bool) -> squeue::Entry {
+fn write_entry(fd: BorrowedFd<'_>, write: &PendingWrite, fsync: bool) -> io_uring::squeue::Entry {
     let rest = &write.batch.buf[write.written..];
     // The length has 32 bits. A batch with a huge entry takes several consecutive writes.
     let len = rest.len().min(1 << 30) as u32;
@@ -210,7 +207,6 @@ fn write_entry(fd: BorrowedFd<'_>, write: &PendingWrite, fsync: bool) -> squeue:
         .offset(write.batch.offset + write.written as u64)
         .rw_flags(flags)
         .build()
-        .flags(if rest.len() >= WORKER_BYTES_MIN { squeue::Flags::ASYNC } else { squeue::Flags::empty() })
 }
 
 impl BatchIo for Uring {

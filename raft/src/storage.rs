@@ -4,7 +4,7 @@
 //! term is known, including that of the compacted index.
 //!
 //! The tail may contain entries that are not durable yet; the node tells raft which are. An entry is evicted only
-//! after it is applied and durable, and only when the tail exceeds its memory limit.
+//! after it is applied and durable, and only when the tail exceeds the limit that the node sets.
 //!
 //! This module never reads the disk. It reports evicted entries as temporarily unavailable until the owner has fetched
 //! them. Fetched ranges are cached, because a lagging follower needs the following entries next.

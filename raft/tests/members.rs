@@ -213,3 +213,22 @@ fn a_change_survives_a_restart_without_a_later_entry() {
     sim.restart(leader);
     assert_eq!(sim.elect(), leader, "it needs no other vote");
 }
+
+#[test]
+fn the_leader_keeps_older_entries_in_memory_only_while_a_member_lacks_them() {
+    let mut sim = Sim::new(1, 6);
+    sim.elect();
+    let keeps_first = |sim: &mut Sim| {
+        let (node, mut out) = (sim.node(1), Output::default());
+        let entries: Vec<Bytes> = (0..50).map(|_| vec![7; 10_000].into()).collect();
+        entries.iter().for_each(|data| node.propose(data.clone()).unwrap());
+        node.poll(&mut out).unwrap();
+        node.applied(out.committed.last().unwrap().index);
+        drop(out);
+        !entries[0].is_unique()
+    };
+    assert!(!keeps_first(&mut sim));
+
+    sim.node(1).apply_conf_change(Some(&change(ConfChangeType::ConfChangeAddLearnerNode, 9)));
+    assert!(keeps_first(&mut sim));
+}

@@ -16,6 +16,10 @@ use crate::types::{Body, Committed, Output};
 use crate::write_log::Log;
 use crate::{storage, transcode};
 
+/// The leader's tail keeps only this much of the entries that all members have. Their memory is then reused while it
+/// is still in the CPU cache.
+const REPLICATED_BYTES_MAX: usize = 256 << 10;
+
 /// How far committed entries have been returned and applied.
 #[derive(Default)]
 pub(super) struct ApplyCursor {
@@ -135,6 +139,12 @@ impl<L: Log> Node<L> {
         let index = self.cursor.applied.min(self.raw.raft.raft_log.persisted);
         self.raw.advance_apply_to(index);
         self.raw.mut_store().trim(index, self.tail_bytes);
+
+        let raft = &self.raw.raft;
+        if raft.state == raft::StateRole::Leader {
+            let replicated = raft.prs().iter().map(|(_, progress)| progress.matched).fold(index, u64::min);
+            self.raw.mut_store().trim(replicated, REPLICATED_BYTES_MAX);
+        }
     }
 
     /// Whether the applied entry at `index`, and the term in which it was committed, would survive a power failure of

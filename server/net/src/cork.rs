@@ -3,6 +3,7 @@
 //! h2 flushes after every DATA frame of 256 bytes or more. So each such response would cost a packet, and its trailers
 //! another. Here a flush only takes effect when the task has nothing more to do. There is no timer.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -17,8 +18,12 @@ const PENDING_BYTES_MAX: usize = 65 << 10;
 /// glibc before 2.40 copies longer blocks with `rep movsb`. On AMD's Zen 3 and 4, that is several times slower if the
 /// target is a few bytes further into its page than the source, as it is after a frame's header.
 const COPY_BYTES_MAX: usize = 2 << 10;
-/// The initial size of the buffer. An idle connection has none.
-const PENDING_BYTES_MIN: usize = 4 << 10;
+
+thread_local! {
+    /// The connections of a thread pass one buffer around, so that it stays in the CPU cache. Only a connection whose
+    /// socket is full keeps it.
+    static SPARE: Cell<BytesMut> = Cell::default();
+}
 
 /// Runs `task` on a socket, and sends its output whenever it waits. A task that needs its last bytes delivered must
 /// shut the socket down before it ends.
@@ -84,7 +89,9 @@ impl<S: AsyncWrite + Unpin> Output<S> {
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_drain(context))?;
-        self.pending = BytesMut::new();
+        if self.pending.try_reclaim(PENDING_BYTES_MAX) {
+            SPARE.set(std::mem::take(&mut self.pending));
+        }
         Pin::new(&mut self.socket).poll_flush(context)
     }
 }
@@ -123,7 +130,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
             }
         }
 
-        output.pending.reserve(if output.pending.is_empty() { len.max(PENDING_BYTES_MIN) } else { len });
+        if output.pending.is_empty() && !output.pending.try_reclaim(PENDING_BYTES_MAX) {
+            output.pending = SPARE.take();
+        }
+        output.pending.reserve(PENDING_BYTES_MAX - output.pending.len());
         let blocks = parts.iter().flat_map(|part| part.chunks(COPY_BYTES_MAX));
         blocks.for_each(|block| output.pending.extend_from_slice(block));
         Poll::Ready(Ok(len))
@@ -176,6 +186,24 @@ mod tests {
         assert!(Pin::new(&mut corked).poll_write(context, &[0; 20]).is_ready());
         assert!(lock(&output).poll_flush(context).is_pending());
         assert!(Pin::new(&mut corked).poll_write(context, &[0]).is_pending());
+    }
+
+    #[test]
+    fn only_a_blocked_socket_keeps_the_buffer_of_its_thread() {
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut write = |bytes: &[u8]| {
+            let (socket, far) = duplex(10);
+            let output = Arc::new(Mutex::new(Output { socket, pending: BytesMut::new(), is_blocked: false }));
+            assert!(Pin::new(&mut Corked(Arc::clone(&output))).poll_write(context, bytes).is_ready());
+            let buffer = lock(&output).pending.as_ptr();
+            let _ = lock(&output).poll_flush(context);
+            (output, far, buffer)
+        };
+
+        let (idle, blocked, third) = (write(b"short"), write(b"0123456789 more"), write(b"other"));
+        assert_eq!(idle.2, blocked.2);
+        assert_eq!((lock(&idle.0).pending.capacity(), lock(&third.0).pending.capacity()), (0, 0));
+        assert_eq!(lock(&blocked.0).pending[..], *b" more");
     }
 
     #[tokio::test]

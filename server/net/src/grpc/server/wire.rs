@@ -91,12 +91,17 @@ fn parse_timeout(value: &[u8]) -> Option<Duration> {
 
 /// The headers of a response with messages.
 pub(super) fn head() -> Response<()> {
-    let mut response = Response::new(());
-    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT);
-    response
+    relayed(single_header(CONTENT_TYPE, GRPC_CONTENT))
 }
 
-/// A response with another server's headers.
+/// A map without a capacity would allocate room for six headers.
+fn single_header(name: HeaderName, value: HeaderValue) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(1);
+    headers.insert(name, value);
+    headers
+}
+
+/// A response with these headers, such as another server's.
 pub(super) fn relayed(headers: HeaderMap) -> Response<()> {
     let mut response = Response::new(());
     *response.headers_mut() = headers;
@@ -113,9 +118,7 @@ pub(super) fn trailers_only(http: StatusCode, status: &Status) -> Response<()> {
 
 /// The trailers of a successful call.
 pub(super) fn ok_trailers() -> HeaderMap {
-    let mut trailers = HeaderMap::new();
-    trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
-    trailers
+    single_header(GRPC_STATUS, HeaderValue::from_static("0"))
 }
 
 /// The trailers of a call that failed after its headers were sent.

@@ -213,6 +213,32 @@ impl<'a> Access<'a> {
         self.decode(large, self.stored_in_run(large, window)?)
     }
 
+    /// Like [`Access::large_in_run`], for a list. A scan keeps the value decompressed, if there is room.
+    pub(crate) fn large_in_list(
+        &self,
+        large: &LargeRef,
+        window: &mut Window,
+    ) -> Result<Value<'a>, StoreError> {
+        let (cache, key, len) = (&self.source.cache, Key::decompressed(large), large.len as usize);
+        if !large.is_compressed() || !self.mode.is_scan() {
+            return self.large_in_run(large, window);
+        }
+        if let Some((bytes, _)) =
+            cache.get(key, large.stored_crc, false).filter(|(bytes, _)| bytes.len() == len)
+        {
+            return Ok(Value::Shared(bytes));
+        }
+
+        match self.large_in_run(large, window)? {
+            Value::Owned(bytes) if cache.has_room_for_decompressed(len) => {
+                let bytes = Bytes::from(bytes);
+                cache.insert(key, large.stored_crc, bytes.clone(), Origin::Decompressed);
+                Ok(Value::Shared(bytes))
+            }
+            value => Ok(value),
+        }
+    }
+
     /// Like [`Access::large_in_run`], without decompressing.
     pub(crate) fn stored_in_run(&self, large: &LargeRef, window: &mut Window) -> Result<Bytes, StoreError> {
         if self.mode.is_scan()

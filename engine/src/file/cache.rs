@@ -4,6 +4,8 @@
 //! [`Queue`]. At the head of its queue, an entry with uses spends one to move to the tail of the main queue, and an
 //! entry without is evicted. Tree pages start in the main queue, whereas values have to earn their place there.
 //!
+//! Values are cached as the file stores them. While most of the cache is free, listed ones are also kept decompressed.
+//!
 //! An evicted entry stays valid while a reader holds it. The lock of the queues is taken before that of a shard.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,6 +34,9 @@ const CAPACITY_MIN_DIVISOR: usize = 8;
 /// Divisors of the capacity: the shares of two queues in a full cache.
 const PROBATION_DIVISOR: usize = 32;
 const SCANNED_DIVISOR: usize = 16;
+/// Decompressed values take at most the budget divided by this, up to [`DECOMPRESSED_BYTES_MAX`].
+const DECOMPRESSED_DIVISOR: usize = 16;
+const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 /// Eviction pauses after this many entries, if the excess is less than the capacity divided by [`EXCESS_DIVISOR`].
 /// Otherwise one insert could have to visit every entry of a cache in which all have uses.
 const EVICTION_STEPS_MAX: usize = 256;
@@ -49,7 +54,7 @@ const GHOSTS_MAX: usize = 1 << 18;
 const NOT_POISONED: &str = "no holder of this lock panics";
 
 /// Names an entry. The upper half is a page number. The lower half is 0 for a tree page, and for a value one more
-/// than its offset in the extent that begins at that page.
+/// than its offset in the extent that begins at that page. Its top bit marks the decompressed form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key(u64);
 
@@ -61,6 +66,10 @@ impl Key {
 
     pub(super) fn value(large: &LargeRef) -> Key {
         Key(Key::page(large.extent.page).0 | u64::from(large.at.saturating_add(1)))
+    }
+
+    pub(super) fn decompressed(large: &LargeRef) -> Key {
+        Key(Key::value(large).0 | 1 << 31)
     }
 
     fn is_value(self) -> bool {
@@ -103,6 +112,8 @@ pub(super) enum Origin {
     Scan,
     /// A completed miss, whose reader is about to retry.
     Miss,
+    /// A list has decompressed a value.
+    Decompressed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,6 +126,8 @@ enum Queue {
     Scanned,
     /// Completed misses. They cannot be evicted until they have moved to another queue.
     Awaited,
+    /// Values as the next list needs them. They use only free memory, and go before all others.
+    Decompressed,
 }
 
 #[derive(Debug)]
@@ -152,7 +165,7 @@ struct Fifo {
 
 #[derive(Debug, Default)]
 struct Queues {
-    fifos: [Fifo; 4],
+    fifos: [Fifo; 5],
     next_ticket: u64,
     /// The keys of all values, to find those of an extent.
     values: BTreeSet<Key>,
@@ -197,7 +210,9 @@ impl Queues {
     /// The next entry to consider for eviction.
     fn candidate(&self, capacity: usize) -> Option<Key> {
         let exceeds = |queue, divisor| self.fifo(queue).bytes > capacity / divisor;
-        let head = if exceeds(Queue::Scanned, SCANNED_DIVISOR) {
+        let head = if self.fifo(Queue::Decompressed).bytes > 0 {
+            self.head(Queue::Decompressed)
+        } else if exceeds(Queue::Scanned, SCANNED_DIVISOR) {
             self.head(Queue::Scanned)
         } else if exceeds(Queue::Probation, PROBATION_DIVISOR) {
             self.head(Queue::Probation)
@@ -273,6 +288,14 @@ impl Cache {
         capacity.saturating_sub(self.bytes().saturating_sub(scanned)).max(capacity / SCANNED_DIVISOR)
     }
 
+    /// Whether another decompressed value fits. They never replace each other, because a long list would then evict
+    /// each one before its next use.
+    pub(super) fn has_room_for_decompressed(&self, len: usize) -> bool {
+        let share = (self.budget() / DECOMPRESSED_DIVISOR).min(DECOMPRESSED_BYTES_MAX);
+        self.bytes() + len <= self.capacity() / 2
+            && self.queues().fifo(Queue::Decompressed).bytes + len <= share
+    }
+
     /// Returns an entry that has this checksum, and whether its key bounds have been checked.
     #[inline]
     pub(super) fn get(&self, key: Key, checksum: u32, counts_as_use: bool) -> Option<(Bytes, bool)> {
@@ -314,6 +337,7 @@ impl Cache {
             Origin::Demand => queues.on_demand(key),
             Origin::Scan => Queue::Scanned,
             Origin::Miss => Queue::Awaited,
+            Origin::Decompressed => Queue::Decompressed,
         };
         let mut entry = Entry { bytes, checksum, in_bounds: false.into(), uses: 0.into(), queue, ticket: 0 };
 

@@ -44,7 +44,11 @@ impl<'a, T, F: Fn(&Tree<'a>, &NodeRef<'a>, usize, &mut Window) -> Result<T, Stor
 impl<'a> Pairs<'a> {
     /// The stored mvccpb.KeyValue of a key.
     pub fn get(&mut self, meta: &KeyMeta<'a>) -> Result<Value<'a>, StoreError> {
-        meta.pair.clone().map_or_else(|| self.read(meta, &Tree::value_in_run), Ok)
+        match meta.pair.clone() {
+            Some(pair) => Ok(pair),
+            None if meta.in_range => self.read(meta, &Tree::value_in_list),
+            None => self.read(meta, &Tree::value_in_run),
+        }
     }
 
     /// The length of [`Pairs::get`] in bytes. Reads the history only for an entry that is not migrated.

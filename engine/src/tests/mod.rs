@@ -5,6 +5,7 @@ mod bulk;
 mod cache;
 mod corruption;
 mod crash;
+mod decompressed;
 mod dictionaries;
 mod durable;
 mod fast_puts;

@@ -282,6 +282,22 @@ impl<'a> Tree<'a> {
         }
     }
 
+    /// Like [`Tree::value_in_run`], for a list that may be repeated.
+    #[inline]
+    pub(crate) fn value_in_list(
+        &self,
+        node: &NodeRef<'a>,
+        i: usize,
+        window: &mut Window,
+    ) -> Result<Value<'a>, StoreError> {
+        match node.page().value(i) {
+            CellValue::Large(Location::Disk(large), _) => {
+                self.record_damage(self.access().large_in_list(&large, window), || node.page_hint(i))
+            }
+            _ => self.value(node, i),
+        }
+    }
+
     /// How a cell's key compares with `key`.
     #[inline]
     pub(crate) fn compare(&self, node: &NodeRef<'a>, i: usize, key: &[u8]) -> Result<Ordering, StoreError> {

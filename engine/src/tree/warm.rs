@@ -12,9 +12,9 @@ const SLOTS_BYTES: usize = 512;
 
 impl<'a> Tree<'a> {
     /// Prefetches the dirty nodes on the paths to some keys.
-    pub(crate) fn warm(&self, root: &'a TreeRoot, keys: &[Vec<u8>]) {
+    pub(crate) fn warm<'k>(&self, root: &'a TreeRoot, keys: impl Iterator<Item = &'k [u8]>) {
         let TreeRoot::Memory(top) = root else { return };
-        let mut paths: Vec<(&Node, &[u8], usize)> = keys.iter().map(|key| (&**top, &key[..], 0)).collect();
+        let mut paths: Vec<(&Node, &[u8], usize)> = keys.map(|key| (&**top, key, 0)).collect();
         for _ in 0..top.page().level() {
             paths.retain_mut(|(node, key, location)| {
                 let child = self.covering(&NodeRef::Dirty(node), key).ok();

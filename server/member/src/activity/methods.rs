@@ -2,7 +2,7 @@
 //!
 //! Only the fields listed here are ever shown. None of them is a value, a password, a token or a search text.
 
-use super::fields;
+use crate::fields;
 
 /// The kind of a call in the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,6 @@
 
 pub mod audit;
 mod caller;
-mod fields;
 mod methods;
 mod observation;
 mod phases;

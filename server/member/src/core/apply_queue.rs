@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use trilith_engine::View;
+use trilith_engine::{Store, View};
 use trilith_raft::{Body, Committed};
 
 use super::proposals::Proposals;
@@ -34,6 +34,8 @@ pub(super) struct ApplyQueue {
     /// The leases that the entries up to `searched` revoke, each with its last such entry. Filled on demand.
     revocations: HashMap<i64, u64>,
     searched: u64,
+    /// The last entry for which the index was warmed.
+    warmed: u64,
 }
 
 /// The entries after the released ones, while their pages are being loaded.
@@ -137,18 +139,16 @@ impl ApplyQueue {
     }
 
     /// Brings the index nodes for the next entries into the CPU cache, once for each group of them.
-    pub(super) fn warm_next(&self, view: View<'_>) {
-        if !self.has_released() || !self.released.is_multiple_of(WARM_ENTRIES) {
+    pub(super) fn warm_next(&mut self, store: &Store) {
+        // A single entry has no other whose waits could overlap its own.
+        if self.released < 2 || self.entries[0].index <= self.warmed || !store.index_needs_warming() {
             return;
         }
-        view.warm_index(self.entries.iter().take(WARM_ENTRIES).filter_map(|entry| {
-            let Body::Normal(data) = &entry.body else { return None };
-            match command::decode(data.clone()).ok()?.command? {
-                Command::Put(put) => Some(put.key),
-                // Most transactions write the key that they compare.
-                Command::Txn(txn) => txn.compare.into_iter().next().map(|compare| compare.key),
-                _ => None,
-            }
+        let group = self.entries.range(..self.released.min(WARM_ENTRIES));
+        self.warmed = self.entries[group.len() - 1].index;
+        store.view().warm_index(group.filter_map(|entry| match &entry.body {
+            Body::Normal(data) => command::likely_key(data),
+            Body::ConfChange(_) => None,
         }));
     }
 

@@ -11,8 +11,9 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use crate::activity::caller::CallerName;
+use crate::activity::clipped;
 use crate::activity::methods::{Class, Field, Format, Method};
-use crate::activity::{clipped, fields};
+use crate::fields;
 use crate::log_value::{Timestamp, push_json_string, unix_time};
 use crate::status::{self, Code, Status};
 

@@ -12,11 +12,19 @@ use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_va
 use trilith_proto::{etcdserverpb as pb, membershippb};
 
 use crate::auth::Identity;
+use crate::fields;
 
 const FIELD_ID: u32 = 1;
 /// A request of the v2 API.
 const FIELD_V2: u32 = 2;
+const FIELD_PUT: u32 = 4;
+const FIELD_TXN: u32 = 6;
 const FIELD_HEADER: u32 = 100;
+
+/// Fields of PutRequest, TxnRequest and Compare.
+const PUT_KEY: u32 = 1;
+const TXN_COMPARE: u32 = 1;
+const COMPARE_KEY: u32 = 3;
 
 /// The request of an entry. Variants have the names and numbers of the fields of InternalRaftRequest.
 #[allow(missing_docs)]
@@ -185,6 +193,16 @@ pub fn decode(data: Bytes) -> Result<Request, BadRequest> {
     }
 }
 
+/// The key that an entry probably writes, found without decoding the entry: that of a put, or the last one that a
+/// transaction compares.
+pub(crate) fn likely_key(data: &[u8]) -> Option<&[u8]> {
+    match fields::delimited(data).next()? {
+        (FIELD_PUT, put) => Some(fields::bytes(put, &[PUT_KEY])),
+        (FIELD_TXN, txn) => Some(fields::bytes(txn, &[TXN_COMPARE, COMPARE_KEY])),
+        _ => None,
+    }
+}
+
 fn decode_internal(mut data: Bytes) -> Result<Request, BadRequest> {
     let mut own_id = 0;
     let mut header = pb::RequestHeader::default();
@@ -260,6 +278,20 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(decode(both.encode_to_vec().into()).unwrap().id, 4);
+    }
+
+    #[test]
+    fn the_likely_key_is_that_of_a_put_or_a_comparison() {
+        let put = pb::PutRequest { key: "put".into(), value: "v".into(), ..Default::default() };
+        let compare = vec![pb::Compare { key: "compared".into(), ..Default::default() }];
+        for (command, key) in [
+            (Command::Put(put), Some(&b"put"[..])),
+            (Command::Txn(pb::TxnRequest { compare, ..Default::default() }), Some(b"compared")),
+            (Command::no_op(), None),
+        ] {
+            assert_eq!(likely_key(&encode(9, Identity::default(), &command)), key);
+        }
+        assert_eq!(likely_key(&[0x22, 0x7f]), None);
     }
 
     #[test]

@@ -171,6 +171,7 @@ impl Core {
         // A rollback returns to the published root, and must undo nothing but entries.
         self.store.publish();
         let was_cold = self.store.view().may_be_cold();
+        self.apply_queue.warm_next(&self.store);
 
         while let Some(entry) = self.apply_queue.pop() {
             // The snapshot of a repair may already contain entries of the queue.
@@ -224,8 +225,8 @@ impl Core {
         if !was_cold && self.store.view().may_be_cold() {
             self.apply_queue.hold_all();
         }
-        if !self.has_done_enough() && self.store.index_needs_warming() {
-            self.apply_queue.warm_next(self.store.view());
+        if !self.has_done_enough() {
+            self.apply_queue.warm_next(&self.store);
         }
     }
 
@@ -251,7 +252,7 @@ impl Core {
 
         // After the root, so that a watcher can read the revision of its event.
         if !self.state.unpublished.is_empty() {
-            let changes = std::mem::take(&mut self.state.unpublished);
+            let changes = self.state.unpublished.drain(..).collect();
             if lock(&self.shared.relays).is_empty() {
                 self.shared.hub.publish(changes);
             } else {

@@ -6,7 +6,7 @@
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Value<'m> {
+pub(crate) enum Value<'m> {
     Number(u64),
     Bytes(&'m [u8]),
     Other,
@@ -34,14 +34,14 @@ fn all(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
 }
 
 /// The strings, bytes and embedded messages of a message, with their field numbers.
-pub(super) fn delimited(message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+pub(crate) fn delimited(message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     all(message).filter_map(
         |(field, value)| if let Value::Bytes(bytes) = value { Some((field, bytes)) } else { None },
     )
 }
 
 /// The elements of a repeated field.
-pub(super) fn repeated(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn repeated(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
     delimited(message).filter(move |(other, _)| *other == field).map(|(_, bytes)| bytes)
 }
 
@@ -55,12 +55,12 @@ fn find<'m>(message: &'m [u8], path: &[u32]) -> Option<Value<'m>> {
 }
 
 /// A string or bytes field; empty if it is absent.
-pub(super) fn bytes<'m>(message: &'m [u8], path: &[u32]) -> &'m [u8] {
+pub(crate) fn bytes<'m>(message: &'m [u8], path: &[u32]) -> &'m [u8] {
     if let Some(Value::Bytes(bytes)) = find(message, path) { bytes } else { &[] }
 }
 
 /// An integer, enum or boolean field; 0 if it is absent.
-pub(super) fn number(message: &[u8], path: &[u32]) -> u64 {
+pub(crate) fn number(message: &[u8], path: &[u32]) -> u64 {
     if let Some(Value::Number(number)) = find(message, path) { number } else { 0 }
 }
 

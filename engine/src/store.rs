@@ -34,7 +34,7 @@ use crate::mvcc_state::newest::NewestCacheWriter;
 use crate::mvcc_state::{COUNTER_NAMES, TxnBuffers};
 use crate::options::Options;
 use crate::page::PAGE;
-use crate::page::value::{KEY_MAX, VALUE_MAX};
+use crate::page::value::{KEY_MAX, VALUE_MAX, Value};
 use crate::root::{Reader, State, View};
 use crate::shrink::dictionaries::DictionarySchedule;
 use crate::shrink::schedule::Shrink;
@@ -275,8 +275,9 @@ impl Store {
         }
     }
 
-    /// Like [`Store::insert`], but faster if the key is the greatest in the tree.
-    pub(crate) fn append(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+    /// Like [`Store::insert`], but faster if the key is the greatest in the tree. It may keep a shared value,
+    /// which must therefore not be a part of a larger buffer.
+    pub(crate) fn append(&mut self, tree: TreeId, key: &[u8], value: &Value<'_>) -> Result<(), StoreError> {
         self.may_insert(key.len(), value.len())?;
         let (mut edit, root) = self.edit(tree);
         if !edit.append(root, key, value)? {

@@ -13,6 +13,7 @@ use super::task::Task;
 use crate::checkpoint::CheckpointDone;
 use crate::error::StoreError;
 use crate::options::Options;
+use crate::page::value::Value;
 use crate::store::Store;
 use crate::tree_id::TreeId;
 
@@ -71,7 +72,7 @@ impl Loader {
 
     /// Inserts an entry, which is usually the greatest of its tree.
     pub(super) fn append(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        self.store.append(tree, key, value)?;
+        self.store.append(tree, key, &Value::Page(value))?;
         self.checkpoint_if_due()
     }
 

@@ -14,6 +14,7 @@ use crate::file::access::ReadMode;
 use crate::file::source::Source;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
+use crate::page::value::Value;
 use crate::page::{LEAF_CELL_HEAD, Link, Location, PAGE, SLOT_BYTES};
 use crate::tree::edit::{Edit, Garbage};
 use crate::tree::node::NodeRef;
@@ -218,7 +219,7 @@ impl DeltaUpdate {
         for (key, value) in new {
             delta_key.truncate(1);
             delta_key.extend_from_slice(key);
-            if !edit.append(&mut update.root, &delta_key, value)? {
+            if !edit.append(&mut update.root, &delta_key, &Value::Page(value))? {
                 edit.insert(&mut update.root, &delta_key, value)?;
             }
         }

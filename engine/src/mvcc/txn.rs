@@ -35,8 +35,13 @@ pub struct Txn<'s> {
 impl Store {
     /// Begins a transaction. Its changes get the main revision current + 1, and subs from 0.
     pub fn txn(&mut self) -> Txn<'_> {
+        self.txn_after(Vec::new())
+    }
+
+    /// Like [`Store::txn`], but [`Txn::end`] returns its changes after these, which saves an allocation.
+    pub fn txn_after(&mut self, changes: Vec<Change>) -> Txn<'_> {
         let main = self.view().revision() + 1;
-        Txn { store: self, main, count: 0, changes: Vec::new() }
+        Txn { store: self, main, count: 0, changes }
     }
 }
 
@@ -202,7 +207,9 @@ impl Txn<'_> {
     ) -> Result<(), StoreError> {
         let key = RevisionKey::new(change.revision, change.deleted);
         let begun = indexed || self.count > 0;
-        let written = self.store.append(TreeId::Key, &key, &change.kv);
+        let has_own_buffer = change.kv.len() >= Change::OWN_BUFFER_BYTES_MIN;
+        let pair = if has_own_buffer { Value::Shared(change.kv.clone()) } else { Value::Page(&change.kv) };
+        let written = self.store.append(TreeId::Key, &key, &pair);
         written.inspect_err(|error| self.stop_if(begun, error))?;
 
         let written = self.write_rest(buffers, &change, leases, indexed);

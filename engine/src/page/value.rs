@@ -14,13 +14,18 @@ pub const VALUE_MAX: usize = 64 << 20;
 pub enum Value<'a> {
     /// In a page or node that the view keeps.
     Page(&'a [u8]),
-    /// In a buffer that this value shares with the cache.
+    /// In a buffer that this value shares, mostly with the cache.
     Shared(Bytes),
     /// In a buffer of its own.
     Owned(Vec<u8>),
 }
 
 impl Value<'_> {
+    /// The bytes, copied unless they are shared.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        if let Value::Shared(bytes) = self { bytes.clone() } else { Bytes::copy_from_slice(self) }
+    }
+
     /// Narrows the value to a part of its bytes.
     #[inline]
     pub(crate) fn narrow(mut self, part: Range<usize>) -> Self {

@@ -59,7 +59,12 @@ impl Patch {
 
     /// Replaces a large key or value with its copy.
     pub(super) fn of_large(state: &State, lost: LostSubtree, bytes: &[u8]) -> Patch {
-        Patch::new(state, lost, Content::Large(Blob::new(bytes.into(), state.source.memory())), bytes.len())
+        Patch::new(
+            state,
+            lost,
+            Content::Large(Blob::new(bytes.to_vec().into(), state.source.memory())),
+            bytes.len(),
+        )
     }
 
     /// Replaces a lost subtree with its entries; without some obsolete ones if `is_compacted`. None if they need more

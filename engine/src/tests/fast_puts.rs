@@ -63,7 +63,7 @@ fn appended_entries_equal_an_ordered_map() {
         let (key, value) = (ascending(n, &mut rng), random_value(&mut rng));
         let before = fast_counts(&store)[0];
         let greatest = model.last_key_value().is_none_or(|(last, _)| *last < model_key(TreeId::Meta, &key));
-        store.append(TreeId::Meta, &key, &value).unwrap();
+        store.append(TreeId::Meta, &key, &crate::Value::Page(&value)).unwrap();
         model.insert(model_key(TreeId::Meta, &key), value);
         let appended = fast_counts(&store)[0] - before;
         assert!(appended == 0 || greatest && appended == 1, "only what is greatest is appended");

@@ -172,3 +172,17 @@ fn compression_is_seen_in_the_size_only() {
     drop(store);
     assert_equal(Store::open(options(false)).unwrap().view(), &model);
 }
+
+#[test]
+fn the_history_shares_only_a_pair_that_has_its_own_buffer() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    store.txn().put(b"first", b"", 0).unwrap();
+    for (len, is_shared) in [(1000, false), (9000, true)] {
+        let mut txn = store.txn();
+        txn.put(b"key", &vec![7; len], 0).unwrap();
+        let change = txn.end().remove(0);
+        let stored = store.view().kv(change.revision).unwrap();
+        assert_eq!(stored[..], change.kv);
+        assert_eq!(stored.as_ptr() == change.kv.as_ptr(), is_shared, "{len} bytes");
+    }
+}

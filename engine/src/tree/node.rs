@@ -32,7 +32,7 @@ use crate::tree_id::TreeId;
 /// A large key or value in memory.
 #[derive(Debug)]
 pub(crate) struct Blob {
-    pub(crate) bytes: Arc<[u8]>,
+    pub(crate) bytes: Bytes,
     /// Where the running checkpoint put it.
     pub(crate) written_at: WrittenAt<LargeRef>,
     /// CRC-32C of the bytes, computed on first use.
@@ -43,11 +43,11 @@ pub(crate) struct Blob {
 }
 
 impl Blob {
-    pub(crate) fn new(bytes: Arc<[u8]>, memory: &Memory) -> Arc<Blob> {
+    pub(crate) fn new(bytes: Bytes, memory: &Memory) -> Arc<Blob> {
         Blob::moved(bytes, None, memory)
     }
 
-    pub(crate) fn moved(bytes: Arc<[u8]>, former: Option<FormerForm>, memory: &Memory) -> Arc<Blob> {
+    pub(crate) fn moved(bytes: Bytes, former: Option<FormerForm>, memory: &Memory) -> Arc<Blob> {
         let former_bytes = former.as_ref().map_or(0, |former| former.bytes.len());
         let _reservation = memory.reserve(bytes.len() + former_bytes + size_of::<Blob>());
         let (written_at, crc) = Default::default();
@@ -345,8 +345,9 @@ impl Node {
         }
     }
 
-    fn add_large(&mut self, bytes: &[u8], inline_max: usize) -> Option<usize> {
-        (bytes.len() > inline_max).then(|| self.add_blob(Blob::new(bytes.into(), self.reservation.memory())))
+    fn add_large(&mut self, part: &Value<'_>, inline_max: usize) -> Option<usize> {
+        (part.len() > inline_max)
+            .then(|| self.add_blob(Blob::new(part.to_bytes(), self.reservation.memory())))
     }
 
     /// Bytes of a new cell for a child with a key of this length, with its slot.
@@ -358,12 +359,12 @@ impl Node {
         self.page().tree() == TreeId::Index as u8 && child.has_sizes()
     }
 
-    /// Inserts an entry that fits.
-    pub(crate) fn insert_entry(&mut self, i: usize, key: &[u8], value: &[u8]) {
+    /// Inserts an entry that fits. A large value that is shared is not copied.
+    pub(crate) fn insert_entry(&mut self, i: usize, key: &[u8], value: &Value<'_>) {
         if key.len() <= KEY_INLINE_MAX && value.len() <= VALUE_INLINE_MAX {
             self.edit().insert_inline(i, key, value);
         } else {
-            let large_key = self.add_large(key, KEY_INLINE_MAX);
+            let large_key = self.add_large(&Value::Page(key), KEY_INLINE_MAX);
             let large_value = self.add_large(value, VALUE_INLINE_MAX);
             self.edit().insert_entry(i, key, large_key, value, large_value);
         }
@@ -376,7 +377,8 @@ impl Node {
             self.assert_is_parent_of(node);
         }
 
-        let (large_key, has_sizes) = (self.add_large(key, KEY_INLINE_MAX), self.stores_sizes_of(&child));
+        let (large_key, has_sizes) =
+            (self.add_large(&Value::Page(key), KEY_INLINE_MAX), self.stores_sizes_of(&child));
         let child = match child {
             Child::Disk(link) => Location::Disk(link),
             Child::Memory(node) => Location::Memory(self.children.add(node)),

@@ -99,7 +99,7 @@ mod tests {
         // Both have the same number, as when one was freed before the other was trained.
         let [first, second] = [1, 2].map(|byte| Arc::new(Dictionary::new(1, vec![byte; 100], 0).unwrap()));
         let former = FormerForm { bytes: b"former"[..].into(), dictionary: Arc::downgrade(&first) };
-        let blob = Blob::moved(value[..].into(), Some(former), &Memory::default());
+        let blob = Blob::moved(value.to_vec().into(), Some(former), &Memory::default());
         let stored = |enabled, dictionary: &Arc<Dictionary>| {
             let mut compressor = Compressor::new(enabled);
             compressor.set_dictionary(Some(dictionary.clone()));

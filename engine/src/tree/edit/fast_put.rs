@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::Edit;
 use crate::error::StoreError;
 use crate::page::leaf_cell_bytes;
+use crate::page::value::Value;
 use crate::tree::node::{Node, NodeRef};
 use crate::tree::search::{Tree, TreeRoot};
 
@@ -17,7 +18,7 @@ impl<'s> Edit<'s> {
         &mut self,
         root: &mut TreeRoot,
         key: &[u8],
-        value: &[u8],
+        value: &Value<'_>,
     ) -> Result<bool, StoreError> {
         let TreeRoot::Memory(top) = root else { return Ok(false) };
         let leaf = self.own_leaf(top, |_, branch| Ok(branch.page().count() - 1))?;
@@ -59,7 +60,7 @@ impl<'s> Edit<'s> {
         }
 
         debug_assert!(leaf.page().sorts_before_cell(i, key), "an insert keeps the leaf sorted");
-        self.insert_fitting(leaf, i, key, value);
+        self.insert_fitting(leaf, i, key, &Value::Page(value));
         #[cfg(test)]
         self.source.fast_puts[1].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(Some(decided))

@@ -20,6 +20,7 @@ use super::search::{KEY_ORDER, Tree, TreeRoot};
 use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::page::extent::Extent;
+use crate::page::value::Value;
 use crate::page::{
     CellValue, HEADER, KEY_INLINE_MAX, Link, Location, PAGE, SLOT_BYTES, VALUE_INLINE_MAX, branch_cell_bytes,
     leaf_cell_bytes,
@@ -195,7 +196,7 @@ impl<'s> Edit<'s> {
         let TreeRoot::Memory(top) = root else {
             let mut leaf = self.new_node(0);
             self.count_entry(key, value);
-            leaf.insert_entry(0, key, value);
+            leaf.insert_entry(0, key, &Value::Page(value));
             *root = TreeRoot::Memory(Arc::new(leaf));
             return Ok(());
         };
@@ -283,7 +284,7 @@ impl<'s> Edit<'s> {
         }
 
         let Some((at, separator)) = split else {
-            self.insert_fitting(leaf, i, key, value);
+            self.insert_fitting(leaf, i, key, &Value::Page(value));
             return Ok(None);
         };
         self.before_entry(leaf, key, value);
@@ -291,7 +292,7 @@ impl<'s> Edit<'s> {
     }
 
     /// Inserts an entry that fits.
-    pub(crate) fn insert_fitting(&mut self, leaf: &mut Node, i: usize, key: &[u8], value: &[u8]) {
+    pub(crate) fn insert_fitting(&mut self, leaf: &mut Node, i: usize, key: &[u8], value: &Value<'_>) {
         self.before_entry(leaf, key, value);
         leaf.insert_entry(i, key, value);
     }
@@ -338,10 +339,10 @@ impl<'s> Edit<'s> {
         let mut right = self.new_node(0);
         if i < at {
             leaf.move_tail(at - 1, &mut right);
-            leaf.insert_entry(i, key, value);
+            leaf.insert_entry(i, key, &Value::Page(value));
         } else {
             leaf.move_tail(at, &mut right);
-            right.insert_entry(i - at, key, value);
+            right.insert_entry(i - at, key, &Value::Page(value));
         }
 
         assert!(leaf.page().count() > 0 && right.page().count() > 0, "a split leaves entries on both sides");

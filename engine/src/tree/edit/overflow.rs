@@ -8,6 +8,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::Edit;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
@@ -52,7 +54,7 @@ impl Edit<'_> {
                     dictionary: Arc::downgrade(&dictionary),
                 });
                 let bytes = tree.access().decode(&large, stored)?;
-                let blob = Blob::moved(bytes[..].into(), former, self.source.memory());
+                let blob = Blob::moved(Bytes::copy_from_slice(&bytes), former, self.source.memory());
                 // The blob gets new checksums, which must not vouch for a wrong result of the decompression.
                 self.source.verify_decompressed(&large, || blob.crc()).map(|()| blob)
             });

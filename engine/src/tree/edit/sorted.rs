@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::Edit;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
+use crate::page::value::Value;
 use crate::page::{Location, leaf_cell_bytes};
 use crate::tree::node::{Node, NodeRef};
 use crate::tree::search::TreeRoot;
@@ -42,7 +43,7 @@ impl Edit<'_> {
                 if found || node.page().free_bytes() < leaf_cell_bytes(key.len(), value.len()) {
                     break;
                 }
-                self.insert_fitting(node, i, key, value);
+                self.insert_fitting(node, i, key, &Value::Page(value));
                 done += 1;
                 continue;
             }

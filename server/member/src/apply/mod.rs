@@ -255,7 +255,8 @@ fn empty_reply() -> Reply {
 fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Applied, Failure> {
     // The response holds at most one pair, so it needs no budget. Without that pair, the handler encodes it.
     let builds_response = cx.needs_response && request.prev_kv;
-    let (mut txn, mut execution) = (store.txn(), Execution::new(Budget::UNLIMITED, builds_response));
+    let (earlier, mut txn) = (cx.changes.len(), store.txn_after(std::mem::take(cx.changes)));
+    let mut execution = Execution::new(Budget::UNLIMITED, builds_response);
     let mut put = |buf: &mut _| txn::put(&mut txn, request, cx.header, &mut execution, buf);
     let applied = match builds_response {
         true => Reply::try_build(SMALL_REPLY_BYTES, put).map(|reply| Applied::Done(Ok(reply))),
@@ -264,9 +265,9 @@ fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) 
     };
 
     // Later entries of this step get only the budget that the put leaves.
-    for change in txn.end() {
+    *cx.changes = txn.end();
+    for change in &cx.changes[earlier..] {
         cx.work = Budget::of(cx.work.left().saturating_sub(PUT_COST_BYTES + change.kv.len()));
-        cx.changes.push(change);
     }
     cx.metrics.count_ops(&execution.ops);
     Ok(applied?)

@@ -9,7 +9,7 @@ use super::read::{Keys, parse_index_key};
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::compaction::CompactionHash;
-use crate::page::crc;
+use crate::page::{Sums, crc};
 use crate::root::View;
 use crate::tree::cursor::Cursor;
 use crate::tree_id::TreeId;
@@ -30,6 +30,8 @@ pub const BUCKETS: [(&str, TreeId); 10] = [
 
 /// A lookup in the index costs as much as scanning this many of its entries.
 const SCANNED_ENTRIES_PER_LOOKUP: u64 = 20;
+/// Reading this many bytes of pairs for their keys costs as much as scanning one more entry.
+const PAIR_BYTES_PER_SCANNED_ENTRY: u64 = 128;
 /// Fewer lookups than this are done without first asking for the length of the index, which has a cost, too.
 const SCAN_LOOKUPS_MIN: u64 = if cfg!(test) { 5 } else { 1000 };
 /// [`View::hash_of_kept`] reads at most this many changes, which takes a few milliseconds.
@@ -155,6 +157,13 @@ impl<'a> View<'a> {
         Ok(CompactionHash { revision, before, hash: self.scanning().hash_between(before, revision, true)? })
     }
 
+    /// Whether a scan of the index is cheaper than looking up the key of each of these entries of the history.
+    pub(super) fn prefers_index_scan(&self, entries: Sums) -> Result<bool, StoreError> {
+        let cost = entries.count.saturating_mul(SCANNED_ENTRIES_PER_LOOKUP);
+        let cost = cost.saturating_add(entries.bytes / PAIR_BYTES_PER_SCANNED_ENTRY);
+        Ok(entries.count >= SCAN_LOOKUPS_MIN && self.sums(TreeId::Index, None, None)?.count < cost)
+    }
+
     /// `compacts` says that the hash is for a compaction to `revision`. A tombstone at `revision` is then in the keep
     /// set.
     fn hash_between(&self, compacted: i64, revision: i64, compacts: bool) -> Result<u32, StoreError> {
@@ -165,9 +174,7 @@ impl<'a> View<'a> {
 
         let settled = self.finished_compaction()? >= compacted;
         let fewer_above = settled && above.count < below.count;
-        let lookups = if fewer_above { above.count } else { below.count };
-        let scans = lookups >= SCAN_LOOKUPS_MIN
-            && self.sums(TreeId::Index, None, None)?.count / SCANNED_ENTRIES_PER_LOOKUP < lookups;
+        let scans = self.prefers_index_scan(if fewer_above { above } else { below })?;
         // Beyond this many entries, a list takes too much memory, and each kept entry is looked up instead.
         let listed_max = 2 * self.scratch_bytes() / size_of::<RevisionKey>();
         let superseded = if scans {

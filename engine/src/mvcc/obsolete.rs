@@ -26,8 +26,7 @@ use crate::tree::cursor::Cursor;
 use crate::tree::edit::bulk::{self, SortedKeys};
 use crate::tree_id::TreeId;
 
-/// Up to this many revisions since the last compaction, their keys are looked up one by one. A lookup costs as much
-/// as scanning about twenty index entries.
+/// Up to this many revisions since the last compaction, their keys may be looked up one by one.
 const LOOKUP_REVISIONS_MAX: i64 = 16 << 10;
 /// Memory that an obsolete revision takes beside its index key.
 const BYTES_PER_LISTED_ENTRY: usize = 48;
@@ -236,19 +235,15 @@ impl<'a> Scan<'a> {
             return Ok(None);
         }
 
-        let start = RevisionKey::new(Revision { main: finished, sub: 0 }, false);
-        // Counts them first, without reading the pairs, which may be large.
-        let (mut count, mut cursor) = (0, self.view.seek(TreeId::Key, &start)?);
-        while self.is_covered(&cursor)? {
-            count += 1;
-            if count >= LOOKUP_REVISIONS_MAX {
-                return Ok(None);
-            }
-            cursor.next()?;
+        let [start, end] =
+            [finished, self.target + 1].map(|main| RevisionKey::new(Revision { main, sub: 0 }, false));
+        let changes = self.view.sums(TreeId::Key, Some(&start), Some(&end))?;
+        if changes.count >= LOOKUP_REVISIONS_MAX as u64 || self.view.prefers_index_scan(changes)? {
+            return Ok(None);
         }
 
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        cursor = self.view.seek(TreeId::Key, &start)?;
+        let mut cursor = self.view.seek(TreeId::Key, &start)?;
         while self.is_covered(&cursor)? {
             let pair = cursor.value()?;
             let key =

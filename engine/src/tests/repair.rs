@@ -244,22 +244,23 @@ fn the_end_of_a_checkpoint_cannot_be_rolled_back() {
 
 #[test]
 fn a_compaction_that_the_peer_has_finished_continues() {
-    let cases: [fn(&Pair); 6] = [
-        |pair| _ = pair.damage(TreeId::Key, 0, b""),
-        |pair| _ = pair.damage(TreeId::Key, 0, &402u64.to_be_bytes()),
-        |pair| _ = pair.damage(TreeId::Key, 1, b""),
-        |pair| _ = pair.damage(TreeId::Index, 0, b"key/0200____________"),
-        |pair| _ = pair.damage(TreeId::Index, 1, b""),
-        |pair| pair.damage_extent(100),
+    // Each damage, and whether the compaction reads it. It scans the index, and so needs no values.
+    let cases: [(fn(&Pair), _); 6] = [
+        (|pair| _ = pair.damage(TreeId::Key, 0, b""), true),
+        (|pair| _ = pair.damage(TreeId::Key, 0, &402u64.to_be_bytes()), true),
+        (|pair| _ = pair.damage(TreeId::Key, 1, b""), true),
+        (|pair| _ = pair.damage(TreeId::Index, 0, b"key/0200____________"), true),
+        (|pair| _ = pair.damage(TreeId::Index, 1, b""), true),
+        (|pair| pair.damage_extent(100), false),
     ];
-    for damage in cases {
+    for (n, (damage, is_read)) in cases.into_iter().enumerate() {
         let mut pair = Pair::new();
         damage(&pair);
         pair.compact_peer(700);
         pair.store.compact(700).unwrap();
         pair.store.publish();
-        assert!(pair.store.begin_compaction().unwrap().unwrap().run().is_err());
-        pair.repair(pair.store.take_damage());
+        assert_eq!(pair.store.begin_compaction().unwrap().unwrap().run().is_err(), is_read, "case {n}");
+        pair.repair(if is_read { pair.store.take_damage() } else { scrub(&pair.store) });
         assert_eq!(pair.store.view().hash_kv(0).unwrap(), pair.peer.view().hash_kv(0).unwrap());
         let tombstone = pair.store.view().seek(TreeId::Key, &402u64.to_be_bytes()).unwrap();
         assert!(tombstone.key().unwrap().ends_with(b"t"), "it must outlast the put before it");

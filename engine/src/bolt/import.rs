@@ -9,6 +9,7 @@
 //! The store appears under its final name only when it is complete and durable. Memory is bounded by the options and
 //! one value. An entry that etcd would not have written is refused, with an error that names it.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -28,12 +29,11 @@ use crate::tree_id::TreeId;
 
 /// The least memory that an import uses, in bytes.
 const MEMORY_MIN: usize = 8 << 20;
-/// Larger checkpoints would only touch more memory: the import appends, so no page is written twice.
-const DIRTY_BYTES_MAX: usize = 8 << 20;
-
-/// From this size of the file on, a dictionary saves more time than its training takes. A member trains one for a
-/// smaller store after its start.
-const TRAINING_FILE_BYTES_MIN: u64 = if cfg!(test) { 8 << 20 } else { 128 << 20 };
+/// A checkpoint has this much for each core to compress, within [`CHECKPOINT_BYTES`].
+const CHECKPOINT_BYTES_PER_CORE: usize = 1 << 20;
+/// The first checkpoint is the sample for a dictionary. Larger ones would only touch more memory: the import appends,
+/// so no page is written twice.
+const CHECKPOINT_BYTES: RangeInclusive<usize> = 2 << 20..=8 << 20;
 
 /// The options of an import.
 #[derive(Debug, Clone)]
@@ -123,13 +123,17 @@ fn build_store(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, BoltError> {
     let memory = options.memory.max(MEMORY_MIN);
+    let checkpoint_bytes = options
+        .cores
+        .saturating_mul(CHECKPOINT_BYTES_PER_CORE)
+        .clamp(*CHECKPOINT_BYTES.start(), *CHECKPOINT_BYTES.end());
     let store_options = Options {
         path: new.to_owned(),
         disk: options.disk.clone(),
         // The import only appends, so it reads little more than the last page of each level.
         cache_bytes: memory / 8,
         os_cache_bytes: u64::MAX,
-        dirty_bytes_max: (memory / 4).min(DIRTY_BYTES_MAX),
+        dirty_bytes_max: (memory / 4).min(checkpoint_bytes),
         compress: options.compress,
     };
 
@@ -140,7 +144,7 @@ fn build_store(
     };
     let mut importer = Importer {
         file,
-        loader: Loader::create(store_options, options.cores)?,
+        loader: Loader::create(store_options, options.cores, file.size())?,
         index: sorter(".index", Order::KeyThenRevision),
         applied: (0, 0),
         newest: 0,
@@ -216,9 +220,6 @@ impl Importer<'_> {
             if tree == TreeId::Key {
                 self.newest = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
                 self.index.push(&record, &index_value)?;
-                if self.file.size() >= TRAINING_FILE_BYTES_MIN {
-                    self.loader.store.train_dictionary();
-                }
             }
 
             self.entries += 1;

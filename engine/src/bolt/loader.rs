@@ -52,10 +52,12 @@ pub(super) struct Loader {
 }
 
 impl Loader {
-    /// Creates the store. Errors: Io.
-    pub(super) fn create(options: Options, cores: usize) -> Result<Loader, StoreError> {
+    /// Creates the store for about `expected_bytes` of entries. Errors: Io.
+    pub(super) fn create(options: Options, cores: usize, expected_bytes: u64) -> Result<Loader, StoreError> {
         let (disk, path) = (options.disk.clone(), options.path.clone());
-        let store = Store::open(Options { disk: Arc::new(Layered(disk.clone(), SkipSyncs)), ..options })?;
+        let mut store = Store::open(Options { disk: Arc::new(Layered(disk.clone(), SkipSyncs)), ..options })?;
+        store.dictionary_schedule.expect_history(expected_bytes);
+
         let file = disk.open(&path, Open::Existing);
         let file = file.map_err(|source| StoreError::Io { path: path.clone(), action: "open", source })?;
         Ok(Loader {
@@ -99,6 +101,7 @@ impl Loader {
     fn begin_checkpoint(&mut self) -> Result<(), StoreError> {
         self.finish_checkpoint()?;
         self.store.publish();
+        self.store.train_dictionary();
         self.frozen_bytes = self.store.dirty_bytes();
         let job = self.store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
         let job = job.with_threads(if self.cores > 1 { self.cores.min(COMPRESSING_THREADS_MAX) } else { 0 });

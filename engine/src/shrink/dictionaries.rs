@@ -63,6 +63,11 @@ impl DictionarySchedule {
         DictionarySchedule { history_bytes: history.bytes, has_small_values, ..DictionarySchedule::default() }
     }
 
+    /// Lets a store that is being filled with this much train before its first checkpoint.
+    pub(crate) fn expect_history(&mut self, bytes: u64) {
+        self.history_bytes = bytes;
+    }
+
     /// Requests a training, unless the last one has seen all values.
     pub(crate) fn request_training(&mut self) {
         self.is_training_due |= self.since_training != Some(0);

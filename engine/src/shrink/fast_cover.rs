@@ -1,6 +1,6 @@
 //! Calls zstd's dictionary builder with fixed parameters, for which its Rust crate has no safe function.
 //!
-//! The safe one tries five segment lengths. For pods that takes three times as long, and compresses no better.
+//! The safe one tries five segment lengths. For pods that takes several times as long, and compresses no better.
 #![allow(unsafe_code)]
 
 use zstd::zstd_safe::zstd_sys::{
@@ -11,6 +11,10 @@ use zstd::zstd_safe::zstd_sys::{
 const SEGMENT_BYTES: u32 = 1024;
 /// The length of the substrings by which segments are rated, as in zstd's default.
 const SUBSTRING_BYTES: u32 = 8;
+/// Substrings are counted in a table with indexes of this many bits, which fits into the CPU's second cache.
+const COUNTER_BITS: u32 = 16;
+/// One of this many substrings is counted.
+const COUNTING_STRIDE: u32 = 4;
 
 /// Builds a dictionary of up to `bytes_max` from samples that follow each other. None if they are too few or too
 /// uniform.
@@ -21,11 +25,11 @@ pub(super) fn build(samples: &[u8], lens: &[usize], bytes_max: usize) -> Option<
     let parameters = ZDICT_fastCover_params_t {
         k: SEGMENT_BYTES,
         d: SUBSTRING_BYTES,
-        f: 0,
+        f: COUNTER_BITS,
         steps: 0,
         nbThreads: 0,
         splitPoint: 0.0,
-        accel: 0,
+        accel: COUNTING_STRIDE,
         shrinkDict: 0,
         shrinkDictMaxRegression: 0,
         zParams: ZDICT_params_t { compressionLevel: 0, notificationLevel: 0, dictID: 0 },

@@ -19,7 +19,7 @@ use crate::tree::search::{Tree, TreeRoot};
 use crate::tree::sums;
 use crate::tree_id::TreeId;
 
-/// With half as much, zstd builds a smaller dictionary, with which pods take almost twice the space.
+/// About 500 pods. A quarter as many make a dictionary that is 4 % worse.
 pub(super) const SAMPLE_BYTES: usize = 4 << 20;
 const PROBES_MAX: u64 = 8192;
 /// The search gives up after this many probes in a row without a value that compresses by itself.
@@ -97,8 +97,10 @@ impl Sample {
         };
 
         let (mut seen, mut compressor) = (HashSet::new(), Compressor::new(true));
+        // Beyond half of the tree, most probes would find a value for the second time.
+        let wanted_bytes = SAMPLE_BYTES.min((tree_bytes / 2) as usize);
         let (mut probes, mut hits, mut last_hit) = (0, 0, 0);
-        while probes < PROBES_MAX && probes - last_hit < MISSES_MAX && sample.bytes.len() < SAMPLE_BYTES {
+        while probes < PROBES_MAX && probes - last_hit < MISSES_MAX && sample.bytes.len() < wanted_bytes {
             probes += 1;
             let offset = (u128::from(probes.wrapping_mul(GOLDEN_STEP)) * u128::from(tree_bytes)) >> 64;
             let (leaf, i) = entry_at(tree, top.clone(), offset as u64)?;

@@ -66,7 +66,7 @@ impl Store {
         }
     }
 
-    /// Trains a dictionary on this thread, if one is due. For a caller that fills a new store, after each checkpoint.
+    /// Trains a dictionary on this thread, if one is due. For a caller that fills a new store, before each checkpoint.
     pub(crate) fn train_dictionary(&mut self) {
         if let Some(task) =
             self.dictionary_schedule.begin_training(&self.state, || self.published.load_full())

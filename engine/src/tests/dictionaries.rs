@@ -299,13 +299,13 @@ fn snapshot(store: &Store) -> Vec<u8> {
 }
 
 #[test]
-fn a_snapshot_is_unchanged_and_a_large_import_trains() {
+fn a_snapshot_is_unchanged_and_an_import_trains() {
     let mut stores = [true, false].map(|compress| {
         let options = Options { compress, dirty_bytes_max: 16 << 20, ..sim_options(&SimDisk::new()) };
         Store::open(options).unwrap()
     });
     add_content(&mut stores[0], template(1));
-    stores.iter_mut().for_each(|store| put_objects(store, 1, 0..3000));
+    stores.iter_mut().for_each(|store| put_objects(store, 1, 0..1000));
     let bytes = snapshot(&stores[0]);
     assert!(bytes == snapshot(&stores[1]));
 
@@ -315,8 +315,8 @@ fn a_snapshot_is_unchanged_and_a_large_import_trains() {
     import(&BoltFile::open(&disk, from).unwrap(), &options, &mut |_, _| {}).unwrap();
     let store = open_uncached(&disk);
     assert_eq!(numbers(&store), [1]);
-    assert!(store.size_in_use_bytes() < 3000 * OBJECT_BYTES as u64 / 3, "{}", store.size_in_use_bytes());
-    assert_objects(store.view(), 1, 0..3000);
+    assert!(store.size_in_use_bytes() < 1000 * OBJECT_BYTES as u64 / 3, "{}", store.size_in_use_bytes());
+    assert_objects(store.view(), 1, 0..1000);
 }
 
 #[test]

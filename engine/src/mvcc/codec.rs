@@ -307,7 +307,8 @@ impl Chunks {
             false => (&mut self.own, len),
         };
         assert!(buffer.is_empty(), "the last piece was taken");
-        if buffer.capacity() < len {
+        // Once a batch's pairs are dropped, the next ones reuse their memory, which is still in the CPU cache.
+        if !buffer.try_reclaim(capacity) && buffer.capacity() < len {
             *buffer = BytesMut::with_capacity(capacity);
         }
         buffer

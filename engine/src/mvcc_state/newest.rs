@@ -145,7 +145,6 @@ impl NewestCacheWriter {
     pub(crate) fn record(&mut self, key: &[u8], revision: Revision, cacheable: bool) {
         assert!(self.batch.last().is_none_or(|(_, last, _)| *last < revision), "revisions only grow");
         let hash = Hash::of(key);
-        prefetch(self.table.bucket(hash));
         self.batch.push((hash, revision, cacheable && revision.sub < 1 << SUB_BITS));
     }
 
@@ -172,6 +171,7 @@ impl NewestCacheWriter {
 
     /// Applies the recorded changes. Returns the cache for the root that is about to be published.
     pub(crate) fn publish(&mut self) -> Arc<NewestCache> {
+        self.batch.iter().for_each(|(hash, ..)| prefetch(self.table.bucket(*hash)));
         for (hash, revision, cacheable) in self.batch.drain(..) {
             let bucket = self.table.bucket(hash);
             let entry = if cacheable { hash.entry(revision) } else { 0 };

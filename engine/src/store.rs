@@ -485,7 +485,9 @@ impl Store {
     /// of the index, which the checkpoint has to sum up or write.
     pub fn light_checkpoint_due(&self) -> bool {
         let index_bytes = self.dirty_bytes[TreeId::Index as usize];
-        let worthwhile = (self.size_in_use_bytes() as usize / 2).clamp(FLUSH_BYTES_MIN, FLUSH_BYTES_MAX);
+        // Dirty values are not compressed, so they are compared with the history before its compression.
+        let size = self.size_in_use_bytes().max(self.durable.history().bytes);
+        let worthwhile = (size as usize / 2).clamp(FLUSH_BYTES_MIN, FLUSH_BYTES_MAX);
         self.frozen.is_none() && self.flushable_bytes() >= worthwhile.max(index_bytes / 2)
     }
 

@@ -16,7 +16,7 @@ use crate::page::extent::Extent;
 use crate::page::{Link, Location, PAGE, PageMut};
 use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
 use crate::tree::node::Node;
-use crate::tree::pack::{Packer, stored_form};
+use crate::tree::pack::Packer;
 use crate::tree::search::TreeRoot;
 use crate::tree::sums;
 use crate::tree_id::TreeId;
@@ -186,13 +186,10 @@ impl<'o> PageWriter<'o> {
         };
 
         for (i, part, location) in node.memory_parts() {
-            let (blob, prepared) = (node.blob(location), workers.next());
-            let stored = match &prepared {
-                Some((large, compressed)) => (compressed.as_deref().unwrap_or(&blob.bytes), *large),
-                None => stored_form(blob, part, &mut compressor),
-            };
-            assert_eq!(stored.1.crc, blob.crc(), "the threads return the values in order");
-            packer.add(page, (i, part), stored, put)?;
+            let blob = node.blob(location);
+            let (stored, large) = workers.next().unwrap_or_else(|| blob.stored_form(part, &mut compressor));
+            assert_eq!(large.crc, blob.crc(), "the threads return the values in order");
+            packer.add(page, (i, part), (&stored, large), put)?;
         }
         packer.finish(page, put)?;
         (self.packer, self.compressor) = (packer, compressor);

@@ -6,10 +6,12 @@
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{self, Scope};
 
+use bytes::Bytes;
+
 use crate::page::compress::Compressor;
 use crate::page::extent::{CellPart, LargeRef};
-use crate::tree::node::{Blob, Node};
-use crate::tree::pack::stored_form;
+use crate::tree::blob::Blob;
+use crate::tree::node::Node;
 
 /// A batch ends with the value that makes it this long. That takes about half a millisecond to compress.
 const BATCH_BYTES: usize = 256 << 10;
@@ -17,8 +19,8 @@ const BATCH_BYTES: usize = 256 << 10;
 const THREAD_BATCHES_MIN: usize = 4;
 const QUEUED_BATCHES_MAX: usize = 2;
 
-/// A reference without a location, and the compressed bytes if there are any.
-pub(super) type Prepared = (LargeRef, Option<Vec<u8>>);
+/// A key or value as the file stores it, and its reference without a location.
+pub(super) type Prepared = (Bytes, LargeRef);
 
 /// The large keys and values of a subtree that are in memory, in the order in which a checkpoint writes them.
 #[derive(Default)]
@@ -39,7 +41,7 @@ impl<'n> Batches<'n> {
                     self.room = BATCH_BYTES;
                 }
             }
-            self.room = self.room.saturating_sub(blob.bytes.len());
+            self.room = self.room.saturating_sub(blob.len());
         }
 
         if !node.page().is_leaf() {
@@ -103,9 +105,5 @@ impl Workers {
 }
 
 fn prepare(batch: &[(&Blob, CellPart)], compressor: &mut Compressor) -> Vec<Prepared> {
-    let prepared = batch.iter().map(|(blob, part)| {
-        let (stored, large) = stored_form(blob, *part, compressor);
-        (large, large.is_compressed().then(|| stored.to_vec()))
-    });
-    prepared.collect()
+    batch.iter().map(|(blob, part)| blob.stored_form(*part, compressor)).collect()
 }

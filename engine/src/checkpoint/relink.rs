@@ -51,6 +51,6 @@ impl Relink<'_> {
                 !extent.is_sparse(live) && self.orphans.remove(&extent).is_some()
             });
         }
-        dirty_bytes + node.blobs().map(|blob| blob.bytes.len()).sum::<usize>()
+        dirty_bytes + node.blobs().map(|blob| blob.held_bytes()).sum::<usize>()
     }
 }

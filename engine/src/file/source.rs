@@ -373,17 +373,18 @@ impl Source {
     }
 
     /// Decompresses stored bytes that are verified. So is the dictionary, and a reader needs no second checksum.
-    pub(super) fn decompress(&self, large: &LargeRef, stored: &[u8]) -> Result<Value<'static>, StoreError> {
-        let corrupt = |field, expected: u32| self.corrupt(large.extent.page, field, expected.into(), 0);
-        let dictionary = match large.dictionary {
-            0 => None,
-            number => {
-                Some(self.dictionary(number).ok_or_else(|| corrupt("dictionary of a value", number.into()))?)
-            }
-        };
-
+    pub(crate) fn decompress(&self, large: &LargeRef, stored: &[u8]) -> Result<Value<'static>, StoreError> {
+        let dictionary = self.dictionary_of(large)?;
         let value = crate::page::compress::decompress(stored, large.len as usize, dictionary.as_deref());
-        value.map(Value::Owned).ok_or_else(|| corrupt("compressed value", large.len))
+        value
+            .map(Value::Owned)
+            .ok_or_else(|| self.corrupt(large.extent.page, "compressed value", large.len.into(), 0))
+    }
+
+    /// The dictionary of a value, if it has one. Errors: Corrupt if that is lost.
+    pub(crate) fn dictionary_of(&self, large: &LargeRef) -> Result<Option<Arc<Dictionary>>, StoreError> {
+        let lost = || self.corrupt(large.extent.page, "dictionary of a value", large.dictionary.into(), 0);
+        (large.dictionary != 0).then(|| self.dictionary(large.dictionary).ok_or_else(lost)).transpose()
     }
 
     /// Checks the result of a decompression, if there was one. `crc` computes its checksum.

@@ -17,7 +17,7 @@ use crate::page::extent::{CellPart, Extent};
 use crate::page::{Link, Location, PAGE, PageBytes, PageMut, Sums};
 use crate::root::Root;
 use crate::tree::node::{Node, NodeRef};
-use crate::tree::pack::{Packer, stored_form};
+use crate::tree::pack::Packer;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree::sums;
 use crate::tree_id::{TREES, TreeId};
@@ -135,8 +135,8 @@ impl Visit {
 
             match location {
                 Location::Memory(location) => {
-                    let stored = stored_form(self.original.dirty().blob(location), part, compressor);
-                    packer.add(&mut copy, (i, part), stored, put)?;
+                    let (stored, large) = self.original.dirty().blob(location).stored_form(part, compressor);
+                    packer.add(&mut copy, (i, part), (&stored, large), put)?;
                 }
                 Location::Disk(large) => {
                     if part == CellPart::Value {

@@ -46,8 +46,10 @@ impl<'a> Pairs<'a> {
     pub fn get(&mut self, meta: &KeyMeta<'a>) -> Result<Value<'a>, StoreError> {
         match meta.pair.clone() {
             Some(pair) => Ok(pair),
-            None if meta.in_range => self.read(meta, &Tree::value_in_list),
-            None => self.read(meta, &Tree::value_in_run),
+            None if meta.in_range => {
+                self.read(meta, &Tree::value_in_list, &|tree, leaf, i, _| tree.load_cell(leaf, i))
+            }
+            None => self.read_at(self.view.mode, meta.modified, &Tree::value_in_run),
         }
     }
 
@@ -55,17 +57,24 @@ impl<'a> Pairs<'a> {
     pub fn len_of(&mut self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
         match meta.pair_len() {
             Some(len) => Ok(len),
-            None => self.read(meta, &|_, leaf, i, _| Ok(leaf.page().value_len(i))),
+            None => self.read(meta, &|_, leaf, i, _| Ok(leaf.page().value_len(i)), &|_, _, _, _| Ok(())),
         }
     }
 
+    /// `load` brings what `read` needs into the cache, for the following keys.
     #[inline]
-    fn read<T>(&mut self, meta: &KeyMeta<'_>, read: &impl ReadCell<'a, T>) -> Result<T, StoreError> {
+    fn read<T>(
+        &mut self,
+        meta: &KeyMeta<'_>,
+        read: &impl ReadCell<'a, T>,
+        load: &impl ReadCell<'a, ()>,
+    ) -> Result<T, StoreError> {
         let view = self.view;
         if view.mode == ReadMode::Scan && meta.in_range {
-            let mut request = |revision| self.read_at(ReadMode::Lookahead, revision, read);
-            match request(meta.modified) {
-                Err(StoreError::NotCached(_)) => view.look_ahead(&meta.key, &mut |at| request(at).map(drop)),
+            match self.read_at(ReadMode::Lookahead, meta.modified, read) {
+                Err(StoreError::NotCached(_)) => {
+                    view.look_ahead(&meta.key, &mut |at| self.read_at(ReadMode::Lookahead, at, load))
+                }
                 done => return done,
             }
         }

@@ -4,12 +4,21 @@
 //! before they reach the decoder.
 
 use std::cell::RefCell;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use zstd::zstd_safe::{CCtx, DCtx};
+use zstd::zstd_safe::{CCtx, CParameter, DCtx, DictAttachPref};
 
-use super::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary, ZSTD_LEVEL};
+use super::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary};
 
+/// Higher levels make pods only a few percent smaller.
+const ZSTD_LEVEL: i32 = 1;
+const DICTIONARY_PARAMETERS: [CParameter; 3] = [
+    // The level's own table is too small to index a whole dictionary. With these two, pods are a fifth smaller.
+    CParameter::HashLog(14),
+    CParameter::MinMatch(7),
+    // Otherwise zstd copies that table for each value above 8 KiB.
+    CParameter::ForceAttachDict(DictAttachPref::ForceAttach),
+];
 /// Shorter values are compressed only with a dictionary: see the figures in `docs/internals/decisions.md`.
 pub(crate) const COMPRESS_BYTES_MIN: usize = 1024;
 /// After this many values in a row have not compressed, only one in this many is tried. Attempts on encrypted values
@@ -23,14 +32,6 @@ pub(crate) struct Compressed {
     pub(crate) stored: u64,
 }
 
-/// A value as it was compressed earlier. Compressing it again would cost three times as much as reading it.
-#[derive(Debug)]
-pub(crate) struct FormerForm {
-    pub(crate) bytes: Box<[u8]>,
-    /// Not its number, which a later dictionary may get.
-    pub(crate) dictionary: Weak<Dictionary>,
-}
-
 /// Compresses values on one thread.
 #[derive(Default)]
 pub(crate) struct Compressor {
@@ -38,6 +39,8 @@ pub(crate) struct Compressor {
     /// Created on first use: most checkpoints of a small store have no value that is large enough.
     zstd: Option<CCtx<'static>>,
     dictionary: Option<Arc<Dictionary>>,
+    /// The context that has `dictionary` loaded. It is also created on first use.
+    zstd_with_dictionary: Option<CCtx<'static>>,
     buffer: Vec<u8>,
     /// The large values since the last one that compressed.
     failures: u32,
@@ -48,14 +51,16 @@ impl Compressor {
         Compressor { enabled: compress, ..Compressor::default() }
     }
 
-    /// A compressor with the same settings, for another thread. They share the prepared dictionary.
+    /// A compressor with the same settings, for another thread.
     pub(crate) fn sibling(&self) -> Compressor {
         Compressor { dictionary: self.dictionary.clone(), ..Compressor::new(self.enabled) }
     }
 
     /// Sets the dictionary for the following values. Only those of the history may use one.
     pub(crate) fn set_dictionary(&mut self, dictionary: Option<Arc<Dictionary>>) {
-        self.dictionary = dictionary;
+        if self.dictionary.as_ref().map(Arc::as_ptr) != dictionary.as_ref().map(Arc::as_ptr) {
+            (self.dictionary, self.zstd_with_dictionary) = (dictionary, None);
+        }
     }
 
     /// The number of the dictionary with which a value of this length is compressed; 0 for none.
@@ -63,10 +68,10 @@ impl Compressor {
         self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX).map_or(0, |used| used.number)
     }
 
-    /// Whether a value was compressed as this compressor would do it.
-    pub(crate) fn would_repeat(&self, former: &FormerForm) -> bool {
-        let is_same = |dictionary| Arc::as_ptr(dictionary) == former.dictionary.as_ptr();
-        self.enabled && self.dictionary.as_ref().is_some_and(is_same)
+    /// Whether this compressor would use the same dictionary for a value of this length.
+    pub(crate) fn would_use(&self, dictionary: Option<&Arc<Dictionary>>, len: usize) -> bool {
+        let own = self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX);
+        self.enabled && own.map(Arc::as_ptr) == dictionary.map(Arc::as_ptr)
     }
 
     /// Returns the compressed value, if that saves at least an eighth.
@@ -80,25 +85,34 @@ impl Compressor {
             return None;
         }
 
-        let zstd = match &mut self.zstd {
+        let dictionary = self.dictionary.as_deref().filter(|_| has_dictionary);
+        let zstd = match if has_dictionary { &mut self.zstd_with_dictionary } else { &mut self.zstd } {
             Some(zstd) => zstd,
             // The only error is a lack of memory, and then values are stored as they are.
-            None => self.zstd.insert(CCtx::try_create()?),
+            none => none.insert(new_context(dictionary)?),
         };
 
         let len_max = value.len() - value.len() / 8;
         self.buffer.clear();
         self.buffer.reserve(len_max);
-        let written = match self.dictionary.as_ref().filter(|_| has_dictionary) {
-            Some(dictionary) => zstd.compress_using_cdict(&mut self.buffer, value, dictionary.encoder()?),
-            None => zstd.compress(&mut self.buffer, value, ZSTD_LEVEL),
-        };
-        if written.ok()? > len_max {
+        if zstd.compress2(&mut self.buffer, value).ok()? > len_max {
             return None;
         }
         self.failures = 0;
         Some(&self.buffer)
     }
+}
+
+fn new_context(dictionary: Option<&Dictionary>) -> Option<CCtx<'static>> {
+    let mut zstd = CCtx::try_create()?;
+    zstd.set_parameter(CParameter::CompressionLevel(ZSTD_LEVEL)).ok()?;
+    if let Some(dictionary) = dictionary {
+        for parameter in DICTIONARY_PARAMETERS {
+            zstd.set_parameter(parameter).ok()?;
+        }
+        zstd.load_dictionary(&dictionary.bytes).ok()?;
+    }
+    Some(zstd)
 }
 
 thread_local! {

@@ -26,6 +26,15 @@ impl Value<'_> {
         if let Value::Shared(bytes) = self { bytes.clone() } else { Bytes::copy_from_slice(self) }
     }
 
+    /// The bytes, copied only if they are borrowed.
+    pub fn into_bytes(self) -> Bytes {
+        match self {
+            Value::Page(bytes) => Bytes::copy_from_slice(bytes),
+            Value::Shared(bytes) => bytes,
+            Value::Owned(bytes) => bytes.into(),
+        }
+    }
+
     /// Narrows the value to a part of its bytes.
     #[inline]
     pub(crate) fn narrow(mut self, part: Range<usize>) -> Self {

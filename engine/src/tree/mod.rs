@@ -3,6 +3,7 @@
 //! A tree mixes clean pages in the file with dirty nodes in memory (`node`). `search`, `cursor` and `sums` read it,
 //! `edit` changes it, and `check` verifies it. Nothing here writes to the file.
 
+pub(crate) mod blob;
 pub(crate) mod check;
 pub(crate) mod cursor;
 pub(crate) mod edit;

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::blob::Blob;
 use super::lengths;
 use super::page_buffer::PageBuffer;
 use super::written_at::WrittenAt;
@@ -19,7 +20,6 @@ use crate::error::PageHint;
 use crate::file::access::CleanPage;
 use crate::file::map::prefetch;
 use crate::file::memory::{Memory, Reservation};
-use crate::page::compress::FormerForm;
 use crate::page::extent::{CellPart, Extent, LargeRef, add_usage};
 use crate::page::order::Order;
 use crate::page::value::Value;
@@ -28,42 +28,6 @@ use crate::page::{
     branch_cell_bytes,
 };
 use crate::tree_id::TreeId;
-
-/// A large key or value in memory.
-#[derive(Debug)]
-pub(crate) struct Blob {
-    pub(crate) bytes: Bytes,
-    /// Where the running checkpoint put it.
-    pub(crate) written_at: WrittenAt<LargeRef>,
-    /// CRC-32C of the bytes, computed on first use.
-    crc: OnceLock<u32>,
-    /// The form in which it was read, if it is only being moved within the file.
-    pub(crate) former: Option<Box<FormerForm>>,
-    _reservation: Reservation,
-}
-
-impl Blob {
-    pub(crate) fn new(bytes: Bytes, memory: &Memory) -> Arc<Blob> {
-        Blob::moved(bytes, None, memory)
-    }
-
-    pub(crate) fn moved(bytes: Bytes, former: Option<FormerForm>, memory: &Memory) -> Arc<Blob> {
-        let former_bytes = former.as_ref().map_or(0, |former| former.bytes.len());
-        let _reservation = memory.reserve(bytes.len() + former_bytes + size_of::<Blob>());
-        let (written_at, crc) = Default::default();
-        Arc::new(Blob { bytes, written_at, crc, former: former.map(Box::new), _reservation })
-    }
-
-    /// CRC-32C of the bytes.
-    pub(crate) fn crc(&self) -> u32 {
-        // Avoids `get_or_init`, which would make one thread wait for another.
-        self.crc.get().copied().unwrap_or_else(|| {
-            let crc = crc32c::crc32c(&self.bytes);
-            let _ = self.crc.set(crc);
-            crc
-        })
-    }
-}
 
 /// A child of a branch: a page on disk, or a node.
 #[derive(Debug, Clone)]
@@ -225,7 +189,7 @@ impl Released {
     fn add(&mut self, node: &mut Node, location: Location<LargeRef>) {
         match location {
             Location::Disk(large) => self.extents.push(large.extent),
-            Location::Memory(location) => self.blob_bytes += node.take_blob(location).bytes.len(),
+            Location::Memory(location) => self.blob_bytes += node.take_blob(location).held_bytes(),
         }
     }
 }
@@ -579,7 +543,7 @@ impl Node {
             let blob = self.take_blob(location);
             match usages.iter().any(|usage| usage.extent == large.extent) {
                 true => self.edit().set_large(i, part, Location::Disk(large)),
-                false => self.set_blob(i, part, Blob::new(blob.bytes.clone(), self.reservation.memory())),
+                false => self.set_blob(i, part, blob.unwritten_copy()),
             }
         }
     }

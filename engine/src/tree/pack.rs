@@ -3,9 +3,7 @@
 //! A page gets as few extents as [`EXTENT_BYTES`] allows, and never shares one with another page. The caller places
 //! and writes the extents.
 
-use super::node::Blob;
 use crate::error::StoreError;
-use crate::page::compress::Compressor;
 use crate::page::extent::{CellPart, Extent, LargeRef};
 use crate::page::{Location, PAGE, PageMut};
 
@@ -17,32 +15,6 @@ const ALIGN_BYTES: usize = 8;
 
 /// Places and writes an extent, given its bytes and its number of pages.
 pub(crate) type PutExtent<'p> = &'p mut dyn FnMut(&[u8], u32) -> Result<Extent, StoreError>;
-
-/// Returns a blob as the file stores it, and its reference without a location.
-pub(crate) fn stored_form<'b>(
-    blob: &'b Blob,
-    part: CellPart,
-    compressor: &'b mut Compressor,
-) -> (&'b [u8], LargeRef) {
-    let dictionary = compressor.dictionary_for(blob.bytes.len());
-    let compressed = match &blob.former {
-        _ if part != CellPart::Value => None,
-        Some(former) if dictionary != 0 && compressor.would_repeat(former) => Some(&former.bytes[..]),
-        _ => compressor.compress(&blob.bytes),
-    };
-    let stored = compressed.unwrap_or(&blob.bytes);
-    let bytes = |len| u32::try_from(len).expect("the store bounds the length of keys and values");
-    let large = LargeRef {
-        extent: Extent { page: 0, pages: 0 },
-        at: 0,
-        dictionary: compressed.map_or(0, |_| dictionary),
-        stored: bytes(stored.len()),
-        stored_crc: compressed.map_or_else(|| blob.crc(), crc32c::crc32c),
-        len: bytes(blob.bytes.len()),
-        crc: blob.crc(),
-    };
-    (stored, large)
-}
 
 /// The extent that is being filled.
 #[derive(Debug, Clone, Default)]
@@ -81,33 +53,5 @@ impl Packer {
         }
         self.bytes.clear();
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::file::memory::Memory;
-    use crate::page::compress::{FormerForm, decompress};
-    use crate::page::dictionary::Dictionary;
-
-    #[test]
-    fn a_moved_value_is_compressed_again_only_for_another_dictionary() {
-        let value = b"the same again and again, ".repeat(100);
-        // Both have the same number, as when one was freed before the other was trained.
-        let [first, second] = [1, 2].map(|byte| Arc::new(Dictionary::new(1, vec![byte; 100], 0).unwrap()));
-        let former = FormerForm { bytes: b"former"[..].into(), dictionary: Arc::downgrade(&first) };
-        let blob = Blob::moved(value.to_vec().into(), Some(former), &Memory::default());
-        let stored = |enabled, dictionary: &Arc<Dictionary>| {
-            let mut compressor = Compressor::new(enabled);
-            compressor.set_dictionary(Some(dictionary.clone()));
-            stored_form(&blob, CellPart::Value, &mut compressor).0.to_vec()
-        };
-
-        assert_eq!(stored(true, &first), b"former");
-        assert_eq!(decompress(&stored(true, &second), value.len(), Some(&second)), Some(value.clone()));
-        assert_eq!(stored(false, &first), value);
     }
 }

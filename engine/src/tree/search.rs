@@ -202,7 +202,9 @@ impl<'a> Tree<'a> {
         location: Location<LargeRef>,
     ) -> Result<Value<'a>, StoreError> {
         match (location, node) {
-            (Location::Memory(location), NodeRef::Dirty(node)) => Ok(Value::Page(&node.blob(location).bytes)),
+            (Location::Memory(location), NodeRef::Dirty(dirty)) => {
+                self.record_damage(dirty.blob(location).content(self.source), || node.page_hint(i))
+            }
             (Location::Disk(large), _) => {
                 self.record_damage(self.access().large(&large), || node.page_hint(i))
             }
@@ -360,9 +362,12 @@ impl<'a> Tree<'a> {
 
     /// Reads the value of a key as the file stores it, so that the cache has it.
     pub(crate) fn load_value(&self, root: &'a TreeRoot, key: &[u8]) -> Result<(), StoreError> {
-        if let Some((leaf, i)) = self.find(root, key)?
-            && let CellValue::Large(Location::Disk(large), _) = leaf.page().value(i)
-        {
+        self.find(root, key)?.map_or(Ok(()), |(leaf, i)| self.load_cell(&leaf, i))
+    }
+
+    /// Like [`Tree::load_value`], for a leaf's cell.
+    pub(crate) fn load_cell(&self, leaf: &NodeRef<'a>, i: usize) -> Result<(), StoreError> {
+        if let CellValue::Large(Location::Disk(large), _) = leaf.page().value(i) {
             self.record_damage(self.access().stored(&large), || leaf.page_hint(i))?;
         }
         Ok(())

@@ -178,7 +178,7 @@ fn large(node: Option<&Node>, location: Location<LargeRef>) -> Sums {
         (Location::Disk(large), _) => Sums { bytes: u64::from(large.len), crc: large.crc, ..Sums::default() },
         (Location::Memory(location), Some(node)) => {
             let blob = node.blob(location);
-            Sums { bytes: blob.bytes.len() as u64, crc: blob.crc(), ..Sums::default() }
+            Sums { bytes: blob.len() as u64, crc: blob.crc(), ..Sums::default() }
         }
         (Location::Memory(_), None) => unreachable!("a validated page never refers to memory"),
     }

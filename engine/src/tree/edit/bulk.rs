@@ -440,7 +440,7 @@ impl Edit<'_> {
         self.freed().extend(usages.iter().map(|usage| usage.extent));
 
         if let NodeRef::Dirty(leaf) = leaf {
-            *self.dirty_bytes -= leaf.blobs().map(|blob| blob.bytes.len()).sum::<usize>();
+            *self.dirty_bytes -= leaf.blobs().map(|blob| blob.held_bytes()).sum::<usize>();
         }
         match self.drop_child(branch, i) {
             Child::Disk(link) => self.freed().push(Extent::single(link.page)),

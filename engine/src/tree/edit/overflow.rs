@@ -8,15 +8,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::Edit;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::window::Window;
-use crate::page::compress::FormerForm;
 use crate::page::extent::{CellPart, Extent, Usage, add_usage};
-use crate::tree::node::{Blob, Node, NodeRef};
+use crate::tree::blob::Blob;
+use crate::tree::node::{Node, NodeRef};
 
 /// An extent of up to this many pages is rewritten together with new values, if more than an eighth of it is empty.
 /// Otherwise a leaf that gets one large value per checkpoint would own an extent for each.
@@ -48,15 +46,7 @@ impl Edit<'_> {
                 tree.access().read_extent_ahead(&large, 0);
             }
             let read = tree.access().stored_in_run(&large, &mut window).and_then(|stored| {
-                let dictionary = self.source.dictionary(large.dictionary);
-                let former = dictionary.map(|dictionary| FormerForm {
-                    bytes: stored[..].into(),
-                    dictionary: Arc::downgrade(&dictionary),
-                });
-                let bytes = tree.access().decode(&large, stored)?;
-                let blob = Blob::moved(Bytes::copy_from_slice(&bytes), former, self.source.memory());
-                // The blob gets new checksums, which must not vouch for a wrong result of the decompression.
-                self.source.verify_decompressed(&large, || blob.crc()).map(|()| blob)
+                Ok(Blob::moved(&stored, large, self.source.dictionary_of(&large)?, self.source.memory()))
             });
             loaded.push((
                 i,
@@ -68,7 +58,7 @@ impl Edit<'_> {
 
         let mut extents = Vec::new();
         for (i, part, extent, blob) in loaded {
-            *self.dirty_bytes += blob.bytes.len();
+            *self.dirty_bytes += blob.held_bytes();
             node.set_blob(i, part, blob);
             extents.push(extent);
         }
@@ -106,6 +96,11 @@ impl Edit<'_> {
 
     /// Loads small, partly empty extents, so that the next checkpoint packs their values together with a new one.
     pub(crate) fn gather_small(&mut self, node: &mut Node) {
+        // A leaf that was begun after the last checkpoint has nothing on disk, which saves scanning its cells.
+        if node.blobs().count() == node.page().count() {
+            return;
+        }
+
         let mut usages = node.page().usages();
         usages.retain(|Usage { extent, live }| {
             extent.pages <= SMALL_EXTENT_PAGES && live * 8 < extent.bytes() * 7

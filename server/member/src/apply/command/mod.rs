@@ -6,6 +6,8 @@
 
 pub(crate) mod v2;
 
+use std::cell::RefCell;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, encoded_len_varint};
@@ -25,6 +27,15 @@ const FIELD_HEADER: u32 = 100;
 const PUT_KEY: u32 = 1;
 const TXN_COMPARE: u32 = 1;
 const COMPARE_KEY: u32 = 3;
+
+/// Entries up to this size share buffers of [`SHARED_BUFFER_BYTES`].
+const SMALL_ENTRY_BYTES_MAX: usize = 1 << 10;
+const SHARED_BUFFER_BYTES: usize = 16 << 10;
+
+thread_local! {
+    /// The small entries of a thread follow each other in memory, in the order in which the core reads and frees them.
+    static SHARED_BUFFER: RefCell<BytesMut> = RefCell::default();
+}
 
 /// The request of an entry. Variants have the names and numbers of the fields of InternalRaftRequest.
 #[allow(missing_docs)]
@@ -156,9 +167,7 @@ pub enum BadRequest {
 pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
     let header = pb::RequestHeader { id, username: identity.user, auth_revision: identity.revision };
     let header_len = header.encoded_len();
-    let mut buf = BytesMut::with_capacity(
-        command.encoded_len() + encoded_len_varint(header_len as u64) + header_len + 2,
-    );
+    let mut buf = allocate(command.encoded_len() + encoded_len_varint(header_len as u64) + header_len + 2);
 
     let precedes_header = matches!(
         command,
@@ -182,6 +191,20 @@ pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
         command.encode(&mut buf);
     }
     buf.freeze()
+}
+
+/// An empty buffer with room for an entry of this length.
+fn allocate(len: usize) -> BytesMut {
+    if len > SMALL_ENTRY_BYTES_MAX {
+        return BytesMut::with_capacity(len);
+    }
+    SHARED_BUFFER.with_borrow_mut(|shared| {
+        if shared.capacity() < len {
+            *shared = BytesMut::with_capacity(SHARED_BUFFER_BYTES);
+        }
+        let rest = shared.split_off(len);
+        std::mem::replace(shared, rest)
+    })
 }
 
 /// Decodes an entry. Keys and values share its bytes. Logs written by etcd before 3.5 can also hold bare requests of
@@ -303,5 +326,16 @@ mod tests {
         assert_eq!(decode(unknown.encode_to_vec().into()), Err(BadRequest::Unknown(vec![9900])));
         assert!(matches!(decode(Bytes::from_static(&[0x22, 0x7f])), Err(BadRequest::Malformed(_))));
         assert_eq!(decode(Bytes::from_static(&[0x08, 0x01])), Err(BadRequest::Unknown(vec![])));
+    }
+
+    #[test]
+    fn small_entries_follow_each_other_in_memory_and_stay_intact() {
+        let put =
+            |len| Command::Put(pb::PutRequest { value: vec![len as u8; len].into(), ..Default::default() });
+        let entries: Vec<_> = (0..2000).map(|len| encode(1, Identity::default(), &put(len))).collect();
+        assert!(entries[..50].windows(2).all(|pair| pair[0].as_ptr_range().end == pair[1].as_ptr()));
+        for (len, entry) in entries.into_iter().enumerate() {
+            assert_eq!(decode(entry).unwrap().command, Some(put(len)));
+        }
     }
 }

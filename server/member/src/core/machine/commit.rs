@@ -532,7 +532,9 @@ fn execute(
     context: &mut Context<'_>,
 ) -> Result<Applied, ApplyError> {
     trilith_failpoint::plant!("bugApplyTwice", execute_twice_without_waiter(store, command, waiter, context));
-    context.needs_response = waiter.is_some_and(Waiter::wants_response);
+    // Asking the waiter reads memory of another thread, and a plain put has no response to build.
+    let is_plain_put = matches!(&command, Command::Put(put) if !put.prev_kv);
+    context.needs_response = !is_plain_put && waiter.is_some_and(Waiter::wants_response);
     apply::apply(store, command, context)
 }
 

@@ -34,7 +34,7 @@ fn all(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
 }
 
 /// The strings, bytes and embedded messages of a message, with their field numbers.
-pub(crate) fn delimited(message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+pub fn delimited(message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     all(message).filter_map(
         |(field, value)| if let Value::Bytes(bytes) = value { Some((field, bytes)) } else { None },
     )

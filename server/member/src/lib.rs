@@ -18,7 +18,7 @@ mod cold;
 pub mod config;
 pub mod core;
 pub mod error;
-mod fields;
+pub mod fields;
 pub mod forecast;
 pub mod lease;
 pub mod log_value;

@@ -11,7 +11,7 @@ use crate::status::{Code, Status};
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum length of a message that may be sent, as in etcd.
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
-/// Copying a shorter piece costs less than sending it as an HTTP/2 frame of its own.
+/// Copying a shorter piece costs less than sending it as a buffer of its own.
 pub(crate) const PIECE_BYTES_MIN: usize = 4 << 10;
 
 /// One response message as an uncompressed gRPC frame. A call's whole response is a [`Body`].
@@ -65,9 +65,9 @@ impl Pieces {
 
     /// The bytes of consecutive messages, with each run of short pieces joined.
     pub fn gather(messages: Vec<Pieces>) -> Vec<Bytes> {
-        let pieces: Vec<Bytes> = messages.into_iter().flat_map(|message| message.0).collect();
-        let runs = pieces.chunk_by(|first, second| first.len().max(second.len()) < PIECE_BYTES_MIN);
-        runs.map(|run| if let [piece] = run { piece.clone() } else { run.concat().into() }).collect()
+        let mut pieces: Vec<Bytes> = messages.into_iter().flat_map(|message| message.0).collect();
+        let runs = pieces.chunk_by_mut(|first, second| first.len().max(second.len()) < PIECE_BYTES_MIN);
+        runs.map(|run| if let [piece] = run { std::mem::take(piece) } else { run.concat().into() }).collect()
     }
 }
 

@@ -19,5 +19,6 @@ mod json_gateway;
 pub mod outbound;
 mod payload;
 mod percent;
+mod rope;
 pub mod socket;
 pub mod tls;

@@ -32,6 +32,11 @@ pub(super) fn round(pool: &Pool) -> usize {
     (pool.limit().saturating_sub(pool.used()) / 32).clamp(ACTIVE_BYTES_MIN / 2, EVENT_BYTES_MAX)
 }
 
+/// Whether the streams together hold so much that one of them may soon become lagging.
+pub fn has_backlog(pool: &Pool) -> bool {
+    pool.used() > queue(pool.limit()) / 2
+}
+
 /// The size of a stream's queue beyond which its watchers become lagging, in a pool with this limit.
 pub(super) fn queue(pool_limit: usize) -> usize {
     (pool_limit / 32).clamp(QUEUE_BYTES_MIN, EVENT_BYTES_MAX)

@@ -1,15 +1,15 @@
-//! Encodes deliveries as WatchResponse frames in memory.
+//! Encodes deliveries as WatchResponse frames in memory. Large pairs become pieces of a response, without a copy.
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use trilith_engine::{ChangeRef, Root, StoreError, View};
+use trilith_engine::{Change, Root, StoreError, Value, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 
 use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
-use super::shared::{EventId, SharedEvents};
+use super::shared::PreviousPairs;
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
 use crate::reply::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Reply, put_frame_header};
@@ -21,23 +21,26 @@ pub struct Encoder {
     pub(super) header: ResponseHeader,
     /// Responses of at least this many bytes are split for clients that accept fragments.
     pub(super) fragment_bytes: usize,
-    pub(super) events: Arc<SharedEvents>,
+    pub(super) previous: Arc<PreviousPairs>,
 }
 
 /// An event on its way into a response.
-enum Prepared<'a> {
-    /// It is encoded into the response.
-    Small(Event<'a>),
-    /// It is encoded already, and becomes a piece of the response.
-    Shared(Bytes),
+struct Prepared<'a> {
+    change: &'a Change,
+    previous: Option<Bytes>,
 }
+
+const _: () =
+    assert!(PIECE_BYTES_MIN >= Change::OWN_BUFFER_BYTES_MIN, "a piece keeps no larger buffer alive");
 
 impl Prepared<'_> {
     fn len(&self) -> usize {
-        match self {
-            Prepared::Small(event) => event.len(),
-            Prepared::Shared(bytes) => bytes.len(),
-        }
+        Event::field_len(self.change.as_ref(), self.previous.as_ref().map(Bytes::len))
+    }
+
+    /// The pairs that become pieces, in the order of their fields.
+    fn large_pairs(&self) -> impl Iterator<Item = &Bytes> {
+        [&self.change.kv].into_iter().chain(&self.previous).filter(|pair| pair.len() >= PIECE_BYTES_MIN)
     }
 }
 
@@ -102,12 +105,13 @@ impl Encoder {
             Payload::Stored { .. } => return Ok(None),
             Payload::Changes { revision, changes } => {
                 let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
-                for change in changes.iter().map(|change| change.as_ref()) {
-                    let Some(event) = self.prepare(&view, change, delivery.prev_kv, bytes_max - bytes)?
-                    else {
-                        return Ok(None);
-                    };
+                for change in changes {
+                    let previous = if delivery.prev_kv { self.previous_pair(&view, change)? } else { None };
+                    let event = Prepared { change, previous };
                     bytes += event.len();
+                    if bytes > bytes_max {
+                        return Ok(None);
+                    }
                     events.push(event);
                 }
 
@@ -122,32 +126,20 @@ impl Encoder {
         Ok(Some(vec![Reply::of(&response).into()]))
     }
 
-    /// Reads an event, unless it is large and another stream has encoded it. None if it exceeds `bytes_max`.
-    fn prepare<'a>(
-        &self,
-        view: &View<'a>,
-        change: ChangeRef<'a>,
-        wants_previous: bool,
-        bytes_max: usize,
-    ) -> Result<Option<Prepared<'a>>, StoreError> {
+    /// Reads the previous pair of a change, unless it is large and another stream has it.
+    fn previous_pair(&self, view: &View<'_>, change: &Change) -> Result<Option<Bytes>, StoreError> {
         // After a compaction at its revision, an event has no previous pair.
-        let has_previous = wants_previous && change.revision.main > view.compact_revision();
-        let id = EventId { revision: change.revision, has_previous };
-        let is_large = change.kv.len() >= PIECE_BYTES_MIN;
-        if is_large && let Some(shared) = self.events.get(id) {
-            return Ok((shared.len() <= bytes_max).then_some(Prepared::Shared(shared)));
-        }
-
-        let event = Event { change, prev_kv: if has_previous { previous_pair(view, change)? } else { None } };
-        if event.len() > bytes_max {
+        if change.revision.main <= view.compact_revision() {
             return Ok(None);
         }
-        if !is_large {
-            return Ok(Some(Prepared::Small(event)));
+        if let Some(shared) = self.previous.get(change.revision) {
+            return Ok(Some(shared));
         }
-        let mut bytes = Vec::with_capacity(event.len());
-        event.encode(&mut |piece| bytes.extend_from_slice(piece));
-        Ok(Some(Prepared::Shared(self.events.add(id, bytes))))
+
+        Ok(match previous_pair(view, change.as_ref())?.map(Value::into_bytes) {
+            Some(pair) if pair.len() >= PIECE_BYTES_MIN => Some(self.previous.add(change.revision, pair)),
+            small => small,
+        })
     }
 
     pub(super) fn transfer(&self, delivery: &Delivery, revision: i64, span: Span) -> Transfer {
@@ -194,20 +186,21 @@ impl Encoder {
 
 fn encode_response(head: &WatchResponse, events: &[Prepared<'_>]) -> Pieces {
     let len = head.encoded_len() + events.iter().map(Prepared::len).sum::<usize>();
-    let shared = events.iter().filter(|event| matches!(event, Prepared::Shared(_))).map(Prepared::len);
+    let shared = events.iter().flat_map(Prepared::large_pairs).map(Bytes::len);
     let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES + len - shared.sum::<usize>());
     put_frame_header(&mut buf, len as u64).expect("a delivery in memory is below the maximum length");
     head.encode_raw(&mut buf);
 
     let mut pieces = Vec::new();
     for event in events {
-        match event {
-            Prepared::Small(event) => event.encode(&mut |piece| buf.extend_from_slice(piece)),
-            Prepared::Shared(bytes) => {
-                pieces.extend((!buf.is_empty()).then(|| buf.split().freeze()));
-                pieces.push(bytes.clone());
+        let (mut large_pairs, prev_kv) = (event.large_pairs(), event.previous.as_deref().map(Value::Page));
+        Event { change: event.change.as_ref(), prev_kv }.encode(&mut |bytes| {
+            if bytes.len() < PIECE_BYTES_MIN {
+                return buf.extend_from_slice(bytes);
             }
-        }
+            let pair = large_pairs.next().expect("only pairs are this long");
+            pieces.extend([buf.split().freeze(), pair.slice_ref(bytes)]);
+        });
     }
     pieces.extend((!buf.is_empty()).then(|| buf.freeze()));
 
@@ -219,7 +212,7 @@ fn encode_response(head: &WatchResponse, events: &[Prepared<'_>]) -> Pieces {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trilith_engine::{Change, Revision, Value};
+    use trilith_engine::Revision;
     use trilith_proto::mvccpb::{Event as PbEvent, KeyValue, event::EventType};
 
     fn change(main: i64, deleted: bool, value_bytes: usize) -> Change {
@@ -235,7 +228,7 @@ mod tests {
 
     fn encoder(fragment_bytes: usize) -> Encoder {
         let header = ResponseHeader { cluster_id: 1, member_id: 2, revision: 0, raft_term: 3 };
-        Encoder { header, fragment_bytes, events: Arc::default() }
+        Encoder { header, fragment_bytes, previous: Arc::default() }
     }
 
     fn decode(reply: &Pieces) -> WatchResponse {
@@ -247,10 +240,9 @@ mod tests {
         let (put, delete) = (change(300, false, 200), change(301, true, 0));
         let prev_kv = KeyValue { key: put.key.clone(), mod_revision: 299, ..KeyValue::default() };
         let events = [
-            Event { change: put.as_ref(), prev_kv: None },
-            Event { change: delete.as_ref(), prev_kv: Some(Value::Owned(prev_kv.encode_to_vec())) },
-        ]
-        .map(Prepared::Small);
+            Prepared { change: &put, previous: None },
+            Prepared { change: &delete, previous: Some(prev_kv.encode_to_vec().into()) },
+        ];
         let head = encoder(0).response(-1, 301);
         let expected = WatchResponse {
             events: vec![
@@ -277,10 +269,7 @@ mod tests {
     fn fragments_stay_below_the_limit_and_keep_all_events() {
         let changes: Vec<Change> =
             (0..20).map(|n| change(10 + n, false, 100 + (n as usize * 37) % 300)).collect();
-        let events: Vec<_> = changes
-            .iter()
-            .map(|change| Prepared::Small(Event { change: change.as_ref(), prev_kv: None }))
-            .collect();
+        let events: Vec<_> = changes.iter().map(|change| Prepared { change, previous: None }).collect();
         let encoder = encoder(700);
         let parts = encoder.fragments(encoder.response(4, 30), &events);
         assert!(parts.len() > 3);

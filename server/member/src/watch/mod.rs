@@ -42,7 +42,7 @@ use crate::runtime::Runtime;
 use crate::{activity, blocking};
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
-use shared::SharedEvents;
+use shared::PreviousPairs;
 use state::listing::Listed;
 use state::{State, Work};
 
@@ -68,7 +68,7 @@ pub struct Hub {
     /// Published changes that `state` does not have yet, and their size. Its lock is taken after that of `state`.
     deferred: Mutex<(Vec<Change>, usize)>,
     open_streams: AtomicUsize,
-    events: Arc<SharedEvents>,
+    previous: Arc<PreviousPairs>,
 }
 
 impl Hub {
@@ -76,8 +76,8 @@ impl Hub {
     pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
-        let (pins, deferred, open_streams, events) = Default::default();
-        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams, events })
+        let (pins, deferred, open_streams, previous) = Default::default();
+        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams, previous })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
@@ -415,7 +415,7 @@ impl Stream {
     /// An encoder for the responses of this stream. The revision of `header` is set in each response. Responses of at
     /// least `fragment_bytes` are split for clients that accept fragments.
     pub fn encoder(&self, header: ResponseHeader, fragment_bytes: usize) -> Encoder {
-        Encoder { header, fragment_bytes, events: Arc::clone(&self.hub.events) }
+        Encoder { header, fragment_bytes, previous: Arc::clone(&self.hub.previous) }
     }
 
     /// The current root of the store, for the pairs before a change.

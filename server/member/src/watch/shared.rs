@@ -1,38 +1,28 @@
-//! Lets the streams of a hub share a large event once it is encoded. Its previous pair is then read and decompressed
+//! Lets the streams of a hub share the previous pair of an event, if that is large. It is then read and decompressed
 //! only once.
 //!
-//! The table owns no event. One lives for as long as a stream has it in its output, and so is charged to that stream.
+//! The table owns no pair. One lives for as long as a stream has it in its output, and so is charged to that stream.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 use trilith_engine::Revision;
 
-/// Twice the number of large events that a stream can have in its output.
-const SLOTS: usize = 2048;
+/// The number of large pairs that a stream can have in its output.
+const SLOTS: usize = 1024;
 
-/// Names the bytes of an event.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct EventId {
-    pub(super) revision: Revision,
-    pub(super) has_previous: bool,
+/// Consecutive transactions never collide, nor do the changes of one.
+fn slot(change: Revision) -> usize {
+    change.main.wrapping_add(change.sub) as usize % SLOTS
 }
 
-impl EventId {
-    /// Consecutive transactions never collide, nor do the changes of one.
-    fn slot(self) -> usize {
-        let position = self.revision.main.wrapping_add(self.revision.sub) as usize;
-        (position % (SLOTS / 2)) * 2 + usize::from(self.has_previous)
-    }
-}
+type Slot = (Revision, Weak<Bytes>);
 
-type Slot = (EventId, Weak<Vec<u8>>);
-
-/// Recently encoded events. Empty until the first one is added.
+/// Recently read pairs, by the change that replaced them. Empty until the first one is added.
 #[derive(Debug, Default)]
-pub(super) struct SharedEvents(Mutex<Vec<Slot>>);
+pub(super) struct PreviousPairs(Mutex<Vec<Slot>>);
 
-struct Owner(Arc<Vec<u8>>);
+struct Owner(Arc<Bytes>);
 
 impl AsRef<[u8]> for Owner {
     fn as_ref(&self) -> &[u8] {
@@ -40,17 +30,17 @@ impl AsRef<[u8]> for Owner {
     }
 }
 
-impl SharedEvents {
-    pub(super) fn get(&self, id: EventId) -> Option<Bytes> {
-        let event = self.slots().get(id.slot()).filter(|(found, _)| *found == id)?.1.upgrade()?;
-        Some(Bytes::from_owner(Owner(event)))
+impl PreviousPairs {
+    pub(super) fn get(&self, change: Revision) -> Option<Bytes> {
+        let pair = self.slots().get(slot(change)).filter(|(found, _)| *found == change)?.1.upgrade()?;
+        Some(Bytes::from_owner(Owner(pair)))
     }
 
-    pub(super) fn add(&self, id: EventId, event: Vec<u8>) -> Bytes {
-        let (event, mut slots) = (Arc::new(event), self.slots());
+    pub(super) fn add(&self, change: Revision, pair: Bytes) -> Bytes {
+        let (pair, mut slots) = (Arc::new(pair), self.slots());
         slots.resize_with(SLOTS, Slot::default);
-        slots[id.slot()] = (id, Arc::downgrade(&event));
-        Bytes::from_owner(Owner(event))
+        slots[slot(change)] = (change, Arc::downgrade(&pair));
+        Bytes::from_owner(Owner(pair))
     }
 
     fn slots(&self) -> MutexGuard<'_, Vec<Slot>> {
@@ -63,16 +53,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_found_by_its_own_id_while_a_stream_holds_it() {
-        let id = |main, sub, has_previous| EventId { revision: Revision { main, sub }, has_previous };
-        let events = SharedEvents::default();
-        let held = events.add(id(7, 1, true), b"event".to_vec());
-        assert_eq!(events.get(id(7, 1, true)).unwrap().as_ptr(), held.as_ptr());
-        for other in [id(7, 1, false), id(8, 0, true), id(7 + SLOTS as i64, 1, true)] {
-            assert_eq!(events.get(other), None, "{other:?}");
+    fn a_pair_is_found_by_its_own_change_while_a_stream_holds_it() {
+        let change = |main, sub| Revision { main, sub };
+        let pairs = PreviousPairs::default();
+        let held = pairs.add(change(7, 1), "pair".into());
+        assert_eq!(pairs.get(change(7, 1)).unwrap().as_ptr(), held.as_ptr());
+        for other in [change(8, 0), change(7 + SLOTS as i64, 1)] {
+            assert_eq!(pairs.get(other), None, "{other:?}");
         }
 
         drop(held);
-        assert_eq!(events.get(id(7, 1, true)), None);
+        assert_eq!(pairs.get(change(7, 1)), None);
     }
 }

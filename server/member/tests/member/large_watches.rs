@@ -137,8 +137,14 @@ fn a_transfer_yields_the_bytes_of_the_encoder_at_any_chunk_size() {
 }
 
 #[test]
-fn streams_share_a_large_event_only_if_they_get_the_same_previous_pair() {
+fn streams_share_large_pairs_but_each_gets_its_own_event() {
     let mut node = filled(1 << 20);
+    let old = "o".repeat(10_000);
+    node.put(&key(1), &old);
+    // In the file the pair is compressed, so each read would give another buffer.
+    node.core.flush().unwrap();
+    node.step().unwrap();
+    let handle = node.handle.clone();
     let mut streams = [true, true, false, true]
         .map(|prev_kv| watch(&node, &key(1), "", pb::WatchCreateRequest { prev_kv, ..Default::default() }));
     let large = "v".repeat(10_000);
@@ -151,13 +157,12 @@ fn streams_share_a_large_event_only_if_they_get_the_same_previous_pair() {
 
     let mut outputs: Vec<_> = (0..3).map(|stream| encode(&mut node, stream)).collect();
     let request = pb::CompactionRequest { revision: node.revision(), physical: false };
-    let handle = node.handle.clone();
     node.run(kv::compact(&handle, request)).unwrap();
     outputs.push(encode(&mut node, 3));
 
-    let buffers: Vec<_> = outputs.iter().map(|pieces| pieces[1].as_ptr()).collect();
-    assert!(buffers[0] == buffers[1] && buffers[1] != buffers[2] && buffers[2] == buffers[3]);
-    for (pieces, previous) in outputs.iter().zip([Some(key(1)), Some(key(1)), None, None]) {
+    assert!(outputs.iter().all(|pieces| pieces[1].as_ptr() == outputs[0][1].as_ptr()));
+    assert_eq!(outputs[0][3].as_ptr(), outputs[1][3].as_ptr());
+    for (pieces, previous) in outputs.iter().zip([Some(old.clone()), Some(old), None, None]) {
         let event = responses(pieces.concat()).remove(0).events.remove(0);
         assert_eq!(event.kv.unwrap().value, large);
         assert_eq!(event.prev_kv.map(|pair| pair.value), previous.map(Bytes::from));

@@ -11,13 +11,13 @@ pub(crate) struct Closed;
 
 /// Hands over as much of `rest` as the receiver's window has room for; ready when nothing is left.
 pub(crate) fn poll_send(
-    stream: &mut SendStream<Bytes>,
+    stream: &mut SendStream<impl Buf + From<Bytes>>,
     rest: &mut Bytes,
     cx: &mut Context<'_>,
 ) -> Poll<Result<(), Closed>> {
     while rest.has_remaining() {
         let granted = ready!(poll_window(stream, rest.len(), cx))?;
-        stream.send_data(rest.split_to(granted), false).map_err(|_| Closed)?;
+        stream.send_data(rest.split_to(granted).into(), false).map_err(|_| Closed)?;
     }
     Poll::Ready(Ok(()))
 }
@@ -25,7 +25,7 @@ pub(crate) fn poll_send(
 /// Reserves up to `wanted` bytes of the receiver's window, in place of any earlier reservation. Ready with their
 /// number once there is one.
 pub(crate) fn poll_window(
-    stream: &mut SendStream<Bytes>,
+    stream: &mut SendStream<impl Buf>,
     wanted: usize,
     cx: &mut Context<'_>,
 ) -> Poll<Result<usize, Closed>> {

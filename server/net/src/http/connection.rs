@@ -31,6 +31,7 @@ use crate::grpc::server::{
     Call, ClientGone, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
 };
 use crate::json_gateway::{RequestBody, ResponseBody};
+use crate::rope::Rope;
 use crate::tls::Stream;
 
 /// Buffer size per connection, which also limits the request headers.
@@ -151,7 +152,7 @@ impl Http2Handler {
 /// Sends a response under flow control, and drains the request before ending it. Otherwise h2 would reset the stream,
 /// which curl reports as a failure.
 async fn send(
-    mut respond: SendResponse<Bytes>,
+    mut respond: SendResponse<Rope>,
     response: Response<ResponseBody>,
     request: RequestBody,
     only_head: bool,
@@ -177,12 +178,12 @@ async fn send(
 
     // If the body is too long or too slow, h2 resets the stream anyway.
     let _ = timeout(BODY_TIMEOUT, drain(request)).await;
-    stream.send_data(Bytes::new(), true).map_err(|_| ClientGone)
+    stream.send_data(Rope::default(), true).map_err(|_| ClientGone)
 }
 
 /// Polls for the next response chunk. Fails if either side resets the stream.
 fn poll_part(
-    stream: &mut SendStream<Bytes>,
+    stream: &mut SendStream<Rope>,
     body: &mut ResponseBody,
     cx: &mut Context<'_>,
 ) -> Poll<Result<Option<Bytes>, ClientGone>> {

@@ -14,9 +14,10 @@ use trilith_member::status::Status;
 
 use crate::grpc::client::{Receiver, Sender};
 use crate::grpc::server::{Options, Routes, Stop};
-use crate::json_gateway::{ClientName, Pipes, RequestBody, WholeBody, guarded};
+use crate::json_gateway::{ClientName, Pipes, RequestBody, WholeBody};
 pub use crate::json_gateway::{FREE_BYTES, Lasting, Memory};
 use crate::payload::Payload;
+use crate::rope::guarded;
 
 /// The paths of the v2 API begin with this.
 pub(super) const PREFIX: &str = "/v2/";

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use trilith_member::pool::{Pool, Reservation};
 
 /// The size up to which a buffer needs no reservation.
@@ -83,25 +82,10 @@ impl Memory {
     }
 }
 
-/// Returns bytes that keep `guard` until their last part has been written or dropped.
-pub(crate) fn guarded(bytes: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
-    struct Guarded<B, G> {
-        bytes: B,
-        _guard: G,
-    }
-
-    impl<B: AsRef<[u8]>, G> AsRef<[u8]> for Guarded<B, G> {
-        fn as_ref(&self) -> &[u8] {
-            self.bytes.as_ref()
-        }
-    }
-
-    Bytes::from_owner(Guarded { bytes, _guard: guard })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rope::guarded;
 
     #[tokio::test]
     async fn lasting_reservations_leave_room_for_any_request() {

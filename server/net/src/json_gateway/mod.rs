@@ -33,7 +33,6 @@ use requests::Reader;
 use responses::{Forwarding, Responses};
 use transport::Channel;
 
-pub(crate) use memory::guarded;
 pub use memory::{FREE_BYTES, Lasting, Memory};
 pub(crate) use request_body::RequestBody;
 pub(crate) use responses::ResponseBody;

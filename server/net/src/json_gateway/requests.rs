@@ -5,9 +5,10 @@ use trilith_member::status::{Code, Status};
 
 use super::RequestBody;
 use super::json::{self, Method, Values};
-use super::memory::{FREE_BYTES, Memory, guarded};
+use super::memory::{FREE_BYTES, Memory};
 use super::whole_body::WholeBody;
 use crate::grpc::client::Sender;
+use crate::rope::guarded;
 
 /// Reads the requests of one call.
 #[derive(Debug)]

@@ -16,11 +16,12 @@ use tokio::sync::oneshot;
 use trilith_member::status::{Code, Status};
 
 use super::json::{Encoder, Method};
-use super::memory::{FREE_BYTES, Lasting, Memory, guarded};
+use super::memory::{FREE_BYTES, Lasting, Memory};
 use super::{errors, success};
 use crate::grpc::client::Receiver;
 use crate::grpc::frame::HEADER_BYTES;
 use crate::payload::Payload;
+use crate::rope::guarded;
 
 /// The largest message that may become a single chunk. An event with two values of the default maximum size fits.
 const WHOLE_MESSAGE_BYTES_MAX: usize = 4 << 20;

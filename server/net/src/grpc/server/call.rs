@@ -37,6 +37,7 @@ use super::account::Account;
 use super::call_log::CallLog;
 use super::class::Class;
 use super::delivery::{Delivery, EVICTED, Evicted};
+use super::handlers::NewHandlers;
 use super::inflow::Inflow;
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::windows::{Credit, WIDE_BYTES, Windows};
@@ -46,6 +47,7 @@ use crate::grpc::flow_control::{poll_send, poll_window};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
 use crate::grpc::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::grpc::tracing;
+use crate::rope::Rope;
 
 /// The memory to reserve for a part of a unary reply until its size is known, unless the part before was larger.
 const PART_BYTES: usize = 512 << 10;
@@ -71,6 +73,7 @@ pub(super) struct Connection {
     pub(super) account: Rc<Account>,
     pub(super) windows: Rc<Windows>,
     pub(super) last_caller: RefCell<LastCaller>,
+    pub(super) new_handlers: NewHandlers,
 }
 
 impl Connection {
@@ -88,6 +91,7 @@ impl Connection {
             account,
             windows,
             last_caller: RefCell::default(),
+            new_handlers: NewHandlers::default(),
         }
     }
 }
@@ -97,7 +101,7 @@ impl Connection {
 pub struct Call {
     headers: HeaderMap,
     requests: Requests,
-    respond: SendResponse<Bytes>,
+    respond: SendResponse<Rope>,
     deadline: Option<Instant>,
     class: Class,
     /// The common name of a client of the JSON gateway. It is shown to operators, and authenticates nobody.
@@ -170,8 +174,8 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 /// The response side of a stream. `stream` is set once the headers are sent.
 #[derive(Debug)]
 struct Outgoing {
-    respond: SendResponse<Bytes>,
-    stream: Option<SendStream<Bytes>>,
+    respond: SendResponse<Rope>,
+    stream: Option<SendStream<Rope>>,
     /// The unsent part of the current message.
     rest: Bytes,
     /// Another server's trailers, which replace the status.
@@ -181,11 +185,11 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    fn new(respond: SendResponse<Bytes>) -> Outgoing {
+    fn new(respond: SendResponse<Rope>) -> Outgoing {
         Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None, delivery: None }
     }
 
-    fn stream(&mut self) -> Result<&mut SendStream<Bytes>, ClientGone> {
+    fn stream(&mut self) -> Result<&mut SendStream<Rope>, ClientGone> {
         if self.stream.is_none() {
             self.stream = Some(self.respond.send_response(wire::head(), false).map_err(|_| ClientGone)?);
         }
@@ -296,7 +300,7 @@ impl Replies {
     }
 
     /// Hands a part to h2 at once, whatever the client's window. The caller bounds the memory.
-    pub(super) fn queue_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
+    pub(super) fn queue_part(&mut self, part: Rope) -> Result<(), ClientGone> {
         let outgoing = &mut *self.outgoing.borrow_mut();
         assert!(outgoing.rest.is_empty(), "the previous part has been handed over");
         outgoing.stream()?.send_data(part, false).map_err(|_| ClientGone)
@@ -356,7 +360,7 @@ async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Res
 /// The deadline applies until the first part is ready. As in gRPC's own servers, a client whose deadline passes later
 /// cancels the call, and the call counts as successful.
 async fn send_parts(
-    respond: SendResponse<Bytes>,
+    respond: SendResponse<Rope>,
     parts: Box<dyn Parts>,
     (account, execution): (Rc<Account>, Execution),
     mut deadline: Deadline,
@@ -478,19 +482,24 @@ async fn run_cancelable<T>(
     .await
 }
 
-/// Starts the task of a call. It takes a closure, because a future that is moved into another one is stored twice.
-fn spawn<F: Future<Output = ()>>(mut observation: Observation, task: impl FnOnce() -> F + 'static) {
-    tokio::task::spawn_local(async move {
-        let mut task = pin!(task());
-        poll_fn(|cx| observation.enter(|| task.as_mut().poll(cx))).await;
-    });
+/// Runs a call with its observation. It takes a closure, because a future that is moved into another one is stored
+/// twice.
+#[expect(clippy::manual_async_fn, reason = "an async function would also store its arguments twice")]
+fn observed<F: Future<Output = ()>>(
+    mut observation: Observation,
+    call: impl FnOnce() -> F,
+) -> impl Future<Output = ()> {
+    async move {
+        let mut call = pin!(call());
+        poll_fn(|cx| observation.enter(|| call.as_mut().poll(cx))).await;
+    }
 }
 
 /// An HTTP/2 request that is not a valid gRPC call.
 pub struct PlainRequest {
     pub(crate) head: request::Parts,
     pub(crate) body: RecvStream,
-    pub(crate) respond: SendResponse<Bytes>,
+    pub(crate) respond: SendResponse<Rope>,
     invalid: InvalidCall,
 }
 
@@ -512,7 +521,7 @@ impl Call {
     /// Validates and admits a request. Returns its path and the call, or None if it was refused for lack of memory.
     pub(super) fn accept(
         request: http::Request<RecvStream>,
-        mut respond: SendResponse<Bytes>,
+        mut respond: SendResponse<Rope>,
         connection: &Rc<Connection>,
     ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
         let Connection { account, windows, receive_limit, .. } = &**connection;
@@ -630,13 +639,13 @@ impl Call {
         let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
     }
 
-    /// Starts a task for a call with one request and one reply.
+    /// Starts a call with one request and one reply.
     pub fn unary<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
         F: Future<Output = Result<Reply, Status>>,
     {
-        self.spawn_unary(handler);
+        self.start_unary(handler);
     }
 
     /// Like [`Call::unary`], for a reply that may be sent in parts.
@@ -645,18 +654,19 @@ impl Call {
         M: Message + Default,
         F: Future<Output = Result<Body, Status>>,
     {
-        self.spawn_unary(handler);
+        self.start_unary(handler);
     }
 
-    /// Starts the task of a unary call: reads the request, runs the handler, and sends its response or status.
-    fn spawn_unary<M, F, B>(self, handler: impl FnOnce(M) -> F + 'static)
+    /// Starts a unary call: reads the request, runs the handler, and sends its response or status.
+    fn start_unary<M, F, B>(self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
         F: Future<Output = Result<B, Status>>,
         B: Into<Body>,
     {
         let Call { mut requests, mut respond, deadline, class, observation, .. } = self;
-        spawn(observation, move || async move {
+        let connection = Rc::clone(&requests.connection);
+        let call = observed(observation, move || async move {
             let account = Rc::clone(&requests.connection.account);
             let (mut timer, mut execution) = (timer(deadline), Execution::new(&account));
             let mut started = None;
@@ -714,6 +724,7 @@ impl Call {
                 }
             }
         });
+        connection.new_handlers.start(Box::pin(call));
     }
 
     /// Starts a task for a call with one request and any number of replies.
@@ -738,7 +749,7 @@ impl Call {
         handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,
     ) {
         let Call { mut requests, respond, deadline, observation, .. } = self;
-        spawn(observation, move || async move {
+        tokio::task::spawn_local(observed(observation, move || async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
             let mut scope = Scope::new(account.id);
@@ -767,6 +778,6 @@ impl Call {
                 requests.recorder.end(status_of(&outcome));
                 finish(&outgoing, outcome).await;
             }
-        });
+        }));
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, Sleep, timeout};
 
 use super::call::Connection;
 use super::frame_filter::FrameFilter;
+use super::handlers::Handlers;
 use super::pings::PingPolicy;
 use super::throttle::{Throttled, Turn};
 use super::windows::{Narrowed, WIDE_BYTES};
@@ -47,12 +48,16 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
     let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
     let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
 
-    let windows = Rc::clone(&shared.windows);
-    let serve =
-        |stream| drive(FrameFilter::new(stream, policy, windows), routes, plain_handler, &options, shared);
+    let mut handlers = Handlers::default();
+    let serve = |stream| {
+        let turn = Turn::default();
+        let filter = FrameFilter::new(stream, policy, Rc::clone(&shared.windows), turn.clone());
+        drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)
+    };
     if let Err(error) = with_corked(stream, serve).await {
         log::debug!(error:% = error; "failed to write to a client connection");
     }
+    handlers.finish().await;
 }
 
 /// Serves in-process calls over a pipe such as `tokio::io::duplex`. `remote` is the client on whose behalf they are
@@ -65,27 +70,23 @@ pub async fn serve_local<R: Routes>(
     stop: Stop,
 ) {
     let shared = Connection { remote, ..Connection::local(&options, stop) };
-    drive(io, routes, None, &options, Rc::new(shared)).await;
+    let mut handlers = Handlers::default();
+    drive(io, Turn::default(), &mut handlers, routes, None, &options, Rc::new(shared)).await;
+    handlers.finish().await;
 }
 
 async fn drive<R: Routes>(
     io: impl AsyncRead + AsyncWrite + Unpin,
+    turn: Turn,
+    handlers: &mut Handlers,
     routes: R,
     plain_handler: Option<Box<dyn Fn(PlainRequest)>>,
     options: &Options,
     shared: Rc<Connection>,
 ) {
-    let turn = Turn::default();
-    let io = Narrowed::new(
-        Throttled::new(io, Rc::clone(&shared.account), turn.clone()),
-        Rc::clone(&shared.windows),
-    );
-    let mut serving = pin!(serve_calls(io, routes, plain_handler, options, shared));
-    poll_fn(|cx| {
-        turn.set(0);
-        serving.as_mut().poll(cx)
-    })
-    .await;
+    let io = Narrowed::new(Throttled::new(io, Rc::clone(&shared.account), turn), Rc::clone(&shared.windows));
+    let mut serving = pin!(serve_calls(io, routes, plain_handler, options, &shared));
+    poll_fn(|cx| handlers.poll_with(&shared.new_handlers, serving.as_mut(), cx)).await;
 }
 
 async fn serve_calls<R: Routes>(
@@ -93,7 +94,7 @@ async fn serve_calls<R: Routes>(
     routes: R,
     plain_handler: Option<Box<dyn Fn(PlainRequest)>>,
     options: &Options,
-    shared: Rc<Connection>,
+    shared: &Rc<Connection>,
 ) {
     let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, builder(options).handshake(io)).await else { return };
     let mut connection = match handshake {
@@ -125,7 +126,7 @@ async fn serve_calls<R: Routes>(
         };
 
         match next {
-            Some(Ok((request, respond))) => match Call::accept(request, respond, &shared) {
+            Some(Ok((request, respond))) => match Call::accept(request, respond, shared) {
                 Ok(Some((path, call))) => routes.route(path.path(), call),
                 Ok(None) => {}
                 Err(other) => match plain_handler.as_ref().filter(|_| other.is_plain_http()) {

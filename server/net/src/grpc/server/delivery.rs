@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use h2::{Reason, SendStream};
 use tokio::sync::Notify;
 use trilith_member::pool::Reservation;
@@ -20,6 +20,7 @@ use trilith_member::status::Status;
 
 use super::account::{Account, Transfer};
 use super::patience::{Progress, eviction};
+use crate::rope::Rope;
 
 /// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
 /// after a reset, and a slice would keep the whole chunk.
@@ -44,22 +45,16 @@ impl Drop for Queued {
     }
 }
 
-/// Bytes that report when h2 drops them.
+/// Reports when h2 drops a piece of a response.
 struct Piece {
-    bytes: Bytes,
+    bytes: usize,
     queued: Arc<Queued>,
     _memory: Option<Reservation>,
 }
 
-impl AsRef<[u8]> for Piece {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl Drop for Piece {
     fn drop(&mut self) {
-        self.queued.bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.queued.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.queued.shrunk.notify_one();
     }
 }
@@ -107,7 +102,7 @@ impl Delivery {
     /// Hands a chunk to h2, which holds it with its memory until the client's window lets it go.
     pub(super) fn send(
         &self,
-        stream: &mut SendStream<Bytes>,
+        stream: &mut SendStream<Rope>,
         chunk: &[Bytes],
         mut memory: Option<Reservation>,
     ) -> Result<(), h2::Error> {
@@ -118,19 +113,18 @@ impl Delivery {
             memory.resize(len);
         }
 
-        for part in chunk {
-            for piece in
-                part.chunks(if part.len() <= 2 * PIECE_BYTES { 2 * PIECE_BYTES } else { PIECE_BYTES })
-            {
-                let bytes =
-                    if piece.len() == part.len() { part.clone() } else { Bytes::copy_from_slice(piece) };
-                self.queued.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-                let _memory = memory.as_mut().map(|memory| memory.split(bytes.len()));
-                stream.send_data(
-                    Bytes::from_owner(Piece { bytes, queued: self.queued.clone(), _memory }),
-                    false,
-                )?;
-            }
+        let pieces = chunk.iter().flat_map(|part| {
+            let pieces =
+                part.chunks(if part.len() <= 2 * PIECE_BYTES { 2 * PIECE_BYTES } else { PIECE_BYTES });
+            pieces.map(
+                |piece| if piece.len() == part.len() { part.clone() } else { Bytes::copy_from_slice(piece) },
+            )
+        });
+        for rope in Rope::join(pieces) {
+            let bytes = rope.remaining();
+            self.queued.bytes.fetch_add(bytes, Ordering::Relaxed);
+            let _memory = memory.as_mut().map(|memory| memory.split(bytes));
+            stream.send_data(rope.guarded(Piece { bytes, queued: self.queued.clone(), _memory }), false)?;
         }
         Ok(())
     }
@@ -141,7 +135,7 @@ impl Delivery {
     }
 
     /// Like [`Delivery::sent`], but resets the stream if its client has stalled and others need the memory.
-    pub(super) async fn finish(&self, stream: &mut SendStream<Bytes>) {
+    pub(super) async fn finish(&self, stream: &mut SendStream<Rope>) {
         if self.unless_evicted(self.sent()).await.is_err() {
             stream.send_reset(EVICTED);
         }

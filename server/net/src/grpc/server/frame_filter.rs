@@ -1,8 +1,8 @@
 //! Scans a client's HTTP/2 frames between the socket and h2.
 //!
-//! One pass does three things that h2 has no hook for. It replaces `:authority` values that h2 would reject
-//! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), and notices padded data
-//! (`windows.rs`).
+//! One pass does four things that h2 has no hook for. It replaces `:authority` values that h2 would reject
+//! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), notices padded data
+//! (`windows.rs`), and counts calls before h2 has queued them all (`throttle.rs`).
 //!
 //! Input is read into h2's buffer and scanned in place. It is copied only when an authority must be replaced, or when
 //! a read ends inside a frame header or a HEADERS frame.
@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::{self, REPLACEMENT};
 use super::pings::{GoAway, PingPolicy};
+use super::throttle::{CALL_COST_BYTES, Turn};
 use super::windows::Windows;
 
 /// Length of the client connection preface.
@@ -49,6 +50,7 @@ struct Scanner {
     /// Pings not yet reported to the policy. Acknowledgements do not count.
     pings: u32,
     windows: Rc<Windows>,
+    turn: Turn,
 }
 
 impl Scanner {
@@ -73,6 +75,9 @@ impl Scanner {
                 }
             }
 
+            if kind == HEADERS {
+                self.turn.update(|bytes| bytes + CALL_COST_BYTES);
+            }
             self.pings += u32::from(kind == PING && flags & ACK == 0);
             if kind == DATA && flags & PADDED != 0 {
                 self.windows.is_padded.set(true);
@@ -117,8 +122,8 @@ pub(super) struct FrameFilter<S> {
 }
 
 impl<S: AsyncRead + Unpin> FrameFilter<S> {
-    pub(super) fn new(socket: S, policy: PingPolicy, windows: Rc<Windows>) -> FrameFilter<S> {
-        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, windows };
+    pub(super) fn new(socket: S, policy: PingPolicy, windows: Rc<Windows>, turn: Turn) -> FrameFilter<S> {
+        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, windows, turn };
         FrameFilter { socket, scanner, buffered: Vec::new(), ready_bytes: 0, policy, go_away: None }
     }
 
@@ -258,7 +263,12 @@ mod tests {
 
     fn filter<S: AsyncRead + Unpin>(socket: S) -> FrameFilter<S> {
         let connection = Rc::new(Connection::local(&options(), Stop::new().1));
-        FrameFilter::new(socket, PingPolicy::new(Some(Duration::ZERO), connection), Rc::default())
+        FrameFilter::new(
+            socket,
+            PingPolicy::new(Some(Duration::ZERO), connection),
+            Rc::default(),
+            Turn::default(),
+        )
     }
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
@@ -387,5 +397,13 @@ mod tests {
             tokio::join!(sending, scanning);
             assert_eq!(filter.scanner.pings, 2, "{size}");
         }
+    }
+
+    #[tokio::test]
+    async fn each_call_counts_for_the_turn() {
+        let bytes = client(&vec![block(b"x", 0); 3]);
+        let mut filter = filter(tokio::io::join(&bytes[..], tokio::io::sink()));
+        filter.read_to_end(&mut Vec::new()).await.unwrap();
+        assert_eq!(filter.scanner.turn.get(), 3 * CALL_COST_BYTES);
     }
 }

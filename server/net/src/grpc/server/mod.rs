@@ -22,6 +22,7 @@ mod conn;
 mod delivery;
 mod frame_filter;
 mod gzip;
+mod handlers;
 mod idle;
 mod inflow;
 mod options;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use tokio::sync::Notify;
 use trilith_member::pool::{Pool, Reservation};
 use trilith_member::reply::{Pieces, Reply};
@@ -16,6 +16,7 @@ use trilith_member::watch::allowance;
 
 use super::call::Replies;
 use crate::grpc::frame::HEADER_BYTES;
+use crate::rope::{Rope, guarded};
 
 /// The memory that h2 needs for a queued frame besides its payload.
 const FRAME_OVERHEAD_BYTES: usize = 384;
@@ -45,17 +46,10 @@ impl Drop for Backlog {
     }
 }
 
-/// A chunk. h2 drops it once it is written.
+/// The memory of a chunk. h2 drops it once the chunk is written.
 struct Unwritten {
-    bytes: Bytes,
     memory: Reservation,
     backlog: Arc<Backlog>,
-}
-
-impl AsRef<[u8]> for Unwritten {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 impl Drop for Unwritten {
@@ -82,8 +76,8 @@ impl<'r> Outlet<'r> {
         if bytes.is_empty() {
             return Ok(());
         }
-        let chunk = self.charged(bytes);
-        self.replies.send_part(chunk).await.map_err(|_| status::CANCELED)?;
+        let unwritten = self.charge(bytes.len());
+        self.replies.send_part(guarded(bytes, unwritten)).await.map_err(|_| status::CANCELED)?;
         self.within_allowance().await;
         Ok(())
     }
@@ -94,9 +88,9 @@ impl<'r> Outlet<'r> {
     /// sent only one chunk in each turn would fall behind their writes.
     pub async fn queue(&mut self, responses: Vec<Pieces>) -> Result<(), Status> {
         responses.iter().for_each(|response| self.replies.count(response.message_len()));
-        for piece in Pieces::gather(responses) {
-            let piece = self.charged(piece);
-            self.replies.queue_part(piece).map_err(|_| status::CANCELED)?;
+        for rope in Rope::join(Pieces::gather(responses)) {
+            let unwritten = self.charge(rope.remaining());
+            self.replies.queue_part(rope.guarded(unwritten)).map_err(|_| status::CANCELED)?;
         }
         self.within_allowance().await;
         Ok(())
@@ -110,11 +104,11 @@ impl<'r> Outlet<'r> {
         }
     }
 
-    /// Makes bytes count for the pool and the backlog until they are dropped.
-    fn charged(&self, bytes: Bytes) -> Bytes {
-        let memory = self.pool.charge(bytes.len() + FRAME_OVERHEAD_BYTES);
+    /// Makes bytes count for the pool and the backlog until the result is dropped.
+    fn charge(&self, bytes: usize) -> Unwritten {
+        let memory = self.pool.charge(bytes + FRAME_OVERHEAD_BYTES);
         self.backlog.bytes.fetch_add(memory.bytes(), Ordering::SeqCst);
-        Bytes::from_owner(Unwritten { bytes, memory, backlog: Arc::clone(&self.backlog) })
+        Unwritten { memory, backlog: Arc::clone(&self.backlog) }
     }
 
     async fn within_allowance(&self) {

@@ -1,24 +1,33 @@
 //! Decides when a connection's socket is read.
 //!
-//! Connections take turns by the bytes that they send. A connection is not read while it is over its share of memory
-//! (`account.rs`), or while its client sends without reading.
+//! Connections take turns by the bytes and the calls that they send. A connection is not read while it is over its
+//! share of memory (`account.rs`), or while its client sends without reading.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
+use trilith_member::watch::allowance;
 
 use super::account::{Account, Intake};
 
-/// The input after which a connection lets the others of its thread run.
-const TURN_BYTES: usize = 32 << 10;
-/// The same limit while memory is short. It is small, because all calls that one read brings are charged before the
-/// connection can pause.
+/// The input after which a connection lets the others of its thread run. It bounds the connection's share of a
+/// batch of the log: with 32 KiB, an update of a pod took an eighth more CPU.
+const TURN_BYTES: usize = 256 << 10;
+/// A call counts as this much input besides its bytes.
+pub(super) const CALL_COST_BYTES: usize = 1 << 10;
+/// The limit of a turn while watch streams have a backlog. A stream can send only one window of its client between
+/// two turns, so long turns of writers would leave it ever further behind.
+const BACKLOG_TURN_BYTES: usize = 32 << 10;
+/// The limit of a turn while memory is short. It is small, because all calls that one read brings are charged before
+/// the connection can pause.
 const SHORT_TURN_BYTES: usize = 1 << 10;
 /// A pause ends after this many checks without a finished call. It delays the connection's lease renewals too.
 const PAUSE_CHECKS_MAX: u32 = 5;
@@ -26,14 +35,30 @@ const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The input that is read while no output can be written. Each call in it leaves a response in h2's queue.
 const UNANSWERED_BYTES_MAX: usize = 256 << 10;
 
-/// The bytes that a connection has read in the current poll of its task. The task resets it.
+/// The input that a connection has read in its current turn.
 pub(super) type Turn = Rc<Cell<usize>>;
+
+/// Begins a connection's next turn, and wakes its task.
+#[derive(Debug)]
+struct NextTurn {
+    has_begun: AtomicBool,
+    task: Waker,
+}
+
+impl Wake for NextTurn {
+    fn wake(self: Arc<Self>) {
+        self.has_begun.store(true, Ordering::Relaxed);
+        self.task.wake_by_ref();
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Throttled<S> {
     socket: S,
     account: Rc<Account>,
     turn: Turn,
+    /// Set between two turns.
+    next_turn: Option<Arc<NextTurn>>,
     /// The timer of a pause, and the account's size when it was set.
     pause: Option<(Pin<Box<Sleep>>, usize)>,
     idle_checks: u32,
@@ -43,7 +68,41 @@ pub(super) struct Throttled<S> {
 
 impl<S> Throttled<S> {
     pub(super) fn new(socket: S, account: Rc<Account>, turn: Turn) -> Throttled<S> {
-        Throttled { socket, account, turn, pause: None, idle_checks: 0, unanswered_bytes: None }
+        Throttled {
+            socket,
+            account,
+            turn,
+            next_turn: None,
+            pause: None,
+            idle_checks: 0,
+            unanswered_bytes: None,
+        }
+    }
+
+    fn is_turn_over(&self, is_short: bool) -> bool {
+        match self.turn.get() {
+            ..SHORT_TURN_BYTES => false,
+            SHORT_TURN_BYTES..BACKLOG_TURN_BYTES => is_short,
+            BACKLOG_TURN_BYTES..TURN_BYTES => is_short || allowance::has_backlog(&self.account.pools.watches),
+            TURN_BYTES.. => true,
+        }
+    }
+
+    /// Ready once the runtime has looked for events on all other sockets. It does so only after many tasks, or when
+    /// none is ready. So the responses that wake this task meanwhile must not begin a turn.
+    fn poll_next_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let next = self.next_turn.get_or_insert_with(|| {
+            let next = Arc::new(NextTurn { has_begun: AtomicBool::new(false), task: cx.waker().clone() });
+            let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Arc::clone(&next).into()));
+            next
+        });
+        if !next.has_begun.load(Ordering::Relaxed) {
+            return Poll::Pending;
+        }
+
+        self.next_turn = None;
+        self.turn.set(0);
+        Poll::Ready(())
     }
 
     /// Ready when the connection is not paused. Each response wakes the connection's task, and so this check.
@@ -84,10 +143,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
         }
 
         let is_short = this.account.pools.calls.is_short() && this.account.can_pause();
-        if this.turn.get() >= if is_short { SHORT_TURN_BYTES } else { TURN_BYTES } {
-            // Unlike a plain wake-up, this lets the runtime look for input on other connections first.
-            let _ = pin!(tokio::task::yield_now()).poll(cx);
-            return Poll::Pending;
+        if this.next_turn.is_some() || this.is_turn_over(is_short) {
+            ready!(this.poll_next_turn(cx));
         }
 
         let before = buffer.filled().len();
@@ -137,5 +194,44 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, Repeat, repeat};
+    use tokio::task::{unconstrained, yield_now};
+    use trilith_member::pool::Pools;
+
+    use super::*;
+
+    fn endless_input() -> Throttled<Repeat> {
+        let pools = Box::leak(Box::new(Pools::new(1 << 30)));
+        Throttled::new(repeat(0), Account::new(pools), Turn::default())
+    }
+
+    /// Returns the number of bytes that can be read without a wait.
+    fn read_turn(socket: &mut Throttled<Repeat>) -> usize {
+        std::iter::from_fn(|| unconstrained(socket.read(&mut [0; 4096])).now_or_never()?.ok()).sum()
+    }
+
+    #[tokio::test]
+    async fn a_turn_begins_only_after_the_runtime_has_polled_other_sockets() {
+        let mut socket = endless_input();
+        assert_eq!(read_turn(&mut socket), TURN_BYTES);
+        assert_eq!(read_turn(&mut socket), 0);
+        yield_now().await;
+        assert_eq!(read_turn(&mut socket), TURN_BYTES);
+    }
+
+    #[tokio::test]
+    async fn turns_are_shorter_while_watch_streams_have_a_backlog() {
+        let mut socket = endless_input();
+        let backlog = socket.account.pools.watches.charge(5 << 20);
+        assert_eq!(read_turn(&mut socket), BACKLOG_TURN_BYTES);
+        drop(backlog);
+        yield_now().await;
+        assert_eq!(read_turn(&mut socket), TURN_BYTES);
     }
 }

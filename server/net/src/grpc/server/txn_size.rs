@@ -1,6 +1,6 @@
 //! Measures a transaction before it is decoded. An operation of two bytes takes over a hundred in memory.
 
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use trilith_member::fields::delimited;
 use trilith_proto::etcdserverpb::{Compare, RequestOp};
 
 /// The field numbers of TxnRequest, and of the nested transaction in RequestOp.
@@ -19,31 +19,17 @@ pub(super) fn decoded_bytes(txn: &[u8], limit: usize) -> Option<usize> {
 
 fn room_after(txn: &[u8], mut room: usize, depth: usize) -> Option<usize> {
     let Some(depth) = depth.checked_sub(1) else { return Some(room) };
-    for (field, message) in messages(txn) {
+    for (field, message) in delimited(txn) {
         if field == COMPARE {
             room = room.checked_sub(size_of::<Compare>())?;
         } else if field == SUCCESS || field == FAILURE {
             room = room.checked_sub(size_of::<RequestOp>())?;
-            for (_, inner) in messages(message).filter(|(field, _)| *field == REQUEST_TXN) {
+            for (_, inner) in delimited(message).filter(|(field, _)| *field == REQUEST_TXN) {
                 room = room_after(inner, room, depth)?;
             }
         }
     }
     Some(room)
-}
-
-/// The length-delimited fields of a message, with their numbers.
-fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
-    std::iter::from_fn(move || {
-        loop {
-            let (field, wire_type) = decode_key(&mut rest).ok()?;
-            if wire_type == WireType::LengthDelimited {
-                let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-                return Some((field, rest.split_off(..len)?));
-            }
-            skip_field(wire_type, field, &mut rest, DecodeContext::default()).ok()?;
-        }
-    })
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-use bytes::Bytes;
 use h2::SendStream;
 use h2::server::SendResponse;
 use trilith_member::pool::{Pool, Reservation};
@@ -20,6 +19,7 @@ use super::account::{Account, Charge};
 use super::class::Class;
 use super::delivery::Delivery;
 use super::{txn_size, wire};
+use crate::rope::Rope;
 
 /// The memory for a long read: a whole response, or two chunks of a longer one.
 pub(super) const LONG_READ_BYTES: usize = 1 << 20;
@@ -122,7 +122,7 @@ impl Execution {
     pub(super) fn send(
         self,
         account: &Rc<Account>,
-        respond: &mut SendResponse<Bytes>,
+        respond: &mut SendResponse<Rope>,
         reply: Reply,
     ) -> Option<Pin<Box<impl Future<Output = ()> + use<>>>> {
         // Sending fails only if the client is gone.
@@ -130,7 +130,9 @@ impl Execution {
         let len = reply.0.len();
         let Some(bytes) = (if len > SMALL_RESPONSE_BYTES_MAX { Some(len) } else { account.sample(len) })
         else {
-            let _ = stream.send_data(reply.0, false).and_then(|()| stream.send_trailers(wire::ok_trailers()));
+            let _ = stream
+                .send_data(reply.0.into(), false)
+                .and_then(|()| stream.send_trailers(wire::ok_trailers()));
             return None;
         };
         Some(Box::pin(send_tracked(Rc::clone(account), stream, reply, bytes, self.memory)))
@@ -140,7 +142,7 @@ impl Execution {
 /// Sends a response, and keeps `bytes` of memory charged until h2 has written it.
 async fn send_tracked(
     account: Rc<Account>,
-    mut stream: SendStream<Bytes>,
+    mut stream: SendStream<Rope>,
     reply: Reply,
     bytes: usize,
     reserved: Option<Box<(Delivery, Reservation)>>,

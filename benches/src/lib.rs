@@ -13,6 +13,7 @@ pub mod compaction;
 pub mod host;
 pub mod http;
 pub mod idle;
+pub mod kubernetes;
 pub mod latency;
 pub mod load;
 pub mod member;
@@ -20,6 +21,7 @@ pub mod namespaces;
 pub mod proxy;
 pub mod stats;
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 pub use trilith_testkit::grpc as client;
@@ -44,6 +46,15 @@ pub async fn on_own_thread<T: Send + 'static>(
     work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(move || block_on(work())).await?
+}
+
+/// Runs a tool, and returns what it prints.
+pub fn run_tool(command: &mut Command) -> Result<String> {
+    let output = command.output().map_err(|error| format!("cannot run {command:?}: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Waits until a condition holds, with a timeout.

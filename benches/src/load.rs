@@ -48,7 +48,7 @@ impl<'s> Server<'s> {
     }
 
     /// The resources that all processes use, and the traffic of their device.
-    fn usage(&self) -> Result<(Usage, Traffic)> {
+    pub(crate) fn usage(&self) -> Result<(Usage, Traffic)> {
         Ok((host::usage_of(&self.pids)?, host::device_traffic(self.dir)?))
     }
 }
@@ -124,6 +124,20 @@ pub struct Measurement {
     pub written_per_1000: f64,
     /// Bytes read from the server's device per 1000 requests.
     pub read_per_1000: f64,
+}
+
+impl Measurement {
+    /// The resources that a server has used for these requests, without rate and latencies.
+    pub(crate) fn of_usage(requests: u64, before: (Usage, Traffic), after: (Usage, Traffic)) -> Measurement {
+        let thousands = requests as f64 / 1000.0;
+        Measurement {
+            requests,
+            cpu_per_1000: (after.0.cpu_seconds - before.0.cpu_seconds) / thousands,
+            written_per_1000: after.1.written.saturating_sub(before.1.written) as f64 / thousands,
+            read_per_1000: after.1.read.saturating_sub(before.1.read) as f64 / thousands,
+            ..Measurement::default()
+        }
+    }
 }
 
 /// The key with this number, in 8 bytes.
@@ -254,15 +268,11 @@ impl Run {
         }
         let latencies = self.latencies.borrow();
         let quantile = |q: f64| latencies.value_at_quantile(q) as f64 / TICKS_PER_MICROSECOND as f64;
-        let thousands = requests as f64 / 1000.0;
         Ok(Measurement {
-            requests,
             rate: requests as f64 / elapsed.as_secs_f64(),
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
-            cpu_per_1000: (after.0.cpu_seconds - before.0.cpu_seconds) / thousands,
-            written_per_1000: after.1.written.saturating_sub(before.1.written) as f64 / thousands,
-            read_per_1000: after.1.read.saturating_sub(before.1.read) as f64 / thousands,
+            ..Measurement::of_usage(requests, before, after)
         })
     }
 }

@@ -1,12 +1,11 @@
 //! Runs a list of loads against a single server or a cluster.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use tokio::time::sleep;
 use trilith_benches::compaction::{compact, compact_regularly};
-use trilith_benches::load::{Concurrency, Dataset, Load, RequestKind, Server};
+use trilith_benches::load::{Concurrency, Dataset, Load, Measurement, RequestKind, Server};
 use trilith_benches::member::{Launch, cleared_path};
 use trilith_benches::{Result, host};
 
@@ -43,15 +42,6 @@ impl Target {
 pub(crate) fn launch(target: &Target, dir: &Path) -> Result<Launch> {
     let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
     Launch::new(&target.binary, cleared_path(dir, "server")?, &flags)
-}
-
-/// Runs a tool, and returns what it prints.
-pub(crate) fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().map_err(|error| format!("cannot run {command:?}: {error}"))?;
-    if !output.status.success() {
-        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs the loads that `--only` selects, and appends their results to `measured`.
@@ -95,12 +85,20 @@ async fn cell(args: &Args, server: &Server<'_>, kind: RequestKind, concurrency: 
         (name, spent * 1e6 / measured.requests as f64)
     };
     Ok(Cell {
+        thread_cpu_us: threads.into_iter().map(per_request).collect(),
+        ..cell_of(&measured, rss_bytes)
+    })
+}
+
+/// A cell without the CPU time of each thread.
+pub(crate) fn cell_of(measured: &Measurement, rss_bytes: u64) -> Cell {
+    Cell {
         rate: measured.rate,
         p50_us: measured.p50_us,
         p99_us: measured.p99_us,
         cpu_ms_per_1000: measured.cpu_per_1000 * MILLISECONDS_PER_SECOND,
         written_per_1000: measured.written_per_1000,
         rss_bytes: rss_bytes as f64,
-        thread_cpu_us: threads.into_iter().map(per_request).collect(),
-    })
+        thread_cpu_us: Default::default(),
+    }
 }

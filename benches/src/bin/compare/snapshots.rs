@@ -10,11 +10,11 @@ use sha2::{Digest, Sha256};
 use trilith_benches::client::{Client, path};
 use trilith_benches::http::Http;
 use trilith_benches::member::{Launch, Member, cleared_path};
-use trilith_benches::{Result, eventually};
+use trilith_benches::{Result, eventually, run_tool};
 use trilith_proto::etcdserverpb::{MemberAddRequest, MemberAddResponse};
 use trilith_testkit::free_address;
 
-use crate::measure::{Target, run};
+use crate::measure::Target;
 use crate::table::Figure;
 
 const COPY_BUFFER_BYTES: usize = 256 << 10;
@@ -30,7 +30,7 @@ pub(crate) async fn measure(
     let file = launch.dir.join("snapshot.db");
     let snapshot = |tool: &str, verb: &str, flags: &[String]| {
         let mut command = Command::new(target.binary.with_file_name(tool));
-        timed(|| run(command.args(["snapshot", verb]).arg(&file).args(flags)).map(drop))
+        timed(|| run_tool(command.args(["snapshot", verb]).arg(&file).args(flags)).map(drop))
     };
     let save = snapshot("etcdctl", "save", &[format!("--endpoints={}", launch.client)])?;
     member.kill()?;

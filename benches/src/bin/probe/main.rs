@@ -14,6 +14,7 @@ mod lag;
 mod lease;
 mod list;
 mod overload;
+mod pods;
 mod proxy;
 mod resync;
 mod rounds;
@@ -86,6 +87,8 @@ enum Mode {
     Lag(lag::Args),
     /// Puts per second to random keys, with one million and with ten million keys.
     Scale(scale::Args),
+    /// CPU time of Kubernetes' updates and lists, with 150,000 and with 1.5 million pods.
+    Pods(pods::Args),
     /// Events to thousands of watchers of one prefix, and puts per second, through the gRPC proxy.
     Proxy(proxy::Args),
     /// Puts with and without a continuous backup. Measures only Trilith.
@@ -119,6 +122,7 @@ fn main() -> Result<()> {
             Mode::SlowDisk(mode) => slow_disk::run(mode, &targets, &temp_dir).await,
             Mode::Lag(mode) => lag::run(mode, &targets, &temp_dir).await,
             Mode::Scale(mode) => scale::run(mode, &targets, &temp_dir).await,
+            Mode::Pods(mode) => pods::run(mode, &targets, &temp_dir).await,
             Mode::Proxy(mode) => proxy::run(mode, &targets, &temp_dir).await,
             Mode::Backup(mode) => backup::run(mode, &targets[0], &temp_dir).await,
             Mode::Overload(mode) => overload::run(mode, &targets, &temp_dir).await,
@@ -129,8 +133,9 @@ fn main() -> Result<()> {
 }
 
 fn targets(args: &Args) -> Result<Vec<Target>> {
-    // These modes add gigabytes of history to gigabytes of data, and never compact.
-    let quota_gib: u64 = if matches!(args.mode, Mode::Cold(_) | Mode::Scale(_)) { 64 } else { 8 };
+    // These modes add gigabytes of history to gigabytes of data.
+    let quota_gib: u64 =
+        if matches!(args.mode, Mode::Cold(_) | Mode::Scale(_) | Mode::Pods(_)) { 64 } else { 8 };
     let quota = format!("--quota-backend-bytes={}", quota_gib << 30);
     let only = if matches!(args.mode, Mode::Backup(_)) { Some("ours") } else { args.only.as_deref() };
     let wanted = |name: &str| only.is_none_or(|only| only == name);

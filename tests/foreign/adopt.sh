@@ -196,7 +196,7 @@ check_join() {
         --initial-cluster-state=existing
     eventually learner_has /joined
     eventually at "$first" put /later there
-    at "$first" member list | grep -q ', started, m4,' || fail "etcd 3.4 does not know the new member's name"
+    [[ $(at "$first" member list) == *', started, m4,'* ]] || fail "etcd 3.4 does not know the new member's name"
     stop_members
 }
 

@@ -18,6 +18,7 @@ use super::PeerError;
 use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, version_of};
 use super::link::{Link, Peer};
+use crate::history::Conflict;
 
 /// Minimum time between two dials, as in etcd.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -123,8 +124,12 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
     let request = link.request(Method::GET, &path).header(RAFT_TO, format!("{:x}", peer.id));
     let exchange = async {
         let response = connection.send(request, Payload::of(Bytes::new())).await?;
-        if reports_removal(link, &response) {
-            link.notify(PeerEvent::Removed);
+        if is_from_this_cluster(link, &response) {
+            let foreign = |conflict| PeerError::Answer {
+                url: url.to_owned(),
+                what: format!("another history: {conflict}"),
+            };
+            read_headers(link, peer, &response).map_err(foreign)?;
         }
         if response.status().is_success() { Ok(response) } else { refused(url, response).await }
     };
@@ -139,12 +144,28 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
     Ok((connection, response.into_body()))
 }
 
-/// Whether the response says that this member was removed. The cluster id must match, because an unrelated server may
-/// have taken over the peer's address.
-fn reports_removal(link: &Link, response: &Response<Incoming>) -> bool {
+/// Compares histories, and tells the core if the peer says that this member was removed.
+fn read_headers(link: &Link, peer: &Peer, response: &Response<Incoming>) -> Result<(), Conflict> {
+    if response.status().is_success() {
+        return link.accept_history(peer.id, response.headers());
+    }
+
+    let mut is_removed = response.status() == StatusCode::GONE;
+    if let Some((history, greeting)) = link.histories(response.headers()) {
+        history.check(peer.id, &greeting)?;
+        is_removed &= history.shares_removals_with(&greeting);
+    }
+    if is_removed {
+        link.notify(PeerEvent::Removed);
+    }
+    Ok(())
+}
+
+/// An unrelated server may have taken over the peer's address.
+fn is_from_this_cluster(link: &Link, response: &Response<Incoming>) -> bool {
     let cluster = format!("{:x}", link.options.cluster_id);
     let named = response.headers().get(CLUSTER_ID);
-    response.status() == StatusCode::GONE && named.is_some_and(|id| id.as_bytes() == cluster.as_bytes())
+    named.is_some_and(|id| id.as_bytes() == cluster.as_bytes())
 }
 
 async fn refused(url: &str, response: Response<Incoming>) -> Result<Response<Incoming>, PeerError> {

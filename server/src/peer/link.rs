@@ -21,6 +21,7 @@ use super::headers::{
 use super::queue::{PushError, Queue};
 use super::transfer::{StoreReceiver, StoreSender};
 use super::{Options, Sink};
+use crate::history::{self, Conflict, Greeting, History};
 
 /// Capacity of each lane of a stream's queue.
 pub(super) const STREAM_QUEUE_MESSAGES: usize = 4096;
@@ -39,6 +40,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Link {
     pub(super) options: Options,
     pub(super) sink: Arc<dyn Sink>,
+    pub(super) history: Option<Arc<History>>,
     headers: HeaderMap,
     removed: Mutex<HashSet<u64>>,
     /// Rejected messages are not logged before this time.
@@ -68,7 +70,7 @@ pub(super) enum Rejected {
 
 impl Link {
     /// Advertised URLs that are not a valid header value are omitted. Peers then learn them from the membership.
-    pub(super) fn new(options: Options, sink: Arc<dyn Sink>) -> Link {
+    pub(super) fn new(options: Options, sink: Arc<dyn Sink>, history: Option<Arc<History>>) -> Link {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             (SERVER_FROM, format!("{:x}", options.member_id)),
@@ -92,6 +94,7 @@ impl Link {
         Link {
             options,
             sink,
+            history,
             headers,
             removed: Mutex::default(),
             quiet_until: Mutex::default(),
@@ -165,7 +168,20 @@ impl Link {
         if let Some(headers) = builder.headers_mut() {
             *headers = self.headers.clone();
         }
-        builder
+        match &self.history {
+            Some(own) => builder.header(history::HEADER, own.greeting().to_header()),
+            None => builder,
+        }
+    }
+
+    /// This member's history and the one that a peer names in its headers. None if either is missing.
+    pub(super) fn histories(&self, headers: &HeaderMap) -> Option<(&Arc<History>, Greeting)> {
+        Some((self.history.as_ref()?, Greeting::from_headers(headers)?))
+    }
+
+    /// Must succeed before any raft message of the request or stream with these headers is passed on.
+    pub(super) fn accept_history(&self, peer_id: u64, headers: &HeaderMap) -> Result<(), Conflict> {
+        self.histories(headers).map_or(Ok(()), |(own, greeting)| own.accept(peer_id, &greeting))
     }
 
     /// etcd's dial timeout.

@@ -59,6 +59,7 @@ use trilith_proto::raftpb::Message;
 
 use versions::Versions;
 
+pub(crate) use fetch::{ClusterInfo, fetch_cluster};
 pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
 pub use port::Listener;
 pub(crate) use repair::StartupRepairClient;

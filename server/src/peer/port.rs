@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use trilith_member::url::Url;
@@ -33,6 +34,8 @@ const PROBE_PATHS: [&str; 3] = ["/version", "/members", "/raft/probing"];
 #[derive(Debug)]
 pub struct Listener {
     pub(super) bound: Vec<(socket::Listener, Option<Acceptor>)>,
+    /// Signals each raft request that arrives while the member has no data.
+    pub(super) dialed: Arc<Notify>,
 }
 
 impl Listener {
@@ -53,7 +56,7 @@ impl Listener {
             };
             Ok((socket::Listener::bind(url, reuse_port)?, acceptor))
         });
-        Ok(Listener { bound: bound.collect::<io::Result<_>>()? })
+        Ok(Listener { bound: bound.collect::<io::Result<_>>()?, dialed: Arc::default() })
     }
 
     /// The bound TCP addresses, with the port that the system chose for port 0.

@@ -36,6 +36,7 @@ use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
 use super::{Remote, digest, snapshot};
+use crate::history::{self, Conflict};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
@@ -89,6 +90,9 @@ pub(super) async fn respond(
     let mut response = outcome.unwrap_or_else(ErrorResponse::into_response);
     if wants_id && knows_path {
         add(&mut response, CLUSTER_ID, &format!("{:x}", registry.link.options.cluster_id));
+        if let Some(own) = &registry.link.history {
+            add(&mut response, history::HEADER, &own.greeting().to_header());
+        }
         if path.starts_with("/raft/stream/") {
             add(&mut response, SERVER_VERSION_HEADER, ETCD_VERSION);
         }
@@ -101,7 +105,7 @@ fn require_method(request: &Request<Incoming>, method: Method) -> Result<(), Err
     if *request.method() == method { Ok(()) } else { Err(ErrorResponse::method(Some(allow))) }
 }
 
-/// Checks that the sender has a compatible version and this cluster's id.
+/// Checks that the sender has a compatible version, this cluster's id and no other history.
 fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorResponse> {
     let precondition = |text| Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, text));
     let theirs = version_of(headers, SERVER_VERSION_HEADER);
@@ -114,7 +118,13 @@ fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorRe
     if headers.get(CLUSTER_ID).is_none_or(|id| id.as_bytes() != local_id.as_bytes()) {
         return precondition("cluster ID mismatch");
     }
-    Ok(())
+
+    let Some((history, greeting)) = registry.link.histories(headers) else { return Ok(()) };
+    history.check(sender(headers).unwrap_or(0), &greeting).map_err(other_history)
+}
+
+fn other_history(conflict: Conflict) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::PRECONDITION_FAILED, format!("another history: {conflict}"))
 }
 
 /// Whether the sender is an older Trilith build, which identifies simple tokens by the index of the login entry
@@ -167,7 +177,8 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
     add_sender(registry, request.headers());
 
     let bad = |text| ErrorResponse::new(StatusCode::BAD_REQUEST, text);
-    let body = read_body(&registry.link, request.into_body(), MESSAGE_BYTES_MAX).await;
+    let (head, body) = request.into_parts();
+    let body = read_body(&registry.link, body, MESSAGE_BYTES_MAX).await;
     let body = body.map_err(|_| bad("error reading raft message"))?;
     let bytes = body.len() as u64;
     let message = decode_message(body).map_err(|_| bad("error unmarshalling raft message"))?;
@@ -177,6 +188,7 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
 
     let taken = match message.r#type() {
         _ if registry.link.check(&message).is_err() => false,
+        _ if registry.link.accept_history(message.from(), &head.headers).is_err() => false,
         // A snapshot is useless without its database.
         MessageType::MsgSnap => false,
         _ => registry.link.sink.event(PeerEvent::Message(message)).is_ok(),
@@ -241,13 +253,14 @@ fn stream(registry: &Arc<Registry>, request: &Request<Incoming>, rest: &str) -> 
         return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
 
+    registry.link.accept_history(id, request.headers()).map_err(other_history)?;
     registry.link.sink.older_build(id, is_older_build(request.headers()));
     let body = StreamBody::attach(registry.link.clone(), peer, kind);
     Ok(Response::new(ResponseBody::Stream(Box::new(body))))
 }
 
-fn sender(request: &Request<Incoming>) -> Option<u64> {
-    u64::from_str_radix(request.headers().get(SERVER_FROM)?.to_str().ok()?, 16).ok()
+fn sender(headers: &HeaderMap) -> Option<u64> {
+    u64::from_str_radix(headers.get(SERVER_FROM)?.to_str().ok()?, 16).ok()
 }
 
 /// Checks that a POST comes from another member of this cluster. Returns the local member and the sender's id.
@@ -265,7 +278,7 @@ fn check_member<'a>(
     let members = link.sink.members().map_err(internal)?;
     let is_peer = |id: &u64| *id != link.options.member_id && members.iter().any(|member| member.id == *id);
     let not_a_member = || ErrorResponse::new(StatusCode::GONE, "the sender is not a member of this cluster");
-    Ok((handle, sender(request).filter(is_peer).ok_or_else(not_a_member)?))
+    Ok((handle, sender(request.headers()).filter(is_peer).ok_or_else(not_a_member)?))
 }
 
 /// Answers a member that repairs its data directory at startup. These requests give away all data, so each is logged.
@@ -283,7 +296,12 @@ async fn startup_repair(
             false => Ok((handle, peer)),
         }
     });
-    startup_server::log_request(request.uri().path(), address, sender(request), admitted.as_ref().err());
+    startup_server::log_request(
+        request.uri().path(),
+        address,
+        sender(request.headers()),
+        admitted.as_ref().err(),
+    );
     let (handle, peer) = admitted?;
     startup_server::respond(&registry.link, handle, peer.as_deref(), request).await
 }
@@ -302,7 +320,7 @@ async fn key_digest(registry: &Registry, request: Request<Incoming>) -> Outcome 
 async fn running_repair(registry: &Registry, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::POST)?;
     check_cluster(registry, request.headers())?;
-    let peer = sender(&request).and_then(|id| registry.peer(id));
+    let peer = sender(request.headers()).and_then(|id| registry.peer(id));
     let peer = peer.ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, "error sender not found"))?;
     let body = read_body(&registry.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
     let body = body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?;

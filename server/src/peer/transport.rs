@@ -16,6 +16,7 @@ use super::link::Link;
 use super::registry::Registry;
 use super::versions::Versions;
 use super::{Listener, Options, PeerError, Remote, Sink, digest, fetch, port, repair, snapshot};
+use crate::history::History;
 
 /// A handle to the peer transport. It is cheap to clone, usable from any thread, and never blocks.
 #[derive(Clone)]
@@ -34,7 +35,17 @@ impl Transport {
     /// Starts the transport on the current runtime, and serves the port until [`Transport::stop`]. Removes partial
     /// snapshot files that cannot be resumed.
     pub fn start(options: Options, listener: Listener, sink: impl Sink) -> Transport {
-        let link = Arc::new(Link::new(options, Arc::new(sink)));
+        Transport::start_with_history(options, listener, sink, None)
+    }
+
+    /// Like [`Transport::start`]. With a history, the transport refuses peers that name another one.
+    pub(crate) fn start_with_history(
+        options: Options,
+        listener: Listener,
+        sink: impl Sink,
+        history: Option<Arc<History>>,
+    ) -> Transport {
+        let link = Arc::new(Link::new(options, Arc::new(sink), history));
         let registry = Arc::new(Registry::new(link));
         let port = tokio::spawn(port::serve(listener, registry.clone()));
         registry.members().port = Some(port.abort_handle());

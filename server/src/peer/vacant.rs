@@ -4,19 +4,23 @@
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use http::StatusCode;
+use http::{Request, StatusCode};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_net::socket::{self, Socket};
 use trilith_net::tls::{Acceptor, Stream};
 
 use super::PeerError;
+use super::headers::SERVER_FROM;
 use super::port::{ACCEPT_BACKOFF, BUFFER_BYTES, Listener};
 use super::response::ErrorResponse;
 
@@ -29,12 +33,17 @@ pub(crate) fn is_vacant(error: &PeerError) -> bool {
 }
 
 impl Listener {
+    /// Completes at the next raft request that [`Listener::serve_vacant`] refuses. Only a member with data sends one.
+    pub(crate) async fn dialed_by_a_member(&self) {
+        self.dialed.notified().await;
+    }
+
     /// Refuses requests until the future is dropped. The port stays bound.
     pub(crate) async fn serve_vacant(&self) -> Infallible {
         let mut ports: Vec<_> = self
             .bound
             .iter()
-            .map(|(bound, acceptor)| Box::pin(serve_one(bound, acceptor.as_ref())))
+            .map(|(bound, acceptor)| Box::pin(serve_one(bound, acceptor.as_ref(), &self.dialed)))
             .collect();
         poll_fn(|context| {
             let mut polls = ports.iter_mut().map(|port| port.as_mut().poll(context));
@@ -44,12 +53,17 @@ impl Listener {
     }
 }
 
-async fn serve_one(bound: &socket::Listener, acceptor: Option<&Acceptor>) -> Infallible {
+async fn serve_one(
+    bound: &socket::Listener,
+    acceptor: Option<&Acceptor>,
+    dialed: &Arc<Notify>,
+) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
         match bound.accept().await {
             Ok(socket) => {
-                drop(connections.spawn(timeout(CONNECTION_TIMEOUT, refuse(socket, acceptor.cloned()))))
+                let refusal = refuse(socket, acceptor.cloned(), Arc::clone(dialed));
+                connections.spawn(timeout(CONNECTION_TIMEOUT, refusal));
             }
             Err(_) => sleep_until(Instant::now() + ACCEPT_BACKOFF).await,
         }
@@ -57,12 +71,15 @@ async fn serve_one(bound: &socket::Listener, acceptor: Option<&Acceptor>) -> Inf
     }
 }
 
-async fn refuse(socket: Socket, acceptor: Option<Acceptor>) -> Option<()> {
+async fn refuse(socket: Socket, acceptor: Option<Acceptor>, dialed: Arc<Notify>) -> Option<()> {
     let stream = match acceptor {
         None => Stream::from(socket),
         Some(acceptor) => acceptor.accept(socket).await?,
     };
-    let service = service_fn(|_| {
+    let service = service_fn(move |request: Request<Incoming>| {
+        if request.headers().contains_key(SERVER_FROM) {
+            dialed.notify_waiters();
+        }
         let response = ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, NO_DATA).into_response();
         ready(Ok::<_, Infallible>(response))
     });

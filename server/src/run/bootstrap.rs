@@ -14,8 +14,9 @@ use trilith_net::tls::Connector;
 use trilith_proto::{ETCD_VERSION, ids};
 
 use crate::config::Config;
+use crate::history::Greeting;
 use crate::peer::versions::Versions;
-use crate::peer::{self, PeerError, Remote};
+use crate::peer::{self, ClusterInfo, PeerError, Remote};
 
 /// Time limit for a request to a member of the cluster to join.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,10 +100,29 @@ pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(),
     let urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     let id = ids::member_id(&urls, &config.member.initial_cluster_token, None);
     // If no member answers, the cluster is not running, so this member has not been part of it.
-    match peer::fetch_members(dialer, &others, PROBE_TIMEOUT).await {
-        Ok((_, remote)) => check_not_bootstrapped(id, &remote),
+    match peer::fetch_cluster(dialer, &others, PROBE_TIMEOUT).await {
+        Ok(found) => check_founder(id, &found).map_err(|reason| {
+            format!("{reason}. Mount this member's volume, or let it join the others with --trilith-join")
+        }),
         Err(_) => Ok(()),
     }
+}
+
+/// Checks that a peer's cluster can have this member as a founder with an empty store.
+pub(super) fn check_founder(id: u64, found: &ClusterInfo) -> Result<(), String> {
+    check_not_bootstrapped(id, &found.members)?;
+    let Some(Greeting { identity, .. }) = &found.greeting else { return Ok(()) };
+    if identity.founders.contains_key(&id) {
+        return Err(format!("member {id:x} has already been bootstrapped"));
+    }
+    if identity.is_restored() {
+        return Err(
+            "the cluster was restored, but this member's data directory is empty; restore the same snapshot \
+                    here, or restart a restored member that has no quorum with --force-new-cluster"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 fn check_not_bootstrapped(id: u64, remote: &[Member]) -> Result<(), String> {

@@ -84,7 +84,7 @@ pub(super) async fn contact_peers(
 
     if let Some(options) = &config.join {
         let joined = tokio::select! {
-            joined = Box::pin(join::enter(config, options, dialer)) => joined?,
+            joined = Box::pin(join::enter(config, options, dialer, listener)) => joined?,
             never = listener.serve_vacant() => match never {},
         };
         config.member.existing = joined.is_some();

@@ -9,6 +9,7 @@ mod data_dir;
 mod default_host;
 mod failure;
 mod join;
+mod pinned_disk;
 mod ports;
 mod proxy;
 mod repair;

@@ -8,8 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
 use tokio::task::LocalSet;
+use trilith_disk::Disk;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
 use trilith_member::core::Handle;
+use trilith_member::error::Fatal;
 use trilith_member::repair::has_run_before;
 use trilith_member::url::Url;
 use trilith_net::grpc::tracing::Exporter;
@@ -20,12 +22,14 @@ use trilith_process::signals::{log_shutdown, shutdown_signal};
 use trilith_wal::{IoChoice, Wal};
 
 use super::failure::Failure;
+use super::pinned_disk::{self, PinnedDisk};
 use super::ports::Ports;
 use super::serve::serve;
 use super::{cluster, data_dir, repair, tls};
 use crate::api::Phase;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
+use crate::history::History;
 use crate::peer::{self, Transport};
 use crate::{auth, corruption};
 
@@ -90,36 +94,33 @@ async fn open_and_serve(
     };
     // The store stays open until the process ends. A successor that got the directory earlier would fail on its lock.
     std::mem::forget(lock);
+    let disk = Arc::new(PinnedDisk::default());
+    disk.pin_directories(&config.member);
+    config.member.disk = disk.clone();
 
     // Another process may have created the log while this one waited for the lock.
     let first_start = is_first_start(&config);
-    log::info!(
-        name = config.member.name.as_str(),
-        "data-dir" = config.member.data_dir.display().to_string().as_str(),
-        "wal-dir" = config.wal_dir().display().to_string().as_str(),
-        "first-start" = first_start;
-        "opening the data directory"
-    );
+    log_opening(&config, first_start);
 
     ports.set_phase(Phase::Joining);
+    let data_appears = Box::pin(data_appears(config.clone()));
     let joined = tokio::select! {
         joined = cluster::contact_peers(&mut config, &tls.dialer, &listener, first_start) => joined?,
+        error = disk.lost() => return Err(error.to_string().into()),
+        error = data_appears, if first_start => return Err(error.into()),
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     let (join, remotes) = joined.unzip();
+    let is_new = first_start && !disk.exists(&config.member.store_path());
 
     let (core, handle) = tokio::select! {
         biased;
         opened = Box::pin(repair::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
-    let facts = handle.facts();
-    log::info!(
-        "member-id" = format!("{:x}", facts.member_id).as_str(),
-        "cluster-id" = format!("{:x}", facts.cluster_id).as_str(),
-        "applied-index" = facts.applied;
-        "opened the data directory"
-    );
+    disk.pin_files(&config.member);
+    let history = History::open(&config.member, &handle, is_new);
+    log_opened(&handle, &history);
 
     ports.set_phase(Phase::Comparing);
     if !first_start && config.initial_corrupt_check {
@@ -134,15 +135,52 @@ async fn open_and_serve(
     }
     let exporter = config.tracing.take().map(Exporter::start);
 
-    let transport = Transport::start(peer_options(&config, &handle, &tls.dialer), listener, handle.clone());
+    let options = peer_options(&config, &handle, &tls.dialer);
+    let transport = Transport::start_with_history(options, listener, handle.clone(), Some(history.clone()));
     transport.add_remotes(remotes.unwrap_or_default());
-    let outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)).await;
+    let outcome = tokio::select! {
+        outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)) => outcome,
+        error = disk.lost() => Err(error.to_string().into()),
+        quarantine = history.superseded() => Err(Fatal::from(quarantine).into()),
+    };
 
     transport.stop().await;
     if let Some(exporter) = exporter {
         exporter.stop().await;
     }
     outcome
+}
+
+fn log_opening(config: &Config, first_start: bool) {
+    log::info!(
+        name = config.member.name.as_str(),
+        "data-dir" = config.member.data_dir.display().to_string().as_str(),
+        "wal-dir" = config.wal_dir().display().to_string().as_str(),
+        "first-start" = first_start;
+        "opening the data directory"
+    );
+}
+
+fn log_opened(handle: &Handle, history: &History) {
+    let facts = handle.facts();
+    log::info!(
+        "member-id" = format!("{:x}", facts.member_id).as_str(),
+        "cluster-id" = format!("{:x}", facts.cluster_id).as_str(),
+        "applied-index" = facts.applied,
+        history:% = history.greeting();
+        "opened the data directory"
+    );
+}
+
+/// Completes with an error when a restore or a copy has filled the directory of a member that waits for its cluster.
+async fn data_appears(config: Config) -> String {
+    while is_first_start(&config) {
+        tokio::time::sleep(pinned_disk::CHECK_INTERVAL).await;
+    }
+    let dir = config.member.data_dir.display();
+    format!(
+        "data has appeared in {dir} while this member was waiting; start it again when the data is complete"
+    )
 }
 
 fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::Options {

@@ -24,6 +24,7 @@ use trilith_proto::raftpb::SnapshotMetadata;
 use super::{
     CRC_HEADER, IMAGE_HEADER, POSITION_HEADER, STARTUP_PATH_PREFIX, encode_position, number_in, position_in,
 };
+use crate::history::{self, Greeting};
 use crate::peer::codec::MESSAGE_BYTES_MAX;
 use crate::peer::fetch::fetch_members;
 use crate::peer::headers::{
@@ -53,19 +54,20 @@ struct Prefix {
     point: ResumePoint,
 }
 
-fn request(what: &str, ids: Join) -> Builder {
-    Request::post(format!("{STARTUP_PATH_PREFIX}{what}"))
-        .header(CLUSTER_ID, format!("{:x}", ids.cluster_id))
-        .header(SERVER_FROM, format!("{:x}", ids.member_id))
-        .header(SERVER_VERSION_HEADER, ETCD_VERSION)
-        .header(MIN_CLUSTER_VERSION_HEADER, MIN_CLUSTER_VERSION)
-}
-
 fn text(error: impl Display) -> String {
     error.to_string()
 }
 
 impl StartupRepairClient<'_> {
+    fn request(&self, what: &str, ids: Join) -> Builder {
+        Request::post(format!("{STARTUP_PATH_PREFIX}{what}"))
+            .header(CLUSTER_ID, format!("{:x}", ids.cluster_id))
+            .header(SERVER_FROM, format!("{:x}", ids.member_id))
+            .header(SERVER_VERSION_HEADER, ETCD_VERSION)
+            .header(MIN_CLUSTER_VERSION_HEADER, MIN_CLUSTER_VERSION)
+            .header(history::HEADER, Greeting::of_damaged_member(self.config).to_header())
+    }
+
     async fn call<M: Message + Default>(
         &self,
         url: &str,
@@ -148,7 +150,7 @@ impl StartupRepairClient<'_> {
         ids: Join,
         prefix: Option<&Prefix>,
     ) -> Result<(Connection, Response<Incoming>), String> {
-        let head = request("store", ids).header(IMAGE_HEADER, IMAGE_VERSION);
+        let head = self.request("store", ids).header(IMAGE_HEADER, IMAGE_VERSION);
         let (head, limit) = match prefix {
             None => (head.header(OFFSET_HEADER, "0"), MEASURE_TIMEOUT),
             Some(Prefix { position, point }) => {
@@ -170,11 +172,11 @@ impl Peers for StartupRepairClient<'_> {
     }
 
     async fn barrier(&self, url: &str, ids: Join) -> Result<u64, String> {
-        self.call(url, request("barrier", ids), self.config.request_timeout()).await
+        self.call(url, self.request("barrier", ids), self.config.request_timeout()).await
     }
 
     async fn entries(&self, url: &str, ids: Join, after: u64) -> Result<Entries, String> {
-        self.call(url, request(&format!("entries?after={after}"), ids), READ_TIMEOUT).await
+        self.call(url, self.request(&format!("entries?after={after}"), ids), READ_TIMEOUT).await
     }
 
     async fn store(&self, url: &str, ids: Join) -> Result<SnapshotMetadata, String> {

@@ -21,7 +21,7 @@ use self::rivals::Rivals;
 use super::bootstrap;
 use crate::config::Config;
 use crate::config::join::Options;
-use crate::peer::Remote;
+use crate::peer::{Listener, Remote};
 
 /// A reason to wait is logged again after this many rounds.
 const REPEAT_LOG_ROUNDS: u32 = 30;
@@ -35,6 +35,7 @@ pub(super) async fn enter(
     config: &Config,
     options: &Options,
     dialer: &Connector,
+    listener: &Listener,
 ) -> Result<Option<(Join, Vec<Remote>)>, String> {
     let mut joiner = Joiner::new(config, options, dialer.clone());
     let failed = |reason| format!("cannot join the cluster of --trilith-join: {reason}");
@@ -43,7 +44,7 @@ pub(super) async fn enter(
     loop {
         let mut against_founding = String::new();
         if options.may_bootstrap {
-            match founding::check(config, dialer).await {
+            match founding::check(config, &options.service, dialer, listener).await {
                 Ok(()) => return Ok(None),
                 Err(reason) => against_founding = format!("; it does not create a cluster either: {reason}"),
             }

@@ -29,6 +29,8 @@ struct Entry {
     value: Value,
     /// Whether the default has been replaced.
     changed: bool,
+    /// The unparsed value of each use.
+    inputs: Vec<String>,
 }
 
 impl FlagSet {
@@ -37,7 +39,7 @@ impl FlagSet {
         let entry = |flag: &Flag| {
             let value = Value::parse(flag.kind, flag.default)
                 .expect("the defaults are valid: tests read every table");
-            Entry { flag: *flag, value, changed: false }
+            Entry { flag: *flag, value, changed: false, inputs: Vec::new() }
         };
         FlagSet { entries: tables.iter().copied().flatten().map(entry).collect() }
     }
@@ -64,6 +66,7 @@ impl FlagSet {
             (old, new) => *old = new,
         }
         entry.changed = true;
+        entry.inputs.push(value.to_owned());
         Ok(())
     }
 
@@ -127,6 +130,11 @@ impl FlagSet {
             Value::List(value) => value,
             other => panic!("--{name} holds {other:?}, not a list"),
         }
+    }
+
+    /// The unparsed value of each use of a flag. Unlike [`FlagSet::list`], it has the lines after the first.
+    pub fn inputs(&self, name: &str) -> &[String] {
+        &self.entries[self.index(name)].inputs
     }
 
     /// The value of a [`Kind::Duration`]. A negative one counts as zero.

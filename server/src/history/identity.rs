@@ -61,8 +61,11 @@ impl Identity {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) identity: Identity,
+    pub(crate) member: u64,
     /// It has applied an entry of a leader.
     pub(crate) has_run: bool,
+    /// The members that have started since the restore. None if there was no restore, or the store is unreadable.
+    pub(crate) started: Option<Vec<u64>>,
     pub(crate) revision: i64,
 }
 
@@ -92,14 +95,8 @@ impl Greeting {
     /// Checks that both members can have one history. The rule is symmetric, so both sides decide alike.
     pub(super) fn compare(&self, other: &Greeting) -> Result<(), Conflict> {
         let (own, theirs) = (&self.identity, &other.identity);
-        let origins_differ = match (own.origin, theirs.origin) {
-            (Some(own), Some(theirs)) => own != theirs,
-            // A restored member that has run may have done so beside a peer that still ran etcd.
-            (Some(_), None) => own.is_restored() && !self.has_run && other.has_run,
-            (None, Some(_)) => theirs.is_restored() && !other.has_run && self.has_run,
-            (None, None) => false,
-        };
-        if origins_differ {
+        let origins_differ = own.origin.zip(theirs.origin).is_some_and(|(own, theirs)| own != theirs);
+        if origins_differ || self.ran_outside_of(other) || other.ran_outside_of(self) {
             return Err(Conflict::Origin);
         }
 
@@ -107,6 +104,12 @@ impl Greeting {
             Some(member) => Err(Conflict::Founder(*member)),
             None => Ok(()),
         }
+    }
+
+    /// Whether this member has run under etcd or an older release, but not in the other's restored cluster.
+    fn ran_outside_of(&self, other: &Greeting) -> bool {
+        let is_unknown = other.started.as_ref().is_some_and(|started| !started.contains(&self.member));
+        self.identity.origin.is_none() && self.has_run && is_unknown
     }
 }
 
@@ -119,7 +122,9 @@ mod tests {
 
     fn greeting(origin: Option<Origin>, founders: &[(u64, u64)], has_run: bool) -> Greeting {
         let identity = Identity { origin, founders: founders.iter().copied().collect() };
-        Greeting { identity, has_run, revision: 5 }
+        let (member, started) =
+            (founders.last().map_or(9, |last| last.0), identity.is_restored().then(Vec::new));
+        Greeting { identity, member, has_run, started, revision: 5 }
     }
 
     #[test]
@@ -144,10 +149,13 @@ mod tests {
 
     #[test]
     fn a_member_that_comes_from_etcd_learns_its_history() {
-        let (peer, mut converted) = (greeting(RESTORED, &[(1, 10)], true), greeting(None, &[(2, 20)], true));
+        let (mut peer, mut converted) =
+            (greeting(RESTORED, &[(1, 10)], true), greeting(None, &[(2, 20)], true));
+        assert_eq!(converted.compare(&peer), Err(Conflict::Origin));
+        peer.started = Some(vec![1, 2]);
         assert_eq!(converted.compare(&peer), Ok(()));
         assert!(converted.identity.merge(&peer.identity));
         assert!(!converted.identity.merge(&peer.identity));
-        assert_eq!(converted, greeting(RESTORED, &[(1, 10), (2, 20)], true));
+        assert_eq!(converted.identity, greeting(RESTORED, &[(1, 10), (2, 20)], true).identity);
     }
 }

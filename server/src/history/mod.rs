@@ -17,6 +17,7 @@ use http::HeaderMap;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use trilith_engine::{HISTORY_ID, StoreError, TreeId, View};
+use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Config;
 use trilith_member::core::Handle;
 use trilith_member::quarantine::{Cause, Quarantine};
@@ -43,10 +44,8 @@ impl Greeting {
     }
 
     /// The greeting of a member that cannot open its store or its log.
-    pub(crate) fn of_damaged_member(config: &Config) -> Greeting {
-        let identity = file::load(config).unwrap_or_default();
-        // Whether it has run is unknown. This value never causes a conflict by itself.
-        Greeting { has_run: identity.origin.is_some(), identity, revision: 0 }
+    pub(crate) fn of_damaged_member(config: &Config, member: u64) -> Greeting {
+        Greeting { identity: file::load(config).unwrap_or_default(), member, ..Greeting::default() }
     }
 
     pub(crate) fn to_header(&self) -> String {
@@ -95,19 +94,28 @@ impl History {
 
     fn greeting_with(&self, identity: Identity) -> Greeting {
         let root = self.handle.root();
-        Greeting { identity, has_run: root.applied().1 > FIRST_TERM, revision: root.view().revision() }
+        let members = identity.is_restored().then(|| members::list(root.view()).ok()).flatten();
+        // A member publishes its client URLs before it serves.
+        let id_if_started = |member: &Member| (!member.client_urls.is_empty()).then_some(member.id);
+        Greeting {
+            identity,
+            member: self.handle.facts().member_id,
+            has_run: root.applied().1 > FIRST_TERM,
+            started: members.map(|members| members.iter().filter_map(id_if_started).collect()),
+            revision: root.view().revision(),
+        }
     }
 
     /// Checks the greeting of a sender with this cluster's id.
-    pub(crate) fn check(&self, peer_id: u64, peer: &Greeting) -> Result<(), Conflict> {
-        self.compare(&self.greeting(), peer_id, peer)
+    pub(crate) fn check(&self, peer: &Greeting) -> Result<(), Conflict> {
+        self.compare(&self.greeting(), peer)
     }
 
     /// Checks a peer that is about to exchange messages with this member, and learns what it knows. Both happen under
     /// one lock, so a joining member accepts only one of two histories that reach it at once.
-    pub(crate) fn accept(self: &Arc<Self>, peer_id: u64, peer: &Greeting) -> Result<(), Conflict> {
+    pub(crate) fn accept(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
         let mut identity = locked(&self.identity);
-        self.compare(&self.greeting_with(identity.clone()), peer_id, peer)?;
+        self.compare(&self.greeting_with(identity.clone()), peer)?;
         if identity.merge(&peer.identity) {
             // The transport may share the core's thread, which must not wait for the disk.
             let history = Arc::clone(self);
@@ -120,12 +128,6 @@ impl History {
         Ok(())
     }
 
-    /// Whether a peer's list of removed members applies to this member. A restore gives out ids that the old cluster
-    /// may have removed before it knew any founder.
-    pub(crate) fn shares_removals_with(&self, peer: &Greeting) -> bool {
-        peer.identity.origin.is_some() || !locked(&self.identity).is_restored()
-    }
-
     /// Completes if this member must stop, because it has founded a cluster in the place of one that has data.
     pub(crate) async fn superseded(&self) -> Quarantine {
         self.met_older_data.notified().await;
@@ -134,7 +136,7 @@ impl History {
         Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), Cause::Diverged, reason)
     }
 
-    fn compare(&self, own: &Greeting, peer_id: u64, peer: &Greeting) -> Result<(), Conflict> {
+    fn compare(&self, own: &Greeting, peer: &Greeting) -> Result<(), Conflict> {
         let Err(conflict) = own.compare(peer) else { return Ok(()) };
         if self.gives_way(own, peer) {
             self.met_older_data.notify_one();
@@ -144,7 +146,7 @@ impl History {
         if now >= *quiet_until {
             *quiet_until = now + CONFLICT_LOG_INTERVAL;
             log::error!(
-                "remote-peer-id":% = format!("{peer_id:x}"), reason:% = conflict,
+                "remote-peer-id":% = format!("{:x}", peer.member), reason:% = conflict,
                 "local-history":% = own, "remote-history":% = peer;
                 "refusing a peer that has another history. Stop the members whose data is wrong, and move their data \
                  and log directories aside. Then mount their right volumes, or start them with --trilith-join. If the \
@@ -157,7 +159,7 @@ impl History {
     fn gives_way(&self, own: &Greeting, peer: &Greeting) -> bool {
         let Some(founded_at) = self.founded_at else { return false };
         // Any other directory of this member was in use before this process began.
-        let is_predecessor = own.identity.disagrees_on(&peer.identity, self.handle.facts().member_id);
+        let is_predecessor = own.identity.disagrees_on(&peer.identity, own.member);
         let is_new = founded_at.elapsed() < self.config.election * NEW_CLUSTER_ELECTION_TIMEOUTS;
         peer.revision > EMPTY_REVISION && (own.revision == EMPTY_REVISION || (is_predecessor && is_new))
     }

@@ -129,7 +129,7 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
                 url: url.to_owned(),
                 what: format!("another history: {conflict}"),
             };
-            read_headers(link, peer, &response).map_err(foreign)?;
+            read_headers(link, &response).map_err(foreign)?;
         }
         if response.status().is_success() { Ok(response) } else { refused(url, response).await }
     };
@@ -145,17 +145,14 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
 }
 
 /// Compares histories, and tells the core if the peer says that this member was removed.
-fn read_headers(link: &Link, peer: &Peer, response: &Response<Incoming>) -> Result<(), Conflict> {
+fn read_headers(link: &Link, response: &Response<Incoming>) -> Result<(), Conflict> {
     if response.status().is_success() {
-        return link.accept_history(peer.id, response.headers());
+        return link.accept_history(response.headers());
     }
 
-    let mut is_removed = response.status() == StatusCode::GONE;
-    if let Some((history, greeting)) = link.histories(response.headers()) {
-        history.check(peer.id, &greeting)?;
-        is_removed &= history.shares_removals_with(&greeting);
-    }
-    if is_removed {
+    // A restore gives out ids again that the old cluster has removed.
+    link.check_history(response.headers())?;
+    if response.status() == StatusCode::GONE {
         link.notify(PeerEvent::Removed);
     }
     Ok(())

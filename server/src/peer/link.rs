@@ -175,13 +175,18 @@ impl Link {
     }
 
     /// This member's history and the one that a peer names in its headers. None if either is missing.
-    pub(super) fn histories(&self, headers: &HeaderMap) -> Option<(&Arc<History>, Greeting)> {
+    fn histories(&self, headers: &HeaderMap) -> Option<(&Arc<History>, Greeting)> {
         Some((self.history.as_ref()?, Greeting::from_headers(headers)?))
     }
 
+    /// Checks the history of a sender with this cluster's id, which need not be a member.
+    pub(super) fn check_history(&self, headers: &HeaderMap) -> Result<(), Conflict> {
+        self.histories(headers).map_or(Ok(()), |(own, greeting)| own.check(&greeting))
+    }
+
     /// Must succeed before any raft message of the request or stream with these headers is passed on.
-    pub(super) fn accept_history(&self, peer_id: u64, headers: &HeaderMap) -> Result<(), Conflict> {
-        self.histories(headers).map_or(Ok(()), |(own, greeting)| own.accept(peer_id, &greeting))
+    pub(super) fn accept_history(&self, headers: &HeaderMap) -> Result<(), Conflict> {
+        self.histories(headers).map_or(Ok(()), |(own, greeting)| own.accept(&greeting))
     }
 
     /// etcd's dial timeout.

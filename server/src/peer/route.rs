@@ -118,9 +118,7 @@ fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorRe
     if headers.get(CLUSTER_ID).is_none_or(|id| id.as_bytes() != local_id.as_bytes()) {
         return precondition("cluster ID mismatch");
     }
-
-    let Some((history, greeting)) = registry.link.histories(headers) else { return Ok(()) };
-    history.check(sender(headers).unwrap_or(0), &greeting).map_err(other_history)
+    registry.link.check_history(headers).map_err(other_history)
 }
 
 fn other_history(conflict: Conflict) -> ErrorResponse {
@@ -188,7 +186,7 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
 
     let taken = match message.r#type() {
         _ if registry.link.check(&message).is_err() => false,
-        _ if registry.link.accept_history(message.from(), &head.headers).is_err() => false,
+        _ if registry.link.accept_history(&head.headers).is_err() => false,
         // A snapshot is useless without its database.
         MessageType::MsgSnap => false,
         _ => registry.link.sink.event(PeerEvent::Message(message)).is_ok(),
@@ -253,7 +251,7 @@ fn stream(registry: &Arc<Registry>, request: &Request<Incoming>, rest: &str) -> 
         return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
 
-    registry.link.accept_history(id, request.headers()).map_err(other_history)?;
+    registry.link.accept_history(request.headers()).map_err(other_history)?;
     registry.link.sink.older_build(id, is_older_build(request.headers()));
     let body = StreamBody::attach(registry.link.clone(), peer, kind);
     Ok(Response::new(ResponseBody::Stream(Box::new(body))))

@@ -143,3 +143,35 @@ impl Disk for PinnedDisk {
         RealDisk.exists(path)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use trilith_process::runtime::Tokio;
+    use trilith_testkit::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn pins_follow_the_members_own_renames_and_no_others() {
+        let (dir, disk) = (TempDir::new("pinned-disk"), PinnedDisk::default());
+        let config = Config::new(dir.to_path_buf(), Arc::new(RealDisk), &Tokio);
+        let path = |name: &str| dir.join("member").join(name);
+        for name in ["snap/db", "snap/db.snap", "wal/0.wal", "wal/0.tmp", "wal/1.tmp"] {
+            disk.create_dir_all(path(name).parent().unwrap()).unwrap();
+            disk.open(&path(name), Open::CreateNew).unwrap();
+        }
+        disk.pin_files(&config);
+
+        disk.rename(&path("snap/db.snap"), &path("snap/db")).unwrap();
+        disk.rename(&path("wal/0.tmp"), &path("wal/1.wal")).unwrap();
+        disk.remove(&path("wal/0.wal")).unwrap();
+        disk.check().unwrap();
+
+        fs::remove_file(path("wal/1.wal")).unwrap();
+        fs::write(path("wal/1.wal"), "restored").unwrap();
+        assert!(disk.rename(&path("wal/1.tmp"), &path("wal/2.wal")).is_err());
+        assert!(disk.open(&path("wal/0.tmp"), Open::CreateNew).is_err());
+        assert!(disk.remove(&path("wal/1.wal")).is_err());
+        assert_eq!(disk.list(&path("wal")).unwrap(), [path("wal/1.tmp"), path("wal/1.wal")]);
+    }
+}

@@ -65,7 +65,7 @@ impl StartupRepairClient<'_> {
             .header(SERVER_FROM, format!("{:x}", ids.member_id))
             .header(SERVER_VERSION_HEADER, ETCD_VERSION)
             .header(MIN_CLUSTER_VERSION_HEADER, MIN_CLUSTER_VERSION)
-            .header(history::HEADER, Greeting::of_damaged_member(self.config).to_header())
+            .header(history::HEADER, Greeting::of_damaged_member(self.config, ids.member_id).to_header())
     }
 
     async fn call<M: Message + Default>(

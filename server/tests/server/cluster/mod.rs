@@ -15,5 +15,6 @@ mod priority;
 mod reconfigure;
 mod repair;
 mod replace;
+mod restore;
 mod startup_repair;
 mod tls;

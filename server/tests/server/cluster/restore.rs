@@ -1,0 +1,244 @@
+//! Restores, lost volumes and deleted directories never mix two histories.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::Signal;
+use trilith_testkit::{TempDir, free_address};
+
+use super::join::{NAMES, voters};
+use crate::support::cluster::{Cluster, MemberSpec, TOKEN, get, put, until};
+use crate::support::{Member, block_on};
+
+const REFUSAL: &str = "refusing a peer that has another history";
+const READY: &str = "ready to serve client requests";
+const FAILURE: &str = "etcd stopped because of an error";
+
+/// Runs a tool that `cargo test --workspace` builds beside the server.
+fn run(tool: &str, args: &[&str]) {
+    let program = Path::new(env!("CARGO_BIN_EXE_etcd")).with_file_name(tool);
+    let output = Command::new(program).env_clear().args(args).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// Returns the first line with one of these texts.
+fn first_of(member: &Member, texts: &[&str]) -> String {
+    let mut lines = std::iter::repeat_with(|| member.wait_for("").concat()).take(1000);
+    lines.find(|line| texts.iter().any(|text| line.contains(text))).unwrap()
+}
+
+/// Asserts that a member logs the text before it serves or fails for another reason.
+#[track_caller]
+fn assert_says(member: &Member, text: &str) {
+    let line = first_of(member, &[text, READY, FAILURE]);
+    assert!(line.contains(text), "{line}");
+}
+
+/// A cluster whose key has the value "saved", and a snapshot of it.
+struct Site {
+    cluster: Cluster,
+    files: TempDir,
+}
+
+impl Site {
+    fn new(test: &str, count: usize) -> Site {
+        let site = Site { cluster: Cluster::start(test, count, &[]), files: TempDir::new(test) };
+        site.write(0, "saved");
+        (0..count).for_each(|at| assert_eq!(site.read(at), "saved"));
+        run(
+            "etcdctl",
+            &["snapshot", "save", &site.snapshot(), &format!("--endpoints={}", site.cluster.client(0))],
+        );
+        site
+    }
+
+    fn snapshot(&self) -> String {
+        self.files.join("snapshot").display().to_string()
+    }
+
+    fn member_dir(&self, at: usize) -> PathBuf {
+        self.cluster.specs[at].dir.join("member")
+    }
+
+    fn write(&self, at: usize, value: &str) {
+        block_on(until(async || put(self.cluster.client(at), "key", value).await.ok()));
+    }
+
+    fn read(&self, at: usize) -> String {
+        block_on(until(async || get(self.cluster.client(at), "key").await.ok())).unwrap_or_default()
+    }
+
+    fn spawn(&mut self, at: usize, flags: &[&str]) -> &Member {
+        self.cluster.kill(at);
+        let member = self.cluster.specs[at].spawn(&self.cluster.initial_cluster, flags);
+        self.cluster.members[at].insert(member)
+    }
+
+    /// Starts a member with the flags of the StatefulSet.
+    fn spawn_pod(&mut self, at: usize, flags: &[&str]) -> &Member {
+        let urls: Vec<_> = self.cluster.specs.iter().map(|spec| format!("http://{}", spec.client)).collect();
+        self.spawn(at, &[&["--trilith-bootstrap", "--trilith-join", &urls.join(",")], flags].concat())
+    }
+
+    fn stop_all(&mut self) {
+        self.cluster.members.iter_mut().filter_map(Option::take).for_each(Member::stop);
+    }
+
+    fn wipe(&mut self, at: usize) {
+        self.cluster.kill(at);
+        std::fs::remove_dir_all(self.member_dir(at)).unwrap();
+    }
+
+    fn restore(&self, at: usize, flags: &[&str]) {
+        let (spec, snapshot) = (&self.cluster.specs[at], self.snapshot());
+        let member = ["--name", &spec.name, "--initial-advertise-peer-urls", &spec.peer_url()];
+        let cluster = ["--initial-cluster", &self.cluster.initial_cluster, "--initial-cluster-token", TOKEN];
+        let command = ["snapshot", "restore", &snapshot, "--data-dir", spec.dir.to_str().unwrap()];
+        run("etcdutl", &[&command[..], &member, &cluster, flags].concat());
+    }
+
+    fn wipe_and_restore(&mut self, at: usize) {
+        self.wipe(at);
+        self.restore(at, &[]);
+    }
+}
+
+#[test]
+fn an_old_member_does_not_undo_a_restore() {
+    let mut site = Site::new("restore-old", 3);
+    // From the second round on, the old member comes from the same snapshot. In the third, an older release ran it.
+    for round in 0..3 {
+        site.write(2, "accident");
+        site.stop_all();
+        if round == 2 {
+            std::fs::remove_file(site.member_dir(2).join("snap/db.history")).unwrap();
+        }
+        (0..2).for_each(|at| site.wipe_and_restore(at));
+
+        site.spawn(2, &[]);
+        assert_says(site.spawn(0, &[]), REFUSAL);
+        site.spawn(1, &[]);
+        assert_eq!([site.read(0), site.read(1)], ["saved"; 2]);
+
+        // The last host is restored after the others have moved on.
+        site.write(0, "later");
+        site.wipe_and_restore(2);
+        assert_says(site.spawn(2, &[]), READY);
+        assert_eq!(site.read(2), "later");
+    }
+}
+
+#[test]
+fn a_member_that_is_restored_into_a_live_cluster_serves_nothing() {
+    let mut site = Site::new("restore-one", 3);
+    site.wipe_and_restore(2);
+    site.write(0, "newer");
+    assert_says(site.spawn(2, &[]), REFUSAL);
+    assert_eq!(site.read(1), "newer");
+}
+
+#[test]
+fn restores_with_different_revisions_refuse_each_other() {
+    let mut site = Site::new("restore-bumps", 2);
+    (0..2).for_each(|at| site.wipe(at));
+    site.restore(0, &["--mark-compacted", "--bump-revision=100"]);
+    site.restore(1, &["--mark-compacted", "--bump-revision=200"]);
+    site.spawn(0, &[]);
+    let line = first_of(site.spawn(1, &[]), &[REFUSAL, READY, FAILURE]);
+    assert!(line.contains("restored at revision 102") && line.contains("restored at revision 202"), "{line}");
+}
+
+#[test]
+fn empty_members_wait_for_a_restored_one() {
+    let mut site = Site::new("restore-first", 3);
+    (0..3).for_each(|at| site.wipe(at));
+    site.restore(0, &[]);
+    site.spawn_pod(0, &[]).wait_for("opened the data directory");
+    site.spawn_pod(1, &[]);
+    assert_says(site.spawn_pod(2, &[]), "the cluster was restored");
+
+    // The advice works, even if the member was not stopped for it.
+    site.restore(2, &[]);
+    assert_says(site.cluster.members[2].as_ref().unwrap(), "data has appeared");
+    site.spawn_pod(2, &[]);
+    assert_eq!(site.read(2), "saved");
+}
+
+#[test]
+fn an_empty_cluster_gives_way_when_the_volumes_return() {
+    let mut site = Site::new("restore-volumes", 3);
+    site.stop_all();
+    let aside = |site: &Site, at: usize| site.member_dir(at).with_file_name("unmounted");
+    for at in 0..3 {
+        std::fs::rename(site.member_dir(at), aside(&site, at)).unwrap();
+        site.spawn_pod(at, &[]);
+    }
+    (0..3).for_each(|at| assert_eq!(site.read(at), ""));
+
+    for at in 0..3 {
+        if at > 0 {
+            site.cluster.members[at].as_ref().unwrap().wait_for("it founded an empty cluster");
+        }
+        site.wipe(at);
+        std::fs::rename(aside(&site, at), site.member_dir(at)).unwrap();
+        site.spawn_pod(at, &[]);
+    }
+    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+}
+
+#[test]
+fn a_sole_founder_that_lost_its_volume_does_not_found_again() {
+    let mut site = Site::new("restore-sole", 1);
+    let join = format!("--trilith-join={}", site.cluster.client(0));
+    let spec = MemberSpec::new("restore-sole", NAMES[1]);
+    let second = spec.spawn_with(&[&join]);
+    second.wait_until_ready();
+    site.cluster.specs.push(spec);
+    voters(site.cluster.client(0), &NAMES[..2]);
+
+    // The other member cannot reach it, but answers at its join URL.
+    site.wipe(0);
+    let elsewhere = format!("--listen-peer-urls=http://{}", free_address());
+    assert_says(site.spawn_pod(0, &[&elsewhere]), "serves an existing one");
+
+    // The other member has restarted, and serves no client without a quorum.
+    drop(second);
+    let second = site.cluster.specs[1].spawn_with(&[&join]);
+    second.wait_for("opened the data directory");
+    assert_says(site.spawn_pod(0, &[]), "dials this member");
+
+    // Without those flags it founds a cluster, and stops when the other member connects.
+    site.spawn(0, &[]).wait_for("it founded an empty cluster");
+}
+
+#[test]
+fn a_member_stops_when_its_files_are_removed() {
+    for (number, path) in
+        ["", "wal", "snap/db", "wal/0000000000000000-0000000000000000.wal"].iter().enumerate()
+    {
+        let mut cluster = Cluster::start(&format!("restore-removed-{number}"), 1, &[]);
+        let dir = &cluster.specs[0].dir;
+        std::fs::rename(dir.join("member").join(path), dir.join("gone")).unwrap();
+        let member = cluster.members[0].take().unwrap();
+        assert_says(&member, "was removed or replaced");
+        assert_eq!(member.wait().0, Some(1));
+    }
+}
+
+#[test]
+fn a_member_leaves_a_directory_alone_that_was_restored_under_it() {
+    let mut site = Site::new("restore-under", 1);
+    site.write(0, "accident");
+    let member = site.cluster.members[0].take().unwrap();
+    member.signal(Signal::STOP);
+    site.wipe_and_restore(0);
+    let list = || Command::new("ls").args(["-R", "--full-time"]).arg(site.member_dir(0)).output().unwrap();
+    let restored = list();
+
+    member.signal(Signal::CONT);
+    assert_says(&member, "was removed or replaced");
+    assert_eq!(member.wait().0, Some(1));
+    assert_eq!(list(), restored);
+    site.spawn(0, &[]);
+    assert_eq!(site.read(0), "saved");
+}

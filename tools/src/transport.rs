@@ -89,6 +89,11 @@ impl Tls {
         Ok(tls)
     }
 
+    /// The certificates, and whether endpoints without a scheme use them.
+    pub(crate) fn settings(&self) -> (Settings, bool) {
+        (self.settings.clone(), self.by_default)
+    }
+
     fn config(&self) -> Result<Arc<ClientConfig>, Failure> {
         if let Some(config) = self.config.get() {
             return Ok(config.clone());

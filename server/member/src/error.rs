@@ -89,8 +89,11 @@ pub enum StartError {
     #[error("cannot join the cluster: no peer has reported this member's id; check --initial-cluster")]
     UnknownMemberId,
     #[error(
-        "the member has been permanently removed from the cluster: to add it again, run 'etcdctl member add', \
-         delete its data directory and start it with --initial-cluster-state=existing"
+        "the member has been permanently removed from the cluster: its data is out of date. Unless a successor \
+         runs in its place, move its data and log directories aside, and start it with --trilith-join set to the \
+         client URLs of the others. It then replaces a stopped successor with its name or peer URL. If the others \
+         have no quorum without that successor, start the successor again with its own data, or else restart one of \
+         the others with --force-new-cluster"
     )]
     Removed,
     #[error(

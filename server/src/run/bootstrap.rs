@@ -19,7 +19,7 @@ use crate::peer::versions::Versions;
 use crate::peer::{self, ClusterInfo, PeerError, Remote};
 
 /// Time limit for a request to a member of the cluster to join.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a request to a member of a new cluster. It is short, because most often the others are not running
 /// yet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,7 +63,12 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
 }
 
 /// Checks that this member can run in the cluster of the member at a peer URL. The outer error is that of a request.
-pub(super) async fn check_version(dialer: &Connector, url: &str) -> Result<Result<(), String>, PeerError> {
+/// If no quorum answers within `quorum_timeout`, it assumes that there is no downgrade, as etcd does.
+pub(super) async fn check_version(
+    dialer: &Connector,
+    url: &str,
+    quorum_timeout: Duration,
+) -> Result<Result<(), String>, PeerError> {
     let versions = peer::fetch_version(dialer, url, FETCH_TIMEOUT).await?;
     let version = versions.etcdcluster.clone();
     if members::parse_version(&version).is_none() {
@@ -73,7 +78,7 @@ pub(super) async fn check_version(dialer: &Connector, url: &str) -> Result<Resul
 
     // etcd 3.4 does not know this request.
     let downgrade =
-        peer::fetch_downgrade_enabled(dialer, &[url.to_owned()], FETCH_TIMEOUT).await.unwrap_or(false);
+        peer::fetch_downgrade_enabled(dialer, &[url.to_owned()], quorum_timeout).await.unwrap_or(false);
     Ok(match is_compatible(&[Some(versions)], downgrade) {
         true => Ok(()),
         false => Err(format!("incompatible with current running cluster, which has version {version}")),

@@ -6,7 +6,7 @@ use trilith_member::quarantine::Cause;
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) message: String,
-    /// The member has recorded that it lost entries, so its next start repairs it.
+    /// The next start recovers: the member has recorded that it lost entries, or has given up an unused id.
     pub(super) needs_restart: bool,
     /// Discovery has found the cluster full, and --discovery-fallback asks for a proxy instead.
     pub(super) needs_proxy: bool,

@@ -138,6 +138,7 @@ fn spawn_background_tasks(config: &Config, handle: &Handle, dialer: Connector) {
     if let Some(options) = &config.join {
         tokio::task::spawn_local(join::promote(config, options, dialer.clone(), handle.clone()));
     }
+    tokio::task::spawn_local(join::warn_while_unreached(config, handle.clone()));
     tokio::task::spawn_local(corruption::run_checks(handle.clone(), dialer, config.checks));
     tokio::task::spawn_local(follow_memory_limit(handle.clone(), config.budget));
     tokio::task::spawn_local(take_samples(handle.clone()));

@@ -25,7 +25,7 @@ use super::failure::Failure;
 use super::pinned_disk::{self, PinnedDisk};
 use super::ports::Ports;
 use super::serve::serve;
-use super::{cluster, data_dir, repair, tls};
+use super::{cluster, data_dir, join, repair, tls};
 use crate::api::Phase;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
@@ -118,6 +118,13 @@ async fn open_and_serve(
         opened = Box::pin(repair::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
+    if !first_start {
+        tokio::select! {
+            biased;
+            resumed = Box::pin(join::resume(&config, &tls.dialer, &handle)) => resumed?,
+            signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
+        }
+    }
     disk.pin_files(&config.member);
     let history = History::open(&config.member, &handle, is_new);
     log_opened(&handle, &history);

@@ -69,6 +69,8 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/history/mod.rs", CLOCK, "the age of a new cluster, and the rate of a log line"),
     ("server/src/run/pinned_disk.rs", SLEEP, "the interval between checks of the directories"),
     ("server/src/run/start.rs", SLEEP, "the interval between checks of an empty directory"),
+    ("server/membership/src/contact.rs", SLEEP, "the time between two readings of a counter"),
+    ("server/membership/src/plan.rs", CLOCK, "measures the silence of a member"),
     ("server/src/run/join/founding.rs", SLEEP, "waits for a sign of an existing cluster"),
     ("server/src/run/join/mod.rs", SLEEP, "the pause between attempts to join"),
     ("server/src/run/repair.rs", CLOCK, "bounds the wait for a peer that can repair the member"),

@@ -1,14 +1,15 @@
 //! `member replace`: replaces a voter by a new member, in the order that keeps the most voters running.
 //!
-//! The command keeps no state. Before each step it reads the membership and plans again, so it may be interrupted and
-//! repeated at any point, and a step whose outcome is unknown does no harm.
+//! The command keeps no state, so it may be interrupted and repeated at any point. This file finds the two members
+//! and reports the progress. `trilith_membership` orders the steps and makes the calls, as it does for a joiner.
 
-use std::fmt;
 use std::time::Duration;
 
+use prost::Message;
 use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
-use trilith_proto::etcdserverpb::{self as pb, Member};
+use trilith_member::apply::members::Member;
+use trilith_membership::{Cluster, Contact, Obstacle, Plan, Step};
 
 use super::{Session, member};
 use crate::client::{Client, Config};
@@ -16,44 +17,63 @@ use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A member that does not report its status within this time counts as down.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default of `--election-timeout`. The API does not tell a cluster's own.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Members notice within this time that a peer's host has died: their reads time out after 5 seconds.
+const DISCONNECT_DELAY_MAX: Duration = Duration::from_secs(7);
 /// Parts of the errors that waiting does not resolve.
 const FINAL_ERRORS: [&str; 4] =
     ["permission denied", "user name is empty", "authentication failed", "too many learner members"];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Remove(u64),
-    AddLearner,
-    AwaitStart,
-    Promote,
-    MoveLeader,
+/// Keeps its connection until a call fails. Each call has its own `--command-timeout`.
+struct LazyClient {
+    config: Config,
+    connected: Option<Client>,
 }
 
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Step::Remove(id) => write!(f, "Remove member {id:x}"),
-            Step::AddLearner => f.write_str("Add the new member as a learner"),
-            Step::AwaitStart => {
-                f.write_str("Wait until the new member is started with an empty data directory")
-            }
-            Step::Promote => f.write_str("Promote the new member when it has caught up"),
-            Step::MoveLeader => f.write_str("Move the leadership to the new member"),
+impl LazyClient {
+    async fn call_encoded(&mut self, path: &str, request: &[u8]) -> Result<bytes::Bytes, String> {
+        let deadline = self.config.deadline();
+        let client = match self.connected.take() {
+            Some(client) => client.with_deadline(deadline),
+            None => self.config.connect(deadline).await.map_err(|failure| failure.text)?,
+        };
+        let call = async { client.call_encoded(path, request).await.map(tonic::Response::new) };
+        let response = client.call(call).await?;
+        self.connected = Some(client);
+        Ok(response)
+    }
+}
+
+impl trilith_membership::Client for LazyClient {
+    fn endpoints(&self) -> &[String] {
+        &self.config.endpoints
+    }
+
+    fn with_endpoints(&self, endpoints: Vec<String>) -> LazyClient {
+        LazyClient { config: Config { endpoints, ..self.config.clone() }, connected: None }
+    }
+
+    fn tls(&self) -> (trilith_tls::Settings, bool) {
+        self.config.tls.settings()
+    }
+
+    async fn call<R: Message + Default>(
+        &mut self,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<R, Obstacle> {
+        match self.call_encoded(path, &request.encode_to_vec()).await {
+            Ok(response) => R::decode(response).map_err(|error| Obstacle::Temporary(error.to_string())),
+            Err(error) if FINAL_ERRORS.iter().any(|part| error.contains(part)) => Err(Obstacle::Final(error)),
+            Err(error) => Err(Obstacle::Temporary(error)),
         }
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Down,
-    Follower,
-    Leader,
-}
-
 struct Replacement {
-    config: Config,
+    cluster: Cluster<LazyClient>,
+    cluster_id: u64,
     /// None if an earlier run has removed the old member.
     old_id: Option<u64>,
     /// The new member's name and peer URLs.
@@ -68,30 +88,34 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
     let urls: Vec<String> = member::peer_urls(session)?.iter().map(|url| url.trim().to_owned()).collect();
     member::check_urls(&urls)?;
 
-    let members = list(&session.connect().await?).await.map_err(|error| {
-        Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
-    })?;
-    let mut replacement =
-        Replacement { config: session.config.clone(), old_id: None, name: session.text(0), urls };
+    let client = LazyClient { config: session.config.clone(), connected: Some(session.connect().await?) };
+    let mut cluster = Cluster::new(client, ELECTION_TIMEOUT);
+    let (cluster_id, members) =
+        cluster.members().await.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
+            Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
+        })?;
+    let mut replacement = Replacement { cluster, cluster_id, old_id: None, name: session.text(0), urls };
     replacement.find_old(&members).await.map_err(Failure::error)?;
 
     if session.flags.bool("dry-run") {
-        let steps = replacement.plan(&members).await;
-        let lines = steps.iter().zip(1..).map(|(step, number)| format!("{number}. {step}\n"));
+        let Plan { steps, mut reason } = replacement.plan(&members).await?;
+        let lines = steps
+            .iter()
+            .zip(1..)
+            .map(|(step, number)| format!("{number}. {}\n", describe(*step, reason.take())));
         let text = if steps.is_empty() { "Nothing to do\n".to_owned() } else { lines.collect() };
         return print_out(text.as_bytes());
     }
     replacement.run(members).await
 }
 
-async fn list(client: &Client) -> Result<Vec<Member>, String> {
-    let request = pb::MemberListRequest { linearizable: true };
-    Ok(client.call(client.cluster().member_list(request)).await?.members)
+fn describe(step: Step, reason: Option<String>) -> String {
+    reason.map_or_else(|| step.to_string(), |reason| format!("{step} (reason for this order: {reason})"))
 }
 
 impl Replacement {
     fn has_url(&self, member: &Member) -> bool {
-        member.peer_ur_ls.iter().any(|url| self.urls.contains(url))
+        member.peer_urls.iter().any(|url| self.urls.contains(url))
     }
 
     fn old<'m>(&self, members: &'m [Member]) -> Option<&'m Member> {
@@ -109,7 +133,7 @@ impl Replacement {
             members.iter().filter(|member| member.name == self.name || Some(member.id) == id).collect();
         // The new member takes the old one's name, and may have its URLs too.
         if let Some(at) = named.iter().position(|member| self.has_url(member) && Some(member.id) != id)
-            && (named.len() > 1 || self.role(named[at]).await != Role::Down)
+            && (named.len() > 1 || self.is_running(members, named[at].id).await?)
         {
             named.remove(at);
         }
@@ -127,11 +151,8 @@ impl Replacement {
         if old.is_learner {
             return Err(format!("member {:x} is a learner; remove it with 'member remove'", old.id));
         }
-        if self.has_url(old) && self.role(old).await != Role::Down {
-            return Err(format!(
-                "member {:x} is running at these peer URLs; stop it, or choose others",
-                old.id
-            ));
+        if self.has_url(old) && Some(old.id) == id && self.is_running(members, old.id).await? {
+            return Err(urls_in_use(old.id));
         }
         match self.successor(members) {
             Some(other) if !other.is_learner && other.name != self.name => Err(format!(
@@ -160,62 +181,82 @@ impl Replacement {
         }
     }
 
-    async fn connect_to(&self, member: &Member, deadline: Instant) -> Result<Client, String> {
-        let config = Config { endpoints: member.client_ur_ls.clone(), ..self.config.clone() };
-        config.connect(deadline).await.map_err(|failure| failure.text)
+    async fn contact(&mut self, members: &[Member], id: u64) -> Contact {
+        for member in members.iter().filter(|member| !member.is_learner || member.id == id) {
+            self.cluster.add_endpoints(&member.client_urls);
+        }
+        self.cluster.contact(self.cluster_id, members, id).await
     }
 
-    async fn role(&self, member: &Member) -> Role {
-        let Ok(client) = self.connect_to(member, Instant::now() + STATUS_TIMEOUT).await else {
-            return Role::Down;
-        };
-        match client.call(client.maintenance().status(pb::StatusRequest {})).await {
-            Ok(status) if status.header.is_some_and(|header| header.member_id == member.id) => {
-                if status.leader == member.id { Role::Leader } else { Role::Follower }
+    /// Decides whether the member at the new peer URLs runs. It may have been stopped just before this command.
+    async fn is_running(&mut self, members: &[Member], id: u64) -> Result<bool, String> {
+        let deadline = Instant::now() + DISCONNECT_DELAY_MAX;
+        loop {
+            match self.contact(members, id).await {
+                Contact::ConnectedTo(_) | Contact::Unknown if Instant::now() < deadline => {
+                    sleep(POLL_INTERVAL).await
+                }
+                contact @ Contact::Unknown => {
+                    return Err(format!(
+                        "member {id:x} {contact}; if it is lost, run 'member remove {id:x}' first"
+                    ));
+                }
+                contact => return Ok(!contact.is_silent()),
             }
-            _ => Role::Down,
         }
     }
 
-    async fn plan(&self, members: &[Member]) -> Vec<Step> {
-        let old = match self.old(members) {
-            Some(old) => Some((old.id, self.role(old).await)),
-            None => None,
-        };
-        remaining_steps(old, self.successor(members))
+    async fn plan(&mut self, members: &[Member]) -> Result<Plan, Failure> {
+        let new = self.successor(members);
+        let Some(old) = self.old(members) else { return Ok(self.cluster.plan(None, new)) };
+        loop {
+            let contact = self.contact(members, old.id).await;
+            let plan = self.cluster.plan(Some((old.id, contact)), new);
+            if contact.is_silent() || !self.has_url(old) {
+                return Ok(plan);
+            }
+            // Two members cannot share a URL, so there is no order that keeps this one.
+            if self.is_running(members, old.id).await.map_err(Failure::error)? {
+                return Err(Failure::error(urls_in_use(old.id)));
+            }
+        }
     }
 
     async fn run(&mut self, mut members: Vec<Member>) -> Result<(), Failure> {
-        // The given endpoints may all belong to the old member.
-        let others = members.iter().filter(|member| Some(member.id) != self.old_id && !member.is_learner);
-        self.config.endpoints.extend(others.flat_map(|member| member.client_ur_ls.clone()));
-
-        let (mut announced, mut reported) = (None, String::new());
-        let mut report = |error: String| {
-            if FINAL_ERRORS.iter().any(|part| error.contains(part)) {
-                return Err(Failure::error(error));
+        let (mut announced, mut explained, mut reported) = (None, None, String::new());
+        let mut report = |obstacle: Obstacle| match obstacle {
+            Obstacle::Final(error) => Err(Failure::error(error)),
+            Obstacle::Temporary(error) => {
+                if error != reported {
+                    print_err(format_args!("  retrying: {error}"));
+                    reported = error;
+                }
+                Ok(())
             }
-            if error != reported {
-                print_err(format_args!("  retrying: {error}"));
-                reported = error;
-            }
-            Ok(())
         };
 
-        while let Some(&step) = self.plan(&members).await.first() {
+        loop {
+            let Plan { steps, reason } = self.plan(&members).await?;
+            let Some(&step) = steps.first() else { break };
             if announced.replace(step) != Some(step) {
-                print_err(format_args!("{step}"));
+                let is_new = std::mem::replace(&mut explained, reason.clone()) != reason;
+                print_err(format_args!("{}", describe(step, reason.filter(|_| is_new))));
                 if step == Step::AwaitStart {
                     self.print_settings(&members)?;
                 }
             }
-            self.execute(step, &members).await.or_else(&mut report)?;
 
+            match self.execute(step, &members).await {
+                // The only endpoint may have been the old member's.
+                Ok(()) if matches!(steps[..], [Step::Remove(_)]) => break,
+                outcome => outcome.or_else(&mut report)?,
+            }
             members = loop {
                 sleep(POLL_INTERVAL).await;
-                match async { list(&self.connect().await?).await }.await {
-                    Ok(members) => break members,
-                    Err(error) => report(error)?,
+                match self.cluster.members().await {
+                    Ok((id, members)) if id == self.cluster_id => break members,
+                    Ok(_) => return Err(Failure::error("another cluster has answered; check --endpoints")),
+                    Err(obstacle) => report(obstacle)?,
                 }
             };
         }
@@ -228,34 +269,27 @@ impl Replacement {
         Ok(())
     }
 
-    async fn connect(&self) -> Result<Client, String> {
-        self.config.connect(self.config.deadline()).await.map_err(|failure| failure.text)
-    }
+    async fn execute(&mut self, step: Step, members: &[Member]) -> Result<(), Obstacle> {
+        let new = self.successor(members);
+        let new_id = new.map_or(0, |new| new.id);
 
-    async fn execute(&self, step: Step, members: &[Member]) -> Result<(), String> {
-        let new_id = self.successor(members).map_or(0, |new| new.id);
-        let client = match self.old(members) {
-            Some(old) if step == Step::MoveLeader => self.connect_to(old, self.config.deadline()).await?,
-            _ => self.connect().await?,
-        };
+        // The new member may have stopped since it caught up, for example while this command was interrupted.
+        let has_vote = new.is_some_and(|new| !new.is_learner && !new.name.is_empty());
+        if has_vote || step == Step::Promote {
+            let contact = self.contact(members, new_id).await;
+            if matches!(contact, Contact::LostBy(_)) {
+                return Err(Obstacle::Temporary(format!(
+                    "the new member {new_id:x} {contact}; start it again"
+                )));
+            }
+        }
 
-        let mut cluster = client.cluster();
         match step {
-            Step::Remove(id) => {
-                client.call(cluster.member_remove(pb::MemberRemoveRequest { id })).await.map(drop)
-            }
-            Step::AddLearner => {
-                let request = pb::MemberAddRequest { peer_ur_ls: self.urls.clone(), is_learner: true };
-                client.call(cluster.member_add(request)).await.map(drop)
-            }
-            Step::AwaitStart => Ok(()),
-            Step::Promote => {
-                client.call(cluster.member_promote(pb::MemberPromoteRequest { id: new_id })).await.map(drop)
-            }
-            Step::MoveLeader => {
-                let request = pb::MoveLeaderRequest { target_id: new_id };
-                client.call(client.maintenance().move_leader(request)).await.map(drop)
-            }
+            Step::AwaitSilence(..) | Step::AwaitStart => Ok(()),
+            Step::Remove(id) => self.cluster.remove(id).await,
+            Step::AddLearner => self.cluster.add_learner(&self.urls).await.map(drop),
+            Step::Promote => self.cluster.promote(new_id).await,
+            Step::MoveLeader(id) => self.cluster.move_leader(id, new_id).await,
         }
     }
 
@@ -269,27 +303,12 @@ impl Replacement {
                 name if name.is_empty() || name == self.name => format!("{:x}", member.id),
                 name => name.to_owned(),
             };
-            parts.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
+            parts.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
         }
         print_out(member::settings(&self.name, &parts.join(","), &self.urls.join(",")).as_bytes())
     }
 }
 
-/// A member that is down goes first, since it only raises the quorum. One that runs keeps its vote until its
-/// successor has one.
-fn remaining_steps(old: Option<(u64, Role)>, new: Option<&Member>) -> Vec<Step> {
-    let mut steps = match new {
-        None => vec![Step::AddLearner, Step::AwaitStart, Step::Promote],
-        Some(new) if new.name.is_empty() && new.is_learner => vec![Step::AwaitStart, Step::Promote],
-        Some(new) if new.name.is_empty() => vec![Step::AwaitStart],
-        Some(new) if new.is_learner => vec![Step::Promote],
-        Some(_) => Vec::new(),
-    };
-    match old {
-        None => {}
-        Some((id, Role::Down)) => steps.insert(0, Step::Remove(id)),
-        Some((id, Role::Follower)) => steps.push(Step::Remove(id)),
-        Some((id, Role::Leader)) => steps.extend([Step::MoveLeader, Step::Remove(id)]),
-    }
-    steps
+fn urls_in_use(id: u64) -> String {
+    format!("member {id:x} is running at these peer URLs; stop it, or choose others")
 }

@@ -9,15 +9,17 @@ use trilith_testkit::grpc::path;
 use trilith_testkit::{free_address, real_etcd};
 
 use crate::authority::{Authority, Files, unchanged};
-use crate::support::cluster::{Cluster, MemberSpec, call, get, initial_cluster_of, member_add, put, until};
-use crate::support::{Client, Member, block_on};
+use crate::support::cluster::{
+    Cluster, MemberSpec, call, get, initial_cluster_of, member_add, member_list, member_remove, put, until,
+};
+use crate::support::{Client, Member, block_on, new_data_dir};
 
 /// With these flags, a member counts as silent after [`SILENCE`].
 const FAST: [&str; 2] = ["--heartbeat-interval=25", "--election-timeout=125"];
 const SILENCE: Duration = Duration::from_millis(30 * 125);
 const PROMOTED: &str = "promoted this member to a voter";
 
-fn join_flag<'a>(specs: impl IntoIterator<Item = &'a MemberSpec>) -> String {
+pub(super) fn join_flag<'a>(specs: impl IntoIterator<Item = &'a MemberSpec>) -> String {
     let urls: Vec<_> = specs.into_iter().map(|spec| format!("http://{}", spec.client)).collect();
     format!("--trilith-join={}", urls.join(","))
 }
@@ -222,6 +224,142 @@ fn a_joiner_is_killed_at_each_step() {
         assert!(after[..2] == before[..2] && after[2] != before[2], "{step}: {before:?}, {after:?}");
         assert_kept(cluster.client(2));
     }
+}
+
+const STARTS_AS_ADDED: &str = "starting as the member that was added with this peer URL";
+
+fn add(cluster: &Cluster, spec: &MemberSpec, is_learner: bool) -> u64 {
+    let added =
+        block_on(until(async || member_add(cluster.client(0), &spec.peer_url(), is_learner).await.ok()));
+    added.member.unwrap().id
+}
+
+/// The quorum needs the second member. The third is a learner.
+fn start_as_added_members(test: &str, first: MemberSpec) {
+    let cluster = Cluster::start_with(vec![first], &[FAST[0], FAST[1], "--strict-reconfig-check=false"]);
+    write(cluster.client(0));
+    let specs = [1, 2].map(|at| MemberSpec::new(test, NAMES[at]));
+    let mut joiners = Vec::new();
+    for (spec, at) in specs.iter().zip(1..) {
+        let id = add(&cluster, spec, at == 2);
+        joiners.push(spawn_joiner(spec, &cluster, &[]));
+        assert_eq!(voters(cluster.client(0), &NAMES[..=at])[at], id);
+        assert_kept(spec.client);
+    }
+}
+
+#[test]
+fn a_joiner_starts_as_the_member_that_was_added() {
+    start_as_added_members("join-added", MemberSpec::new("join-added", NAMES[0]));
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_joiner_starts_as_the_member_that_etcd_added() {
+    let (test, program) = ("join-added-etcd", real_etcd("etcd").unwrap());
+    start_as_added_members(test, MemberSpec { program, ..MemberSpec::new(test, NAMES[0]) });
+}
+
+#[test]
+fn an_added_member_starts_although_no_client_port_answers_but_only_once() {
+    let mut cluster = Cluster::start("join-once", 1, &FAST);
+    let spec = MemberSpec::new("join-once", NAMES[1]);
+    let id = add(&cluster, &spec, false);
+    cluster.members[0].take().unwrap().stop();
+    let _first = cluster.specs[0].spawn(&cluster.initial_cluster, &FAST);
+
+    let members = initial_cluster_of([&cluster.specs[0], &spec]);
+    let flags =
+        ["--initial-cluster", &members, "--initial-cluster-state=existing", "--discovery-request-timeout=1s"];
+    let second = spawn_joiner(&spec, &cluster, &flags);
+    assert_eq!(voters(cluster.client(0), &NAMES[..2])[1], id);
+
+    drop(second);
+    std::fs::remove_dir_all(&*spec.dir).unwrap();
+    spawn_joiner(&spec, &cluster, &flags).wait_for("no member at --trilith-join answers with a quorum");
+    assert!(!spec.dir.join("member").exists());
+}
+
+/// The first member was down while the two others committed a write, so it still lists the third as unstarted.
+#[test]
+fn an_outdated_list_does_not_give_a_joiner_an_id_that_has_run() {
+    let mut cluster = Cluster::start("join-stale", 2, &[FAST[0], FAST[1], "--strict-reconfig-check=false"]);
+    let spec = MemberSpec::new("join-stale", NAMES[2]);
+    let id = add(&cluster, &spec, false);
+    block_on(until(async || put(cluster.client(1), "key", "outdated").await.ok()));
+    cluster.members[0].take().unwrap().stop();
+
+    let members = initial_cluster_of(cluster.specs.iter().chain([&spec]));
+    let third = spec.spawn(&members, &[FAST[0], FAST[1], "--initial-cluster-state=existing"]);
+    third.wait_until_ready();
+    write(cluster.client(1));
+    cluster.kill(1);
+    drop(third);
+    std::fs::remove_dir_all(&*spec.dir).unwrap();
+
+    let _first = cluster.specs[0].spawn(&cluster.initial_cluster, &FAST);
+    let third =
+        spawn_joiner(&spec, &cluster, &["--initial-cluster", &members, "--discovery-request-timeout=1s"]);
+    third.wait_for("it may have run with members that do not answer");
+    cluster.restart(1, &FAST);
+    assert!(!third.wait_for(PROMOTED).concat().contains(STARTS_AS_ADDED));
+    assert_ne!(voters(spec.client, &NAMES)[2], id);
+    assert_kept(spec.client);
+}
+
+/// No member can tell whether a founder has voted before it published its client URLs.
+#[test]
+fn a_joiner_does_not_start_as_a_founder_that_has_never_served() {
+    let specs = NAMES.map(|name| MemberSpec::new("join-founder", name));
+    let _running = [0, 1].map(|at| specs[at].spawn(&initial_cluster_of(&specs), &FAST));
+    let before = voters(specs[0].client, &NAMES);
+    let joiner = specs[2].spawn_with(&[FAST[0], FAST[1], &join_flag(&specs)]);
+    joiner.wait_for(PROMOTED);
+    assert_ne!(voters(specs[0].client, &NAMES)[2], before[2]);
+}
+
+#[test]
+fn a_joiner_with_a_wrong_peer_url_says_so_and_joins_with_the_right_one() {
+    for is_removed_by_hand in [false, true] {
+        let test = format!("join-unreached-{is_removed_by_hand}");
+        let (cluster, spec) = (Cluster::start(&test, 1, &FAST), MemberSpec::new(&test, NAMES[1]));
+        write(cluster.client(0));
+        let wrong = format!("http://{}", free_address());
+        spawn_joiner(&spec, &cluster, &["--initial-advertise-peer-urls", &wrong])
+            .wait_for(&format!("its peers cannot reach it at {wrong}"));
+        if is_removed_by_hand {
+            let members = block_on(member_list(cluster.client(0)));
+            let learner = members.iter().find(|member| member.is_learner).unwrap();
+            block_on(member_remove(cluster.client(0), learner.id)).unwrap();
+        }
+
+        let _joiner = spawn_joiner(&spec, &cluster, &[]);
+        voters(cluster.client(0), &NAMES[..2]);
+        assert_kept(spec.client);
+    }
+}
+
+#[test]
+fn the_advice_works_for_a_replaced_member_whose_volume_returns() {
+    let mut cluster = found("join-returns");
+    let temporary = new_data_dir("join-returns-temporary");
+    cluster.kill(2);
+    let successor = spawn_joiner(&cluster.specs[2], &cluster, &["--data-dir", temporary.to_str().unwrap()]);
+    successor.wait_for(PROMOTED);
+    write(cluster.client(2));
+    let before = voters(cluster.client(0), &NAMES);
+    drop(successor);
+
+    spawn_founder(&mut cluster, 2);
+    let (_, lines) = cluster.members[2].take().unwrap().wait();
+    let advice = "move its data and log directories aside, and start it with --trilith-join";
+    assert!(lines.concat().contains(advice), "{lines:#?}");
+
+    wipe(&mut cluster, 2);
+    spawn_founder(&mut cluster, 2);
+    running(&cluster, 2).wait_for(PROMOTED);
+    assert_ne!(voters(cluster.client(0), &NAMES)[2], before[2]);
+    assert_kept(cluster.client(2));
 }
 
 async fn enable_auth(address: SocketAddr) {

@@ -3,10 +3,11 @@
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
-use trilith_testkit::Process;
+use trilith_testkit::{Process, free_address, real_etcd};
 
-use super::join::{NAMES, voters};
+use super::join::{NAMES, join_flag, voters};
 use crate::support::cluster::{Cluster, MemberSpec, get, put, until};
 use crate::support::{Member, block_on, spawn_command};
 
@@ -87,8 +88,16 @@ fn a_lost_member_is_removed_first_and_replaced_at_its_own_url() {
     voters(cluster.client(0), &NAMES);
     let command = || replace(&cluster, 0, NAMES[2], &cluster.specs[2]);
 
-    let lines = Process::spawn(command()).wait_for("Add the new member");
-    assert_eq!(lines[0], format!("Remove member {:x}", before[2]));
+    let (began, tool) = (Instant::now(), Process::spawn(command()));
+    let lines = tool.wait_for(&format!("Remove member {:x}", before[2]));
+    assert!(began.elapsed() >= Duration::from_secs(30), "{:?}", began.elapsed());
+    assert!(
+        lines[0].starts_with(&format!("Wait until member {:x} has been silent for 30s", before[2])),
+        "{lines:?}"
+    );
+    assert!(!lines.concat().contains("Add the new member"), "{lines:?}");
+    tool.wait_for("Add the new member");
+    drop(tool);
     let _new = start_as_printed(command(), &cluster.specs[2]);
     assert!(run(&mut command(), 0).contains("Done: member"));
 
@@ -96,4 +105,53 @@ fn a_lost_member_is_removed_first_and_replaced_at_its_own_url() {
     assert_ne!(after[2], before[2]);
     assert!(run(&mut command(), 0).contains("Nothing to do"));
     assert_eq!(voters(cluster.client(2), &NAMES), after);
+}
+
+/// The tool reaches only the leader, as through a port forward. The old member restarts while the tool runs.
+fn replace_a_member_that_only_the_cluster_reaches(test: &str, program: &Path) {
+    let spec = |name| MemberSpec { program: program.to_owned(), ..MemberSpec::new(test, name) };
+    let unreachable = format!("--advertise-client-urls=http://{}", free_address());
+    let mut cluster = Cluster::start_with(NAMES.map(spec).into(), &[&unreachable]);
+    let leader = block_on(cluster.leader());
+    let (before, old) = (voters(cluster.client(0), &NAMES), (leader + 1) % 3);
+    let new = MemberSpec::new(&format!("{test}-new"), NAMES[old]);
+
+    let plan = run(replace(&cluster, leader, NAMES[old], &new).arg("--dry-run"), 0);
+    let reason =
+        format!("member {:x} is connected to member {:x}, so it keeps its vote", before[old], before[leader]);
+    assert!(plan.starts_with("1. Add the new member") && plan.contains(&reason), "{plan}");
+
+    cluster.kill(old);
+    let tool = Process::spawn(replace(&cluster, leader, NAMES[old], &new));
+    tool.wait_for(&format!("member {:x} has no connection to member {:x}", before[old], before[leader]));
+    cluster.restart(old, &[&unreachable]);
+    let lines = tool.wait_for("Wait until the new member is started").concat();
+    assert!(lines.contains(&reason) && !lines.contains("Remove"), "{lines}");
+
+    // The new member has the old one's name, and its usual flags.
+    let _new = new.spawn_with(&[&join_flag(&cluster.specs)]);
+    let (code, lines) = tool.wait();
+    assert_eq!(code, Some(0), "{lines:#?}");
+    let after = voters(new.client, &NAMES);
+    assert!((0..3).all(|at| (after[at] != before[at]) == (at == old)), "{before:?}, {after:?}");
+}
+
+#[test]
+fn a_member_keeps_its_vote_although_it_restarts_and_the_tool_cannot_reach_it() {
+    replace_a_member_that_only_the_cluster_reaches("replace-view", Path::new(env!("CARGO_BIN_EXE_etcd")));
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn an_etcd_member_keeps_its_vote_although_it_restarts_and_the_tool_cannot_reach_it() {
+    replace_a_member_that_only_the_cluster_reaches("replace-view-etcd", &real_etcd("etcd").unwrap());
+}
+
+#[test]
+fn a_sole_member_is_moved_through_its_own_endpoint() {
+    let cluster = Cluster::start("replace-sole", 1, &[]);
+    let (before, new) = (voters(cluster.client(0), &NAMES[..1]), MemberSpec::new("replace-sole", "unused"));
+    let _new = start_as_printed(replace(&cluster, 0, NAMES[0], &new), &new);
+    Process::spawn(replace(&cluster, 0, NAMES[0], &new)).wait_for("Done: member");
+    assert_ne!(voters(new.client, &NAMES[..1]), before);
 }

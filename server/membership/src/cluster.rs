@@ -1,0 +1,142 @@
+//! The calls that read and change a cluster's membership.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use prost::Message;
+use trilith_member::apply::members::Member;
+use trilith_proto::etcdserverpb as pb;
+
+use crate::client::{Client, Obstacle};
+use crate::contact::{self, Contact, Endpoint};
+use crate::plan::{Plan, Planner};
+
+/// A request to a single endpoint may take two election timeouts, but at least this.
+const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// A cluster, as its client ports show it.
+pub struct Cluster<C> {
+    client: C,
+    endpoints: Vec<Endpoint<C>>,
+    election_timeout: Duration,
+    planner: Planner,
+}
+
+impl<C: Client> Cluster<C> {
+    /// Makes no call yet.
+    pub fn new(client: C, election_timeout: Duration) -> Cluster<C> {
+        let (urls, planner) = (client.endpoints().to_vec(), Planner::new(election_timeout));
+        let mut cluster = Cluster { client, endpoints: Vec::new(), election_timeout, planner };
+        cluster.add_endpoints(&urls);
+        cluster
+    }
+
+    /// Lets [`Cluster::contact`] ask these endpoints too. Other calls use one once it has answered for this cluster.
+    pub fn add_endpoints(&mut self, urls: &[String]) {
+        let limit = POLL_TIMEOUT_MIN.max(2 * self.election_timeout);
+        for url in urls {
+            if !self.endpoints.iter().any(|endpoint| endpoint.url() == url) {
+                self.endpoints.push(Endpoint::new(self.client.with_endpoints(vec![url.clone()]), limit));
+            }
+        }
+    }
+
+    /// The cluster's id and its members, as a quorum confirms them. etcd 3.4 answers without asking one.
+    pub async fn members(&mut self) -> Result<(u64, Vec<Member>), Obstacle> {
+        self.list(true).await
+    }
+
+    /// Like [`Cluster::members`], but needs no quorum, and may be out of date.
+    pub async fn unconfirmed_members(&mut self) -> Result<(u64, Vec<Member>), Obstacle> {
+        self.list(false).await
+    }
+
+    async fn list(&mut self, linearizable: bool) -> Result<(u64, Vec<Member>), Obstacle> {
+        let response = self.call("MemberList", &pb::MemberListRequest { linearizable }).await;
+        // After an outage, each member gets the full time to return.
+        let response: pb::MemberListResponse = response.inspect_err(|_| self.restart_waiting())?;
+        Ok((response.header.unwrap_or_default().cluster_id, from_proto(response.members)))
+    }
+
+    /// Asks all endpoints whether one of the members takes part in the cluster.
+    pub async fn contact(&mut self, cluster_id: u64, members: &[Member], id: u64) -> Contact {
+        join_all(self.endpoints.iter_mut().map(|endpoint| endpoint.poll(cluster_id))).await;
+
+        // The given endpoints may all belong to the member that is about to go.
+        let known = self.client.endpoints();
+        let answering = self.endpoints.iter().filter(|endpoint| endpoint.member_id.is_some());
+        let found: Vec<String> =
+            answering.map(Endpoint::url).filter(|url| !known.contains(url)).cloned().collect();
+        if !found.is_empty() {
+            self.client = self.client.with_endpoints([known, &found[..]].concat());
+        }
+
+        contact::find(&mut self.endpoints, members, id, self.election_timeout).await
+    }
+
+    /// Whether an endpoint reports a raft message from this member. Members forget that when they restart.
+    pub async fn has_heard_from(&self, id: u64) -> bool {
+        join_all(self.endpoints.iter().map(|endpoint| endpoint.has_heard_from(id))).await.contains(&true)
+    }
+
+    /// Plans the rest of a replacement. Call it in every round, because it measures the old member's silence.
+    pub fn plan(&mut self, old: Option<(u64, Contact)>, new: Option<&Member>) -> Plan {
+        self.planner.plan(old, new)
+    }
+
+    /// Forgets all silence, after a round in which the caller could not have noticed a member's return.
+    pub fn restart_waiting(&mut self) {
+        self.planner.restart_waiting();
+    }
+
+    /// Returns the new learner's id, and all members.
+    pub async fn add_learner(&mut self, urls: &[String]) -> Result<(u64, Vec<Member>), Obstacle> {
+        let request = pb::MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner: true };
+        let what = "the cluster does not add the new member yet";
+        let response: pb::MemberAddResponse =
+            self.call("MemberAdd", &request).await.map_err(|error| error.context(what))?;
+        match response.member.map_or(0, |member| member.id) {
+            0 => Err(Obstacle::Temporary(format!("{what}: its response has no member id"))),
+            id => Ok((id, from_proto(response.members))),
+        }
+    }
+
+    /// Fails while the other voters would have no quorum.
+    pub async fn remove(&mut self, id: u64) -> Result<(), Obstacle> {
+        let removed = self.call("MemberRemove", &pb::MemberRemoveRequest { id }).await;
+        removed.map_err(|error| error.context(&format!("the cluster does not remove member {id:x} yet")))
+    }
+
+    /// Fails until the learner has caught up.
+    pub async fn promote(&mut self, id: u64) -> Result<(), Obstacle> {
+        let promoted = self.call("MemberPromote", &pb::MemberPromoteRequest { id }).await;
+        promoted.map_err(|error| error.context("the cluster does not promote the new member yet"))
+    }
+
+    /// Calls the leader at the endpoint where [`Cluster::contact`] last found it.
+    pub async fn move_leader(&mut self, from: u64, target_id: u64) -> Result<(), Obstacle> {
+        let leader = self.endpoints.iter_mut().find(|endpoint| endpoint.member_id == Some(from));
+        let leader = leader.ok_or_else(|| Obstacle::Temporary(format!("member {from:x} does not answer")))?;
+        let request = pb::MoveLeaderRequest { target_id };
+        Box::pin(leader.client.call("/etcdserverpb.Maintenance/MoveLeader", &request)).await
+    }
+
+    async fn call<R: Message + Default>(
+        &mut self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R, Obstacle> {
+        Box::pin(self.client.call(&format!("/etcdserverpb.Cluster/{method}"), request)).await
+    }
+}
+
+fn from_proto(members: Vec<pb::Member>) -> Vec<Member> {
+    let convert = |member: pb::Member| Member {
+        id: member.id,
+        name: member.name,
+        peer_urls: member.peer_ur_ls,
+        client_urls: member.client_ur_ls,
+        is_learner: member.is_learner,
+    };
+    members.into_iter().map(convert).collect()
+}

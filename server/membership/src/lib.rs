@@ -1,0 +1,19 @@
+//! Adds and replaces members through a cluster's client API, for `--trilith-join` and `etcdctl member replace`.
+//!
+//! A caller works in rounds. It reads the members through a quorum, has [`Cluster::plan`] order the remaining steps,
+//! and takes the first. Nothing outlasts the process, so it may be interrupted and repeated at any point, and a step
+//! whose outcome is unknown does no harm. The members may run Trilith or etcd.
+//!
+//! A member loses its vote only when its successor has one, or after [`SILENT_ELECTION_TIMEOUTS`] without contact.
+#![forbid(unsafe_code)]
+
+mod client;
+mod cluster;
+mod contact;
+mod metrics;
+mod plan;
+
+pub use client::{Client, Obstacle};
+pub use cluster::Cluster;
+pub use contact::Contact;
+pub use plan::{Plan, SILENT_ELECTION_TIMEOUTS, Step};

@@ -195,6 +195,14 @@ impl Transport {
         digest::Client { link: self.0.link.clone(), limit }
     }
 
+    /// Fetches the member list of a peer. None if no URL responds for this cluster. `limit` applies per URL.
+    pub(crate) async fn members_of(&self, peer: &Member, limit: Duration) -> Option<Vec<Member>> {
+        let options = &self.0.link.options;
+        let (cluster_id, members) =
+            fetch::fetch_members(&options.dialer, &peer.peer_urls, limit).await.ok()?;
+        (cluster_id == options.cluster_id).then_some(members)
+    }
+
     /// Fetches the versions of the member at a URL.
     pub async fn fetch_version(&self, url: &str, limit: Duration) -> Result<Versions, PeerError> {
         fetch::fetch_version(&self.0.link.options.dialer, url, limit).await

@@ -1,4 +1,4 @@
-//! Our `etcdutl` and that of etcd 3.7.4 give the same standard output, exit code and error text for the same command
+//! Our `etcdutl` and that of etcd 3.7 give the same standard output, exit code and error text for the same command
 //! on the same files.
 //!
 //! `tests/real` runs these tests, with the real etcd that it builds.
@@ -8,7 +8,7 @@ mod real_etcd;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use real_etcd::{Etcd, binary, compare};
+use real_etcd::{Etcd, binary, compare, with_our_patch_release};
 use trilith_testkit::TempDir;
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdutl");
@@ -170,7 +170,7 @@ fn help_texts_and_usage_errors_match_etcd() {
             let output = run(program, &dirs.0[0], args);
             let lines = |bytes: Vec<u8>| {
                 let text = String::from_utf8(bytes).expect("text");
-                text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>()
+                text.lines().filter(is_compared).map(with_our_patch_release).collect::<Vec<_>>()
             };
             (output.status.code(), lines(output.stdout), lines(output.stderr))
         });

@@ -1,4 +1,4 @@
-//! Our `etcdctl` and that of etcd 3.7.4 run every command in every output format against one real etcd. Their
+//! Our `etcdctl` and that of etcd 3.7 run every command in every output format against one real etcd. Their
 //! requests, standard output, standard error and exit codes are equal, apart from what [`normalize`] removes.
 //!
 //! A case is the arguments of the tool in the syntax of bash. `NAME=value; ` before it sets variables. `# Ctrl-C`
@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use proxy::Proxy;
-use real_etcd::{Etcd, THEIRS, binary, without_own_help};
+use real_etcd::{Etcd, THEIRS, binary, with_our_patch_release, without_own_help};
 use rustix::process::{Pid, Signal, kill_process};
 use trilith_testkit::{Launcher, Process, free_address};
 
@@ -150,6 +150,9 @@ fn normalize(case: &str, output: &[u8]) -> String {
             let field = |name| text.split('"').skip_while(|part| *part != name).nth(2).unwrap_or_default();
             let is_retry = field("msg") == "retrying of unary invoker failed";
             return (!is_retry).then(|| format!("{}: {}\n", field("level"), field("msg")));
+        }
+        if text.starts_with("etcdctl version: ") {
+            return Some(with_our_patch_release(&text));
         }
         if let Some((error, _)) = text.split_once(" (&{{{}") {
             return Some(format!("{error}\\n"));

@@ -1,4 +1,4 @@
-//! A real etcd 3.7.4 for tests that compare its tools with ours.
+//! A real etcd 3.7 for tests that compare its tools with ours.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::io::Write;
@@ -8,6 +8,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use trilith_proto::{ETCD_VERSION, api_version};
 use trilith_testkit::{Launcher, Process, TempDir, free_address, real_etcd};
 
 const OURS: &str = env!("CARGO_BIN_EXE_etcdctl");
@@ -113,6 +114,16 @@ impl Etcd {
         let theirs = self.run(&THEIRS, args, input);
         let ours = self.run(OURS, args, input);
         compare(args, &theirs, &ours);
+    }
+}
+
+/// Gives the line in which a tool prints its version our patch release, since the real tools may have a later one.
+pub(crate) fn with_our_patch_release(line: &str) -> String {
+    match line.trim_end().split_once(" version: ") {
+        Some(("etcdctl" | "etcdutl", version)) if version.starts_with(api_version()) => {
+            line.replace(version, ETCD_VERSION)
+        }
+        _ => line.to_owned(),
     }
 }
 

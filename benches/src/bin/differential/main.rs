@@ -53,7 +53,7 @@ struct Args {
     /// Seed of the run. Default: a new one.
     #[arg(long)]
     seed: Option<u64>,
-    /// Real etcd 3.7.4 binary. Default: the one in the directory that ETCD37 names.
+    /// Real etcd 3.7 binary. Default: the one in the directory that ETCD37 names.
     #[arg(long)]
     etcd: Option<PathBuf>,
     /// Trilith binary. Default: the one beside this program.

@@ -98,7 +98,9 @@ fn the_start_line_has_the_values_in_effect() {
 #[ignore = "needs a real etcd"]
 fn the_start_line_has_every_field_of_a_real_etcd() {
     let urls = [free_address(), free_address()].map(|address| format!("HTTP://{address}"));
-    let theirs = start_line(&real_etcd("etcd").unwrap(), &urls);
+    let mut theirs = start_line(&real_etcd("etcd").unwrap(), &urls);
+    // The real etcd may be a later patch release.
+    theirs["etcd-version"] = trilith_proto::ETCD_VERSION.into();
     let ours = start_line(Path::new(env!("CARGO_BIN_EXE_etcd")), &urls);
     // etcd logs a snapshot count of 0 before it replaces it with the default.
     let own = ["ts", "caller", "git-sha", "go-version", "max-cpu-set", "max-cpu-available", "snapshot-count"];

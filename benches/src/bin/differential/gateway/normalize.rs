@@ -43,6 +43,12 @@ fn object(members: &mut Map<String, Value>) {
         members.shift_remove("version");
         members.shift_remove("remaining_bytes");
     }
+    // In a status, the servers may report different patch releases.
+    if members.contains_key("dbSize")
+        && let Some(Value::String(version)) = members.get_mut("version")
+    {
+        version.truncate(version.rfind('.').unwrap_or(version.len()));
+    }
     let is_member = members.contains_key("peerURLs");
     for (name, value) in members.iter_mut() {
         // In elections, `leader` is an object. A negative number means that something does not exist.

@@ -1,0 +1,129 @@
+"""One host: its directories, its member's process, and requests to that member."""
+
+import base64
+import http.client
+import json
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from oracle import Keys, Violation, Volume
+
+# The limit for anything that must happen. Only a failing run waits that long.
+DEADLINE_SECONDS = 180
+# A request without a response only means that the member does not serve yet.
+REQUEST_SECONDS = 2
+# What a refusal must mention to count as naming the way out.
+ADVICE = re.compile(
+    r"--trilith-join|--force-new-cluster|\baside\b|start (it|the member) again|replace th(e|is) member"
+    r"|restore (a|the|it)\b|docs/\w+\.md",
+    re.IGNORECASE,
+)
+
+
+def encode(key: str) -> str:
+    return base64.b64encode(key.encode()).decode()
+
+
+class Host:
+    def __init__(self, number: int, subnet: str, root: Path) -> None:
+        self.number = number
+        self.name = f"m{number}"
+        self.address = f"{subnet}.{number}"
+        self.client_url = f"http://{self.address}:2379"
+        self.peer_url = f"http://{self.address}:2380"
+        self.mount = root / self.name
+        self.data_dir = self.mount / "data"
+        self.wal_dir = self.mount / "wal"
+        self.volume = Volume(number)
+        self.unmounted: list[tuple[Volume, Path]] = []
+
+        # None if the operator has stopped the member. A process that has exited by itself stays here.
+        self.process: subprocess.Popen[bytes] | None = None
+        self.has_served = False
+        self.log_path = root / f"{self.name}.log"
+        self.log_start = 0
+        # These fail the seed at its end, so that they do not hide a loss of data.
+        self.unexplained_exits: set[str] = set()
+
+    def is_running(self) -> bool:
+        return self.process is not None and self.process.poll() is None
+
+    def spawn(self, command: list[str]) -> None:
+        self.check_exit()
+        self.wal_dir.mkdir(parents=True, exist_ok=True)
+        with self.log_path.open("a") as log:
+            print("===", *command, file=log, flush=True)
+            self.log_start, self.has_served = log.tell(), False
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, env={})
+
+    def stop(self, kill: bool = False) -> None:
+        self.check_exit()
+        if self.process and self.is_running():
+            (self.process.kill if kill else self.process.terminate)()
+            if self.process.wait(DEADLINE_SECONDS) in (0, -15) and self.has_served:
+                self.volume.durable = self.volume.served
+        self.process = None
+
+    def erase(self, directory: Path) -> None:
+        # A running member may create a file during the first pass.
+        for _ in range(2):
+            shutil.rmtree(directory, ignore_errors=True)
+
+    def count_files(self) -> int:
+        return sum(len(directories) + len(files) for _, directories, files in os.walk(self.mount))
+
+    def complaints(self) -> list[str]:
+        """The warnings and errors of the latest process."""
+        lines = self.log_path.read_bytes()[self.log_start :].decode(errors="replace").splitlines()
+        return [line for line in lines if '"level":"info"' not in line]
+
+    def has_logged(self, pattern: str | re.Pattern[str]) -> bool:
+        return any(re.search(pattern, line) for line in self.complaints())
+
+    def check_exit(self) -> None:
+        if self.process is None or self.is_running():
+            return
+        last = "\n".join(self.complaints()[-3:])
+        if self.process.returncode < 0 or self.has_logged("panicked"):
+            raise Violation(f"{self.name} crashed:\n{last}")
+        if not ADVICE.search(last):
+            self.unexplained_exits.add(f"{self.name} exited without naming the way out:\n{last}")
+
+    def request(self, port: int, path: str, body: object = None, seconds: float = REQUEST_SECONDS) -> tuple[int, str]:
+        """The status is 0 without a response."""
+        connection = http.client.HTTPConnection(self.address, port, timeout=seconds)
+        try:
+            connection.request("POST" if body else "GET", path, json.dumps(body).encode() if body else None)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        except (OSError, http.client.HTTPException):
+            return 0, ""
+        finally:
+            connection.close()
+
+    def read(self) -> Keys | None:
+        """All keys, from a linearizable read."""
+        status, body = self.request(2379, "/v3/kv/range", {"key": encode("\0"), "range_end": encode("\0")})
+        if status != 200:
+            return None
+        response = json.loads(body)
+        self.has_served, self.volume.member_id = True, int(response["header"]["member_id"])
+        return frozenset(int(base64.b64decode(pair["key"])) for pair in response.get("kvs", []))
+
+    def write(self, key: int) -> bool:
+        return self.request(2379, "/v3/kv/put", {"key": encode(str(key))}, seconds=10)[0] == 200
+
+    def members(self) -> list[dict[str, Any]]:
+        """The member's own list, which needs no quorum. It is empty unless the member has opened its data."""
+        status, body = self.request(2380, "/members")
+        return json.loads(body) if status == 200 else []
+
+    def voters(self) -> set[int]:
+        return {member["id"] for member in self.members() if not member.get("isLearner")}
+
+    def lists(self, other: "Host") -> bool:
+        return any(other.peer_url in member["peerURLs"] for member in self.members())

@@ -430,7 +430,8 @@ impl<L: Log> Node<L> {
     }
 
     /// Runs the ready loop until it would have to wait for the disk, and returns whether it produced output. It
-    /// returns early with a snapshot: see `Output::snapshot`.
+    /// returns early with a snapshot: see `Output::snapshot`. Each MsgSnap in the output describes the last applied
+    /// entry.
     ///
     /// # Errors
     /// All errors are fatal: the log has failed, or a committed entry cannot be applied.
@@ -455,7 +456,9 @@ impl<L: Log> Node<L> {
             }
 
             self.durable = self.poll_log()?;
-            if !self.confirm_durable(out) {
+            let has_confirmed = self.confirm_durable(out);
+            self.withdraw_outdated_snapshots(out);
+            if !has_confirmed {
                 break;
             }
             // The owner must install the snapshot before it sees later entries.

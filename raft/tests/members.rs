@@ -232,3 +232,36 @@ fn the_leader_keeps_older_entries_in_memory_only_while_a_member_lacks_them() {
     sim.node(1).apply_conf_change(Some(&change(ConfChangeType::ConfChangeAddLearnerNode, 9)));
     assert!(keeps_first(&mut sim));
 }
+
+/// The smaller quorum commits another entry, so raft sends to all followers while the removal is being applied.
+#[test]
+fn a_snapshot_that_raft_creates_during_a_removal_is_replaced_by_a_current_one() {
+    let mut sim = Sim::new(4, 6);
+    let leader = sim.elect();
+    let [lagging, removed, healthy] = [0, 1, 2].map(|n| (leader + n) % 4 + 1);
+    sim.isolated = vec![lagging];
+    sim.propose(leader, "compacted");
+    sim.settle();
+    let applied = sim.node(leader).status().applied;
+    sim.node(leader).compact(applied);
+
+    // Three members get the removal, and two the entry after it.
+    sim.node(leader).propose_conf_change(change(ConfChangeType::ConfChangeRemoveNode, removed)).unwrap();
+    sim.run(leader);
+    let at = sim.network.iter().position(|message| message.to() == removed).unwrap();
+    sim.deliver(at);
+    let acknowledgement = sim.network.pop().unwrap();
+    sim.isolated.push(removed);
+    sim.propose(leader, "next");
+    sim.settle();
+    sim.node(leader).step(acknowledgement).unwrap();
+    sim.node(leader).report_unreachable(lagging);
+    sim.settle();
+
+    sim.isolated = vec![removed];
+    sim.tick_all();
+    sim.settle();
+    assert_eq!(sim.installed, 1);
+    assert_eq!(sim.normal(lagging), ["compacted", "next"]);
+    assert_eq!(sim.members[&lagging].store, sim.members[&healthy].store);
+}

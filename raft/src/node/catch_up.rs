@@ -11,7 +11,7 @@ use trilith_proto::raftpb;
 
 use crate::error::RaftError;
 use crate::node::Node;
-use crate::types::Fetch;
+use crate::types::{Fetch, Output};
 use crate::write_log::Log;
 use crate::{inbound, transcode};
 
@@ -51,6 +51,24 @@ impl<L: Log> Node<L> {
         let index = index.min(self.raw.raft.raft_log.applied);
         self.raw.mut_store().compact(index);
         index
+    }
+
+    /// Removes each MsgSnap whose state the owner no longer has. Raft creates a new one after the next heartbeat.
+    ///
+    /// The owner may apply entries between the creation of a message and its output: raft also sends from within
+    /// `apply_conf_change` and `fetched`, and a message may wait for a sync.
+    pub(super) fn withdraw_outdated_snapshots(&mut self, out: &mut Output) {
+        let applied = self.cursor.applied;
+        let is_outdated = |message: &mut raftpb::Message| {
+            message.r#type() == raftpb::MessageType::MsgSnap
+                && message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()?.index)
+                    != Some(applied)
+        };
+        for message in out.messages.extract_if(.., is_outdated) {
+            if message.term() == self.raw.raft.term {
+                self.report_snapshot(message.to(), false);
+            }
+        }
     }
 
     /// Whether raft would install this snapshot, now or once a leader is known. If not, it needs only the message and

@@ -375,15 +375,24 @@ impl Store {
         self.changed = true;
     }
 
+    /// Like [`Store::try_publish`], for a caller that acknowledges nothing. A stopped store publishes nothing.
+    pub fn publish(&mut self) {
+        // The error is latched, so the next change reports it.
+        let _ = self.try_publish();
+    }
+
     /// Makes everything since the last call visible to readers, atomically.
+    ///
+    /// Errors: Stopped, even if every change has succeeded: a checkpoint can fail on its thread at any time.
     ///
     /// # Panics
     /// If the store is a fork.
-    pub fn publish(&mut self) {
+    pub fn try_publish(&mut self) -> Result<(), StoreError> {
         assert!(!self.is_fork(), "a fork is merged, never published");
-        if !self.changed || self.state.source.check_running().is_err() {
-            return;
+        if !self.changed {
+            return Ok(());
         }
+        self.state.source.check_running()?;
 
         debug_assert_eq!(self.published.load().batch + 1, self.state.batch, "batches are published in order");
         let changes = self.newest.unpublished();
@@ -400,6 +409,7 @@ impl Store {
         self.state.batch += 1;
         self.changed = false;
         self.sizes_before_batch = (self.dirty_bytes, self.inserted_bytes[0]);
+        Ok(())
     }
 
     /// Discards everything since the last [`Store::publish`], including a change that met damage halfway.

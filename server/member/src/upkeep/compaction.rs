@@ -191,7 +191,7 @@ impl Compactor {
         }
 
         trilith_failpoint::hit("compactBeforeCommitBatch");
-        store.publish();
+        store.try_publish()?;
         trilith_failpoint::hit("compactAfterCommitBatch");
 
         if let Some(log) = &mut self.log {

@@ -13,6 +13,7 @@ use trilith_member::core::Core;
 use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_member::status::Status;
+use trilith_member::upkeep::JobKind;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::Rng;
 
@@ -166,4 +167,24 @@ fn a_member_starts_after_a_power_cut_before_its_first_step() {
         let mut node = open(&disk.crash(cut, Survivors::None));
         assert_eq!(node.put("a", "1").header.unwrap().revision, 2, "cut at {cut}");
     }
+}
+
+/// A checkpoint fails on its own thread, and the core has not seen its result yet. A delete that finds no key stands
+/// for a write whose changes were made just before the failure.
+#[test]
+fn an_entry_that_a_stopped_store_cannot_publish_is_not_acknowledged() {
+    let mut node = TestNode::new();
+    let handle = node.handle.clone();
+    node.run(service::kv::put(&handle, put("a", "1"))).unwrap();
+    node.now += Duration::from_secs(60);
+    node.core.step(node.now).unwrap();
+    let checkpoint = node.core.begin_job(JobKind::Checkpoint).unwrap().unwrap();
+    node.disk.fail_after(node.disk.op_count());
+    drop(checkpoint.run());
+    node.disk.heal();
+
+    let mut deleting = Box::pin(service::kv::delete_range(&handle, delete("x", "y")));
+    let stepped = node.core.step(node.now);
+    assert!(node.poll(deleting.as_mut()).is_none(), "the entry was acknowledged");
+    assert!(format!("{stepped:?}").contains("Stopped"), "{stepped:?}");
 }

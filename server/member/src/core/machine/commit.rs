@@ -195,7 +195,7 @@ impl Core {
             let must_publish = deferred.is_some() || self.must_publish_after(&entry);
             self.batch.push(entry);
             if must_publish || self.batch.data_bytes() >= MAX_UNPUBLISHED_BYTES {
-                self.publish_applied(index);
+                self.publish_applied(index)?;
             }
             if let Some((deferred, waiter)) = deferred {
                 self.route_outcome(Applied::Deferred(deferred), Some(waiter));
@@ -208,7 +208,7 @@ impl Core {
         }
 
         if let Some(index) = self.batch.last_index() {
-            self.publish_applied(index);
+            self.publish_applied(index)?;
         }
         Ok(())
     }
@@ -230,8 +230,9 @@ impl Core {
         }
     }
 
-    /// Makes all entries up to `index` visible to readers and watchers.
-    pub(super) fn publish_applied(&mut self, index: u64) {
+    /// Makes all entries up to `index` visible to readers and watchers. Fails if the store has stopped. The member must
+    /// then stop without sending their responses.
+    pub(super) fn publish_applied(&mut self, index: u64) -> Result<(), StoreError> {
         assert_eq!(self.store.applied().0, index, "a root is published with its last applied entry");
         debug_assert!(
             self.store.view().revision() >= self.store.reader().root().view().revision(),
@@ -246,7 +247,7 @@ impl Core {
         // Before the root, so that no read of the new root can bypass authentication.
         self.shared.set_auth(self.state.auth.switch());
         trilith_failpoint::hit("beforeWritebackBuf");
-        self.store.publish();
+        self.store.try_publish()?;
         trilith_failpoint::hit("afterWritebackBuf");
         self.publish_status();
 
@@ -261,6 +262,7 @@ impl Core {
         }
         self.end_batch(index);
         trilith_failpoint::hit("trilithBeforeAnswers");
+        Ok(())
     }
 
     fn apply_entry(&mut self, entry: &Committed) -> Result<EntryResult, ApplyError> {

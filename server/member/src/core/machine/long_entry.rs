@@ -126,7 +126,7 @@ impl Core {
         self.store.merge(fork);
         let outcome = written.finish(&self.shared.lessor, &self.shared.metrics);
         self.store.set_applied(index, term);
-        self.publish_applied(index);
+        self.publish_applied(index)?;
 
         let revision = self.store.view().revision();
         if revision > revision_before {

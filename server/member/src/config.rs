@@ -250,7 +250,7 @@ impl Config {
     }
 
     /// The directory of the log.
-    pub(crate) fn log_dir(&self) -> PathBuf {
+    pub fn log_dir(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
     }
 
@@ -270,4 +270,13 @@ impl Config {
         let minimum = self.heartbeat * ticks as u32;
         minimum.as_millis().div_ceil(1000) as i64
     }
+}
+
+/// Adapts a time limit between members to --election-timeout, which operators raise for a slow network.
+///
+/// Each second of `default` counts as one election timeout, up to five: a longer limit is mostly for the peer's work.
+/// The result is never shorter than `default`.
+pub fn peer_timeout(default: Duration, election: Duration) -> Duration {
+    const ELECTION_TIMEOUTS_MAX: f64 = 5.0;
+    default.max(election.mul_f64(default.as_secs_f64().min(ELECTION_TIMEOUTS_MAX)))
 }

@@ -68,8 +68,15 @@ impl Peers for Client {
 
     async fn hash_kv(&self, member: &Member, revision: i64) -> Option<(u32, i64)> {
         let (dialer, cluster_id) = (&self.link.options.dialer, self.link.options.cluster_id);
-        let found =
-            fetch_hash_kv(dialer, &member.peer_urls, cluster_id, revision, HASH_KV_TIMEOUT).await.ok()?;
+        let found = fetch_hash_kv(
+            dialer,
+            &member.peer_urls,
+            cluster_id,
+            revision,
+            self.link.timeout(HASH_KV_TIMEOUT),
+        )
+        .await
+        .ok()?;
         Some((found.hash, found.compact_revision))
     }
 }

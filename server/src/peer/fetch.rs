@@ -10,15 +10,15 @@ use prost::Message as _;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::apply::members::Member;
-use trilith_net::http::client::call;
+use trilith_net::http::client::{Pool, call};
 use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 
-use super::PeerError;
 use super::headers::CLUSTER_ID;
 use super::link::Link;
 use super::versions::Versions;
+use super::{PeerError, lease_batch};
 use crate::history::Greeting;
 
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
@@ -163,12 +163,33 @@ pub(super) async fn lease_keep_alive(
     limit: Duration,
 ) -> Result<i64, PeerError> {
     let body: Bytes = LeaseKeepAliveRequest { id }.encode_to_vec().into();
-    let (url, response) =
-        forward(link, urls, || post("/leases", "application/protobuf"), body, limit, RESPONSE_BYTES_MAX)
-            .await?;
+    let (url, response) = forward(
+        link,
+        &link.leases.pool,
+        urls,
+        || post("/leases", "application/protobuf"),
+        body,
+        limit,
+        RESPONSE_BYTES_MAX,
+    )
+    .await?;
     let response = LeaseKeepAliveResponse::decode(response)
         .map_err(|error| invalid_response(&url, &error.to_string()))?;
     if response.id == id { Ok(response.ttl) } else { Err(invalid_response(&url, "lease id mismatch")) }
+}
+
+/// Renews several leases on the leader. Returns a result for each: see [`lease_batch`].
+pub(super) async fn renew_batch(
+    link: &Link,
+    urls: &[String],
+    ids: &[i64],
+    limit: Duration,
+) -> Result<Vec<i64>, PeerError> {
+    let (head, body) = (|| link.request(Method::POST, lease_batch::PATH), lease_batch::encode(ids));
+    let (url, response) =
+        forward(link, &link.leases.pool, urls, head, body, limit, RESPONSE_BYTES_MAX).await?;
+    let results = lease_batch::decode(&response).filter(|results| results.len() == ids.len());
+    results.ok_or_else(|| invalid_response(&url, "not one result for each lease"))
 }
 
 /// Asks the leader for the remaining TTL of a lease.
@@ -184,6 +205,7 @@ pub(super) async fn lease_time_to_live(
     let body = request.encode_to_vec().into();
     let (url, response) = forward(
         link,
+        &link.leases.pool,
         urls,
         || post("/leases/internal", "application/protobuf"),
         body,
@@ -207,7 +229,8 @@ pub(super) async fn promote(
         Some(token) => post(&path, "application/json").header(header::AUTHORIZATION, token),
         None => post(&path, "application/json"),
     };
-    let (url, response) = forward(link, urls, head, Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
+    let (url, response) =
+        forward(link, &link.pool, urls, head, Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
     json(&url, &response)
 }
 
@@ -215,6 +238,7 @@ pub(super) async fn promote(
 /// is final. Returns the URL and the response body.
 async fn forward(
     link: &Link,
+    pool: &Pool,
     urls: &[String],
     head: impl Fn() -> Builder,
     body: Bytes,
@@ -230,7 +254,7 @@ async fn forward(
     let rounds = async {
         loop {
             for url in urls {
-                match link.pool.call(dialer, url, &head, body.clone(), share, response_bytes_max).await {
+                match pool.call(dialer, url, &head, body.clone(), share, response_bytes_max).await {
                     Ok((_, response)) => return Ok((url.clone(), response)),
                     Err(error @ PeerError::Refused { .. }) => return Err(error),
                     Err(error) => last = error,

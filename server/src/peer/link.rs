@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
+use trilith_member::config::peer_timeout;
 use trilith_member::core::PeerEvent;
 use trilith_member::metrics::PeerMetrics;
 use trilith_net::http::client::Pool;
@@ -18,6 +19,7 @@ use super::headers::{
     CLUSTER_ID, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, SERVER_FROM,
     SERVER_VERSION_HEADER,
 };
+use super::lease_queue::LeaseQueue;
 use super::queue::{PushError, Queue};
 use super::transfer::{StoreReceiver, StoreSender};
 use super::{Options, Sink};
@@ -53,8 +55,9 @@ pub(super) struct Link {
     pub(super) installing: Arc<AsyncMutex<()>>,
     /// Writes the databases of incoming snapshots.
     pub(super) receiver: StoreReceiver,
-    /// Connections for forwarded requests and probes.
+    /// Connections for probes, and for requests other than lease calls.
     pub(super) pool: Pool,
+    pub(super) leases: LeaseQueue,
     /// Limits the total bytes of request bodies being received.
     pub(super) body_budget: Semaphore,
 }
@@ -104,6 +107,7 @@ impl Link {
             installing: Arc::default(),
             receiver,
             pool: Pool::default(),
+            leases: LeaseQueue::new(),
         }
     }
 
@@ -187,6 +191,11 @@ impl Link {
     /// Must succeed before any raft message of the request or stream with these headers is passed on.
     pub(super) fn accept_history(&self, headers: &HeaderMap) -> Result<(), Conflict> {
         self.histories(headers).map_or(Ok(()), |(own, greeting)| own.accept(&greeting))
+    }
+
+    /// Adapts a time limit to the election timeout.
+    pub(super) fn timeout(&self, default: Duration) -> Duration {
+        peer_timeout(default, self.options.election)
     }
 
     /// etcd's dial timeout.

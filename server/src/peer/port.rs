@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use trilith_member::url::Url;
 use trilith_net::http::half_close::{HalfClosable, HalfClose};
 use trilith_net::socket::{self, Socket};
-use trilith_net::tls::{Acceptor, Stream};
+use trilith_net::tls::{Acceptor, HANDSHAKE_TIMEOUT, Stream};
 
 use super::registry::Registry;
 use super::{Options, route};
@@ -96,10 +96,12 @@ async fn connection(socket: Socket, acceptor: Option<Acceptor>, registry: Arc<Re
     let socket = socket.with_write_timeout(write_timeout);
     let stream = match &acceptor {
         None => Stream::from(socket),
-        Some(acceptor) => match acceptor.accept(socket).await {
-            Some(stream) => stream,
-            None => return,
-        },
+        Some(acceptor) => {
+            match acceptor.accept_within(socket, registry.link.timeout(HANDSHAKE_TIMEOUT)).await {
+                Some(stream) => stream,
+                None => return,
+            }
+        }
     };
 
     let half_close = &Arc::new(HalfClose::default());

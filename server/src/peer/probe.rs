@@ -22,7 +22,14 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
         let request = || Request::get("/raft/probing");
         let probed = link
             .pool
-            .call(&link.options.dialer, &url, request, Bytes::new(), IO_TIMEOUT, RESPONSE_BYTES_MAX)
+            .call(
+                &link.options.dialer,
+                &url,
+                request,
+                Bytes::new(),
+                link.timeout(IO_TIMEOUT),
+                RESPONSE_BYTES_MAX,
+            )
             .await;
         match probed {
             Ok(_) => {

@@ -35,13 +35,13 @@ use super::repair::{self, startup_server};
 use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
-use super::{Remote, digest, snapshot};
+use super::{Remote, digest, lease_batch, snapshot};
 use crate::history::{self, Conflict};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
-/// How long a forwarded lease request waits for this member to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a forwarded lease request waits for this member to catch up. That may take two rounds to a quorum.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 const PROTOBUF: &str = "application/protobuf";
 const JSON: &str = "application/json";
@@ -69,6 +69,7 @@ pub(super) async fn respond(
         "/members" => member_list(&registry, &request),
         "/members/hashkv" => hash_kv(&registry, request).await,
         "/leases" => renew(&registry, request).await,
+        lease_batch::PATH => renew_batch(&registry, request).await,
         "/leases/internal" => lease(&registry, request).await,
         "/downgrade/enabled" => downgrade_enabled(&registry, &request).await,
         _ if path.starts_with(repair::STARTUP_PATH_PREFIX) => {
@@ -463,16 +464,16 @@ fn unmarshal_error() -> ErrorResponse {
     ErrorResponse::new(StatusCode::BAD_REQUEST, "error unmarshalling request")
 }
 
-async fn caught_up<T>(call: impl Future<Output = T>) -> Result<T, ErrorResponse> {
+async fn caught_up<T>(registry: &Registry, call: impl Future<Output = T>) -> Result<T, ErrorResponse> {
     let timed_out = |_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, CATCH_UP_TIMED_OUT);
-    timeout(CATCH_UP_TIMEOUT, call).await.map_err(timed_out)
+    timeout(registry.link.timeout(CATCH_UP_TIMEOUT), call).await.map_err(timed_out)
 }
 
 async fn renew(registry: &Registry, request: Request<Incoming>) -> Outcome {
     let body = lease_body(registry, request).await?;
     let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).map_err(|_| unmarshal_error())?;
     blocking::failpoint(&Tokio, "beforeServeHTTPLeaseRenew").await;
-    match caught_up(registry.link.sink.renew(id)).await? {
+    match caught_up(registry, registry.link.sink.renew(id)).await? {
         Ok(0) => Err(ErrorResponse::new(StatusCode::NOT_FOUND, NO_LEASE)),
         Ok(ttl) => {
             let response = LeaseKeepAliveResponse { header: None, id, ttl };
@@ -482,12 +483,20 @@ async fn renew(registry: &Registry, request: Request<Incoming>) -> Outcome {
     }
 }
 
+async fn renew_batch(registry: &Registry, request: Request<Incoming>) -> Outcome {
+    check_cluster(registry, request.headers())?;
+    let ids = lease_batch::decode(&lease_body(registry, request).await?).ok_or_else(unmarshal_error)?;
+    blocking::failpoint(&Tokio, "beforeServeHTTPLeaseRenew").await;
+    let results = caught_up(registry, lease_batch::renew(&*registry.link.sink, &ids)).await?;
+    Ok(with_type("application/octet-stream", lease_batch::encode(&results)))
+}
+
 async fn lease(registry: &Registry, request: Request<Incoming>) -> Outcome {
     let body = lease_body(registry, request).await?;
     let request = LeaseInternalRequest::decode(body).map_err(|_| unmarshal_error())?;
     let request = request.lease_time_to_live_request.ok_or_else(unmarshal_error)?;
     blocking::failpoint(&Tokio, "beforeLookupWhenForwardLeaseTimeToLive").await;
-    match caught_up(registry.link.sink.lease(request.id, request.keys)).await? {
+    match caught_up(registry, registry.link.sink.lease(request.id, request.keys)).await? {
         Ok(None) => Err(ErrorResponse::new(StatusCode::NOT_FOUND, NO_LEASE)),
         Ok(found) => {
             let response = LeaseInternalResponse { lease_time_to_live_response: found };

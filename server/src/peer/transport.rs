@@ -8,14 +8,16 @@ use std::time::Duration;
 use trilith_engine::Root;
 use trilith_member::agreement;
 use trilith_member::apply::members::Member;
+use trilith_member::core::{Handle, LeaseCall};
 use trilith_member::upkeep::RepairCall;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
 
+use super::lease_calls::Forwarder;
 use super::link::Link;
 use super::registry::Registry;
 use super::versions::Versions;
-use super::{Listener, Options, PeerError, Remote, Sink, digest, fetch, port, repair, snapshot};
+use super::{Listener, Options, PeerError, Remote, Sink, digest, fetch, lease_batch, port, repair, snapshot};
 use crate::history::History;
 
 /// A handle to the peer transport. It is cheap to clone, usable from any thread, and never blocks.
@@ -133,6 +135,27 @@ impl Transport {
     /// Sends a repair request. The core gets the outcome as `PeerEvent::RepairResponse`.
     pub fn send_repair(&self, call: RepairCall) {
         self.spawn(repair::running::send(self.0.link.clone(), self.0.peer_or_remote(call.to), call));
+    }
+
+    /// Forwards lease calls to the leader of `member`. A call that fails is dropped, which makes its caller retry.
+    pub(crate) fn forward_lease_calls(&self, member: &Handle, calls: Vec<LeaseCall>) {
+        let forwarder = || Forwarder { registry: self.0.clone(), member: member.clone() };
+        let mut renewals = Vec::new();
+        for call in calls {
+            match call {
+                LeaseCall::Renew { id, answer } => renewals.push((id, answer)),
+                call @ LeaseCall::TimeToLive { .. } => self.spawn(forwarder().send_single(call)),
+            }
+        }
+
+        let batches = renewals.len().div_ceil(lease_batch::LEASES_MAX);
+        self.0.link.leases.push(renewals);
+        (0..batches).for_each(|_| self.spawn(forwarder().send_batch()));
+    }
+
+    /// Adapts a time limit to the election timeout.
+    pub(crate) fn timeout(&self, default: Duration) -> Duration {
+        self.0.link.timeout(default)
     }
 
     fn undelivered(&self, to: u64) {

@@ -25,7 +25,8 @@ use super::port::{ACCEPT_BACKOFF, BUFFER_BYTES, Listener};
 use super::response::ErrorResponse;
 
 const NO_DATA: &str = "this member has no data yet, and waits to join its cluster";
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than any election timeout, so that the sender's own limit decides.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether a request has failed because it reached a member without data.
 pub(crate) fn is_vacant(error: &PeerError) -> bool {
@@ -74,7 +75,7 @@ async fn serve_one(
 async fn refuse(socket: Socket, acceptor: Option<Acceptor>, dialed: Arc<Notify>) -> Option<()> {
     let stream = match acceptor {
         None => Stream::from(socket),
-        Some(acceptor) => acceptor.accept(socket).await?,
+        Some(acceptor) => acceptor.accept_within(socket, CONNECTION_TIMEOUT).await?,
     };
     let service = service_fn(move |request: Request<Incoming>| {
         if request.headers().contains_key(SERVER_FROM) {

@@ -35,7 +35,7 @@ type InitialCluster = [(String, Vec<Url>)];
 /// No member answers, the members are not those of --initial-cluster, or the cluster's version is incompatible.
 pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, Vec<Remote>), String> {
     let others = peer_urls_of_others(&config.initial_cluster, &config.member.name);
-    let (cluster_id, remote) = peer::fetch_members(dialer, &others, FETCH_TIMEOUT).await.map_err(|error| {
+    let (cluster_id, remote) = peer::fetch_members(dialer, &others, dialer.timeout(FETCH_TIMEOUT)).await.map_err(|error| {
         log::warn!(error:% = error; "cannot get the cluster's members from any peer URL");
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
             .to_owned()
@@ -50,7 +50,9 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     }
     // This request needs a quorum. Without one, etcd waits for the request timeout and then assumes no downgrade.
     let downgrade = !is_needed_for_quorum(member_id, &remote)
-        && peer::fetch_downgrade_enabled(dialer, &others, FETCH_TIMEOUT).await.unwrap_or(false);
+        && peer::fetch_downgrade_enabled(dialer, &others, dialer.timeout(FETCH_TIMEOUT))
+            .await
+            .unwrap_or(false);
     if !is_compatible(&versions, downgrade) {
         return Err("incompatible with current running cluster".to_owned());
     }
@@ -69,7 +71,7 @@ pub(super) async fn check_version(
     url: &str,
     quorum_timeout: Duration,
 ) -> Result<Result<(), String>, PeerError> {
-    let versions = peer::fetch_version(dialer, url, FETCH_TIMEOUT).await?;
+    let versions = peer::fetch_version(dialer, url, dialer.timeout(FETCH_TIMEOUT)).await?;
     let version = versions.etcdcluster.clone();
     if members::parse_version(&version).is_none() {
         let what = "the cluster has no version yet".to_owned();
@@ -105,7 +107,7 @@ pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(),
     let urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     let id = ids::member_id(&urls, &config.member.initial_cluster_token, None);
     // If no member answers, the cluster is not running, so this member has not been part of it.
-    match peer::fetch_cluster(dialer, &others, PROBE_TIMEOUT).await {
+    match peer::fetch_cluster(dialer, &others, dialer.timeout(PROBE_TIMEOUT)).await {
         Ok(found) => check_founder(id, &found).map_err(|reason| {
             format!("{reason}. Mount this member's volume, or let it join the others with --trilith-join")
         }),
@@ -265,7 +267,7 @@ fn format_cluster(cluster_id: u64, members: &[Member]) -> String {
 
 async fn version_of(dialer: &Connector, member: &Member) -> Option<Versions> {
     for url in &member.peer_urls {
-        match peer::fetch_version(dialer, url, FETCH_TIMEOUT).await {
+        match peer::fetch_version(dialer, url, dialer.timeout(FETCH_TIMEOUT)).await {
             Ok(versions) => return Some(versions),
             Err(error) => {
                 log::warn!(error:% = error, member = format!("{:x}", member.id).as_str();

@@ -96,7 +96,12 @@ pub(super) async fn contact_peers(
     if config.member.existing {
         Ok(Some(bootstrap::join(config, dialer).await?))
     } else {
-        let Err(error) = bootstrap::check_new(config, dialer).await else { return Ok(None) };
+        // Members that start together would otherwise wait for each other until their requests time out.
+        let checked = tokio::select! {
+            checked = bootstrap::check_new(config, dialer) => checked,
+            never = listener.serve_vacant() => match never {},
+        };
+        let Err(error) = checked else { return Ok(None) };
         let (disk, snap_dir) = (&*config.member.disk, config.member.snap_dir());
         if !disk.exists(&config.member.store_path()) {
             return Err(error.into());

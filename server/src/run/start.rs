@@ -120,7 +120,6 @@ async fn open_and_serve(
     };
     if !first_start {
         tokio::select! {
-            biased;
             resumed = Box::pin(join::resume(&config, &tls.dialer, &handle)) => resumed?,
             signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
         }
@@ -197,8 +196,8 @@ fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::O
         cluster_id: facts.cluster_id,
         advertise_urls: to_strings(&config.advertise_peer_urls),
         election: config.member.election,
-        read_timeout: config.system.peer_read_timeout,
-        write_timeout: config.system.peer_write_timeout,
+        read_timeout: config.system.peer_read_timeout.max(config.member.election),
+        write_timeout: config.system.peer_write_timeout.max(config.member.election),
         snap_dir: config.member.snap_dir(),
         disk: Arc::clone(&config.member.disk),
         dialer: dialer.clone(),

@@ -50,7 +50,9 @@ impl Ports {
 
         let is_enabled = config.gates.iter().any(|(gate, _, open)| *gate == "SetMemberLocalAddr" && *open);
         let from = if is_enabled { local_address(config) } else { None };
-        let dialer = Connector::new(settings, handshakes).from_address(from);
+        let dialer = Connector::new(settings, handshakes)
+            .from_address(from)
+            .with_election_timeout(config.member.election);
         // An unusable file should fail the start, not the first connection to a peer.
         let others = config.initial_cluster.iter().flat_map(|(_, urls)| urls);
         if others.chain(urls).any(Url::is_tls) {

@@ -47,6 +47,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/driver/dispatch.rs", CLOCK, "backoff when the leader does not answer"),
     ("server/src/driver/mod.rs", CLOCK, "passes the time to the core"),
     ("server/proxy/src/tcp/forward.rs", SLEEP, "backoff when file descriptors run out"),
+    ("server/net/src/grpc/server/keep_alive.rs", CLOCK, "how long a response waits for earlier ones"),
     ("server/net/src/grpc/client/", SLEEP, "the interval between keepalive pings"),
     ("server/process/src/logging/", WALL_CLOCK, "timestamps of lines and rotated files"),
     ("server/process/src/logging/mod.rs", THREAD, "writes the log lines"),

@@ -68,6 +68,7 @@ pub(super) struct Shared {
     reads_are_local: AtomicBool,
     disk_full: AtomicBool,
     damaged: AtomicBool,
+    in_long_entry: AtomicBool,
     now_nanos: AtomicU64,
     auth_revision: AtomicU64,
 }
@@ -86,6 +87,7 @@ pub(super) struct Limits {
     pub(super) strict_reconfig_check: bool,
     pub(super) quota: Quota,
     pub(super) request_timeout: Duration,
+    pub(super) election_timeout: Duration,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -103,6 +105,7 @@ impl Shared {
                 strict_reconfig_check: config.strict_reconfig_check,
                 quota: config.quota,
                 request_timeout: config.request_timeout(),
+                election_timeout: config.election,
             },
             runtime: config.runtime,
             metrics: Arc::clone(&config.metrics),
@@ -127,6 +130,7 @@ impl Shared {
             reads_are_local: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
             damaged: AtomicBool::new(false),
+            in_long_entry: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),
             auth_revision: AtomicU64::new(0),
         }
@@ -207,6 +211,14 @@ impl Shared {
 
     pub(super) fn is_damaged(&self) -> bool {
         self.damaged.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_in_long_entry(&self, is_in_long_entry: bool) {
+        self.in_long_entry.store(is_in_long_entry, Ordering::Release);
+    }
+
+    pub(super) fn is_in_long_entry(&self) -> bool {
+        self.in_long_entry.load(Ordering::Acquire)
     }
 
     pub(super) fn is_ready(&self) -> bool {

@@ -26,7 +26,7 @@ use crate::tls::Connector;
 
 /// etcd's default read and write timeout between peers.
 pub const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Used where the election timeout is not known.
+/// etcd's dial timeout at the default election timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ERROR_BODY_BYTES_MAX: usize = 4 << 10;
 
@@ -199,6 +199,11 @@ pub async fn read_response(
     Ok((head, read.freeze()))
 }
 
+async fn connect(dialer: &Connector, url: &str, limit: Duration) -> Result<Connection, RequestError> {
+    Connection::open(dialer, url, limit.min(dialer.timeout(CONNECT_TIMEOUT)), dialer.timeout(IO_TIMEOUT))
+        .await
+}
+
 /// Sends one request on a new connection.
 pub async fn call(
     dialer: &Connector,
@@ -209,7 +214,7 @@ pub async fn call(
     response_bytes_max: usize,
 ) -> Result<(Parts, Bytes), RequestError> {
     let exchange = async {
-        let mut connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
+        let mut connection = connect(dialer, url, limit).await?;
         let response = connection.send(request, Payload::of(body)).await?;
         read_response(url, response, response_bytes_max).await
     };
@@ -228,11 +233,16 @@ pub struct Pool {
 
 impl Default for Pool {
     fn default() -> Pool {
-        Pool { permits: Semaphore::new(CONCURRENT_CALLS_MAX), idle: Mutex::default() }
+        Pool::new(CONCURRENT_CALLS_MAX)
     }
 }
 
 impl Pool {
+    /// Creates a pool that makes up to `calls` requests at a time, each on its own connection.
+    pub fn new(calls: usize) -> Pool {
+        Pool { permits: Semaphore::new(calls), idle: Mutex::default() }
+    }
+
     /// Sends one request. If the peer has closed the pooled connections, retries on a new one.
     pub async fn call(
         &self,
@@ -251,7 +261,7 @@ impl Pool {
                     outcome => return outcome,
                 }
             }
-            let connection = Connection::open(dialer, url, limit.min(CONNECT_TIMEOUT), IO_TIMEOUT).await?;
+            let connection = connect(dialer, url, limit).await?;
             self.exchange(connection, request(), body, response_bytes_max).await
         };
         match timeout(limit, exchange).await {

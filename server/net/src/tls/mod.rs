@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use trilith_dns::HttpProxy;
+use trilith_member::config::peer_timeout;
 use trilith_member::log_value::List;
 use trilith_member::url::Url;
 use trilith_tls::{CertificateInfo, Settings, Source, error_text};
@@ -124,6 +125,11 @@ impl Acceptor {
 
     /// Performs a handshake. If it fails, logs the reason and returns `None`.
     pub async fn accept(&self, socket: impl Into<Socket>) -> Option<Stream> {
+        self.accept_within(socket, HANDSHAKE_TIMEOUT).await
+    }
+
+    /// Like [`Acceptor::accept`], with another time limit.
+    pub async fn accept_within(&self, socket: impl Into<Socket>, limit: Duration) -> Option<Stream> {
         let socket = socket.into();
         let from = Origin(socket.peer_addr().ok()?);
         let socket = socket.park().ok()?;
@@ -133,7 +139,7 @@ impl Acceptor {
             let mut server_name = String::new();
             let handshake = shared.handshake(socket.adopt()?, from, &mut server_name);
             let timed_out = |_| Err(Rejection::from(io::Error::from(io::ErrorKind::TimedOut)));
-            let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or_else(timed_out);
+            let outcome = tokio::time::timeout(limit, handshake).await.unwrap_or_else(timed_out);
             outcome.map_err(|rejection| {
                 shared.log(from, &server_name, &rejection);
                 rejection.error
@@ -256,6 +262,8 @@ pub struct Connector {
     state: Arc<ConnectorState>,
     /// The source address; `None` lets the system choose.
     from: Option<IpAddr>,
+    /// Zero unless the connector dials the peers of a member.
+    election_timeout: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -283,13 +291,24 @@ impl Connector {
     /// Creates a connector. The certificate files are read on first use.
     pub fn new(settings: Settings, handshakes: Handshakes) -> Connector {
         let state = Arc::new(ConnectorState { settings, source: OnceLock::new(), handshakes });
-        Connector { state, from: None }
+        Connector { state, from: None, election_timeout: Duration::ZERO }
     }
 
     /// Sets the source address.
     #[must_use]
     pub fn from_address(self, from: Option<IpAddr>) -> Connector {
         Connector { from, ..self }
+    }
+
+    /// Makes the time limits of connecting follow --election-timeout.
+    #[must_use]
+    pub fn with_election_timeout(self, election_timeout: Duration) -> Connector {
+        Connector { election_timeout, ..self }
+    }
+
+    /// Adapts a time limit to the election timeout: see [`peer_timeout`].
+    pub fn timeout(&self, default: Duration) -> Duration {
+        peer_timeout(default, self.election_timeout)
     }
 
     /// Loads the certificate files now.
@@ -330,11 +349,11 @@ impl Connector {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
 
         let socket = socket.into().park()?;
-        let shared = self.state.clone();
+        let (shared, limit) = (self.state.clone(), self.timeout(HANDSHAKE_TIMEOUT));
         let handshake = self.state.handshakes.spawn(async move {
             let connector = TlsConnector::from(shared.config()?);
             let connecting = connector.connect(name, MovableSocket::Live(socket.adopt()?));
-            let tls = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting)
+            let tls = tokio::time::timeout(limit, connecting)
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
                 .map_err(|error| io::Error::new(error.kind(), error_text(&error)))?;

@@ -1,9 +1,9 @@
 //! LeaseKeepAlive: renewals of one lease with the same credentials share one stream to the cluster.
 //!
 //! One renewal answers all requests that arrived before it was sent, and no later ones. A client can therefore count
-//! on the whole TTL from the time of its request. Each client receives its responses in request order.
+//! on the whole TTL from the time of its request.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use trilith_member::pool::Pool;
 use trilith_member::reply::Reply;
 use trilith_member::status::{self, Code, Status};
 use trilith_net::grpc::client::{Receiver, Sender};
-use trilith_net::grpc::server::{Call, Replies, Requests};
+use trilith_net::grpc::server::{Call, KeepAliveStreams, Replies, Requests};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 use super::identity::Identity;
@@ -22,8 +22,10 @@ use super::leader::Leader;
 use super::upstream::Upstream;
 use super::watermark::Watermark;
 
-/// The maximum number of unanswered requests on a client's stream.
-const PENDING_REQUESTS_MAX: usize = 128;
+/// Renewals in progress may take as much memory as the pool of watchers divided by this.
+const RENEWAL_MEMORY_DIVISOR: usize = 4;
+/// How long a response waits for earlier ones. The proxy cannot see whether they wait for a long entry.
+const ORDER_TIMEOUT: Duration = Duration::from_millis(750);
 /// An unused stream to the cluster is closed after the lease's TTL, or at the latest after this time.
 const IDLE_SECONDS_MAX: i64 = 60;
 /// The estimated memory of an unused stream with its task.
@@ -49,6 +51,7 @@ pub(super) struct KeepAlives {
     leader: Leader,
     /// Unused streams stay open only within the first half of this pool.
     pool: Arc<Pool>,
+    streams: KeepAliveStreams,
     /// Each entry has a task, which removes it.
     leases: Arc<Mutex<HashMap<Key, Waiting>>>,
 }
@@ -60,7 +63,8 @@ impl KeepAlives {
         leader: Leader,
         pool: Arc<Pool>,
     ) -> KeepAlives {
-        KeepAlives { upstream, watermark, leader, pool, leases: Arc::default() }
+        let streams = KeepAliveStreams::new(pool.limit() / RENEWAL_MEMORY_DIVISOR, IDLE_STREAM_BYTES);
+        KeepAlives { upstream, watermark, leader, pool, streams, leases: Arc::default() }
     }
 
     /// Starts the handler of a LeaseKeepAlive call.
@@ -71,33 +75,18 @@ impl KeepAlives {
         });
     }
 
-    /// Passes on the renewals of one client's stream, and sends their responses in the order of the requests.
+    /// Passes on the renewals of one client's stream.
     async fn serve_stream(
         &self,
         metadata: &HeaderMap,
         requests: &mut Requests,
         replies: &mut Replies,
     ) -> Result<(), Status> {
-        let identity = Identity::of(metadata);
-        let mut pending = VecDeque::<oneshot::Receiver<Renewal>>::new();
-        let mut reading = true;
-
-        while reading || !pending.is_empty() {
-            let has_room = pending.len() < PENDING_REQUESTS_MAX;
-            tokio::select! {
-                request = requests.next::<LeaseKeepAliveRequest>(), if reading && has_room => match request? {
-                    Some(request) => pending.push_back(self.enqueue((identity.clone(), request.id))),
-                    None => reading = false,
-                },
-                Some(renewal) = async { Some(pending.front_mut()?.await) } => {
-                    pending.pop_front();
-                    if replies.send(renewal.unwrap_or(Err(status::STOPPED))?).await.is_err() {
-                        break;
-                    }
-                }
-            }
-        }
-        Ok(())
+        let identity = &Identity::of(metadata);
+        let renew = |request: Result<LeaseKeepAliveRequest, Status>| async move {
+            self.enqueue((identity.clone(), request?.id)).await.unwrap_or(Err(status::STOPPED))
+        };
+        self.streams.serve(requests, replies, renew, |waited| waited >= ORDER_TIMEOUT).await
     }
 
     fn leases(&self) -> MutexGuard<'_, HashMap<Key, Waiting>> {

@@ -14,7 +14,7 @@ use trilith_member::service::{auth, downgrade, election, kv, lease, lock, mainte
 use trilith_member::status::{self, Status};
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{
-    Call, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
+    Call, KeepAliveStreams, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
 };
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
@@ -25,6 +25,13 @@ use self::watch::Watches;
 
 /// The memory for a batch of a snapshot's messages, and for the buffers that build it.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+/// Renewals in progress may take as much memory as the pool of calls divided by this.
+const RENEWAL_MEMORY_DIVISOR: usize = 4;
+/// The estimated memory of a renewal's channel, and of its places in queues.
+const RENEWAL_BYTES: usize = 384;
+/// How long the response to a renewal waits for earlier ones, unless this member is applying a long entry. The leader
+/// may still be applying one.
+const RENEWAL_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the handler for a method of one service.
 ///
@@ -52,6 +59,7 @@ pub struct Api {
     peers: Arc<dyn Peers>,
     calls: Arc<CallMetrics>,
     watches: Arc<Watches>,
+    keep_alives: KeepAliveStreams,
     pages: Option<Arc<dyn PlainHttp>>,
     disk_check: Arc<DiskCheck>,
 }
@@ -67,7 +75,17 @@ impl Api {
         progress_interval: Duration,
     ) -> Api {
         let watches = Watches { hub: core.hub(), fragment_bytes, progress_interval };
-        Api { core, peers, calls, watches: Arc::new(watches), pages: None, disk_check: Arc::default() }
+        let keep_alives =
+            KeepAliveStreams::new(core.pools().calls.limit() / RENEWAL_MEMORY_DIVISOR, RENEWAL_BYTES);
+        Api {
+            core,
+            peers,
+            calls,
+            watches: Arc::new(watches),
+            keep_alives,
+            pages: None,
+            disk_check: Arc::default(),
+        }
     }
 
     /// Adds the saved result of `etcdutl disk check` to the overview.
@@ -153,7 +171,7 @@ fn route_watch(api: &Api, core: Handle, path: &str, call: Call) {
     }
 }
 
-fn route_lease(_: &Api, core: Handle, path: &str, call: Call) {
+fn route_lease(api: &Api, core: Handle, path: &str, call: Call) {
     match path {
         "/etcdserverpb.Lease/LeaseGrant" => {
             call.unary(async move |request| lease::grant(&core, request).await)
@@ -162,9 +180,11 @@ fn route_lease(_: &Api, core: Handle, path: &str, call: Call) {
             call.unary(async move |request| lease::revoke(&core, request).await)
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
+            let streams = api.keep_alives.clone();
             let leader_required = requires_leader(call.headers());
             call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                until_leader_lost(&core, leader_required, keep_alive(&core, requests, replies)).await
+                until_leader_lost(&core, leader_required, keep_alive(&core, &streams, requests, replies))
+                    .await
             });
         }
         "/etcdserverpb.Lease/LeaseTimeToLive" => {
@@ -400,14 +420,24 @@ async fn send_snapshot(core: &Handle, request: SnapshotRequest, replies: &mut Re
     }
 }
 
-/// Renews leases in request order until the client half-closes.
-async fn keep_alive(core: &Handle, requests: &mut Requests, replies: &mut Replies) -> Result<(), Status> {
-    let failed = |status: &Status| core.metrics().receive_failed("lease-keepalive", status);
-    while let Some(request) = requests.next().await.inspect_err(failed)? {
-        let request: LeaseKeepAliveRequest = request;
-        if replies.send(lease::keep_alive(core, request).await?).await.is_err() {
-            break;
+/// Renews leases until the client half-closes.
+async fn keep_alive(
+    core: &Handle,
+    streams: &KeepAliveStreams,
+    requests: &mut Requests,
+    replies: &mut Replies,
+) -> Result<(), Status> {
+    let renew = |request: Result<LeaseKeepAliveRequest, Status>| async move {
+        let request =
+            request.inspect_err(|status| core.metrics().receive_failed("lease-keepalive", status))?;
+        loop {
+            match lease::keep_alive(core, request).await {
+                // An error would end the stream, and with it the renewals of all other leases.
+                Err(error) if error == status::TIMEOUT && core.is_in_long_entry() => {}
+                outcome => return outcome,
+            }
         }
-    }
-    Ok(())
+    };
+    let may_overtake = |waited| core.is_in_long_entry() || waited >= core.peer_timeout(RENEWAL_ORDER_TIMEOUT);
+    streams.serve(requests, replies, renew, may_overtake).await
 }

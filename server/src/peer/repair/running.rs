@@ -24,7 +24,9 @@ pub(in crate::peer) async fn send(link: Arc<Link>, peer: Option<Arc<Peer>>, call
 async fn post(link: &Link, peer: Option<Arc<Peer>>, body: Bytes) -> Result<Bytes, PeerError> {
     let url = peer.ok_or(PeerError::NoUrls)?.url();
     let (dialer, head) = (&link.options.dialer, || link.request(Method::POST, RUNNING_PATH));
-    let (_, response) =
-        link.pool.call(dialer, &url, head, body, RepairCall::TIMEOUT, RepairCall::MAX_BYTES).await?;
+    let (_, response) = link
+        .pool
+        .call(dialer, &url, head, body, link.timeout(RepairCall::TIMEOUT), RepairCall::MAX_BYTES)
+        .await?;
     Ok(response)
 }

@@ -94,7 +94,7 @@ impl StartupRepairClient<'_> {
 
             match prefix.as_ref().map(|prefix| prefix.point.bytes) {
                 Some(bytes) if bytes > longest_bytes => {
-                    (longest_bytes, deadline) = (bytes, Instant::now() + RESUME_TIMEOUT);
+                    (longest_bytes, deadline) = (bytes, Instant::now() + self.dialer.timeout(RESUME_TIMEOUT));
                 }
                 Some(_) if Instant::now() < deadline => sleep_until(Instant::now() + RETRY_DELAY).await,
                 _ => return Err(error),
@@ -113,7 +113,10 @@ impl StartupRepairClient<'_> {
         let (_connection, response) = self.request_store(url, ids, prefix.as_ref()).await?;
         let requested = prefix.take();
         let Some(position) = position_in(response.headers()) else {
-            timeout(IO_TIMEOUT, read_response(url, response, 0)).await.map_err(text)?.map_err(text)?;
+            timeout(self.dialer.timeout(IO_TIMEOUT), read_response(url, response, 0))
+                .await
+                .map_err(text)?
+                .map_err(text)?;
             return Err("the response has no store".to_owned());
         };
 
@@ -155,12 +158,18 @@ impl StartupRepairClient<'_> {
             None => (head.header(OFFSET_HEADER, "0"), MEASURE_TIMEOUT),
             Some(Prefix { position, point }) => {
                 let head = head.header(OFFSET_HEADER, point.bytes).header(CRC_HEADER, point.crc);
-                (head.header(POSITION_HEADER, encode_position(position)), READ_TIMEOUT)
+                (head.header(POSITION_HEADER, encode_position(position)), self.dialer.timeout(READ_TIMEOUT))
             }
         };
 
-        let mut connection =
-            Connection::open(self.dialer, url, IO_TIMEOUT, IO_TIMEOUT).await.map_err(text)?;
+        let mut connection = Connection::open(
+            self.dialer,
+            url,
+            self.dialer.timeout(IO_TIMEOUT),
+            self.dialer.timeout(IO_TIMEOUT),
+        )
+        .await
+        .map_err(text)?;
         let response = timeout(limit, connection.send(head, Payload::of(Bytes::new()))).await;
         Ok((connection, response.map_err(text)?.map_err(text)?))
     }
@@ -168,7 +177,7 @@ impl StartupRepairClient<'_> {
 
 impl Peers for StartupRepairClient<'_> {
     async fn members(&self, url: &str) -> Result<(u64, Vec<Member>), String> {
-        fetch_members(self.dialer, &[url.to_owned()], IO_TIMEOUT).await.map_err(text)
+        fetch_members(self.dialer, &[url.to_owned()], self.dialer.timeout(IO_TIMEOUT)).await.map_err(text)
     }
 
     async fn barrier(&self, url: &str, ids: Join) -> Result<u64, String> {
@@ -176,12 +185,18 @@ impl Peers for StartupRepairClient<'_> {
     }
 
     async fn entries(&self, url: &str, ids: Join, after: u64) -> Result<Entries, String> {
-        self.call(url, self.request(&format!("entries?after={after}"), ids), READ_TIMEOUT).await
+        self.call(
+            url,
+            self.request(&format!("entries?after={after}"), ids),
+            self.dialer.timeout(READ_TIMEOUT),
+        )
+        .await
     }
 
     async fn store(&self, url: &str, ids: Join) -> Result<SnapshotMetadata, String> {
         let (disk, syncs) = (self.config.disk.clone(), self.config.metrics.received_snapshot_syncs.clone());
-        let receiver = StoreReceiver::open(disk, self.config.snap_dir(), READ_TIMEOUT, syncs);
+        let receiver =
+            StoreReceiver::open(disk, self.config.snap_dir(), self.dialer.timeout(READ_TIMEOUT), syncs);
         let fetched = self.fetch_store(&receiver, url, ids).await;
         receiver.remove_partial_file(Duration::ZERO).await;
         fetched

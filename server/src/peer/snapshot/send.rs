@@ -103,7 +103,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
     let mut database = worker::spawn(move || ResumableExport::new(root, format)).await??;
 
     let mut offset = 0;
-    let mut deadline = Instant::now() + RESUME_TIMEOUT;
+    let mut deadline = Instant::now() + link.timeout(RESUME_TIMEOUT);
     loop {
         let url = peer.url();
         let (outcome, returned) = post(link, &url, message, (database, offset)).await;
@@ -137,7 +137,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
             "resuming an interrupted database snapshot");
         // Only progress extends the time for which the root stays pinned.
         if resume_point.bytes > offset {
-            deadline = Instant::now() + RESUME_TIMEOUT;
+            deadline = Instant::now() + link.timeout(RESUME_TIMEOUT);
         }
         (database, offset) = (rest, resume_point.bytes);
     }
@@ -155,7 +155,8 @@ async fn post(
     head.extend_from_slice(&message.encode_to_vec());
     let left = database.len().map(|len| head.len() as u64 + len - offset);
 
-    let opened = Connection::open(&link.options.dialer, url, link.dial_timeout(), WRITE_TIMEOUT).await;
+    let opened =
+        Connection::open(&link.options.dialer, url, link.dial_timeout(), link.timeout(WRITE_TIMEOUT)).await;
     let mut connection = match opened {
         Ok(connection) => connection,
         Err(error) => return (Err(error.into()), Some(database)),
@@ -215,7 +216,9 @@ fn feed(
 /// Asks whether the receiver accepts our images.
 async fn fetch_format(link: &Link, peer: &Peer) -> Format {
     let request = link.request(Method::GET, IMAGE_VERSION_PATH);
-    let response = call(&link.options.dialer, &peer.url(), request, Bytes::new(), IO_TIMEOUT, 1 << 10).await;
+    let response =
+        call(&link.options.dialer, &peer.url(), request, Bytes::new(), link.timeout(IO_TIMEOUT), 1 << 10)
+            .await;
     response.map_or(Format::Bolt, |(_, version)| Format::for_image_version(&version))
 }
 
@@ -225,7 +228,16 @@ async fn fetch_resume_point(link: &Link, peer: &Peer, index: u64, deadline: Inst
     while Instant::now() < deadline {
         let url = peer.url();
         let request = link.request(Method::GET, &path);
-        match call(&link.options.dialer, &url, request, Bytes::new(), RESUME_POINT_TIMEOUT, 1 << 10).await {
+        match call(
+            &link.options.dialer,
+            &url,
+            request,
+            Bytes::new(),
+            link.timeout(RESUME_POINT_TIMEOUT),
+            1 << 10,
+        )
+        .await
+        {
             Ok((_, response)) => return serde_json::from_slice(&response).ok(),
             // The receiver has not noticed the broken connection yet.
             Err(PeerError::Refused { code: 503, .. }) => {}

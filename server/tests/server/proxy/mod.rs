@@ -6,7 +6,7 @@ mod kv;
 mod kv_leasing;
 mod large;
 mod process;
-mod support;
+pub(crate) mod support;
 mod watch;
 mod watch_history;
 mod watch_support;

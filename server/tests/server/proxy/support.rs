@@ -11,7 +11,7 @@ use crate::support::peers::{HttpResponse, parse};
 use crate::support::{Member, WAIT_TIMEOUT, spawn_command};
 
 /// A running proxy. Dropping it kills the process.
-pub(super) struct ProxyProcess(Member);
+pub(crate) struct ProxyProcess(Member);
 
 /// The command of a proxy that listens at `address` and advertises it.
 pub(super) fn command(address: SocketAddr, endpoints: &[String], flags: &[&str]) -> Command {
@@ -24,14 +24,14 @@ pub(super) fn command(address: SocketAddr, endpoints: &[String], flags: &[&str])
 
 impl ProxyProcess {
     /// Starts a proxy and waits until it serves.
-    pub(super) fn start(endpoints: &[String], flags: &[&str]) -> ProxyProcess {
+    pub(crate) fn start(endpoints: &[String], flags: &[&str]) -> ProxyProcess {
         let address = free_address();
         let process = spawn_command(command(address, endpoints, flags), address);
         process.wait_for("started gRPC proxy");
         ProxyProcess(process)
     }
 
-    pub(super) fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.0.address
     }
 

@@ -134,6 +134,11 @@ impl Handle {
         self.shared.is_disk_full()
     }
 
+    /// Whether this member is applying a long entry, such as the delete of a large range. Later entries wait for it.
+    pub fn is_in_long_entry(&self) -> bool {
+        self.shared.is_in_long_entry()
+    }
+
     /// Whether the store can grow by `cost` bytes within its quota.
     pub fn has_room(&self, cost: u64) -> bool {
         self.quota().has_room(self.shared.status.db_size(), cost)
@@ -163,6 +168,11 @@ impl Handle {
     /// How long a request may wait for the cluster.
     pub fn request_timeout(&self) -> Duration {
         self.shared.limits.request_timeout
+    }
+
+    /// Adapts a time limit to this member's election timeout: see [`crate::config::peer_timeout`].
+    pub fn peer_timeout(&self, default: Duration) -> Duration {
+        crate::config::peer_timeout(default, self.shared.limits.election_timeout)
     }
 
     /// The limit of the store's size: --quota-backend-bytes.

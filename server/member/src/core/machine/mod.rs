@@ -439,6 +439,7 @@ impl Core {
             feed.published(&self.store, status.persisted);
         }
 
+        self.shared.set_in_long_entry(self.long_entry.makes_progress());
         let reads_are_local = leadership::reads_are_local(&status, applied_term, &self.group);
         let leader_is_lost = status.leader == 0 && self.leadership.is_leader_lost(self.now);
         self.shared.publish_status(&member_status, reads_are_local, leader_is_lost);

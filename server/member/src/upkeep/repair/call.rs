@@ -21,7 +21,7 @@ pub struct RepairCall {
 }
 
 impl RepairCall {
-    /// How long the core waits for a response.
+    /// How long the core waits for a response at the default election timeout.
     pub const TIMEOUT: Duration = Duration::from_secs(3);
     /// The maximum size of a request or response.
     pub const MAX_BYTES: usize = REPAIR_MESSAGE_BYTES_MAX + 1;
@@ -61,16 +61,21 @@ pub(super) struct PendingCall {
 }
 
 /// Calls that the transport has not taken yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Outbox {
     pub(crate) calls: Vec<RepairCall>,
     last_id: u64,
+    timeout: Duration,
 }
 
 impl Outbox {
+    pub(super) fn new(timeout: Duration) -> Outbox {
+        Outbox { calls: Vec::new(), last_id: 0, timeout }
+    }
+
     pub(super) fn send(&mut self, now: Duration, to: u64, request: &Request) -> PendingCall {
         self.last_id += 1;
         self.calls.push(RepairCall { to, id: self.last_id, body: request.encode() });
-        PendingCall { id: self.last_id, deadline: now + RepairCall::TIMEOUT }
+        PendingCall { id: self.last_id, deadline: now + self.timeout }
     }
 }

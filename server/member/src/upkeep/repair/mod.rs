@@ -23,7 +23,7 @@ pub use self::job::{RepairJob, RepairResult};
 use self::pages::PageRepair;
 use self::whole_store::{StoreFetch, StoreTransfers};
 use super::scrub::Scrubber;
-use crate::config::Config;
+use crate::config::{Config, peer_timeout};
 use crate::metrics::Metrics;
 
 /// A round holds at most the memory budget divided by this.
@@ -44,6 +44,7 @@ pub(crate) struct Repairer {
     pub(crate) fetch: StoreFetch,
     pub(crate) transfers: StoreTransfers,
     pub(crate) outbox: Outbox,
+    data_loss_delay: Duration,
     /// The sweep for leaked pages between two of its jobs.
     sweep: Option<Box<Sweep>>,
     round_bytes: usize,
@@ -74,7 +75,8 @@ impl Repairer {
             pages: PageRepair::default(),
             fetch: StoreFetch::default(),
             transfers: StoreTransfers::default(),
-            outbox: Outbox::default(),
+            outbox: Outbox::new(peer_timeout(RepairCall::TIMEOUT, config.election)),
+            data_loss_delay: peer_timeout(DATA_LOSS_DELAY, config.election),
             sweep: None,
             round_bytes: config.memory_budget / ROUND_MEMORY_DIVISOR,
             metrics: Arc::clone(&config.metrics),
@@ -184,7 +186,7 @@ impl Repairer {
             return false;
         };
 
-        if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + DATA_LOSS_DELAY) {
+        if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + self.data_loss_delay) {
             return false;
         }
         (episode.is_lost, episode.is_recovered, episode.must_report_lost_data) = (true, false, true);

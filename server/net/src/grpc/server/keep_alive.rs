@@ -1,0 +1,136 @@
+//! Serves LeaseKeepAlive streams, for a member and for the proxy.
+//!
+//! Clients put all their leases on one stream, and each renewal takes a round trip to a quorum. So a renewal starts as
+//! soon as its request arrives. Responses keep the order of the requests, unless a renewal is stuck: a client gives up
+//! a lease whose response is late.
+//!
+//! A stream may always have one renewal. It starts another only while it holds less memory than is still free.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tokio::task::coop::unconstrained;
+use tokio::time::{Instant, sleep_until};
+use trilith_member::pool::Pool;
+use trilith_member::reply::Reply;
+use trilith_member::status::Status;
+use trilith_proto::etcdserverpb::LeaseKeepAliveRequest;
+
+use super::call::{Replies, Requests};
+
+/// The most requests of a stream that have no response yet. At 100 ms each, that allows 80,000 renewals per second.
+const PENDING_REQUESTS_MAX: usize = 8192;
+/// The estimated memory of a response that waits for its turn.
+const RESPONSE_BYTES: usize = 256;
+/// A response waits at least this long for earlier ones, and then asks at this interval whether it may overtake them.
+const OVERTAKE_INTERVAL: Duration = Duration::from_millis(50);
+
+type Outcome = Result<Reply, Status>;
+
+/// The memory that all keep-alive streams of a server share. Clones share it too.
+#[derive(Debug, Clone)]
+pub struct KeepAliveStreams {
+    pool: Arc<Pool>,
+    renewal_bytes: usize,
+}
+
+impl KeepAliveStreams {
+    /// Allows `memory_bytes` for renewals in progress. Each takes `renewal_bytes` besides its future.
+    pub fn new(memory_bytes: usize, renewal_bytes: usize) -> KeepAliveStreams {
+        KeepAliveStreams { pool: Pool::new(memory_bytes), renewal_bytes }
+    }
+
+    /// Serves a stream until the client has half-closed it and has all responses.
+    ///
+    /// `renew` gets each request, or the error that ends the requests. `may_overtake` gets the time for which a
+    /// response has waited for earlier ones.
+    ///
+    /// # Errors
+    /// The first error of `renew`, in the place of its response.
+    pub async fn serve<F: Future<Output = Outcome>>(
+        &self,
+        requests: &mut Requests,
+        replies: &mut Replies,
+        renew: impl Fn(Result<LeaseKeepAliveRequest, Status>) -> F,
+        may_overtake: impl Fn(Duration) -> bool,
+    ) -> Result<(), Status> {
+        let (mut running, mut finished) = (FuturesUnordered::new(), Finished::default());
+        let (mut is_reading, mut received) = (true, 0);
+        let mut memory = self.pool.charge(0);
+        let bytes = |running: usize, finished: &Finished| {
+            running * (size_of::<F>() + self.renewal_bytes) + finished.outcomes.len() * RESPONSE_BYTES
+        };
+
+        loop {
+            while let Some(outcome) = finished.pop(&may_overtake) {
+                // Renewals finish even if the client does not read, which frees most of their memory.
+                let mut sending = pin!(replies.send(outcome?));
+                let sent = loop {
+                    tokio::select! {
+                        biased;
+                        sent = &mut sending => break sent,
+                        Some(renewal) = unconstrained(running.next()) => finished.push(renewal),
+                    }
+                    memory.resize(bytes(running.len(), &finished));
+                };
+                if sent.is_err() {
+                    return Ok(());
+                }
+            }
+
+            memory.resize(bytes(running.len(), &finished));
+            let pending = running.len() + finished.outcomes.len();
+            let has_room = pending == 0
+                || (pending < PENDING_REQUESTS_MAX && memory.bytes() + self.pool.used() < self.pool.limit());
+            let pause = async { sleep_until(Instant::now() + OVERTAKE_INTERVAL).await };
+
+            // Requests come first, so that those which arrive together start together, and share a round.
+            tokio::select! {
+                biased;
+                request = requests.next::<LeaseKeepAliveRequest>(), if is_reading && has_room => {
+                    is_reading = matches!(request, Ok(Some(_)));
+                    if let Some(request) = request.transpose() {
+                        running.push(Box::pin(renew(request)).map(move |outcome| (received, outcome)));
+                        received += 1;
+                    }
+                }
+                // Once the task's budget is spent, every renewal that is ready would be polled in vain.
+                Some(renewal) = unconstrained(running.next()) => finished.push(renewal),
+                () = pause, if !finished.outcomes.is_empty() => {}
+                else => return Ok(()),
+            }
+        }
+    }
+}
+
+/// The responses that are not sent yet.
+#[derive(Default)]
+struct Finished {
+    /// By the position of their request, each with the time at which it was ready.
+    outcomes: BTreeMap<u64, (Instant, Outcome)>,
+    /// The position whose turn it is. All earlier ones are sent or overtaken.
+    next: u64,
+}
+
+impl Finished {
+    fn push(&mut self, (position, outcome): (u64, Outcome)) {
+        self.outcomes.insert(position, (Instant::now(), outcome));
+    }
+
+    /// Takes a response that may be sent now.
+    fn pop(&mut self, may_overtake: impl Fn(Duration) -> bool) -> Option<Outcome> {
+        let first = self.outcomes.first_entry()?;
+        if *first.key() > self.next {
+            let waited = first.get().0.elapsed();
+            if waited < OVERTAKE_INTERVAL || !may_overtake(waited) {
+                return None;
+            }
+        }
+        self.next = self.next.max(first.key() + 1);
+        Some(first.remove().1)
+    }
+}

@@ -70,6 +70,11 @@ impl ClusterVersion {
         self.current.is_some_and(|current| current > INITIAL_VERSION && current < (3, 5, 0))
     }
 
+    /// Whether a peer may run etcd 3.4. In a new cluster, that is open until the leader has reached all members.
+    pub(super) fn may_have_old_members(&self) -> bool {
+        self.current < Some((3, 5, 0))
+    }
+
     pub(super) fn schedule_check(&mut self, at: Duration) {
         self.version_check.due_at = at;
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
 
-use super::{Command, Request};
+use super::{Command, FIELD_V2, Request};
 use crate::auth::Identity;
 
 /// The fields of etcdserverpb.Request that are used here.
@@ -68,6 +68,22 @@ pub(crate) fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
         ..V2Request::default()
     };
     prost::Message::encode_to_vec(&request).into()
+}
+
+/// Encodes the cluster version as etcd 3.4 does.
+pub(crate) fn encode_version(id: u64, set: &ClusterVersionSetRequest) -> Bytes {
+    let (method, path) = ("PUT".to_owned(), Bytes::from_static(b"/0/version"));
+    let request = V2Request { id, method, path, value: set.ver.clone().into(), ..V2Request::default() };
+    prost::Message::encode_to_vec(&request).into()
+}
+
+/// Combines both forms of a request in one entry, for peers of unknown releases. etcd up to 3.6 applies the v2 form.
+/// 3.7 skips that field, whereas its first releases panic at a bare v2 request.
+pub(crate) fn combine(v2_request: &Bytes, entry: &[u8]) -> Bytes {
+    let mut combined = Vec::new();
+    prost::encoding::bytes::encode(FIELD_V2, v2_request, &mut combined);
+    combined.extend_from_slice(entry);
+    combined.into()
 }
 
 /// Decodes a v2 request. None if the bytes are not one, or if the attributes of a member are malformed.

@@ -145,9 +145,17 @@ impl Core {
     fn propose(&mut self, purpose: Purpose, command: &Command) {
         let id = self.shared.next_request_id();
         let waiter = Waiter::Internal { purpose, kind: command.kind(), stopwatch: Stopwatch::start() };
+        let entry = command::encode(id, self.state.internal_identity(), command);
+        let needs_both_forms = self.version.may_have_old_members() && !self.group.is_sole_member();
         let data = match command {
             Command::ClusterMemberAttrSet(set) if self.version.has_old_members() => v2::encode(id, set),
-            _ => command::encode(id, self.state.internal_identity(), command),
+            Command::ClusterMemberAttrSet(set) if needs_both_forms => {
+                v2::combine(&v2::encode(id, set), &entry)
+            }
+            Command::ClusterVersionSet(set) if needs_both_forms => {
+                v2::combine(&v2::encode_version(id, set), &entry)
+            }
+            _ => entry,
         };
         self.proposals.add(id, Payload::Request(data), waiter, self.now, None);
     }

@@ -226,6 +226,35 @@ impl Agreement {
     }
 }
 
+/// Finds a member in a peer's list whose addition this member has rejected, so that it counts the wrong quorums.
+///
+/// # Errors
+/// This member has no leader, or cannot read its own store.
+pub async fn missed_member(
+    handle: &Handle,
+    peers: &impl Peers,
+    listed_by_peer: Vec<Member>,
+) -> Result<Option<Member>, Status> {
+    for member in listed_by_peer {
+        let is_known = || members::is_known(handle.root().view(), member.id);
+        if is_known()? {
+            continue;
+        }
+
+        // The peer's list may be the wrong one, so the member must answer under its own id.
+        let position = Position::of(&handle.root());
+        let digests = peers.digests(std::slice::from_ref(&member), position).await;
+        if digests.iter().flatten().any(|digest| digest.member_id == member.id) {
+            // After this, each change that the peer had applied is applied here too.
+            handle.read_point().await?;
+            if !is_known()? {
+                return Ok(Some(member));
+            }
+        }
+    }
+    Ok(None)
+}
+
 async fn agrees(handle: &Handle, root: &Root, peer: Digest) -> Result<bool, Status> {
     let root = root.clone();
     let own = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer.position)?)).await?;

@@ -22,6 +22,7 @@ pub mod fields;
 pub mod forecast;
 pub mod lease;
 pub mod log_value;
+pub mod membership;
 pub mod metrics;
 pub mod pace;
 pub mod pool;

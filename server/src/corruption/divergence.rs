@@ -1,8 +1,9 @@
-//! Runs the comparisons with which a member finds out that its own keys differ from the cluster's, and stops it then.
+//! Runs the comparisons by which a member finds that its keys or members differ from the cluster's, and stops it then.
 
 use std::time::Duration;
 
-use trilith_member::agreement::{Agreement, Divergence};
+use trilith_member::agreement::{Agreement, Divergence, missed_member};
+use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::Handle;
 use trilith_member::quarantine::{Cause, Quarantine};
@@ -13,6 +14,9 @@ use crate::peer::Transport;
 
 /// The interval between two comparisons, in election timeouts: three seconds by default.
 const INTERVAL_ELECTION_TIMEOUTS: u32 = 3;
+
+/// A peer's member list is fetched again after this many comparisons of keys: each minute by default.
+const MEMBER_LIST_INTERVALS: u32 = 20;
 
 /// The comparisons of one member.
 #[derive(Debug)]
@@ -41,7 +45,15 @@ impl Monitor {
     }
 
     /// Compares until this member must stop.
-    pub(crate) async fn run(mut self) -> Quarantine {
+    pub(crate) async fn run(self) -> Quarantine {
+        let members = compare_members(self.handle.clone(), self.transport.clone(), self.config.clone());
+        tokio::select! {
+            quarantine = Box::pin(members) => quarantine,
+            quarantine = self.compare_keys() => quarantine,
+        }
+    }
+
+    async fn compare_keys(mut self) -> Quarantine {
         let interval = self.config.election * INTERVAL_ELECTION_TIMEOUTS;
         let mut ticker = Ticker::every(interval);
         tokio::select! {
@@ -79,5 +91,28 @@ impl Monitor {
 
     fn quarantine(&self, divergence: &Divergence) -> Quarantine {
         Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), Cause::Diverged, divergence)
+    }
+}
+
+/// Compares the member list with those of the peers, until it proves to lack a member. No alarm can replace the exit,
+/// because this member could form a quorum of its own.
+async fn compare_members(handle: Handle, transport: Transport, config: Config) -> Quarantine {
+    let limit = config.election * INTERVAL_ELECTION_TIMEOUTS;
+    let mut ticker = Ticker::every(limit * MEMBER_LIST_INTERVALS);
+    let _ready = handle.ready().await;
+    loop {
+        let peers = members::list(handle.root().view()).unwrap_or_default();
+        for peer in peers.iter().filter(|peer| peer.id != handle.facts().member_id) {
+            let listed = transport.members_of(peer, limit).await.unwrap_or_default();
+            if let Ok(Some(missed)) = missed_member(&handle, &transport.digests(limit), listed).await {
+                let reason = format!(
+                    "its member list lacks member {:x}, which member {:x} has added; --max-learners must be the \
+                     same on all members",
+                    missed.id, peer.id
+                );
+                return Quarantine::impose(&*config.disk, &config.snap_dir(), Cause::Diverged, reason);
+            }
+        }
+        ticker.next().await;
     }
 }

@@ -30,6 +30,10 @@ pub fn promotion(id: u64) -> Vec<u8> {
     format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#).into_bytes()
 }
 
+pub(crate) fn is_promotion(change: &ConfChange) -> bool {
+    subject(change).is_ok_and(|subject| subject.is_promote)
+}
+
 /// Applies a committed conf change, or returns why it is rejected. At most `max_learners` members may be learners.
 ///
 /// # Errors

@@ -78,7 +78,7 @@ pub fn decode(json: &[u8]) -> Result<Member, serde_json::Error> {
     serde_json::from_slice(json)
 }
 
-fn tree_key(id: u64) -> String {
+pub(crate) fn tree_key(id: u64) -> String {
     format!("{id:x}")
 }
 
@@ -118,6 +118,11 @@ pub fn remove(store: &mut Store, id: u64) -> Result<(), StoreError> {
 /// Whether the member with this id was removed.
 pub fn is_removed(view: View<'_>, id: u64) -> Result<bool, StoreError> {
     Ok(view.get(TreeId::MembersRemoved, tree_key(id).as_bytes())?.is_some())
+}
+
+/// Whether the cluster has a member with this id, or has had one.
+pub(crate) fn is_known(view: View<'_>, id: u64) -> Result<bool, StoreError> {
+    Ok(get(view, id)?.is_some() || is_removed(view, id)?)
 }
 
 /// The ids of all removed members.

@@ -1,8 +1,7 @@
 //! The membership in the format of etcd's v2 store, a tree of JSON nodes.
 //!
 //! A MsgSnap carries it for members up to 3.6, which panic if they cannot read it. etcd also keeps it in its snapshot
-//! files: this server reads it when it takes over a data directory, and `etcdutl export --in-place` writes it. Members
-//! of version 3.7 ignore it.
+//! files. This server reads both, and `etcdutl export --in-place` writes such a file. etcd 3.7 ignores it.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +100,20 @@ pub fn encode(view: View<'_>) -> Result<Vec<u8>, StoreError> {
 #[derive(Deserialize)]
 struct Stored {
     #[serde(rename = "Root")]
-    root: StoredNode,
+    root: StoredRoot,
+}
+
+#[derive(Deserialize)]
+struct StoredRoot {
+    #[serde(rename = "Children")]
+    children: Option<TopDirectories>,
+}
+
+/// The directories of clients are skipped: they may be large, and too deep for the parser.
+#[derive(Deserialize)]
+struct TopDirectories {
+    #[serde(rename = "0")]
+    cluster: Option<StoredNode>,
 }
 
 #[derive(Default, Deserialize)]
@@ -118,7 +130,7 @@ impl StoredNode {
 
     /// The nodes in a directory of the cluster, with the member id that each is named after.
     fn nodes_by_member(&self, directory: &str) -> Result<Vec<(u64, &StoredNode)>, serde_json::Error> {
-        let directory = self.child("0").and_then(|cluster| cluster.child(directory));
+        let directory = self.child(directory);
         let children = directory.and_then(|directory| directory.children.as_ref()).into_iter().flatten();
         let mut found = Vec::new();
         for (name, node) in children {
@@ -152,8 +164,9 @@ pub struct Membership {
 /// Reads the members and the removed members from a v2 store. Ignores everything else in it.
 pub fn decode(document: &[u8]) -> Result<Membership, serde_json::Error> {
     let Stored { root } = serde_json::from_slice(document)?;
-    let members = root.nodes_by_member("members")?.into_iter().map(|(id, node)| node.member(id));
-    let removed = root.nodes_by_member("removed_members")?.into_iter().map(|(id, _)| id);
+    let cluster = root.children.and_then(|top| top.cluster).unwrap_or_default();
+    let members = cluster.nodes_by_member("members")?.into_iter().map(|(id, node)| node.member(id));
+    let removed = cluster.nodes_by_member("removed_members")?.into_iter().map(|(id, _)| id);
     Ok(Membership { members: members.collect::<Result<_, _>>()?, removed: removed.collect() })
 }
 

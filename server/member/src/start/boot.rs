@@ -10,13 +10,13 @@ use trilith_raft::Node;
 use trilith_wal::{Metadata, Replay, Wal};
 
 use super::history::{self, Pairing, bind};
-use super::{force_new, takeover};
+use super::{force_new, stale_members, takeover};
 use crate::apply::members::{self, Member};
 use crate::config::{Config, Peer};
 use crate::error::{Fatal, FileError, StartError};
 use crate::quarantine::Quarantine;
-use crate::storage;
 use crate::upkeep::staged_store;
+use crate::{membership, storage};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ids {
@@ -72,6 +72,7 @@ fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
 
     let mut store = staged_store::recover(config, store, &[])?;
     let ids = initial_ids(config)?;
+    membership::mark_verified(&mut store);
     bind::begin(config, &mut store)?;
     let metadata = Metadata { node_id: ids.member_id, cluster_id: ids.cluster_id };
     let wal = Wal::create(storage::log_options(config), metadata)?;
@@ -87,7 +88,7 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
     let (mut wal, mut replay) = storage::open_log(config, store.applied().0, history)?;
 
     // The log's snapshot markers decide whether a staged store replaces this one.
-    let store = staged_store::recover(config, store, &replay.snapshots)?;
+    let mut store = staged_store::recover(config, store, &replay.snapshots)?;
     let (applied, applied_term) = store.applied();
     let ids = Ids { member_id: replay.metadata.node_id, cluster_id: replay.metadata.cluster_id };
 
@@ -104,6 +105,7 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
         return Ok(Opened { node: new_node(config, wal, replay, ids, has_joined)?, store, ids });
     }
 
+    stale_members::correct(config, &mut store)?;
     if members::is_removed(store.view(), ids.member_id)? {
         return Err(StartError::Removed.into());
     }

@@ -1,8 +1,7 @@
-//! Recovers the membership from a data directory of etcd 3.5 or older.
+//! Collects the sources of the membership in a data directory of etcd, for [`membership::adopt`].
 //!
-//! These versions read the membership from the v2 store in the newest raft snapshot file, plus the changes in the log
-//! after it. Their database may be wrong: `snapshot restore` of 3.4 leaves the members of the original cluster in it,
-//! because it looks for them in the wrong bucket. So the database is only the fallback.
+//! The v2 store and raft's configuration are those in the newest raft snapshot file, plus the changes in the log after
+//! it. If the log does not reach back to that file, only the database is left.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -10,15 +9,15 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use prost::Message;
 use trilith_disk::{Disk, Open};
-use trilith_engine::{Store, TreeId};
+use trilith_engine::{Store, StoreError, View};
 use trilith_proto::{membershippb, raftpb};
 use trilith_wal::{Replay, Wal, snapshot_file};
 
 use crate::apply::command::{self, Command};
 use crate::apply::conf_change::conf_change;
-use crate::apply::v2_store::{self, Membership};
 use crate::apply::{ApplyError, members, set_member_attributes};
 use crate::error::{FileError, TakeoverError};
+use crate::membership;
 
 /// How much of the log is read at a time.
 const LOG_READ_BYTES: usize = 4 << 20;
@@ -28,8 +27,8 @@ const LOG_READ_BYTES: usize = 4 << 20;
 pub(super) struct OldMembers {
     /// The entry's index; 0 before the first entry.
     pub(super) index: u64,
-    /// None if the database must be used instead.
-    membership: Option<Membership>,
+    /// None before the first entry.
+    snapshot: Option<raftpb::Snapshot>,
 }
 
 impl OldMembers {
@@ -37,14 +36,14 @@ impl OldMembers {
     pub(super) fn find(disk: &dyn Disk, dir: &Path, applied: u64) -> Result<OldMembers, FileError> {
         for (index, path) in snapshot_files(disk, dir)?.into_iter().filter(|(index, _)| *index <= applied) {
             match read_snapshot_file(disk, &path) {
-                Ok(membership) => return Ok(OldMembers { index, membership }),
+                Ok(snapshot) => return Ok(OldMembers { index, snapshot: Some(snapshot) }),
                 // Fall back to an older file, as etcd does. The log may not reach back that far.
                 Err(error) => {
                     log::warn!(path:% = path.display(), error:%; "skipped an unreadable snapshot file of etcd")
                 }
             }
         }
-        Ok(OldMembers { index: 0, membership: Some(Membership::default()) })
+        Ok(OldMembers::default())
     }
 
     /// Writes the membership as of entry `applied` to the store.
@@ -56,30 +55,62 @@ impl OldMembers {
         applied: u64,
         max_learners: usize,
     ) -> Result<(), TakeoverError> {
-        let Some(membership) = self.membership else { return Ok(()) };
+        let raft =
+            self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()?.conf_state.as_ref());
+        let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data);
+        let uses_v2_store =
+            membership::is_in_v2_store(store.view())? && !v2_store.is_some_and(<[u8]>::is_empty);
+
         let changes = match changes(log, replay, self.index + 1, applied) {
-            Ok(changes) => changes,
-            Err(error) => {
-                log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
-                return Ok(());
+            Ok(changes) if uses_v2_store => changes,
+            changes => {
+                if let (true, Err(error)) = (uses_v2_store, &changes) {
+                    log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
+                }
+                let raft = conf_state_of_database(store.view(), raft.zip(changes.as_deref().ok()))?;
+                return Ok(membership::adopt(store, &[], Some(&raft))?);
             }
         };
 
-        store.clear(TreeId::Members)?;
-        store.clear(TreeId::MembersRemoved)?;
-        for id in membership.removed {
-            members::remove(store, id)?;
+        match v2_store {
+            Some(v2_store) => membership::adopt(store, v2_store, raft)?,
+            None => membership::replace(store, &[])?,
         }
-        for member in &membership.members {
-            members::put(store, member)?;
-        }
-
         for entry in &changes {
             apply_entry(store, entry, max_learners)
                 .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
         }
-        Ok(())
+        Ok(membership::derive_conf_state(store)?)
     }
+}
+
+/// Raft's configuration for the members in a database. `past` is an earlier configuration, with all changes since.
+///
+/// The configuration in the database itself may be missing, or be that of the cluster before a restore. It only proves
+/// promotions, since no voter becomes a learner again.
+fn conf_state_of_database(
+    view: View<'_>,
+    past: Option<(&raftpb::ConfState, &[raftpb::Entry])>,
+) -> Result<raftpb::ConfState, StoreError> {
+    let (mut list, mut voters) = (members::list(view)?, members::conf_state(view)?.voters);
+    if let Some((earlier, changes)) = past.filter(|(earlier, _)| !earlier.voters.is_empty()) {
+        let changed = changes.iter().filter_map(conf_change_of).map(|change| change.node_id());
+        let ids: Vec<u64> = earlier.voters.iter().chain(&earlier.learners).copied().chain(changed).collect();
+        list.retain(|member| ids.contains(&member.id));
+        voters.extend(&earlier.voters);
+    }
+
+    for member in &mut list {
+        member.is_learner &= !voters.contains(&member.id);
+    }
+    Ok(membership::conf_state_of(&list))
+}
+
+pub(super) fn conf_change_of(entry: &raftpb::Entry) -> Option<raftpb::ConfChange> {
+    if entry.r#type() != raftpb::EntryType::EntryConfChange {
+        return None;
+    }
+    raftpb::ConfChange::decode(entry.data()).ok()
 }
 
 /// The entries in `from..=applied` that change the membership.
@@ -103,7 +134,7 @@ fn changes(log: &Wal, replay: &Replay, from: u64, applied: u64) -> Result<Vec<ra
 
 /// Whether an entry is a conf change or publishes attributes. The effects of all other entries are already in the
 /// database, including those that cannot be decoded.
-fn changes_membership(entry: &raftpb::Entry) -> bool {
+pub(super) fn changes_membership(entry: &raftpb::Entry) -> bool {
     entry.r#type() != raftpb::EntryType::EntryNormal || attributes(entry).is_some()
 }
 
@@ -126,20 +157,22 @@ pub(super) fn snapshot_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, Pa
 
 /// The v2 store in a snapshot file.
 pub(super) fn read_v2_store(disk: &dyn Disk, path: &Path) -> Result<Bytes, Box<dyn Error>> {
+    Ok(read_snapshot_file(disk, path)?.data.unwrap_or_default())
+}
+
+fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<raftpb::Snapshot, Box<dyn Error>> {
     let file = disk.open(path, Open::ReadOnly)?;
     let mut bytes = vec![0; usize::try_from(file.len()?)?];
     file.read_exact_at(&mut bytes, 0)?;
-    Ok(snapshot_file::decode(&bytes)?.data.unwrap_or_default())
-}
-
-/// The membership in a snapshot file, or None if its v2 store is empty.
-fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<Option<Membership>, Box<dyn Error>> {
-    let document = &read_v2_store(disk, path)?;
-    if document.is_empty() { Ok(None) } else { Ok(Some(v2_store::decode(document)?)) }
+    Ok(snapshot_file::decode(&bytes)?)
 }
 
 /// Repeats an entry's effect on the membership.
-fn apply_entry(store: &mut Store, entry: &raftpb::Entry, max_learners: usize) -> Result<(), ApplyError> {
+pub(super) fn apply_entry(
+    store: &mut Store,
+    entry: &raftpb::Entry,
+    max_learners: usize,
+) -> Result<(), ApplyError> {
     if let Some(set) = attributes(entry).filter(|_| entry.r#type() == raftpb::EntryType::EntryNormal) {
         return Ok(set_member_attributes(store, set)?);
     }

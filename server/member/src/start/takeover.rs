@@ -10,9 +10,8 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Open;
+use trilith_engine::Store;
 use trilith_engine::bolt::{BoltError, BoltFile, Imported, Kind, kind_of};
-use trilith_engine::{Store, StoreError};
-use trilith_proto::raftpb;
 use trilith_wal::{Replay, Wal};
 
 use super::old_members::OldMembers;
@@ -92,10 +91,7 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
     }
 
     let mut store = Store::open(storage::store_options(config, path))?;
-    // Since 3.6, etcd itself reads the membership from the database.
-    if members::storage_version(store.view())?.is_none() {
-        old_members.replay_into(&mut store, &log, &replay, applied, config.max_learners)?;
-    }
+    old_members.replay_into(&mut store, &log, &replay, applied, config.max_learners)?;
     drop(log);
 
     let term = term_in_log(&replay, applied).or(Some(stored_term).filter(|term| *term > 0));
@@ -109,7 +105,6 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
         return Err(TakeoverError::NoMembers);
     }
 
-    derive_conf_state(&mut store)?;
     storage::seal_import(&mut store, applied, term, storage::history_id(config)?)?;
     Ok((applied, revision))
 }
@@ -175,18 +170,4 @@ fn term_in_log(replay: &Replay, index: u64) -> Option<u64> {
     let entry = replay.entries.iter().find(|entry| entry.index == Some(index)).and_then(|entry| entry.term);
     let marker = || replay.snapshots.iter().find(|marker| marker.index == Some(index))?.term;
     if index == 0 { Some(0) } else { entry.or_else(marker) }
-}
-
-/// Derives raft's conf state from the members, since not every version of etcd stores it.
-fn derive_conf_state(store: &mut Store) -> Result<(), StoreError> {
-    let (learners, voters): (Vec<_>, Vec<_>) =
-        members::list(store.view())?.into_iter().partition(|member| member.is_learner);
-    let ids = |members: Vec<members::Member>| members.iter().map(|member| member.id).collect();
-    let conf_state = raftpb::ConfState {
-        voters: ids(voters),
-        learners: ids(learners),
-        auto_leave: Some(false),
-        ..Default::default()
-    };
-    members::put_conf_state(store, &conf_state)
 }

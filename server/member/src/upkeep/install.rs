@@ -16,6 +16,7 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use trilith_engine::Store;
 use trilith_proto::raftpb::{Message, MessageType, SnapshotMetadata};
@@ -220,7 +221,11 @@ impl Installer {
     pub(crate) fn begin_job(&mut self, config: &Config) -> Option<Box<InstallJob>> {
         let (phase, next) = match std::mem::take(&mut self.stage) {
             Stage::Received(snapshot) => {
-                (Phase::Build(metadata(&snapshot.message)), Stage::Building(snapshot))
+                let v2_store = snapshot.message.snapshot.as_ref().and_then(|snapshot| snapshot.data.clone());
+                (
+                    Phase::Build(metadata(&snapshot.message), v2_store.unwrap_or_default()),
+                    Stage::Building(snapshot),
+                )
             }
             Stage::Logged(index) => (Phase::Activate, Stage::Activating(index)),
             Stage::Replaced(old_store) => (Phase::Drop(old_store), Stage::Idle),
@@ -283,7 +288,8 @@ pub struct InstallJob {
 
 #[derive(Debug)]
 enum Phase {
-    Build(SnapshotMetadata),
+    /// With the snapshot's v2 store.
+    Build(SnapshotMetadata, Bytes),
     Activate,
     Drop(Box<Store>),
 }
@@ -302,7 +308,9 @@ pub enum InstallResult {
 impl InstallJob {
     pub(super) fn run(self) -> InstallResult {
         match self.phase {
-            Phase::Build(snapshot) => InstallResult::Built(staged_store::build(&self.config, &snapshot)),
+            Phase::Build(snapshot, v2_store) => {
+                InstallResult::Built(staged_store::build(&self.config, &snapshot, &v2_store))
+            }
             Phase::Activate => InstallResult::Activated(staged_store::activate(&self.config).map(Box::new)),
             Phase::Drop(old_store) => {
                 drop(old_store);

@@ -11,9 +11,9 @@ use trilith_engine::{Store, StoreError, TreeId, install_image, is_image};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 
-use crate::apply::members;
 use crate::config::Config;
 use crate::error::{Fatal, FileError, InstallError};
+use crate::membership;
 use crate::storage::{self, RECEIVED_DB_SUFFIX, stored_snapshot};
 
 pub(crate) const FILE_NAME: &str = "db.snap";
@@ -22,10 +22,15 @@ fn staged_path(config: &Config) -> PathBuf {
     config.snap_dir().join(FILE_NAME)
 }
 
-/// Builds a durable staged store from a received database, and deletes that database.
-pub(crate) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
+/// Builds a durable staged store from a received database, and deletes that database. `v2_store` is the data of the
+/// MsgSnap, if there was one.
+pub(crate) fn build(
+    config: &Config,
+    snapshot: &SnapshotMetadata,
+    v2_store: &[u8],
+) -> Result<(), InstallError> {
     let disk = &config.disk;
-    let result = convert(config, snapshot);
+    let result = convert(config, snapshot, v2_store);
     if result.is_err() {
         // The first error is the one to report.
         let _ = storage::remove_if_exists(disk.as_ref(), &staged_path(config));
@@ -35,7 +40,7 @@ pub(crate) fn build(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), 
 }
 
 /// Turns the received image or bbolt file into the staged store, and checks that it is the announced one.
-fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
+fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Result<(), InstallError> {
     discard(config)?;
     let received = stored_snapshot(&config.snap_dir(), snapshot.index());
     if is_image(config.disk.as_ref(), &received).map_err(FileError::at(&received))? {
@@ -50,8 +55,8 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata) -> Result<(), InstallEr
         return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
     }
 
-    // The database may lack the conf state and the term. This also leaves the store with two complete checkpoints.
-    members::put_conf_state(&mut store, &snapshot.conf_state.clone().unwrap_or_default())?;
+    membership::adopt(&mut store, v2_store, snapshot.conf_state.as_ref())?;
+    // The database may lack the term. This also leaves the store with two complete checkpoints.
     Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?)
 }
 

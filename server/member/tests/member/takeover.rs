@@ -92,7 +92,11 @@ const OTHER_MEMBER_JSON: &[u8] = br#"{"id":1,"peerURLs":["http://a:1"]}"#;
 
 /// Creates a raft snapshot file as etcd does. `document` is the membership in it.
 fn snapshot_file(disk: &SimDisk, index: u64, document: &[u8]) {
-    let metadata = raftpb::SnapshotMetadata { index: Some(index), term: Some(1), ..Default::default() };
+    snapshot_file_with(disk, index, document, None);
+}
+
+fn snapshot_file_with(disk: &SimDisk, index: u64, document: &[u8], conf_state: Option<raftpb::ConfState>) {
+    let metadata = raftpb::SnapshotMetadata { index: Some(index), term: Some(1), conf_state };
     let snapshot = raftpb::Snapshot { data: Some(document.to_vec().into()), metadata: Some(metadata) };
     let file = disk.open(Path::new(&snapshot_name(index)), Open::CreateNew).unwrap();
     file.write_all_at(&snapshot_file::encode(&snapshot), 0).unwrap();
@@ -187,6 +191,22 @@ fn membership_comes_from_the_database_since_3_6() {
     let (ids, conf_state) = membership_at_start(&disk);
     assert_eq!((ids.len(), &ids[..2]), (3, &[1, 2][..]));
     assert_eq!((conf_state.voters, conf_state.learners), (vec![1, ids[2]], vec![2]));
+}
+
+/// An upgrade to 3.6 keeps the false learners of 3.5, and the former members that a restore with 3.4 has left.
+#[test]
+fn rafts_configuration_corrects_the_database_of_3_6() {
+    let (mut applied, mut raft) = (0, raftpb::ConfState::default());
+    let (disk, _) = etcd_directory(|store| {
+        let own = members::list(store.view()).unwrap().remove(0);
+        (applied, raft.voters) = (store.applied().0, vec![own.id]);
+        store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        members::put(store, &Member { is_learner: true, ..own }).unwrap();
+    });
+    snapshot_file_with(&disk, applied, b"", Some(raft.clone()));
+    let (ids, conf_state) = membership_at_start(&disk);
+    assert_eq!((&ids, &conf_state.voters), (&raft.voters, &raft.voters));
 }
 
 #[test]

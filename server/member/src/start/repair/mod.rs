@@ -172,7 +172,7 @@ impl StartupRepair {
         let (done, built) = oneshot::channel();
         self.config
             .runtime
-            .spawn_recovery(Box::new(move || drop(done.send(staged_store::build(&config, &position)))));
+            .spawn_recovery(Box::new(move || drop(done.send(staged_store::build(&config, &position, &[])))));
         built.await.map_err(|_| AttemptError::Peer("the import of its store was aborted".into()))??;
         if store.index() < barrier {
             staged_store::discard(&self.config)?;

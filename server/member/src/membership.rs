@@ -1,0 +1,121 @@
+//! Gives each arriving store its membership: a snapshot, a peer's store in a repair, etcd's database, or a restore.
+//!
+//! Invariant: the member list has exactly the voters and learners of raft's configuration. The list decides whether a
+//! conf change is accepted, so a member with another list soon counts other quorums than its peers.
+//!
+//! | written by | the members' records | which of them exist and vote |
+//! | --- | --- | --- |
+//! | etcd up to 3.5 | the v2 store | raft's configuration |
+//! | later releases, Trilith | the database | raft's configuration |
+//!
+//! etcd up to 3.5 never reads the members in its database. 3.5.1 to 3.5.19 do not update them there, so promoted
+//! members stay learners, and a restore with 3.4 leaves those of the original cluster. Upgrades inherit both faults.
+
+use trilith_engine::{COUNTERS, HISTORY_ID, Store, StoreError, TreeId, View};
+use trilith_proto::raftpb::ConfState;
+
+use crate::apply::members::{self, Member};
+use crate::apply::v2_store::{self, Membership};
+
+/// The store's counter that is 1 once the invariant holds. Earlier builds did not keep the invariant.
+const VERIFIED: usize = 4;
+const _: () = assert!(HISTORY_ID < VERIFIED && VERIFIED < COUNTERS, "each counter has its own slot");
+
+/// Whether the release that wrote this store takes its members from the v2 store.
+pub(crate) fn is_in_v2_store(view: View<'_>) -> Result<bool, StoreError> {
+    Ok(members::storage_version(view)?.is_none())
+}
+
+/// Sets the membership of a store that came with this v2 store, which may be empty, and this configuration of raft.
+/// Without a configuration, the members' records are the only source.
+pub(crate) fn adopt(store: &mut Store, v2_store: &[u8], raft: Option<&ConfState>) -> Result<(), StoreError> {
+    if !v2_store.is_empty() && is_in_v2_store(store.view())? {
+        let invalid = |error| StoreError::Inconsistent(format!("the members in etcd's v2 store: {error}"));
+        let Membership { members, removed } = v2_store::decode(v2_store).map_err(invalid)?;
+        replace(store, &members)?;
+        for id in removed {
+            members::remove(store, id)?;
+        }
+    }
+
+    if let Some(raft) = raft.filter(|raft| !raft.voters.is_empty()) {
+        if let Some(id) = align(store, raft)?.first() {
+            return Err(StoreError::Inconsistent(format!(
+                "raft's configuration has member {id:x}, but the member list that came with it does not; replace \
+                 the member that wrote this database"
+            )));
+        }
+        mark_verified(store);
+        return members::put_conf_state(store, raft);
+    }
+    derive_conf_state(store)
+}
+
+/// Makes these the only members that the store has ever had.
+pub fn replace(store: &mut Store, new_members: &[Member]) -> Result<(), StoreError> {
+    store.clear(TreeId::Members)?;
+    store.clear(TreeId::MembersRemoved)?;
+    for member in new_members {
+        members::put(store, member)?;
+    }
+    derive_conf_state(store)
+}
+
+/// Whether the member list has exactly these voters and learners.
+pub(crate) fn agrees(view: View<'_>, raft: &ConfState) -> Result<bool, StoreError> {
+    let (list, removed) = (members::list(view)?, members::removed(view)?);
+    let fits = |member: &Member| {
+        is_learner(raft, member.id) == Some(member.is_learner) && !removed.contains(&member.id)
+    };
+    Ok(list.len() == raft.voters.len() + raft.learners.len() && list.iter().all(fits))
+}
+
+/// Corrects the member list by raft's configuration. Returns the ids in that configuration which have no record.
+pub(crate) fn align(store: &mut Store, raft: &ConfState) -> Result<Vec<u64>, StoreError> {
+    let list = members::list(store.view())?;
+    for member in &list {
+        let key = members::tree_key(member.id);
+        let Some(is_learner) = is_learner(raft, member.id) else {
+            log::warn!("member-id" = key.as_str(); "corrected the member list: raft has no such member");
+            store.remove(TreeId::Members, key.as_bytes())?;
+            continue;
+        };
+
+        if is_learner != member.is_learner {
+            log::warn!("member-id" = key.as_str(), "is-learner" = is_learner;
+                "corrected the member list: the member has another role in raft");
+            members::put(store, &Member { is_learner, ..member.clone() })?;
+        }
+        // A restored cluster can reuse an id that the original cluster had removed.
+        store.remove(TreeId::MembersRemoved, key.as_bytes())?;
+    }
+
+    let ids = raft.voters.iter().chain(&raft.learners).copied();
+    Ok(ids.filter(|id| list.iter().all(|member| member.id != *id)).collect())
+}
+
+/// None if raft has no such member.
+fn is_learner(raft: &ConfState, id: u64) -> Option<bool> {
+    let is_learner = raft.learners.contains(&id);
+    (is_learner || raft.voters.contains(&id)).then_some(is_learner)
+}
+
+/// Sets raft's configuration from a member list that is known to be right.
+pub(crate) fn derive_conf_state(store: &mut Store) -> Result<(), StoreError> {
+    let conf_state = conf_state_of(&members::list(store.view())?);
+    mark_verified(store);
+    members::put_conf_state(store, &conf_state)
+}
+
+pub(crate) fn conf_state_of(list: &[Member]) -> ConfState {
+    let ids = |learners| list.iter().filter(|it| it.is_learner == learners).map(|it| it.id).collect();
+    ConfState { voters: ids(false), learners: ids(true), auto_leave: Some(false), ..ConfState::default() }
+}
+
+pub(crate) fn mark_verified(store: &mut Store) {
+    store.set_counter(VERIFIED, 1);
+}
+
+pub(crate) fn is_verified(view: View<'_>) -> bool {
+    view.counter(VERIFIED) != 0
+}

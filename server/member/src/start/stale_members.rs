@@ -1,0 +1,116 @@
+//! Corrects the membership of a store that an earlier build has received from etcd, before raft starts on it.
+//!
+//! Such a store may have the outdated member list of etcd's database. With that list the member may also have rejected
+//! conf changes that its cluster accepted, so raft's configuration can be wrong too, even if both agree by now.
+//!
+//! The log does not record whether a change was accepted, so only these are repeated:
+//!
+//! - All changes of an unknown member that was promoted. A leader proposes that only for a learner that it has.
+//! - If the list was wrong, the removal of a member that is still there. Only that of the last voter is rejected.
+//!
+//! `agreement::missed_member` finds the members of which the log has no such proof.
+
+use std::collections::BTreeSet;
+
+use trilith_engine::{Store, StoreError, View};
+use trilith_proto::raftpb::{ConfChangeType, Entry};
+use trilith_wal::WalError;
+use trilith_wal::inspect::Item;
+use trilith_wal::repair::survey;
+
+use super::old_members::{apply_entry, changes_membership, conf_change_of};
+use crate::apply::conf_change::is_promotion;
+use crate::apply::members;
+use crate::config::Config;
+use crate::error::Fatal;
+use crate::membership;
+
+/// Corrects the store in memory. Until a checkpoint has the result, each start comes to the same one.
+pub(super) fn correct(config: &Config, store: &mut Store) -> Result<(), Fatal> {
+    let ((applied, _), raft) = (store.applied(), members::conf_state(store.view())?);
+    // Raft has all founders from the start, but the list gets one with each of the first entries.
+    if raft.voters.is_empty() || applied < raft.voters.len() as u64 {
+        return Ok(());
+    }
+
+    // Only the removal of a member can make a wrong list agree with raft.
+    let agrees = membership::agrees(store.view(), &raft)?;
+    if agrees && (membership::is_verified(store.view()) || members::removed(store.view())?.is_empty()) {
+        return Ok(());
+    }
+
+    let mut missing = BTreeSet::from_iter(membership::align(store, &raft)?);
+    let entries = applied_changes(config, applied)?;
+    for change in entries.iter().filter_map(conf_change_of).filter(is_promotion) {
+        if !members::is_known(store.view(), change.node_id())? {
+            missing.insert(change.node_id());
+        }
+    }
+
+    if agrees && missing.is_empty() {
+        membership::mark_verified(store);
+    } else {
+        repeat_changes(store, &entries, &missing)?;
+        if !config.force_new_cluster {
+            check_complete(store.view(), &missing)?;
+        }
+        membership::derive_conf_state(store)?;
+    }
+    store.publish();
+    Ok(())
+}
+
+/// The entries up to `applied` that change the membership, since the last snapshot from a leader.
+fn applied_changes(config: &Config, applied: u64) -> Result<Vec<Entry>, WalError> {
+    let (mut entries, mut last) = (Vec::<Entry>::new(), 0);
+    survey(config.disk.as_ref(), &config.log_dir(), |item| match item {
+        // The entries before it may never have been committed.
+        Item::Snapshot(marker) if marker.index() > last => entries.clear(),
+        Item::Entry(entry) => {
+            last = entry.index();
+            // A new leader may have replaced the end of the log.
+            while entries.pop_if(|earlier| earlier.index() >= last).is_some() {}
+            if last <= applied && changes_membership(&entry) {
+                entries.push(entry);
+            }
+        }
+        _ => {}
+    })?;
+    Ok(entries)
+}
+
+/// Applies the changes of the missing members again, and all removals and attributes.
+fn repeat_changes(store: &mut Store, entries: &[Entry], missing: &BTreeSet<u64>) -> Result<(), Fatal> {
+    for entry in entries {
+        let (index, term) = (entry.index(), entry.term());
+        if let Some(change) = conf_change_of(entry) {
+            let (id, removes) = (change.node_id(), change.r#type() == ConfChangeType::ConfChangeRemoveNode);
+            let is_listed = members::get(store.view(), id)?.is_some();
+            if !(missing.contains(&id) || (removes && is_listed)) {
+                continue;
+            }
+
+            log::warn!(index, "member-id":% = format!("{id:x}");
+                "corrected the member list: repeating a change that this member had rejected");
+            if removes && !is_listed {
+                members::remove(store, id)?;
+                continue;
+            }
+        }
+        apply_entry(store, entry, usize::MAX).map_err(|error| Fatal::Entry { index, term, error })?;
+    }
+    Ok(())
+}
+
+fn check_complete(view: View<'_>, ids: &BTreeSet<u64>) -> Result<(), StoreError> {
+    for &id in ids {
+        if !members::is_known(view, id)? {
+            return Err(StoreError::Inconsistent(format!(
+                "its member list lacks member {id:x} of the cluster, and the log no longer has that member's \
+                 addition. Remove this member and add it again with an empty data directory, or stop the other \
+                 members and continue from this one with --force-new-cluster"
+            )));
+        }
+    }
+    Ok(())
+}

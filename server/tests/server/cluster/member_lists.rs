@@ -1,0 +1,95 @@
+//! A member whose list of members is wrong corrects it, or stops.
+
+use trilith_engine::{Store, TreeId};
+use trilith_member::apply::members::{self, Member};
+
+use crate::support::block_on;
+use crate::support::cluster::{Cluster, MemberSpec, member_list, put, store_options, until};
+
+/// The counter that earlier builds do not set.
+const VERIFIED: usize = 4;
+
+/// Stops the first member, and changes its store as an earlier build could have.
+fn change_store(cluster: &mut Cluster, change: impl FnOnce(&mut Store)) {
+    cluster.members[0].take().unwrap().stop();
+    let mut store = Store::open(store_options(&cluster.specs[0].dir)).unwrap();
+    change(&mut store);
+    store.set_counter(VERIFIED, 0);
+    store.publish();
+    let job = store.begin_checkpoint().unwrap();
+    store.finish_checkpoint(job.run().unwrap()).unwrap();
+}
+
+/// Leaves the store as if it had rejected the member's addition.
+fn forget(store: &mut Store, id: u64) {
+    store.remove(TreeId::Members, format!("{id:x}").as_bytes()).unwrap();
+    let mut raft = members::conf_state(store.view()).unwrap();
+    raft.voters.retain(|voter| *voter != id);
+    members::put_conf_state(store, &raft).unwrap();
+}
+
+#[test]
+fn false_learners_and_former_members_are_corrected_at_startup() {
+    let mut cluster = Cluster::start("false-learners", 2, &[]);
+    let before = block_on(member_list(cluster.client(0)));
+    change_store(&mut cluster, |store| {
+        for member in members::list(store.view()).unwrap() {
+            members::remove(store, member.id).unwrap();
+            members::put(store, &Member { is_learner: true, ..member }).unwrap();
+        }
+        members::put(store, &Member { id: 7, ..Member::default() }).unwrap();
+    });
+
+    cluster.restart(0, &[]);
+    assert_eq!(block_on(member_list(cluster.client(0))), before);
+}
+
+/// The false learner that caused the rejection has been removed, so the list agrees with raft's configuration.
+#[test]
+fn a_rejected_addition_is_repeated_from_the_log() {
+    let mut cluster = Cluster::start("rejected-addition", 1, &[]);
+    let spec = MemberSpec::new("rejected-addition", "joiner");
+    let joiner = spec.spawn_with(&[&format!("--trilith-join=http://{}", cluster.client(0))]);
+    joiner.wait_until_ready();
+    // A learner refuses writes.
+    block_on(until(async || put(spec.client, "key", "value").await.ok()));
+    let before = block_on(member_list(cluster.client(0)));
+    change_store(&mut cluster, |store| {
+        forget(store, before.iter().find(|member| member.name == "joiner").unwrap().id);
+        members::remove(store, 7).unwrap();
+    });
+
+    cluster.restart(0, &[]);
+    assert_eq!(block_on(member_list(cluster.client(0))), before);
+    change_store(&mut cluster, |store| {
+        assert_eq!(members::conf_state(store.view()).unwrap().voters.len(), 2)
+    });
+}
+
+#[test]
+fn a_member_stops_if_only_its_peers_know_a_running_member() {
+    let mut cluster = Cluster::start("missed-member", 3, &[]);
+    let ids = block_on(cluster.ids());
+    block_on(member_list(cluster.client(0)));
+    change_store(&mut cluster, |store| forget(store, ids[2].unwrap()));
+
+    let (code, lines) = cluster.specs[0].spawn(&cluster.initial_cluster, &[]).wait();
+    let reason = format!("its member list lacks member {:x}", ids[2].unwrap());
+    assert!(code != Some(0) && lines.iter().any(|line| line.contains(&reason)), "{lines:?}");
+    block_on(until(async || put(cluster.client(1), "key", "value").await.ok()));
+}
+
+#[test]
+fn a_voter_without_a_record_refuses_the_start_unless_it_is_forced() {
+    let mut cluster = Cluster::start("no-record", 1, &[]);
+    change_store(&mut cluster, |store| {
+        let mut raft = members::conf_state(store.view()).unwrap();
+        raft.voters.push(7);
+        members::put_conf_state(store, &raft).unwrap();
+    });
+
+    let (code, lines) = cluster.specs[0].spawn(&cluster.initial_cluster, &[]).wait();
+    assert!(code != Some(0) && lines.iter().any(|line| line.contains("lacks member 7")), "{lines:?}");
+    cluster.restart(0, &["--force-new-cluster"]);
+    assert_eq!(block_on(member_list(cluster.client(0))).len(), 1);
+}

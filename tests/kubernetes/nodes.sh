@@ -3,6 +3,7 @@
 # its own network and root directory, so the commands in kubeadm's manifests run unchanged.
 
 NODES=(m1 m2 m3)
+OLD_RELEASE=3.5.16
 PKI=/etc/kubernetes/pki
 MANIFESTS=/etc/kubernetes/manifests
 # A folder that all nodes share.
@@ -55,13 +56,13 @@ manifest() {
     on "$1" kubectl patch --local --filename "$MANIFESTS/$2.yaml" --patch '{}' --output json
 }
 
-# start_member NODE: runs the node's etcd pod. Its image selects Trilith or etcd. Nothing restarts a member that exits.
+# start_member NODE [FLAG...]: runs the node's etcd pod, without restarts. Its image selects Trilith or etcd.
 start_member() {
-    local pod=$WORK/$1.json command directory=/opt/etcd
+    local pod=$WORK/$1.json command directory=/opt/etcd/$OLD_RELEASE
     manifest "$1" etcd >"$pod"
     [[ $(jq -r '.spec.containers[0].image' "$pod") != */trilith:* ]] || directory=/opt/trilith
     mapfile -t command < <(jq -r '.spec.containers[0].command[]' "$pod")
-    exec_on "$1" ETCD_TRILITH_BACKUP_URL=$BACKUP "$directory/${command[0]}" "${command[@]:1}" \
+    exec_on "$1" ETCD_TRILITH_BACKUP_URL=$BACKUP "$directory/${command[0]}" "${command[@]:1}" "${@:2}" \
         >>"$WORK/etcd-$1.log" 2>&1 &
     MEMBER_PIDS[$1]=$!
 }

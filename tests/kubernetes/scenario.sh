@@ -58,7 +58,7 @@ urls() {
 }
 
 ctl() {
-    on m1 /opt/etcd/etcdctl --endpoints="$(urls 2379)" --cacert="$PKI/etcd/ca.crt" --write-out=json \
+    on m1 /opt/etcd/etcdctl --endpoints="${ENDPOINT:-$(urls 2379)}" --cacert="$PKI/etcd/ca.crt" --write-out=json \
         --cert="$PKI/etcd/healthcheck-client.crt" --key="$PKI/etcd/healthcheck-client.key" "$@"
 }
 
@@ -67,6 +67,7 @@ init_phase() {
     on "$1" kubeadm init phase "${@:2}" --config /kubeadm.yaml >>"$WORK/kubeadm.log" 2>&1
 }
 
+# write_configuration NODE [ETCD_IMAGE_TAG]
 write_configuration() {
     cat >"$WORK/$1/kubeadm.yaml" <<END
 apiVersion: kubeadm.k8s.io/v1beta4
@@ -80,6 +81,7 @@ kind: ClusterConfiguration
 kubernetesVersion: $VERSION
 etcd:
   local:
+    imageTag: "${2:-}"
     extraArgs: [{name: initial-cluster, value: "$(urls 2380 named)"}]
 apiServer:
   extraArgs:
@@ -94,22 +96,54 @@ controllerManager:
 END
 }
 
-# m2 and m3 have the patch from the beginning. m1 begins as etcd.
+# member_of NODE: prints the node's line in m1's member list.
+member_of() {
+    ENDPOINT=https://$(address m1):2379 ctl member list --write-out=simple | grep -F "$(address "$1"):2380"
+}
+
+# A call that has timed out may have had its effect, so each of these three judges by the member list.
+add_learner() {
+    ctl member add "$1" --learner --peer-urls "https://$(address "$1"):2380" || member_of "$1"
+}
+
+promote() {
+    ctl member promote "$(member_of "$1" | cut -d, -f1)" || member_of "$1" | grep 'false$'
+}
+
+remove_member() {
+    ctl member remove "$(member_of "$1" | cut -d, -f1)" || ctl member list | jq -e '.members | length == 2'
+}
+
+# join_as_learner NODE [FLAG...]: adds the node's member as `kubeadm join` does.
+join_as_learner() {
+    local ENDPOINT
+    ENDPOINT=https://$(address m1):2379
+    eventually add_learner "$1"
+    start_member "$@" --initial-cluster-state=existing
+    eventually promote "$1"
+    eventually probe_member "$1"
+}
+
 start_members() {
     local node phase
     VERSION=$(on m1 kubeadm version --output short | grep -o '^v[0-9.]*')
-    for node in "${NODES[@]}"; do write_configuration "$node"; done
+    for node in "${NODES[@]}"; do write_configuration "$node" "$OLD_RELEASE-0"; done
     for phase in certs kubeconfig control-plane; do init_phase m1 $phase all; done
     for node in m2 m3; do
         cp "$WORK/m1$PKI"/etcd/ca.* "$WORK/$node$PKI/etcd"
-        cp packaging/kubeadm/etcd-trilith.yaml "$WORK/$node/$PATCH"
         for phase in etcd-server etcd-peer; do init_phase $node certs $phase; done
     done
 
     for node in "${NODES[@]}"; do init_phase "$node" etcd local; done
+    start_member m1 --snapshot-count=2 --initial-cluster="$(urls 2380 named | cut -d, -f1)"
+    join_as_learner m2 --snapshot-count=2 --initial-cluster="$(urls 2380 named | cut -d, -f1,2)"
+    join_as_learner m3 --snapshot-count=2
+
+    # etcd forgets the entries before its last snapshot when it restarts, so each later member needs a snapshot.
+    for node in "${NODES[@]}"; do stop_member "$node" KILL; done
     for node in "${NODES[@]}"; do start_member "$node"; done
     for node in "${NODES[@]}"; do eventually probe_member "$node"; done
-    ok "three members run with kubeadm's certificates and flags"
+    ok "etcd $OLD_RELEASE has grown to three members through learners, with kubeadm's certificates and flags"
 }
 
 # expect_patched NODE IMAGE
@@ -120,8 +154,49 @@ expect_patched() {
     [ "/proc/${MEMBER_PIDS[$1]}/exe" -ef "$TRILITH/etcd" ] || fail "$1 does not run Trilith"
 }
 
+# save_objects FILE: saves all keys, except those that expire with a lease.
+save_objects() {
+    ctl get /registry/ --prefix | jq -e '.kvs | map(select(.lease | not)) | INDEX(.key)' >"$WORK/$1"
+}
+
+lists_three_voters() {
+    ENDPOINT=https://$(address "$1"):2379 ctl member list |
+        jq -e '[.members[] | .isLearner // .name] | sort == ["m1", "m2", "m3"]'
+}
+
+# Replaces etcd under the running control plane.
+migrate() {
+    local node
+    eventually deploy web:1
+    eventually rolled_out web:1
+    eventually save_objects before.json
+    replace_etcd
+
+    for node in "${NODES[@]}"; do eventually lists_three_voters "$node"; done
+    eventually hashes_agree
+    eventually save_objects after.json
+    expect "objects that are lost, created again or altered" "" "$(jq -r --slurpfile after "$WORK/after.json" '.[]
+        | $after[0][.key] as $now
+        | select($now != . and ($now.create_revision != .create_revision or $now.mod_revision <= .mod_revision))
+        | .key | @base64d' "$WORK/before.json")"
+    ok "the control plane has kept all $(jq length "$WORK/before.json") objects"
+}
+
+# m2 and m3 are set up again with the patch, and join as learners. m1 is converted in place.
 replace_etcd() {
     local node commands
+    for node in "${NODES[@]}"; do write_configuration "$node"; done
+    for node in m2 m3; do
+        stop_member $node TERM
+        eventually remove_member $node
+        rm -r "$WORK/$node/var/lib/etcd"
+        cp packaging/kubeadm/etcd-trilith.yaml "$WORK/$node/$PATCH"
+        init_phase $node etcd local
+        : >"$WORK/etcd-$node.log"
+        join_as_learner $node
+        grep -q "applied snapshot" "$WORK/etcd-$node.log" || fail "$node has joined without a snapshot"
+    done
+
     commands=$(documented "kubectl patch")
     cp packaging/kubeadm/etcd-trilith.yaml "$WORK/m1/$PATCH"
     on m1 bash -ec "$commands"
@@ -357,8 +432,8 @@ upgrade() {
 
 create_nodes
 start_members
-replace_etcd
 start_control_plane
+migrate
 run_workload
 undo_namespace
 upgrade

@@ -105,7 +105,11 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
         return Ok(Opened { node: new_node(config, wal, replay, ids, has_joined)?, store, ids });
     }
 
-    stale_members::correct(config, &mut store)?;
+    if stale_members::are_possible(&store)? {
+        drop((wal, replay));
+        stale_members::correct(config, &mut store)?;
+        (wal, replay) = storage::open_log(config, applied, history)?;
+    }
     if members::is_removed(store.view(), ids.member_id)? {
         return Err(StartError::Removed.into());
     }

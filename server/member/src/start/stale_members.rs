@@ -25,20 +25,25 @@ use crate::config::Config;
 use crate::error::Fatal;
 use crate::membership;
 
-/// Corrects the store in memory. Until a checkpoint has the result, each start comes to the same one.
-pub(super) fn correct(config: &Config, store: &mut Store) -> Result<(), Fatal> {
-    let ((applied, _), raft) = (store.applied(), members::conf_state(store.view())?);
+/// Whether the membership may be wrong. Only then is it worth reading the whole log.
+pub(super) fn are_possible(store: &Store) -> Result<bool, StoreError> {
+    let (view, (applied, _)) = (store.view(), store.applied());
+    let raft = members::conf_state(view)?;
     // Raft has all founders from the start, but the list gets one with each of the first entries.
     if raft.voters.is_empty() || applied < raft.voters.len() as u64 {
-        return Ok(());
+        return Ok(false);
     }
 
     // Only the removal of a member can make a wrong list agree with raft.
-    let agrees = membership::agrees(store.view(), &raft)?;
-    if agrees && (membership::is_verified(store.view()) || members::removed(store.view())?.is_empty()) {
-        return Ok(());
-    }
+    let may_have_disagreed = !membership::is_verified(view) && !members::removed(view)?.is_empty();
+    Ok(may_have_disagreed || !membership::agrees(view, &raft)?)
+}
 
+/// Corrects the store in memory. Until a checkpoint has the result, each start comes to the same one. The log must be
+/// closed.
+pub(super) fn correct(config: &Config, store: &mut Store) -> Result<(), Fatal> {
+    let ((applied, _), raft) = (store.applied(), members::conf_state(store.view())?);
+    let agrees = membership::agrees(store.view(), &raft)?;
     let mut missing = BTreeSet::from_iter(membership::align(store, &raft)?);
     let entries = applied_changes(config, applied)?;
     for change in entries.iter().filter_map(conf_change_of).filter(is_promotion) {

@@ -37,7 +37,7 @@ pub(super) fn read(flags: &Flags) -> Result<Option<Options>, String> {
 
     // An empty value is refused: it may come from an unset variable, and must not turn encryption off.
     let name = "trilith-backup-recipient";
-    let recipients = flags.is_set(name).then(|| Recipients::parse(&flags.list(name))).transpose();
+    let recipients = flags.is_set(name).then(|| Recipients::read(&flags.items(name))).transpose();
     let recipients = recipients.map_err(|error| format!("--{name} is invalid: {error}"))?;
     Ok(Some(Options { location, policy, recipients }))
 }

@@ -165,9 +165,10 @@ fn fill_key(flags: &mut Flags, row: &'static Row, node: &Node) -> Result<(), Str
     flags.set(row, string.into());
     flags.lines.insert(row.name, node.line);
 
-    // Only common names and file names can contain commas. In other lists, a comma separates items.
+    // Only common names, file names and comments can contain commas. In other lists, a comma separates items.
     if let Value::List(items) = &node.value
-        && (row.key.ends_with("allowed-cn") || row.name == "log-outputs")
+        && (row.key.ends_with("allowed-cn")
+            || ["log-outputs", "trilith-backup-recipient"].contains(&row.name))
     {
         flags.lists.insert(row.name, items_of(items).unwrap_or_default());
     }

@@ -47,7 +47,7 @@ pub enum Note {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flags {
     pub(super) values: BTreeMap<&'static str, OsString>,
-    /// Lists from the configuration file whose items may contain commas.
+    /// Lists whose items may contain commas.
     pub(super) lists: BTreeMap<&'static str, Vec<String>>,
     /// The settings' line numbers in the configuration file.
     pub(super) lines: BTreeMap<&'static str, usize>,
@@ -127,6 +127,11 @@ impl Flags {
                 self.notes.push(Note::NoEffect { name: row.name, reason: row.no_effect });
             }
             _ => {}
+        }
+
+        // Each value may be the content of a file, with commas in its comments.
+        if row.name == "trilith-backup-recipient" {
+            self.lists.entry(row.name).or_default().push(value.to_string_lossy().into_owned());
         }
 
         let value = match self.values.remove(row.name) {

@@ -225,7 +225,7 @@ pub(super) fn os_error_text(error: &std::io::Error) -> String {
 fn encryption(session: &Session) -> Result<(Option<Encrypter>, Identities), Failure> {
     let flags = &session.flags;
     let recipients =
-        flags.changed("encrypt-to").then(|| Recipients::parse(flags.list("encrypt-to"))).transpose();
+        flags.changed("encrypt-to").then(|| Recipients::read(flags.inputs("encrypt-to"))).transpose();
     let recipients =
         recipients.map_err(|error| Failure::bad_args(format_args!("--encrypt-to is invalid: {error}")))?;
     let identities = encrypted::identities(flags)?;

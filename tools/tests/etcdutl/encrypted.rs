@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use trilith_testkit::{Process, real_etcd};
 
-use super::restores::{ETCDCTL, Host, ready, stop};
+use super::restores::{ETCDCTL, Host, ready, spawn_member, stop};
 use super::*;
 
 const PUBLIC: &str = "age1rw2t3en7u7tc9tkg7k722lfstrv2m4nel3ahr42p68vc5mh7nvvsq70k8j";
@@ -177,4 +177,52 @@ fn age_decrypts_snapshots_and_pieces_and_etcd_restores_the_result() {
             host.run(ETCDUTL, "hashkv plain.db", 0)
         );
     }
+}
+
+#[test]
+fn every_recipient_of_a_file_or_of_its_content_can_decrypt() {
+    let host = Host::new();
+    let content = format!("\u{feff}# Ann, \"on call\r\n{PUBLIC}\r\n\r\n  {SPARE_PUBLIC} # the safe\r\n# end");
+    for (name, content) in [("key", SECRET), ("spare", SPARE_SECRET), ("both", &content), ("empty", "# none")]
+    {
+        std::fs::write(host.dir.join(name), content).unwrap();
+    }
+    let assert_readable = |command: &str| {
+        for key in ["key", "spare"] {
+            host.run(ETCDUTL, &format!("{command} --identity {key}"), 0);
+        }
+    };
+
+    let commented = format!("{PUBLIC}\n# a, b");
+    for values in [&[content.as_str()][..], &["both"], &[commented.as_str(), SPARE_PUBLIC]] {
+        let _ = std::fs::remove_dir_all(host.dir.join("backup"));
+        let mut command =
+            host.member_command(&Path::new(ETCDUTL).with_file_name("etcd"), "--trilith-backup-url backup");
+        command.args(values.iter().map(|value| format!("--trilith-backup-recipient={value}")));
+        let member = ready(spawn_member(command));
+        host.wait_for_backup(1);
+        assert!(save(&host, values).status.success());
+        stop(member);
+        assert_readable("snapshot status s.age");
+        assert_readable("backup verify backup");
+    }
+
+    for (value, text) in [
+        ("", "has no key"),
+        ("empty", "empty has no key"),
+        ("absent", "No such file"),
+        ("key", "key: line 1: that is a secret key"),
+        (&format!("{PUBLIC}\nssh-ed25519 AAAA"), "line 2: expected a public key"),
+        (&format!("{PUBLIC} # Ben {SPARE_PUBLIC}"), "on its own line"),
+    ] {
+        let error = String::from_utf8(save(&host, &[PUBLIC, value]).stderr).unwrap();
+        assert!(error.contains(text) && !error.contains(SECRET), "{value}: {error}");
+    }
+}
+
+fn save(host: &Host, recipients: &[&str]) -> Output {
+    let mut command = Command::new(ETCDCTL);
+    command.args(["snapshot", "save", "s.age", "--endpoints", &host.client.to_string()]);
+    command.args(recipients.iter().map(|value| format!("--encrypt-to={value}")));
+    spawn(command.current_dir(&*host.dir)).wait_with_output().unwrap()
 }

@@ -29,6 +29,13 @@ impl Host {
         Host { dir, client, peer, name: "m".into(), cluster: format!("m=http://{peer}") }
     }
 
+    /// The hosts of a cluster of three.
+    pub(super) fn three() -> [Host; 3] {
+        let hosts = ["a", "b", "c"].map(|name| Host { name: name.into(), ..Host::new() });
+        let cluster = hosts.each_ref().map(|host| format!("{}=http://{}", host.name, host.peer)).join(",");
+        hosts.map(|host| Host { cluster: cluster.clone(), ..host })
+    }
+
     /// A host whose member has saved `s.db` with the key `k`, deleted the key, and stopped. `dirs` are its flags.
     fn after_accident(dirs: &str) -> Host {
         let host = Host::new();
@@ -41,15 +48,18 @@ impl Host {
     }
 
     pub(super) fn spawn_program(&self, program: &Path, dirs: &str) -> Process {
+        spawn_member(self.member_command(program, dirs))
+    }
+
+    pub(super) fn member_command(&self, program: &Path, dirs: &str) -> Command {
         let mut command = Launcher::new(program, "d".as_ref(), self.client).in_cluster(&self.name, self.peer);
         command.current_dir(&*self.dir);
         command.args(["--initial-cluster", &self.cluster]).args(dirs.split_whitespace());
-        let _guard = STARTING.lock().unwrap();
-        Process::spawn(command)
+        command
     }
 
     /// The data directory is `d`, unless `dirs` names another.
-    fn spawn(&self, dirs: &str) -> Process {
+    pub(super) fn spawn(&self, dirs: &str) -> Process {
         self.spawn_program(&Path::new(ETCDUTL).with_file_name("etcd"), dirs)
     }
 
@@ -87,7 +97,7 @@ impl Host {
         self.run(ETCDUTL, &self.restore_line(&format!("snapshot restore s.db {dirs}")), 0);
     }
 
-    fn rename(&self, from: &str, to: &str) {
+    pub(super) fn rename(&self, from: &str, to: &str) {
         std::fs::rename(self.dir.join(from), self.dir.join(to)).unwrap();
     }
 
@@ -112,6 +122,11 @@ impl Host {
         );
         assert_eq!(member.wait().0, Some(1));
     }
+}
+
+pub(super) fn spawn_member(command: Command) -> Process {
+    let _guard = STARTING.lock().unwrap();
+    Process::spawn(command)
 }
 
 pub(super) fn ready(member: Process) -> Process {

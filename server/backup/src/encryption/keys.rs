@@ -15,7 +15,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 const RECIPIENTS_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum PublicKey {
+pub(super) enum PublicKey {
     Classic(x25519::Recipient),
     PostQuantum(Box<pq::Recipient>),
 }
@@ -61,7 +61,7 @@ impl Recipients {
     }
 }
 
-fn parse_public_key(key: &str) -> Result<PublicKey, &'static str> {
+pub(super) fn parse_public_key(key: &str) -> Result<PublicKey, &'static str> {
     if key.starts_with("age-secret-key-") {
         return Err("that is a secret key; give its public key, which 'age-keygen -y FILE' prints");
     }

@@ -5,6 +5,7 @@
 
 mod keys;
 mod piece;
+mod recipient_files;
 mod stream;
 mod summary;
 #[cfg(test)]

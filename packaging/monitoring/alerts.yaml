@@ -104,6 +104,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The backup has a gap, or its target was emptied. Read the member's log, and run etcdutl backup list.
+      - alert: TrilithStartedWithoutItsData
+        expr: trilith_backup_orphaned_chains > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster may have started empty, while its backup holds earlier data. Read the member's log.
       - alert: TrilithAuditLosesLines
         expr: increase(trilith_audit_lost_lines_total[15m]) > 0
         labels: {severity: warning}

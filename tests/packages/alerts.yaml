@@ -166,6 +166,14 @@ tests:
         exp_samples: [{labels: '{alertname="TrilithBackupLostHistory",instance="bad"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'trilith_backup_orphaned_chains{instance="bad"}', values: '1x90'}
+      - {series: 'trilith_backup_orphaned_chains{instance="good"}', values: '1x9 0x80'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples: [{labels: '{alertname="TrilithStartedWithoutItsData",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
       # One of two pods is deleted.
       - {series: 'up{job="one-gone",instance="a"}', values: '1x30'}
       - {series: 'etcd_network_known_peers{job="one-gone",instance="a",Remote="a"}', values: '1x30'}

@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
-use trilith_backup::writer::{Clock, STEP_INTERVAL, Writer};
+use trilith_backup::writer::{Clock, Founding, STEP_INTERVAL, Writer};
 use trilith_member::core::{Core, WallClock};
+use trilith_wal::label::{Label, Origin};
 
 use crate::config::Config;
 
@@ -45,7 +46,8 @@ impl Backup {
         let target =
             options.location.open().map_err(|error| format!("cannot use --trilith-backup-url: {error}"))?;
         let (policy, recipients) = (options.policy, options.recipients.clone());
-        let writer = Writer::new(core, &config.member, target, policy, recipients, Arc::new(SystemClock));
+        let mut writer = Writer::new(core, &config.member, target, policy, recipients, Arc::new(SystemClock));
+        writer.set_founding(founding(config));
         let (close, closed) = oneshot::channel();
         Ok(Some(Backup { close, task: tokio::task::spawn_local(drive(writer, closed)) }))
     }
@@ -59,6 +61,20 @@ impl Backup {
                 "stopping before the backup has the last changes; another member or the next start adds them"
             );
         }
+    }
+}
+
+fn founding(config: &Config) -> Founding {
+    let member = &config.member;
+    let log_dir = member.wal_dir.clone().unwrap_or_else(|| member.data_dir.join("member/wal"));
+    // Without a readable label, the backup errs on the side of keeping earlier chains.
+    let labels = Label::list(&*member.disk, &log_dir).unwrap_or_default();
+    if labels.iter().any(|label| label.origin != Origin::New) {
+        Founding::WithData
+    } else if config.join.as_ref().is_some_and(|join| join.may_bootstrap) {
+        Founding::Automatic
+    } else {
+        Founding::Unknown
     }
 }
 

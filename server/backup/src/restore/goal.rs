@@ -34,7 +34,16 @@ impl Extent<'_> {
     fn supersedes(&self, other: &Extent<'_>) -> bool {
         let follows =
             self.from.micros.min(self.to.micros) > other.to.micros && self.from.revision >= other.to.revision;
-        self.chain.id.cluster == other.chain.id.cluster && (follows || self.encrypts(other))
+        self.chain.id.cluster == other.chain.id.cluster
+            && (follows || self.encrypts(other) || self.resumes_after(other))
+    }
+
+    /// Whether the other chain began empty and ended within this one. That happens when the members start once without
+    /// their volumes.
+    fn resumes_after(&self, other: &Extent<'_>) -> bool {
+        (other.from.revision == 1 && self.to.revision > other.to.revision)
+            && (self.chain.id < other.chain.id && self.from.micros < other.from.micros)
+            && other.to.micros < self.to.micros
     }
 
     /// Whether this chain began while the other one was written, and has outlasted it. That happens when members get

@@ -84,6 +84,10 @@ impl State {
         if point.revision > view.revision() {
             return Some(false);
         }
+        // Every history has the empty state. It must not draw an old member into the chain of an empty cluster.
+        if point.revision == 1 && view.revision() > 1 && context.feed.read(point.index + 1).is_err() {
+            return None;
+        }
 
         match self {
             State::Hashed(_, archived) => {

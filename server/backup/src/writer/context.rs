@@ -32,6 +32,17 @@ pub struct Policy {
     pub max_bases: usize,
 }
 
+/// What a member knows about the beginning of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Founding {
+    /// The data comes from a restore, from etcd or from an older release.
+    WithData,
+    /// The cluster may have begun empty.
+    Unknown,
+    /// It may have begun empty without an operator, through `--trilith-bootstrap`.
+    Automatic,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Context {
     pub(super) target: Arc<dyn BackupTarget>,
@@ -46,6 +57,7 @@ pub(super) struct Context {
     pub(super) recipients: Option<Recipients>,
     /// The member was started with `--force-new-cluster`, perhaps from a copy of one that still writes its chain.
     pub(super) is_fork: bool,
+    pub(super) founding: Founding,
 }
 
 impl Context {

@@ -13,6 +13,7 @@ mod checksum;
 mod compare;
 mod context;
 mod lane;
+mod orphans;
 mod position;
 mod report;
 mod retention;
@@ -35,7 +36,7 @@ use trilith_objects::BackupTarget;
 use self::base::BaseUpload;
 use self::check::BaseCheck;
 use self::context::Context;
-pub use self::context::{Clock, Policy};
+pub use self::context::{Clock, Founding, Policy};
 use self::lane::{Lane, MAX_STALL};
 use self::position::Position;
 use self::report::Report;
@@ -168,6 +169,7 @@ impl Writer {
                 policy,
                 recipients,
                 is_fork: config.force_new_cluster,
+                founding: Founding::Unknown,
             },
             member,
             report: Report::default(),
@@ -196,6 +198,11 @@ impl Writer {
             checked_at: Duration::ZERO,
             checked_base: None,
         }
+    }
+
+    /// Replaces the default, [`Founding::Unknown`]. It decides which earlier chains are reported and kept as orphans.
+    pub fn set_founding(&mut self, founding: Founding) {
+        self.context.founding = founding;
     }
 
     /// Returns the jobs that are due. They may run concurrently. `now` must never decrease.
@@ -528,7 +535,11 @@ impl Writer {
 
         let (upload, store) = BaseUpload::new(position.chain);
         self.upload = Some(upload);
-        Some(job(&self.context, &mut self.bases, move |context| Outcome::Base(store(context))))
+        Some(job(&self.context, &mut self.bases, move |context| {
+            let marked =
+                if position.base.is_none() { orphans::mark(context, position.chain) } else { Ok(()) };
+            Outcome::Base(marked.and_then(|()| store(context)))
+        }))
     }
 
     fn begin_retention(&mut self, now: Duration, position: Position) -> Option<Job> {

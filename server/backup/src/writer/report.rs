@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use super::context::Context;
+use super::orphans::Marker;
 use crate::name::{BaseName, ChainId, Point};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -63,6 +64,23 @@ pub(super) fn lost_base(context: &Context, base: BaseName) {
     log::warn!(base:%;
         "the backup's target has lost its newest base, so earlier revisions may not be restorable; the backup \
          continues from a new base; check what deletes files in the target, and that it is mounted");
+}
+
+/// Reports the chains that the member's own has orphaned. The log repeats them for as long as their markers exist.
+pub(super) fn orphans(context: &Context, markers: &[Marker]) {
+    let (gauge, count) = (context.metrics.backup_orphans(), markers.len() as i64);
+    if count > gauge.get() {
+        context.metrics().gaps.inc();
+    }
+    gauge.set(count);
+
+    for marker in markers {
+        let chain = marker.orphan;
+        log::error!(chain:%, marker:%;
+            "the backup holds earlier data of this cluster that its members do not continue: they may have started \
+             empty; stop them, and either bring their volumes back or run 'etcdutl backup restore --chain {chain}'; \
+             if the present data is right, delete the marker from the backup's target, which lets that chain expire");
+    }
 }
 
 /// Reports an unencrypted chain that grows beside the member's encrypted one.

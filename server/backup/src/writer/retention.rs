@@ -12,7 +12,7 @@ use trilith_objects::BackupTarget;
 
 use super::checksum;
 use super::context::{Context, Policy};
-use super::search::chains_of_cluster;
+use super::orphans::TopLevel;
 use crate::catalog::Chain;
 use crate::error::PieceError;
 use crate::name::{BaseName, ChainId};
@@ -80,13 +80,13 @@ fn expired_bases(policy: &Policy, ages: &[Duration]) -> usize {
 }
 
 /// Earlier chains expire only by age, counted from the start of their successor, and once the own base has reached
-/// their revision. Otherwise a cluster that has lost its data would delete the backup that its operator needs.
+/// their revision. An orphaned chain never expires: it may be all that is left of the cluster's data.
 fn expired_predecessors(context: &Context, own: &BaseName) -> io::Result<Vec<Chain>> {
     let is_old = |micros| is_too_old(&context.policy, context.since(micros));
     let mut expired = Vec::new();
-    for pair in
-        chains_of_cluster(context)?.windows(2).filter(|pair| pair[0] < own.chain && is_old(pair[1].id))
-    {
+    let TopLevel { chains, markers } = TopLevel::list(context)?;
+    let may_expire = |id: ChainId| id < own.chain && markers.iter().all(|marker| marker.orphan != id);
+    for pair in chains.windows(2).filter(|pair| may_expire(pair[0]) && is_old(pair[1].id)) {
         let chain = Chain::list_end(&*context.target, pair[0])?;
         let points =
             chain.bases.iter().map(|base| base.point).chain(chain.segments.iter().map(|name| name.point));

@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use super::compare::{has_two_histories, is_own_history};
 use super::context::Context;
+use super::orphans::TopLevel;
 use super::position::Position;
-use crate::catalog::{self, Chain};
+use super::report;
+use crate::catalog::Chain;
 use crate::error::PieceError;
 use crate::name::{ChainId, Point, SEGMENTS_PER_GROUP, SegmentName};
 
@@ -34,16 +36,6 @@ pub(super) enum PollResult {
         /// The end of the newest chain, if the log no longer reaches back to it.
         gap_after: Option<Point>,
     },
-}
-
-/// The chains with this member's cluster id, oldest first.
-pub(super) fn chains_of_cluster(context: &Context) -> io::Result<Vec<ChainId>> {
-    let cluster = context.cluster_id;
-    match catalog::chains(&*context.target) {
-        // The first put creates the folder.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        chains => Ok(chains?.into_iter().filter(|chain| chain.cluster == cluster).collect()),
-    }
 }
 
 /// Lists only the newest segments of the known chain. Returns the new position if they are regular: they
@@ -83,8 +75,23 @@ pub(super) fn run(
     foreign: &[ChainId],
     writes: bool,
 ) -> io::Result<PollResult> {
-    let target = &*context.target;
-    let (chains, is_encrypted) = (chains_of_cluster(context)?, context.recipients.is_some());
+    let TopLevel { chains, mut markers } = TopLevel::list(context)?;
+    let found = find(context, &chains, known, foreign, writes)?;
+    if let PollResult::Chain(position) = &found {
+        markers.retain(|marker| marker.successor == position.chain);
+        report::orphans(context, &markers);
+    }
+    Ok(found)
+}
+
+fn find(
+    context: &Context,
+    chains: &[ChainId],
+    known: Option<Position>,
+    foreign: &[ChainId],
+    writes: bool,
+) -> io::Result<PollResult> {
+    let (target, is_encrypted) = (&*context.target, context.recipients.is_some());
     if let Some(chain) = chains.iter().find(|chain| chain.is_encrypted && !is_encrypted) {
         return Err(io::Error::other(format!(
             "{chain} is encrypted, so this member adds no unencrypted pieces; give it --trilith-backup-recipient, \
@@ -143,7 +150,7 @@ pub(super) fn run(
 
 /// Returns an unencrypted chain of this cluster that has grown since `own` began, and within the last `time`.
 pub(super) fn growing_unencrypted_chain(context: &Context, own: ChainId, time: Duration) -> Option<ChainId> {
-    let id = chains_of_cluster(context).ok()?.into_iter().rfind(|chain| !chain.is_encrypted)?;
+    let id = TopLevel::list(context).ok()?.chains.into_iter().rfind(|chain| !chain.is_encrypted)?;
     let written = Chain::list_end(&*context.target, id).ok()?.points().max()?.micros;
     // The id of a chain is the time at which it began.
     (written > own.id && context.since(written) < time).then_some(id)

@@ -92,6 +92,7 @@ pub struct Metrics {
     scrapes: IntCounterVec,
     peers: peers::Peers,
     backup: OnceLock<BackupMetrics>,
+    backup_orphans: OnceLock<IntGauge>,
 }
 
 /// How long it takes to hand responses of watch streams to the transport.
@@ -188,6 +189,7 @@ impl Metrics {
             checks_done: factory.counters("etcd_server_healthchecks_total"),
             peers: peers::Peers::new(&factory),
             backup: OnceLock::new(),
+            backup_orphans: OnceLock::new(),
             scrapes,
             registry,
         }
@@ -226,7 +228,13 @@ impl Metrics {
 
     /// The metrics of the backup. The first call adds them to the page.
     pub fn backup(&self) -> &BackupMetrics {
+        self.backup_orphans();
         self.backup.get_or_init(|| BackupMetrics::new(&Factory(&self.registry)))
+    }
+
+    /// The number of chains in the backup without whose data this cluster has started.
+    pub fn backup_orphans(&self) -> &IntGauge {
+        self.backup_orphans.get_or_init(|| Factory(&self.registry).gauge("trilith_backup_orphaned_chains"))
     }
 
     /// The metrics of the backup, if this member has one.

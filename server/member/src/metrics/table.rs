@@ -19,6 +19,7 @@ trilith_backup_age_seconds\tgauge\t\t\thow long the newest restorable revision h
 trilith_backup_bases_total\tcounter\t\t\tbase backups that this member has written
 trilith_backup_failures_total\tcounter\t\t\tfailed attempts to read or write the backup's target
 trilith_backup_gaps_total\tcounter\t\t\tgaps and lost bases in the backup that this member has reported
+trilith_backup_orphaned_chains\tgauge\t\t\tchains in the backup without whose data this cluster has started
 trilith_backup_revision\tgauge\t\t\tnewest restorable revision; 0 if none is known
 trilith_backup_writing\tgauge\t\t\tthis member writes the backup: 1/0
 trilith_backup_written_bytes_total\tcounter\t\t\tcompressed bytes that this member has added to the backup

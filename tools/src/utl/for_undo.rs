@@ -8,13 +8,14 @@ use trilith_engine::Root;
 use trilith_engine::bolt::Kind;
 use trilith_gocompat::pflag::FlagSet;
 
+pub(crate) use super::backup::Provenance;
 use super::files::{kind, read_store};
 use super::unnamed::ScratchDir;
 use super::{backup, encrypted, trial};
 use crate::exit::Failure;
 
 /// Restores the backup in `--backup`, with the flags of `etcdutl backup restore`.
-pub(crate) fn load_backup(flags: &FlagSet) -> Result<Root, Failure> {
+pub(crate) fn load_backup(flags: &FlagSet) -> Result<(Root, Provenance), Failure> {
     backup::load(flags.string("backup"), flags, &ScratchDir::new()?.path("db"))
 }
 

@@ -163,10 +163,11 @@ fn restore_snapshot(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
         ));
     }
 
-    let file = snapshot_argument(rest, flags, "snapshot restore requires exactly one argument")?;
+    let file = one_argument(rest, "snapshot restore requires exactly one argument")?;
+    let identities = encrypted::identities(flags)?;
+    encrypted::decrypt(&file, &identities)?;
     if flags.changed("bump-from-backup") {
-        let highest = backup::highest_revision(flags.string("bump-from-backup"))?;
-        bump = bump.saturating_add(highest.saturating_sub(status::revision(&file)?.unsigned_abs()));
+        bump = backup::snapshot_bump(flags, status::revision(&file)?, identities)?;
     }
     restore::restore(&file, flags, bump)
 }

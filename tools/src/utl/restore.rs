@@ -40,7 +40,7 @@ const TERM: u64 = 1;
 
 /// The member that a restore creates.
 pub(super) struct Destination {
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     data_dir: PathBuf,
     wal_dir: PathBuf,
 }

@@ -7,6 +7,7 @@ mod encrypted;
 mod fixture;
 mod older_releases;
 mod restores;
+mod shared_target;
 mod undo;
 mod verify;
 

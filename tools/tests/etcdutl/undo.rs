@@ -28,7 +28,7 @@ impl Host {
         });
     }
 
-    fn revision(&self) -> i64 {
+    pub(super) fn revision(&self) -> i64 {
         let response: serde_json::Value = serde_json::from_str(&self.ctl("get none -w json")).unwrap();
         response["header"]["revision"].as_i64().unwrap()
     }
@@ -253,4 +253,75 @@ fn a_snapshot_is_restored_past_the_highest_revision_of_a_backup() {
     host.restore("--data-dir r --bump-from-backup backup --bump-revision 100 --mark-compacted");
     let _member = host.start("--data-dir r");
     assert_eq!(host.revision(), 104);
+}
+
+#[test]
+fn a_kubernetes_namespace_is_selected_exactly() {
+    let own = "example.com/apps/apps/x example.com/widgets/apps/w namespaces/apps pods/apps/web.1 \
+               roles/apps/system:a services/endpoints/apps/web services/specs/apps/web";
+    let others = "apiregistration.k8s.io/apiservices/apps clusterroles/apps example.com/apps/cluster-scoped \
+                  example.com/apps/prod/shop example.com/widgets/apps minions/apps namespaces/apps-2 \
+                  pods/apps-2/web pods/prod/apps pods/specs/web services/specs/prod/apps";
+    let host = Host::new();
+    let _member = host.start("");
+    let keys = own.split(' ').chain(others.split(' ')).map(|key| format!("/registry/{key}"));
+    host.put_all(keys.chain(["/registry-2/pods/apps/web".to_owned()]), b"v");
+
+    for (flags, prefix, expected) in [
+        ("apps", "registry", own),
+        ("specs", "registry", "pods/specs/web"),
+        ("apps --kubernetes-prefix registry-2/", "registry-2", "pods/apps/web"),
+    ] {
+        host.ctl("del --prefix /");
+        host.undo(&format!("--to-revision 2 --kubernetes-namespace {flags}"), 0);
+        assert_eq!(
+            host.pairs(),
+            Vec::from_iter(expected.split(' ').map(|key| format!("/{prefix}/{key} v"))).join(" ")
+        );
+    }
+    for (flags, code, text) in [
+        ("", 128, "one namespace"),
+        ("app*", 128, "one namespace"),
+        ("apps --kubernetes-namespace prod", 128, "one namespace"),
+        ("apps /key", 128, "not both"),
+        ("widgets", 1, "check the namespace's name"),
+    ] {
+        let error = host.undo(&format!("--to-revision 2 --kubernetes-namespace={flags}"), code);
+        assert!(error.contains(text), "{flags}: {error}");
+    }
+}
+
+#[test]
+fn a_source_of_another_cluster_or_with_an_early_end_is_pointed_out() {
+    let host = Host::new();
+    let member = host.start("--trilith-backup-url backup");
+    for line in ["put k 1", "snapshot save s.db"] {
+        host.ctl(line);
+    }
+    host.wait_for_backup(2);
+    stop(member);
+    let later =
+        format!("--backup backup --to-time {}", std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1);
+    let warnings = |source: &str| {
+        let output = host.undo(&format!("k {source} --dry-run"), 0);
+        ["is another cluster's", "ends before the requested time"].map(|text| output.contains(text))
+    };
+
+    let member = host.start("");
+    assert_eq!(warnings(&later), [false, false], "the cluster was only idle");
+    host.ctl("put k 2");
+    assert_eq!([warnings(&later), warnings("--snapshot s.db")], [[false, true], [false, false]]);
+    stop(member);
+
+    // Other ids, or the same ids with a lower revision or another value.
+    for (flags, line) in [("e --initial-cluster-token other", "put k 1"), ("f", "get k"), ("g", "put k 9")] {
+        let member = host.start(&format!("--data-dir {flags}"));
+        host.ctl(line);
+        assert_eq!(
+            ["--backup backup --to-revision 2", "--snapshot s.db"].map(warnings),
+            [[true, false]; 2],
+            "{flags}"
+        );
+        stop(member);
+    }
 }

@@ -51,6 +51,11 @@ impl Cluster {
         self.call(self.client.kv().txn(request)).await
     }
 
+    pub(super) async fn members(&self) -> Result<Vec<pb::Member>, Status> {
+        let request = pb::MemberListRequest { linearizable: false };
+        Ok(self.call(self.client.cluster().member_list(request)).await?.members)
+    }
+
     pub(super) async fn has_lease(&self, id: i64) -> Result<bool, Status> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         Ok(self.call(self.client.lease().lease_time_to_live(request)).await?.ttl >= 0)

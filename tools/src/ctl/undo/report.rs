@@ -50,6 +50,7 @@ impl fmt::Display for Skip {
 pub(super) struct Report {
     is_json: bool,
     is_dry_run: bool,
+    is_namespace: bool,
     created: u64,
     overwritten: u64,
     skipped: u64,
@@ -63,6 +64,7 @@ impl Report {
             format @ ("simple" | "json") => Ok(Report {
                 is_json: format == "json",
                 is_dry_run: flags.bool("dry-run"),
+                is_namespace: flags.changed("kubernetes-namespace"),
                 ..Report::default()
             }),
             _ => Err(Failure::bad_feature("unsupported output format; use simple or json")),
@@ -118,8 +120,12 @@ impl Report {
             outcome => outcome?,
         }
         if written + skipped == 0 {
+            let advice = match self.is_namespace {
+                true => "check the namespace's name and --kubernetes-prefix",
+                false => "add --prefix for a prefix",
+            };
             return Err(Failure::error(format_args!(
-                "no such key existed at revision {revision}; choose an earlier one, or add --prefix for a prefix"
+                "no such key existed at revision {revision}; choose an earlier one, or {advice}"
             )));
         }
 

@@ -5,6 +5,7 @@ use prost::Message;
 use tonic::Status;
 use trilith_engine::{KeyRange, Root};
 use trilith_gocompat::pflag::FlagSet;
+use trilith_member::apply::members;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::KeyValue;
 
@@ -12,7 +13,7 @@ use super::cluster::{Cluster, malformed};
 use crate::client::status_failure;
 use crate::exit::Failure;
 use crate::key_range::ZERO_KEY;
-use crate::utl::for_undo::{load_backup, load_snapshot};
+use crate::utl::for_undo::{Provenance, load_backup, load_snapshot};
 
 /// How many keys are listed at once, without their values.
 const KEYS_PER_PAGE: usize = 4096;
@@ -41,19 +42,23 @@ pub(super) fn check_flags(flags: &FlagSet) -> Result<(), Failure> {
 pub(super) struct Source {
     /// None for the cluster's own history.
     root: Option<Root>,
+    /// None unless the source is a backup.
+    provenance: Option<Provenance>,
     pub(super) revision: i64,
 }
 
 impl Source {
     pub(super) async fn open(flags: &FlagSet) -> Result<Source, Failure> {
         let revision = flags.int("to-revision");
-        let load = match (flags.changed("backup"), flags.changed("snapshot")) {
-            (true, _) => load_backup,
-            (_, true) => load_snapshot,
-            _ => return Ok(Source { root: None, revision }),
-        };
+        if !flags.changed("backup") && !flags.changed("snapshot") {
+            return Ok(Source { root: None, provenance: None, revision });
+        }
         let flags = flags.clone();
-        let root = tokio::task::spawn_blocking(move || load(&flags)).await.map_err(Failure::error)??;
+        let load = move || match flags.changed("backup") {
+            true => load_backup(&flags).map(|(root, provenance)| (root, Some(provenance))),
+            false => load_snapshot(&flags).map(|root| (root, None)),
+        };
+        let (root, provenance) = tokio::task::spawn_blocking(load).await.map_err(Failure::error)??;
 
         let (oldest, newest) = (root.view().compact_revision().max(1), root.view().revision());
         let revision = if revision == 0 { newest } else { revision };
@@ -62,7 +67,58 @@ impl Source {
                 "the snapshot has the revisions {oldest} to {newest}, but not {revision}"
             )));
         }
-        Ok(Source { root: Some(root), revision })
+        Ok(Source { root: Some(root), provenance, revision })
+    }
+
+    /// Reasons why this may not be the state that the user means. None is an error: a restore can change a cluster's
+    /// ids, and an idle cluster records no time.
+    pub(super) async fn doubts(&self, cluster: &Cluster) -> Vec<String> {
+        let Some(root) = &self.root else { return Vec::new() };
+        // An empty transaction needs no permission.
+        let header = match cluster.txn(pb::TxnRequest::default()).await {
+            Ok(response) => response.header.unwrap_or_default(),
+            Err(status) => {
+                return vec![format!("cannot compare the source with the cluster: {}", status.message())];
+            }
+        };
+        let (revision, current) = (self.revision, header.revision);
+
+        let difference = match &self.provenance {
+            Some(Provenance { cluster_id, .. }) => (*cluster_id != header.cluster_id).then(|| {
+                format!(
+                    "it has the cluster id {cluster_id:x}, and the endpoints have {:x}",
+                    header.cluster_id
+                )
+            }),
+            None => {
+                has_other_members(root, cluster).await.then(|| "they have no member in common".to_owned())
+            }
+        };
+        let difference = difference.or_else(|| {
+            (revision > current)
+                .then(|| format!("it has revision {revision}, and the cluster only {current}"))
+        });
+        let mut doubts = Vec::from_iter(difference.map(|difference| {
+            format!(
+                "the source is another cluster's, or this cluster was rebuilt since: {difference}; check the source \
+                 and --endpoints"
+            )
+        }));
+
+        if let Some(Provenance { early_end: Some(end), .. }) = &self.provenance
+            && current != revision
+        {
+            doubts.push(format!(
+                "the backup ends before the requested time, at {end} with revision {revision}, but the cluster is at \
+                 revision {current}; the keys may get older values than they had at that time"
+            ));
+        }
+        doubts
+    }
+
+    /// Whether the cluster already had the `current` pair at the source's revision, where the source has another.
+    pub(super) fn contradicts(&self, earlier: &KeyValue, current: &KeyValue) -> bool {
+        current.mod_revision <= self.revision && current != earlier
     }
 
     /// The first keys of a range in etcd's encoding, and whether more may follow.
@@ -121,4 +177,13 @@ impl Source {
             _ => status_failure(status),
         }
     }
+}
+
+/// Whether a snapshot, which has no cluster id, shares no member with the cluster. False if either list is unknown.
+async fn has_other_members(root: &Root, cluster: &Cluster) -> bool {
+    let saved = members::list(root.view()).unwrap_or_default();
+    // A proxy lists itself, without an id.
+    let running = cluster.members().await.unwrap_or_default();
+    let running: Vec<u64> = running.iter().map(|member| member.id).filter(|id| *id != 0).collect();
+    !saved.is_empty() && !running.is_empty() && saved.iter().all(|member| !running.contains(&member.id))
 }

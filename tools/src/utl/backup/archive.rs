@@ -69,6 +69,13 @@ impl Archive {
         })
     }
 
+    /// Forgets some chains, but not the one that `--chain` names.
+    pub(super) fn ignore(&mut self, is_ignored: impl Fn(&Chain) -> bool) {
+        let named = self.named.map(|position| self.chains[position].id);
+        self.chains.retain(|chain| Some(chain.id) == named || !is_ignored(chain));
+        self.named = self.chains.iter().position(|chain| Some(chain.id) == named);
+    }
+
     pub(super) fn selected(&self) -> &[Chain] {
         self.named.map_or(&self.chains, |position| &self.chains[position..=position])
     }

@@ -7,6 +7,7 @@ mod history;
 mod output;
 mod read_ahead;
 mod report;
+mod rerun;
 mod revision;
 mod time;
 
@@ -20,6 +21,7 @@ use trilith_gocompat::pflag::{FlagSet, Positional};
 use self::archive::Archive;
 use self::history::Listing;
 use self::output::Output;
+use self::rerun::Rerun;
 use super::print::Printer;
 use super::trial::Verified;
 use super::unnamed::ScratchDir;
@@ -79,10 +81,16 @@ fn has_only_past_gaps(chain: &Chain, error: &RestoreError) -> bool {
 
 pub(super) fn restore(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let (printer, goal) = (Printer::supported(flags.string("write-out"))?, goal(flags)?);
-    let (output, archive, flags) = (Output::new(flags)?, open(&rest.args, flags)?, flags.clone());
+    let (output, mut archive, flags) = (Output::new(flags)?, open(&rest.args, flags)?, flags.clone());
     with_scratch(move |scratch| {
+        let rerun = match output {
+            Output::DataDir(_) => Rerun::detect(&archive, &flags)?,
+            Output::Snapshot(_) => Rerun::New,
+        };
+        archive.ignore(|chain| rerun.has_written(chain, &flags));
+
         let (chain, restored) = archive.restore(goal, scratch)?;
-        let bump = revision::bump(&flags, &archive.chains, restored.root.view().revision());
+        let bump = rerun.bump(&flags, &archive.chains, restored.root.view().revision())?;
         let state = output.write(restored.root, &flags, bump, scratch)?;
         revision::warn_if_lower(&archive.chains, state.revision);
         report::state("Restored", chain, state, printer)
@@ -101,15 +109,28 @@ pub(super) fn history(rest: &Positional, flags: &FlagSet) -> Result<(), Failure>
     with_scratch(move |scratch| listing.print(&archive, scratch))
 }
 
-/// Restores the state that the flags select into a temporary store.
-pub(super) fn load(url: &str, flags: &FlagSet, scratch: &Path) -> Result<Root, Failure> {
-    let goal = goal(flags)?;
-    Ok(Archive::open(url, flags)?.restore(goal, scratch)?.1.root)
+/// Where in a backup a state comes from.
+pub(crate) struct Provenance {
+    pub(crate) cluster_id: u64,
+    /// The time of the chain's last record, if `--to-time` is later.
+    pub(crate) early_end: Option<String>,
 }
 
-/// A revision that no chain of an archive has exceeded.
-pub(super) fn highest_revision(url: &str) -> Result<u64, Failure> {
-    Ok(revision::highest(&Archive::list(url, Identities::default())?.chains))
+/// Restores the state that the flags select into a temporary store.
+pub(super) fn load(url: &str, flags: &FlagSet, scratch: &Path) -> Result<(Root, Provenance), Failure> {
+    let (goal, archive) = (goal(flags)?, Archive::open(url, flags)?);
+    let (chain, restored) = archive.restore(goal, scratch)?;
+    let early_end = match (goal, restored.marks) {
+        (Goal::Time(micros), Some((last, None))) if last.micros < micros => Some(time::text(last.micros)),
+        _ => None,
+    };
+    Ok((restored.root, Provenance { cluster_id: chain.id.cluster, early_end }))
+}
+
+/// How much `snapshot restore --bump-from-backup` raises the `revision` of its snapshot.
+pub(super) fn snapshot_bump(flags: &FlagSet, revision: i64, identities: Identities) -> Result<u64, Failure> {
+    let archive = Archive::list(flags.string("bump-from-backup"), identities)?;
+    Rerun::detect(&archive, flags)?.bump(flags, &archive.chains, revision)
 }
 
 fn goal(flags: &FlagSet) -> Result<Goal, Failure> {

@@ -4,18 +4,8 @@
 //! chains count, whichever of them is restored.
 
 use trilith_backup::Chain;
-use trilith_gocompat::pflag::FlagSet;
 
 use crate::terminal::print_err;
-use crate::utl::restore::requested_bump;
-
-/// How much to raise the `restored` revision.
-pub(super) fn bump(flags: &FlagSet, chains: &[Chain], restored: i64) -> u64 {
-    if !flags.bool("bump-from-highest") {
-        return requested_bump(flags);
-    }
-    requested_bump(flags).saturating_add(highest(chains).saturating_sub(restored.unsigned_abs()))
-}
 
 /// A revision that no chain exceeds.
 pub(super) fn highest(chains: &[Chain]) -> u64 {

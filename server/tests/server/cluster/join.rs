@@ -1,10 +1,12 @@
 //! Members that join by themselves: `--trilith-join` and `--trilith-bootstrap`.
 
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use trilith_proto::etcdserverpb as pb;
+use prost::Message as _;
+use trilith_proto::{etcdserverpb as pb, raftpb};
 use trilith_testkit::grpc::path;
 use trilith_testkit::{free_address, real_etcd};
 
@@ -305,6 +307,36 @@ fn an_outdated_list_does_not_give_a_joiner_an_id_that_has_run() {
     assert!(!third.wait_for(PROMOTED).concat().contains(STARTS_AS_ADDED));
     assert_ne!(voters(spec.client, &NAMES)[2], id);
     assert_kept(spec.client);
+}
+
+/// The test plays a member that loses its volume after its first response, before it has published its name.
+#[test]
+fn a_joiner_does_not_start_as_an_added_member_that_has_responded() {
+    let (cluster, spec) = (Cluster::start("join-heard", 1, &FAST), MemberSpec::new("join-heard", NAMES[1]));
+    let id = add(&cluster, &spec, true);
+    write(cluster.client(0));
+    let header = block_on(cluster.status(0)).header.unwrap();
+    let response = raftpb::Message {
+        r#type: Some(raftpb::MessageType::MsgHeartbeatResp.into()),
+        from: Some(id),
+        to: Some(header.member_id),
+        term: Some(header.raft_term),
+        ..Default::default()
+    };
+    let head = format!(
+        "POST /raft HTTP/1.1\r\nHost: peer\r\nX-Server-Version: 3.7.0\r\nX-Min-Cluster-Version: 3.0.0\r\n\
+         X-Etcd-Cluster-ID: {:x}\r\nContent-Length: {}\r\n\r\n",
+        header.cluster_id,
+        response.encoded_len()
+    );
+    let (mut peer, mut status) = (TcpStream::connect(cluster.specs[0].peer).unwrap(), [0; 12]);
+    peer.write_all(&[head.into_bytes(), response.encode_to_vec()].concat()).unwrap();
+    peer.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 204");
+
+    let joiner = spawn_joiner(&spec, &cluster, &[]);
+    joiner.wait_for("that has run before");
+    assert_ne!(voters(cluster.client(0), &NAMES[..2])[1], id);
 }
 
 /// No member can tell whether a founder has voted before it published its client URLs.

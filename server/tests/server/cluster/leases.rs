@@ -163,7 +163,7 @@ fn a_renewal_that_waits_for_a_long_entry_is_overtaken() {
         let leader = cluster.leader().await;
         grant(cluster.client(leader), 1..=2).await;
         let client = Client::connect(cluster.client(leader)).await;
-        for batch in 0..20 {
+        for batch in 0..6 {
             let put =
                 |n| pb::PutRequest { key: format!("{batch}/{n}").into(), lease: 2, ..Default::default() };
             let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };

@@ -22,12 +22,14 @@ use trilith_proto::etcdserverpb::LeaseKeepAliveRequest;
 
 use super::call::{Replies, Requests};
 
-/// The most requests of a stream that have no response yet. At 100 ms each, that allows 80,000 renewals per second.
-const PENDING_REQUESTS_MAX: usize = 8192;
+/// The most requests of a stream that have no response yet. At 100 ms each, that allows 40,000 renewals per second.
+const PENDING_REQUESTS_MAX: usize = 4096;
 /// The estimated memory of a response that waits for its turn.
 const RESPONSE_BYTES: usize = 256;
 /// A response waits at least this long for earlier ones, and then asks at this interval whether it may overtake them.
 const OVERTAKE_INTERVAL: Duration = Duration::from_millis(50);
+/// The most that slow renewals extend that wait.
+const LOAD_ALLOWANCE_MAX: Duration = Duration::from_secs(3);
 
 type Outcome = Result<Reply, Status>;
 
@@ -47,7 +49,7 @@ impl KeepAliveStreams {
     /// Serves a stream until the client has half-closed it and has all responses.
     ///
     /// `renew` gets each request, or the error that ends the requests. `may_overtake` gets the time for which a
-    /// response has waited for earlier ones.
+    /// response has waited for earlier ones, beyond what the current load explains.
     ///
     /// # Errors
     /// The first error of `renew`, in the place of its response.
@@ -94,7 +96,8 @@ impl KeepAliveStreams {
                 request = requests.next::<LeaseKeepAliveRequest>(), if is_reading && has_room => {
                     is_reading = matches!(request, Ok(Some(_)));
                     if let Some(request) = request.transpose() {
-                        running.push(Box::pin(renew(request)).map(move |outcome| (received, outcome)));
+                        let began = Instant::now();
+                        running.push(Box::pin(renew(request)).map(move |outcome| (received, began, outcome)));
                         received += 1;
                     }
                 }
@@ -114,10 +117,14 @@ struct Finished {
     outcomes: BTreeMap<u64, (Instant, Outcome)>,
     /// The position whose turn it is. All earlier ones are sent or overtaken.
     next: u64,
+    /// The longest time that a renewal has taken since `outcomes` was last empty.
+    slowest: Duration,
 }
 
 impl Finished {
-    fn push(&mut self, (position, outcome): (u64, Outcome)) {
+    fn push(&mut self, (position, began, outcome): (u64, Instant, Outcome)) {
+        let earlier = if self.outcomes.is_empty() { Duration::ZERO } else { self.slowest };
+        self.slowest = earlier.max(began.elapsed());
         self.outcomes.insert(position, (Instant::now(), outcome));
     }
 
@@ -125,8 +132,10 @@ impl Finished {
     fn pop(&mut self, may_overtake: impl Fn(Duration) -> bool) -> Option<Outcome> {
         let first = self.outcomes.first_entry()?;
         if *first.key() > self.next {
+            // A renewal that takes two rounds, while all are slow, is not stuck.
+            let allowance = (2 * self.slowest).min(LOAD_ALLOWANCE_MAX);
             let waited = first.get().0.elapsed();
-            if waited < OVERTAKE_INTERVAL || !may_overtake(waited) {
+            if waited < OVERTAKE_INTERVAL || !may_overtake(waited.saturating_sub(allowance)) {
                 return None;
             }
         }

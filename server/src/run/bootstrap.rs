@@ -35,7 +35,8 @@ type InitialCluster = [(String, Vec<Url>)];
 /// No member answers, the members are not those of --initial-cluster, or the cluster's version is incompatible.
 pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, Vec<Remote>), String> {
     let others = peer_urls_of_others(&config.initial_cluster, &config.member.name);
-    let (cluster_id, remote) = peer::fetch_members(dialer, &others, dialer.timeout(FETCH_TIMEOUT)).await.map_err(|error| {
+    let limit = dialer.timeout(FETCH_TIMEOUT);
+    let (cluster_id, remote) = peer::fetch_members(dialer, &others, limit).await.map_err(|error| {
         log::warn!(error:% = error; "cannot get the cluster's members from any peer URL");
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
             .to_owned()
@@ -50,9 +51,7 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     }
     // This request needs a quorum. Without one, etcd waits for the request timeout and then assumes no downgrade.
     let downgrade = !is_needed_for_quorum(member_id, &remote)
-        && peer::fetch_downgrade_enabled(dialer, &others, dialer.timeout(FETCH_TIMEOUT))
-            .await
-            .unwrap_or(false);
+        && peer::fetch_downgrade_enabled(dialer, &others, limit).await.unwrap_or(false);
     if !is_compatible(&versions, downgrade) {
         return Err("incompatible with current running cluster".to_owned());
     }

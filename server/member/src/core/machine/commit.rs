@@ -230,8 +230,8 @@ impl Core {
         }
     }
 
-    /// Makes all entries up to `index` visible to readers and watchers. Fails if the store has stopped. The member must
-    /// then stop without sending their responses.
+    /// Makes all entries up to `index` visible to readers and watchers. Fails if the store has stopped. The member
+    /// must then stop without sending their responses.
     pub(super) fn publish_applied(&mut self, index: u64) -> Result<(), StoreError> {
         assert_eq!(self.store.applied().0, index, "a root is published with its last applied entry");
         debug_assert!(

@@ -27,6 +27,10 @@ use self::identity::{Identity, Origin};
 
 /// The header that carries a [`Greeting`], as JSON.
 pub(crate) const HEADER: &str = "x-trilith-history";
+/// What to do about members that refuse each other.
+pub(crate) const WAY_OUT: &str = "Stop the members whose data is wrong, and move their data and log directories aside. Then mount their right \
+     volumes, or start them with --trilith-join. If the right members are no majority, first restart one of them \
+     with --force-new-cluster";
 /// The term of the entries with which a founding or a restore begins a log. No leader has this term.
 const FIRST_TERM: u64 = 1;
 /// The revision of a store that has never had a key.
@@ -148,9 +152,7 @@ impl History {
             log::error!(
                 "remote-peer-id":% = format!("{:x}", peer.member), reason:% = conflict,
                 "local-history":% = own, "remote-history":% = peer;
-                "refusing a peer that has another history. Stop the members whose data is wrong, and move their data \
-                 and log directories aside. Then mount their right volumes, or start them with --trilith-join. If the \
-                 right members are no majority, first restart one of them with --force-new-cluster"
+                "refusing a peer that has another history. {WAY_OUT}"
             );
         }
         Err(conflict)

@@ -18,7 +18,7 @@ use super::PeerError;
 use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, version_of};
 use super::link::{Link, Peer};
-use crate::history::Conflict;
+use crate::history::{Conflict, WAY_OUT};
 
 /// Minimum time between two dials, as in etcd.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -110,6 +110,10 @@ fn log_refusal(id: &str, error: &PeerError, last_logged: &mut String) -> Option<
             _ => "request sent was ignored by remote peer",
         };
         log::warn!("remote-peer-id" = id, error = description.as_str(); "{what}");
+        if text.ends_with(" mismatch") {
+            log::warn!("remote-peer-id" = id;
+                "if this lasts although the peer URLs are right, the peer has another history. {WAY_OUT}");
+        }
         *last_logged = description;
     }
     Some(*code)

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Join;
+use trilith_member::error::StartError;
 use trilith_member::url::Url;
 use trilith_net::tls::Connector;
 use trilith_proto::{ETCD_VERSION, ids};
 
+use super::failure::Failure;
 use crate::config::Config;
-use crate::history::Greeting;
 use crate::peer::versions::Versions;
 use crate::peer::{self, ClusterInfo, PeerError, Remote};
 
@@ -94,7 +95,7 @@ fn is_needed_for_quorum(id: u64, members: &[Member]) -> bool {
 
 /// Checks that a member of a new cluster has not been part of that cluster before. If the others know it, it has lost
 /// its data, and must not vote again under the same id.
-pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(), String> {
+pub(super) async fn check_new(config: &Config, dialer: &Connector) -> Result<(), Failure> {
     let others = peer_urls_of_others(&config.initial_cluster, &config.member.name);
     if others.is_empty() {
         return Ok(());
@@ -106,25 +107,39 @@ pub(crate) async fn check_new(config: &Config, dialer: &Connector) -> Result<(),
     let urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     let id = ids::member_id(&urls, &config.member.initial_cluster_token, None);
     // If no member answers, the cluster is not running, so this member has not been part of it.
-    match peer::fetch_cluster(dialer, &others, dialer.timeout(PROBE_TIMEOUT)).await {
-        Ok(found) => check_founder(id, &found).map_err(|reason| {
+    for url in others {
+        let Ok(found) = peer::fetch_cluster(dialer, &[url], dialer.timeout(PROBE_TIMEOUT)).await else {
+            continue;
+        };
+        if has_founded(id, &found) && !found.members.iter().any(|member| member.id == id) {
+            return Err(Failure { is_removed: true, ..StartError::Removed.to_string().into() });
+        }
+        check_founder(id, &found).map_err(|reason| {
             format!("{reason}. Mount this member's volume, or let it join the others with --trilith-join")
-        }),
-        Err(_) => Ok(()),
+        })?;
+
+        // After an etcd member, the next one may still know more.
+        if found.greeting.is_some() {
+            break;
+        }
     }
+    Ok(())
+}
+
+fn has_founded(id: u64, found: &ClusterInfo) -> bool {
+    found.greeting.as_ref().is_some_and(|greeting| greeting.identity.founders.contains_key(&id))
 }
 
 /// Checks that a peer's cluster can have this member as a founder with an empty store.
 pub(super) fn check_founder(id: u64, found: &ClusterInfo) -> Result<(), String> {
     check_not_bootstrapped(id, &found.members)?;
-    let Some(Greeting { identity, .. }) = &found.greeting else { return Ok(()) };
-    if identity.founders.contains_key(&id) {
+    if has_founded(id, found) {
         return Err(format!("member {id:x} has already been bootstrapped"));
     }
-    if identity.is_restored() {
+    if found.greeting.as_ref().is_some_and(|greeting| greeting.identity.is_restored()) {
         return Err(
             "the cluster was restored, but this member's data directory is empty; restore the same snapshot \
-                    here, or restart a restored member that has no quorum with --force-new-cluster"
+             here, or restart a restored member that has no quorum with --force-new-cluster"
                 .to_owned(),
         );
     }

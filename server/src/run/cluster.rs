@@ -103,8 +103,8 @@ pub(super) async fn contact_peers(
         };
         let Err(error) = checked else { return Ok(None) };
         let (disk, snap_dir) = (&*config.member.disk, config.member.snap_dir());
-        if !disk.exists(&config.member.store_path()) {
-            return Err(error.into());
+        if error.is_removed || !disk.exists(&config.member.store_path()) {
+            return Err(error);
         }
         // The log was lost before the first checkpoint.
         Quarantine::impose(disk, &snap_dir, Cause::LostEntries, "the cluster knows it, but it has no log");

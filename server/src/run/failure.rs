@@ -10,11 +10,13 @@ pub(super) struct Failure {
     pub(super) needs_restart: bool,
     /// Discovery has found the cluster full, and --discovery-fallback asks for a proxy instead.
     pub(super) needs_proxy: bool,
+    /// The cluster has removed this member. As in etcd, the exit status is then 0.
+    pub(super) is_removed: bool,
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Failure {
-        Failure { message, needs_restart: false, needs_proxy: false }
+        Failure { message, needs_restart: false, needs_proxy: false, is_removed: false }
     }
 }
 
@@ -25,6 +27,6 @@ impl From<Fatal> for Failure {
             Fatal::Quarantine(found) => found.cause == Cause::LostEntries && found.marker.exists(),
             _ => false,
         };
-        Failure { message: error.to_string(), needs_restart, needs_proxy: false }
+        Failure { needs_restart, ..error.to_string().into() }
     }
 }

@@ -112,6 +112,10 @@ fn run(
             log::warn!(error; "restarting to repair the data directory");
             Ok(End::Restart)
         }
+        Err(Failure { message: error, is_removed: true, .. }) => {
+            log::warn!(error; "server error");
+            Ok(End::Exit(ExitCode::SUCCESS))
+        }
         Err(Failure { message: error, .. }) => {
             log::error!(error; "etcd stopped because of an error");
             Err(ExitCode::from(1))

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use trilith_disk::Open;
 use trilith_engine::bolt::{BoltError, Import, Kind};
-use trilith_engine::{Store, StoreError, TreeId};
+use trilith_engine::{Store, StoreError};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_gocompat::quote;
 use trilith_member::apply::members;
 use trilith_member::history::{self, RESTORING_STORE_NAME};
+use trilith_member::membership;
 use trilith_proto::{raftpb, walpb};
 use trilith_wal::label::{Label, Origin};
 use trilith_wal::{EntryRef, Metadata, Wal};
@@ -240,12 +241,7 @@ pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64
 
 /// Replaces the store's membership, and sets its applied index to the last entry of the new log.
 fn replace_membership(store: &mut Store, cluster: &Cluster) -> Result<(), StoreError> {
-    store.clear(TreeId::Members)?;
-    store.clear(TreeId::MembersRemoved)?;
-    for member in &cluster.members {
-        members::put(store, member)?;
-    }
-    members::put_conf_state(store, &cluster.conf_state())?;
+    membership::replace(store, &cluster.members)?;
     store.set_applied(cluster.members.len() as u64, TERM);
     Ok(())
 }

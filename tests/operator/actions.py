@@ -4,12 +4,11 @@ import re
 import time
 
 from cluster import ELECTION_SECONDS, Cluster
-from host import DEADLINE_SECONDS, Host
+from host import DEADLINE_SECONDS, REMOVED, Host
 from oracle import History, Keys, Violation, Volume
 from plan import Step
 
-REMOVED = r"removed from (the|its) cluster"
-EARLIER_BACKUP = r"backup.*(earlier|empty)|(earlier|empty).*backup"
+EARLIER_BACKUP = "the backup holds earlier data"
 
 
 class Operator:
@@ -178,6 +177,14 @@ class Operator:
         if error and variant == "repeated" and re.search("not empty|exists", error):
             host.erase(host.mount)
             error = cluster.run_tool(*command)
+        # The first hosts may still be writing their base. If they were stopped before that, it never arrives.
+        end = time.monotonic() + DEADLINE_SECONDS / 3
+        while error and "repeat this command once" in error and time.monotonic() < end:
+            time.sleep(1)
+            error = cluster.run_tool(*command)
+        if advice := re.search(r"omit --bump-from-backup, and give --bump-revision (\d+)", error or ""):
+            command = [word for word in command if not word.startswith("--bump-")]
+            error = cluster.run_tool(*command, f"--bump-revision={advice[1]}")
         if error is not None:
             raise Violation(f"the restore of {host.name} failed:\n{error}")
 
@@ -201,6 +208,7 @@ class Operator:
         is_old = last.volume.intact and last.volume.history and last.volume.history.all_have_met
         keeps_running = is_old and last.has_served and step.variant == "an old member runs"
         cluster.stop(hosts[:-1] if keeps_running else hosts)
+        pieces = {chain: set(chain.rglob("*")) for chain in cluster.backup.glob("chain-*")}
 
         for host in hosts:
             if not keeps_running:
@@ -212,7 +220,19 @@ class Operator:
             if step.variant not in ("together", "repeated"):
                 cluster.start(host)
                 cluster.watch(4)
-        self.finish_restore(hosts)
+
+        # The tool warns that an old member's uploads change the bump, and advises to begin again.
+        has_uploaded = any(set(chain.rglob("*")) != before for chain, before in pieces.items())
+        if step.bump and step.variant.startswith("an old member") and has_uploaded:
+            self.restore_together()
+        else:
+            self.finish_restore(hosts)
+
+    def restore_together(self) -> None:
+        self.cluster.stop(self.hosts)
+        for host in self.hosts:
+            self.restore_host(host, bump=True)
+        self.finish_restore(self.hosts)
 
     def finish_restore(self, hosts: list[Host]) -> None:
         for host in hosts:
@@ -321,7 +341,7 @@ class Operator:
         cluster.wait("the members with the right volumes serve", is_decided)
         for host in right:
             if not host.is_running() and not host.has_logged(REMOVED):
-                raise Violation(f"{host.name} has the right data, but exited:\n{host.complaints()[-1]}")
+                raise Violation(f"{host.name} has the right data, but exited:\n{host.exit_reason()}")
 
         if survivors := cluster.running():
             if not cluster.serving:
@@ -332,9 +352,7 @@ class Operator:
                     cluster.start(host, cluster.join_flag)
             cluster.wait_until_whole("the documented recovery")
         else:
-            for host in self.hosts:
-                self.restore_host(host, bump=True)
-            self.finish_restore(self.hosts)
+            self.restore_together()
         cluster.oracle.volumes = [v for host in self.hosts for v in [host.volume, *dict(host.unmounted)]]
 
     def mount_right_volumes(self) -> list[Host]:

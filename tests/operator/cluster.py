@@ -177,7 +177,7 @@ class Cluster:
         self.wait(f"all members serve after {after}", lambda: self.is_whole() or self.running() != self.hosts)
         for host in self.hosts:
             if not host.is_running():
-                raise Violation(f"{host.name} exited after {after}:\n{host.complaints()[-1]}")
+                raise Violation(f"{host.name} exited after {after}:\n{host.exit_reason()}")
 
     def check_refusals(self) -> None:
         """A member may silently lack a quorum only while another is stopped, or says what to do."""

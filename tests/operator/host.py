@@ -18,10 +18,11 @@ DEADLINE_SECONDS = 180
 REQUEST_SECONDS = 2
 # What a refusal must mention to count as naming the way out.
 ADVICE = re.compile(
-    r"--trilith-join|--force-new-cluster|\baside\b|start (it|the member) again|replace th(e|is) member"
-    r"|restore (a|the|it)\b|docs/\w+\.md",
+    r"--trilith-join|--force-new-cluster|\baside\b|(start|restore) (it |the member )?again|replace th(e|is) member"
+    r"|restore (a|the|it)\b|check --wal-dir|docs/\w+\.md",
     re.IGNORECASE,
 )
+REMOVED = r"removed from (the|its) cluster"
 
 
 def encode(key: str) -> str:
@@ -84,10 +85,15 @@ class Host:
     def has_logged(self, pattern: str | re.Pattern[str]) -> bool:
         return any(re.search(pattern, line) for line in self.complaints())
 
+    def exit_reason(self) -> str:
+        # Warnings about connections and requests may follow the reason.
+        lines = [line for line in self.complaints() if '"level":"warn"' not in line or re.search(REMOVED, line)]
+        return lines[-1] if lines else ""
+
     def check_exit(self) -> None:
         if self.process is None or self.is_running():
             return
-        last = "\n".join(self.complaints()[-3:])
+        last = self.exit_reason()
         if self.process.returncode < 0 or self.has_logged("panicked"):
             raise Violation(f"{self.name} crashed:\n{last}")
         if not ADVICE.search(last):

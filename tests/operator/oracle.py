@@ -3,7 +3,7 @@
 Every write has its own key. A linearizable read must return exactly the acknowledged keys of the history that the
 member's volume belongs to. Writes without a response are ignored. A volume never changes its history.
 
-Only these losses are excused, because no member can know better:
+Only these cases are excused, because no member can know better:
 
 1. Empty founders create a cluster while no data is in their reach (`Cluster.note_founders`).
 2. A majority is restored from one snapshot: that is a restore, whether intended or not.
@@ -12,6 +12,7 @@ Only these losses are excused, because no member can know better:
    directory, from its first. So a history gets only one write until all members have served it together.
 5. --force-new-cluster loses the writes that the survivor lacks (`Operator.force`).
 6. A member acknowledges writes between the removal of its directory and its exit. None are sent then.
+7. An old member that writes to the backup during a restore changes the bump of later hosts (`Operator.restore_all`).
 """
 
 from dataclasses import dataclass, field

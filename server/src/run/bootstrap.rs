@@ -15,6 +15,7 @@ use trilith_net::tls::Connector;
 use trilith_proto::{ETCD_VERSION, ids};
 
 use super::failure::Failure;
+use super::lost_voter;
 use crate::config::Config;
 use crate::peer::versions::Versions;
 use crate::peer::{self, ClusterInfo, PeerError, Remote};
@@ -58,6 +59,8 @@ pub(crate) async fn join(config: &Config, dialer: &Connector) -> Result<(Join, V
     }
 
     check_learners(&remote, config.member.max_learners)?;
+
+    lost_voter::wait_until_safe(member_id, &remote, dialer, dialer.timeout(FETCH_TIMEOUT)).await;
 
     let remotes = remote.into_iter().filter(|member| member.id != member_id);
     let remotes = remotes.map(|member| Remote { id: member.id, urls: member.peer_urls });

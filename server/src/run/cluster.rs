@@ -94,7 +94,10 @@ pub(super) async fn contact_peers(
     discover_by_service(config).await?;
     discover_by_directory(config).await?;
     if config.member.existing {
-        Ok(Some(bootstrap::join(config, dialer).await?))
+        tokio::select! {
+            joined = Box::pin(bootstrap::join(config, dialer)) => Ok(Some(joined?)),
+            never = listener.serve_vacant() => match never {},
+        }
     } else {
         // Members that start together would otherwise wait for each other until their requests time out.
         let checked = tokio::select! {

@@ -9,6 +9,7 @@ mod data_dir;
 mod default_host;
 mod failure;
 mod join;
+mod lost_voter;
 mod pinned_disk;
 mod ports;
 mod proxy;
@@ -113,7 +114,7 @@ fn run(
             Ok(End::Restart)
         }
         Err(Failure { message: error, is_removed: true, .. }) => {
-            log::warn!(error; "server error");
+            log::error!("{error}");
             Ok(End::Exit(ExitCode::SUCCESS))
         }
         Err(Failure { message: error, .. }) => {

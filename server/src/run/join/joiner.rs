@@ -124,7 +124,7 @@ impl Joiner {
         // A member that could not take part must change nothing. Nor could it tell whether a predecessor is silent.
         let peer_url = self.reach_cluster(cluster_id, &members).await?;
         let lost = self.lost_predecessors(cluster_id, &members).await?;
-        self.check_version(&peer_url, bootstrap::FETCH_TIMEOUT).await?;
+        self.check_version(&peer_url, self.ports.dialer.timeout(bootstrap::FETCH_TIMEOUT)).await?;
 
         let learners = members.iter().filter(|member| member.is_learner && !lost.contains(&member.id));
         if learners.count() >= self.max_learners {

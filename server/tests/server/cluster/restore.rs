@@ -212,6 +212,23 @@ fn a_sole_founder_that_lost_its_volume_does_not_found_again() {
 }
 
 #[test]
+fn an_emptied_voter_does_not_elect_a_lagging_one() {
+    let mut site = Site::new("restore-voter", 3);
+    site.cluster.members[1].take().unwrap().stop();
+    site.write(0, "only copy");
+    site.stop_all();
+    site.wipe(2);
+
+    site.spawn(1, &[]).wait_for("opened the data directory");
+    assert_says(
+        site.spawn(2, &["--initial-cluster-state=existing"]),
+        "waiting until the others have a quorum",
+    );
+    site.spawn(0, &[]);
+    (0..3).for_each(|at| assert_eq!(site.read(at), "only copy"));
+}
+
+#[test]
 fn a_member_stops_when_its_files_are_removed() {
     for (number, path) in
         ["", "wal", "snap/db", "wal/0000000000000000-0000000000000000.wal"].iter().enumerate()

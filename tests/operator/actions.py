@@ -296,7 +296,7 @@ class Operator:
         if restarts:
             cluster.stop([old])
         process, output = cluster.spawn_tool(*command)
-        time.sleep(4 * step.delay)
+        time.sleep(4 * step.delay + 3 * restarts)
         process.kill()
         process.wait()
         if restarts:
@@ -343,6 +343,8 @@ class Operator:
             if not host.is_running() and not host.has_logged(REMOVED):
                 raise Violation(f"{host.name} has the right data, but exited:\n{host.exit_reason()}")
 
+        # A removed member takes a second to exit.
+        cluster.stop([host for host in right if host.has_logged(REMOVED)])
         if survivors := cluster.running():
             if not cluster.serving:
                 self.force(max(survivors, key=lambda host: len(host.volume.served)))
@@ -380,6 +382,8 @@ class Operator:
         cluster.start(survivor, "--force-new-cluster")
 
         def serves() -> bool:
+            if not survivor.is_running():
+                raise Violation(f"{survivor.name} exited with --force-new-cluster:\n{survivor.exit_reason()}")
             if (keys := survivor.read()) is None:
                 return False
             keys &= cluster.oracle.acknowledged

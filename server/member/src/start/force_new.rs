@@ -52,12 +52,13 @@ pub(super) fn remove_other_members(
         index: Some(index),
         data: Some(change.encode_to_vec().into()),
     };
-    let entries: Vec<Entry> = (last + 1..).zip(&changes).map(entry).collect();
-    let last = last + entries.len() as u64;
+    let mut entries = cancel_own_removal(replay, applied, term);
+    entries.extend((last + 1..).zip(&changes).map(entry));
+    let last = last + changes.len() as u64;
     let hard_state = HardState { term: Some(term), vote: Some(0), commit: Some(last) };
 
     let borrowed = entries.iter().map(|entry| EntryRef {
-        kind: EntryType::EntryConfChange,
+        kind: entry.r#type(),
         term,
         index: entry.index(),
         data: entry.data(),
@@ -68,6 +69,26 @@ pub(super) fn remove_other_members(
     replay.entries.extend(entries);
     (replay.hard_state, replay.last_index) = (hard_state, last);
     Ok(())
+}
+
+/// A removed id can never be added again, so an uncommitted removal of this member must not commit. Takes the entries
+/// from that removal on out of the replay. Returns them in the new term, with an empty entry in its place.
+fn cancel_own_removal(replay: &mut Replay, applied: u64, term: u64) -> Vec<Entry> {
+    let (own_id, committed) = (replay.metadata.node_id, replay.hard_state.commit().max(applied));
+    let removes_this_member = |entry: &Entry| {
+        entry.index() > committed
+            && entry.r#type() == EntryType::EntryConfChange
+            && ConfChange::decode(entry.data()).is_ok_and(|change| {
+                change.r#type() == ConfChangeType::ConfChangeRemoveNode && change.node_id() == own_id
+            })
+    };
+
+    let first = replay.entries.iter().position(removes_this_member).unwrap_or(replay.entries.len());
+    let rewrite = |entry: Entry| match removes_this_member(&entry) {
+        true => Entry { term: Some(term), index: entry.index, ..Entry::default() },
+        false => Entry { term: Some(term), ..entry },
+    };
+    replay.entries.drain(first..).map(rewrite).collect()
 }
 
 /// The conf changes that leave only this member.

@@ -64,8 +64,8 @@ pub(crate) struct Greeting {
     pub(crate) member: u64,
     /// It has applied an entry of a leader.
     pub(crate) has_run: bool,
-    /// The members that have started since the restore. None if there was no restore, or the store is unreadable.
-    pub(crate) started: Option<Vec<u64>>,
+    /// Its members, and whether each has ever started. None if its store is unreadable.
+    pub(crate) started: Option<BTreeMap<u64, bool>>,
     pub(crate) revision: i64,
 }
 
@@ -85,7 +85,7 @@ impl fmt::Display for Greeting {
 /// The evidence that two members have different histories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Conflict {
-    #[error("one was restored from a snapshot, and the other was not restored with it")]
+    #[error("they began with different restores or foundings")]
     Origin,
     #[error("one knows member {0:x} from before its data directory was emptied or restored")]
     Founder(u64),
@@ -106,10 +106,16 @@ impl Greeting {
         }
     }
 
-    /// Whether this member has run under etcd or an older release, but not in the other's restored cluster.
+    /// Whether this member has run under etcd or an older release, but not in the cluster that the other began.
     fn ran_outside_of(&self, other: &Greeting) -> bool {
-        let is_unknown = other.started.as_ref().is_some_and(|started| !started.contains(&self.member));
-        self.identity.origin.is_none() && self.has_run && is_unknown
+        let (Some(own), Some(theirs)) = (&self.started, &other.started) else { return false };
+        let is_known = theirs.get(&self.member) == Some(&true);
+        let other_is_late = !other.has_run && own.get(&other.member) == Some(&false);
+        self.identity.origin.is_none()
+            && other.identity.origin.is_some()
+            && self.has_run
+            && !is_known
+            && !other_is_late
     }
 }
 
@@ -122,8 +128,7 @@ mod tests {
 
     fn greeting(origin: Option<Origin>, founders: &[(u64, u64)], has_run: bool) -> Greeting {
         let identity = Identity { origin, founders: founders.iter().copied().collect() };
-        let (member, started) =
-            (founders.last().map_or(9, |last| last.0), identity.is_restored().then(Vec::new));
+        let (member, started) = (founders.last().map_or(9, |last| last.0), Some(BTreeMap::new()));
         Greeting { identity, member, has_run, started, revision: 5 }
     }
 
@@ -148,11 +153,23 @@ mod tests {
     }
 
     #[test]
+    fn data_from_etcd_accepts_only_a_founder_that_it_awaits() {
+        for origin in [EMPTY, RESTORED] {
+            let (founder, mut converted) =
+                (greeting(origin, &[(1, 10)], false), greeting(None, &[(2, 20)], true));
+            converted.started = Some([(1, true), (2, true)].into());
+            assert_eq!(converted.compare(&founder), Err(Conflict::Origin));
+            converted.started = Some([(1, false), (2, true)].into());
+            assert_eq!(converted.compare(&founder), Ok(()));
+        }
+    }
+
+    #[test]
     fn a_member_that_comes_from_etcd_learns_its_history() {
         let (mut peer, mut converted) =
             (greeting(RESTORED, &[(1, 10)], true), greeting(None, &[(2, 20)], true));
         assert_eq!(converted.compare(&peer), Err(Conflict::Origin));
-        peer.started = Some(vec![1, 2]);
+        peer.started = Some([(1, true), (2, true)].into());
         assert_eq!(converted.compare(&peer), Ok(()));
         assert!(converted.identity.merge(&peer.identity));
         assert!(!converted.identity.merge(&peer.identity));

@@ -28,7 +28,8 @@ use self::identity::{Identity, Origin};
 /// The header that carries a [`Greeting`], as JSON.
 pub(crate) const HEADER: &str = "x-trilith-history";
 /// What to do about members that refuse each other.
-pub(crate) const WAY_OUT: &str = "Stop the members whose data is wrong, and move their data and log directories aside. Then mount their right \
+pub(crate) const WAY_OUT: &str = "\
+     Stop the members whose data is wrong, and move their data and log directories aside. Then mount their right \
      volumes, or start them with --trilith-join. If the right members are no majority, first restart one of them \
      with --force-new-cluster";
 /// The term of the entries with which a founding or a restore begins a log. No leader has this term.
@@ -98,14 +99,14 @@ impl History {
 
     fn greeting_with(&self, identity: Identity) -> Greeting {
         let root = self.handle.root();
-        let members = identity.is_restored().then(|| members::list(root.view()).ok()).flatten();
+        let members = members::list(root.view()).ok();
         // A member publishes its client URLs before it serves.
-        let id_if_started = |member: &Member| (!member.client_urls.is_empty()).then_some(member.id);
+        let has_started = |member: &Member| (member.id, !member.client_urls.is_empty());
         Greeting {
             identity,
             member: self.handle.facts().member_id,
             has_run: root.applied().1 > FIRST_TERM,
-            started: members.map(|members| members.iter().filter_map(id_if_started).collect()),
+            started: members.map(|members| members.iter().map(has_started).collect()),
             revision: root.view().revision(),
         }
     }
@@ -160,8 +161,9 @@ impl History {
 
     fn gives_way(&self, own: &Greeting, peer: &Greeting) -> bool {
         let Some(founded_at) = self.founded_at else { return false };
-        // Any other directory of this member was in use before this process began.
-        let is_predecessor = own.identity.disagrees_on(&peer.identity, own.member);
+        // An older release, or another directory of this member, was in use before this process began.
+        let is_predecessor =
+            peer.identity.origin.is_none() || own.identity.disagrees_on(&peer.identity, own.member);
         let is_new = founded_at.elapsed() < self.config.election * NEW_CLUSTER_ELECTION_TIMEOUTS;
         peer.revision > EMPTY_REVISION && (own.revision == EMPTY_REVISION || (is_predecessor && is_new))
     }

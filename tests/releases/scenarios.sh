@@ -240,6 +240,8 @@ lagging_members() {
     await_writes $((5 * SNAPSHOT_ENTRIES))
     for n in 2 3; do stop m$n; done
     for n in 2 3; do start m$n "$TRILITH"; done
+    # A restarted member offers its whole segment until it has truncated its log again.
+    await_writes $((5 * SNAPSHOT_ENTRIES))
     start m1 "$OLD"
     check 1 2 3
     grep "follower needs a snapshot" m2.log m3.log

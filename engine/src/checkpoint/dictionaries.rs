@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::pages::PageWriter;
 use crate::error::StoreError;
-use crate::file::dictionaries::{Dictionaries, DictionaryChange, StoredDictionary};
+use crate::file::dictionaries::{Dictionaries, DictionaryChange, StoredDictionary, are_apart};
 use crate::page::dictionary::Dictionary;
 use crate::page::extent::Extent;
 
@@ -58,7 +58,9 @@ impl DictionaryPlan {
     pub(super) fn write(&mut self, copy: usize, out: &mut PageWriter<'_>) -> Result<(), StoreError> {
         for planned in &mut self.0 {
             if let Planned::Written(dictionary, pages) = planned {
-                pages[copy] = out.extent(&dictionary.bytes)?.page;
+                let first = pages[0];
+                let fits = |extent| copy == 0 || are_apart(Extent { page: first, ..extent }, extent);
+                pages[copy] = out.extent_where(&dictionary.bytes, fits)?.page;
             }
         }
         Ok(())

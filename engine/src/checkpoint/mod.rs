@@ -32,6 +32,7 @@ use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::file::meta::Meta;
 use crate::file::space::Space;
+use crate::file::spare_meta;
 use crate::page::compress::Compressed;
 use crate::page::extent::Extent;
 use crate::page::{Link, Sums};
@@ -126,6 +127,8 @@ pub struct CheckpointDone {
     pub(crate) space: Space,
     /// The new checkpoint, or the reason why it was abandoned.
     pub(crate) durable: Result<Durable, StoreError>,
+    /// The checkpoint that an abandoned one has written instead: see [`CheckpointJob::repeat_durable`].
+    pub(crate) repeated: Option<Durable>,
     /// After a durable checkpoint, `others` has the pages that it freed, and those in `index` are still in use.
     pub(crate) freed: FreedExtents,
     /// Whether it left the index in the file unchanged.
@@ -181,12 +184,13 @@ impl CheckpointJob {
             durable => Ok(durable.inspect_err(|error| self.state.source.stop(error))?),
         };
 
+        let repeated = if durable.is_err() { self.repeat_durable()? } else { None };
         if durable.is_ok() && !self.light {
             self.freed.others.append(&mut self.freed.index);
         }
         let CheckpointJob { state, space, freed, light, pending_delta, .. } = self;
         let pending_delta = pending_delta.filter(|_| durable.is_err());
-        Ok(CheckpointDone { state, space, durable, freed, light, pending_delta, compressed })
+        Ok(CheckpointDone { repeated, state, space, durable, freed, light, pending_delta, compressed })
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.
@@ -230,7 +234,7 @@ impl CheckpointJob {
             || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN);
         let mut out = PageWriter::new(&source, &mut self.space, self.checkpoint, caches_index);
         (out.dictionary, out.threads) = (dictionaries.newest().cloned(), self.threads);
-        // The trees come between the two copies, so that a run of bad sectors is less likely to hit both.
+        // The trees come between the two copies, and fill the gap that these need.
         dictionaries.write(0, &mut out)?;
         for (tree, link) in written.roots.iter_mut().enumerate() {
             *link = match tree == TreeId::Index as usize && self.light {
@@ -260,6 +264,29 @@ impl CheckpointJob {
         clear_locations(&self.state.trees, self.checkpoint);
     }
 
+    /// Writes the durable checkpoint to the other meta page too, which needs no space. That releases the pages and the
+    /// log of the previous one. None if the store has no reserve, there is nothing to gain, or even this fails.
+    fn repeat_durable(&self) -> Result<Option<Durable>, StoreError> {
+        let (source, durable) = (&self.state.source, &self.durable);
+        let (slot, checkpoint) = (1 - durable.slot, self.checkpoint);
+        let renumbered = |meta| Meta { checkpoint, ..meta }.encode();
+        let newest =
+            open::read_meta(source, durable.slot).ok().filter(|meta| meta.checkpoint == durable.checkpoint);
+        let Some(page) = newest.map(renumbered).filter(|_| source.allocation.has_reserve()) else {
+            return Ok(None);
+        };
+        if open::read_meta(source, slot).is_ok_and(|previous| renumbered(previous) == page) {
+            return Ok(None);
+        }
+
+        match source.write(&page, slot) {
+            Err(error) if error.is_no_space() => return Ok(None),
+            written => written.inspect_err(|error| source.stop(error))?,
+        }
+        source.sync()?;
+        Ok(Some(Durable { slot, checkpoint, previous_applied_index: durable.applied.0, ..durable.clone() }))
+    }
+
     /// The second phase: switches the file to the new checkpoint by writing its meta page.
     fn commit(&mut self, written: WrittenRoots) -> Result<Durable, StoreError> {
         let WrittenRoots { roots, delta, dictionaries, mut replaced, .. } = written;
@@ -280,6 +307,8 @@ impl CheckpointJob {
 
         let slot = 1 - self.durable.slot;
         trilith_failpoint::hit("trilithBeforeMeta");
+        let high_water = self.space.high_water();
+        spare_meta::write(source, &meta, high_water)?;
         source.write(&meta.encode(), slot)?;
         source.sync()?;
         source.end_checkpoint();
@@ -287,7 +316,7 @@ impl CheckpointJob {
         self.freed.others.append(&mut replaced);
         self.space.commit();
         self.space.survey();
-        source.truncate(self.space.high_water())?;
+        source.truncate(spare_meta::position(high_water) + 1)?;
         Ok(Durable {
             slot,
             checkpoint: self.checkpoint,

@@ -119,6 +119,31 @@ impl<'o> PageWriter<'o> {
         Ok(Extent { page, pages })
     }
 
+    /// Like [`PageWriter::extent`], but skips the free extents that `fits` rejects.
+    pub(super) fn extent_where(
+        &mut self,
+        bytes: &[u8],
+        fits: impl Fn(Extent) -> bool,
+    ) -> Result<Extent, StoreError> {
+        let pages = bytes.len().div_ceil(PAGE) as u32;
+        let mut skipped = Vec::new();
+        while let Some(page) = self.space.allocate(u64::from(pages)) {
+            let extent = Extent { page, pages };
+            if fits(extent) {
+                // It is now the lowest free extent, so the write below takes it.
+                self.space.free(extent).expect("the extent was just allocated");
+                break;
+            }
+            skipped.push(extent);
+        }
+
+        let written = self.extent(bytes);
+        skipped
+            .into_iter()
+            .for_each(|extent| self.space.free(extent).expect("the extent was just allocated"));
+        written
+    }
+
     /// Writes a node after its children. Returns the link for its parent. `is_last`: no node follows on its level.
     fn node(&mut self, node: &Node, is_last: bool, workers: &mut Workers) -> Result<Link, StoreError> {
         let mut bytes = *node.bytes();

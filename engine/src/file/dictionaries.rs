@@ -1,17 +1,22 @@
 //! The dictionaries of a checkpoint, and their copies in the file.
 //!
 //! No peer has this member's dictionaries, and many values depend on each. So the file has two copies of each, and an
-//! open store keeps all of them in memory. A copy that is damaged, or in the way of shrinking, is only marked: the
-//! next checkpoint writes the dictionary again from memory.
+//! open store keeps all of them in memory. A copy that is damaged, too near the other, or in the way of shrinking, is
+//! only marked: the next checkpoint writes the dictionary again from memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::combine::combine;
 use super::meta::DictionaryRef;
 use super::source::Source;
 use crate::error::StoreError;
+use crate::page::PAGE;
 use crate::page::dictionary::Dictionary;
 use crate::page::extent::Extent;
+
+/// The pages between the two copies. No run of damage up to that length, 128 KiB, touches both.
+const GAP_PAGES_MIN: u64 = 32;
 
 /// A dictionary with its place in the file. Checkpoints share it until one of them moves it.
 #[derive(Debug)]
@@ -42,13 +47,19 @@ impl StoredDictionary {
         self.must_move.load(Ordering::Relaxed)
     }
 
-    /// Reads both copies, and registers the dictionary. Errors: Io; Corrupt or Unreadable if neither is intact.
-    fn load(source: &Source, reference: &DictionaryRef) -> Result<Arc<StoredDictionary>, StoreError> {
+    /// Reads and registers a dictionary. Errors: Io; Corrupt or Unreadable if its two copies together lack a page.
+    pub(crate) fn load(
+        source: &Source,
+        reference: &DictionaryRef,
+    ) -> Result<Arc<StoredDictionary>, StoreError> {
         let (bytes, damage) = match reference.pages.map(|page| read_copy(source, reference, page)) {
             [Err(error @ StoreError::Io { .. }), _] | [_, Err(error @ StoreError::Io { .. })] => {
                 return Err(error);
             }
-            [Err(error), Err(_)] => return Err(error),
+            [Err(error), Err(_)] => match combine(&read_pages(source, reference)?, reference.crc) {
+                Some(bytes) => (bytes, Some(error)),
+                None => return Err(error),
+            },
             [Ok(bytes), other] | [other, Ok(bytes)] => (bytes, other.err()),
         };
 
@@ -57,11 +68,39 @@ impl StoredDictionary {
         let stored = StoredDictionary::new(Arc::new(dictionary), reference.pages);
         source.register_dictionary(&stored.dictionary);
         if let Some(error) = damage {
-            log::warn!("one copy of a compression dictionary is damaged; using the other one: {error}");
+            log::warn!(
+                "a compression dictionary is damaged; using the intact pages of its two copies: {error}"
+            );
+            stored.request_move();
+        }
+
+        // An older build, or the image of a small store, may have put the copies side by side.
+        let [first, second] = reference.extents();
+        if !are_apart(first, second) {
             stored.request_move();
         }
         Ok(stored)
     }
+}
+
+/// Whether two copies are far enough from each other.
+pub(crate) fn are_apart(first: Extent, second: Extent) -> bool {
+    first.page.abs_diff(second.page) >= u64::from(first.pages) + GAP_PAGES_MIN
+}
+
+/// Reads each page of both copies by itself. An unreadable page counts as zeros. Errors: Io.
+fn read_pages(source: &Source, reference: &DictionaryRef) -> Result<Vec<[Vec<u8>; 2]>, StoreError> {
+    let read = |first: u64, offset: usize| {
+        let len = PAGE.min(reference.len as usize - offset);
+        match source.read_medium(first + (offset / PAGE) as u64, PAGE) {
+            Ok(page) => Ok(page[..len].to_vec()),
+            Err(error @ StoreError::Io { .. }) => Err(error),
+            Err(_) => Ok(vec![0; len]),
+        }
+    };
+    let [first, second] = reference.pages;
+    let offsets = (0..reference.len as usize).step_by(PAGE);
+    offsets.map(|offset| Ok([read(first, offset)?, read(second, offset)?])).collect()
 }
 
 /// Reads and verifies the copy that begins at `page`, bypassing all caches. Errors: Io, Unreadable, Corrupt.
@@ -92,7 +131,7 @@ pub(crate) enum DictionaryChange {
 pub(crate) struct Dictionaries(pub(crate) Arc<Vec<Arc<StoredDictionary>>>);
 
 impl Dictionaries {
-    /// Errors: Io; Corrupt or Unreadable if a dictionary has no intact copy.
+    /// Errors: Io; Corrupt or Unreadable if a dictionary is lost.
     pub(crate) fn load(source: &Source, references: &[DictionaryRef]) -> Result<Dictionaries, StoreError> {
         let loaded = references.iter().map(|reference| StoredDictionary::load(source, reference));
         Ok(Dictionaries(Arc::new(loaded.collect::<Result<_, _>>()?)))

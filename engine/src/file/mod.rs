@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 mod cache;
+mod combine;
 pub(crate) mod damage;
 pub(crate) mod dictionaries;
 pub(crate) mod map;
@@ -14,4 +15,5 @@ mod os_cache;
 pub(crate) mod read_time;
 pub(crate) mod source;
 pub(crate) mod space;
+pub(crate) mod spare_meta;
 pub(crate) mod window;

@@ -15,8 +15,10 @@ use super::model::{Model, change, model_key, seed, sim_options};
 use super::repair::{assert_same, fetch, flip, open_uncached, scrub, settle};
 use super::shrink::shrink_fully;
 use crate::bolt::{BoltFile, Export, Import, import};
-use crate::file::dictionaries::DictionaryChange;
+use crate::checkpoint::open::read_meta;
+use crate::file::dictionaries::{DictionaryChange, StoredDictionary};
 use crate::file::meta::DictionaryRef;
+use crate::file::spare_meta;
 use crate::page::dictionary::Dictionary;
 use crate::page::{Location, PAGE};
 use crate::{FilePart, KeyRange, Options, Store, StoreError, TreeId, View, verify};
@@ -254,6 +256,77 @@ fn a_store_opens_with_one_intact_copy_and_never_without() {
         checkpoint(&mut store);
         settle(&mut store, &disk);
     }
+}
+
+fn pages_between_copies(store: &Store) -> u64 {
+    let [first, second] = stored(store)[0].extents();
+    first.page.abs_diff(second.page) - u64::from(first.pages)
+}
+
+#[test]
+fn copies_lie_apart_after_each_move_and_after_an_image() {
+    let disk = SimDisk::new();
+    let mut store = open_uncached(&disk);
+    add_content(&mut store, template(1).repeat(10));
+    for n in 0..10 {
+        store.state.dictionaries.request_moves(0);
+        put_objects(&mut store, 1, n..n + 1);
+        assert!(pages_between_copies(&store) >= 32, "{:?}", stored(&store));
+    }
+    settle(&mut store, &disk);
+    assert!(!open_uncached(&disk.fork()).state.dictionaries.must_move());
+
+    let mut received = install(&chunks(store.reader().root()).unwrap().concat()).unwrap();
+    assert!(pages_between_copies(&received) < 32 && received.shrink_wants_checkpoint());
+    checkpoint(&mut received);
+    assert!(pages_between_copies(&received) >= 32);
+    received.check().unwrap();
+}
+
+#[test]
+fn two_damaged_copies_are_combined_and_written_again() {
+    let disk = SimDisk::new();
+    let mut store = small_store(&disk);
+    checkpoint(&mut store);
+    let [first, second] = stored(&store)[0].pages;
+    drop(store);
+    [first + 1, second].into_iter().for_each(|page| flip(&disk, page * PAGE as u64 + 7));
+
+    let mut store = open_uncached(&disk);
+    assert_objects(store.view(), 1, 0..100);
+    assert!(store.shrink_wants_checkpoint());
+    checkpoint(&mut store);
+    settle(&mut store, &disk);
+}
+
+#[test]
+fn an_unreadable_page_comes_from_the_other_copy() {
+    let disk = SimDisk::new();
+    let store = small_store(&disk);
+    let reference = stored(&store)[0];
+    let [first, second] = reference.pages;
+    flip(&disk, first * PAGE as u64);
+    disk.open(Path::new("d/db"), Open::Existing).unwrap().set_len((second + 1) * PAGE as u64).unwrap();
+    assert!(StoredDictionary::load(&store.state.source, &reference).unwrap().dictionary.bytes == template(1));
+}
+
+#[test]
+fn the_spare_meta_page_follows_a_file_that_grows_and_shrinks() {
+    let disk = SimDisk::new();
+    let mut store = small_store(&disk);
+    let assert_is_current = |store: &Store| {
+        let source = &store.state.source;
+        assert_eq!(spare_meta::find(source), Some(read_meta(source, store.meta_slot()).unwrap()));
+    };
+    for n in 0..30 {
+        put_objects(&mut store, 2, n * 10..n * 10 + 10);
+        assert_is_current(&store);
+    }
+    delete_objects(&mut store, 2);
+    store.shrink_now();
+    shrink_fully(&mut store);
+    assert_is_current(&store);
+    settle(&mut store, &disk);
 }
 
 #[test]

@@ -29,6 +29,7 @@ use crate::exit::Failure;
 
 /// The frame type SETTINGS of HTTP/2.
 const SETTINGS_FRAME: u8 = 4;
+const PREFACE_ERROR: &str = "error reading server preface";
 /// The largest window. Those of the streams bound the memory, and a few streams that are not read must not block the
 /// other calls of their connection.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
@@ -218,6 +219,23 @@ impl DialTarget {
     /// Connects, and waits for the server's first bytes: a load balancer without a backend also accepts connections,
     /// but then closes them. The error says why there is no connection.
     pub(crate) async fn connect(&self) -> Result<SendRequest<Body>, String> {
+        self.connect_with(None).await
+    }
+
+    /// Like [`DialTarget::connect`], but also reaches a stalled member, which closes the connection of a client that
+    /// waits for its preface.
+    pub(crate) async fn connect_even_if_stalled(&self) -> Result<SendRequest<Body>, String> {
+        match self.connect().await {
+            Err(error) if error.starts_with(PREFACE_ERROR) => {
+                let request = http::Request::options(self.origin.clone()).body(Body::empty());
+                self.connect_with(request.ok()).await.map_err(|_| error)
+            }
+            connected => connected,
+        }
+    }
+
+    /// Sends `first` without waiting for the server's preface, and ignores the response.
+    async fn connect_with(&self, first: Option<http::Request<Body>>) -> Result<SendRequest<Body>, String> {
         let (report, preface) = oneshot::channel();
         let stream = self.dialer.clone().connect(&self.origin).await.map_err(|error| root_cause(&error))?;
 
@@ -228,10 +246,13 @@ impl DialTarget {
             .keep_alive_interval(self.keep_alive.interval)
             .keep_alive_timeout(self.keep_alive.timeout);
         let stream = TokioIo::new(PrefaceCheck { stream, report: Some(report) });
-        let (sender, connection) = builder.handshake(stream).await.map_err(|error| root_cause(&error))?;
+        let (mut sender, connection) = builder.handshake(stream).await.map_err(|error| root_cause(&error))?;
         tokio::spawn(connection);
+        if let Some(request) = first {
+            tokio::spawn(sender.send_request(request));
+        }
 
-        let preface_error = |reason: &str| format!("error reading server preface: {reason}");
+        let preface_error = |reason: &str| format!("{PREFACE_ERROR}: {reason}");
         match preface.await {
             Ok(Ok(())) => Ok(sender),
             Ok(Err(reason)) => Err(preface_error(&reason)),

@@ -99,6 +99,29 @@ impl<S: AsyncWrite + Unpin> Output<S> {
 /// The socket of [`with_corked`]. It must stay within that task.
 pub(crate) struct Corked<S>(Arc<Mutex<Output<S>>>);
 
+impl<S> Corked<S> {
+    pub(crate) fn downgrade(&self) -> WeakCorked<S> {
+        WeakCorked(Arc::downgrade(&self.0))
+    }
+}
+
+/// Lets another thread reach the socket, without keeping it open.
+#[derive(Debug)]
+pub(crate) struct WeakCorked<S>(std::sync::Weak<Mutex<Output<S>>>);
+
+impl<S> WeakCorked<S> {
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
+    /// Does nothing if the socket is closed.
+    pub(crate) fn with_socket(&self, action: impl FnOnce(&mut S)) {
+        if let Some(output) = self.0.upgrade() {
+            action(&mut lock(&output).socket);
+        }
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
     fn poll_read(
         self: Pin<&mut Self>,

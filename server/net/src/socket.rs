@@ -228,6 +228,16 @@ impl Socket {
         }
     }
 
+    /// Ends the connection in both directions. Both sides then read the end of the stream.
+    pub(crate) fn sever(&self) {
+        let socket = match &self.kind {
+            Kind::Tcp(socket) => socket.as_fd(),
+            Kind::Unix(socket) => socket.as_fd(),
+        };
+        // Fails only on a socket that is gone already.
+        let _ = socket2::SockRef::from(&socket).shutdown(std::net::Shutdown::Both);
+    }
+
     fn new(kind: Kind, write_timeout: Option<Duration>) -> Socket {
         Socket { kind, write_timeout, stalled: None }
     }

@@ -30,6 +30,7 @@ mod local;
 mod pipeline;
 mod port;
 mod probe;
+pub(crate) mod progress;
 mod queue;
 mod registry;
 mod repair;

@@ -1,6 +1,7 @@
 //! Tracks the set of peers, and owns the tasks that serve each one. Removing a peer ends its tasks.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::runtime::Handle;
@@ -42,13 +43,20 @@ pub(super) struct Members {
 pub(super) struct Registry {
     pub(super) link: Arc<Link>,
     pub(super) runtime: Handle,
+    /// Whether this member cannot make progress.
+    pub(super) is_stalled: AtomicBool,
     members: Mutex<Members>,
 }
 
 impl Registry {
     /// Creates an empty registry, whose tasks run on the current runtime.
     pub(super) fn new(link: Arc<Link>) -> Registry {
-        Registry { link, runtime: Handle::current(), members: Mutex::default() }
+        Registry {
+            link,
+            runtime: Handle::current(),
+            is_stalled: AtomicBool::new(false),
+            members: Mutex::default(),
+        }
     }
 
     pub(super) fn members(&self) -> MutexGuard<'_, Members> {

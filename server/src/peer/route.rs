@@ -35,7 +35,7 @@ use super::repair::{self, startup_server};
 use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
-use super::{Remote, digest, lease_batch, snapshot};
+use super::{Remote, digest, lease_batch, progress, snapshot};
 use crate::history::{self, Conflict};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
@@ -64,6 +64,7 @@ pub(super) async fn respond(
         IMAGE_VERSION_PATH => Ok(with_type("text/plain", IMAGE_VERSION.to_string())),
         repair::RUNNING_PATH => running_repair(&registry, request).await,
         digest::PATH => key_digest(&registry, request).await,
+        progress::PATH => own_progress(&registry, &request).await,
         "/raft/probing" => Ok(probing()),
         "/version" => versions(&registry, &request),
         "/members" => member_list(&registry, &request),
@@ -313,6 +314,12 @@ async fn key_digest(registry: &Registry, request: Request<Incoming>) -> Outcome 
         body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?,
     )
     .await
+}
+
+/// Answers a stalled member. A Trilith extension.
+async fn own_progress(registry: &Registry, request: &Request<Incoming>) -> Outcome {
+    let (handle, _) = check_member(registry, request)?;
+    progress::respond(registry, handle).await
 }
 
 /// Answers a running member that repairs damaged pages of its store. A Trilith extension.

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use trilith_engine::Root;
@@ -15,6 +16,7 @@ use trilith_proto::raftpb::{Message, MessageType};
 
 use super::lease_calls::Forwarder;
 use super::link::Link;
+use super::progress::{self, PeerHealth};
 use super::registry::Registry;
 use super::versions::Versions;
 use super::{Listener, Options, PeerError, Remote, Sink, digest, fetch, lease_batch, port, repair, snapshot};
@@ -224,6 +226,16 @@ impl Transport {
         let (cluster_id, members) =
             fetch::fetch_members(&options.dialer, &peer.peer_urls, limit).await.ok()?;
         (cluster_id == options.cluster_id).then_some(members)
+    }
+
+    /// Sets what this member tells peers that ask for its health.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.0.is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    /// Asks whether a peer can serve clients. Does not need the transport's thread.
+    pub(crate) async fn health_of(&self, peer: &Member) -> PeerHealth {
+        progress::fetch(&self.0.link, &peer.peer_urls).await
     }
 
     /// Fetches the versions of the member at a URL.

@@ -15,8 +15,10 @@ mod ports;
 mod proxy;
 mod repair;
 mod serve;
+mod stall;
 mod start;
 pub(crate) mod tls;
+mod v2_history;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -10,14 +10,18 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
+use trilith_member::config::Retention;
 use trilith_member::core::Handle;
 use trilith_member::url::Url;
 use trilith_net::grpc::metrics::CallMetrics;
-use trilith_net::grpc::server::{IDLE_TIMEOUT, Options, Server, Stop, max_connections, monitoring_options};
+use trilith_net::grpc::server::{
+    Diversion, IDLE_TIMEOUT, Options, Server, Stop, max_connections, monitoring_options,
+};
 use trilith_net::http::Pages;
 use trilith_net::http::v2::LocalServices;
 
-use super::tls;
+use super::v2_history::CompactingServices;
+use super::{stall, tls};
 use crate::api::{Api, MemberSite, MonitoringSite, Phase, ServerMetrics, disk_check};
 use crate::config::Config;
 use crate::peer::Transport;
@@ -41,6 +45,7 @@ pub(crate) struct Ports {
     monitoring_addresses: Vec<(String, bool)>,
     monitoring_site: MonitoringSite,
     metrics: Arc<ServerMetrics>,
+    diversion: Diversion,
     stop: watch::Sender<bool>,
     stopped: Stop,
 }
@@ -74,6 +79,7 @@ impl Ports {
                 certificates: tls.certificates(),
                 disk_check: disk_check::find(&config.wal_dir(), &config.member.data_dir).unwrap_or_default(),
             }),
+            diversion: Diversion::default(),
             stop,
             stopped,
         };
@@ -89,9 +95,13 @@ impl Ports {
         self.monitoring_site.set_phase(phase);
     }
 
+    fn site(&self, core: &Handle) -> MemberSite {
+        MemberSite::new(core.clone(), Arc::clone(&self.metrics)).with_diversion(self.diversion.clone())
+    }
+
     /// Lets the monitoring ports report on the open member.
     pub(crate) fn monitor(&self, core: &Handle) {
-        self.monitoring_site.set_member(MemberSite::new(core.clone(), Arc::clone(&self.metrics)));
+        self.monitoring_site.set_member(self.site(core));
         for (address, _) in &self.monitoring_addresses {
             log::info!(address = address.as_str(); "serving metrics");
         }
@@ -121,11 +131,12 @@ impl Ports {
             log_console(if separate_http { &self.http } else { &self.clients })?;
         }
 
+        stall::spawn(core.clone(), peers.clone(), self.diversion.clone(), &self.stopped)?;
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
-        let api = api.with_disk_check(self.metrics.disk_check);
-        let pages = client_pages(config, core, &api, self.metrics);
+        let api = api.with_disk_check(self.metrics.disk_check).with_diversion(self.diversion.clone());
+        let pages = client_pages(config, &core, &api, self.site(&core), &self.stopped);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
 
         let for_threads = config.io_threads.saturating_sub(THREADS_IN_RESERVE) * FILES_PER_THREAD;
@@ -139,10 +150,10 @@ impl Ports {
     }
 }
 
-fn client_pages(config: &Config, core: Handle, api: &Api, metrics: Arc<ServerMetrics>) -> Pages {
+fn client_pages(config: &Config, core: &Handle, api: &Api, site: MemberSite, stop: &Stop) -> Pages {
     let (pool, cluster_id) = (Arc::clone(&core.pools().gateway), core.facts().cluster_id);
     let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&pool)));
-    let site = MemberSite::new(core, metrics).with_console(config.web.console);
+    let site = site.with_console(config.web.console);
     let pages = Pages::for_clients(site, config.web.access.clone(), gateway);
     if !config.v2.is_enabled {
         return pages;
@@ -153,7 +164,14 @@ fn client_pages(config: &Config, core: Handle, api: &Api, metrics: Arc<ServerMet
         request_timeout: config.member.request_timeout(),
         is_read_only: false,
     };
-    pages.with_v2(trilith_v2::Api::new(LocalServices::new(api.clone()), options), &pool)
+    let services = LocalServices::new(api.clone());
+    if config.member.retention != Retention::All {
+        return pages.with_v2(trilith_v2::Api::new(services, options), &pool);
+    }
+
+    let services = CompactingServices::new(services, core.clone(), config.member.runtime);
+    spawn_local(services.clone().check_until(stop.wait_owned()));
+    pages.with_v2(trilith_v2::Api::new(services, options), &pool)
 }
 
 fn log_console(server: &Server) -> io::Result<()> {

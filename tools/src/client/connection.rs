@@ -52,8 +52,10 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn open(target: &DialTarget) -> Result<Connection, Status> {
-        let sender = target.connect().await.map_err(Status::unavailable)?;
+    /// Connects to a stalled member only if it `is_sole` endpoint, as for `endpoint status` and `defrag`.
+    pub(super) async fn open(target: &DialTarget, is_sole: bool) -> Result<Connection, Status> {
+        let sender = if is_sole { target.connect_even_if_stalled().await } else { target.connect().await };
+        let sender = sender.map_err(Status::unavailable)?;
         Ok(Connection { origin: Arc::new(target.origin.clone()), sender, token: None })
     }
 

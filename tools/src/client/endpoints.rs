@@ -102,7 +102,7 @@ impl Endpoints {
 
     async fn dial(&self, index: usize) -> Result<Connection, Status> {
         let probe = async {
-            let connection = Connection::open(&self.targets[index]).await?;
+            let connection = Connection::open(&self.targets[index], self.targets.len() == 1).await?;
             let lacks_leader = self.targets.len() > 1 && connection.lacks_leader().await;
             Ok::<_, Status>((connection, lacks_leader))
         };

@@ -63,6 +63,8 @@ pub(super) struct Shared {
     pub(super) progress: Mutex<Vec<(u64, u64)>>,
     /// A recent sample of the number of pending proposals, and of the log's counters.
     pub(super) stats: Mutex<(usize, Stats)>,
+    /// See `Handle::disk_waits`.
+    pub(super) disk_waits: Mutex<[Option<u64>; 2]>,
     pub(super) ready: watch::Sender<bool>,
     pub(super) leader_is_lost: watch::Sender<bool>,
     reads_are_local: AtomicBool,
@@ -125,6 +127,7 @@ impl Shared {
             status: AtomicStatus::default(),
             progress: Mutex::default(),
             stats: Mutex::default(),
+            disk_waits: Mutex::default(),
             ready: watch::Sender::new(false),
             leader_is_lost: watch::Sender::new(false),
             reads_are_local: AtomicBool::new(false),

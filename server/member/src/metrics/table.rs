@@ -30,9 +30,11 @@ trilith_disk_check_stalls\tgauge\t\t\tstalled log writes in the saved disk check
 trilith_disk_check_sync_seconds\tgauge\tquantile\t\tlatency of log syncs in the saved disk check
 trilith_disk_check_syncs_per_second\tgauge\t\t\tlog syncs per second in the saved disk check
 trilith_disk_check_timestamp_seconds\tgauge\t\t\tunix time of the saved disk check
+trilith_clients_diverted\tgauge\t\t\tthis member is stalled and sends its clients to the others: 1/0
 trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
 trilith_disk_sync_seconds\thistogram\t\t\tlatency of this member's log syncs, in the log's own finer buckets
 trilith_damaged_files_total\tcounter\t\t\tdamaged segments of the log, and files too damaged for a start
+trilith_etcd_db_size_bytes\tgauge\t\t\tupper bound for the size of a snapshot, and of the data in an etcd that gets it
 trilith_failures_tolerated\tgauge\t\t\thow many more voters may fail, as this member sees it; negative without a quorum
 trilith_repaired_pages_total\tcounter\t\t\tdamaged pages of the database file that were rebuilt
 trilith_repaired_stores_total\tcounter\t\t\tdamaged database files that a snapshot from the leader replaced

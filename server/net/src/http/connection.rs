@@ -3,7 +3,6 @@
 //! Memory per connection is bounded. HTTP/1.1 holds one request's headers and one response. HTTP/2 holds [`PAGES_MAX`]
 //! pages, plus JSON gateway calls. Unused request bodies are discarded.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -28,7 +27,7 @@ use super::short_reads::ShortReads;
 use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
-    Call, ClientGone, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
+    Call, ClientGone, Diversion, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
 };
 use crate::json_gateway::{RequestBody, ResponseBody};
 use crate::rope::Rope;
@@ -46,6 +45,10 @@ const PAGES_MAX: usize = 4;
 impl Routes for Pages {
     fn route(&self, path: &str, call: Call) {
         call.refuse(no_such_method(path));
+    }
+
+    fn diversion(&self) -> Option<&Diversion> {
+        self.0.site.diversion()
     }
 
     fn pages(&self) -> Option<&dyn PlainHttp> {
@@ -78,8 +81,14 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
     let service = service_fn(move |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
         half_close.tolerate(client.is_short(&head));
-        // hyper keeps the space of this future while the connection is idle.
-        async move { Ok::<_, Infallible>(Box::pin(client.respond(head, &mut RequestBody::Http1(body))).await) }
+        async move {
+            // This closes the connection. Clients such as Patroni try another server after that, but not after a 503.
+            if client.is_diverted(&head) {
+                return Err("clients are diverted");
+            }
+            // hyper keeps the space of this future while the connection is idle.
+            Ok(Box::pin(client.respond(head, &mut RequestBody::Http1(body))).await)
+        }
     });
 
     let serving = http1::Builder::new()

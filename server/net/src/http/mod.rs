@@ -29,12 +29,15 @@ use http::{Method, Response, StatusCode};
 use trilith_member::pool::Pool;
 use trilith_process::profiles;
 
-use crate::grpc::server::{Options, Routes, Stop};
+use crate::grpc::server::{Diversion, Options, Routes, Stop};
 use crate::json_gateway::{self, Backend, Gateway, Memory, RequestBody, ResponseBody, WebSocket};
 use crate::tls::Stream;
 use text::{Query, error, with_type};
 
 pub use access::{Access, Allowlist};
+
+/// The calls of the gateway that a diversion lets through. They concern this very member.
+const UNDIVERTED_PATHS: [&str; 2] = ["/v3/maintenance/status", "/v3/maintenance/defragment"];
 
 /// A page that is rendered when it is awaited.
 pub type Page<'a> = Pin<Box<dyn Future<Output = Response<String>> + 'a>>;
@@ -46,6 +49,11 @@ pub trait Site: Debug + Send + Sync + 'static {
 
     /// Whether the common name of a client certificate identifies the user of a gRPC call.
     fn authenticates_by_certificate(&self) -> bool;
+
+    /// See [`Routes::diversion`].
+    fn diversion(&self) -> Option<&Diversion> {
+        None
+    }
 }
 
 /// The pages of a port. Clones share them.
@@ -204,6 +212,13 @@ impl Client {
     /// Whether a request is for a page rather than for the gateway or the v2 API.
     pub(crate) fn is_page(&self, head: &Parts) -> bool {
         (self.gateway.is_none() || json_gateway::path_of(head).is_none()) && self.v2_for(head).is_none()
+    }
+
+    /// Whether the client must take this request to another server.
+    pub(crate) fn is_diverted(&self, head: &Parts) -> bool {
+        self.pages.0.site.diversion().and_then(Diversion::reason).is_some()
+            && !self.is_page(head)
+            && json_gateway::path_of(head).is_none_or(|path| !UNDIVERTED_PATHS.contains(&path.as_str()))
     }
 
     /// Whether a request soon ends by itself. A gateway call or a profile may end only with its client.

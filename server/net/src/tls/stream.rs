@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
@@ -80,6 +81,8 @@ impl AsyncWrite for MovableSocket {
 pub struct Stream {
     io: Io,
     common_name: Option<Arc<str>>,
+    /// See [`Stream::put_back`].
+    unread: Bytes,
 }
 
 #[derive(Debug)]
@@ -90,13 +93,13 @@ enum Io {
 
 impl From<Socket> for Stream {
     fn from(socket: Socket) -> Stream {
-        Stream { io: Io::Plain(socket), common_name: None }
+        Stream { io: Io::Plain(socket), common_name: None, unread: Bytes::new() }
     }
 }
 
 impl Stream {
     pub(super) fn tls(stream: TlsStream<MovableSocket>, common_name: Option<Arc<str>>) -> Stream {
-        Stream { io: Io::Tls(Box::new(stream)), common_name }
+        Stream { io: Io::Tls(Box::new(stream)), common_name, unread: Bytes::new() }
     }
 
     /// Whether the connection uses TLS. A port may serve clients with and without it.
@@ -112,6 +115,18 @@ impl Stream {
     /// The local address; `None` on a unix socket.
     pub fn local_addr(&mut self) -> Option<SocketAddr> {
         self.socket()?.local_addr().ok()?
+    }
+
+    /// See [`Socket::sever`].
+    pub(crate) fn sever(&mut self) {
+        if let Some(socket) = self.socket() {
+            socket.sever();
+        }
+    }
+
+    /// Makes the next reads return this input again. The caller must not peek or park afterwards.
+    pub(crate) fn put_back(&mut self, input: Bytes) {
+        self.unread = input;
     }
 
     fn socket(&mut self) -> Option<&mut Socket> {
@@ -180,7 +195,12 @@ impl Parked {
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().io {
+        let Stream { io, unread, .. } = self.get_mut();
+        if !unread.is_empty() {
+            buf.put_slice(&unread.split_to(unread.len().min(buf.remaining())));
+            return Poll::Ready(Ok(()));
+        }
+        match io {
             Io::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
             Io::Tls(tls) => Pin::new(tls.as_mut()).poll_read(cx, buf),
         }

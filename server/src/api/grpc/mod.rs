@@ -11,10 +11,10 @@ use trilith_member::activity::{self, Phase};
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
-use trilith_member::status::{self, Status};
+use trilith_member::status::{self, Code, Status};
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{
-    Call, KeepAliveStreams, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
+    Call, Diversion, KeepAliveStreams, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
 };
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
@@ -62,6 +62,7 @@ pub struct Api {
     keep_alives: KeepAliveStreams,
     pages: Option<Arc<dyn PlainHttp>>,
     disk_check: Arc<DiskCheck>,
+    diversion: Diversion,
 }
 
 impl Api {
@@ -85,6 +86,7 @@ impl Api {
             keep_alives,
             pages: None,
             disk_check: Arc::default(),
+            diversion: Diversion::default(),
         }
     }
 
@@ -92,6 +94,10 @@ impl Api {
     #[must_use]
     pub fn with_disk_check(self, check: DiskCheck) -> Api {
         Api { disk_check: Arc::new(check), ..self }
+    }
+
+    pub(crate) fn with_diversion(self, diversion: Diversion) -> Api {
+        Api { diversion, ..self }
     }
 
     /// Also serves plain HTTP on the same port.
@@ -103,6 +109,10 @@ impl Api {
     fn dispatch(&self, core: Handle, path: &str, mut call: Call) {
         call.count(&self.calls, path);
         call.observe(&core, path);
+        if let Some(reason) = self.diversion.reason().filter(|_| !is_for_operators(path)) {
+            let message = format!("trilith: this member is stalled: {reason}; use another endpoint");
+            return call.refuse(Status { code: Code::Unavailable, message: message.into() });
+        }
         if let Err(status) = admit(&core, path, &call) {
             return call.refuse(status);
         }
@@ -118,7 +128,7 @@ impl Routes for Api {
         // KV calls are short-lived, so they need credentials only if authentication is already enabled.
         let anonymous = path.starts_with("/etcdserverpb.KV/") && !self.core.auth_enabled();
         let core = if anonymous { self.core.clone() } else { self.core.called_by(call.caller()) };
-        if !core.is_behind_caller() {
+        if !core.is_behind_caller() || self.diversion.reason().is_some() {
             return self.dispatch(core, path, call);
         }
         let (api, path) = (self.clone(), path.to_owned());
@@ -131,6 +141,10 @@ impl Routes for Api {
 
     fn begin_thread(&self) {
         tokio::task::spawn_local(self.core.relay());
+    }
+
+    fn diversion(&self) -> Option<&Diversion> {
+        Some(&self.diversion)
     }
 
     fn pages(&self) -> Option<&dyn PlainHttp> {
@@ -339,6 +353,18 @@ fn route_health(_: &Api, _: Handle, path: &str, call: Call) {
         "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
         _ => call.refuse(no_such_method(path)),
     }
+}
+
+/// The calls that a member serves while it diverts its clients. A snapshot is not among them: it would be stale.
+fn is_for_operators(path: &str) -> bool {
+    path.strip_prefix("/etcdserverpb.Maintenance/").is_some_and(|method| method != "Snapshot")
+        || path.starts_with(inspect::PREFIX)
+        || matches!(
+            path,
+            "/etcdserverpb.Auth/Authenticate"
+                | "/etcdserverpb.Cluster/MemberList"
+                | "/etcdserverpb.KV/Compact"
+        )
 }
 
 /// A learner serves only its status, local reads and Inspect. The Range handler checks that the read is serializable.

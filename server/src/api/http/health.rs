@@ -15,10 +15,10 @@ use trilith_net::http::health::report;
 use trilith_net::http::text::{PLAIN, Query, error, with_type};
 use trilith_proto::etcdserverpb::AlarmType;
 
-/// GET /health.
-pub(super) async fn health(core: &Handle, query: &Query) -> Response<String> {
+/// GET /health. `stall` says why the member diverts its clients, if it does.
+pub(super) async fn health(core: &Handle, stall: Option<&str>, query: &Query) -> Response<String> {
     let excluded: Vec<&str> = query.all("exclude").collect();
-    let outcome = check_overall(core, &excluded, is_serializable(query)).await;
+    let outcome = check_overall(core, stall, &excluded, is_serializable(query)).await;
     let metrics = core.metrics();
     if outcome.is_ok() { &metrics.healthy } else { &metrics.unhealthy }.inc();
     report(outcome)
@@ -29,8 +29,13 @@ pub(super) fn is_serializable(query: &Query) -> bool {
     query.all("serializable").next() == Some("true")
 }
 
-/// Checks the alarms, the leader and a read, in that order. The error is the reported reason.
-async fn check_overall(core: &Handle, excluded: &[&str], serializable: bool) -> Result<(), String> {
+/// Checks the alarms, a stall, the leader and a read, in that order. The error is the reported reason.
+async fn check_overall(
+    core: &Handle,
+    stall: Option<&str>,
+    excluded: &[&str],
+    serializable: bool,
+) -> Result<(), String> {
     let range_error = |status: Status| format!("RANGE ERROR:{}", status.message);
     for alarm in alarms(core).map_err(range_error)? {
         let name = alarm.map_or("UNKNOWN", |alarm| alarm.as_str_name());
@@ -39,6 +44,9 @@ async fn check_overall(core: &Handle, excluded: &[&str], serializable: bool) -> 
         }
     }
 
+    if let Some(reason) = stall.filter(|_| !serializable) {
+        return Err(format!("STALLED: {reason}"));
+    }
     if !serializable && core.facts().leader == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }
@@ -93,7 +101,7 @@ impl Check {
         }
     }
 
-    async fn run(self, core: &Handle) -> Result<(), String> {
+    async fn run(self, core: &Handle, stall: Option<&str>) -> Result<(), String> {
         let text = |status: Status| status.message.into_owned();
         match self {
             Check::DataCorruption => match alarms(core).map_err(text)?.contains(&Some(AlarmType::Corrupt)) {
@@ -101,7 +109,10 @@ impl Check {
                 false => Ok(()),
             },
             Check::SerializableRead => read(core).map_err(text),
-            Check::LinearizableRead => read_linearizable(core, status::TIMEOUT).await.map_err(text),
+            Check::LinearizableRead => match stall {
+                Some(reason) => Err(format!("this member is stalled: {reason}")),
+                None => read_linearizable(core, status::TIMEOUT).await.map_err(text),
+            },
             Check::NonLearner if core.is_learner() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
         }
@@ -136,11 +147,11 @@ pub(super) fn checks_of(path: &str) -> Option<Checks> {
 
 impl Checks {
     /// Runs the checks. The response lists their results if one fails or `verbose` is set.
-    pub(super) async fn run(self, core: &Handle, query: &Query) -> Response<String> {
+    pub(super) async fn run(self, core: &Handle, stall: Option<&str>, query: &Query) -> Response<String> {
         let excluded: Vec<&str> = query.all("exclude").filter(|_| self.optional).collect();
         let (mut lines, mut healthy) = (String::new(), true);
         for check in self.all.iter().filter(|check| !excluded.contains(&check.name())) {
-            let (name, outcome) = (check.name(), check.run(core).await);
+            let (name, outcome) = (check.name(), check.run(core, stall).await);
             healthy &= outcome.is_ok();
             core.metrics().observe_health_check(self.kind, name, outcome.is_ok());
             // Writing to a String cannot fail.

@@ -35,10 +35,11 @@ pub struct ServerMetrics {
 }
 
 /// Renders the page. May block while a few pages of the store are read.
-pub(super) fn page(core: &Handle, server: &ServerMetrics) -> Result<String, Status> {
+pub(super) fn page(core: &Handle, server: &ServerMetrics, is_diverting: bool) -> Result<String, Status> {
     let metrics = core.metrics();
     let mut page = Page::new(metrics.families(), &server.calls, &server.certificates);
     add_member(&mut page, core);
+    page.one("trilith_clients_diverted", f64::from(u8::from(is_diverting)));
     add_store(&mut page, core)?;
     add_log(&mut page, core);
     add_disk_check(&mut page, &server.disk_check);

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use trilith_member::blocking;
 use trilith_member::core::Handle;
+use trilith_net::grpc::server::Diversion;
 use trilith_net::http::metrics::CONTENT_TYPE;
 use trilith_net::http::text::{Query, error, with_type};
 use trilith_net::http::{Page, Site};
@@ -32,12 +33,17 @@ pub struct MemberSite {
     core: Handle,
     metrics: Arc<ServerMetrics>,
     has_console: bool,
+    diversion: Diversion,
 }
 
 impl MemberSite {
     /// Creates the pages of the member behind `core`.
     pub fn new(core: Handle, metrics: Arc<ServerMetrics>) -> MemberSite {
-        MemberSite { core, metrics, has_console: false }
+        MemberSite { core, metrics, has_console: false, diversion: Diversion::default() }
+    }
+
+    pub(crate) fn with_diversion(self, diversion: Diversion) -> MemberSite {
+        MemberSite { diversion, ..self }
     }
 
     /// Turns the console on or off. It needs the JSON gateway on the same port.
@@ -52,17 +58,17 @@ impl Site for MemberSite {
         if let Some(file) = trilith_console::file(head.uri.path()).filter(|_| self.has_console) {
             return Some(Box::pin(async { file }));
         }
-        let core = &self.core;
+        let (core, stall) = (&self.core, self.diversion.reason());
         Some(match head.uri.path() {
             "/metrics" => Box::pin(metrics_page(self.clone())),
-            "/health" => Box::pin(async move { health::health(core, &Query::of(head)).await }),
+            "/health" => Box::pin(async move { health::health(core, stall, &Query::of(head)).await }),
             "/version" if at_client_port => Box::pin(async move { version(core) }),
             "/debug/vars" if at_client_port => Box::pin(async move {
                 with_type("application/json; charset=utf-8", vars::page(raft_status(core)))
             }),
             path => {
                 let checks = health::checks_of(path)?;
-                Box::pin(async move { checks.run(core, &Query::of(head)).await })
+                Box::pin(async move { checks.run(core, stall, &Query::of(head)).await })
             }
         })
     }
@@ -70,13 +76,18 @@ impl Site for MemberSite {
     fn authenticates_by_certificate(&self) -> bool {
         self.core.auth_enabled()
     }
+
+    fn diversion(&self) -> Option<&Diversion> {
+        Some(&self.diversion)
+    }
 }
 
 /// Renders one page at a time on a blocking thread, so frequent scrapes delay only other scrapes.
 async fn metrics_page(site: MemberSite) -> Response<String> {
     static RENDERING: Semaphore = Semaphore::const_new(1);
     let _permit = RENDERING.acquire().await;
-    match blocking::run(&Tokio, move || metrics::page(&site.core, &site.metrics)).await {
+    let is_diverting = site.diversion.reason().is_some();
+    match blocking::run(&Tokio, move || metrics::page(&site.core, &site.metrics, is_diverting)).await {
         Ok(text) => with_type(CONTENT_TYPE, text),
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
     }

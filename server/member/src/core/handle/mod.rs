@@ -134,6 +134,12 @@ impl Handle {
         self.shared.is_disk_full()
     }
 
+    /// For the log and the store: a counter of finished writes if entries wait for that file, and otherwise None. A
+    /// counter that stands still shows a disk that hangs.
+    pub fn disk_waits(&self) -> [Option<u64>; 2] {
+        *lock(&self.shared.disk_waits)
+    }
+
     /// Whether this member is applying a long entry, such as the delete of a large range. Later entries wait for it.
     pub fn is_in_long_entry(&self) -> bool {
         self.shared.is_in_long_entry()
@@ -141,7 +147,8 @@ impl Handle {
 
     /// Whether the store can grow by `cost` bytes within its quota.
     pub fn has_room(&self, cost: u64) -> bool {
-        self.quota().has_room(self.shared.status.db_size(), cost)
+        let status = &self.shared.status;
+        self.quota().with_earlier_size(status.earlier_size()).has_room(status.db_size_in_use(), cost)
     }
 
     /// The core's time as of its last step.

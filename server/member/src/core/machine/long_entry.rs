@@ -4,8 +4,6 @@
 //! stays at the front of the queue until the fork is merged, and the store takes no other change meanwhile. If the job
 //! fails, the fork is discarded, and the entry is later applied from its start.
 
-use std::time::Duration;
-
 use trilith_raft::Body;
 
 use super::Core;
@@ -14,9 +12,6 @@ use crate::apply::write::Write;
 use crate::core::proposals::{Timing, Waiter};
 use crate::error::Fatal;
 use crate::upkeep::{LongEntryJob, LongEntryResult};
-
-/// The pause before an entry that found the disk full is tried again.
-const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
 
 /// The request of a long entry.
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +36,7 @@ enum Stage {
 pub(super) struct LongEntry {
     stage: Stage,
     /// Set from an attempt that found the disk full until one succeeds.
-    retry_at: Option<Duration>,
+    lacks_space: bool,
 }
 
 impl LongEntry {
@@ -50,22 +45,22 @@ impl LongEntry {
     }
 
     /// Whether the entry keeps the queue from being applied.
-    pub(super) fn blocks_queue(&self, now: Duration) -> bool {
-        !matches!(self.stage, Stage::None) || self.retry_at.is_some_and(|at| now < at)
+    pub(super) fn blocks_queue(&self) -> bool {
+        !matches!(self.stage, Stage::None)
     }
 
-    pub(super) fn lacks_space(&self) -> bool {
-        self.retry_at.is_some()
+    pub(super) fn awaits_fork(&self) -> bool {
+        matches!(self.stage, Stage::Waiting(..))
     }
 
     /// Whether the entry is being applied, or is about to be.
     pub(super) fn makes_progress(&self) -> bool {
-        !matches!(self.stage, Stage::None) && !self.lacks_space()
+        self.blocks_queue()
     }
 
     /// Records that entries were applied. After a compaction, the one that lacked space may not even be long.
     pub(super) fn queue_advanced(&mut self) {
-        self.retry_at = None;
+        self.lacks_space = false;
     }
 
     /// Forgets the entry, because a snapshot covers it.
@@ -83,7 +78,11 @@ impl Core {
             return None;
         }
 
-        let fork = self.store.fork(self.config.spill_bytes)?;
+        let mut fork = self.store.fork(self.config.spill_bytes)?;
+        // Waiting for space would also block the compaction that frees it.
+        if self.long_entry.lacks_space || self.store.no_space() {
+            fork.forbid_spills();
+        }
         let Stage::Waiting(request, write) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("the stage was checked above")
         };
@@ -110,9 +109,8 @@ impl Core {
                 match unusable {
                     Err(ApplyError::Store(error)) if error.is_no_space() => {
                         log::warn!(error:%, index;
-                            "no space on the disk for a large change; this member applies nothing until there is");
-                        self.long_entry.retry_at = Some(self.now + FULL_DISK_PAUSE);
-                        self.check_disk_space();
+                            "no space on the disk for a large change; keeping it in memory");
+                        self.long_entry.lacks_space = true;
                     }
                     Err(error) => return self.roll_back_or_fail(entry, error),
                     Ok(_) => {}

@@ -98,6 +98,7 @@ pub struct Core {
     peers: Peers,
     attributes: Announcement,
     pending_alarms: PendingAlarms,
+    size_samples: quota::SizeSamples,
     lease_expiry: LeaseExpiry,
     upkeep: Upkeep,
     housekeeping: Timer,
@@ -146,6 +147,7 @@ impl Core {
             leadership: Leadership::new(&config),
             peers: Peers::default(),
             attributes: Announcement::Needed,
+            size_samples: quota::SizeSamples::default(),
             pending_alarms: PendingAlarms::default(),
             lease_expiry: LeaseExpiry::default(),
             upkeep: Upkeep::new(&config),
@@ -192,6 +194,7 @@ impl Core {
             self.group.own_id,
             &mut self.peers.outgoing.leases,
         );
+        self.upkeep.bound_log(now, &self.store, &mut self.node, self.config.max_wals)?;
         self.check_disk_space();
         self.repair_step()?;
 
@@ -344,12 +347,24 @@ impl Core {
         }
 
         *lock(&self.shared.stats) = (self.proposals.len(), self.node.log_stats());
+        self.publish_disk_waits();
         self.shared.metrics.installing.set(i64::from(self.upkeep.installer.is_replacing()));
+        self.shared.metrics.snapshot_size.set(self.store.snapshot_bytes() as i64, self.config.quota.bytes());
 
         self.propose_auto_compaction();
         self.repair_housekeeping();
         self.advance_past_damaged_log();
         self.follower_lag.report(self.now, &self.node);
+    }
+
+    fn publish_disk_waits(&mut self) {
+        let status = self.node.status();
+        let awaits_checkpoint =
+            self.upkeep.memory.stalls_writes(&self.store) || self.long_entry.awaits_fork();
+        *lock(&self.shared.disk_waits) = [
+            (status.persisted < status.last).then_some(status.persisted),
+            awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),
+        ];
     }
 
     fn has_leader(&self) -> bool {
@@ -410,13 +425,17 @@ impl Core {
     }
 
     /// Shows raft's position and the store's size to the handles.
-    fn publish_status(&self) {
+    fn publish_status(&mut self) {
         let status = self.node.status();
         let (applied, applied_term) = self.store.applied();
         let before = self.shared.member_status();
         assert!(applied <= status.commit, "only committed entries are applied");
         assert!(status.commit >= before.commit, "the commit index only grows");
         assert!(status.term >= before.term, "the term only grows");
+
+        let db_size_in_use = quota::db_size_in_use(&self.store);
+        self.size_samples.record(self.now, db_size_in_use);
+        self.shared.status.set_earlier_size(self.size_samples.earlier());
 
         let member_status = MemberStatus {
             leader: status.leader,
@@ -426,7 +445,7 @@ impl Core {
             applied,
             applied_term,
             db_size: quota::db_size(&self.store),
-            db_size_in_use: quota::db_size_in_use(&self.store),
+            db_size_in_use,
             no_space: self.state.alarms.is_raised_by(self.group.own_id, AlarmType::Nospace),
             is_learner: self.group.is_learner(),
             ..MemberStatus::default()

@@ -214,8 +214,16 @@ impl<R: Routes> Dispatcher<R> {
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {
             if let Some(pages) = routes.pages() {
-                pages.serve_http1(stream, self.options, self.idle.clone(), stop).await;
+                let serving = pages.serve_http1(stream, self.options, self.idle.clone(), stop);
+                let Some(diversion) = routes.diversion() else { return serving.await };
+                tokio::select! {
+                    biased;
+                    () = diversion.begins() => {}
+                    () = serving => {}
+                }
             }
+        } else if routes.diversion().is_some_and(|diversion| diversion.reason().is_some()) {
+            Box::pin(conn::serve_diverted(stream, routes, self.options, stop)).await;
         } else if self.workers.is_empty() {
             conn::serve(stream, routes, self.options, stop).await;
         } else {

@@ -12,18 +12,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, timeout};
 
 use super::call::Connection;
+use super::diversion::asks_first;
 use super::frame_filter::FrameFilter;
 use super::handlers::Handlers;
 use super::pings::PingPolicy;
 use super::throttle::{Throttled, Turn};
 use super::windows::{Narrowed, WIDE_BYTES};
 use super::{Call, Options, PlainRequest, Routes, Stop};
-use crate::cork::with_corked;
+use crate::cork::{Corked, with_corked};
 use crate::grpc::tracing;
 use crate::tls::Stream;
 
 /// Time limit for the HTTP/2 handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a connection that arrives during a diversion takes new calls. Its client must then choose a server again.
+const VISIT_TIME: Duration = Duration::from_secs(1);
 /// Wide enough that large requests are not held up by round trips. The windows of the streams bound the memory.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
@@ -35,13 +38,44 @@ const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
 const RESETS_BEFORE_ACCEPT_MAX: usize = 4096;
 
 /// Serves a client's connection until it ends, or, after `stop`, until its calls have ended.
-pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Options, stop: Stop) {
+pub(super) fn serve<R: Routes>(
+    stream: Stream,
+    routes: R,
+    options: Options,
+    stop: Stop,
+) -> impl Future<Output = ()> {
+    serve_until(stream, routes, options, stop, None)
+}
+
+/// Serves a connection that arrives during a diversion, if it is from a probe or an operator.
+pub(super) async fn serve_diverted<R: Routes>(mut stream: Stream, routes: R, options: Options, stop: Stop) {
+    if !asks_first(&mut stream).await {
+        return;
+    }
+
+    let (end_visit, visit_ends) = Stop::new();
+    let mut serving = pin!(serve_until(stream, routes, options, stop, Some(visit_ends)));
+    if timeout(VISIT_TIME, &mut serving).await.is_err() {
+        drop(end_visit);
+        serving.await;
+    }
+}
+
+/// With `visit_ends`, that signal ends the connection instead of `stop` or a diversion.
+async fn serve_until<R: Routes>(
+    mut stream: Stream,
+    routes: R,
+    options: Options,
+    stop: Stop,
+    visit_ends: Option<Stop>,
+) {
+    let is_visit = visit_ends.is_some();
     let plain_handler = routes.pages().map(|pages| pages.http2_handler(&mut stream, options, stop.clone()));
     let shared = Connection {
         common_name: stream.common_name().cloned(),
         remote: stream.peer_addr(),
         local_addr: tracing::is_on().then(|| stream.local_addr()).flatten(),
-        ..Connection::local(&options, stop)
+        ..Connection::local(&options, visit_ends.unwrap_or(stop))
     };
     let shared = Rc::new(shared);
 
@@ -49,7 +83,10 @@ pub(super) async fn serve<R: Routes>(mut stream: Stream, routes: R, options: Opt
     let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
 
     let mut handlers = Handlers::default();
-    let serve = |stream| {
+    let serve = |stream: Corked<Stream>| {
+        if let Some(diversion) = routes.diversion().filter(|_| !is_visit) {
+            diversion.register(stream.downgrade());
+        }
         let turn = Turn::default();
         let filter = FrameFilter::new(stream, policy, Rc::clone(&shared.windows), turn.clone());
         drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)

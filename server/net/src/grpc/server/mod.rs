@@ -20,6 +20,7 @@ mod call_log;
 mod class;
 mod conn;
 mod delivery;
+mod diversion;
 mod frame_filter;
 mod gzip;
 mod handlers;
@@ -52,6 +53,7 @@ use crate::tls::Stream;
 
 pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
 pub use conn::serve_local;
+pub use diversion::Diversion;
 pub use idle::IdleTimer;
 pub use keep_alive::KeepAliveStreams;
 pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
@@ -66,6 +68,12 @@ pub trait Routes: Clone + Send + 'static {
 
     /// Prepares a thread that serves nothing but HTTP/2 connections. Runs on it, inside a `LocalSet`.
     fn begin_thread(&self) {}
+
+    /// The switch that sends the port's clients to other servers, if it has one. Some calls still arrive during a
+    /// diversion, so [`Routes::route`] must refuse those that it cannot serve.
+    fn diversion(&self) -> Option<&Diversion> {
+        None
+    }
 
     /// The handler for plain HTTP; `None` on a gRPC-only port.
     fn pages(&self) -> Option<&dyn PlainHttp> {

@@ -1,0 +1,66 @@
+//! Both sides of `POST /raft/progress`, with which a stalled member asks whether a peer can take its clients.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, Response, StatusCode};
+use trilith_member::core::Handle;
+use trilith_net::http::client::call;
+
+use super::PeerError;
+use super::link::Link;
+use super::registry::Registry;
+use super::response::{ErrorResponse, with_type};
+use super::stream::ResponseBody;
+
+pub(super) const PATH: &str = "/raft/progress";
+/// etcd and older builds lack that path, but they respond here only after a linearizable read.
+const FALLBACK_PATH: &str = "/downgrade/enabled";
+const RESPONSE_BYTES_MAX: usize = 1024;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether a peer, or a quorum of them, can serve clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PeerHealth {
+    Serving,
+    Stalled,
+    /// Unreachable, slow or without a leader.
+    Unknown,
+}
+
+/// Responds with 200 after a linearizable read, or with 503 if this member is stalled itself.
+pub(super) async fn respond(
+    registry: &Registry,
+    handle: &Handle,
+) -> Result<Response<ResponseBody>, ErrorResponse> {
+    if registry.is_stalled.load(Ordering::Relaxed) || handle.is_disk_full() || !handle.is_ready() {
+        return Err(ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "this member cannot make progress"));
+    }
+    match handle.read_point_of_core().await {
+        Ok(()) => Ok(with_type("text/plain", "true")),
+        Err(status) => Err(ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)),
+    }
+}
+
+/// Asks a peer over new connections, because the thread that drives the pooled ones may be blocked.
+pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
+    for url in urls {
+        let ask = |method, path| {
+            let (head, limit) = (link.request(method, path), link.timeout(RESPONSE_TIMEOUT));
+            call(&link.options.dialer, url, head, Bytes::new(), limit, RESPONSE_BYTES_MAX)
+        };
+        let response = match ask(Method::POST, PATH).await {
+            Err(PeerError::Refused { code: 404, .. }) => ask(Method::GET, FALLBACK_PATH).await,
+            response => response,
+        };
+
+        match response {
+            // etcd 3.4 may have neither path. It would have exited if its disk were full.
+            Ok(_) | Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving,
+            Err(PeerError::Refused { code: 503, .. }) => return PeerHealth::Stalled,
+            Err(error) => log::debug!(error:%; "a peer has not confirmed that it makes progress"),
+        }
+    }
+    PeerHealth::Unknown
+}

@@ -21,7 +21,7 @@
 //! - `mvcc`: etcd's revisions.
 //! - `repair`: replaces damaged pages with content from a peer.
 //! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file for a peer.
-//! - `header`, `verify`: the summary and the check of a file that is not open.
+//! - `header`, `verify`, `salvage`: the summary, the check and the intact content of a file that is not open.
 
 pub mod bolt;
 mod checkpoint;
@@ -35,6 +35,7 @@ mod options;
 mod page;
 mod repair;
 mod root;
+pub mod salvage;
 mod scrub;
 mod shrink;
 mod store;
@@ -67,7 +68,7 @@ pub use repair::{
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::job::{ShrinkPlan, ShrinkScan};
-pub use store::{Fork, Store};
+pub use store::{Fork, ReserveJob, ReserveLevel, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
 pub use verify::{Fault, FilePart, Verification, verify};

@@ -7,7 +7,9 @@
 //! Batches and checkpoints are numbered in ascending order. One checkpoint or fork at a time has the space manager.
 
 mod fork;
+mod reserve;
 mod shrink;
+mod sizes;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,6 +19,9 @@ use arc_swap::ArcSwap;
 
 pub use self::fork::Fork;
 use self::fork::Spilling;
+use self::reserve::IndexGrowth;
+pub use self::reserve::{ReserveJob, ReserveLevel};
+use self::sizes::Sizes;
 use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::open::open;
 use crate::checkpoint::reclaim::Reclaimer;
@@ -33,7 +38,6 @@ use crate::mvcc_state::migration::Migration;
 use crate::mvcc_state::newest::NewestCacheWriter;
 use crate::mvcc_state::{COUNTER_NAMES, TxnBuffers};
 use crate::options::Options;
-use crate::page::PAGE;
 use crate::page::value::{KEY_MAX, VALUE_MAX, Value};
 use crate::root::{Reader, State, View};
 use crate::shrink::dictionaries::DictionarySchedule;
@@ -49,9 +53,6 @@ use crate::tree_id::{TREES, TreeId};
 const REVISION_MAX: u64 = 1 << 62;
 /// How many written nodes each batch frees: about 20 us.
 const NODES_FREED_PER_BATCH: usize = 64;
-
-/// Two meta pages, the list of free pages and the root of a bbolt file.
-const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
 
 /// Dirty index nodes replace their pages in the cache. So they may exceed the limit for dirty nodes, up to the cache's
 /// budget divided by this.
@@ -94,17 +95,14 @@ pub struct Store {
     no_space: bool,
     /// Whether the latest checkpoint was requested as a light one, which means that write load caused it.
     is_busy: bool,
-    high_water: u64,
-    used_pages: u64,
-    /// Inserts into etcd's buckets, in bytes of a bbolt file: those since the last checkpoint began, and earlier ones
-    /// that are not durable yet.
-    inserted_bytes: [u64; 2],
+    pub(crate) sizes: Sizes,
+    index_growth: IndexGrowth,
     /// The memory in use when the running checkpoint began. Retries on a full disk keep the first value.
     memory_at_begin: usize,
     /// The size of the dirty nodes of each tree.
     dirty_bytes: [usize; TREES],
-    /// `dirty_bytes` and `inserted_bytes[0]` when the current batch began.
-    sizes_before_batch: ([usize; TREES], u64),
+    /// `dirty_bytes` when the current batch began.
+    dirty_bytes_before_batch: [usize; TREES],
     pub(crate) dirty_bytes_max: usize,
     /// The limit for dirty nodes including those of the index.
     total_dirty_bytes_max: usize,
@@ -157,7 +155,7 @@ impl Store {
 
         let published = Arc::new(ArcSwap::from_pointee(state.clone()));
         state.batch = 1;
-        let (high_water, used_pages) = (opened.space.high_water(), opened.space.used_pages());
+        let sizes = Sizes::new(&opened.space, &opened.durable);
         let mut reclaimer = Reclaimer::default();
         reclaimer.add(opened.durable.checkpoint, generation, opened.held);
 
@@ -179,12 +177,11 @@ impl Store {
             retired: Vec::new(),
             no_space: false,
             is_busy: false,
-            high_water,
-            used_pages,
-            inserted_bytes: [0; 2],
+            sizes,
+            index_growth: IndexGrowth::new(opened.index.dirty_bytes as u64 / 2),
             memory_at_begin: 0,
             dirty_bytes,
-            sizes_before_batch: (dirty_bytes, 0),
+            dirty_bytes_before_batch: dirty_bytes,
             dirty_bytes_max: options.dirty_bytes_max,
             total_dirty_bytes_max: options.dirty_bytes_max.max(options.cache_bytes / INDEX_DIRTY_DIVISOR),
             shrink: Shrink::default(),
@@ -244,6 +241,11 @@ impl Store {
         self.published.load_full()
     }
 
+    /// Stops appends from rewriting earlier values, which would give them a dictionary that was not made for them.
+    pub(crate) fn keep_small_extents(&mut self) {
+        self.batch_garbage.keeps_small_extents = true;
+    }
+
     pub(crate) fn edit(&mut self, tree: TreeId) -> (Edit<'_>, &mut TreeRoot) {
         assert!(!self.is_forked(), "a store takes no changes while its fork is out");
         self.changed = true;
@@ -270,8 +272,9 @@ impl Store {
     fn record_insert(&mut self, tree: TreeId, key: &[u8], value: &[u8]) {
         if tree == TreeId::Index {
             self.pending_delta.record(key, value);
+            self.index_growth.record(key.len() + value.len());
         } else if tree.is_etcd_bucket() {
-            self.inserted_bytes[0] += BOLT_ENTRY_BYTES + (key.len() + value.len()) as u64;
+            self.sizes.inserted.current += BOLT_ENTRY_BYTES + (key.len() + value.len()) as u64;
         }
     }
 
@@ -354,8 +357,11 @@ impl Store {
     ) -> Result<usize, StoreError> {
         self.state.source.check_running()?;
         self.record_removal(tree);
+        let dirty_before = self.dirty_bytes();
         let (mut edit, root) = self.edit(tree);
-        edit.remove_sorted(root, keys, successor, run, work)
+        let stopped = edit.remove_sorted(root, keys, successor, run, work)?;
+        self.sizes.compaction_dirty_bytes += self.dirty_bytes().saturating_sub(dirty_before) as u64;
+        Ok(stopped)
     }
 
     /// Raft index and term of the last applied entry; part of the root and of the checkpoint's meta page.
@@ -408,7 +414,8 @@ impl Store {
 
         self.state.batch += 1;
         self.changed = false;
-        self.sizes_before_batch = (self.dirty_bytes, self.inserted_bytes[0]);
+        self.dirty_bytes_before_batch = self.dirty_bytes;
+        self.sizes.inserted.published = self.sizes.inserted.current;
         Ok(())
     }
 
@@ -430,7 +437,8 @@ impl Store {
         }
 
         self.state = State { batch: self.state.batch, newest: None, ..State::clone(&self.published()) };
-        (self.dirty_bytes, self.inserted_bytes[0]) = self.sizes_before_batch;
+        self.dirty_bytes = self.dirty_bytes_before_batch;
+        self.sizes.inserted.current = self.sizes.inserted.published;
         self.batch_garbage = Garbage::default();
         self.newest.rollback();
         self.pending_delta.rollback();
@@ -539,10 +547,7 @@ impl Store {
             light = false;
             space.touch_all();
         }
-        for extent in self.reclaimer.take_reusable(self.durable.checkpoint) {
-            assert!(!self.state.generation.in_use.has(extent.page), "a reused page is in no current root");
-            space.release(extent);
-        }
+        self.release_reusable(&mut space);
 
         trilith_failpoint::hit("commitBeforePreCommitHook");
         let state = self.published.load_full();
@@ -561,8 +566,8 @@ impl Store {
 
         let (durable, pending_delta) = (self.durable.clone(), self.pending_delta.freeze());
         let spent = self.removal.take_spent();
-        self.inserted_bytes = [0, self.inserted_bytes.iter().sum()];
-        self.sizes_before_batch.1 = 0;
+        self.sizes.begin_checkpoint();
+        self.index_growth.freeze();
         Some(CheckpointJob {
             state,
             space,
@@ -578,6 +583,14 @@ impl Store {
         })
     }
 
+    /// Frees the held pages that neither recovery nor a root needs.
+    fn release_reusable(&mut self, space: &mut Space) {
+        for extent in self.reclaimer.take_reusable(self.durable.checkpoint) {
+            assert!(!self.state.generation.in_use.has(extent.page), "a reused page is in no current root");
+            space.release(extent);
+        }
+    }
+
     /// Completes a checkpoint: the written nodes become clean. Freed pages can be reused one checkpoint later.
     ///
     /// Errors: one with [`StoreError::is_no_space`] if the checkpoint was abandoned. The nodes then stay dirty until
@@ -585,17 +598,24 @@ impl Store {
     pub fn finish_checkpoint(&mut self, mut done: CheckpointDone) -> Result<CheckpointInfo, StoreError> {
         assert_eq!(self.frozen, Some(done.state.batch), "the outcome of the running checkpoint");
         self.frozen = None;
+        self.remember_reported_size();
 
-        self.no_space = done.durable.is_err();
+        self.no_space = done.durable.is_err() && done.repeated.is_none();
         self.durable = match done.durable {
             Ok(durable) => {
                 assert!(durable.checkpoint > self.durable.checkpoint, "checkpoint numbers only grow");
                 assert_ne!(durable.slot, self.durable.slot, "a checkpoint keeps the previous meta page");
-                (self.inserted_bytes[1], self.has_spilled) = (0, false);
+                self.has_spilled = false;
                 self.rewrite.finish();
+                if !done.light {
+                    self.index_growth.index_written();
+                }
                 durable
             }
             Err(error) => {
+                if let Some(repeated) = done.repeated {
+                    self.durable = repeated;
+                }
                 self.space = Some(done.space);
                 self.garbage.extents.append(&mut done.freed);
                 self.pending_delta.put_back(done.pending_delta);
@@ -606,8 +626,11 @@ impl Store {
             }
         };
 
-        (self.high_water, self.used_pages) = (done.space.high_water(), done.space.used_pages());
-        assert!(self.used_pages <= self.high_water, "all used pages are below the high-water mark");
+        self.sizes.finish_checkpoint(done.state.batch, &done.space, &self.durable, &done.freed.others);
+        assert!(
+            self.size_in_use_bytes() <= self.size_bytes(),
+            "all used pages are below the high-water mark"
+        );
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.occupancy(), &done.state.trees, self.is_busy);
         let (dictionaries, history_bytes) = (self.durable.dictionaries.clone(), self.durable.history().bytes);
@@ -658,6 +681,7 @@ impl Store {
     }
 
     /// Whether the last checkpoint was abandoned on a full disk. No data is lost, and the next one tries again.
+    /// False if it has released held pages instead, so that the next one should begin at once.
     pub fn no_space(&self) -> bool {
         self.no_space
     }
@@ -691,32 +715,6 @@ impl Store {
             extents.extend_from_slice(&garbage.extents.others);
         }
         check_pages(&self.state.source, space, &extents)
-    }
-
-    /// Length of the file.
-    pub fn file_bytes(&self) -> u64 {
-        self.state.source.file_pages() * PAGE as u64
-    }
-
-    /// Page high-water mark of the newest checkpoint times page size.
-    pub fn size_bytes(&self) -> u64 {
-        self.high_water * PAGE as u64
-    }
-
-    /// The minimum size of a bbolt file with the same content. Entries removed since the last checkpoint still count.
-    pub fn bolt_size_bytes(&self) -> u64 {
-        let bytes = self.durable.bolt_bytes + self.inserted_bytes.iter().sum::<u64>();
-        BOLT_EMPTY_BYTES + bytes.next_multiple_of(PAGE as u64)
-    }
-
-    /// The size of the pages that only old roots pin.
-    pub fn pinned_bytes(&self) -> u64 {
-        self.reclaimer.pinned_pages() * PAGE as u64
-    }
-
-    /// Like [`Store::size_bytes`], but counts only used pages.
-    pub fn size_in_use_bytes(&self) -> u64 {
-        self.used_pages * PAGE as u64
     }
 }
 

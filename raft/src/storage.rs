@@ -81,7 +81,7 @@ impl LogStorage {
     }
 
     /// The first index of the tail, even if the tail is empty.
-    fn tail_first(&self) -> u64 {
+    pub(crate) fn tail_first(&self) -> u64 {
         self.before_tail.0 + 1
     }
 

@@ -45,7 +45,9 @@ fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPa
         "as configured".to_owned()
     } else {
         match Uring::start(&*options.disk, dir, notifier.clone(), fsync) {
-            Ok(uring) => {
+            // Even an explicit choice yields, because the member must start in order to free space.
+            Ok(None) => "the disk is too full to probe io_uring; the next start tries again".to_owned(),
+            Ok(Some(uring)) => {
                 log::info!("write-ahead log {log_dir}: I/O path io_uring (O_DIRECT, RWF_DSYNC)");
                 return Ok(IoPath { io: Box::new(uring), notifier, direct: true, simulated });
             }
@@ -59,9 +61,12 @@ fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPa
     Ok(IoPath { io: Box::new(threaded), notifier, direct: false, simulated })
 }
 
-fn align_segment_size(options: &Options) -> Options {
-    let segment_bytes = options.segment_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64);
-    Options { segment_bytes, ..options.clone() }
+/// Chooses smaller segments on a small file system. The log can reuse a segment only while it writes to another one.
+fn fit_segment_size(options: &Options, segment: &Segment) -> Options {
+    let capacity = segment.file().usage().capacity;
+    let is_small = capacity / 5 < options.segment_bytes / 2;
+    let segment_bytes = if is_small { capacity / 4 } else { options.segment_bytes };
+    Options { segment_bytes: segment_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64), ..options.clone() }
 }
 
 fn start(
@@ -99,7 +104,6 @@ impl Wal {
     /// segment is built under a temporary name, so creation is atomic. The directory is never renamed or replaced: it
     /// may be a mount point or a symbolic link, and may hold other files.
     pub fn create(options: Options, metadata: Metadata) -> Result<Wal, WalError> {
-        let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         if Wal::exists(disk, dir) {
             return Err(WalError::Exists { path: dir.to_owned() });
@@ -110,6 +114,7 @@ impl Wal {
         let mut segment = Segment::open(disk, &staging, Open::OpenOrCreate, false)?;
         // An interrupted attempt may have left records in this file.
         segment.truncate(0)?;
+        let options = fit_segment_size(&options, &segment);
         let io_path = choose_io_path(&options, dir, segment.file().fd().is_none())?;
         if io_path.direct {
             segment.make_direct()?;
@@ -163,7 +168,6 @@ impl Wal {
         after_index: u64,
         history: u64,
     ) -> Result<(Wal, Replay), WalError> {
-        let options = align_segment_size(&options);
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         let mut all = names::list(disk, dir)?;
         let names = all.split_off(find_history_start(dir, &all, after_index, history)?);
@@ -202,6 +206,7 @@ impl Wal {
         }
         disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
 
+        let options = fit_segment_size(&options, &segment);
         let len = segment.len()?;
         let written =
             position.next_multiple_of(BLOCK_BYTES as u64).max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);

@@ -24,6 +24,9 @@ use crate::record::BLOCK_BYTES;
 use crate::segment::{NO_FRONTIER, Segment};
 use crate::zeroing_pace::{self, SharedProgress, ZeroingPace};
 
+/// The names of files that are not segments yet, in order of preference.
+pub(crate) const TEMPORARY_NAMES: [&str; 2] = ["0.tmp", "1.tmp"];
+
 const MAX_ZEROING_STEP_BYTES: u64 = 4 << 20;
 /// Zeros are synced in pieces of this size. The writer's syncs may have to wait for one piece.
 const ZEROS_PER_SYNC_BYTES: u64 = 1 << 20;
@@ -45,6 +48,8 @@ enum Job {
     Recycle(PathBuf),
     /// Retry the requests that failed for lack of space.
     Retry,
+    /// Remove the spare file, if the next segment does not need it.
+    DropSpare,
 }
 
 #[derive(Debug)]
@@ -119,6 +124,13 @@ impl Worker {
                 }
             }
             Job::Retry => {}
+            Job::DropSpare => {
+                if let Some(path) = self.spare.take_if(|_| self.ready.is_some())
+                    && let Err(e) = self.disk.remove(&path)
+                {
+                    log::warn!("cannot remove {}; it keeps its disk space: {e}", path.display());
+                }
+            }
         }
 
         let (result, full) = match self.run_pending(current) {
@@ -248,8 +260,8 @@ impl Worker {
     /// A temporary name that is not in use: two are enough.
     fn temporary_name(&self) -> PathBuf {
         let taken = self.ready.as_ref().map(|(path, _)| path).or(self.spare.as_ref());
-        let first = self.dir.join("0.tmp");
-        if taken == Some(&first) { self.dir.join("1.tmp") } else { first }
+        let [first, second] = TEMPORARY_NAMES.map(|name| self.dir.join(name));
+        if taken == Some(&first) { second } else { first }
     }
 
     fn prepare(&mut self) -> Result<(), WalError> {
@@ -329,11 +341,18 @@ impl Worker {
         Ok(Arc::new(segment.renamed(name)))
     }
 
+    /// How much of a segment's space the file has.
+    fn allocated_bytes(&self, path: &Path) -> u64 {
+        self.disk.open(path, Open::ReadOnly).map_or(0, |file| file.usage().allocated.min(self.segment_bytes))
+    }
+
     fn recycle(&mut self, path: &Path) -> Result<(), WalError> {
-        if self.spare.is_some() {
+        // A failed preparation leaves an empty spare. Another process could take the space of a removed segment.
+        if self.spare.as_ref().is_some_and(|spare| self.allocated_bytes(spare) >= self.allocated_bytes(path))
+        {
             self.disk.remove(path).map_err(io_error("remove", path))?;
         } else {
-            let spare = self.temporary_name();
+            let spare = self.spare.clone().unwrap_or_else(|| self.temporary_name());
             self.disk.rename(path, &spare).map_err(io_error("rename", path))?;
             self.spare = Some(spare);
         }
@@ -341,10 +360,11 @@ impl Worker {
         self.sync_dir()
     }
 
-    /// Keeps one temporary file of an earlier process for reuse, and removes the other.
+    /// Keeps the larger temporary file of an earlier process for reuse, and removes the other.
     fn adopt_temporary_files(&mut self) -> Result<(), WalError> {
-        for n in ["0.tmp", "1.tmp"] {
-            let path = self.dir.join(n);
+        let mut paths = TEMPORARY_NAMES.map(|name| self.dir.join(name));
+        paths.sort_by_key(|path| std::cmp::Reverse(self.allocated_bytes(path)));
+        for path in paths {
             if !self.disk.exists(&path) {
             } else if self.spare.is_none() {
                 self.spare = Some(path);
@@ -369,6 +389,8 @@ pub(crate) struct Preparer {
     pace: ZeroingPace,
     /// The number of submitted jobs.
     submitted: u64,
+    /// `submitted` as of the latest job that recycles a segment.
+    last_recycling: u64,
     stop: Arc<AtomicBool>,
     status: Arc<WorkerStatus>,
 }
@@ -422,7 +444,7 @@ impl Preparer {
         };
 
         let pace = ZeroingPace::new(progress, segment_bytes, batch_bytes);
-        Ok(Preparer { executor, pace, submitted: 0, stop, status })
+        Ok(Preparer { executor, pace, submitted: 0, last_recycling: 0, stop, status })
     }
 
     fn submit(&mut self, job: Job) -> Result<(), WalError> {
@@ -485,7 +507,20 @@ impl Preparer {
     }
 
     pub(crate) fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
+        self.last_recycling = self.submitted + 1;
         self.submit(Job::Recycle(path))
+    }
+
+    /// Whether a segment is on its way to being reused.
+    pub(crate) fn is_recycling(&self) -> bool {
+        self.status.done.load(Ordering::Acquire) < self.last_recycling
+    }
+
+    /// Frees the space of recycled segments now, except for that of the next one.
+    pub(crate) fn drop_spare(&mut self) -> Result<(), WalError> {
+        // An earlier job may be waiting for the writer to advance.
+        self.pace.hurry();
+        if self.is_idle() && !self.is_full() { self.submit(Job::DropSpare) } else { Ok(()) }
     }
 
     /// Retries the requests that failed for lack of space.

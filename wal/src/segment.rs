@@ -128,11 +128,21 @@ impl Segment {
     /// Preallocates a range and makes it read as zeros, without changing the file's length. A full disk is an error.
     /// Any other failure, such as missing support, returns false: the caller must then write zeros.
     pub(crate) fn reserve(&self, from: u64, to: u64) -> Result<bool, WalError> {
-        let result = self.file.zero_range(from, to.saturating_sub(from));
+        // XFS zeroes a range by freeing its blocks, and a full disk may not return them.
+        let (usage, len) = (self.file.usage(), to.saturating_sub(from));
+        let is_allocated = usage.allocated >= to;
+        if is_allocated && usage.free / 2 < len {
+            return Ok(false);
+        }
+
+        let result = match self.file.zero_range(from, len) {
+            // tmpfs can preallocate, but not zero.
+            Err(e) if !trilith_disk::is_no_space(&e) => self.file.reserve(from, len).map(|()| false),
+            zeroed => zeroed.map(|()| true),
+        };
         match result.map_err(io_error("preallocate", &self.path)) {
-            Ok(()) => Ok(true),
-            Err(e) if e.is_full() => Err(e),
-            Err(_) => Ok(false),
+            Err(e) if e.is_full() && !is_allocated => Err(e),
+            result => Ok(result.unwrap_or(false)),
         }
     }
 

@@ -57,12 +57,13 @@ impl std::fmt::Debug for Uring {
 
 impl Uring {
     /// Sets up a ring and probes it with a real write in `dir`. The error says why io_uring is unavailable.
+    /// None if the disk is too full for the probe, which then proves nothing.
     pub(crate) fn start(
         disk: &dyn Disk,
         dir: &Path,
         notifier: Notifier,
         fsync: bool,
-    ) -> Result<Uring, String> {
+    ) -> Result<Option<Uring>, String> {
         OptionalCall::IoUring.check().map_err(|e| format!("setting up a ring: {e}"))?;
         let ring = IoUring::builder()
             .setup_coop_taskrun()
@@ -83,15 +84,14 @@ impl Uring {
             Uring { ring, in_flight, fsync, enter: |ring| ring.submit(), notifier, failpoint_io: None };
 
         let path = dir.join("probe.tmp");
-        let written = match uring.probe_write(disk, &path) {
-            // ENOSPC shows that the kernel supports the write.
-            Err(e) if e.is_full() => Ok(()),
-            written => written,
-        };
+        let written = uring.probe_write(disk, &path);
         // A leftover file is harmless: the next probe reuses it, and readers ignore it.
         let _ = disk.remove(&path);
-        written.map_err(|e| format!("probe write with O_DIRECT and RWF_DSYNC: {e}"))?;
-        Ok(uring)
+        match written {
+            Ok(()) => Ok(Some(uring)),
+            Err(e) if e.is_full() => Ok(None),
+            Err(e) => Err(format!("probe write with O_DIRECT and RWF_DSYNC: {e}")),
+        }
     }
 
     fn probe_write(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), WalError> {
@@ -274,7 +274,7 @@ mod tests {
     fn ring_with_unsubmitted_write(dir: &Path) -> Option<Uring> {
         let notifier = Notifier::new().unwrap();
         let mut uring = match Uring::start(&RealDisk, dir, notifier, true) {
-            Ok(uring) => uring,
+            Ok(uring) => uring?,
             Err(e) => {
                 eprintln!("skipping io_uring: {e}");
                 return None;

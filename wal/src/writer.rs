@@ -6,6 +6,8 @@
 //! Every write covers whole blocks. A batch that begins inside a block repeats the block's earlier bytes, and is
 //! submitted only when all earlier batches are durable.
 
+mod space;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;

@@ -5,6 +5,8 @@
 //!
 //! The checkpoint decides where to write, and must only choose free pages.
 
+mod allocation;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,6 +17,7 @@ use bytes::Bytes;
 use rustix::io::Errno;
 use trilith_disk::{AlignedBuf, File};
 
+use self::allocation::Allocation;
 use super::cache::{Cache, Key, Origin};
 use super::damage::DamageLog;
 use super::memory::Memory;
@@ -27,24 +30,11 @@ use crate::page::value::Value;
 use crate::page::{Link, ORDER_AT, PAGE, PageView};
 use crate::tree_id::TreeId;
 
-/// The file grows by a sixteenth, but at least by 256 KiB and at most by 64 MiB.
-const GROW_PAGES_MIN: u64 = 64;
-const GROW_PAGES_MAX: u64 = 16_384;
-
-/// The file is truncated in steps of 16 MiB. On a file system mounted with `discard`, the next sync of any file waits
-/// for the disk to discard the freed blocks.
-const TRUNCATE_STEP_PAGES: u64 = 4096;
-
 /// A job may load this much for the writer however small the cache is, so that it makes progress.
 const PRELOAD_BYTES_MIN: usize = 256 << 10;
 
 /// One read may use the cache's budget divided by this, in addition to that budget.
 const SCRATCH_DIVISOR: usize = 32;
-
-/// The growth step for a file of this size, in pages.
-fn growth(pages: u64) -> u64 {
-    (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
-}
 
 /// Whether a read failed for a reason that says nothing about the medium.
 fn is_transient(error: &io::Error) -> bool {
@@ -60,8 +50,9 @@ fn is_transient(error: &io::Error) -> bool {
 pub(crate) struct Source {
     path: PathBuf,
     pub(super) file: Arc<dyn File>,
-    /// The file's length. Only the checkpoint changes it.
+    /// The file's length.
     file_pages: AtomicU64,
+    pub(crate) allocation: Allocation,
     pub(super) cache: Cache,
     pub(super) os_cache: OsCache,
     /// The first fatal error. The store refuses changes after it.
@@ -92,6 +83,7 @@ impl Source {
             os_cache: OsCache::new(file.clone(), options.os_cache_bytes),
             file,
             file_pages: AtomicU64::new(0),
+            allocation: Allocation::default(),
             stopped: OnceLock::new(),
             torn: AtomicBool::new(false),
             compress: options.compress,
@@ -191,59 +183,6 @@ impl Source {
 
     pub(crate) fn file_pages(&self) -> u64 {
         self.file_pages.load(Ordering::Acquire)
-    }
-
-    /// Prepares free pages for writing: grows the file if necessary, and invalidates their cached state. Errors: Io,
-    /// which may be a lack of space.
-    pub(crate) fn prepare(&self, first: u64, pages: u64) -> Result<(), StoreError> {
-        let (now, end) = (self.file_pages(), first + pages);
-        if end > now {
-            let grown = end.max(now + growth(now)).next_multiple_of(GROW_PAGES_MIN);
-            match self.grow(now, grown) {
-                Err(error) if error.is_no_space() && end < grown => self.grow(now, end)?,
-                result => result?,
-            }
-        }
-        self.invalidate(Extent { page: first, pages: pages as u32 });
-        Ok(())
-    }
-
-    /// Allocates the space now, so that a full disk fails here, where the checkpoint can be abandoned, and not in a
-    /// sync.
-    fn grow(&self, from: u64, to: u64) -> Result<(), StoreError> {
-        let bytes = |pages| pages * PAGE as u64;
-        if let Err(error) = self.file.allocate(bytes(from), bytes(to - from)) {
-            // Returns a partial allocation to the file system.
-            let _ = self.file.set_len(bytes(from));
-            return Err(self.io("grow")(error));
-        }
-        self.set_file_pages(to);
-        Ok(())
-    }
-
-    /// Truncates the file to about `pages` pages, if that saves more than one growth step.
-    ///
-    /// No root and neither checkpoint may refer to a later page. A failed truncation is harmless and only logged.
-    /// Errors: Io from a sync.
-    pub(crate) fn truncate(&self, pages: u64) -> Result<(), StoreError> {
-        let (mut now, end) = (self.file_pages(), pages.next_multiple_of(GROW_PAGES_MIN));
-        if now <= end + growth(end) {
-            return Ok(());
-        }
-
-        while now > end {
-            let next = end.max(now.saturating_sub(TRUNCATE_STEP_PAGES));
-            if let Err(error) = self.file.set_len(next * PAGE as u64).map_err(self.io("truncate")) {
-                log::warn!("cannot shrink the store's file: {error}");
-                break;
-            }
-            self.set_file_pages(next);
-            now = next;
-            if now > end {
-                self.sync()?;
-            }
-        }
-        Ok(())
     }
 
     /// Writes from the beginning of a page on. Errors: Io.
@@ -425,7 +364,7 @@ impl Source {
         Ok(())
     }
 
-    pub(super) fn verify_page(&self, link: &Link, bytes: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn verify_page(&self, link: &Link, bytes: &[u8]) -> Result<(), StoreError> {
         let found = crc32c::crc32c(bytes);
         if found != link.check {
             return Err(self.corrupt(link.page, "checksum", u64::from(link.check), u64::from(found)));

@@ -41,6 +41,13 @@ impl Fork {
         &mut self.0
     }
 
+    /// Keeps all changes in memory, however large they are.
+    pub fn forbid_spills(&mut self) {
+        if let Some(spilling) = &mut self.0.spilling {
+            spilling.dirty_bytes_max = usize::MAX;
+        }
+    }
+
     fn take_space(&mut self) -> Space {
         self.0.space.take().expect("a fork begins no checkpoint")
     }
@@ -53,6 +60,7 @@ impl Store {
         self.state.source.check_running().ok()?;
         self.publish();
         let mut space = self.space.take()?;
+        self.release_reusable(&mut space);
         space.begin();
 
         let spilling = Spilling {
@@ -70,6 +78,7 @@ impl Store {
             garbage: Default::default(),
             space: Some(space),
             durable: self.durable.clone(),
+            sizes: self.sizes.clone(),
             rewrite: Default::default(),
             reclaimer: Default::default(),
             retired: Vec::new(),
@@ -110,7 +119,7 @@ impl Store {
             self.retire(&before);
             self.batch_garbage.extents.append(&mut fork.batch_garbage.extents);
             self.retired.append(&mut fork.batch_garbage.nodes);
-            (self.dirty_bytes, self.inserted_bytes) = (fork.dirty_bytes, fork.inserted_bytes);
+            (self.dirty_bytes, self.sizes.inserted) = (fork.dirty_bytes, fork.sizes.inserted);
             self.pending_delta.invalidate();
             (self.changed, self.relinked) = (true, true);
         }
@@ -119,7 +128,7 @@ impl Store {
             // Later roots refer to the spilled pages, and must pin them.
             self.state.generation = Generation::new(&self.state.source, space.in_use());
             self.reclaimer.add(self.durable.checkpoint, self.state.generation.clone(), Vec::new());
-            (self.high_water, self.used_pages) = (space.high_water(), space.used_pages());
+            self.sizes.measure_file(&space);
             self.has_spilled = true;
         }
 

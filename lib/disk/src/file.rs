@@ -31,6 +31,17 @@ pub enum Entry {
     File(u64),
 }
 
+/// The space of a file and of its file system, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    /// What the file takes, including preallocated blocks past its end.
+    pub allocated: u64,
+    /// What is left in the file system. `u64::MAX` if that is unknown.
+    pub free: u64,
+    /// The size of the file system. `u64::MAX` if that is unknown.
+    pub capacity: u64,
+}
+
 /// A file system: operations on paths and directories.
 pub trait Disk: Send + Sync + std::fmt::Debug {
     /// Opens or creates a file.
@@ -104,6 +115,17 @@ pub trait File: Send + Sync + std::fmt::Debug {
     /// Fails with `StorageFull` or `QuotaExceeded` if space is short, possibly after allocating part of the range.
     /// Fails with `Unsupported` if the file system lacks the operation.
     fn zero_range(&self, offset: u64, len: u64) -> io::Result<()>;
+    /// Preallocates a range, and changes neither data nor the file's length. A truncation frees the blocks past the
+    /// end, and an extension keeps them. Does nothing if the file system cannot preallocate.
+    ///
+    /// Fails like `zero_range` if space is short. XFS wants free space even for blocks that the file has already.
+    fn reserve(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
+    /// Measures the space of the file and its file system.
+    fn usage(&self) -> Usage {
+        Usage { allocated: 0, free: u64::MAX, capacity: u64::MAX }
+    }
     /// Takes the exclusive lock of the file without waiting; `WouldBlock` if another process has it.
     fn lock(&self) -> io::Result<()>;
     /// The file descriptor, for mmap and io_uring. None on a simulated disk.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::aligned::AlignedBuf;
-use crate::file::{Disk, Entry, File, Open};
+use crate::file::{Disk, Entry, File, Open, Usage};
 
 /// The operations that a wrapper can override. Each receives the underlying file.
 #[allow(missing_docs, reason = "each method overrides the one of the same name in `File`")]
@@ -128,6 +128,14 @@ impl<L: Layer> File for LayeredFile<L> {
 
     fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
         self.file.zero_range(offset, len)
+    }
+
+    fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.file.reserve(offset, len)
+    }
+
+    fn usage(&self) -> Usage {
+        self.file.usage()
     }
 
     fn lock(&self) -> io::Result<()> {

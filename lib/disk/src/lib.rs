@@ -17,7 +17,7 @@ mod seccomp;
 pub mod sim;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
-pub use file::{Disk, Entry, File, Open, is_no_space};
+pub use file::{Disk, Entry, File, Open, Usage, is_no_space};
 pub use layer::{Layer, Layered};
 pub use overlay::Overlay;
 pub use reads::{ReadRequest, RingReader, ThreadReader};

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use rustix::fs::{FallocateFlags, OFlags, StatVfs};
 
 use crate::aligned::AlignedBuf;
-use crate::file::{Disk, Entry, File, Open};
+use crate::file::{Disk, Entry, File, Open, Usage};
 
 /// The unit of `st_blocks`, which is independent of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -176,6 +176,23 @@ impl File for RealFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(self.fallocate(FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, offset, len)?)
+    }
+
+    fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
+        use rustix::io::Errno;
+        match self.fallocate(FallocateFlags::KEEP_SIZE, offset, len) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+            done => Ok(done?),
+        }
+    }
+
+    fn usage(&self) -> Usage {
+        let space = rustix::fs::fstatvfs(&self.file).ok().filter(|space| space.f_blocks > 0);
+        Usage {
+            allocated: self.file.metadata().map_or(0, |file| file.blocks() * STAT_BLOCK_BYTES),
+            capacity: space.as_ref().map_or(u64::MAX, |space| space.f_blocks.saturating_mul(space.f_frsize)),
+            free: space.and_then(free_bytes).unwrap_or(u64::MAX),
+        }
     }
 
     fn lock(&self) -> io::Result<()> {

@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use self::contents::{BLOCK_BYTES, Contents};
-use crate::file::{Disk, Entry, File, Open};
+use crate::file::{Disk, Entry, File, Open, Usage};
 
 mod contents;
 
@@ -601,6 +601,21 @@ impl File for SimFile {
 
     fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
         self.disk.record(Op::ZeroRange(self.id, offset, len))
+    }
+
+    fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
+        let (from, to) = (offset.max(self.len()?), offset + len);
+        if from < to { self.zero_range(from, to - from) } else { Ok(()) }
+    }
+
+    fn usage(&self) -> Usage {
+        let inner = self.disk.inner();
+        Usage {
+            allocated: inner.now.files[self.id].allocated_blocks() * BLOCK_BYTES,
+            free: inner.limit.map_or(u64::MAX, |limit| limit.saturating_sub(inner.now.used())),
+            // The limit moves: it stands for the files of other processes.
+            capacity: u64::MAX,
+        }
     }
 
     fn lock(&self) -> io::Result<()> {

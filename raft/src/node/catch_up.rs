@@ -117,3 +117,25 @@ impl<L: Log> Node<L> {
         result.map_err(|error| RaftError::Message { from, kind, reason: error.to_string() })
     }
 }
+
+impl Node {
+    /// Releases the segments that replay from `index` does not read. A follower that needs their entries gets a
+    /// snapshot, unless they are still in memory.
+    ///
+    /// # Errors
+    /// `Wal` if the log has failed.
+    pub fn release_segments(&mut self, index: u64) -> Result<(), RaftError> {
+        self.log.release_to(index)?;
+        let first_readable = self.log.first_retained_index().min(self.raw.store().tail_first());
+        self.raw.mut_store().compact(first_readable.saturating_sub(1));
+        Ok(())
+    }
+
+    /// See [`trilith_wal::Wal::yield_space`].
+    ///
+    /// # Errors
+    /// `Wal` if the log has failed.
+    pub fn yield_log_space(&mut self) -> Result<(), RaftError> {
+        Ok(self.log.yield_space()?)
+    }
+}

@@ -108,7 +108,9 @@ impl Contents {
     }
 
     pub(super) fn set_len(&mut self, len: u64) {
-        self.blocks.split_off(&len.div_ceil(BLOCK_BYTES));
+        if len <= self.len {
+            self.blocks.split_off(&len.div_ceil(BLOCK_BYTES));
+        }
         let rest = len % BLOCK_BYTES;
         if let Some(Some(last)) = self.blocks.get_mut(&(len / BLOCK_BYTES)).filter(|_| len < self.len) {
             Arc::make_mut(last)[rest as usize..].fill(0);

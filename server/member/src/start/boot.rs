@@ -53,6 +53,7 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     assert_eq!(opened.node.status().applied, opened.store.applied().0, "raft continues where the store ends");
 
     bind::complete(config, &mut opened.store)?;
+    opened.node.log().reserve_second_segment();
     // After --force-new-cluster, this member's history is the cluster's.
     Quarantine::lift(disk, &snap_dir).map_err(FileError::at(&snap_dir))?;
 

@@ -3,11 +3,15 @@
 //! Every --snapshot-count entries, the log is truncated to the last --snapshot-catchup-entries. A follower that needs
 //! older entries gets a snapshot. Truncation pauses until that follower has caught up; otherwise the entries after its
 //! snapshot would be gone, and it would need another one.
+//!
+//! The log is also bounded in bytes. Segments beyond --max-wals are released as soon as both checkpoints are past
+//! them, unless such a follower needs them. On a full disk, the oldest segment goes even then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trilith_raft::Node;
+use trilith_engine::Store;
+use trilith_raft::{Node, RaftError};
 
 use crate::apply::members::Member;
 
@@ -28,6 +32,10 @@ pub(crate) struct LogTruncation {
     logged_index: u64,
     /// Followers that are catching up from a snapshot, by id.
     receivers: BTreeMap<u64, Receiver>,
+    /// The same followers with their snapshots' indexes, until they have reached the newest segment.
+    segment_readers: BTreeMap<u64, (u64, Receiver)>,
+    /// The index up to which the log is released once the checkpoints allow it.
+    release_goal: u64,
 }
 
 /// A follower that was sent a snapshot.
@@ -72,6 +80,58 @@ impl LogTruncation {
         (self.last_applied, self.truncated_index) = (applied, truncated_index);
     }
 
+    /// Releases the segments beyond `max_wals`, and at least one if the disk `lacks_space`.
+    pub(super) fn release_surplus(
+        &mut self,
+        now: Duration,
+        store: &Store,
+        node: &mut Node,
+        max_wals: usize,
+        lacks_space: bool,
+    ) -> Result<(), RaftError> {
+        let (needed, log) = (self.oldest_needed(now, node), node.log());
+        let Some(second) = log.index_to_retain(log.retained_segments() - 1) else {
+            self.release_goal = 0;
+            return Ok(());
+        };
+
+        let by_limit =
+            log.index_to_retain(max_wals).filter(|_| max_wals > 0).map_or(0, |index| index.min(needed));
+        let goal = self.release_goal.max(by_limit).max(if lacks_space { second } else { 0 });
+        self.release_goal = if goal >= second { goal } else { 0 };
+
+        // A restart may fall back to the previous checkpoint, and then looks for its last applied entry.
+        let index = goal.min(store.checkpoint_info().previous_applied_index.saturating_sub(1));
+        if index >= second { node.release_segments(index) } else { Ok(()) }
+    }
+
+    /// Whether only checkpoints are missing for a release.
+    pub(super) fn wants_checkpoint(&self, store: &Store) -> bool {
+        self.release_goal > 0
+            && (store.checkpoint_info().previous_applied_index..store.applied().0)
+                .contains(&self.release_goal)
+    }
+
+    /// The oldest entry that the receiver of a snapshot still needs.
+    fn oldest_needed(&mut self, now: Duration, node: &Node) -> u64 {
+        let mut oldest = u64::MAX;
+        if self.segment_readers.is_empty() {
+            return oldest;
+        }
+
+        let (progress, newest_segment) = (node.progress(), node.log().index_to_retain(1).unwrap_or(0));
+        self.segment_readers.retain(|id, (snapshot_index, receiver)| {
+            let Some(&(_, matched)) = progress.iter().find(|(other, _)| other == id) else { return false };
+            let is_behind =
+                matched < newest_segment.max(*snapshot_index) && receiver.is_catching_up(matched, now);
+            if is_behind {
+                oldest = oldest.min(matched.max(*snapshot_index));
+            }
+            is_behind
+        });
+        oldest
+    }
+
     /// Logs one checkpoint in --snapshot-count entries, as etcd logs the snapshots that they replace.
     pub(crate) fn log_checkpoint(&mut self, index: u64) {
         if index.saturating_sub(self.logged_index) > self.interval_entries {
@@ -87,13 +147,16 @@ impl LogTruncation {
 
     pub(crate) fn snapshot_started(&mut self, to: u64, snapshot_index: u64) {
         self.receivers.insert(to, Receiver { snapshot_index, ..Receiver::default() });
+        self.segment_readers.insert(to, (snapshot_index, Receiver { snapshot_index, ..Receiver::default() }));
     }
 
     pub(crate) fn snapshot_sent(&mut self, to: u64, delivered: bool, now: Duration) {
-        let Some(receiver) = self.receivers.get_mut(&to) else { return };
-        (receiver.sent_at, receiver.progressed_at) = (Some(now), now);
-        if !delivered {
-            receiver.snapshot_index = 0;
+        let reader = self.segment_readers.get_mut(&to).map(|(_, receiver)| receiver);
+        for receiver in self.receivers.get_mut(&to).into_iter().chain(reader) {
+            (receiver.sent_at, receiver.progressed_at) = (Some(now), now);
+            if !delivered {
+                receiver.snapshot_index = 0;
+            }
         }
     }
 

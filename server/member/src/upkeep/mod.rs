@@ -16,6 +16,7 @@ mod long_entry;
 mod migration;
 pub(crate) mod pressure;
 pub(crate) mod repair;
+mod reserve;
 mod scrub;
 mod scrub_schedule;
 mod shrink;
@@ -24,7 +25,7 @@ pub(crate) mod staged_store;
 use std::time::Duration;
 
 use trilith_engine::{Store, StoreError};
-use trilith_raft::Node;
+use trilith_raft::{Node, RaftError};
 
 use self::auto_compaction::AutoCompaction;
 use self::checkpoints::{CheckpointKind, Checkpoints};
@@ -39,14 +40,11 @@ use self::migration::Migrator;
 use self::pressure::{DiskPressure, MemoryPressure};
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
+use self::reserve::Reserve;
 use self::scrub::Scrubber;
 pub use self::scrub::{ScrubJob, ScrubProgress};
 use self::shrink::Shrinker;
 use crate::config::Config;
-
-/// The interval between checkpoints while the log is full. They let it recycle segments. That takes two of them,
-/// because the log retains the entries since the previous checkpoint.
-const FULL_LOG_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The interval between the checkpoints that make a repair durable.
 const REPAIR_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,6 +63,7 @@ pub(crate) struct Upkeep {
     pub(crate) log_scrubber: LogScrubber,
     pub(crate) installer: Installer,
     pub(crate) disk: DiskPressure,
+    pub(crate) reserve: Reserve,
     pub(crate) memory: MemoryPressure,
 }
 
@@ -86,6 +85,7 @@ impl Upkeep {
             log_scrubber: LogScrubber::new(config.scrub_interval),
             installer: Installer::default(),
             disk: DiskPressure::default(),
+            reserve: Reserve::default(),
             memory: MemoryPressure::new(config.memory_budget),
         }
     }
@@ -95,7 +95,7 @@ impl Upkeep {
         self.shrinker
             .deadline(store)
             .into_iter()
-            .chain(self.compactor.deadline())
+            .chain(self.compactor.deadline(store))
             .chain(self.migrator.deadline(store))
             .chain(self.log_scrubber.deadline(node))
             .chain(self.repairer.deadline())
@@ -119,16 +119,38 @@ impl Upkeep {
             || self.shrinker.wants_checkpoint(store, age)
             || self.log_scrubber.wants_checkpoint(store.applied().0, age)
             || (store.repair_wants_checkpoint() && age >= REPAIR_CHECKPOINT_INTERVAL)
-            || (node.log_full() && age >= FULL_LOG_CHECKPOINT_INTERVAL)
+            || self.reserve.wants_checkpoint(store, age)
         {
             return Some(CheckpointKind::Full);
         }
 
         let frees_memory = store.checkpoint_due() || store.light_checkpoint_due();
-        if frees_memory || self.checkpoints.nears_replay_limit(node.log_bytes()) {
+        if frees_memory
+            || self.truncation.wants_checkpoint(store)
+            || self.checkpoints.nears_replay_limit(node.log_bytes())
+        {
             return Some(CheckpointKind::Light);
         }
-        self.checkpoints.due_when_quiet(now, store)
+        self.checkpoints.due_when_quiet(now, store).or_else(|| self.checkpoints.due_for_space(now, store))
+    }
+
+    /// Releases the segments that exceed --max-wals, or whose space the log or the store needs.
+    pub(crate) fn bound_log(
+        &mut self,
+        now: Duration,
+        store: &Store,
+        node: &mut Node,
+        max_wals: usize,
+    ) -> Result<(), RaftError> {
+        if self.installer.is_replacing() {
+            return Ok(());
+        }
+
+        // A log on another disk has nothing to give to the store, and normally has room there.
+        let yields = self.reserve.take_request_for_space() && node.log().is_disk_short();
+        let lacks_space = yields || node.log().needs_segment();
+        self.truncation.release_surplus(now, store, node, max_wals, lacks_space)?;
+        if yields { node.yield_log_space() } else { Ok(()) }
     }
 
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.
@@ -147,12 +169,11 @@ impl Upkeep {
         error: StoreError,
         store: &mut Store,
     ) -> Result<(), StoreError> {
-        if error.damaged_page().is_none() {
-            return Err(error);
-        }
+        let Some(page) = error.damaged_page() else { return Err(error) };
 
         store.rollback()?;
-        self.compactor.block(error);
+        self.compactor.block(page, error);
+        self.repairer.block_compaction(page);
         self.suspect_damage();
         Ok(())
     }
@@ -165,5 +186,6 @@ impl Upkeep {
         self.repairer.store_replaced();
         self.checkpoints.store_replaced();
         self.disk.store_has_space();
+        self.reserve = Reserve::default();
     }
 }

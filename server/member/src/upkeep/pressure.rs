@@ -1,8 +1,9 @@
 //! Backpressure when disk space or memory runs out. Reads are never delayed.
 //!
-//! *Disk.* A checkpoint that finds the disk full is not fatal: the log has everything that the store's file lacks, and
-//! the checkpoint is retried with backoff. Until it succeeds, requests that need space get etcd's quota error. Reads,
-//! watches, keep-alives, deletes and compactions are still served. No other I/O error is treated this way.
+//! *Disk.* Once the store or the log is down to its reserve, requests that need space get etcd's quota error. Reads,
+//! watches, keep-alives, deletes and compactions are still served. The same holds after a checkpoint has found the
+//! disk full: the log has everything that the store's file lacks, and the checkpoint is retried with backoff. No other
+//! I/O error is treated this way.
 //!
 //! *Memory.* Changes stay in memory until a checkpoint has written them. If they arrive faster than that, proposals
 //! wait for the running checkpoint: latency grows, memory does not. A leader also holds forwarded proposals, and a
@@ -39,12 +40,17 @@ impl DiskPressure {
 
     /// Records that a checkpoint found the disk full, and schedules its retry.
     pub(crate) fn store_is_full(&mut self, now: Duration, error: &StoreError) {
-        if self.retry_at.is_none() {
+        if self.retry_at.is_none() || self.backoff == MIN_BACKOFF {
             log::warn!(error:%; "no space on the disk for the database file");
             self.backoff = MIN_BACKOFF;
         }
         self.retry_at = Some(now + self.backoff);
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+    }
+
+    /// Records that a checkpoint found the disk full, but has made room for the next one.
+    pub(crate) fn retry_now(&mut self, now: Duration) {
+        (self.retry_at, self.backoff) = (Some(now), MIN_BACKOFF);
     }
 
     pub(crate) fn store_has_space(&mut self) {
@@ -53,8 +59,13 @@ impl DiskPressure {
 
     /// Calls `publish` when the disk has become full or has space again. The log reports itself full early, while it
     /// still has room for the requests that continue to be served.
-    pub(crate) fn update(&mut self, log_is_full: bool, entry_lacks_space: bool, publish: impl FnOnce(bool)) {
-        let store_is_full = self.retry_at.is_some() || entry_lacks_space;
+    pub(crate) fn update(
+        &mut self,
+        log_is_full: bool,
+        store_is_in_reserve: bool,
+        publish: impl FnOnce(bool),
+    ) {
+        let store_is_full = self.retry_at.is_some() || store_is_in_reserve;
         let is_full = store_is_full || log_is_full;
         if is_full == self.is_full {
             return;

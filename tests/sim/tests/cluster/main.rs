@@ -13,6 +13,7 @@ mod encrypted_backup;
 mod etcd_bugs;
 mod failover;
 mod history;
+mod log_bound;
 mod long_entries;
 mod members;
 mod membership;

@@ -90,8 +90,8 @@ impl Core {
     /// Whether committed entries wait for a repair, a long entry, or memory. On a full disk, memory may never come.
     fn is_apply_paused(&self) -> bool {
         self.awaits_repair()
-            || self.long_entry.blocks_queue(self.now)
-            || (self.upkeep.memory.stalls_apply(&self.store) && !self.upkeep.disk.is_full())
+            || self.long_entry.blocks_queue()
+            || (self.upkeep.memory.stalls_apply(&self.store) && !self.store.no_space())
     }
 
     /// Whether the entries that wait in a pause hold too much memory.
@@ -105,7 +105,7 @@ impl Core {
     pub(super) fn has_no_room_for(&mut self, message: &Message) -> bool {
         match message.r#type() {
             MessageType::MsgApp if !message.entries.is_empty() => {
-                self.is_apply_queue_full() || self.is_paused_and_full() || self.stalls_peers()
+                self.is_apply_queue_full() || self.is_paused_and_full() || self.stalls_writes()
             }
             MessageType::MsgProp => self.is_paused_and_full() && self.is_leader(),
             _ => false,
@@ -307,7 +307,7 @@ impl Core {
             alarms: &mut self.state.alarms,
             auth: &mut self.state.auth,
             logins: &self.shared.logins,
-            quota: self.config.quota,
+            quota: self.config.quota.with_earlier_size(self.size_samples.earlier()),
             persist_lease_checkpoints: self.config.lease_checkpoint_persist,
             metrics: &self.shared.metrics,
             changes: &mut self.state.unpublished,

@@ -124,7 +124,10 @@ impl Core {
         let info = match self.store.finish_checkpoint(done) {
             Err(error) if error.is_no_space() => {
                 self.upkeep.checkpoints.abandoned();
-                self.upkeep.disk.store_is_full(self.now, &error);
+                match self.store.no_space() {
+                    true => self.upkeep.disk.store_is_full(self.now, &error),
+                    false => self.upkeep.disk.retry_now(self.now),
+                }
                 self.check_disk_space();
                 return Ok(());
             }
@@ -134,7 +137,8 @@ impl Core {
         self.upkeep.disk.store_has_space();
         self.check_disk_space();
 
-        if let Some(conf_state) = self.upkeep.checkpoints.completed(&self.store, self.node.log_bytes())
+        if let Some(conf_state) =
+            self.upkeep.checkpoints.completed(self.now, &self.store, self.node.log_bytes())
             && info.applied_index > 0
         {
             // A restart may fall back to the previous checkpoint, and then looks for its last applied entry.
@@ -193,9 +197,18 @@ impl Core {
         self.upkeep.shrinker.end_slice(self.now + took, applied);
     }
 
+    /// Whether the rest of the log's space is kept for requests that free space.
+    pub(super) fn is_log_in_reserve(&self) -> bool {
+        let log = self.node.log();
+        let second_segment = log.index_to_retain(log.retained_segments() - 1);
+        let can_release = second_segment.is_some_and(|index| index < self.store.applied().0);
+        log.is_in_reserve(can_release && !self.store.no_space())
+    }
+
     /// Tells the handles whether the disk is full.
     pub(super) fn check_disk_space(&mut self) {
-        let (log_is_full, entry_lacks_space) = (self.node.log_full(), self.long_entry.lacks_space());
-        self.upkeep.disk.update(log_is_full, entry_lacks_space, |is_full| self.shared.set_disk_full(is_full));
+        self.upkeep.reserve.update(self.now, &self.store, &self.config);
+        let (log_is_full, is_in_reserve) = (self.is_log_in_reserve(), self.upkeep.reserve.is_reached());
+        self.upkeep.disk.update(log_is_full, is_in_reserve, |is_full| self.shared.set_disk_full(is_full));
     }
 }

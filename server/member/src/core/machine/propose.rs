@@ -23,7 +23,7 @@ impl Core {
     pub(super) fn submit_proposals(&mut self) -> Result<(), Fatal> {
         if !self.proposals.has_backlog()
             || !self.has_leader()
-            || self.upkeep.memory.stalls_writes(&self.store)
+            || self.stalls_writes()
             || self.is_paused_and_full()
         {
             return Ok(());
@@ -37,20 +37,20 @@ impl Core {
         Ok(())
     }
 
-    /// Whether writes from peers must wait for the running checkpoint. On a full disk the wait might never end, and
+    /// Whether writes must wait for the running checkpoint. On a full disk the wait might never end, and
     /// would block the deletes and compactions that free space.
-    pub(super) fn stalls_peers(&mut self) -> bool {
-        self.upkeep.memory.stalls_writes(&self.store) && !self.upkeep.disk.is_full()
+    pub(super) fn stalls_writes(&mut self) -> bool {
+        self.upkeep.memory.stalls_writes(&self.store) && !self.store.no_space()
     }
 
     /// Whether the message is a forwarded proposal that must wait for memory.
     pub(super) fn must_hold(&mut self, message: &Message) -> bool {
-        message.r#type() == MessageType::MsgProp && self.stalls_peers() && self.is_leader()
+        message.r#type() == MessageType::MsgProp && self.stalls_writes() && self.is_leader()
     }
 
     /// Passes held proposals to raft once there is memory, or another leader to forward them to.
     pub(super) fn release_forwarded(&mut self) -> Result<(), Fatal> {
-        if self.forwarded.is_empty() || !self.has_leader() || (self.is_leader() && self.stalls_peers()) {
+        if self.forwarded.is_empty() || !self.has_leader() || (self.is_leader() && self.stalls_writes()) {
             return Ok(());
         }
         while let Some(message) = self.forwarded.pop() {
@@ -228,7 +228,7 @@ impl Core {
     fn propose_revocations(&mut self) {
         // Under a CORRUPT alarm every revocation is rejected, and the retries would fill the log.
         if !self.leadership.is_primary()
-            || self.node.log_full()
+            || self.is_log_in_reserve()
             || self.state.alarms.is_active(AlarmType::Corrupt)
         {
             return;
@@ -240,7 +240,7 @@ impl Core {
     }
 
     pub(super) fn propose_lease_checkpoints(&mut self) {
-        if self.node.log_full() {
+        if self.is_log_in_reserve() {
             return;
         }
         for _ in 0..leases::MAX_CHECKPOINT_ENTRIES_PER_SCAN {
@@ -287,7 +287,7 @@ impl Core {
                 continue;
             }
             if alarm == AlarmType::Nospace {
-                let (quota, size) = (self.config.quota.bytes(), quota::db_size(&self.store));
+                let (quota, size) = (self.config.quota.bytes(), quota::db_size_in_use(&self.store));
                 log::warn!("quota-size-bytes" = quota, "database-size-bytes" = size;
                     "message exceeded backend quota; raising alarm");
             }

@@ -29,9 +29,12 @@ impl Core {
     /// Advances the repair by one step of the core. Does next to nothing while the store is intact.
     pub(super) fn repair_step(&mut self) -> Result<(), Fatal> {
         self.report_damage();
+        let blocking_page = self.upkeep.compactor.blocking_page();
         if let Some(code) = self.unrepairable_code() {
             self.damage.wake_requests(self.now, Some(code));
-            self.upkeep.compactor.fail_if_blocked(&mut self.responses);
+            if blocking_page.is_some_and(|page| self.upkeep.repairer.has_given_up(page)) {
+                self.upkeep.compactor.fail_if_blocked(&mut self.responses);
+            }
         }
         if !self.upkeep.repairer.is_damaged() || self.store.is_forked() {
             return Ok(());
@@ -40,6 +43,9 @@ impl Core {
         let peers = || self.group.peers(|id| self.shared.connections.is_up_for(id, Duration::ZERO));
         if self.upkeep.repairer.step(self.now, &mut self.store, peers)? {
             self.retry_after_damage();
+            if blocking_page.is_some_and(|page| !self.upkeep.repairer.is_pending(page)) {
+                self.upkeep.compactor.unblock();
+            }
         }
         self.fetch_store_if_needed();
 
@@ -84,7 +90,7 @@ impl Core {
         }
 
         let is_stuck = self.damage.is_stalled_for(self.config.election, self.now);
-        if is_stuck || self.awaits_store() || self.long_entry.lacks_space() {
+        if is_stuck || self.awaits_store() {
             self.yield_leadership();
         }
 

@@ -1,0 +1,194 @@
+//! The file's length and its space on the disk: growth, truncation, and preallocation for the reserve.
+//!
+//! The reserve is part of the file, so using it never hands space to another process. It normally lies past the end,
+//! where a copy of the file omits it. But a truncation frees all blocks there. So on a *tight* disk, which might not
+//! return them, the file's length includes the reserve.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::Source;
+use crate::error::StoreError;
+use crate::page::PAGE;
+use crate::page::extent::Extent;
+
+/// The file grows by a sixteenth, but at least by 256 KiB and at most by 64 MiB.
+const GROW_PAGES_MIN: u64 = 64;
+const GROW_PAGES_MAX: u64 = 16_384;
+
+/// The file is truncated in steps of 16 MiB. On a file system mounted with `discard`, the next sync of any file waits
+/// for the disk to discard the freed blocks.
+const TRUNCATE_STEP_PAGES: u64 = 4096;
+
+/// A disk is tight if less than this would be left beside a second copy of the file.
+const TIGHT_FREE_BYTES: u64 = 256 << 20;
+
+/// The growth step for a file of this size, in pages.
+fn growth(pages: u64) -> u64 {
+    (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
+}
+
+fn bytes(pages: u64) -> u64 {
+    pages.saturating_mul(PAGE as u64)
+}
+
+/// The space of the file. The writer reads it without waiting for the disk.
+#[derive(Debug, Default)]
+pub(crate) struct Allocation {
+    /// Held while the file's length or space changes.
+    resizing: Mutex<()>,
+    /// The pages that should have space. 0 in a store without a reserve.
+    wanted_pages: AtomicU64,
+    /// The pages that have space, if these are more than the file's length.
+    reserved_pages: AtomicU64,
+    is_tight: AtomicBool,
+    /// Whether the latest preallocation found too little space.
+    fell_short: AtomicBool,
+}
+
+impl Allocation {
+    fn lock(&self) -> MutexGuard<'_, ()> {
+        self.resizing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn want(&self, bytes: u64) {
+        self.wanted_pages.store(bytes.div_ceil(PAGE as u64).next_multiple_of(GROW_PAGES_MIN), Relaxed);
+    }
+
+    pub(crate) fn has_reserve(&self) -> bool {
+        self.wanted_pages.load(Relaxed) > 0
+    }
+
+    pub(crate) fn is_tight(&self) -> bool {
+        self.is_tight.load(Relaxed)
+    }
+
+    pub(crate) fn fell_short(&self) -> bool {
+        self.fell_short.load(Relaxed)
+    }
+}
+
+impl Source {
+    /// The pages that can be written without new space.
+    pub(crate) fn allocated_pages(&self) -> u64 {
+        self.file_pages().max(self.allocation.reserved_pages.load(Relaxed))
+    }
+
+    /// Whether operations on the file take no time.
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.file.fd().is_none()
+    }
+
+    /// Prepares free pages for writing: grows the file if necessary, and invalidates their cached state. Errors: Io,
+    /// which may be a lack of space.
+    pub(crate) fn prepare(&self, first: u64, pages: u64) -> Result<(), StoreError> {
+        let (now, end) = (self.file_pages(), first + pages);
+        if end > now {
+            let _resizing = self.allocation.lock();
+            self.measure();
+            let grown = end.max(now + growth(now)).next_multiple_of(GROW_PAGES_MIN);
+            match self.grow(grown) {
+                Err(error) if error.is_no_space() && end < grown => self.grow(end)?,
+                result => result?,
+            }
+        }
+        self.invalidate(Extent { page: first, pages: pages as u32 });
+        Ok(())
+    }
+
+    /// Allocates the space now, so that a full disk fails here, where the checkpoint can be abandoned, and not in a
+    /// sync.
+    fn grow(&self, to: u64) -> Result<(), StoreError> {
+        let from = self.allocated_pages().min(to);
+        if from > self.file_pages() {
+            self.file.set_len(bytes(from)).map_err(self.io("grow"))?;
+            self.set_file_pages(from);
+        }
+        if from == to {
+            return Ok(());
+        }
+
+        if let Err(error) = self.file.allocate(bytes(from), bytes(to - from)) {
+            // Returns a partial allocation to the file system.
+            let _ = self.file.set_len(bytes(from));
+            return Err(self.io("grow")(error));
+        }
+        self.set_file_pages(to);
+        Ok(())
+    }
+
+    /// Notes whether the disk is tight, and finds the reserve of an earlier process. Returns the disk's free bytes.
+    fn measure(&self) -> u64 {
+        let (usage, allocation) = (self.file.usage(), &self.allocation);
+        if allocation.reserved_pages.load(Relaxed) == 0 {
+            // The rounding omits the file system's own blocks.
+            let pages = usage.allocated / bytes(GROW_PAGES_MIN) * GROW_PAGES_MIN;
+            allocation.reserved_pages.store(pages, Relaxed);
+        }
+        let is_tight = usage.free.saturating_sub(bytes(self.allocated_pages())) < TIGHT_FREE_BYTES;
+        allocation.is_tight.store(is_tight, Relaxed);
+        usage.free
+    }
+
+    /// Preallocates as much of the wanted space as the disk has. Returns the bytes that are left on the disk, or None
+    /// if the file did not get all of it.
+    pub(crate) fn fill_reserve(&self) -> Option<u64> {
+        self.preallocate(&self.allocation.lock())
+    }
+
+    fn preallocate(&self, _resizing: &MutexGuard<'_, ()>) -> Option<u64> {
+        let (free, allocation) = (self.measure(), &self.allocation);
+        let (from, wanted) = (self.allocated_pages(), allocation.wanted_pages.load(Relaxed));
+        let to = wanted.min(from + free / bytes(GROW_PAGES_MIN) * GROW_PAGES_MIN).max(from);
+
+        let result = if allocation.is_tight() {
+            self.grow(to)
+        } else if to > from {
+            let reserved = self.file.reserve(bytes(from), bytes(to - from)).map_err(self.io("grow"));
+            reserved.map(|()| allocation.reserved_pages.store(to, Relaxed))
+        } else {
+            Ok(())
+        };
+
+        // Other errors are left to the next checkpoint, which reports them.
+        let fell_short = to < wanted || result.as_ref().is_err_and(StoreError::is_no_space);
+        allocation.fell_short.store(fell_short, Relaxed);
+        (result.is_ok() && !fell_short).then(|| free.saturating_sub(bytes(to - from)))
+    }
+
+    /// Truncates the file to about `pages` pages, if that saves more than one growth step. The reserve stays.
+    ///
+    /// No root and neither checkpoint may refer to a later page. A failed truncation is harmless and only logged.
+    /// Errors: Io from a sync.
+    pub(crate) fn truncate(&self, pages: u64) -> Result<(), StoreError> {
+        let (resizing, allocation) = (self.allocation.lock(), &self.allocation);
+        self.measure();
+        let needed = pages.next_multiple_of(GROW_PAGES_MIN);
+        let kept = needed.max(allocation.wanted_pages.load(Relaxed));
+        let end = if allocation.is_tight() || allocation.fell_short() { kept } else { needed };
+
+        // After a burst of writes, the surplus may all be past the end.
+        let has_surplus = self.allocated_pages() > kept + TRUNCATE_STEP_PAGES.max(kept / 4);
+        let mut now = self.file_pages();
+        if now < end || (now <= end + growth(end) && !has_surplus) {
+            return Ok(());
+        }
+
+        loop {
+            now = end.max(now.saturating_sub(TRUNCATE_STEP_PAGES));
+            if let Err(error) = self.file.set_len(bytes(now)).map_err(self.io("truncate")) {
+                log::warn!("cannot shrink the store's file: {error}");
+                break;
+            }
+            self.set_file_pages(now);
+            allocation.reserved_pages.store(now, Relaxed);
+            if now == end {
+                break;
+            }
+            self.sync()?;
+        }
+        self.preallocate(&resizing);
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! Keeps the store's reserve of disk space filled, and notices when puts would take from it.
+//!
+//! The space is preallocated ahead of the writes, off the core's thread. So a put is refused while all acknowledged
+//! ones still fit into the file.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use trilith_engine::{ReserveLevel, Store};
+
+use crate::config::Config;
+
+/// The reserve of an empty store. Tests with tiny log segments get four of those.
+const BASE_BYTES: u64 = 4 << 20;
+/// How often the disk is measured without writes, since other processes fill it too.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The checkpoints that write a change, release the pages that it replaced, and cut them off.
+const SETTLING_CHECKPOINTS: u64 = 3;
+
+#[derive(Debug, Default)]
+pub(crate) struct Reserve {
+    running: Option<oneshot::Receiver<Option<u64>>>,
+    next_job_at: Duration,
+    has_failed: bool,
+    is_disk_short: bool,
+    is_reached: bool,
+    /// The checkpoint after which further ones gain no space.
+    settled_checkpoint: u64,
+}
+
+impl Reserve {
+    /// Follows the store's changes, and starts a preallocation if one is due.
+    pub(crate) fn update(&mut self, now: Duration, store: &Store, config: &Config) {
+        let base_bytes = BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
+        let mut level = store.plan_reserve(base_bytes);
+
+        if store.dirty_bytes() > 0 {
+            self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
+        }
+
+        let is_due = now >= self.next_job_at || (level != ReserveLevel::Ample && !self.has_failed);
+        if is_due && self.running.is_none() {
+            let (job, (sender, receiver)) = (store.reserve_job(), oneshot::channel());
+            let blocks = job.blocks();
+            let work = move || {
+                // The member may have stopped meanwhile.
+                let _ = sender.send(job.run());
+            };
+            if blocks {
+                config.runtime.spawn_recovery(Box::new(work))
+            } else {
+                work()
+            }
+            self.running = Some(receiver);
+        }
+
+        let result = self.running.as_mut().map(oneshot::Receiver::try_recv);
+        if let Some(result) = result.filter(|result| *result != Err(TryRecvError::Empty)) {
+            let free_bytes = result.ok().flatten();
+            (self.running, self.has_failed) = (None, free_bytes.is_none());
+            self.is_disk_short = free_bytes.is_none_or(|free| free < config.wal_segment_bytes / 2);
+            self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
+            level = store.plan_reserve(base_bytes);
+        }
+
+        // Between the two levels the state stays, so that it does not change with every request.
+        if level != ReserveLevel::Low {
+            self.is_reached = level == ReserveLevel::Reached;
+        }
+    }
+
+    /// Whether puts must be refused.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.is_reached
+    }
+
+    /// Whether the store's disk was found full or nearly so since the last call.
+    pub(super) fn take_request_for_space(&mut self) -> bool {
+        std::mem::take(&mut self.is_disk_short)
+    }
+
+    /// Whether a checkpoint may lower the need for space. Unwritten changes count before their compression, and held
+    /// pages may be at the end of the file.
+    pub(super) fn wants_checkpoint(&self, store: &Store, age: Duration) -> bool {
+        let is_settling = store.checkpoint_number() < self.settled_checkpoint && age >= RETRY_INTERVAL;
+        self.has_failed && (is_settling || (store.pinned_bytes() > 0 && age >= POLL_INTERVAL))
+    }
+}

@@ -1,0 +1,222 @@
+//! The runbook for a full disk recovers from random fillings. `TRILITH_FILLINGS=FROM..TO` selects the seeds.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_disk::{Disk, Entry, File, Open};
+use trilith_member::config::Config;
+use trilith_member::{service, status};
+use trilith_proto::etcdserverpb as pb;
+use trilith_proto::etcdserverpb::request_op::Request;
+use trilith_testkit::Rng;
+
+use crate::harness::{TestNode, config};
+use crate::messages::{delete, get_range, op, put, text, txn};
+
+/// The data disk, and perhaps a second one for the directory `log`.
+#[derive(Debug, Clone)]
+struct Disks(Vec<SimDisk>);
+
+impl Disks {
+    fn of(&self, path: &Path) -> &SimDisk {
+        &self.0[usize::from(path.starts_with("log"))]
+    }
+}
+
+impl Disk for Disks {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+        self.of(path).open(path, how)
+    }
+
+    fn rename(&self, path: &Path, to: &Path) -> io::Result<()> {
+        self.of(path).rename(path, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.of(path).remove(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        self.of(path).list(path)
+    }
+
+    fn entries(&self, path: &Path) -> io::Result<BTreeMap<OsString, Entry>> {
+        self.of(path).entries(path)
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.of(path).remove_dir(path)
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.of(path).create_dir_all(path)
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        self.of(path).sync_dir(path)
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        self.of(path).exists(path)
+    }
+}
+
+struct Filling {
+    rng: Rng,
+    disks: Disks,
+    config: Config,
+    node: TestNode,
+    /// The acknowledged pairs.
+    model: BTreeMap<String, Bytes>,
+}
+
+impl Filling {
+    fn new(seed: u64) -> Filling {
+        let mut rng = Rng::new(seed);
+        let disks = Disks((0..=seed % 2).map(|_| SimDisk::new()).collect());
+        let config = Config {
+            disk: Arc::new(disks.clone()),
+            wal_dir: (disks.0.len() > 1).then(|| "log".into()),
+            wal_segment_bytes: 1 << 20,
+            max_wals: rng.pick(&[0, 1, 2, 5]),
+            checkpoint_log_bytes: rng.pick(&[256 << 10, 64 << 20]),
+            memory_budget: rng.pick(&[16 << 20, 1 << 30]),
+            spill_bytes: rng.pick(&[256 << 10, usize::MAX]),
+            ..config(&disks.0[0])
+        };
+        let node = TestNode::with(config.clone(), disks.0[0].clone()).unwrap();
+        Filling { rng, disks, config, node, model: BTreeMap::new() }
+    }
+
+    /// From now on, another process takes every byte that is or becomes free.
+    fn take_all_space(&self) {
+        self.disks.0.iter().for_each(|disk| disk.set_limit(Some(0)));
+    }
+
+    /// Writes until the member refuses. The keys to keep lie scattered among the others in the history.
+    fn fill(&mut self, lease: i64) {
+        let value_bytes: usize = self.rng.pick(&[10, 200, 1000, 5000, 100_000]);
+        let (kept_percent, key_bytes) = (self.rng.pick(&[0, 10, 50]), self.rng.pick(&[8, 60, 300]));
+        let (key_count, repeats) = (self.rng.pick(&[2000, 1 << 30]), self.rng.pick(&[1, 1, 3]));
+        let mut is_sudden = self.rng.chance(50);
+        let limit = self.disks.0[0].used() + (6 << 20) + self.rng.below_u64(20 << 20);
+        self.disks.0[0].set_limit((!is_sudden).then_some(limit));
+
+        loop {
+            let mut pairs = BTreeMap::new();
+            for _ in 0..(100_000 / value_bytes).min(128) {
+                let prefix = if self.rng.chance(kept_percent) { "keep" } else { "junk" };
+                let key = format!("{prefix}/{:0key_bytes$x}", self.rng.below(key_count));
+                let len = (value_bytes / 2 + self.rng.below(value_bytes)) / repeats;
+                pairs.insert(key, Bytes::from(self.rng.bytes(len).repeat(repeats)));
+            }
+            let puts = pairs.iter().map(|(key, value)| {
+                let lease = if key.starts_with("junk") { lease } else { 0 };
+                op(Request::RequestPut(pb::PutRequest { value: value.clone(), lease, ..put(key, "") }))
+            });
+            match self.node.txn(txn(puts.collect(), vec![])) {
+                Ok(_) => self.model.extend(pairs),
+                Err(error) => return assert_eq!(error, status::NO_SPACE),
+            }
+
+            self.node.now += Duration::from_millis(20);
+            self.disks.0.iter().for_each(SimDisk::settle);
+            if is_sudden && self.disks.0[0].used() > limit {
+                is_sudden = false;
+                self.take_all_space();
+            }
+        }
+    }
+
+    /// Perhaps waits or cuts the power, and then reads.
+    fn interrupt(&mut self) {
+        self.node.advance(Duration::from_millis(self.rng.pick(&[0, 100, 3000])));
+        if self.rng.chance(30) {
+            let survivors = self.rng.pick(&[Survivors::All, Survivors::None]);
+            self.disks.0.iter_mut().for_each(|disk| *disk = disk.crash(disk.op_count(), survivors));
+            self.take_all_space();
+            self.config.disk = Arc::new(self.disks.clone());
+            self.node = TestNode::with(self.config.clone(), self.disks.0[0].clone()).unwrap();
+        }
+        let count = pb::RangeRequest { count_only: true, ..get_range("j", "l") };
+        assert_eq!(self.node.range(count).unwrap().count, self.model.len() as i64);
+    }
+
+    fn wait_until(&mut self, what: &str, mut is_done: impl FnMut(&mut TestNode) -> bool) {
+        let deadline = self.node.now + Duration::from_secs(120);
+        while !is_done(&mut self.node) {
+            assert!(self.node.now < deadline, "timed out: {what}");
+            self.node.advance(Duration::from_millis(5));
+        }
+    }
+
+    fn follow_runbook(&mut self, lease: i64) {
+        self.interrupt();
+        match lease {
+            0 => drop(self.node.delete(delete("junk/", "junk0")).unwrap()),
+            _ => drop(self.node.revoke(lease).unwrap()),
+        }
+        self.model.retain(|key, _| key.starts_with("keep"));
+        self.interrupt();
+        self.node.compact(self.node.revision(), true).unwrap();
+        self.interrupt();
+
+        let handle = self.node.handle.clone();
+        let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
+        self.wait_until("defragment", |node| node.poll(call.as_mut()).map(Result::unwrap).is_some());
+        let action = pb::alarm_request::AlarmAction::Deactivate.into();
+        let disarm = pb::AlarmRequest { action, alarm: pb::AlarmType::Nospace.into(), ..Default::default() };
+        self.node.run(service::maintenance::alarm(&handle, disarm)).unwrap();
+        self.wait_until("a put", |node| node.try_put(put("again", "v")).is_ok());
+
+        let found = self.node.range(get_range("j", "l")).unwrap().kvs;
+        assert!(found.into_iter().map(|pair| (text(&pair.key), pair.value)).eq(self.model.clone()));
+    }
+}
+
+fn recover_twice(seed: u64) {
+    let mut filling = Filling::new(seed);
+    for round in 1..=2 {
+        let lease = if filling.rng.chance(25) { filling.node.grant(round, 100_000).unwrap().id } else { 0 };
+        filling.fill(lease);
+        filling.take_all_space();
+        filling.follow_runbook(lease);
+    }
+}
+
+#[test]
+fn the_runbook_recovers_from_random_fillings() {
+    let seeds = std::env::var("TRILITH_FILLINGS").unwrap_or_else(|_| "0..4".to_owned());
+    let (from, to) = seeds.split_once("..").unwrap();
+    let fails = |seed: &u64| std::panic::catch_unwind(|| recover_twice(*seed)).is_err();
+    let failed: Vec<u64> = (from.parse().unwrap()..to.parse().unwrap()).filter(fails).collect();
+    assert!(failed.is_empty(), "seeds {failed:?}");
+}
+
+/// A copy of a data directory lacks the reserve, and so does the directory of an older build.
+#[test]
+fn a_large_delete_without_a_reserve_blocks_neither_a_restart_nor_reads() {
+    let disk = SimDisk::new();
+    let small = Config { long_entry_bytes: 512, spill_bytes: 0, ..config(&disk) };
+    let mut node = TestNode::with(small.clone(), disk.clone()).unwrap();
+    for n in 0..2000 {
+        node.put(&format!("k{n:0200}"), "v");
+    }
+    drop(node.restart());
+    let store = disk.open(&small.store_path(), Open::Existing).unwrap();
+    store.set_len(store.len().unwrap()).unwrap();
+    disk.set_limit(Some(0));
+
+    for deleted in [2000, 0] {
+        let mut node = TestNode::with(small.clone(), disk.clone()).unwrap();
+        assert_eq!(node.delete(delete("k", "l")).unwrap().deleted, deleted);
+        assert_eq!(node.range(get_range("k", "l")).unwrap().count, 0);
+    }
+}

@@ -1,0 +1,79 @@
+//! What the log's owner needs in order to keep the log within its limit and its disk.
+//!
+//! A log that has the space of two segments needs no more: it writes to one, while checkpoints release the other.
+
+use trilith_disk::Open;
+
+use super::Wal;
+use crate::error::WalError;
+use crate::prepare::TEMPORARY_NAMES;
+
+/// Without a next segment, the current one's size divided by this is kept for the records that free space.
+const RESERVE_DIVISOR: u64 = 2;
+
+impl Wal {
+    /// Preallocates a second segment, if the log has only one and the disk has room. Blocks.
+    pub fn reserve_second_segment(&self) {
+        let (disk, bytes) = (self.disk(), self.options.segment_bytes);
+        if self.segment_names().count() > 1 || self.next_requested || self.is_disk_short() {
+            return;
+        }
+
+        let [first, second] = TEMPORARY_NAMES.map(|name| self.dir().join(name));
+        let path = if disk.exists(&second) { second } else { first };
+        if let Err(e) = disk.open(&path, Open::OpenOrCreate).and_then(|file| file.reserve(0, bytes)) {
+            log::warn!("cannot preallocate {}; retrying when it is needed: {e}", path.display());
+        }
+    }
+
+    /// Whether the log's file system has no room for another segment.
+    pub fn is_disk_short(&self) -> bool {
+        self.segment.file().usage().free < self.options.segment_bytes
+    }
+
+    /// The number of segments that are not released.
+    pub fn retained_segments(&self) -> usize {
+        self.retained.len()
+    }
+
+    /// The index for [`Wal::release_to`] that leaves `count` segments, or one. None if there are no more than that.
+    pub fn index_to_retain(&self, count: usize) -> Option<u64> {
+        let surplus = self.retained.len().saturating_sub(count.max(1));
+        (surplus > 0).then(|| self.retained[surplus].name.index)
+    }
+
+    /// The first entry that [`Wal::entry_reader`] can read.
+    pub fn first_retained_index(&self) -> u64 {
+        self.retained.front().map_or(0, |oldest| oldest.name.index)
+    }
+
+    /// Whether the log is full, and no released segment is about to end that.
+    pub fn needs_segment(&self) -> bool {
+        !self.preparer.is_recycling() && self.is_full()
+    }
+
+    /// Whether the log should get only records that free space. With `expects_release`, the caller is about to release
+    /// a segment.
+    pub fn is_in_reserve(&self, expects_release: bool) -> bool {
+        if self.lacks_space || !self.refused.is_empty() {
+            return true;
+        }
+        if expects_release || !self.needs_segment() {
+            return false;
+        }
+
+        let end = self.segment.file().usage().allocated.min(self.options.segment_bytes);
+        let has_segment = self.retained.back().is_some_and(|newest| newest.name.seq == self.seq);
+        !has_segment || end.saturating_sub(self.position) < self.options.segment_bytes / RESERVE_DIVISOR
+    }
+
+    /// Returns the space of a released segment to the file system. The next segment keeps its space.
+    pub fn yield_space(&mut self) -> Result<(), WalError> {
+        self.check_not_failed()?;
+        let mut result = self.preparer.drop_spare();
+        if result.is_ok() && !self.preparer.is_recycling() {
+            result = self.recycle_oldest().map(drop);
+        }
+        self.stop_on_error(result)
+    }
+}

@@ -34,10 +34,6 @@ impl DiskPressure {
         self.retry_at
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full
-    }
-
     /// Records that a checkpoint found the disk full, and schedules its retry.
     pub(crate) fn store_is_full(&mut self, now: Duration, error: &StoreError) {
         if self.retry_at.is_none() || self.backoff == MIN_BACKOFF {

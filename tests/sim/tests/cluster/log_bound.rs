@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use trilith_disk::Disk;
+use trilith_disk::sim::Survivors;
 use trilith_member::config::Config;
-use trilith_member::service;
+use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_sim::{World, small_config};
 
-use crate::messages::put;
+use crate::messages::{delete, put};
 
 /// Three members that never truncate by the number of entries. Returns the leader too.
 fn cluster(max_wals: usize) -> (World, u64) {
@@ -65,12 +66,11 @@ fn a_follower_beyond_max_wals_catches_up_under_load_with_one_snapshot() {
 
         // The log turns over several times before the follower continues from its snapshot.
         world.isolated.clear();
-        while world.snapshots_acknowledged == 0 {
-            world.run_for(Duration::from_millis(1));
-        }
-        world.isolated = vec![lagging];
+        world.members[&lagging].disk.set_sync_time(Duration::from_secs(10));
         write(&mut world, leader, 10);
-        world.isolated.clear();
+        assert_eq!(world.snapshots_installed, 1);
+        assert!(segments(&world, leader) > 5, "the leader keeps the entries after the snapshot");
+        world.members[&lagging].disk.set_sync_time(Duration::ZERO);
         write(&mut world, leader, 10);
         world.agree();
         world.run_for(Duration::from_secs(2));
@@ -89,4 +89,26 @@ fn an_unlimited_log_continues_within_the_space_that_it_has() {
     write(&mut world, leader, 30);
     world.agree();
     assert!(segments(&world, leader) <= kept + 1);
+}
+
+#[test]
+fn a_cluster_that_is_full_everywhere_elects_a_leader_and_recovers() {
+    let (mut world, leader) = cluster(2);
+    let (handle, value) = (world.handle(leader), "v".repeat(200));
+    let refusal = (0..20_000).find_map(|n| {
+        if n == 500 {
+            world.members.values().for_each(|member| member.disk.set_limit(Some(0)));
+        }
+        world.run(service::kv::put(&handle, put(&format!("k{n:0200}"), &value))).err()
+    });
+    assert_eq!(refusal, Some(status::NO_SPACE));
+
+    world.crash(leader, Survivors::None);
+    let leader = world.elect();
+    let handle = world.handle(leader);
+    world.run(service::kv::delete_range(&handle, delete("k", "l"))).unwrap();
+    let revision = handle.root().view().revision();
+    world.run(service::kv::compact(&handle, pb::CompactionRequest { revision, physical: true })).unwrap();
+    world.run(service::maintenance::defragment(&handle, pb::DefragmentRequest {})).unwrap();
+    world.run(service::kv::put(&handle, put("k", "v"))).unwrap();
 }

@@ -10,7 +10,7 @@ use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::repair::StartupRepair;
 use trilith_member::service;
-use trilith_sim::World;
+use trilith_sim::{World, small_config};
 use trilith_wal::{inspect, repair};
 
 use crate::messages::put;
@@ -176,7 +176,9 @@ fn a_repair_survives_a_power_cut_at_any_point() {
 fn a_cluster_with_the_same_ids_but_another_history_is_refused() {
     let mut old = cluster(3, 4);
     old.damage_at_rest(1, 20, 0);
-    let mut world = World::new(3, 5);
+    // Peers can compare the term of an entry only while their logs have it.
+    let mut world = World::empty(5, false);
+    (1..=3).for_each(|number| world.add(number, Config { max_wals: 0, ..small_config(number, 3, 5) }));
     let first_leader = world.elect();
     world.crash(first_leader, Survivors::None);
     world.elect();

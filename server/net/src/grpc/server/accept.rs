@@ -225,7 +225,8 @@ impl<R: Routes> Dispatcher<R> {
         } else if routes.diversion().is_some_and(|diversion| diversion.reason().is_some()) {
             Box::pin(conn::serve_diverted(stream, routes, self.options, stop)).await;
         } else if self.workers.is_empty() {
-            conn::serve(stream, routes, self.options, stop).await;
+            // Without the box, the task of each HTTP/1.1 connection would have room for this future.
+            Box::pin(conn::serve(stream, routes, self.options, stop)).await;
         } else {
             let next_worker = self.next_worker.get();
             self.next_worker.set((next_worker + 1) % self.workers.len());

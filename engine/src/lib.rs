@@ -49,7 +49,7 @@ mod tests;
 pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
-pub use file::meta::{COUNTERS, HISTORY_ID};
+pub use file::meta::{COUNTERS, DEFRAGMENTATION_DUE, HISTORY_ID};
 pub use file::read_time::time_in_reads;
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, install_image, is_image};
@@ -68,7 +68,7 @@ pub use repair::{
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::job::{ShrinkPlan, ShrinkScan};
-pub use store::{Fork, ReserveJob, ReserveLevel, Store};
+pub use store::{DefragmentProgress, Fork, ReserveJob, ReserveLevel, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
 pub use verify::{Fault, FilePart, Verification, verify};

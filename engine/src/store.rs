@@ -6,6 +6,7 @@
 //!
 //! Batches and checkpoints are numbered in ascending order. One checkpoint or fork at a time has the space manager.
 
+mod defragment;
 mod fork;
 mod reserve;
 mod shrink;
@@ -17,6 +18,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+pub use self::defragment::DefragmentProgress;
+use self::defragment::Defragmentation;
 pub use self::fork::Fork;
 use self::fork::Spilling;
 use self::reserve::IndexGrowth;
@@ -38,6 +41,7 @@ use crate::mvcc_state::migration::Migration;
 use crate::mvcc_state::newest::NewestCacheWriter;
 use crate::mvcc_state::{COUNTER_NAMES, TxnBuffers};
 use crate::options::Options;
+use crate::page::PAGE;
 use crate::page::value::{KEY_MAX, VALUE_MAX, Value};
 use crate::root::{Reader, State, View};
 use crate::shrink::dictionaries::DictionarySchedule;
@@ -93,7 +97,7 @@ pub struct Store {
     retired: Vec<Arc<Node>>,
     /// Whether the last checkpoint was abandoned for lack of space.
     no_space: bool,
-    /// Whether the latest checkpoint was requested as a light one, which means that write load caused it.
+    /// Whether write load caused the latest checkpoint.
     is_busy: bool,
     pub(crate) sizes: Sizes,
     index_growth: IndexGrowth,
@@ -107,6 +111,7 @@ pub struct Store {
     /// The limit for dirty nodes including those of the index.
     total_dirty_bytes_max: usize,
     shrink: Shrink,
+    defragmentation: Defragmentation,
     pub(crate) dictionary_schedule: DictionarySchedule,
     pub(crate) mvcc: TxnBuffers,
     pub(crate) newest: NewestCacheWriter,
@@ -185,6 +190,7 @@ impl Store {
             dirty_bytes_max: options.dirty_bytes_max,
             total_dirty_bytes_max: options.dirty_bytes_max.max(options.cache_bytes / INDEX_DIRTY_DIVISOR),
             shrink: Shrink::default(),
+            defragmentation: Defragmentation::default(),
             mvcc: Default::default(),
             newest: NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR),
             pending_delta: Default::default(),
@@ -525,6 +531,12 @@ impl Store {
         self.begin(false)
     }
 
+    /// Like [`Store::begin_checkpoint`], for use under write load: the file keeps its room for the next one.
+    pub fn begin_busy_checkpoint(&mut self) -> Option<CheckpointJob> {
+        self.is_busy = true;
+        self.begin(false)
+    }
+
     /// Like [`Store::begin_checkpoint`], but writes an index delta instead of the index if that is cheaper. The dirty
     /// index nodes then stay in memory. For use under write load; a full checkpoint should follow when that ends.
     pub fn begin_light_checkpoint(&mut self) -> Option<CheckpointJob> {
@@ -543,6 +555,7 @@ impl Store {
         let mut space = self.space.take()?;
         assert!(self.frozen.is_none(), "one checkpoint runs at a time");
 
+        light &= !self.defragmentation.needs_full_checkpoints();
         if self.rewrite.begin() {
             light = false;
             space.touch_all();
@@ -579,6 +592,10 @@ impl Store {
             retired,
             spent,
             dictionary_change: self.dictionary_schedule.change().cloned(),
+            recompresses: self.shrink.merges_dictionaries() && !self.defragmentation.is_rewriting(),
+            // The frozen root must have all the changes of the stages before.
+            wipe: if self.changed { None } else { self.defragmentation.take_wipe() },
+            repeat_from_pages: self.replaced_bytes_max() / PAGE as u64,
             threads: 0,
         })
     }
@@ -598,6 +615,7 @@ impl Store {
     pub fn finish_checkpoint(&mut self, mut done: CheckpointDone) -> Result<CheckpointInfo, StoreError> {
         assert_eq!(self.frozen, Some(done.state.batch), "the outcome of the running checkpoint");
         self.frozen = None;
+        self.defragmentation.finish_checkpoint(done.wipe.take(), done.durable.is_ok());
         self.remember_reported_size();
 
         self.no_space = done.durable.is_err() && done.repeated.is_none();
@@ -626,7 +644,7 @@ impl Store {
             }
         };
 
-        self.sizes.finish_checkpoint(done.state.batch, &done.space, &self.durable, &done.freed.others);
+        self.sizes.finish_checkpoint(done.state.batch, &done.space, &self.durable);
         assert!(
             self.size_in_use_bytes() <= self.size_bytes(),
             "all used pages are below the high-water mark"
@@ -658,6 +676,9 @@ impl Store {
         }
 
         self.reclaimer.add(self.durable.checkpoint, generation.clone(), done.freed.others);
+        if let Some(repeated) = done.repeated {
+            (self.next_checkpoint, self.durable) = (repeated.checkpoint + 1, repeated);
+        }
         (self.state.generation, self.state.dictionaries) = (generation, dictionaries);
         self.retire(&done.state);
         drop(done.state);
@@ -668,6 +689,7 @@ impl Store {
             self.changed = true;
             self.publish();
         }
+        self.advance_defragment();
         Ok(self.durable.info())
     }
 

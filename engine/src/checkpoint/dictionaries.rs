@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::pages::PageWriter;
 use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange, StoredDictionary, are_apart};
-use crate::page::dictionary::Dictionary;
+use crate::page::dictionary::{Dictionary, Numbers};
 use crate::page::extent::Extent;
 
 enum Planned {
@@ -17,8 +17,8 @@ enum Planned {
     Written(Arc<Dictionary>, [u64; 2]),
 }
 
-/// The dictionaries of a checkpoint that is being written, oldest first.
-pub(super) struct DictionaryPlan(Vec<Planned>);
+/// The dictionaries of a checkpoint that is being written, oldest first, and the withdrawn ones among them.
+pub(super) struct DictionaryPlan(Vec<Planned>, Numbers);
 
 impl DictionaryPlan {
     /// Adds the extents that the checkpoint stops using to `replaced`.
@@ -27,12 +27,18 @@ impl DictionaryPlan {
         change: Option<&DictionaryChange>,
         replaced: &mut Vec<Extent>,
     ) -> DictionaryPlan {
-        let mut plan = Vec::new();
+        let (mut plan, mut withdrawn) = (Vec::new(), Numbers::default());
         for stored in before.0.iter() {
             let number = stored.reference.number;
             if matches!(change, Some(DictionaryChange::Remove(numbers)) if numbers.contains(&number)) {
                 replaced.extend(stored.reference.extents());
-            } else if stored.must_move() {
+                continue;
+            }
+
+            if before.is_withdrawn(number) {
+                withdrawn = withdrawn.with(number);
+            }
+            if stored.must_move() {
                 replaced.extend(stored.reference.extents());
                 plan.push(Planned::Written(stored.dictionary.clone(), [0; 2]));
             } else {
@@ -40,18 +46,28 @@ impl DictionaryPlan {
             }
         }
 
-        if let Some(change @ DictionaryChange::Add(dictionary)) = change {
-            assert!(!before.reflects(change), "a new dictionary has an unused number");
+        let added = match change {
+            Some(DictionaryChange::Add(dictionary)) => Some(dictionary),
+            Some(DictionaryChange::Withdraw { number, successor }) => {
+                withdrawn = withdrawn.with(*number);
+                successor.as_ref()
+            }
+            Some(DictionaryChange::Remove(_)) | None => None,
+        };
+        if let Some(dictionary) = added {
+            assert!(!before.has(dictionary.number), "a new dictionary has an unused number");
             plan.push(Planned::Written(dictionary.clone(), [0; 2]));
         }
-        DictionaryPlan(plan)
+        DictionaryPlan(plan, withdrawn)
     }
 
-    pub(super) fn newest(&self) -> Option<&Arc<Dictionary>> {
-        self.0.last().map(|planned| match planned {
+    /// The dictionaries with which the checkpoint may write values, oldest first.
+    pub(super) fn usable(&self) -> impl Iterator<Item = &Arc<Dictionary>> {
+        let all = self.0.iter().map(|planned| match planned {
             Planned::Kept(stored) => &stored.dictionary,
             Planned::Written(dictionary, _) => dictionary,
-        })
+        });
+        all.filter(|dictionary| !self.1.has(dictionary.number))
     }
 
     /// Writes copy 0 or 1 of each dictionary that needs new pages.
@@ -72,6 +88,6 @@ impl DictionaryPlan {
             Planned::Kept(stored) => stored,
             Planned::Written(dictionary, pages) => StoredDictionary::new(dictionary, pages),
         });
-        Dictionaries(Arc::new(stored.collect()))
+        Dictionaries(Arc::new(stored.collect()), self.1)
     }
 }

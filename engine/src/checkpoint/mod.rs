@@ -21,6 +21,7 @@ mod parallel;
 pub(crate) mod reclaim;
 pub(crate) mod relink;
 pub(crate) mod rewrite;
+pub(crate) mod wipe;
 
 use std::mem::take;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use crate::checkpoint::dictionaries::DictionaryPlan;
 use crate::checkpoint::index_delta::{DeltaUpdate, Entries, StoredDelta};
 use crate::checkpoint::pages::{PageWriter, clear_locations};
+use crate::checkpoint::wipe::Wipe;
 use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::file::meta::Meta;
@@ -115,6 +117,11 @@ pub struct CheckpointJob {
     /// Key lists of finished compactions, also to be dropped on this thread.
     pub(crate) spent: Vec<SortedKeys>,
     pub(crate) dictionary_change: Option<DictionaryChange>,
+    /// Whether moved values get the newest dictionary instead of keeping theirs.
+    pub(crate) recompresses: bool,
+    pub(crate) wipe: Option<Wipe>,
+    /// If it frees this many pages, it takes both meta pages, so that the next checkpoint can reuse them.
+    pub(crate) repeat_from_pages: u64,
     /// See [`CheckpointJob::with_threads`].
     pub(crate) threads: usize,
 }
@@ -127,7 +134,7 @@ pub struct CheckpointDone {
     pub(crate) space: Space,
     /// The new checkpoint, or the reason why it was abandoned.
     pub(crate) durable: Result<Durable, StoreError>,
-    /// The checkpoint that an abandoned one has written instead: see [`CheckpointJob::repeat_durable`].
+    /// The copy of the newest checkpoint, if one was written: see [`CheckpointJob::repeat_durable`].
     pub(crate) repeated: Option<Durable>,
     /// After a durable checkpoint, `others` has the pages that it freed, and those in `index` are still in use.
     pub(crate) freed: FreedExtents,
@@ -137,6 +144,7 @@ pub struct CheckpointDone {
     pub(crate) pending_delta: Option<Vec<Entries>>,
     /// See [`PageWriter::compressed`].
     pub(crate) compressed: Compressed,
+    pub(crate) wipe: Option<Wipe>,
 }
 
 /// The result of the first phase: the roots for the meta page.
@@ -184,13 +192,22 @@ impl CheckpointJob {
             durable => Ok(durable.inspect_err(|error| self.state.source.stop(error))?),
         };
 
-        let repeated = if durable.is_err() { self.repeat_durable()? } else { None };
+        if let (Ok(_), Some(wipe)) = (&durable, &mut self.wipe) {
+            wipe.run(&self.state.source, &self.space).inspect_err(|error| self.state.source.stop(error))?;
+        }
         if durable.is_ok() && !self.light {
             self.freed.others.append(&mut self.freed.index);
         }
-        let CheckpointJob { state, space, freed, light, pending_delta, .. } = self;
+        let freed_pages: u64 = self.freed.others.iter().map(|extent| u64::from(extent.pages)).sum();
+        let repeated = match &durable {
+            Ok(_) if freed_pages < self.repeat_from_pages => None,
+            Ok(new) => self.repeat_durable(new, self.checkpoint + 1)?,
+            Err(_) => self.repeat_durable(&self.durable, self.checkpoint)?,
+        };
+
+        let CheckpointJob { state, space, freed, light, pending_delta, wipe, .. } = self;
         let pending_delta = pending_delta.filter(|_| durable.is_err());
-        Ok(CheckpointDone { repeated, state, space, durable, freed, light, pending_delta, compressed })
+        Ok(CheckpointDone { repeated, state, space, durable, freed, light, pending_delta, compressed, wipe })
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.
@@ -233,7 +250,10 @@ impl CheckpointJob {
         let caches_index = !source.fits_os_cache()
             || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN);
         let mut out = PageWriter::new(&source, &mut self.space, self.checkpoint, caches_index);
-        (out.dictionary, out.threads) = (dictionaries.newest().cloned(), self.threads);
+        (out.dictionary, out.threads) = (dictionaries.usable().last().cloned(), self.threads);
+        for dictionary in dictionaries.usable().filter(|_| !self.recompresses) {
+            out.compressor.kept = out.compressor.kept.with(dictionary.number);
+        }
         // The trees come between the two copies, and fill the gap that these need.
         dictionaries.write(0, &mut out)?;
         for (tree, link) in written.roots.iter_mut().enumerate() {
@@ -266,9 +286,8 @@ impl CheckpointJob {
 
     /// Writes the durable checkpoint to the other meta page too, which needs no space. That releases the pages and the
     /// log of the previous one. None if the store has no reserve, there is nothing to gain, or even this fails.
-    fn repeat_durable(&self) -> Result<Option<Durable>, StoreError> {
-        let (source, durable) = (&self.state.source, &self.durable);
-        let (slot, checkpoint) = (1 - durable.slot, self.checkpoint);
+    fn repeat_durable(&self, durable: &Durable, checkpoint: u64) -> Result<Option<Durable>, StoreError> {
+        let (source, slot) = (&self.state.source, 1 - durable.slot);
         let renumbered = |meta| Meta { checkpoint, ..meta }.encode();
         let newest =
             open::read_meta(source, durable.slot).ok().filter(|meta| meta.checkpoint == durable.checkpoint);

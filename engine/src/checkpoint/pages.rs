@@ -63,7 +63,7 @@ pub(crate) struct PageWriter<'o> {
     /// The extents allocated since the caller last cleared the list.
     pub(super) allocated: Vec<Extent>,
     packer: Packer,
-    compressor: Compressor,
+    pub(super) compressor: Compressor,
     /// The dictionary for the values of the history.
     pub(crate) dictionary: Option<Arc<Dictionary>>,
     /// The most threads that compress for this one.
@@ -170,7 +170,7 @@ impl<'o> PageWriter<'o> {
         }
 
         debug_assert!(!page.view().refers_to_memory(), "a written page refers only to the file");
-        page.clear_gap();
+        page.clear_slack();
         let id = self.allocate(1)?;
         page.stamp(id, self.checkpoint);
         let link = Link { page: id, check: crc32c::crc32c(&bytes), sums };

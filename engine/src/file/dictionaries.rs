@@ -12,7 +12,7 @@ use super::meta::DictionaryRef;
 use super::source::Source;
 use crate::error::StoreError;
 use crate::page::PAGE;
-use crate::page::dictionary::Dictionary;
+use crate::page::dictionary::{Dictionary, Numbers};
 use crate::page::extent::Extent;
 
 /// The pages between the two copies. No run of damage up to that length, 128 KiB, touches both.
@@ -122,30 +122,52 @@ pub(crate) fn read_copy(
 pub(crate) enum DictionaryChange {
     /// Stores a new one, and compresses with it.
     Add(Arc<Dictionary>),
+    /// Stops writing values with one, even moved ones. A successor is added.
+    Withdraw { number: u8, successor: Option<Arc<Dictionary>> },
     /// Frees those with these numbers. No value may use them.
     Remove(Vec<u8>),
 }
 
 /// The dictionaries of one checkpoint, oldest first. A root keeps those of its checkpoint in memory.
+///
+/// The second field has the withdrawn ones. The file does not record them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Dictionaries(pub(crate) Arc<Vec<Arc<StoredDictionary>>>);
+pub(crate) struct Dictionaries(pub(crate) Arc<Vec<Arc<StoredDictionary>>>, pub(crate) Numbers);
 
 impl Dictionaries {
     /// Errors: Io; Corrupt or Unreadable if a dictionary is lost.
     pub(crate) fn load(source: &Source, references: &[DictionaryRef]) -> Result<Dictionaries, StoreError> {
         let loaded = references.iter().map(|reference| StoredDictionary::load(source, reference));
-        Ok(Dictionaries(Arc::new(loaded.collect::<Result<_, _>>()?)))
+        Ok(Dictionaries(Arc::new(loaded.collect::<Result<_, _>>()?), Numbers::default()))
     }
 
-    /// The dictionary that compresses new values: the newest one, if the store compresses at all.
+    /// The dictionary that compresses new values: the newest that is not withdrawn, if the store compresses at all.
     pub(crate) fn current(&self, source: &Source) -> Option<&Arc<Dictionary>> {
-        self.0.last().filter(|_| source.compresses()).map(|stored| &stored.dictionary)
+        let newest = self.0.iter().rfind(|stored| !self.is_withdrawn(stored.reference.number));
+        newest.filter(|_| source.compresses()).map(|stored| &stored.dictionary)
     }
 
     /// The numbers of all the others. They get no new values.
     pub(crate) fn retired(&self, source: &Source) -> Vec<u8> {
-        let count = self.0.len() - usize::from(self.current(source).is_some());
-        self.0[..count].iter().map(|stored| stored.reference.number).collect()
+        let current = self.current(source).map(|current| current.number);
+        self.numbers().filter(|number| Some(*number) != current).collect()
+    }
+
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u8> {
+        self.0.iter().map(|stored| stored.reference.number)
+    }
+
+    pub(crate) fn has(&self, number: u8) -> bool {
+        self.numbers().any(|own| own == number)
+    }
+
+    pub(crate) fn is_withdrawn(&self, number: u8) -> bool {
+        self.1.has(number)
+    }
+
+    /// The same dictionaries, with one more withdrawn.
+    pub(crate) fn withdrawing(&self, number: u8) -> Dictionaries {
+        Dictionaries(self.0.clone(), self.1.with(number))
     }
 
     pub(crate) fn references(&self) -> Vec<DictionaryRef> {
@@ -158,9 +180,12 @@ impl Dictionaries {
 
     /// Whether a checkpoint has made the change.
     pub(crate) fn reflects(&self, change: &DictionaryChange) -> bool {
-        let has = |number: &u8| self.0.iter().any(|stored| stored.reference.number == *number);
+        let has = |number: &u8| self.has(*number);
         match change {
             DictionaryChange::Add(dictionary) => has(&dictionary.number),
+            DictionaryChange::Withdraw { number, successor } => {
+                self.is_withdrawn(*number) && successor.iter().all(|successor| has(&successor.number))
+            }
             DictionaryChange::Remove(numbers) => !numbers.iter().any(has),
         }
     }

@@ -18,6 +18,11 @@ pub const COUNTERS: usize = 16;
 pub(crate) const UNSWEPT_REPAIRS: usize = 2;
 /// The counter that ties the store to its log. The engine only stores it; 0 means none.
 pub const HISTORY_ID: usize = 3;
+/// The counter that keeps the one of the compacted revision, as of the last complete defragmentation.
+pub(crate) const DEFRAGMENTED_COMPACTION: usize = 5;
+/// The counter with the Unix time, in seconds, at which the caller wants to defragment. A complete defragmentation
+/// resets it to 0.
+pub const DEFRAGMENTATION_DUE: usize = 6;
 /// The version of the file format that checkpoints write.
 pub(crate) const FORMAT: u32 = 3;
 /// The oldest version that opens. Its files are valid in the current one, with none of the additions in use.

@@ -366,6 +366,12 @@ impl Space {
         self.regions.get((page / REGION_PAGES) as usize).is_some_and(|r| r.used[word] & mask != 0)
     }
 
+    /// Whether the previous checkpoint or a root may still need a freed page.
+    pub(crate) fn is_held(&self, page: u64) -> bool {
+        let (word, mask) = bit(page);
+        self.regions.get((page / REGION_PAGES) as usize).is_some_and(|r| r.held[word] & mask != 0)
+    }
+
     /// The number of used pages, including reserved ones.
     pub(crate) fn used_pages(&self) -> u64 {
         self.regions.iter().flat_map(|r| r.used.iter()).map(|word| u64::from(word.count_ones())).sum()
@@ -536,6 +542,13 @@ pub(crate) fn bitmap_page(region: usize, slot: usize) -> u64 {
 /// A region's bitmap, as read from disk.
 #[derive(Debug)]
 pub(crate) struct Bitmap(Bits);
+
+impl Bitmap {
+    /// Whether a page of the bitmap's region is in use.
+    pub(crate) fn has(&self, page: u64) -> bool {
+        self.0[(page % REGION_PAGES / 64) as usize] >> (page % 64) & 1 == 1
+    }
+}
 
 fn bitmap_check(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..CHECKSUM_AT]), &bytes[CHECKSUM_AT + 4..])

@@ -170,7 +170,7 @@ impl Visit {
     /// Emits the completed copy. Returns the link for its parent.
     fn finish(&mut self, records: &mut Records) -> Link {
         let (mut copy, page) = (PageMut(&mut self.copy), records.placement.place(1).page);
-        copy.clear_gap();
+        copy.clear_slack();
         copy.stamp(page, 0);
         records.push(page, &self.copy[..]);
         Link { page, check: crc32c::crc32c(&self.copy[..]), sums: self.sums }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, DictAttachPref};
 
-use super::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary};
+use super::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary, Numbers};
 
 /// Higher levels make pods only a few percent smaller.
 const ZSTD_LEVEL: i32 = 1;
@@ -39,6 +39,8 @@ pub(crate) struct Compressor {
     /// Created on first use: most checkpoints of a small store have no value that is large enough.
     zstd: Option<CCtx<'static>>,
     dictionary: Option<Arc<Dictionary>>,
+    /// A moved value that has one of these dictionaries keeps it. The newest may suit it much less.
+    pub(crate) kept: Numbers,
     /// The context that has `dictionary` loaded. It is also created on first use.
     zstd_with_dictionary: Option<CCtx<'static>>,
     buffer: Vec<u8>,
@@ -53,7 +55,7 @@ impl Compressor {
 
     /// A compressor with the same settings, for another thread.
     pub(crate) fn sibling(&self) -> Compressor {
-        Compressor { dictionary: self.dictionary.clone(), ..Compressor::new(self.enabled) }
+        Compressor { dictionary: self.dictionary.clone(), kept: self.kept, ..Compressor::new(self.enabled) }
     }
 
     /// Sets the dictionary for the following values. Only those of the history may use one.
@@ -68,10 +70,11 @@ impl Compressor {
         self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX).map_or(0, |used| used.number)
     }
 
-    /// Whether this compressor would use the same dictionary for a value of this length.
+    /// Whether this compressor leaves a moved value of this length with its dictionary.
     pub(crate) fn would_use(&self, dictionary: Option<&Arc<Dictionary>>, len: usize) -> bool {
         let own = self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX);
-        self.enabled && own.map(Arc::as_ptr) == dictionary.map(Arc::as_ptr)
+        let is_kept = dictionary.is_some_and(|dictionary| self.kept.has(dictionary.number));
+        self.enabled && (is_kept || own.map(Arc::as_ptr) == dictionary.map(Arc::as_ptr))
     }
 
     /// Returns the compressed value, if that saves at least an eighth.

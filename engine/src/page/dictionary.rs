@@ -13,6 +13,20 @@ pub(crate) const DICTIONARY_BYTES_MAX: usize = 112 << 10;
 /// Longer values are compressed without a dictionary: they repeat enough of themselves.
 pub(crate) const DICTIONARY_VALUE_BYTES_MAX: usize = 64 << 10;
 
+/// A set of numbers of dictionaries.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Numbers(u16);
+
+impl Numbers {
+    pub(crate) fn with(self, number: u8) -> Numbers {
+        Numbers(self.0 | 1 << number)
+    }
+
+    pub(crate) fn has(self, number: u8) -> bool {
+        self.0 & 1 << number != 0
+    }
+}
+
 pub(crate) struct Dictionary {
     pub(crate) number: u8,
     pub(crate) bytes: Vec<u8>,

@@ -253,6 +253,10 @@ impl<'p> PageView<'p> {
     pub(crate) fn id(self) -> u64 {
         get_u64(self.0, ID_AT)
     }
+    /// The checkpoint that wrote the page.
+    pub(crate) fn generation(self) -> u64 {
+        get_u64(self.0, GENERATION_AT)
+    }
     pub(crate) fn is_leaf(self) -> bool {
         self.0[KIND_AT] == KIND_LEAF
     }
@@ -277,6 +281,11 @@ impl<'p> PageView<'p> {
     /// Bytes for more cells and slots, after compacting.
     pub(crate) fn free_bytes(self) -> usize {
         self.gap_bytes() + get_u16(self.0, DEAD_AT)
+    }
+    /// Whether [`PageMut::clear_slack`] would change the page. Only older builds have written such pages.
+    pub(crate) fn has_slack(self) -> bool {
+        let gap = &self.0[slot_at(self.count())..get_u16(self.0, CELLS_AT)];
+        get_u16(self.0, DEAD_AT) > 0 || *gap != [0; PAGE][..gap.len()] || !self.is_leaf() && self.head(0) != 0
     }
     fn gap_bytes(self) -> usize {
         get_u16(self.0, CELLS_AT) - slot_at(self.count())
@@ -418,8 +427,14 @@ impl PageMut<'_> {
         self.0.copy_from_slice(page.0);
     }
 
-    /// Zeroes the gap between slots and cells.
-    pub(crate) fn clear_gap(&mut self) {
+    /// Erases what removed cells have left: dead bytes, the gap, and the head of a branch's first cell.
+    pub(crate) fn clear_slack(&mut self) {
+        if get_u16(self.0, DEAD_AT) > 0 {
+            self.compact();
+        }
+        if !self.view().is_leaf() {
+            put_u32(self.0, slot_at(0) + 2, 0);
+        }
         let (slots, cells) = (slot_at(self.view().count()), get_u16(self.0, CELLS_AT));
         self.0[slots..cells].fill(0);
     }

@@ -2,10 +2,12 @@
 //!
 //! It reads the leaves of the history, but no values, in pieces that each take the newest root. That is safe because a
 //! retired dictionary gets no new values, and a value never changes its key: a reference that still exists at the end
-//! existed when its key was visited.
+//! existed when its key was visited. A value that is being moved counts too, since it keeps its dictionary unless that
+//! is withdrawn.
 
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
+use crate::file::dictionaries::Dictionaries;
 use crate::root::State;
 use crate::tree::node::NodeRef;
 use crate::tree::search::Tree;
@@ -36,7 +38,7 @@ impl Census {
         let (tree, root) = state.view().with_mode(ReadMode::SinglePass).tree(TreeId::Key);
         if let (Some(top), Some(from)) = (tree.top(root)?, self.from.take()) {
             let mut leaves_left = LEAVES_MAX;
-            self.from = self.visit(tree, &top, &from, &mut leaves_left)?;
+            self.from = self.visit(&state.dictionaries, tree, &top, &from, &mut leaves_left)?;
         }
         Ok(self)
     }
@@ -44,6 +46,7 @@ impl Census {
     /// Visits a subtree from the key `from` on. Returns the first key that it did not visit, if any.
     fn visit<'a>(
         &mut self,
+        dictionaries: &Dictionaries,
         tree: Tree<'a>,
         node: &NodeRef<'a>,
         from: &[u8],
@@ -53,6 +56,10 @@ impl Census {
         if page.is_leaf() {
             for (.., large) in page.large_refs() {
                 self.unused.retain(|number| *number != large.dictionary);
+            }
+            if let NodeRef::Dirty(leaf) = node {
+                let is_moving = |number| leaf.blobs().any(|blob| blob.dictionary() == number);
+                self.unused.retain(|number| dictionaries.is_withdrawn(*number) || !is_moving(*number));
             }
             *leaves_left -= 1;
             return Ok(None);
@@ -65,7 +72,9 @@ impl Census {
             }
             tree.before_child(node, i);
             let child = tree.child(node, i)?;
-            if let Some(rest) = self.visit(tree, &child, if i == first { from } else { b"" }, leaves_left)? {
+            if let Some(rest) =
+                self.visit(dictionaries, tree, &child, if i == first { from } else { b"" }, leaves_left)?
+            {
                 return Ok(Some(rest));
             }
         }

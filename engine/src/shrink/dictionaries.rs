@@ -63,11 +63,6 @@ impl DictionarySchedule {
         DictionarySchedule { history_bytes: history.bytes, has_small_values, ..DictionarySchedule::default() }
     }
 
-    /// Lets a store that is being filled with this much train before its first checkpoint.
-    pub(crate) fn expect_history(&mut self, bytes: u64) {
-        self.history_bytes = bytes;
-    }
-
     /// Requests a training, unless the last one has seen all values.
     pub(crate) fn request_training(&mut self) {
         self.is_training_due |= self.since_training != Some(0);
@@ -75,6 +70,10 @@ impl DictionarySchedule {
 
     pub(crate) fn request_census(&mut self) {
         self.is_census_due = true;
+    }
+
+    pub(crate) fn is_census_due(&self) -> bool {
+        self.is_census_due
     }
 
     /// Whether a job is running, a census is incomplete, or a change waits for a checkpoint.
@@ -160,8 +159,11 @@ impl DictionarySchedule {
                 self.failures = 0;
                 should_recompress
             }
-            // Recompressing leaves the retired dictionaries unused, and the census then frees their numbers.
-            Ok(Trained::NoNumber) => true,
+            // Forcing all values onto one dictionary would free numbers, but might make them much larger.
+            Ok(Trained::NoNumber) => {
+                self.request_census();
+                false
+            }
             Ok(Trained::NoGain) => false,
             Err(error) => {
                 log::warn!(

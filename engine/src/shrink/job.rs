@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use super::census::Census;
+use super::renewal::Survey;
 use super::scan::{PagePlan, PageScan};
+use super::search::Search;
 use super::training::{Trained, train};
 use crate::error::StoreError;
+use crate::file::dictionaries::DictionaryChange;
 use crate::root::State;
 
 #[derive(Debug)]
@@ -13,6 +16,9 @@ pub(crate) enum Task {
     Pages(PageScan),
     Training(Arc<State>),
     Census(Arc<State>, Census),
+    /// With the most pages that its work may make dirty.
+    Search(Arc<State>, Search, usize),
+    Renewal(Arc<State>, Box<Survey>),
 }
 
 /// A scan of a published root, to be run on a thread that may block. It finds pages to relocate, trains a
@@ -25,6 +31,8 @@ pub(crate) enum Outcome {
     Pages(PagePlan),
     Training(Result<Trained, StoreError>),
     Census(Result<Census, StoreError>),
+    Search(Result<Search, StoreError>),
+    Renewal(Result<(u8, DictionaryChange), StoreError>),
 }
 
 /// The result of a shrink scan.
@@ -38,6 +46,8 @@ impl ShrinkScan {
             Task::Pages(scan) => Outcome::Pages(scan.run()?),
             Task::Training(state) => Outcome::Training(train(state)),
             Task::Census(state, census) => Outcome::Census(census.advance(&state)),
+            Task::Search(state, search, pages) => Outcome::Search(search.advance(&state, pages)),
+            Task::Renewal(state, survey) => Outcome::Renewal(survey.renew(&state)),
         }))
     }
 }

@@ -5,12 +5,16 @@
 //! `relocate` makes them dirty.
 //!
 //! Dictionaries make the values smaller: `training` builds one, and `census` finds those that can be freed.
+//!
+//! A defragmentation also erases removed data: `search` finds it, and `renewal` replaces a dictionary.
 
 mod census;
 pub(crate) mod dictionaries;
-mod fast_cover;
+pub(crate) mod fast_cover;
 pub(crate) mod job;
 mod relocate;
+pub(crate) mod renewal;
 pub(crate) mod scan;
 pub(crate) mod schedule;
-mod training;
+pub(crate) mod search;
+pub(crate) mod training;

@@ -15,6 +15,7 @@ use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::dictionary::DICTIONARY_VALUE_BYTES_MAX;
 use crate::page::extent::{Extent, LargeRef, Usage};
+use crate::page::order::Order;
 use crate::page::{HEADER, KEY_INLINE_MAX, Link, Location, PAGE, PageView, SLOT_BYTES, VALUE_INLINE_MAX};
 use crate::root::State;
 use crate::tree::node::NodeRef;
@@ -37,8 +38,35 @@ const PAGE_READS_MAX: usize = 16_384;
 /// The position where the next scan resumes: a tree, and its first key that was not visited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ScanPosition {
-    tree: usize,
-    key: Vec<u8>,
+    pub(super) tree: usize,
+    pub(super) key: Vec<u8>,
+    /// The last key of the tree when the first scan stopped in it.
+    last: Option<Vec<u8>>,
+}
+
+impl ScanPosition {
+    /// The start of the tree that follows this one.
+    pub(super) fn after(id: TreeId) -> ScanPosition {
+        ScanPosition { tree: id as usize + 1, ..ScanPosition::default() }
+    }
+
+    /// The position after a scan from here that has stopped at `key`. It skips the keys that were appended since the
+    /// first stop: a fast writer would otherwise keep the scans from ever ending. Errors: Io, Corrupt.
+    pub(super) fn resume_at(
+        &self,
+        state: &State,
+        id: TreeId,
+        key: Vec<u8>,
+    ) -> Result<ScanPosition, StoreError> {
+        let last = match self.last.clone().filter(|_| self.tree == id as usize) {
+            Some(last) => last,
+            None => state.view().last(id)?.key().unwrap_or_default().to_vec(),
+        };
+        Ok(match Order::of(id).compare(&key, &last).is_gt() {
+            true => ScanPosition::after(id),
+            false => ScanPosition { tree: id as usize, key, last: Some(last) },
+        })
+    }
 }
 
 /// A group of neighbours under one parent, for the writer to relocate or pack.
@@ -99,7 +127,7 @@ impl PageScan {
             scanner.tree(root, &top, from)?;
             budget = scanner.budget;
             if let Some(key) = scanner.stopped {
-                plan.rest = Some(ScanPosition { tree: number, key });
+                plan.rest = Some(self.from.resume_at(&self.state, tree.id, key)?);
                 break;
             }
         }

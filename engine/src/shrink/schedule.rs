@@ -28,7 +28,7 @@ const SLACK_DIVISOR: u64 = 6;
 const BUSY_INDEX_COPIES: u64 = 3;
 /// Checkpoints until relocated pages can be truncated: the first frees them, the second makes them unnecessary for
 /// recovery, and the third reclaims them.
-const RECLAIM_CHECKPOINTS: u8 = 3;
+pub(crate) const RECLAIM_CHECKPOINTS: u8 = 3;
 /// Without free space before the target end, a scan may grow the file by this many pages, plus its size divided by
 /// [`GROW_DIVISOR`]. Packing needs space before it frees any.
 const GROW_PAGES: u64 = 16;
@@ -77,8 +77,10 @@ struct Pass {
 #[derive(Debug, Default)]
 pub(crate) struct Shrink {
     phase: Phase,
-    /// Shrinking was requested, so even a small gain counts, and values get the current dictionary.
+    /// Shrinking was requested, so even a small gain counts.
     eager: bool,
+    /// Whether the request leaves the values as they are. Otherwise they get the current dictionary.
+    keeps_dictionaries: bool,
     /// A request arrived during a pass, which may have missed its pages. Another pass follows.
     requested_again: bool,
     pass: Option<Pass>,
@@ -111,11 +113,26 @@ fn cached_sums(root: &TreeRoot) -> Sums {
 impl Shrink {
     /// Requests a pass in which even a small gain counts.
     pub(crate) fn request(&mut self) {
-        (self.eager, self.stuck_excess) = (true, None);
+        (self.eager, self.keeps_dictionaries, self.stuck_excess) = (true, false, None);
         match self.phase {
             Phase::Idle => self.phase = Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS),
             _ => self.requested_again = true,
         }
+    }
+
+    /// Like [`Shrink::request`], for a store whose values need different dictionaries.
+    pub(crate) fn request_without_recompression(&mut self) {
+        self.request();
+        self.keeps_dictionaries = true;
+    }
+
+    pub(crate) fn is_requested(&self) -> bool {
+        self.eager
+    }
+
+    /// Whether all values are to get the current dictionary.
+    pub(crate) fn merges_dictionaries(&self) -> bool {
+        self.eager && !self.keeps_dictionaries
     }
 
     /// Like [`Shrink::request`], unless a requested pass is still to come.
@@ -170,7 +187,7 @@ impl Shrink {
 
     /// The target of the running pass.
     pub(crate) fn target(&self, state: &State) -> Option<ShrinkTarget> {
-        let current = state.dictionaries.current(&state.source).filter(|_| self.eager);
+        let current = state.dictionaries.current(&state.source).filter(|_| self.merges_dictionaries());
         let dictionary = current.map(|current| current.number);
         self.pass.as_ref().map(|pass| ShrinkTarget { end: pass.target_end, dictionary })
     }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use super::fast_cover;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::page::compress::{COMPRESS_BYTES_MIN, Compressor};
+use crate::page::compress::{COMPRESS_BYTES_MIN, Compressed, Compressor};
 use crate::page::dictionary::{DICTIONARY_BYTES_MAX, DICTIONARY_VALUE_BYTES_MAX, Dictionary};
-use crate::page::{Location, VALUE_INLINE_MAX};
+use crate::page::{CellValue, Location, VALUE_INLINE_MAX};
 use crate::root::State;
 use crate::tree::node::NodeRef;
 use crate::tree::search::{Tree, TreeRoot};
@@ -20,12 +20,12 @@ use crate::tree::sums;
 use crate::tree_id::TreeId;
 
 /// About 500 pods. A quarter as many make a dictionary that is 4 % worse.
-pub(super) const SAMPLE_BYTES: usize = 4 << 20;
+pub(crate) const SAMPLE_BYTES: usize = 4 << 20;
 const PROBES_MAX: u64 = 8192;
 /// The search gives up after this many probes in a row without a value that compresses by itself.
 const MISSES_MAX: u64 = 128;
 /// One of this many values is held out.
-const HELD_OUT_DIVISOR: usize = 8;
+pub(crate) const HELD_OUT_DIVISOR: usize = 8;
 /// 2^64 divided by the golden ratio. Its multiples are evenly spread, however many there are.
 const GOLDEN_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 /// A dictionary must save at least its own two copies.
@@ -52,6 +52,8 @@ struct Sample {
     bytes: Vec<u8>,
     lens: Vec<usize>,
     held_out: Vec<Vec<u8>>,
+    /// The size of the sampled values that are in the file.
+    on_disk: Compressed,
     /// An estimate of the bytes of all such values in the tree.
     population_bytes: u64,
 }
@@ -82,7 +84,11 @@ pub(super) fn train(state: Arc<State>) -> Result<Trained, StoreError> {
 
     Arc::get_mut(&mut dictionary).expect("the compressor has been dropped").stored_per_mille = after as u16;
     source.register_dictionary(&dictionary);
-    Ok(Trained::Better { dictionary, should_recompress: gain * 100 >= before * RECOMPRESS_GAIN_PERCENT_MIN })
+    // With their own dictionaries, the values may take less than with the current one.
+    let now = before
+        .min(sample.on_disk.stored.saturating_mul(1000).checked_div(sample.on_disk.len).unwrap_or(before));
+    let should_recompress = after * 100 <= now * (100 - RECOMPRESS_GAIN_PERCENT_MIN);
+    Ok(Trained::Better { dictionary, should_recompress })
 }
 
 impl Sample {
@@ -119,6 +125,10 @@ impl Sample {
             hits += 1;
             if seen.insert(leaf.page().key(i).0.to_vec()) {
                 sample.add(&value);
+                if let CellValue::Large(Location::Disk(large), _) = leaf.page().value(i) {
+                    sample.on_disk.len += u64::from(large.len);
+                    sample.on_disk.stored += u64::from(large.stored);
+                }
             }
         }
 

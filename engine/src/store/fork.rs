@@ -83,6 +83,7 @@ impl Store {
             reclaimer: Default::default(),
             retired: Vec::new(),
             shrink: Default::default(),
+            defragmentation: Default::default(),
             dictionary_schedule: Default::default(),
             mvcc: Default::default(),
             newest: self.newest.fork(),

@@ -8,7 +8,8 @@ use crate::shrink::job::{Outcome, ShrinkPlan, ShrinkScan, Task};
 
 impl Store {
     /// Requests that the file shrinks as far as possible, which includes compressing its values with the best
-    /// dictionary. [`Store::shrink_is_idle`] says when that is done.
+    /// dictionary. [`Store::shrink_is_idle`] says when that is done. Unlike [`Store::begin_defragment`], it does not
+    /// erase removed data.
     pub fn shrink_now(&mut self) {
         self.shrink.request();
         self.dictionary_schedule.request_training();
@@ -16,12 +17,14 @@ impl Store {
 
     /// Whether shrinking is idle: the file is small enough, or cannot shrink further.
     pub fn shrink_is_idle(&self) -> bool {
-        self.shrink.is_idle() && self.dictionary_schedule.is_done(&self.state)
+        self.shrink.is_idle()
+            && !self.defragmentation.is_running()
+            && self.dictionary_schedule.is_done(&self.state)
     }
 
     /// Whether [`Store::shrink_step`] has something to do.
     pub fn shrink_has_work(&self) -> bool {
-        self.shrink.has_work(self.dirty_bytes(), self.dirty_bytes_max)
+        self.defragmentation.has_work() || self.shrink.has_work(self.dirty_bytes(), self.dirty_bytes_max)
     }
 
     /// Whether shrinking is waiting for a checkpoint.
@@ -29,10 +32,16 @@ impl Store {
         self.shrink.wants_checkpoint(self.dirty_bytes(), self.dirty_bytes_max)
             || self.dictionary_schedule.change().is_some()
             || self.state.dictionaries.must_move()
+            || self.defragment_wants_checkpoint()
     }
 
     /// Creates a shrink scan, if one is due. Its result goes to [`Store::finish_shrink_scan`].
     pub fn begin_shrink_scan(&mut self) -> Option<ShrinkScan> {
+        self.advance_defragment();
+        if self.defragmentation.is_rewriting() {
+            return self.begin_defragment_task().map(ShrinkScan);
+        }
+
         let (schedule, published) = (&mut self.dictionary_schedule, || self.published.load_full());
         // A pass would have to start again for a new dictionary, and leaves less for a census to read.
         let training = if self.shrink.is_recompressing() {
@@ -62,23 +71,25 @@ impl Store {
                 }
             }
             Ok(Outcome::Census(result)) => self.dictionary_schedule.finish_census(result),
-            Err(error) => self.shrink.give_up(&error),
+            Ok(Outcome::Search(result)) => self.defragmentation.finish_search(result),
+            Ok(Outcome::Renewal(result)) => self.finish_renewal(result),
+            Err(error) => self.give_up_shrinking(error),
         }
+        self.advance_defragment();
     }
 
-    /// Trains a dictionary on this thread, if one is due. For a caller that fills a new store, before each checkpoint.
-    pub(crate) fn train_dictionary(&mut self) {
-        if let Some(task) =
-            self.dictionary_schedule.begin_training(&self.state, || self.published.load_full())
-        {
-            self.finish_shrink_scan(ShrinkScan(task).run());
-        }
+    fn give_up_shrinking(&mut self, error: StoreError) {
+        self.shrink.give_up(&error);
+        self.defragmentation.shrinking_failed(error);
     }
 
     /// Makes about `pages` pages dirty, so that the next checkpoint relocates them. Returns whether there is anything
     /// to publish. Errors: Stopped. A read error only ends the pass.
     pub fn shrink_step(&mut self, pages: usize) -> Result<bool, StoreError> {
         self.state.source.check_running()?;
+        if self.defragmentation.has_work() {
+            return self.defragment_step(pages).map(|()| true);
+        }
         let Some(target) = self.shrink.target(&self.state).filter(|_| self.shrink_has_work()) else {
             return Ok(false);
         };
@@ -91,7 +102,7 @@ impl Store {
             match edit.relocate(root, &work, target) {
                 Ok(count) => loaded += count,
                 Err(error) => {
-                    self.shrink.give_up(&error);
+                    self.give_up_shrinking(error);
                     return Ok(true);
                 }
             }

@@ -8,6 +8,7 @@ mod crash;
 mod decompressed;
 mod dictionaries;
 mod durable;
+mod erase;
 mod fast_puts;
 mod fork;
 mod format;

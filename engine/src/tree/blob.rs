@@ -76,6 +76,11 @@ impl Blob {
         self.compressed.as_ref().map_or(self.bytes.len(), |compressed| compressed.large.len as usize)
     }
 
+    /// The number of the dictionary of a moved value; 0 for none.
+    pub(crate) fn dictionary(&self) -> u8 {
+        self.compressed.as_ref().map_or(0, |compressed| compressed.large.dictionary)
+    }
+
     /// The bytes that it holds in memory.
     pub(crate) fn held_bytes(&self) -> usize {
         self.bytes.len()

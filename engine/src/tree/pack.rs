@@ -11,7 +11,7 @@ use crate::page::{Location, PAGE, PageMut};
 /// page does not matter, and small enough to fit into gaps and to be rewritten cheaply.
 const EXTENT_BYTES: usize = 64 << 10;
 /// The alignment of keys and values within an extent.
-const ALIGN_BYTES: usize = 8;
+pub(crate) const ALIGN_BYTES: usize = 8;
 
 /// Places and writes an extent, given its bytes and its number of pages.
 pub(crate) type PutExtent<'p> = &'p mut dyn FnMut(&[u8], u32) -> Result<Extent, StoreError>;

@@ -1,12 +1,13 @@
 //! `defrag` and `migrate`: maintenance of the store of a stopped member.
 //!
-//! The content of the store does not change, except for the storage version that `migrate` sets. The store is locked
-//! meanwhile. Each step is atomic and durable, so the store remains intact if the command is interrupted.
+//! The content of the store does not change, except that `migrate` sets the storage version, and `defrag` finishes an
+//! interrupted compaction. The store is locked meanwhile. Each step is atomic and durable, so the store remains intact
+//! if the command is interrupted.
 
 use std::path::{Path, PathBuf};
 
 use trilith_engine::bolt::Kind;
-use trilith_engine::{Store, StoreError, TreeId};
+use trilith_engine::{DefragmentProgress, Store, StoreError, TreeId};
 use trilith_gocompat::parse_int;
 
 use super::files::{kind, open_store};
@@ -15,6 +16,8 @@ use crate::terminal::column_info as info;
 
 /// The number of pages to relocate in one step.
 const STEP_PAGES: usize = 1024;
+/// The number of obsolete revisions to remove in one step.
+const STEP_REVISIONS: usize = 4096;
 /// The key of the storage version in the `meta` bucket.
 const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// The first release (3.x) that has a storage version.
@@ -45,7 +48,7 @@ fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
     }
 }
 
-/// Shrinks the store's file as far as possible.
+/// Shrinks the store's file as far as possible, and erases removed data from it.
 pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
     let path = store_file(data_dir);
     let failed = |why: &dyn std::fmt::Display| {
@@ -53,7 +56,7 @@ pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
     };
     let mut store = open(&path).map_err(|failure| failed(&failure.text))?;
     let before = store.file_bytes();
-    shrink(&mut store).map_err(|error| failed(&error))?;
+    defragment(&mut store).map_err(|error| failed(&error))?;
     info("etcdutl/defrag", "finished defragmenting directory", |line| {
         line.text("path", &path.display().to_string());
         line.plain("previous-db-size-bytes", before);
@@ -62,18 +65,39 @@ pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn shrink(store: &mut Store) -> Result<(), StoreError> {
-    store.shrink_now();
-    while !store.shrink_is_idle() {
+fn defragment(store: &mut Store) -> Result<(), StoreError> {
+    store.begin_defragment();
+    while let Some(progress) = store.poll_defragment() {
+        match progress {
+            DefragmentProgress::Done(result) => result?,
+            DefragmentProgress::AwaitsCompaction => _ = store.compact_step(STEP_REVISIONS)?,
+            DefragmentProgress::AwaitsSweep => sweep(store)?,
+            _ => {}
+        }
+
+        store.publish();
         if let Some(scan) = store.begin_shrink_scan() {
             store.finish_shrink_scan(scan.run());
         }
         store.shrink_step(STEP_PAGES)?;
-        if store.shrink_wants_checkpoint() {
+        if store.shrink_wants_checkpoint() || store.compaction_awaits_checkpoint() {
             checkpoint(store)?;
         }
     }
-    Ok(())
+    checkpoint(store)
+}
+
+/// Frees the pages that repairs have leaked.
+fn sweep(store: &mut Store) -> Result<(), StoreError> {
+    if let Some(mut sweep) = store.begin_sweep() {
+        sweep.run(u64::MAX);
+        store.finish_sweep(sweep);
+    }
+    while store.repair_wants_checkpoint() {
+        checkpoint(store)?;
+    }
+    let failed = || StoreError::Inconsistent("cannot find its unused pages; run etcdutl verify".to_owned());
+    store.repair_is_settled().then_some(()).ok_or_else(failed)
 }
 
 /// Sets the storage version that snapshots and exports of the store will have. etcd refuses those with a newer version

@@ -8,6 +8,7 @@
 
 mod add_sizes;
 pub(crate) mod bulk;
+pub(crate) mod erase;
 mod fast_put;
 pub(crate) mod overflow;
 mod sorted;
@@ -62,6 +63,8 @@ pub(crate) struct Garbage {
     pub(crate) nodes: Vec<Arc<Node>>,
     /// Nodes for reuse. Only the pool of the current batch is used.
     pub(crate) pool: NodePool,
+    /// Whether small extents stay in place, instead of being gathered and freed. An import sets it.
+    pub(crate) keeps_small_extents: bool,
 }
 
 impl Garbage {

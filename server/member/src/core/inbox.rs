@@ -56,7 +56,7 @@ pub(super) struct Input {
     pub(super) conf_changes: Vec<ConfProposal>,
     pub(super) reads: Vec<ReadRequest>,
     pub(super) node_queries: Vec<NodeQuery>,
-    pub(super) defragments: Vec<oneshot::Sender<()>>,
+    pub(super) defragments: Vec<oneshot::Sender<Result<(), Status>>>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) snapshots: Vec<ReceivedSnapshot>,
     pub(super) repair_waits: Vec<RepairWait>,

@@ -30,8 +30,8 @@ enum Stage {
     ScanNeeded,
     Scanning,
     Removing(Box<ObsoleteRevisions>),
-    /// Waits for the repair of the damage that this error describes.
-    Blocked(Status),
+    /// Waits for the repair of this page. The error describes its damage.
+    Blocked(u64, Status),
 }
 
 #[derive(Debug)]
@@ -77,7 +77,8 @@ impl Compactor {
     /// Records that a compaction request was applied.
     pub(crate) fn request_scan(&mut self) {
         self.was_requested = true;
-        if let Stage::Idle = self.stage {
+        // A later revision may make the damaged data obsolete.
+        if let Stage::Idle | Stage::Blocked(..) = self.stage {
             self.stage = Stage::ScanNeeded;
         }
     }
@@ -95,8 +96,9 @@ impl Compactor {
         self.waiting.push((revision, responder, response));
     }
 
-    pub(super) fn deadline(&self) -> Option<Duration> {
-        self.pacer.deadline().filter(|_| matches!(self.stage, Stage::Removing(_)))
+    pub(super) fn deadline(&self, store: &Store) -> Option<Duration> {
+        let has_work = matches!(self.stage, Stage::Removing(_)) && !store.compaction_awaits_checkpoint();
+        self.pacer.deadline().filter(|_| has_work)
     }
 
     /// Returns the next scan if one is needed. If the store has nothing left to scan, the compaction is complete.
@@ -133,21 +135,37 @@ impl Compactor {
     }
 
     /// Suspends the compaction, because it has met damage.
-    pub(super) fn block(&mut self, damage: StoreError) {
+    pub(super) fn block(&mut self, page: u64, damage: StoreError) {
         log::warn!(error:% = damage; "compaction waits for the repair of the database file");
-        self.stage = Stage::Blocked(damage.into());
+        self.stage = Stage::Blocked(page, damage.into());
+    }
+
+    /// The damaged page that a suspended compaction waits for.
+    pub(crate) fn blocking_page(&self) -> Option<u64> {
+        if let Stage::Blocked(page, _) = self.stage { Some(page) } else { None }
+    }
+
+    /// Why an unfinished compaction makes no progress, if it makes none.
+    pub(super) fn obstacle(&self) -> Option<Status> {
+        match &self.stage {
+            Stage::Blocked(_, status) => Some(status.clone()),
+            Stage::Idle => {
+                Some(Status::internal("the last compaction has failed; compact again, then defragment"))
+            }
+            Stage::ScanNeeded | Stage::Scanning | Stage::Removing(_) => None,
+        }
     }
 
     /// Lets a suspended compaction start over.
     pub(crate) fn unblock(&mut self) {
-        if let Stage::Blocked(_) = self.stage {
+        if let Stage::Blocked(..) = self.stage {
             self.stage = Stage::ScanNeeded;
         }
     }
 
     /// Fails the physical compactions that wait for a repair which may never come.
     pub(crate) fn fail_if_blocked(&mut self, responses: &mut AnswerQueue) {
-        if let Stage::Blocked(status) = &self.stage {
+        if let Stage::Blocked(_, status) = &self.stage {
             self.fail_waiting(&status.clone(), responses);
         }
     }
@@ -174,7 +192,7 @@ impl Compactor {
         responses: &mut AnswerQueue,
     ) -> Result<bool, StoreError> {
         let Stage::Removing(obsolete) = &mut self.stage else { return Ok(false) };
-        if !self.pacer.is_due(now) {
+        if !self.pacer.is_due(now) || store.compaction_awaits_checkpoint() {
             return Ok(false);
         }
 
@@ -206,7 +224,14 @@ impl Compactor {
     }
 
     /// Sizes and schedules the next slice, if the last one was the compactor's. That one began at `now`.
-    pub(crate) fn record_slice_time(&mut self, now: Duration, took: Duration, applied: u64) {
+    /// `is_awaited` says that a defragmentation waits for the compaction.
+    pub(crate) fn record_slice_time(
+        &mut self,
+        now: Duration,
+        took: Duration,
+        applied: u64,
+        is_awaited: bool,
+    ) {
         if self.pacer.deadline().is_some() {
             return;
         }
@@ -222,7 +247,7 @@ impl Compactor {
         let batches = u32::try_from(self.removed_in_batch / limit).unwrap_or(u32::MAX);
         self.removed_in_batch %= limit;
         let urgency = match self.batch_pause.saturating_mul(batches) {
-            Duration::ZERO if !self.waiting.is_empty() => Urgency::Awaited,
+            Duration::ZERO if is_awaited || !self.waiting.is_empty() => Urgency::Awaited,
             min_pause => Urgency::Spaced(min_pause),
         };
         self.pacer.end(now + took, applied, urgency);

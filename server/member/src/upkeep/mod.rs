@@ -24,7 +24,7 @@ pub(crate) mod staged_store;
 
 use std::time::Duration;
 
-use trilith_engine::{Store, StoreError};
+use trilith_engine::{DefragmentProgress, Store, StoreError};
 use trilith_raft::{Node, RaftError};
 
 use self::auto_compaction::AutoCompaction;
@@ -45,6 +45,7 @@ use self::scrub::Scrubber;
 pub use self::scrub::{ScrubJob, ScrubProgress};
 use self::shrink::Shrinker;
 use crate::config::Config;
+use crate::status::Status;
 
 /// The interval between the checkpoints that make a repair durable.
 const REPAIR_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,6 +157,26 @@ impl Upkeep {
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.
     pub(crate) fn has_store_job(&self) -> bool {
         self.checkpoints.is_running() || self.shrinker.is_scanning() || self.compactor.is_scanning()
+    }
+
+    /// Advances the defragmentation, and fails it if the task that it waits for cannot finish.
+    pub(crate) fn poll_defragment(
+        &mut self,
+        now: Duration,
+        unix_seconds: impl Fn() -> u64,
+        store: &mut Store,
+    ) {
+        let obstacle = |progress: &DefragmentProgress| match progress {
+            DefragmentProgress::AwaitsCompaction => self.compactor.obstacle(),
+            DefragmentProgress::AwaitsSweep if self.repairer.is_failing() => {
+                Some(Status::internal("the database file is corrupt; defragment again after its repair"))
+            }
+            _ => None,
+        };
+        // The result would say nothing about the file that is replacing this one.
+        if !self.installer.blocks_store_jobs() && self.shrinker.poll(now, unix_seconds, store, obstacle) {
+            self.checkpoints.mark_dirty();
+        }
     }
 
     /// Counts the store as damaged until the scrub proves otherwise.

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
+use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
 use trilith_member::reply::Reply;
 use trilith_member::service;
@@ -183,4 +184,76 @@ fn x13_defragment_shrinks_the_file_without_blocking_requests() {
     // A quarter of a MiB allows for the puts made meanwhile.
     assert!(facts.db_size < remaining * 13 / 10 + (256 << 10), "{} bytes for {remaining}", facts.db_size);
     assert_content(&mut node);
+}
+
+fn file_has_secret(node: &TestNode) -> bool {
+    let file = node.disk.open(&config(&node.disk).snap_dir().join("db"), Open::ReadOnly).unwrap();
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    String::from_utf8_lossy(&bytes).contains("SECRET")
+}
+
+/// A member with a dictionary that was trained on secrets.
+fn with_secrets() -> TestNode {
+    let (mut node, text) = (TestNode::new(), value(0).to_lowercase());
+    let template: String =
+        text.as_bytes().chunks(200).map(|part| format!("SECRET{}", part.escape_ascii())).collect();
+    (0..300).for_each(|n| _ = node.put(&format!("SECRET/{n}"), &format!("{n}{template}")));
+    node.advance(Duration::from_secs(60));
+    node
+}
+
+fn remove_secrets(node: &mut TestNode) {
+    node.delete(delete("SECRET/", "SECRET0")).unwrap();
+    node.put("other", "x");
+    node.compact(node.revision(), false).unwrap();
+}
+
+fn defragment(node: &mut TestNode) {
+    let handle = node.handle.clone();
+    let mut call = pin!(handle.defragment());
+    while node.poll(call.as_mut()).transpose().unwrap().is_none() {
+        node.advance(Duration::from_millis(1));
+    }
+}
+
+#[test]
+fn defragment_erases_what_a_running_compaction_removes() {
+    let mut node = with_secrets();
+    remove_secrets(&mut node);
+    assert!(file_has_secret(&node));
+    defragment(&mut node);
+    assert!(!file_has_secret(&node));
+}
+
+#[test]
+fn the_erasure_follows_the_end_of_a_stalled_reader() {
+    for restarts in [false, true] {
+        let mut node = with_secrets();
+        let root = node.handle.root();
+        remove_secrets(&mut node);
+        defragment(&mut node);
+        assert!(file_has_secret(&node));
+
+        drop(root);
+        let mut node = if restarts { node.restart() } else { node };
+        node.advance(Duration::from_secs(60));
+        assert!(!file_has_secret(&node), "restarts: {restarts}");
+    }
+}
+
+#[test]
+fn a_dictionary_outlives_its_samples_by_a_day_despite_restarts() {
+    let mut node = with_secrets();
+    remove_secrets(&mut node);
+    node.advance(Duration::from_secs(60));
+
+    for hours in [8, 16, 23, 24] {
+        assert!(file_has_secret(&node), "before hour {hours}");
+        let disk = node.disk.fork();
+        let unix_ms = config(&disk).unix_ms + hours * 3_600_000;
+        node = TestNode::with(Config { unix_ms, ..config(&disk) }, disk).unwrap();
+        node.advance(Duration::from_secs(120));
+    }
+    assert!(!file_has_secret(&node));
 }

@@ -282,12 +282,12 @@ impl Handle {
         let _ = self.shared.inbox.push(|input| input.memory_sizes = Some(sizes));
     }
 
-    /// Shrinks the store's file as far as possible. Other requests continue, and concurrent calls share the work.
+    /// Shrinks the store's file as far as possible, and erases removed data from it. Other requests continue.
     pub async fn defragment(&self) -> Result<(), Status> {
         self.fail_at("defragOpenFileError").await?;
         blocking::failpoint(self.runtime(), "defragBeforeCopy").await;
         self.fail_at("defragdbFail").await?;
-        self.shared.inbox.call(|input, responder| input.defragments.push(responder)).await
+        self.shared.inbox.call(|input, responder| input.defragments.push(responder)).await?
     }
 
     /// Defragments the store if at least `bytes` of its file are free, and logs the result.

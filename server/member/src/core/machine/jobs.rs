@@ -185,14 +185,14 @@ impl Core {
             upkeep.checkpoints.mark_dirty();
         }
 
-        upkeep.shrinker.respond_if_done(store);
+        upkeep.poll_defragment(self.now, || self.shared.unix_seconds(), store);
         Ok(changed.is_some())
     }
 
     /// Paces the next slice by the duration of the last one.
     pub fn record_slice_time(&mut self, took: Duration) {
         let (applied, _) = self.store.applied();
-        self.upkeep.compactor.record_slice_time(self.now, took, applied);
+        self.upkeep.compactor.record_slice_time(self.now, took, applied, self.upkeep.shrinker.is_awaited());
         self.upkeep.migrator.end_slice(self.now + took, applied);
         self.upkeep.shrinker.end_slice(self.now + took, applied);
     }

@@ -255,7 +255,8 @@ impl Core {
     fn take_input(&mut self) -> Result<(), Fatal> {
         let mut input = std::mem::take(&mut self.input);
         self.shared.inbox.swap(&mut input);
-        self.upkeep.shrinker.defragment(&mut self.store, &mut input.defragments);
+        let last_index = self.node.status().last;
+        self.upkeep.shrinker.defragment(self.now, last_index, &mut self.store, &mut input.defragments);
 
         // Held proposals go first, so that newer ones do not overtake them.
         self.release_forwarded()?;

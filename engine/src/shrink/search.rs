@@ -1,0 +1,189 @@
+//! The searches of a defragmentation. They read every leaf, to find the bytes that removed entries have left in used
+//! pages, or the values of a dictionary.
+//!
+//! A search runs in bounded pieces, each on the newest root. A cell never changes its key, so resuming by key misses
+//! nothing that existed from the first piece to the last.
+
+use std::collections::VecDeque;
+
+use super::renewal::Survey;
+use super::scan::ScanPosition;
+use crate::error::StoreError;
+use crate::file::access::ReadMode;
+use crate::page::extent::{Extent, LargeRef};
+use crate::page::{PAGE, PageView};
+use crate::root::State;
+use crate::tree::edit::erase::Erasure;
+use crate::tree::node::NodeRef;
+use crate::tree::pack::ALIGN_BYTES;
+use crate::tree::search::Tree;
+use crate::tree_id::{TREES, TreeId};
+
+/// The most nodes that one piece reads.
+const NODES_MAX: usize = if cfg!(test) { 50 } else { 8192 };
+
+/// What a search looks for.
+#[derive(Debug)]
+pub(crate) enum Goal {
+    /// A sample for the successor of a dictionary.
+    Survey(Box<Survey>),
+    /// The extents with values that use the dictionary with this number.
+    Values(u8),
+    /// Separators that are parts of removed keys. Those of the history are only revisions.
+    Separators,
+    /// Pages and extents with bytes that no cell refers to.
+    Slack,
+}
+
+#[derive(Debug)]
+pub(crate) struct Search {
+    pub(crate) goal: Goal,
+    from: ScanPosition,
+    /// What the last piece has found, for the writer.
+    pub(crate) work: VecDeque<(TreeId, Erasure)>,
+    /// What the running piece may still make dirty, and read.
+    pages_left: usize,
+    nodes_left: usize,
+}
+
+impl Search {
+    pub(crate) fn new(goal: Goal) -> Search {
+        Search { goal, from: ScanPosition::default(), work: VecDeque::new(), pages_left: 0, nodes_left: 0 }
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.from.tree == TREES && self.work.is_empty()
+    }
+
+    /// Runs one piece, whose work makes about `pages_max` pages dirty. Blocks. Errors: Io, Corrupt.
+    pub(super) fn advance(mut self, state: &State, pages_max: usize) -> Result<Search, StoreError> {
+        (self.pages_left, self.nodes_left) = (pages_max, NODES_MAX);
+        while let Some(&id) = TreeId::ALL.get(self.from.tree) {
+            let (tree, root) = state.view().with_mode(ReadMode::SinglePass).tree(id);
+            let is_wanted = match self.goal {
+                Goal::Survey(_) | Goal::Values(_) => id == TreeId::Key,
+                Goal::Separators => id != TreeId::Key,
+                Goal::Slack => true,
+            };
+
+            if is_wanted && let Some(top) = tree.top(root)? {
+                let from = std::mem::take(&mut self.from.key);
+                if let Some(key) = self.visit(tree, &top, b"", &from)? {
+                    self.from = self.from.resume_at(state, id, key)?;
+                    break;
+                }
+            }
+            self.from = ScanPosition::after(id);
+        }
+        Ok(self)
+    }
+
+    /// Visits the subtree after the separator `low`, from the key `from` on. Returns where it stopped, if it did.
+    fn visit<'a>(
+        &mut self,
+        tree: Tree<'a>,
+        node: &NodeRef<'a>,
+        low: &[u8],
+        from: &[u8],
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        self.nodes_left = self.nodes_left.saturating_sub(1);
+        if let Some(erasure) = self.inspect(tree, node, low)? {
+            self.pages_left = self.pages_left.saturating_sub(1);
+            self.work.push_back((tree.id, erasure));
+        }
+        if node.page().is_leaf() {
+            return Ok(None);
+        }
+
+        let first = if from.is_empty() { 0 } else { tree.covering(node, from)? };
+        for i in first..node.page().count() {
+            let low = if i == 0 { low.to_vec() } else { tree.key(node, i)?.to_vec() };
+            if i > first && (self.pages_left == 0 || self.nodes_left == 0) {
+                return Ok(Some(low));
+            }
+
+            tree.before_child(node, i);
+            let found = self.work.len();
+            let rest = self.visit(tree, &tree.child(node, i)?, &low, if i == first { from } else { b"" })?;
+            if rest.is_some() {
+                return Ok(rest);
+            }
+            if self.work.len() > found {
+                // Caches the page, so that the writer does not wait for the disk.
+                tree.with_mode(ReadMode::Scan).child(node, i)?;
+            }
+        }
+        Ok(None)
+    }
+
+    fn inspect<'a>(
+        &mut self,
+        tree: Tree<'a>,
+        node: &NodeRef<'a>,
+        low: &[u8],
+    ) -> Result<Option<Erasure>, StoreError> {
+        let (page, order) = (node.page(), tree.order());
+        let (extents, has_slack) = match &mut self.goal {
+            Goal::Survey(survey) => return survey.add(tree, node).map(|()| None),
+            // Each separator is the lower bound of exactly one leaf.
+            Goal::Separators => {
+                let is_stale =
+                    page.is_leaf() && !order.stem(&tree.key(node, 0)?).starts_with(order.stem(low));
+                return Ok(is_stale.then(|| Erasure::Separator(low.to_vec())));
+            }
+            Goal::Values(number) => {
+                (extents_where(page, |parts| Ok(parts.iter().any(|part| part.dictionary == *number)))?, false)
+            }
+            // A checkpoint clears the slack of a dirty node.
+            Goal::Slack => (
+                extents_where(page, |parts| has_dead_part(tree, parts))?,
+                !matches!(node, NodeRef::Dirty(_)) && page.has_slack(),
+            ),
+        };
+        if extents.is_empty() && !has_slack {
+            return Ok(None);
+        }
+
+        for extent in &extents {
+            let parts = page.large_refs().map(|(.., large)| large).filter(|large| large.extent == *extent);
+            tree.with_mode(ReadMode::Scan).load_extent(node, parts)?;
+            self.pages_left = self.pages_left.saturating_sub(extent.pages as usize);
+        }
+        let keys = match page.first_keyed() < page.count() {
+            true => tree.key(node, page.first_keyed())?.to_vec()..=tree.key(node, page.count() - 1)?.to_vec(),
+            false => low.to_vec()..=low.to_vec(),
+        };
+        Ok(Some(Erasure::Nodes { level: page.level(), keys, extents }))
+    }
+}
+
+/// Selects extents of a page. `is_wanted` gets the references to one, in the order of their offsets.
+fn extents_where(
+    page: PageView<'_>,
+    is_wanted: impl Fn(&[LargeRef]) -> Result<bool, StoreError>,
+) -> Result<Vec<Extent>, StoreError> {
+    let mut all: Vec<LargeRef> = page.large_refs().map(|(.., large)| large).collect();
+    all.sort_unstable_by_key(|large| (large.extent, large.at));
+
+    let mut extents = Vec::new();
+    for parts in all.chunk_by(|a, b| a.extent == b.extent) {
+        if is_wanted(parts)? {
+            extents.push(parts[0].extent);
+        }
+    }
+    Ok(extents)
+}
+
+/// Whether an extent has more than these keys and values. The references show that, except within its last page.
+fn has_dead_part(tree: Tree<'_>, parts: &[LargeRef]) -> Result<bool, StoreError> {
+    let (extent, mut end) = (parts[0].extent, 0usize);
+    for part in parts {
+        if part.at as usize != end.next_multiple_of(ALIGN_BYTES) {
+            return Ok(true);
+        }
+        end = part.at as usize + part.stored as usize;
+    }
+
+    let rest = extent.bytes() as usize - end;
+    Ok(rest >= PAGE || tree.source.read(extent.range().end - 1, PAGE)?[PAGE - rest..] != [0; PAGE][..rest])
+}

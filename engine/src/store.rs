@@ -247,11 +247,6 @@ impl Store {
         self.published.load_full()
     }
 
-    /// Stops appends from rewriting earlier values, which would give them a dictionary that was not made for them.
-    pub(crate) fn keep_small_extents(&mut self) {
-        self.batch_garbage.keeps_small_extents = true;
-    }
-
     pub(crate) fn edit(&mut self, tree: TreeId) -> (Edit<'_>, &mut TreeRoot) {
         assert!(!self.is_forked(), "a store takes no changes while its fork is out");
         self.changed = true;

@@ -15,9 +15,11 @@ use bytes::BytesMut;
 use super::format::{BUCKET, ELEMENT, HEADER, Header, PAGE_BRANCH, PAGE_LEAF};
 
 /// A leaf is full enough if it wastes at most this many bytes for each of its entries.
-const UNUSED_BYTES_PER_ENTRY_MAX: usize = 64;
+pub(super) const UNUSED_BYTES_PER_ENTRY_MAX: usize = 64;
+/// It must also waste at most its content divided by this. So the sums of a store bound the size of its export.
+pub(super) const UNUSED_DIVISOR: usize = 8;
 /// A leaf of this size gets no further overflow page. bbolt rewrites a whole leaf to change one entry.
-const LEAF_BYTES_MAX: usize = 128 << 10;
+pub(super) const LEAF_BYTES_MAX: usize = 128 << 10;
 
 /// A finished tree.
 #[derive(Debug, PartialEq, Eq)]
@@ -104,7 +106,9 @@ impl Builder {
         let full = self.levels.first().is_some_and(|leaf| {
             let used = HEADER + leaf.bytes;
             let unused = used.next_multiple_of(self.page_size) - used;
-            let may_end = unused <= leaf.pending.len() * UNUSED_BYTES_PER_ENTRY_MAX || used >= LEAF_BYTES_MAX;
+            let unused_max =
+                (leaf.pending.len() * UNUSED_BYTES_PER_ENTRY_MAX).min(leaf.bytes / UNUSED_DIVISOR);
+            let may_end = unused <= unused_max || used >= LEAF_BYTES_MAX;
             may_end && entry.bytes() > unused
         });
         if full {

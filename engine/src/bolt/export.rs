@@ -8,6 +8,7 @@
 //! disk, and neither the writer nor other readers wait, since a root never changes. Every bbolt can read the result,
 //! and every etcd from 3.4 on. A clone of an export continues from the same position with the same bytes.
 
+use std::io;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
@@ -16,7 +17,8 @@ use trilith_disk::{Disk, Open};
 
 use super::build::{Builder, Built};
 use super::error::BoltError;
-use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST};
+use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST, TRAILER};
+use super::size::EtcdLayout;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
@@ -49,6 +51,8 @@ struct Position {
     done: Vec<Vec<u8>>,
     /// The page of the root bucket, when all buckets are finished.
     root: Option<u64>,
+    /// Filled only by the first pass.
+    etcd_layout: EtcdLayout,
 }
 
 /// The hash that ends a snapshot.
@@ -75,6 +79,7 @@ pub struct Export {
     position: Position,
     /// The result of the first pass: the root bucket's page, and the number of pages.
     measured: (u64, u64),
+    etcd_layout: EtcdLayout,
     /// None if the caller does not want a hash.
     hash: Option<ExportHash>,
     sent: u64,
@@ -107,11 +112,11 @@ impl Export {
             pace();
         };
 
-        let measured = (page, builder.high_water());
+        let (measured, etcd_layout) = ((page, builder.high_water()), position.etcd_layout);
         let mut builder = Builder::new(page_size, FIRST, false);
         builder.out = head(page_size, measured);
         let (position, hash) = (Position::default(), Some(ExportHash::default()));
-        Ok(Export { root, builder, position, measured, hash, sent: 0, ended: false })
+        Ok(Export { root, builder, position, measured, etcd_layout, hash, sent: 0, ended: false })
     }
 
     /// Leaves out the hash at the end, for a caller that needs none, or computes it on another thread.
@@ -122,6 +127,11 @@ impl Export {
     /// The size of the database in bytes, without the hash.
     pub fn total_bytes(&self) -> u64 {
         self.measured.1 * self.page_size() as u64
+    }
+
+    /// The size in bytes that the database can reach in etcd without a write: its defragmentation packs less tightly.
+    pub fn etcd_bytes_max(&self) -> u64 {
+        self.total_bytes().max(self.etcd_layout.file_bytes())
     }
 
     fn page_size(&self) -> usize {
@@ -162,7 +172,7 @@ impl Export {
     }
 
     /// Writes the rest of the export to a file, which appears only when it is complete and durable. `progress` is
-    /// called with the number of bytes written. Errors: Io, Store.
+    /// called with the number of bytes written. Errors: Store; Io, before any write if the file cannot fit.
     pub fn save(
         mut self,
         disk: &dyn Disk,
@@ -179,6 +189,15 @@ impl Export {
 
         let file = disk.open(&part, Open::OpenOrCreate).map_err(io("open"))?;
         file.set_len(0).map_err(io("truncate"))?;
+        let (needed, free) = (self.total_bytes() - self.sent + TRAILER, file.usage().free);
+        if free < needed {
+            let text = format!(
+                "no space left on device: the database needs {needed} bytes in etcd's format, but only {free} are \
+                 free; free some space, or write to another file system"
+            );
+            return Err(io("create")(io::Error::new(io::ErrorKind::StorageFull, text)));
+        }
+
         let mut at = 0;
         while let Some(chunk) = self.next_chunk()? {
             file.write_all_at(&chunk, at).map_err(io("write"))?;
@@ -285,7 +304,9 @@ impl Position {
             if *tree == TreeId::Meta && [CONSISTENT_INDEX, TERM].contains(&key) {
                 // Replaced by the numbers in the root.
             } else if measuring {
-                builder.add(0, key, cursor.value_len().unwrap_or(0), &[]);
+                let value_len = cursor.value_len().unwrap_or(0);
+                builder.add(0, key, value_len, &[]);
+                self.etcd_layout.add(key.len() + value_len);
             } else {
                 let value = cursor.value()?;
                 let value = value.as_deref().unwrap_or_default();

@@ -3,12 +3,13 @@
 //! The buckets are copied in key order, which fills the pages completely. The index entries for bucket `key` are
 //! sorted first, in temporary files if they do not fit into memory, and then also inserted in order.
 //!
-//! One pass checks the file's structure and copies it. With several cores, other threads compute its hash, write
-//! checkpoints and sync meanwhile.
+//! A first pass over the history plans the dictionaries. The second checks the file's structure and copies it. With
+//! several cores, other threads compute its hash, write checkpoints and sync meanwhile.
 //!
 //! The store appears under its final name only when it is complete and durable. Memory is bounded by the options and
 //! one value. An entry that etcd would not have written is refused, with an error that names it.
 
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use trilith_disk::Disk;
 
 use super::entries::Entries;
+use super::eras::{self, Era};
 use super::error::BoltError;
 use super::file::BoltFile;
 use super::loader::Loader;
@@ -31,8 +33,7 @@ use crate::tree_id::TreeId;
 const MEMORY_MIN: usize = 8 << 20;
 /// A checkpoint has this much for each core to compress, within [`CHECKPOINT_BYTES`].
 const CHECKPOINT_BYTES_PER_CORE: usize = 1 << 20;
-/// The first checkpoint is the sample for a dictionary. Larger ones would only touch more memory: the import appends,
-/// so no page is written twice.
+/// Larger checkpoints would only touch more memory: the import appends, so no page is written twice.
 const CHECKPOINT_BYTES: RangeInclusive<usize> = 2 << 20..=8 << 20;
 
 /// The options of an import.
@@ -144,7 +145,8 @@ fn build_store(
     };
     let mut importer = Importer {
         file,
-        loader: Loader::create(store_options, options.cores, file.size())?,
+        eras: if options.compress { eras::plan(file)?.into() } else { VecDeque::new() },
+        loader: Loader::create(store_options, options.cores)?,
         index: sorter(".index", Order::KeyThenRevision),
         applied: (0, 0),
         newest: 0,
@@ -181,6 +183,8 @@ fn build_store(
 /// A running import.
 struct Importer<'c> {
     file: &'c BoltFile,
+    /// The eras that have not begun yet.
+    eras: VecDeque<Era>,
     loader: Loader,
     index: Sorter,
     applied: (u64, u64),
@@ -200,7 +204,15 @@ impl Importer<'_> {
         tree: TreeId,
     ) -> Result<(), BoltError> {
         let (mut record, mut index_value) = (Vec::new(), Vec::new());
+        let entries_before = self.entries;
         while let Some(entry) = entries.next()? {
+            let begins = |era: &Era| tree == TreeId::Key && era.first_entry <= self.entries - entries_before;
+            if self.eras.front().is_some_and(begins)
+                && let Some(era) = self.eras.pop_front()
+            {
+                self.loader.use_dictionary(era.dictionary)?;
+            }
+
             let (key, value) = (entry.key, entry.value);
             let bad = |problem| {
                 let key = key.escape_ascii().to_string();

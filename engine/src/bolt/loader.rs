@@ -12,7 +12,9 @@ use trilith_disk::{File, Layer, Layered, Open};
 use super::task::Task;
 use crate::checkpoint::CheckpointDone;
 use crate::error::StoreError;
+use crate::file::dictionaries::DictionaryChange;
 use crate::options::Options;
+use crate::page::dictionary::Dictionary;
 use crate::page::value::Value;
 use crate::store::Store;
 use crate::tree_id::TreeId;
@@ -52,11 +54,10 @@ pub(super) struct Loader {
 }
 
 impl Loader {
-    /// Creates the store for about `expected_bytes` of entries. Errors: Io.
-    pub(super) fn create(options: Options, cores: usize, expected_bytes: u64) -> Result<Loader, StoreError> {
+    /// Creates the store. Errors: Io.
+    pub(super) fn create(options: Options, cores: usize) -> Result<Loader, StoreError> {
         let (disk, path) = (options.disk.clone(), options.path.clone());
-        let mut store = Store::open(Options { disk: Arc::new(Layered(disk.clone(), SkipSyncs)), ..options })?;
-        store.dictionary_schedule.expect_history(expected_bytes);
+        let store = Store::open(Options { disk: Arc::new(Layered(disk.clone(), SkipSyncs)), ..options })?;
 
         let file = disk.open(&path, Open::Existing);
         let file = file.map_err(|source| StoreError::Io { path: path.clone(), action: "open", source })?;
@@ -76,6 +77,17 @@ impl Loader {
     pub(super) fn append(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.store.append(tree, key, &Value::Page(value))?;
         self.checkpoint_if_due()
+    }
+
+    /// Compresses the following values with this dictionary, after writing the earlier ones with theirs.
+    pub(super) fn use_dictionary(&mut self, dictionary: Arc<Dictionary>) -> Result<(), StoreError> {
+        self.begin_checkpoint()?;
+        self.finish_checkpoint()?;
+        self.frozen_bytes = 0;
+
+        self.store.state.source.register_dictionary(&dictionary);
+        self.store.dictionary_schedule.add(DictionaryChange::Add(dictionary));
+        Ok(())
     }
 
     /// Begins a checkpoint if enough has been inserted, after waiting for the previous one.
@@ -101,7 +113,6 @@ impl Loader {
     fn begin_checkpoint(&mut self) -> Result<(), StoreError> {
         self.finish_checkpoint()?;
         self.store.publish();
-        self.store.train_dictionary();
         self.frozen_bytes = self.store.dirty_bytes();
         let job = self.store.begin_checkpoint().expect("no other checkpoint is running, and none has failed");
         let job = job.with_threads(if self.cores > 1 { self.cores.min(COMPRESSING_THREADS_MAX) } else { 0 });

@@ -10,6 +10,7 @@
 mod buckets;
 mod build;
 mod entries;
+mod eras;
 mod error;
 mod export;
 mod file;
@@ -17,12 +18,15 @@ mod format;
 mod import;
 mod kind;
 mod loader;
+mod size;
 mod sort;
 mod status;
 mod task;
 
 #[cfg(test)]
 mod import_tests;
+#[cfg(test)]
+mod size_tests;
 #[cfg(test)]
 mod tests;
 

@@ -18,7 +18,7 @@ const COUNTING_STRIDE: u32 = 4;
 
 /// Builds a dictionary of up to `bytes_max` from samples that follow each other. None if they are too few or too
 /// uniform.
-pub(super) fn build(samples: &[u8], lens: &[usize], bytes_max: usize) -> Option<Vec<u8>> {
+pub(crate) fn build(samples: &[u8], lens: &[usize], bytes_max: usize) -> Option<Vec<u8>> {
     assert_eq!(lens.iter().sum::<usize>(), samples.len(), "the lengths are those of the samples");
     let count = u32::try_from(lens.len()).ok()?;
     // A zero selects zstd's default.

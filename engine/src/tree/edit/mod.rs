@@ -63,8 +63,6 @@ pub(crate) struct Garbage {
     pub(crate) nodes: Vec<Arc<Node>>,
     /// Nodes for reuse. Only the pool of the current batch is used.
     pub(crate) pool: NodePool,
-    /// Whether small extents stay in place, instead of being gathered and freed. An import sets it.
-    pub(crate) keeps_small_extents: bool,
 }
 
 impl Garbage {

@@ -67,6 +67,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The store exceeds 80 % of its quota. Compact and defragment it, or raise the quota.
+      - alert: TrilithDataExceedsQuotaInEtcd
+        expr: trilith_etcd_db_size_bytes / etcd_server_quota_backend_bytes > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Uncompressed, the data exceeds the quota. etcd needs a higher one to join or to restore a snapshot.
       - alert: TrilithSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m

@@ -82,6 +82,16 @@ tests:
         exp_samples: [{labels: '{alertname="TrilithQuotaNearlyUsed",instance="bad"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'trilith_etcd_db_size_bytes{instance="bad"}', values: '101x30'}
+      - {series: 'etcd_server_quota_backend_bytes{instance="bad"}', values: '100x30'}
+      - {series: 'trilith_etcd_db_size_bytes{instance="good"}', values: '99x30'}
+      - {series: 'etcd_server_quota_backend_bytes{instance="good"}', values: '100x30'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TrilithDataExceedsQuotaInEtcd",instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="bad",le="0.064"}', values: '0x30'}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="bad",le="0.128"}', values: '0+60x30'}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="bad",le="+Inf"}', values: '0+60x30'}

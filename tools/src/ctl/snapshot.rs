@@ -17,7 +17,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, fadvise, fstatvfs};
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 use trilith_backup::{Encrypter, Identities, Recipients};
@@ -123,6 +123,20 @@ impl SnapshotOutput {
             writing: None,
             written: 0,
         })
+    }
+
+    /// Fails if a snapshot of this size cannot fit. Otherwise it would first fill a disk that a member may share.
+    fn require_space(&self, bytes: u64) -> Result<(), Failure> {
+        match fstatvfs(&*self.file).ok().and_then(trilith_disk::free_bytes) {
+            Some(free) if free < bytes && !self.is_stream => Err(Failure::interrupted(format_args!(
+                "could not write snapshot: write {}: no space left on device: the snapshot needs {}, but only {} are \
+                 free; free some space, or save it to another file system",
+                self.path.display(),
+                human_bytes(bytes),
+                human_bytes(free)
+            ))),
+            _ => Ok(()),
+        }
     }
 
     async fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
@@ -306,6 +320,13 @@ async fn receive(
     let received = loop {
         match stream.message().await {
             Ok(Some(message)) => {
+                let needed = message.remaining_bytes.saturating_add(message.blob.len() as u64 + HASH_BYTES);
+                if size == 0
+                    && let Err(failure) = output.require_space(needed)
+                {
+                    break Err(failure);
+                }
+
                 size += message.blob.len() as u64;
                 let encrypted = encrypter.as_mut().map(|encrypter| encrypter.push(&message.blob));
                 if let Err(failure) = output.write(encrypted.as_deref().unwrap_or(&message.blob)).await {

@@ -9,7 +9,7 @@ use trilith_disk::RealDisk;
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_gocompat::pflag::FlagSet;
 
-use super::files::{open_store, save_as_bolt};
+use super::files::{open_store, save_for_etcd};
 use super::in_place::export_in_place;
 use super::wal::open_log;
 use crate::exit::Failure;
@@ -54,6 +54,6 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
         )));
     }
 
-    save_as_bolt(&store, to)?;
+    save_for_etcd(&store, to)?;
     print_out(format!("Snapshot saved at {}\n", to.display()).as_bytes())
 }

@@ -10,13 +10,18 @@ use std::time::{Duration, Instant};
 use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Root, Store, StoreError};
+use trilith_member::apply::quota::Quota;
+use trilith_member::log_value::human_bytes;
 
 use super::unnamed::UnnamedDisk;
 use crate::exit::Failure;
-use crate::terminal::progress_bar;
+use crate::terminal::{print_err, progress_bar};
 
 /// The memory that a command may use for sorting and for unwritten data, in bytes.
 pub(super) const MEMORY_BYTES: usize = 256 << 20;
+
+/// The quota that is advised for etcd leaves the size of its database divided by this for new writes.
+const QUOTA_HEADROOM_DIVISOR: u64 = 4;
 
 /// The time between two attempts to lock a file.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -199,7 +204,25 @@ pub(super) fn save_as_bolt(store: &Store, to: &Path) -> Result<(), Failure> {
 }
 
 pub(super) fn save_root_as_bolt(root: Root, to: &Path) -> Result<(), Failure> {
-    let export = Export::new(root).map_err(Failure::error)?;
+    save_export(Export::new(root)?, to)
+}
+
+/// Like [`save_as_bolt`], and tells the user which quota etcd needs for the file.
+pub(super) fn save_for_etcd(store: &Store, to: &Path) -> Result<(), Failure> {
+    let export = Export::new(store.reader().root())?;
+    let (bytes, bytes_max) = (export.total_bytes(), export.etcd_bytes_max());
+    save_export(export, to)?;
+
+    let quota = (bytes_max + bytes_max / QUOTA_HEADROOM_DIVISOR).next_multiple_of(1 << 20);
+    let default = if Quota::new(0).has_room(0, quota) { "is enough" } else { "is too small" };
+    print_err(format_args!(
+        "etcd needs --quota-backend-bytes={quota} or more for this database of {}; its default {default}",
+        human_bytes(bytes)
+    ));
+    Ok(())
+}
+
+fn save_export(export: Export, to: &Path) -> Result<(), Failure> {
     let bar = progress_bar(export.total_bytes());
     let saved = export.save(&UnnamedDisk, to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();

@@ -24,7 +24,7 @@ use trilith_proto::{raftpb, walpb};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, snapshot_file};
 
-use super::files::{disk, kind, open_store, path_error, save_as_bolt};
+use super::files::{disk, kind, open_store, path_error, save_for_etcd};
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::terminal::print_out;
@@ -68,7 +68,7 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
         store = open_received_store(snap_dir, &replay)?;
     }
     let new = snap_dir.join(EXPORT_FILE);
-    save_as_bolt(&store, &new)?;
+    save_for_etcd(&store, &new)?;
     let (index, term) = store.applied();
     if index > 0 {
         let stored = members::conf_state(store.view()).map_err(Failure::error)?;

@@ -7,6 +7,7 @@ mod encrypted;
 mod fixture;
 mod older_releases;
 mod restores;
+mod salvage;
 mod shared_target;
 mod undo;
 mod verify;
@@ -148,6 +149,11 @@ fn a_directory_that_was_taken_over_from_etcd_3_7_is_exported() {
         format!("Snapshot saved at {exported}\n")
     );
     assert_eq!(stdout_of(&["hashkv", &exported]), "2638472063, 179, 100\n", "the hash that etcd reported");
+
+    for target in [&exported, "--in-place"] {
+        let advice = String::from_utf8(run(&["export", target, "--data-dir", &data]).stderr).unwrap();
+        assert!(advice.contains("etcd needs --quota-backend-bytes=1048576 or more"), "{advice}");
+    }
 }
 
 #[test]

@@ -49,3 +49,14 @@ fn a_pipe_cannot_be_verified() {
     let expected = "Error: --verify cannot read /dev/stdout back; save the snapshot to a regular file\n";
     assert_eq!(save(SNAPSHOT, "/dev/stdout"), (128, expected.into()));
 }
+
+#[test]
+fn a_snapshot_that_cannot_fit_is_refused_at_its_first_message() {
+    let dir = TempDir::new("too-large");
+    let first =
+        pb::SnapshotResponse { blob: SNAPSHOT.into(), remaining_bytes: 1 << 60, ..Default::default() };
+    let mock = Mock::start(&[answer(first)]);
+    let (code, text) = ctl(&mock.endpoints[..1], &format!("snapshot save {}", dir.join("saved").display()));
+    assert!(code != 0 && text.contains("the snapshot needs 1.2 EB, but only"), "{text}");
+    assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0);
+}

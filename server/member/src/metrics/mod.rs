@@ -10,6 +10,7 @@
 mod backup;
 pub mod cells;
 mod peers;
+mod snapshot_size;
 pub mod table;
 
 use std::sync::OnceLock;
@@ -19,6 +20,7 @@ use prometheus::proto::MetricFamily;
 use prometheus::{Histogram, HistogramTimer, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use crate::status::{self, Code, Status};
+pub use snapshot_size::SnapshotSize;
 use table::Factory;
 
 pub use backup::BackupMetrics;
@@ -68,6 +70,8 @@ pub struct Metrics {
     pub(crate) defragmentations: Histogram,
     pub(crate) defragmenting: IntGauge,
     pub(crate) installing: IntGauge,
+    /// What the data would take in etcd.
+    pub snapshot_size: SnapshotSize,
     /// Damaged pages that were rebuilt.
     pub repaired_pages: IntCounter,
     /// Damaged stores that a snapshot replaced.
@@ -171,6 +175,7 @@ impl Metrics {
             snapshots: factory.histogram("etcd_disk_backend_snapshot_duration_seconds"),
             defragmentations: factory.histogram("etcd_disk_backend_defrag_duration_seconds"),
             defragmenting: factory.gauge("etcd_disk_defrag_inflight"),
+            snapshot_size: SnapshotSize::new(&factory),
             installing: factory.gauge("etcd_server_snapshot_apply_in_progress_total"),
             damaged_files: factory.counter("trilith_damaged_files_total"),
             repaired_pages: factory.counter("trilith_repaired_pages_total"),

@@ -100,6 +100,12 @@ impl Failure {
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
     let format = fetch_format(link, peer).await;
+    if let (Format::Bolt, Some(bytes)) = (format, link.options.metrics.snapshot_size.beyond_quota()) {
+        let id = format!("{:x}", peer.id);
+        log::warn!("remote-peer-id" = id.as_str(), "etcd-size-bytes" = bytes;
+            "sending a snapshot that exceeds the quota; if the receiver is etcd with the same quota, it will raise \
+             NOSPACE for the whole cluster: restart it with a higher --quota-backend-bytes, or remove it");
+    }
     let mut database = worker::spawn(move || ResumableExport::new(root, format)).await??;
 
     let mut offset = 0;

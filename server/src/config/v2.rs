@@ -33,10 +33,11 @@ pub struct V2 {
 impl V2 {
     pub(super) fn read(flags: &mut Flags, retention: Retention) -> Result<V2, String> {
         let is_enabled = flags.bool("enable-v2");
-        // Compaction cannot be undone and concerns v3 clients too, so this flag does not turn it on.
+        // Compaction cannot be undone and concerns v3 clients too, so the operator should choose its time.
         if is_enabled && retention == Retention::All && flags.string("proxy") == "off" {
-            let text = "with --enable-v2, every write adds to the history, which v2 clients never compact; the \
-                        database grows until its quota unless you set --auto-compaction-retention, for example to 1h";
+            let text = "with --enable-v2, every write adds to the history, which v2 clients never compact; when \
+                        theirs nearly fills the quota, the member compacts, for v3 clients too; to compact earlier, \
+                        set --auto-compaction-retention, for example to 1h";
             flags.notes.push(Note::Warning(text.to_owned()));
         }
 

@@ -124,6 +124,11 @@ impl Path {
         self.0.iter().map(rank).cmp(other.0.iter().map(rank))
     }
 
+    /// The first v3 key of the subtree, and the first one after it.
+    pub fn key_range(&self) -> (Bytes, Bytes) {
+        (self.record_key(), self.subtree_end())
+    }
+
     pub(crate) fn record_key(&self) -> Bytes {
         self.0.clone()
     }

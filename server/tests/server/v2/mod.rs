@@ -5,5 +5,6 @@ mod cluster;
 mod differential;
 mod keys;
 mod limits;
+mod quota;
 mod support;
 mod watch;

@@ -13,7 +13,7 @@ use crate::tree_id::TreeId;
 
 /// Compactions and shrinking get the used pages divided by this: the copies of four checkpoints.
 const COPIES_DIVISOR: u64 = 8;
-/// While the disk is far from full, a delete gets at most this, or as much as those copies.
+/// While the disk is far from full, a delete gets at most this, or half of the used pages.
 const ROOMY_DELETE_BYTES: u64 = 32 << 20;
 /// What an entry of the index takes besides its key and value.
 const INDEX_CELL_BYTES: u64 = 8;
@@ -77,7 +77,8 @@ impl Store {
         let source = &self.state.source;
         let (used, flushable) = (self.size_in_use_bytes(), self.flushable_bytes() as u64);
         let copies = used / COPIES_DIVISOR;
-        let delete_max = if source.allocation.is_tight() { u64::MAX } else { copies.max(ROOMY_DELETE_BYTES) };
+        let delete_max =
+            if source.allocation.is_tight() { u64::MAX } else { (used / 2).max(ROOMY_DELETE_BYTES) };
         let index = self.delete_bytes().min(delete_max).max(self.dirty_bytes[TreeId::Index as usize] as u64);
 
         // Large values need runs of free pages, which only the end of the file is sure to have.
@@ -104,8 +105,10 @@ impl Store {
         let live =
             bytes(TreeId::Index) / index.count.max(1) * index.live.unsigned_abs().min(index.count) + added;
 
-        // Each live key gets a tombstone in the history and one in the index. Leaves that split are half empty.
-        live + 2 * (bytes(TreeId::Index) + added + live) + bytes(TreeId::LeaseKey)
+        // Each live key gets a tombstone in the history and one in the index, whose leaves are copied and split. Other
+        // entries count half: the tombstones of an earlier delete have leaves of their own, which stay as they are.
+        let others = bytes(TreeId::Index) + added - live;
+        (7 * live + others) / 2 + bytes(TreeId::LeaseKey)
     }
 
     /// A job that preallocates what [`Store::plan_reserve`] has asked for.

@@ -110,13 +110,13 @@ impl CompactionJob {
 
     fn scan(&self) -> Result<ObsoleteRevisions, StoreError> {
         let view = self.state.view().scanning();
-        let hash =
-            self.hash.map(|(before, revision)| view.hash_of_compaction(before, revision)).transpose()?;
+        let hash = self.hash.map(|(before, revision)| view.hash_of_compaction(before, revision));
+        let hash = unless_damaged(hash.transpose())?;
 
         let mut scan = Scan::new(view, self.target, self.limit);
         let next = match &self.position {
             Position::Index(from) => scan.scan_index(from)?,
-            Position::Since(finished) => match scan.changed_since(*finished)? {
+            Position::Since(finished) => match unless_damaged(scan.changed_since(*finished))? {
                 Some(keys) => {
                     keys.iter().try_for_each(|key| scan.look_up(key))?;
                     None
@@ -145,6 +145,11 @@ impl CompactionJob {
             done: false,
         })
     }
+}
+
+/// Does without an optional read of the history that meets damage. The compaction may be about to remove that.
+fn unless_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
+    read.or_else(|error| if error.damaged_page().is_some() { Ok(None) } else { Err(error) })
 }
 
 /// An index entry of the current key: its revision, and whether it is a tombstone.

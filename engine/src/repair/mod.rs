@@ -13,6 +13,7 @@
 
 mod answer;
 mod fetch;
+pub(crate) mod flipped_byte;
 mod locate;
 mod loss_report;
 mod lost_subtree;
@@ -32,7 +33,7 @@ pub use wire::{MalformedMessage, REPAIR_MESSAGE_BYTES_MAX};
 
 use self::fetch::{Fetch, Progress};
 use self::locate::Located;
-use self::lost_subtree::LostSubtree;
+use self::lost_subtree::{DamagedItem, LostSubtree};
 use self::wire::{Decoder, Encoder};
 use crate::file::damage::Damage;
 use crate::file::source::Source;
@@ -107,6 +108,29 @@ impl Repair {
             }
         }
         Ok(())
+    }
+
+    /// Builds the patches that let an unfinished compaction continue without a peer: it drops lost revisions that
+    /// are obsolete, and derives lost parts of the index. `root` is the one in which the damage was located.
+    pub fn unblock_compaction(&mut self, root: &Root) {
+        let view = root.view();
+        if !view.finished_compaction().is_ok_and(|finished| finished < view.compact_revision()) {
+            return;
+        }
+
+        for fetch in &mut self.fetches {
+            fetch.progress = Progress::Differs;
+            if let (TreeId::Key, DamagedItem::Page { link, .. }) = (fetch.lost.damage.tree, fetch.lost.item) {
+                fetch.entries = flipped_byte::intact_entries(&root.0.source, &link);
+            }
+        }
+        for fetch in self.take_fetches(|fetch| fetch.lost.matches(&fetch.entries)) {
+            self.patch(&root.0, fetch.lost, &fetch.entries, false);
+        }
+        for tree in [TreeId::Key, TreeId::Index] {
+            self.reconstruct(&root.0, tree);
+        }
+        self.next_peer();
     }
 
     fn take_fetches(&mut self, wanted: impl FnMut(&mut Fetch) -> bool) -> Vec<Fetch> {

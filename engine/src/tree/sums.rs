@@ -131,6 +131,11 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
     Some(sums)
 }
 
+/// The sums of a leaf in the file.
+pub(crate) fn of_leaf(page: PageView<'_>) -> Sums {
+    cells(page, None, 0..page.count())
+}
+
 /// The sums of some cells of a leaf. `node` is given if the leaf is dirty.
 fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
     let is_index = page.tree() == TreeId::Index as u8;

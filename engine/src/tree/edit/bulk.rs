@@ -212,7 +212,8 @@ impl<'a> Preload<'a> {
         let mut usages = Vec::new();
         kept().for_each(|large| add_usage(&mut usages, &large));
         for usage in usages.iter().filter(|usage| usage.extent.is_sparse(usage.live)) {
-            self.tree.load_extent(leaf, kept().filter(|large| large.extent == usage.extent))?;
+            // The removal leaves the values where they are if one of them cannot be read.
+            drop(self.tree.load_extent(leaf, kept().filter(|large| large.extent == usage.extent)));
             *self.budget = self.budget.saturating_sub(usage.live as usize);
         }
 

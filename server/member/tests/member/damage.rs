@@ -145,3 +145,80 @@ fn a_member_that_restarts_often_still_scrubs_every_page() {
     }
     assert!(starts > 1, "the damage must not be in the first chunk");
 }
+
+/// Runs the member with its scrub and its repair for 50 ms.
+fn step_with_repair(node: &mut TestNode) {
+    node.advance(Duration::from_millis(50));
+    run_job(node, JobKind::Scrub);
+    run_job(node, JobKind::Repair);
+}
+
+fn compact_with_repair(node: &mut TestNode, revision: i64) -> Result<(), status::Status> {
+    let handle = node.handle.clone();
+    let mut call =
+        std::pin::pin!(service::kv::compact(&handle, pb::CompactionRequest { revision, physical: true }));
+    let response = (0..200).find_map(|_| {
+        let response = node.poll(call.as_mut());
+        step_with_repair(node);
+        response
+    });
+    response.expect("the compaction responds").map(drop)
+}
+
+fn disarm(node: &mut TestNode) {
+    let handle = node.handle.clone();
+    let listed = node.run(service::maintenance::alarm(&handle, pb::AlarmRequest::default())).unwrap();
+    for pb::AlarmMember { member_id, alarm } in decode::<pb::AlarmResponse>(listed).alarms {
+        let action = pb::alarm_request::AlarmAction::Deactivate as i32;
+        node.run(service::maintenance::alarm(&handle, pb::AlarmRequest { action, member_id, alarm }))
+            .unwrap();
+    }
+}
+
+#[test]
+fn a_compaction_removes_damage_once_it_is_obsolete() {
+    // A wholly obsolete leaf; one byte in a leaf with current values; an extent with current values.
+    for (value_bytes, bad_bytes, rewritten) in [(300, 100, 0..60), (300, 1, 30..31), (700, 100, 30..31)] {
+        for is_found_by_scrub in [false, true] {
+            let (mut node, old) = (TestNode::new(), "v".repeat(value_bytes));
+            (0..60).for_each(|n| _ = node.put(&format!("k{n:03}"), &old));
+            let (mut node, early) = (node.restart(), 61);
+            let offset = offset_of(&node, "k030") + 30;
+            rewritten.clone().for_each(|n| _ = node.put(&format!("k{n:03}"), "new"));
+            let mut node = node.restart();
+            (0..bad_bytes)
+                .for_each(|n| node.disk.corrupt(Path::new("data/member/snap/db"), offset + n, 5).unwrap());
+
+            if is_found_by_scrub {
+                compact_with_repair(&mut node, early).unwrap();
+                (0..400).for_each(|_| step_with_repair(&mut node));
+                assert_eq!(alarms(&mut node), [pb::AlarmType::Corrupt as i32], "the value is still needed");
+                disarm(&mut node);
+            }
+            let revision = node.revision();
+            compact_with_repair(&mut node, revision).unwrap();
+            let mut export = trilith_engine::bolt::Export::new(node.handle.root()).unwrap();
+            while export.next_chunk().unwrap().is_some() {}
+
+            (0..800).for_each(|_| step_with_repair(&mut node));
+            assert_eq!(alarms(&mut node), [0; 0]);
+            for n in 0..60 {
+                let expected = if rewritten.contains(&n) { "new" } else { &old };
+                assert_eq!(node.get(&format!("k{n:03}")).as_deref(), Some(expected));
+            }
+            node.put("after", "v");
+        }
+    }
+}
+
+#[test]
+fn a_compaction_fails_instead_of_dropping_a_current_value() {
+    let mut node = filled_node();
+    let offset = offset_of(&node, "k250") + 30;
+    node.disk.corrupt(Path::new("data/member/snap/db"), offset, 5).unwrap();
+    node.put("k249", "new");
+    node.put("k251", "new");
+    let revision = node.revision();
+    assert!(compact_with_repair(&mut node, revision).unwrap_err().message.contains("the file is corrupt"));
+    assert!(node.range(pb::RangeRequest { serializable: true, ..get("k250") }).is_err());
+}

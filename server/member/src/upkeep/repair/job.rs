@@ -11,6 +11,8 @@ const SWEEP_CHUNK_BYTES: u64 = 256 << 10;
 pub(super) enum Task {
     /// Finds the damaged pages in their trees.
     Locate(Vec<Damage>),
+    /// Also repairs what a compaction needs from the member's own data.
+    UnblockCompaction(Vec<Damage>),
     /// Checks a peer's response.
     Accept(Box<Repair>, Bytes),
     /// Logs the data that these pages held.
@@ -47,6 +49,11 @@ impl RepairJob {
             Task::Locate(damage) => {
                 RepairResult::Advanced(Box::new(Repair::locate(&root, damage, max_bytes)))
             }
+            Task::UnblockCompaction(damage) => {
+                let mut repair = Repair::locate(&root, damage, max_bytes);
+                repair.unblock_compaction(&root);
+                RepairResult::Advanced(Box::new(repair))
+            }
             Task::Accept(mut repair, response) => match repair.accept(&root, &response) {
                 Ok(()) => RepairResult::Advanced(repair),
                 Err(error) => {
@@ -58,7 +65,8 @@ impl RepairJob {
                 for lost in Repair::locate(&root, damage, max_bytes).losses(&root) {
                     log::error!(lost:%;
                         "no peer can supply the damaged data; start a member that has it, replace this member, or \
-                         restore a backup");
+                         restore a backup. If no key loses its current value, disarm the alarm and compact. The last \
+                         resort is 'etcdutl salvage'");
                 }
                 RepairResult::Reported
             }

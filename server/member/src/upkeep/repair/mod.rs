@@ -97,6 +97,16 @@ impl Repairer {
         self.pages.is_pending(page)
     }
 
+    /// Records that a compaction has met damage in this page.
+    pub(super) fn block_compaction(&mut self, page: u64) {
+        self.pages.block_compaction(page);
+    }
+
+    /// Whether every way to repair the page that blocks a compaction has failed.
+    pub(crate) fn has_given_up(&self, page: u64) -> bool {
+        self.pages.has_given_up(page)
+    }
+
     pub(crate) fn is_lost(&self) -> bool {
         self.episode.as_ref().is_some_and(|episode| episode.is_lost)
     }

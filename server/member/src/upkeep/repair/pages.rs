@@ -44,8 +44,19 @@ struct FailedPage {
     last_at: Duration,
 }
 
+/// The attempt to repair the page that blocks a compaction from the member's own data. It scans whole trees, so it
+/// runs once, after the peers have failed.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum OwnRepair {
+    Due(u64),
+    Running,
+    #[default]
+    Ended,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PageRepair {
+    own_repair: OwnRepair,
     stage: Stage,
     /// Damaged pages for the next rounds, the most urgent first.
     queue: VecDeque<Damage>,
@@ -69,6 +80,16 @@ impl PageRepair {
     /// request has met.
     pub(super) fn add(&mut self, damage: Damage) {
         self.queue.push_front(damage);
+    }
+
+    /// Records that a compaction has met damage in this page.
+    pub(super) fn block_compaction(&mut self, page: u64) {
+        self.own_repair = OwnRepair::Due(page);
+    }
+
+    /// Whether neither the peers nor the member's own data could repair the page that blocks a compaction.
+    pub(super) fn has_given_up(&self, page: u64) -> bool {
+        self.own_repair == OwnRepair::Ended && self.failed.contains_key(&page)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -114,6 +135,17 @@ impl PageRepair {
             return None;
         }
 
+        if let OwnRepair::Due(page) = self.own_repair
+            && self.queue.is_empty()
+            && self.failed.contains_key(&page)
+        {
+            let mut batch = self.failed();
+            batch.sort_by_key(|damage| damage.page != page);
+            self.own_repair = OwnRepair::Running;
+            self.begin_round(&batch);
+            return Some(Task::UnblockCompaction(batch));
+        }
+
         // Failed pages return to the queue together, once their previous retry has left it.
         if now >= self.retry_at && !self.queue.iter().any(|damage| self.failed.contains_key(&damage.page)) {
             self.queue.extend(self.failed());
@@ -127,12 +159,15 @@ impl PageRepair {
         let urgent = self.queue.iter().position(|damage| Some(damage.page) == urgent_page);
         let round = urgent.map_or(0..self.queue.len().min(ROUND_PAGES_MAX), |at| at..at + 1);
         let batch: Vec<Damage> = self.queue.drain(round).collect();
+        self.begin_round(&batch);
+        Some(Task::Locate(batch))
+    }
 
+    fn begin_round(&mut self, batch: &[Damage]) {
         assert!(self.round_pages.is_empty(), "one round runs at a time");
         self.round_pages = batch.iter().map(|damage| damage.page).collect();
         self.asked.clear();
         self.stage = Stage::Working;
-        Some(Task::Locate(batch))
     }
 
     /// Takes the repair back from a job. It is dropped if the store was replaced meanwhile.
@@ -207,6 +242,10 @@ impl PageRepair {
 
     /// Records which pages the round has left unresolved, and schedules their retry.
     fn end_round(&mut self, now: Duration, repair: &Repair) {
+        if self.own_repair == OwnRepair::Running {
+            self.own_repair = OwnRepair::Ended;
+        }
+
         let mut resolved = std::mem::take(&mut self.round_pages);
         for (damage, reason) in repair.unresolved() {
             resolved.retain(|&page| page != damage.page);

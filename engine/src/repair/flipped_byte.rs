@@ -1,0 +1,58 @@
+//! Locates a single wrong byte in a leaf, so that it costs one entry instead of the whole page.
+//!
+//! The page's checksum gives the position, and the content checksum in the link confirms it. The two are not
+//! independent within one cell. So the entry with the wrong byte stays lost.
+
+use crate::file::source::Source;
+use crate::mvcc::reconstruct::Entry;
+use crate::page::extent::LargeRef;
+use crate::page::{CellValue, Link, Location, PAGE, PageView};
+use crate::tree::sums;
+
+/// The polynomial of CRC-32C, reflected.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// Returns the corrected leaf, and the cell that had the wrong byte, if any had it.
+pub(crate) fn correct(source: &Source, link: &Link) -> Option<(Vec<u8>, Option<usize>)> {
+    let damaged = source.read(link.page, PAGE).ok()?;
+    let mut syndrome = crc32c::crc32c(&damaged) ^ link.check;
+    (0..PAGE).rev().find_map(|at| {
+        // Runs the checksum's register back by one byte.
+        for _ in 0..8 {
+            syndrome = if syndrome >> 31 == 1 { (syndrome ^ POLYNOMIAL) << 1 | 1 } else { syndrome << 1 };
+        }
+        let mask = u8::try_from(syndrome).ok()?;
+        let mut bytes = damaged.clone();
+        bytes[at] ^= mask;
+        source.verify_page(link, &bytes).ok()?;
+
+        let page = PageView(&bytes);
+        let cell =
+            (0..page.count()).find(|&i| (page.cell(i)..page.cell(i) + page.cell_bytes(i)).contains(&at));
+        (page.is_leaf() && sums::of_leaf(page).of_content() == link.sums.of_content())
+            .then_some((bytes, cell))
+    })
+}
+
+/// The verified stored bytes of a large key or value. Reads no other pages of its extent.
+pub(crate) fn read_stored(source: &Source, large: &LargeRef) -> Option<Vec<u8>> {
+    let (page, skipped) = (large.extent.page + u64::from(large.at) / PAGE as u64, large.at as usize % PAGE);
+    let stored = source.read(page, skipped + large.stored as usize).ok()?.split_off(skipped);
+    source.verify_large(large, &stored).ok().map(|()| stored)
+}
+
+/// The provably intact entries of a damaged leaf of the history.
+pub(super) fn intact_entries(source: &Source, link: &Link) -> Vec<Entry> {
+    let Some((bytes, lost)) = correct(source, link) else { return Vec::new() };
+    let page = PageView(&bytes);
+    let value = |i| match page.value(i) {
+        CellValue::Inline(range) => Some(bytes[range].to_vec()),
+        CellValue::Large(Location::Disk(large), _) if large.is_compressed() => {
+            Some(source.decompress(&large, &read_stored(source, &large)?).ok()?.to_vec())
+        }
+        CellValue::Large(Location::Disk(large), _) => read_stored(source, &large),
+        CellValue::Large(Location::Memory(_), _) => None,
+    };
+    let cells = (0..page.count()).filter(|i| Some(*i) != lost);
+    cells.filter_map(|i| Some((page.key(i).0.to_vec(), value(i)?))).collect()
+}

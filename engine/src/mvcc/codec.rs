@@ -35,13 +35,13 @@ const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The key of a revision in tree `Key`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RevisionKey {
+pub(crate) struct RevisionKey {
     bytes: [u8; TOMBSTONE_LEN],
     len: usize,
 }
 
 impl RevisionKey {
-    pub(super) fn new(revision: Revision, tombstone: bool) -> RevisionKey {
+    pub(crate) fn new(revision: Revision, tombstone: bool) -> RevisionKey {
         let mut bytes = [0; TOMBSTONE_LEN];
         bytes[..8].copy_from_slice(&revision.main.to_be_bytes());
         bytes[8] = b'_';
@@ -86,7 +86,7 @@ pub(super) fn index_key_after(buffer: &mut Vec<u8>, key: &[u8]) {
 }
 
 /// Splits a key of tree `Index` into the user key and the revision.
-pub(super) fn parse_index_key(entry: &[u8]) -> Option<(&[u8], Revision)> {
+pub(crate) fn parse_index_key(entry: &[u8]) -> Option<(&[u8], Revision)> {
     let (key, suffix) = entry.split_at_checked(entry.len().checked_sub(INDEX_SUFFIX)?)?;
     let main = i64::from_be_bytes(suffix[..8].try_into().ok()?);
     let sub = u32::from_be_bytes(suffix[8..].try_into().ok()?);
@@ -134,12 +134,12 @@ pub(super) fn after_a_put(value: &mut [u8]) {
 /// In the encoded value, a byte that says how the entry changes the number of live keys comes first (`sums.rs`). The
 /// content of a tombstone is that byte alone. The lengths follow the content (`lengths.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Live {
+pub(crate) struct Live {
     pub(super) create_revision: i64,
     pub(super) version: i64,
     pub(super) lease: i64,
     /// None for an entry that is not migrated yet.
-    pub(super) value_len: Option<u32>,
+    pub(crate) value_len: Option<u32>,
 }
 
 impl Live {
@@ -161,7 +161,7 @@ impl Live {
     }
 
     /// Decodes an index value: `Some(None)` for a tombstone, None for malformed bytes.
-    pub(super) fn parse(value: &[u8]) -> Option<Option<Live>> {
+    pub(crate) fn parse(value: &[u8]) -> Option<Option<Live>> {
         let (content, lengths) = lengths::split(value);
         let rest = match content.split_first()? {
             (&(TOMBSTONE | TOMBSTONE_FIRST), rest) => return rest.is_empty().then_some(None),
@@ -195,7 +195,7 @@ pub(super) fn is_tombstone(cursor: &Cursor<'_>) -> Result<bool, StoreError> {
 }
 
 /// The error for an entry that is malformed, or contradicts another tree.
-pub(super) fn inconsistent(tree: TreeId, what: &str, key: &[u8]) -> StoreError {
+pub(crate) fn inconsistent(tree: TreeId, what: &str, key: &[u8]) -> StoreError {
     StoreError::Inconsistent(format!("tree {tree:?}: {what} at {}", key.escape_ascii()))
 }
 
@@ -208,12 +208,12 @@ pub(super) fn lease_key(buffer: &mut Vec<u8>, lease: i64, key: &[u8]) {
 
 /// A key-value pair to be stored as mvccpb.KeyValue.
 #[derive(Debug)]
-pub(super) struct Pair<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) value: &'a [u8],
+pub(crate) struct Pair<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
     /// Main revision of this put.
-    pub(super) modified: i64,
-    pub(super) live: Live,
+    pub(crate) modified: i64,
+    pub(crate) live: Live,
 }
 
 impl Pair<'_> {
@@ -222,7 +222,7 @@ impl Pair<'_> {
     }
 
     /// Encodes the pair as etcd does. Returns it, and the key as a slice of it.
-    pub(super) fn encode(&self, chunks: &mut Chunks) -> (Bytes, Bytes) {
+    pub(crate) fn encode(&self, chunks: &mut Chunks) -> (Bytes, Bytes) {
         let len = pair_len(self.key.len(), self.value.len(), self.live.numbers(self.modified));
         let buffer = chunks.begin(len);
         put_bytes_field(buffer, 0x0a, self.key);
@@ -250,7 +250,7 @@ pub(super) fn value_len_in(len: usize, key: usize, modified: i64, live: &Live) -
 }
 
 /// Encodes the pair of a tombstone, which has only the key. Returns it, and the key as a slice of it.
-pub(super) fn encode_tombstone(chunks: &mut Chunks, key: &[u8]) -> (Bytes, Bytes) {
+pub(crate) fn encode_tombstone(chunks: &mut Chunks, key: &[u8]) -> (Bytes, Bytes) {
     let len = bytes_field_len(key.len());
     put_bytes_field(chunks.begin(len), 0x0a, key);
     chunks.end(len, key.len())

@@ -13,7 +13,7 @@
 //! This layer uses no clock and knows nothing about raft. A lease is just a number here. An error from the trees can
 //! leave a transaction half written, so the caller must roll the batch back after one, or stop writing.
 
-mod codec;
+pub(crate) mod codec;
 mod compact;
 mod hash;
 mod inspect;

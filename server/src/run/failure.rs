@@ -27,6 +27,6 @@ impl From<Fatal> for Failure {
             Fatal::Quarantine(found) => found.cause == Cause::LostEntries && found.marker.exists(),
             _ => false,
         };
-        Failure { needs_restart, ..error.to_string().into() }
+        Failure { needs_restart, ..error.with_advice().into() }
     }
 }

@@ -29,20 +29,21 @@ pub(super) async fn open_core(
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let mut repair = StartupRepair::after(&error, &config).ok_or_else(|| error.to_string())?;
+        let mut repair = StartupRepair::after(&error, &config).ok_or_else(|| error.with_advice())?;
         ports.set_phase(Phase::Repairing);
 
         let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
         while let Err(reasons) = repair.attempt(&StartupRepairClient { config: &config, dialer }).await {
             if Instant::now() >= deadline {
                 return Err(format!(
-                    "{error}. No peer could repair this member ({reasons}). It repairs itself if it is started \
-                     while the other members have a quorum"
+                    "{}. No peer could repair this member ({reasons}). It repairs itself if it is started \
+                     while the other members have a quorum",
+                    error.with_advice()
                 ));
             }
             log::warn!(error = reasons.as_str(); "no peer can repair the data directory yet; retrying");
             sleep(config.election).await;
         }
     }
-    Core::open(config).map_err(|error| error.to_string())
+    Core::open(config).map_err(|error| error.with_advice())
 }

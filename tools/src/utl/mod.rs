@@ -20,6 +20,7 @@ mod in_place;
 mod maintenance;
 mod print;
 mod restore;
+mod salvage;
 mod status;
 mod table;
 pub(crate) mod trial;
@@ -135,6 +136,7 @@ fn dispatch(verb: Verb, flags: &FlagSet, rest: &Positional) -> Result<(), Failur
             status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
         }
         Verb::Verify => verify::verify(&one_argument(rest, "verify requires one data directory")?, flags),
+        Verb::Salvage => salvage::salvage(&one_argument(rest, "salvage requires one data directory")?, flags),
         Verb::WalDump => dump::wal::dump(&one_argument(rest, "wal dump requires one data directory")?, flags),
         Verb::DbDump => dump::db::dump(
             &snapshot_argument(rest, flags, "db dump requires one file or data directory")?,

@@ -20,6 +20,7 @@ pub(super) enum Verb {
     Version,
     Help,
     Verify,
+    Salvage,
     WalDump,
     DbDump,
     BackupHistory,
@@ -282,6 +283,21 @@ pub(super) static COMMANDS: &[Command] = &[
             "Migrates schema of etcd data dir files to make them compatible with different etcd version",
             Verb::Migrate,
         )
+    },
+    Command {
+        usage: "salvage <data dir> --output <filename>",
+        flags: &[
+            flag(
+                "disable-auth",
+                Bool,
+                "false",
+                "Turn authentication off in the snapshot, if its users are lost",
+            ),
+            flag("output", Str, "", "Required. Path of the new snapshot file"),
+            WAL_DIR,
+        ],
+        required: &["output"],
+        ..command(&["salvage"], "Saves all intact data of a damaged member as a snapshot", Verb::Salvage)
     },
     Command {
         usage: "snapshot restore <filename> --data-dir {output dir} [options]",

@@ -38,7 +38,7 @@ pub(super) struct Machine {
     settings: Option<Settings>,
     lessor: Mutex<Lessor>,
     alarms: Alarms,
-    auth: Auth,
+    pub(super) auth: Auth,
     logins: Logins,
     metrics: Metrics,
 }
@@ -57,7 +57,7 @@ impl Machine {
         let machine = download(base, &*scratch.disk, &from).and_then(|()| {
             let opened = BoltFile::open(&*scratch.disk, &from)
                 .and_then(|file| import(&file, &options, &mut |_, _| {}))
-                .and_then(|_| Ok(Machine::open(scratch)?));
+                .and_then(|_| Ok(Machine::of(Store::open(scratch.clone())?)?));
             opened.map_err(|error| match error {
                 BoltError::Io { .. } | BoltError::Store(StoreError::Io { .. }) => error.into(),
                 _ => PieceError::damaged(name, error).into(),
@@ -67,8 +67,7 @@ impl Machine {
         machine
     }
 
-    fn open(scratch: &Options) -> Result<Machine, StoreError> {
-        let mut store = Store::open(scratch.clone())?;
+    pub(super) fn of(mut store: Store) -> Result<Machine, StoreError> {
         finish_compaction(&mut store)?;
         Ok(Machine {
             settings: None,
@@ -81,7 +80,8 @@ impl Machine {
         })
     }
 
-    pub(super) fn apply(&mut self, entry: Entry, settings: Settings) -> Result<(), ApplyError> {
+    /// Returns false if the entry's request was refused.
+    pub(super) fn apply(&mut self, entry: Entry, settings: Settings) -> Result<bool, ApplyError> {
         assert_eq!(entry.index, self.store.applied().0 + 1, "a replay applies every entry once, in order");
 
         if self.settings != Some(settings) {
@@ -90,6 +90,7 @@ impl Machine {
             (self.lessor, self.settings) = (Mutex::new(lessor), Some(settings));
         }
 
+        let mut is_accepted = true;
         if !entry.data.is_empty()
             && let Request { identity, command: Some(command), .. } = command::decode(entry.data)?
         {
@@ -112,24 +113,26 @@ impl Machine {
                 work: Budget::of(LONG_ENTRY_BYTES),
             };
 
-            if let Applied::Long(write) = apply::apply(&mut self.store, command, &mut context)? {
-                self.apply_long(*write)?;
-            }
+            let applied = match apply::apply(&mut self.store, command, &mut context)? {
+                Applied::Long(write) => self.apply_long(*write)?,
+                applied => applied,
+            };
+            is_accepted = !matches!(applied, Applied::Done(Err(_)));
             if compacts {
                 finish_compaction(&mut self.store)?;
             }
         }
 
         self.store.set_applied(entry.index, entry.term);
-        Ok(checkpoint_if_due(&mut self.store)?)
+        self.store.checkpoint_if_due()?;
+        Ok(is_accepted)
     }
 
-    fn apply_long(&mut self, write: Write) -> Result<(), ApplyError> {
+    fn apply_long(&mut self, write: Write) -> Result<Applied, ApplyError> {
         let mut fork = self.store.fork(usize::MAX).expect("no checkpoint is running, and none has failed");
         let written = write.run(fork.store())?;
         self.store.merge(fork);
-        written.finish(&self.lessor, &self.metrics);
-        Ok(())
+        Ok(written.finish(&self.lessor, &self.metrics))
     }
 
     /// The current state without its alarms: they concern the disks of the old members, and would stop the new
@@ -158,19 +161,9 @@ fn remove(disk: &dyn Disk, path: &Path) -> Result<(), BoltError> {
     removed.map_err(|source| BoltError::Io { path: path.to_owned(), action: "remove", source })
 }
 
-fn finish_compaction(store: &mut Store) -> Result<(), StoreError> {
+pub(super) fn finish_compaction(store: &mut Store) -> Result<(), StoreError> {
     while !store.compact_step(COMPACTION_STEP_ENTRIES)? {
-        checkpoint_if_due(store)?;
-    }
-    Ok(())
-}
-
-fn checkpoint_if_due(store: &mut Store) -> Result<(), StoreError> {
-    if store.checkpoint_due() {
-        store.publish();
-        if let Some(job) = store.begin_checkpoint() {
-            store.finish_checkpoint(job.run()?)?;
-        }
+        store.checkpoint_if_due()?;
     }
     Ok(())
 }

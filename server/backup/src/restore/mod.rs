@@ -7,6 +7,7 @@ mod goal;
 mod history;
 mod machine;
 mod replay;
+pub(crate) mod salvage;
 mod segments;
 
 use std::collections::BTreeSet;

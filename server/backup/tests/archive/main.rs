@@ -4,4 +4,5 @@
 mod fixture;
 mod format;
 mod restore;
+mod salvage;
 mod stalls;

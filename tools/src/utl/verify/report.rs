@@ -155,14 +155,16 @@ impl Report {
                 code: 3,
                 name: "damaged",
                 advice: "Keep a copy of this directory. Unless a finding names a remedy, remove this member and add \
-                         it again with an empty directory. Without a majority, restore a backup.",
+                         it again with an empty directory. Without a majority, restore a backup. Without a backup, \
+                         'etcdutl salvage DATA-DIR --output FILE' saves all intact data.",
             },
             Severity::Fatal => Verdict {
                 code: 3,
                 name: "damaged",
                 advice: "Keep a copy of this directory, and check the disk. If the other members have a majority, \
                          start this member: it repairs itself. If that fails, remove it and add it again with an \
-                         empty directory. Without a majority, restore a backup.",
+                         empty directory. Without a majority, restore a backup. Without a backup, \
+                         'etcdutl salvage DATA-DIR --output FILE' saves all intact data.",
             },
         }
     }

@@ -70,6 +70,22 @@ fn damaged_file(error: &Fatal) -> Option<DamagedFile> {
     }
 }
 
+impl Fatal {
+    /// The error's text, with the last resort if it is due to damage.
+    pub fn with_advice(&self) -> String {
+        let is_in_entry = match self {
+            Fatal::Entry { error: ApplyError::Store(error), .. } => error.damaged_page().is_some(),
+            _ => false,
+        };
+        if !is_in_entry && damaged_file(self).is_none() {
+            return self.to_string();
+        }
+        format!(
+            "{self}. Without peers or a backup, 'etcdutl salvage DATA-DIR --output FILE' saves all intact data"
+        )
+    }
+}
+
 impl Diagnosis {
     /// Examines the store and the log after a failed start. Returns None unless the error is due to damage.
     pub(super) fn read(config: &Config, error: &Fatal) -> Option<Diagnosis> {

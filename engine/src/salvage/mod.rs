@@ -1,0 +1,175 @@
+//! Copies what is intact of a checkpoint in a damaged file to a new store, and says what is not.
+//!
+//! It never writes to the file. Entries go through temporary stores, so memory holds their caches, and some bytes for
+//! each page of a damaged tree.
+
+mod history;
+mod pages;
+mod walk;
+
+use std::cmp::Reverse;
+
+use trilith_disk::Open;
+
+use self::history::History;
+use self::pages::Pages;
+use crate::checkpoint::open::read_meta;
+use crate::error::StoreError;
+use crate::file::meta::Meta;
+use crate::file::source::Source;
+use crate::file::spare_meta;
+use crate::mvcc::reconstruct::main_revision;
+use crate::mvcc::{BUCKETS, bump_revision};
+use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION};
+use crate::options::Options;
+use crate::page::{Link, PageView, Sums};
+use crate::scrub::KeySpan;
+use crate::store::Store;
+use crate::tree_id::TreeId;
+
+/// Passes the values that log entries up to the checkpoint tried to put under a key, newest first, until the receiver
+/// returns false.
+pub type LoggedValues<'a> = &'a dyn Fn(&[u8], &mut dyn FnMut(&[u8]) -> bool) -> Result<(), StoreError>;
+/// Receives each key that is lost, and each known one in a lost range.
+pub type ReportKey<'a> = &'a mut dyn FnMut(&[u8], KeyState) -> Result<(), StoreError>;
+
+/// How much of a key's current state in a salvaged store is proven.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyState {
+    /// All of it.
+    Known,
+    /// All but its revisions and version.
+    Renumbered,
+    /// All but its value. The store has a placeholder.
+    ValueLost,
+    /// Nothing, not even that it exists.
+    Unknown,
+}
+
+/// What the copy of a checkpoint lacks, besides the reported keys.
+#[derive(Debug, Default)]
+pub struct Gaps {
+    /// Whether any revision is lost. The history then has placeholders, and the caller must compact it.
+    pub has_lost_history: bool,
+    /// Ranges of user keys, in which every key that was not reported is [`KeyState::Unknown`].
+    pub ranges: Vec<KeySpan>,
+    /// The other buckets that have lost entries.
+    pub trees: Vec<TreeId>,
+    /// Without a meta page: the last revision below the root that a scan has found. Later changes may be missing.
+    pub guessed_revision: Option<i64>,
+}
+
+/// A store's file that need not open.
+#[derive(Debug)]
+pub struct DamagedFile {
+    pages: Pages,
+    has_meta_page: bool,
+}
+
+impl DamagedFile {
+    /// Opens a file that no process writes to. Errors: Io, Unsupported.
+    pub fn open(options: &Options) -> Result<DamagedFile, StoreError> {
+        let io = |source| StoreError::Io { path: options.path.clone(), action: "open", source };
+        let source = Source::new(options, options.disk.open(&options.path, Open::ReadOnly).map_err(io)?)?;
+        let mut metas = Vec::new();
+        for slot in [0, 1] {
+            match read_meta(&source, slot) {
+                Err(error) if error.damaged_page().is_none() => return Err(error),
+                read => metas.extend(read.ok()),
+            }
+        }
+
+        let has_meta_page = !metas.is_empty();
+        if metas.len() < 2 {
+            metas.extend(spare_meta::find(&source));
+        }
+        metas.sort_by_key(|meta| Reverse(meta.checkpoint));
+        metas.dedup_by_key(|meta| (meta.applied, meta.roots, meta.delta));
+        Ok(DamagedFile { pages: Pages::new(source, metas, has_meta_page), has_meta_page })
+    }
+
+    /// The applied index and the revision of each checkpoint, newest first. If both meta pages are lost, a None
+    /// follows. It stands for the newest pages that a scan finds, which need not be complete or current.
+    pub fn checkpoints(&self) -> Vec<Option<(u64, i64)>> {
+        let position = |meta: &Meta| Some((meta.applied.0, meta.counters[CURRENT_REVISION].max(1) as i64));
+        self.pages.metas.iter().map(position).chain((!self.has_meta_page).then_some(None)).collect()
+    }
+
+    /// Copies the n-th of the [`DamagedFile::checkpoints`] to `out`. That store and `work` must be empty.
+    /// Errors: Io for these two; Inconsistent. Damage is a result, not an error.
+    pub fn copy(
+        &self,
+        n: usize,
+        (out, work): (&mut Store, Store),
+        logged: LoggedValues<'_>,
+        report: ReportKey<'_>,
+    ) -> Result<Gaps, StoreError> {
+        let (pages, is_guessed) = (&self.pages, n >= self.pages.metas.len());
+        let meta = &pages.metas.get(n).cloned().unwrap_or_else(|| self.guess_meta());
+        out.set_applied(meta.applied.0, meta.applied.1);
+        for slot in [CURRENT_REVISION, COMPACT_REVISION] {
+            out.set_counter(slot, meta.counters[slot]);
+        }
+        if meta.counters[COMPACT_REVISION] > 0 {
+            let (_, (name, marker)) = bump_revision(out.view().compact_revision());
+            out.insert(TreeId::Meta, name, &marker)?;
+        }
+
+        let mut trees = Vec::new();
+        for (_, tree) in BUCKETS.into_iter().filter(|(_, tree)| *tree != TreeId::Key) {
+            let gaps = walk::walk(pages, meta, tree, &mut |key, value| {
+                value.map_or(Ok(()), |value| out.insert_blocking(tree, key, value))
+            })?;
+            trees.extend((!gaps.is_empty()).then_some(tree));
+        }
+
+        let gaps = History { pages, meta, is_guessed, out, work, logged }.rebuild(report)?;
+        if is_guessed {
+            let newest = out.view().last(TreeId::Key)?.key().and_then(|key| main_revision(TreeId::Key, key));
+            out.set_counter(CURRENT_REVISION, newest.unwrap_or(0) as u64);
+        }
+        Ok(Gaps { trees, ..gaps })
+    }
+
+    /// Takes the newest branches of history and index for their roots. The other trees may have been emptied since
+    /// their newest page, so they count as lost.
+    fn guess_meta(&self) -> Meta {
+        let lost = Link { sums: Sums { count: u64::MAX, ..Sums::default() }, ..Link::default() };
+        let mut meta = Meta::empty(u64::MAX, 0, Vec::new());
+        let [history, index, delta] = [TreeId::Key, TreeId::Index, TreeId::IndexDelta].map(|tree| {
+            let pages = self.pages.scan(tree).map(|(link, bytes)| {
+                (PageView(&bytes).generation(), PageView(&bytes).level(), Link { sums: lost.sums, ..link })
+            });
+            let newest = pages.filter(|page| page.1 > 0).max_by_key(|page| (page.0, page.1));
+            newest.map(|(generation, _, link)| (generation, link)).unzip()
+        });
+        (meta.roots[TreeId::Key as usize], meta.roots[TreeId::Index as usize]) = (history.1, index.1);
+        meta.delta = delta.1.filter(|_| delta.0 > index.0);
+
+        for tree in [TreeId::AuthUsers, TreeId::AuthRoles] {
+            meta.roots[tree as usize] = self.pages.scan(tree).next().map(|_| lost);
+        }
+        for tree in [TreeId::Auth, TreeId::Lease] {
+            meta.roots[tree as usize] = Some(lost);
+        }
+        meta
+    }
+}
+
+impl Store {
+    /// Writes a checkpoint on this thread if one is due, which bounds the memory of a tool. Errors: Io.
+    pub fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
+        if self.checkpoint_due() {
+            self.publish();
+            if let Some(job) = self.begin_checkpoint() {
+                self.finish_checkpoint(job.run()?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// [`Store::insert`], followed by [`Store::checkpoint_if_due`].
+    pub fn insert_blocking(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        self.insert(tree, key, value).and_then(|()| self.checkpoint_if_due())
+    }
+}

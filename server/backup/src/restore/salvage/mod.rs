@@ -1,0 +1,182 @@
+//! Rebuilds the newest provable state from the damaged store and log of a stopped member. It only reads them.
+//!
+//! An attempt copies one checkpoint, or begins with an empty store, and replays the log from there. Each attempt is
+//! correct by itself, so the one that loses least counts.
+
+mod key_states;
+mod log;
+mod replay;
+
+use std::cmp::Reverse;
+use std::path::PathBuf;
+
+use trilith_engine::salvage::{DamagedFile, Gaps, KeyState};
+use trilith_engine::{KeySpan, Options, Root, Store, StoreError, TreeId, parse_revision_key};
+use trilith_member::apply::ApplyError;
+use trilith_proto::mvccpb::KeyValue;
+
+use self::key_states::KeyStates;
+use self::log::Log;
+use self::replay::Replay;
+
+/// The TTL of a lease whose record is lost, but whose keys are not.
+pub const REPLACED_LEASE_TTL_SECONDS: i64 = 3600;
+
+/// The files of a salvage.
+#[derive(Debug)]
+pub struct Salvage {
+    /// The member's store. It may be missing.
+    pub store: Options,
+    /// The member's log, on the same disk. It may be missing.
+    pub log_dir: PathBuf,
+    /// The temporary stores have these options, and extensions of this path. Up to six are open at a time. The
+    /// caller removes them.
+    pub scratch: Options,
+    /// Whether to turn authentication off in the result.
+    pub disables_auth: bool,
+}
+
+/// What a salvage could not prove.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Losses {
+    /// The number of [`Salvaged::lost_keys`].
+    pub key_count: u64,
+    /// Ranges in which further keys may be missing.
+    pub ranges: Vec<KeySpan>,
+    /// The trees of leases and authentication that have lost records.
+    pub trees: Vec<TreeId>,
+    /// Whether old revisions are lost. The result is then compacted.
+    pub history: bool,
+    /// The first and the last index of each run of lost log entries. At the end of the log, the last is unknown.
+    pub entries: Vec<(u64, Option<u64>)>,
+    /// The index and the revision after which any key may have had changes that are lost.
+    pub unproven_after: Option<(u64, i64)>,
+    /// Later revisions may have other numbers than they had.
+    pub renumbered_after: Option<i64>,
+}
+
+/// The result of a salvage.
+#[derive(Debug)]
+pub struct Salvaged {
+    /// The state, without the lost keys and without alarms.
+    pub root: Root,
+    /// The number of its keys.
+    pub key_count: u64,
+    /// What it lacks.
+    pub losses: Losses,
+    /// Describes each damaged place in the log, even if it costs nothing.
+    pub log_damage: Vec<String>,
+    keys: KeyStates,
+}
+
+impl Salvaged {
+    /// The keys that are left out because their current state is unknown, in order.
+    pub fn lost_keys(&self) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> {
+        self.keys.list(&[KeyState::ValueLost, KeyState::Unknown])
+    }
+
+    /// Whether nothing is lost.
+    pub fn is_complete(&self) -> bool {
+        self.losses == Losses::default()
+    }
+
+    fn quality(&self) -> impl Ord + use<> {
+        let Losses { key_count, ranges, trees, history, unproven_after, .. } = &self.losses;
+        let proven_index = unproven_after.map_or(u64::MAX, |(index, _)| index);
+        (proven_index, self.key_count, Reverse((trees.len(), ranges.len(), *key_count, *history)))
+    }
+}
+
+impl Salvage {
+    /// Returns None if neither file has anything to begin with.
+    ///
+    /// # Errors
+    /// A temporary store fails, the store cannot be opened, or a later release has written the files.
+    pub fn run(&self) -> Result<Option<Salvaged>, ApplyError> {
+        let file =
+            self.store.disk.exists(&self.store.path).then(|| DamagedFile::open(&self.store)).transpose()?;
+        let checkpoints = file.as_ref().map(DamagedFile::checkpoints).unwrap_or_default();
+        let newest = checkpoints.first().copied().flatten();
+        let applied = newest.map_or(0, |(index, _)| index);
+        let log = Log::read(&*self.store.disk, &self.log_dir, applied, self.temporary("log", 0)?)?;
+
+        let has_beginning = log.began_empty && log.next_after(0)?.is_some_and(|entry| entry.index == 1);
+        let mut best: Option<Salvaged> = None;
+        for n in 0..checkpoints.len() + usize::from(has_beginning) {
+            let mut store = self.temporary("state", n)?;
+            let mut keys = KeyStates { store: self.temporary("keys", n)?, ranges: Vec::new() };
+            let mut gaps = Gaps::default();
+            if let (Some(file), Some(checkpoint)) = (&file, checkpoints.get(n)) {
+                let last = checkpoint.map_or(u64::MAX, |(index, _)| index);
+                gaps = file.copy(
+                    n,
+                    (&mut store, self.temporary("work", n)?),
+                    &|key, visit| log.puts(key, last, |_, value| visit(value)),
+                    &mut |key, state| keys.set(key, state),
+                )?;
+            }
+
+            let guessed_revision = gaps.guessed_revision;
+            let mut replay = Replay::new(store, keys, gaps)?;
+            if let Some(revision) = guessed_revision {
+                let index = guess_index(&replay.machine.store, revision, &log)?;
+                replay.machine.store.set_applied(index, 0);
+                replay.lose_track(revision);
+            }
+            if replay_log(&mut replay, &log, newest)? {
+                let attempt = replay.finish(self.disables_auth)?;
+                best = best.filter(|best| best.quality() >= attempt.quality()).or(Some(attempt));
+            }
+            if best.as_ref().is_some_and(Salvaged::is_complete) {
+                break;
+            }
+        }
+        Ok(best.map(|best| Salvaged { log_damage: log.damage, ..best }))
+    }
+
+    fn temporary(&self, name: &str, attempt: usize) -> Result<Store, StoreError> {
+        let path = self.scratch.path.with_extension(format!("{name}{attempt}"));
+        Store::open(Options { path, ..self.scratch.clone() })
+    }
+}
+
+/// Returns false if the replay contradicts the index and revision of the newest checkpoint. The store was then
+/// changed without the log, for example by the conversion of v2 keys.
+fn replay_log(replay: &mut Replay, log: &Log, newest: Option<(u64, i64)>) -> Result<bool, ApplyError> {
+    loop {
+        let is_exact = replay.losses.renumbered_after.is_none() && replay.losses.unproven_after.is_none();
+        if is_exact
+            && newest
+                .is_some_and(|(index, revision)| index == replay.index() && revision != replay.revision())
+        {
+            return Ok(false);
+        }
+        let Some(entry) = log.next_after(replay.index())? else { break };
+        if entry.index - 1 > replay.index() {
+            replay.skip(Some(entry.index - 1));
+        }
+        replay.apply(entry)?;
+    }
+
+    if log.has_lost_tail || log.end > replay.index() {
+        replay.skip((!log.has_lost_tail).then_some(log.end));
+    }
+    Ok(true)
+}
+
+/// An index that a store without a meta page has applied: the first entry with its last put up to `revision`, or
+/// else the one before the log.
+fn guess_index(store: &Store, revision: i64, log: &Log) -> Result<u64, StoreError> {
+    let mut index = log.next_after(0)?.map_or(0, |entry| entry.index - 1);
+    let mut cursor = store.view().seek_before(TreeId::Key, &(revision + 1).to_be_bytes())?;
+    while cursor.key().and_then(parse_revision_key).is_some_and(|(_, is_tombstone)| is_tombstone) {
+        cursor.prev()?;
+    }
+    if let Some(Ok(pair)) = cursor.value()?.map(|pair| <KeyValue as prost::Message>::decode(&*pair)) {
+        log.puts(&pair.key, u64::MAX, |at, value| {
+            index = if *value == *pair.value { at } else { index };
+            true
+        })?;
+    }
+    Ok(index)
+}

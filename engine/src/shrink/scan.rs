@@ -273,8 +273,10 @@ impl<'a> Scanner<'_, 'a> {
 
     fn leaf(&mut self, node: &NodeRef<'a>, i: usize) -> Result<Candidate, StoreError> {
         let Some(link) = self.link(node, i) else {
-            // The next checkpoint writes a dirty leaf and its blobs anyway.
-            return Ok(Candidate::default());
+            // The next checkpoint writes a dirty leaf and its blobs anyway, but leaves its extents where they are.
+            let pages =
+                if self.scan.leaves { self.pages_to_rewrite(self.tree.child(node, i)?.page()) } else { 0 };
+            return Ok(Candidate { used: None, must_move: pages > 0, pages });
         };
         let mut child = Candidate { used: None, must_move: link.page >= self.scan.target.end, pages: 0 };
         if link.sums.bytes > KEY_INLINE_MAX.min(VALUE_INLINE_MAX) as u64 && self.scan.leaves {

@@ -68,6 +68,7 @@ impl Store {
         let marker = RevisionKey::new(Revision { main: revision, sub: 0 }, false);
         self.insert(TreeId::Meta, SCHEDULED, &marker)?;
         self.set_counter(COMPACT_REVISION, (revision + 1) as u64);
+        self.sizes.request_compaction(revision);
         Ok(())
     }
 
@@ -184,6 +185,7 @@ impl Store {
             self.keep_hash(hash);
         }
         self.removal.settled = true;
+        self.sizes.finish_compaction(target, self.state.batch);
         Ok(())
     }
 

@@ -119,6 +119,8 @@ pub async fn run(
         let before = Instant::now();
         if core.run_slice()? {
             core.record_slice_time(before.elapsed());
+            // The work may now wait for a checkpoint or a scan.
+            jobs.begin_due(&mut core)?;
         }
 
         if let Some(outgoing) = core.take_outgoing() {

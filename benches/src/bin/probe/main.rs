@@ -21,6 +21,7 @@ mod rounds;
 mod scale;
 mod size;
 mod slow_disk;
+mod space;
 mod stall;
 mod target;
 mod watch;
@@ -65,6 +66,8 @@ enum Mode {
     Compaction(compaction::Args),
     /// Size of the database file after most of the data was deleted.
     Size(size::Args),
+    /// Peak sizes under updates and compactions, and which server reaches a quota first.
+    Space(space::Args),
     /// Bytes written to the disk per byte of data, and the time of a start after a kill.
     Written(written::Args),
     /// Memory for large concurrent range requests.
@@ -112,6 +115,7 @@ fn main() -> Result<()> {
             Mode::Stall(mode) => stall::run(mode, &targets, &temp_dir).await,
             Mode::Compaction(mode) => compaction::run(mode, &targets, &temp_dir).await,
             Mode::Size(mode) => size::run(mode, &targets, &temp_dir).await,
+            Mode::Space(mode) => space::run(mode, &targets, &temp_dir).await,
             Mode::Written(mode) => written::run(mode, &targets, &temp_dir).await,
             Mode::List(mode) => list::run(mode, &targets, &temp_dir).await,
             Mode::Failover(mode) => failover::run(mode, &targets, &temp_dir).await,

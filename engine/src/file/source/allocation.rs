@@ -13,7 +13,7 @@ use crate::error::StoreError;
 use crate::page::PAGE;
 use crate::page::extent::Extent;
 
-/// The file grows by a sixteenth, but at least by 256 KiB and at most by 64 MiB.
+/// The file grows by a thirty-second, but at least by 256 KiB and at most by 64 MiB.
 const GROW_PAGES_MIN: u64 = 64;
 const GROW_PAGES_MAX: u64 = 16_384;
 
@@ -26,7 +26,7 @@ const TIGHT_FREE_BYTES: u64 = 256 << 20;
 
 /// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
-    (pages / 16).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
+    (pages / 32).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
 }
 
 fn bytes(pages: u64) -> u64 {

@@ -1,5 +1,7 @@
 //! The storage quota: the size up to which the store accepts writes, and the estimated cost of a write.
 
+use std::time::Duration;
+
 use trilith_engine::Store;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
@@ -12,52 +14,84 @@ const DEFAULT_BYTES: i64 = 2 << 30;
 const PAIR_OVERHEAD_BYTES: u64 = 256;
 /// The estimated size of a lease, in bytes.
 pub const LEASE_BYTES: u64 = 64;
-/// Free space that does not count towards the quota, in bytes. A checkpoint writes to free pages, so even a small
-/// store that was just defragmented has some.
-const CHECKPOINT_SLACK_BYTES: u64 = 256 << 10;
+/// etcd's quota sees a write only after the next commit, up to this much later. So a burst may exceed it.
+const ETCD_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+/// Here such a burst ends at the quota divided by this, or at once if that is less than the minimum.
+const BURST_DIVISOR: u64 = 3;
+const BURST_BYTES_MIN: u64 = 1 << 20;
 
 /// The quota of this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quota(i64);
+pub struct Quota {
+    bytes: i64,
+    /// See [`SizeSamples::earlier`].
+    earlier_size: u64,
+}
 
 impl Quota {
     /// Takes the value of --quota-backend-bytes: 0 means 2 GiB, a negative value no quota.
     pub fn new(backend_bytes: i64) -> Quota {
-        Quota(if backend_bytes == 0 { DEFAULT_BYTES } else { backend_bytes })
+        Quota {
+            bytes: if backend_bytes == 0 { DEFAULT_BYTES } else { backend_bytes },
+            earlier_size: u64::MAX,
+        }
+    }
+
+    /// The same quota, but it tolerates a burst since the store had this size.
+    pub(crate) fn with_earlier_size(self, earlier_size: u64) -> Quota {
+        Quota { earlier_size, ..self }
     }
 
     /// The quota in bytes, as Status shows it. Negative for none.
     pub fn bytes(self) -> i64 {
-        self.0
+        self.bytes
     }
 
     /// Whether a store of `db_size` bytes may grow by `cost` bytes. A request that costs nothing is always allowed.
     pub fn has_room(self, db_size: u64, cost: u64) -> bool {
-        match u64::try_from(self.0) {
-            Ok(limit) => cost == 0 || db_size.saturating_add(cost) < limit,
-            Err(_) => true,
+        u64::try_from(self.bytes)
+            .map_or(true, |limit| cost == 0 || self.counted(db_size).saturating_add(cost) < limit)
+    }
+
+    /// The store's size without the tolerated burst.
+    fn counted(self, db_size: u64) -> u64 {
+        let burst = self.bytes.max(0) as u64 / BURST_DIVISOR;
+        if burst < BURST_BYTES_MIN {
+            db_size
+        } else {
+            self.earlier_size.clamp(db_size.saturating_sub(burst), db_size)
         }
     }
 }
 
-/// The store's size in bytes, as the quota and Status count it: the size of the file after the next checkpoint.
-///
-/// It never exceeds the size of an etcd file with the same content and as many free pages, so a store that fits into a
-/// quota in etcd fits here too. The actual file may be larger, above all that of a small store, because each tree has
-/// its own pages.
+/// The store's size at two recent times.
+#[derive(Debug, Default)]
+pub(crate) struct SizeSamples {
+    sizes: [Option<u64>; 2],
+    next_at: Duration,
+}
+
+impl SizeSamples {
+    pub(crate) fn record(&mut self, now: Duration, size: u64) {
+        if now >= self.next_at {
+            *self = SizeSamples { sizes: [self.sizes[1], Some(size)], next_at: now + ETCD_COMMIT_INTERVAL };
+        }
+    }
+
+    /// A size that is at least as old as the one that etcd's quota would see.
+    pub(crate) fn earlier(&self) -> u64 {
+        self.sizes.into_iter().flatten().min().unwrap_or(u64::MAX)
+    }
+}
+
+/// The store's size in bytes, as Status reports it: [`db_size_in_use`], and the space that removed data has left.
 pub fn db_size(store: &Store) -> u64 {
-    let in_use = file_bytes_in_use(store);
-    let file = store.size_bytes().max(in_use);
-    file.min(store.bolt_size_bytes() + (file - in_use).saturating_sub(CHECKPOINT_SLACK_BYTES))
+    store.reported_bytes()
 }
 
-/// The store's size in bytes without free pages.
+/// The store's size in bytes, as the quota counts it. A load that fits into a quota in etcd fits here too.
 pub fn db_size_in_use(store: &Store) -> u64 {
-    file_bytes_in_use(store).min(store.bolt_size_bytes())
-}
-
-fn file_bytes_in_use(store: &Store) -> u64 {
-    store.size_in_use_bytes() + store.dirty_bytes() as u64
+    store.content_bytes()
 }
 
 /// Estimates how many bytes a command adds to the store. 0 for commands that the quota never rejects.

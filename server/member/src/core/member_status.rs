@@ -23,9 +23,9 @@ pub struct MemberStatus {
     pub applied: u64,
     /// The term of the last applied entry, which response headers carry.
     pub applied_term: u64,
-    /// The size of the store's file up to its last page, plus what the next checkpoint will add, in bytes.
+    /// `db_size_in_use`, and the space that removed data has left in the file.
     pub db_size: u64,
-    /// `db_size` without free pages.
+    /// The size of the store's content in bytes, which the quota limits.
     pub db_size_in_use: u64,
     /// This member has raised NOSPACE.
     pub no_space: bool,
@@ -38,7 +38,8 @@ pub struct MemberStatus {
 pub(super) struct AtomicStatus {
     whole: Mutex<MemberStatus>,
     unapplied_entries: AtomicU64,
-    db_size: AtomicU64,
+    db_size_in_use: AtomicU64,
+    earlier_size: AtomicU64,
     is_learner: AtomicBool,
 }
 
@@ -46,7 +47,7 @@ impl AtomicStatus {
     pub(super) fn store(&self, status: &MemberStatus) {
         *self.whole.lock().unwrap_or_else(PoisonError::into_inner) = *status;
         self.unapplied_entries.store(status.commit.saturating_sub(status.applied), Relaxed);
-        self.db_size.store(status.db_size, Relaxed);
+        self.db_size_in_use.store(status.db_size_in_use, Relaxed);
         self.is_learner.store(status.is_learner, Relaxed);
     }
 
@@ -59,8 +60,17 @@ impl AtomicStatus {
         self.unapplied_entries.load(Relaxed)
     }
 
-    pub(super) fn db_size(&self) -> u64 {
-        self.db_size.load(Relaxed)
+    pub(super) fn db_size_in_use(&self) -> u64 {
+        self.db_size_in_use.load(Relaxed)
+    }
+
+    /// `db_size_in_use` a moment ago, for the quota.
+    pub(super) fn earlier_size(&self) -> u64 {
+        self.earlier_size.load(Relaxed)
+    }
+
+    pub(super) fn set_earlier_size(&self, size: u64) {
+        self.earlier_size.store(size, Relaxed);
     }
 
     pub(super) fn is_learner(&self) -> bool {

@@ -24,9 +24,16 @@ const QUIET_TIME: Duration = Duration::from_millis(1300);
 /// With more unwritten bytes than this, that checkpoint is a light one: a full one might not finish in time.
 const QUIET_FULL_BYTES_MAX: usize = 8 << 20;
 
+/// Optional checkpoints take at most the time divided by this, so faster writers get a larger file and keep their rate.
+const OPTIONAL_TIME_DIVISOR: u32 = 10;
+/// A burst of writes may use the share of this much earlier time.
+const OPTIONAL_CREDIT_MAX: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckpointKind {
     Full,
+    /// A full one that only saves space.
+    Optional,
     /// May write an index delta, and leave the index pages to a later checkpoint.
     Light,
 }
@@ -42,6 +49,9 @@ pub(crate) struct Checkpoints {
     /// When the latest checkpoint began, and how many bytes the log had written by then.
     began_at: Duration,
     log_bytes_at_begin: u64,
+    is_optional: bool,
+    /// Optional checkpoints have used their share of the time up to here.
+    optional_paid_until: Duration,
     /// Bytes of entries applied since then.
     applied_bytes: u64,
     /// How much the log grew while the last completed checkpoint ran.
@@ -100,6 +110,15 @@ impl Checkpoints {
         Some(if is_small { CheckpointKind::Full } else { CheckpointKind::Light })
     }
 
+    /// The checkpoint that keeps the file from growing, if one is due.
+    pub(super) fn due_for_space(&self, now: Duration, store: &Store) -> Option<CheckpointKind> {
+        if store.compaction_awaits_checkpoint() {
+            return Some(CheckpointKind::Light);
+        }
+        (now >= self.optional_paid_until && store.space_wants_checkpoint())
+            .then_some(CheckpointKind::Optional)
+    }
+
     /// Whether a checkpoint must begin now to be durable before the replay limit is reached. Assumes that the log will
     /// grow as much during this checkpoint as during the last one.
     pub(super) fn nears_replay_limit(&self, log_bytes: u64) -> bool {
@@ -124,6 +143,7 @@ impl Checkpoints {
     ) {
         let job = match kind {
             CheckpointKind::Full => store.begin_checkpoint(),
+            CheckpointKind::Optional => store.begin_busy_checkpoint(),
             CheckpointKind::Light => store.begin_light_checkpoint(),
         };
         let Some(job) = job else { return };
@@ -132,12 +152,12 @@ impl Checkpoints {
         self.held = Some((store.applied().0, Box::new(job)));
         self.running = Some(conf_state.clone());
 
-        self.began_at = now;
+        (self.began_at, self.is_optional) = (now, kind == CheckpointKind::Optional);
         self.log_bytes_at_begin = log_bytes;
         self.applied_bytes = 0;
         self.unwritten_entry_at = None;
-        // A light checkpoint may leave the index unwritten, so a full one must follow.
-        self.dirty = kind == CheckpointKind::Light;
+        // Only a full one is sure to write the index, and lets the file give up its room for copies.
+        self.dirty = kind != CheckpointKind::Full;
     }
 
     /// Returns the job of the running checkpoint, once all its entries are durable in the log.
@@ -147,10 +167,14 @@ impl Checkpoints {
     }
 
     /// Records that the running checkpoint is durable. Returns its conf state.
-    pub(crate) fn completed(&mut self, store: &Store, log_bytes: u64) -> Option<ConfState> {
+    pub(crate) fn completed(&mut self, now: Duration, store: &Store, log_bytes: u64) -> Option<ConfState> {
         assert!(self.held.is_none(), "a checkpoint is written only after its release");
         self.warn_of_old_readers(store.pinned_bytes());
         self.overlap_bytes = self.replay_bytes(log_bytes);
+        if self.is_optional {
+            let from = self.optional_paid_until.max(self.began_at.saturating_sub(OPTIONAL_CREDIT_MAX));
+            self.optional_paid_until = from + self.age(now) * OPTIONAL_TIME_DIVISOR;
+        }
         self.running.take()
     }
 

@@ -1,0 +1,180 @@
+//! The sizes of a store: of its file, of its content, and of the room that copy-on-write takes.
+//!
+//! The *content size* is what a quota limits. It is never more than etcd's database would have reached with the same
+//! requests, and it does not depend on free pages, on pages that exist twice, or on how fast compactions run here.
+
+use std::collections::VecDeque;
+
+use super::Store;
+use crate::checkpoint::Durable;
+use crate::file::space::Space;
+use crate::page::PAGE;
+
+/// Two meta pages, the list of free pages and the root of a bbolt file.
+const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
+/// Free space that the reported size omits. Even a small store that was just defragmented has some.
+const UNREPORTED_FREE_BYTES: u64 = 256 << 10;
+/// One checkpoint should replace at most the used pages divided by this, or the minimum.
+const REPLACED_DIVISOR: u64 = 32;
+const REPLACED_BYTES_MIN: u64 = 1 << 20;
+/// A compaction that this many others have followed is stuck, and no longer lowers the content size.
+const PENDING_COMPACTIONS_MAX: usize = 64;
+
+/// The inserts into etcd's buckets since the store was opened, in bytes of a bbolt file, as of four states.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Inserted {
+    pub(super) current: u64,
+    pub(super) published: u64,
+    frozen: u64,
+    durable: u64,
+}
+
+/// A compaction whose removals no checkpoint has completely.
+#[derive(Debug, Clone, Copy)]
+struct PendingCompaction {
+    revision: i64,
+    /// [`Inserted::current`] at its request.
+    inserted: u64,
+    /// The batch that finished its removals.
+    finished_in: Option<u64>,
+}
+
+#[derive(Debug, Default, Clone)]
+pub(crate) struct Sizes {
+    high_water: u64,
+    used_pages: u64,
+    /// The used pages of the newest checkpoint, without dictionaries: a defragmentation has old and new ones at once.
+    content_pages: u64,
+    /// The reported size before the newest checkpoint.
+    reported_bytes: u64,
+    pub(super) inserted: Inserted,
+    /// Oldest first.
+    compactions: VecDeque<PendingCompaction>,
+    /// What compactions have made dirty since the last checkpoint began.
+    pub(super) compaction_dirty_bytes: u64,
+}
+
+impl Sizes {
+    pub(super) fn new(space: &Space, durable: &Durable) -> Sizes {
+        let mut sizes = Sizes { reported_bytes: u64::MAX, ..Sizes::default() };
+        sizes.finish_checkpoint(0, space, durable);
+        sizes
+    }
+
+    pub(super) fn measure_file(&mut self, space: &Space) {
+        (self.high_water, self.used_pages) = (space.high_water(), space.used_pages());
+    }
+
+    pub(super) fn begin_checkpoint(&mut self) {
+        (self.inserted.frozen, self.compaction_dirty_bytes) = (self.inserted.published, 0);
+    }
+
+    /// Records the durable checkpoint of a batch.
+    pub(super) fn finish_checkpoint(&mut self, batch: u64, space: &Space, durable: &Durable) {
+        self.measure_file(space);
+        let dictionary_pages = durable.dictionaries.extents().map(|extent| u64::from(extent.pages)).sum();
+        self.content_pages = self.used_pages.saturating_sub(dictionary_pages);
+        self.inserted.durable = self.inserted.frozen;
+        self.compactions.retain(|pending| pending.finished_in.is_none_or(|finished| finished > batch));
+    }
+
+    pub(crate) fn request_compaction(&mut self, revision: i64) {
+        if self.compactions.len() == PENDING_COMPACTIONS_MAX {
+            self.compactions.pop_front();
+        }
+        let inserted = self.inserted.current;
+        self.compactions.push_back(PendingCompaction { revision, inserted, finished_in: None });
+    }
+
+    pub(crate) fn finish_compaction(&mut self, revision: i64, batch: u64) {
+        for pending in self.compactions.iter_mut().filter(|pending| pending.revision <= revision) {
+            pending.finished_in.get_or_insert(batch);
+        }
+    }
+}
+
+fn bolt_file_bytes(entry_bytes: u64) -> u64 {
+    BOLT_EMPTY_BYTES + entry_bytes.next_multiple_of(PAGE as u64)
+}
+
+impl Store {
+    /// Length of the file.
+    pub fn file_bytes(&self) -> u64 {
+        self.state.source.file_pages() * PAGE as u64
+    }
+
+    /// Page high-water mark of the newest checkpoint times page size.
+    pub fn size_bytes(&self) -> u64 {
+        self.sizes.high_water * PAGE as u64
+    }
+
+    /// Like [`Store::size_bytes`], but counts only used pages.
+    pub fn size_in_use_bytes(&self) -> u64 {
+        self.sizes.used_pages * PAGE as u64
+    }
+
+    /// The size of the pages that only old roots pin.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.reclaimer.pinned_pages() * PAGE as u64
+    }
+
+    /// The minimum size of a bbolt file with the same content. Entries removed since the last checkpoint still count.
+    pub fn bolt_size_bytes(&self) -> u64 {
+        bolt_file_bytes(self.durable.bolt_bytes + self.unwritten_insert_bytes())
+    }
+
+    /// The inserts that no checkpoint has, in bytes of a bbolt file.
+    pub(crate) fn unwritten_insert_bytes(&self) -> u64 {
+        self.sizes.inserted.current - self.sizes.inserted.durable
+    }
+
+    /// The size of the content, here or in the smallest bbolt file, whichever is less.
+    pub fn content_bytes(&self) -> u64 {
+        let sizes = &self.sizes;
+        // Inserts may have replaced each other, and dirty nodes may only be moving.
+        let unwritten = self.unwritten_insert_bytes().min(self.dirty_bytes() as u64);
+        let entries = self.durable.bolt_bytes + unwritten;
+
+        // etcd may have finished the compactions that are pending here, and reused their space. But it had room for
+        // the entries before the oldest of them, and has those after the newest.
+        let since = |pending: &PendingCompaction| {
+            sizes.inserted.current.saturating_sub(pending.inserted).min(entries)
+        };
+        let before_oldest = entries - sizes.compactions.front().map_or(0, since);
+        let after_newest = sizes.compactions.back().map_or(0, since);
+
+        bolt_file_bytes(before_oldest.max(after_newest)).min(sizes.content_pages * PAGE as u64 + unwritten)
+    }
+
+    /// [`Store::content_bytes`], plus the space that removed content has left in the file.
+    pub fn reported_bytes(&self) -> u64 {
+        let content = self.content_bytes();
+        let free = self.size_bytes().saturating_sub(self.size_in_use_bytes() + UNREPORTED_FREE_BYTES);
+        self.sizes.reported_bytes.clamp(content, content + free)
+    }
+
+    /// Must precede a checkpoint's changes to the sizes.
+    pub(super) fn remember_reported_size(&mut self) {
+        self.sizes.reported_bytes = self.reported_bytes();
+    }
+
+    pub(super) fn replaced_bytes_max(&self) -> u64 {
+        (self.size_in_use_bytes() / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN)
+    }
+
+    /// Whether the compaction should pause until a checkpoint has begun. Otherwise it could rewrite the whole
+    /// store before one page is reusable. On a full disk it continues, since it may free the nodes that do not fit.
+    pub fn compaction_awaits_checkpoint(&self) -> bool {
+        !self.no_space && self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
+    }
+
+    /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of
+    /// the index that the file may have to grow for the copy.
+    pub fn space_wants_checkpoint(&self) -> bool {
+        // Up to the size of etcd's file, fewer writes are worth more than less space.
+        let spare = self.bolt_size_bytes().saturating_mul(5) / 4;
+        let allowed = spare.saturating_sub(self.size_in_use_bytes()).max(self.replaced_bytes_max());
+        (self.garbage.extents.index.len() * PAGE) as u64 >= allowed
+            || self.sizes.compactions.front().is_some_and(|oldest| oldest.finished_in.is_some())
+    }
+}

@@ -27,7 +27,7 @@ pub struct Options {
     /// The I/O path.
     pub io: IoChoice,
     /// The segment size, rounded up to 4 KiB blocks. It is 64,000,000 as in etcd, except in tests. An oversized record
-    /// gets a larger segment to itself. A file system of less than 2.5 segments gets segments of a quarter of its size.
+    /// gets a larger segment to itself. A small file system gets segments of a quarter of its size.
     pub segment_bytes: u64,
     /// False only with --unsafe-no-fsync.
     pub fsync: bool,

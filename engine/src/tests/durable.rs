@@ -46,6 +46,7 @@ pub(crate) fn shrink_a_little(store: &mut Store, pages: usize) -> bool {
 }
 
 /// The state of a checkpoint while the writer continues.
+#[expect(clippy::large_enum_variant, reason = "a test has one value of it")]
 enum Stage {
     Idle,
     Begun(CheckpointJob),

@@ -20,6 +20,7 @@ fn plain(disk: &SimDisk) -> Options {
     Options { compress: false, ..sim_options(disk) }
 }
 
+#[expect(clippy::large_enum_variant, reason = "a test has one value of it")]
 enum Stage {
     Idle,
     Begun(CheckpointJob),

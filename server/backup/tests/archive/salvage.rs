@@ -197,11 +197,7 @@ impl Member {
         wal.append_snapshot(&walpb::Snapshot { index: Some(after as u64), term: Some(2), conf_state });
         for (index, (data, _)) in (1..).zip(&self.log).skip(after) {
             let state = HardState { term: Some(2), vote: Some(1), commit: Some(index) };
-            wal.append(
-                [EntryRef { kind: EntryType::EntryNormal, term: 2, index, data }].into_iter(),
-                Some(&state),
-                true,
-            );
+            wal.append([EntryRef { kind: EntryType::EntryNormal, term: 2, index, data }], Some(&state), true);
             if index.is_multiple_of(16) {
                 wal.flush().unwrap();
             }

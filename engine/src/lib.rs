@@ -68,7 +68,7 @@ pub use repair::{
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::job::{ShrinkPlan, ShrinkScan};
-pub use store::{DefragmentProgress, Fork, ReserveJob, ReserveLevel, Store};
+pub use store::{DefragmentProgress, Fork, RESERVE_BASE_BYTES, ReserveJob, ReserveLevel, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
 pub use verify::{Fault, FilePart, Verification, verify};

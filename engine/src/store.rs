@@ -23,7 +23,7 @@ use self::defragment::Defragmentation;
 pub use self::fork::Fork;
 use self::fork::Spilling;
 use self::reserve::IndexGrowth;
-pub use self::reserve::{ReserveJob, ReserveLevel};
+pub use self::reserve::{RESERVE_BASE_BYTES, ReserveJob, ReserveLevel};
 use self::sizes::Sizes;
 use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::open::open;
@@ -639,7 +639,8 @@ impl Store {
             }
         };
 
-        self.sizes.finish_checkpoint(done.state.batch, &done.space, &self.durable);
+        let is_defragmenting = self.defragmentation.is_running();
+        self.sizes.finish_checkpoint(done.state.batch, &done.space, &self.durable, is_defragmenting);
         assert!(
             self.size_in_use_bytes() <= self.size_bytes(),
             "all used pages are below the high-water mark"

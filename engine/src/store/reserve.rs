@@ -11,6 +11,8 @@ use crate::file::source::Source;
 use crate::page::PAGE;
 use crate::tree_id::TreeId;
 
+/// The usual reserve of an empty store.
+pub const RESERVE_BASE_BYTES: u64 = 4 << 20;
 /// Compactions and shrinking get the used pages divided by this: the copies of four checkpoints.
 const COPIES_DIVISOR: u64 = 8;
 /// While the disk is far from full, a delete gets at most this, or half of the used pages.

@@ -44,7 +44,9 @@ pub(crate) struct Sizes {
     high_water: u64,
     used_pages: u64,
     /// The used pages of the newest checkpoint, without dictionaries: a defragmentation has old and new ones at once.
-    content_pages: u64,
+    stored_bytes: u64,
+    /// The same without the growth that a defragmentation has caused, by compressing some values worse.
+    counted_bytes: u64,
     /// The reported size before the newest checkpoint.
     reported_bytes: u64,
     pub(super) inserted: Inserted,
@@ -57,7 +59,7 @@ pub(crate) struct Sizes {
 impl Sizes {
     pub(super) fn new(space: &Space, durable: &Durable) -> Sizes {
         let mut sizes = Sizes { reported_bytes: u64::MAX, ..Sizes::default() };
-        sizes.finish_checkpoint(0, space, durable);
+        sizes.finish_checkpoint(0, space, durable, false);
         sizes
     }
 
@@ -70,10 +72,21 @@ impl Sizes {
     }
 
     /// Records the durable checkpoint of a batch.
-    pub(super) fn finish_checkpoint(&mut self, batch: u64, space: &Space, durable: &Durable) {
+    pub(super) fn finish_checkpoint(
+        &mut self,
+        batch: u64,
+        space: &Space,
+        durable: &Durable,
+        is_defragmenting: bool,
+    ) {
         self.measure_file(space);
         let dictionary_pages = durable.dictionaries.extents().map(|extent| u64::from(extent.pages)).sum();
-        self.content_pages = self.used_pages.saturating_sub(dictionary_pages);
+        let stored = self.used_pages.saturating_sub(dictionary_pages) * PAGE as u64;
+        let growth_max =
+            if is_defragmenting { self.inserted.frozen - self.inserted.durable } else { u64::MAX };
+        let growth = stored.saturating_sub(self.stored_bytes).min(growth_max);
+        (self.stored_bytes, self.counted_bytes) = (stored, stored.min(self.counted_bytes + growth));
+
         self.inserted.durable = self.inserted.frozen;
         self.compactions.retain(|pending| pending.finished_in.is_none_or(|finished| finished > batch));
     }
@@ -143,7 +156,7 @@ impl Store {
         let before_oldest = entries - sizes.compactions.front().map_or(0, since);
         let after_newest = sizes.compactions.back().map_or(0, since);
 
-        bolt_file_bytes(before_oldest.max(after_newest)).min(sizes.content_pages * PAGE as u64 + unwritten)
+        bolt_file_bytes(before_oldest.max(after_newest)).min(sizes.counted_bytes + unwritten)
     }
 
     /// [`Store::content_bytes`], plus the space that removed content has left in the file.

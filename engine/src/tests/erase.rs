@@ -285,8 +285,11 @@ fn values_stay_as_well_compressed_and_a_clean_store_is_not_rewritten() {
         finish_compaction(&mut store);
 
         let (before, hash) = (store.content_bytes(), store.view().hash_kv(0).unwrap());
-        defragment(&mut store, |_| {});
-        assert!(store.content_bytes() <= before * 11 / 10, "{kinds}: {before} to {}", store.content_bytes());
+        defragment(&mut store, |store| {
+            assert!(store.content_bytes() <= before, "it takes none of the quota")
+        });
+        let after = Store::open(sim_options(&disk.fork())).unwrap().content_bytes();
+        assert!(after <= before * 11 / 10, "{kinds}: {before} to {after}");
         assert_eq!(markers(&file(&store), &[]), [0, 0]);
         assert_eq!(store.view().hash_kv(0).unwrap(), hash);
         settle(&mut store, &disk);

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use trilith_engine::bolt::Kind;
-use trilith_engine::{DefragmentProgress, Store, StoreError, TreeId};
+use trilith_engine::{DefragmentProgress, RESERVE_BASE_BYTES, Store, StoreError, TreeId};
 use trilith_gocompat::parse_int;
 
 use super::files::{kind, open_store};
@@ -42,10 +42,17 @@ fn open(path: &Path) -> Result<Store, Failure> {
 
 fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
     store.publish();
-    match store.begin_checkpoint() {
-        Some(job) => store.finish_checkpoint(job.run()?).map(drop),
-        None => Ok(()),
+    // Otherwise the checkpoint cuts off the member's reserve, and a full disk may never return it.
+    store.plan_reserve(RESERVE_BASE_BYTES);
+
+    while let Some(job) = store.begin_checkpoint() {
+        match store.finish_checkpoint(job.run()?) {
+            // It has released pages for the next attempt.
+            Err(error) if error.is_no_space() && !store.no_space() => {}
+            result => return result.map(drop),
+        }
     }
+    Ok(())
 }
 
 /// Shrinks the store's file as far as possible, and erases removed data from it.

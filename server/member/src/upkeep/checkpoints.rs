@@ -24,7 +24,7 @@ const QUIET_TIME: Duration = Duration::from_millis(1300);
 /// With more unwritten bytes than this, that checkpoint is a light one: a full one might not finish in time.
 const QUIET_FULL_BYTES_MAX: usize = 8 << 20;
 
-/// Optional checkpoints take at most the time divided by this, so faster writers get a larger file and keep their rate.
+/// Optional checkpoints take at most the time divided by this. Faster writers get a larger file instead.
 const OPTIONAL_TIME_DIVISOR: u32 = 10;
 /// A burst of writes may use the share of this much earlier time.
 const OPTIONAL_CREDIT_MAX: Duration = Duration::from_secs(5);

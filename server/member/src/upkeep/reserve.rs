@@ -6,12 +6,10 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot::{self, error::TryRecvError};
-use trilith_engine::{ReserveLevel, Store};
+use trilith_engine::{RESERVE_BASE_BYTES, ReserveLevel, Store};
 
 use crate::config::Config;
 
-/// The reserve of an empty store. Tests with tiny log segments get four of those.
-const BASE_BYTES: u64 = 4 << 20;
 /// How often the disk is measured without writes, since other processes fill it too.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +30,8 @@ pub(crate) struct Reserve {
 impl Reserve {
     /// Follows the store's changes, and starts a preallocation if one is due.
     pub(crate) fn update(&mut self, now: Duration, store: &Store, config: &Config) {
-        let base_bytes = BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
+        // Tests with tiny log segments get four of those.
+        let base_bytes = RESERVE_BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
         let mut level = store.plan_reserve(base_bytes);
 
         if store.dirty_bytes() > 0 {

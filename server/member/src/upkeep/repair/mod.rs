@@ -33,6 +33,8 @@ const PATCHES_PER_STEP: usize = 8;
 /// that cannot apply entries has less to gain from waiting.
 const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
 const STALLED_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
+/// How long the peers are tried before a member scans its own trees for a compaction, which costs much more.
+const OWN_REPAIR_DELAY: Duration = Duration::from_secs(5);
 /// How long attempts must fail, with a leader that offers no snapshot, before the data counts as lost.
 const DATA_LOSS_DELAY: Duration = Duration::from_secs(20);
 
@@ -234,13 +236,15 @@ impl Repairer {
         scrubber: &Scrubber,
         urgent_page: Option<u64>,
     ) -> Option<RepairJob> {
+        let peers_have_failed =
+            self.is_lost() || self.pages.failing().is_some_and(|(first, _)| now >= first + OWN_REPAIR_DELAY);
         let task = if self.pages.is_done() {
             Task::Sweep(match self.sweep.take() {
                 Some(sweep) => sweep,
                 None if scrubber.is_fast() => return None,
                 None => Box::new(store.begin_sweep()?),
             })
-        } else if let Some(task) = self.pages.begin_task(now, urgent_page) {
+        } else if let Some(task) = self.pages.begin_task(now, urgent_page, peers_have_failed) {
             task
         // The report waits for the scrub, so that it is complete.
         } else if !scrubber.is_fast() && std::mem::take(&mut self.episode.as_mut()?.must_report_lost_data) {

@@ -125,7 +125,12 @@ impl PageRepair {
     }
 
     /// Returns the next task for a job: the check of a response, or the start of a new round.
-    pub(super) fn begin_task(&mut self, now: Duration, urgent_page: Option<u64>) -> Option<Task> {
+    pub(super) fn begin_task(
+        &mut self,
+        now: Duration,
+        urgent_page: Option<u64>,
+        peers_have_failed: bool,
+    ) -> Option<Task> {
         match std::mem::replace(&mut self.stage, Stage::Working) {
             Stage::Responded(repair, response) => return Some(Task::Accept(repair, response)),
             unchanged => self.stage = unchanged,
@@ -136,6 +141,7 @@ impl PageRepair {
         }
 
         if let OwnRepair::Due(page) = self.own_repair
+            && peers_have_failed
             && self.queue.is_empty()
             && self.failed.contains_key(&page)
         {

@@ -76,7 +76,8 @@ planted_bugs! {
 
 #[test]
 fn finds_a_checkpoint_ahead_of_the_log() {
-    let message = find(&["bugCheckpointAheadOfLog"], 50, &[]);
+    // With seed 1, an assertion in raft finds the bug before the simulator's check does.
+    let message = find(&["bugCheckpointAheadOfLog"], 50, &["--first", "4"]);
     assert!(message.contains("has a checkpoint that its durable log does not cover"), "{message}");
 }
 

@@ -69,6 +69,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/run/data_dir.rs", SLEEP, "waits for a data directory that is in use"),
     ("server/src/history/mod.rs", CLOCK, "the age of a new cluster, and the rate of a log line"),
     ("server/src/run/lost_voter.rs", SLEEP, "waits for a quorum of the other members"),
+    ("server/src/run/v2_history.rs", SLEEP, "waits for a compaction to free space"),
     ("server/src/run/pinned_disk.rs", SLEEP, "the interval between checks of the directories"),
     ("server/src/run/start.rs", SLEEP, "the interval between checks of an empty directory"),
     ("server/membership/src/contact.rs", SLEEP, "the time between two readings of a counter"),

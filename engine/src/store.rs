@@ -641,10 +641,7 @@ impl Store {
 
         let is_defragmenting = self.defragmentation.is_running();
         self.sizes.finish_checkpoint(done.state.batch, &done.space, &self.durable, is_defragmenting);
-        assert!(
-            self.size_in_use_bytes() <= self.size_bytes(),
-            "all used pages are below the high-water mark"
-        );
+        assert!(self.size_in_use_bytes() <= self.size_bytes(), "used pages are below the high-water mark");
         self.garbage.extents.index.append(&mut done.freed.index);
         self.shrink.checkpoint(done.space.occupancy(), &done.state.trees, self.is_busy);
         let (dictionaries, history_bytes) = (self.durable.dictionaries.clone(), self.durable.history().bytes);

@@ -161,7 +161,7 @@ fn restore_prints_the_texts_that_scripts_wait_for() {
 fn help_texts_and_usage_errors_match_etcd() {
     let dirs = WorkDirs::new("help");
     let theirs = binary("etcdutl");
-    let only_ours = ["backup", "db", "disk", "export", "verify", "wal"];
+    let only_ours = ["backup", "db", "disk", "export", "salvage", "verify", "wal"];
     let our_flags = ["    --bump-from-backup", "    --identity"];
     let is_compared =
         |line: &&str| !only_ours.iter().chain(&our_flags).any(|name| line.starts_with(&format!("  {name} ")));

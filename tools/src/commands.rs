@@ -12,6 +12,8 @@ pub(crate) type Path = &'static [&'static str];
 const MIN_NAME_WIDTH: usize = 11;
 /// The maximum edit distance between an unknown command and a suggested one.
 const MAX_EDIT_DISTANCE: usize = 2;
+/// Commands that must be typed in full, because they would make an abbreviation of etcd ambiguous.
+const UNABBREVIATED: [&str; 1] = ["salvage"];
 
 /// Finds one of the `known` commands in `args`. Returns its path, and the remaining arguments.
 ///
@@ -41,7 +43,8 @@ pub(crate) fn find(
         words.dedup();
 
         let exact = words.iter().copied().find(|known| *known == word);
-        let mut similar = words.iter().copied().filter(|known| known.starts_with(&word));
+        let abbreviates = |known: &&str| known.starts_with(&word) && !UNABBREVIATED.contains(known);
+        let mut similar = words.iter().copied().filter(abbreviates);
         match exact.or_else(|| similar.next().filter(|_| similar.next().is_none())) {
             Some(known) => path.push(known),
             None if path.is_empty() => {

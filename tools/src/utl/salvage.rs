@@ -98,9 +98,9 @@ fn warnings(losses: &Losses, has_auth: bool) -> Vec<String> {
     if losses.unproven_after.is_some() || losses.trees.iter().any(|tree| *tree != TreeId::Lease) {
         all.push(String::from(match has_auth {
             true => "Authentication is ENABLED in the snapshot, but its data may be incomplete. If root cannot log \
-                     in, salvage again with --disable-auth, and then set it up anew.",
+                     in, salvage again with --disable-auth, and then set it up again.",
             false => "Authentication is DISABLED in the snapshot, and its data may be incomplete. If the cluster \
-                      used it, set it up anew before clients can connect.",
+                      used it, set it up again before clients can connect.",
         }));
     }
     if losses.trees.contains(&TreeId::Lease) {

@@ -50,7 +50,6 @@ pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, DEFRAGMENTATION_DUE, HISTORY_ID};
-pub use file::read_time::time_in_reads;
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, install_image, is_image};
 pub use mvcc::{
@@ -71,6 +70,7 @@ pub use shrink::job::{ShrinkPlan, ShrinkScan};
 pub use store::{DefragmentProgress, Fork, RESERVE_BASE_BYTES, ReserveJob, ReserveLevel, Store};
 pub use tree::cursor::Cursor;
 pub use tree_id::TreeId;
+pub use trilith_disk::time_in_reads;
 pub use verify::{Fault, FilePart, Verification, verify};
 
 // An earlier name.

@@ -99,6 +99,13 @@ impl Reader {
     }
 }
 
+/// Reports [`Reader::memory_bytes`] to code that does not know the engine.
+impl From<Reader> for Box<dyn Fn() -> usize + Send + Sync> {
+    fn from(reader: Reader) -> Self {
+        Box::new(move || reader.memory_bytes())
+    }
+}
+
 /// Read access to a published root, or to the writer's own unpublished state.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {

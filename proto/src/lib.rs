@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod ids;
+pub mod status;
 
 /// Generated code. The comments in the .proto files document it.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

@@ -10,7 +10,7 @@ use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
-use trilith_member::log_value::Timestamp;
+use trilith_telemetry::log_value::Timestamp;
 
 use crate::exit::Failure;
 use crate::gojson::{Object, object};

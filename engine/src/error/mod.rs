@@ -6,6 +6,8 @@ mod page_hint;
 use std::io;
 use std::path::PathBuf;
 
+use trilith_proto::status::{COMPACTED, Code, FUTURE_REV, Status};
+
 pub use miss::Miss;
 pub(crate) use miss::PendingRead;
 pub(crate) use page_hint::PageHint;
@@ -114,6 +116,20 @@ pub enum StoreError {
     /// The revision does not exist yet.
     #[error("mvcc: required revision is a future revision")]
     Future,
+}
+
+impl From<StoreError> for Status {
+    fn from(error: StoreError) -> Status {
+        match error {
+            StoreError::Compacted => COMPACTED,
+            StoreError::Future => FUTURE_REV,
+            // Another member can serve the request, and so can this one after its repair.
+            damage if damage.damaged_page().is_some() => {
+                Status { code: Code::Unavailable, ..Status::internal(damage) }
+            }
+            other => Status::internal(other),
+        }
+    }
 }
 
 impl StoreError {

@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::cache::{Key, Origin};
 use super::os_cache::Attempt;
-use super::read_time::timed;
 use super::source::Source;
 use super::space::InUse;
 use super::window::Window;
@@ -118,11 +117,11 @@ impl Item {
     fn read(&self, source: &Source, direct: bool) -> io::Result<Vec<u8>> {
         if direct {
             let (offset, len) = self.blocks();
-            return self.extract(&timed(|| source.file.read_direct_at(offset, len))?);
+            return self.extract(&trilith_disk::timed_read(|| source.file.read_direct_at(offset, len))?);
         }
         let (offset, len) = self.span();
         let mut bytes = vec![0; len];
-        timed(|| source.file.read_exact_at(&mut bytes, offset))?;
+        trilith_disk::timed_read(|| source.file.read_exact_at(&mut bytes, offset))?;
         Ok(bytes)
     }
 

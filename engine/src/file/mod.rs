@@ -12,7 +12,6 @@ pub(crate) mod map;
 pub(crate) mod memory;
 pub(crate) mod meta;
 mod os_cache;
-pub(crate) mod read_time;
 pub(crate) mod source;
 pub(crate) mod space;
 pub(crate) mod spare_meta;

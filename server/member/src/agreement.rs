@@ -8,11 +8,11 @@
 //! running compactions never look like a difference.
 
 use trilith_engine::{Root, StoreError};
+use trilith_rpc::blocking;
+use trilith_rpc::status::{self, Status};
 
 use crate::apply::members::{self, Member};
-use crate::blocking;
 use crate::core::Handle;
-use crate::status::{self, Status};
 
 /// Without a majority, a member accepts that it differs after this many checks in a row. Until then a silent voter may
 /// still show that the leader is the one that differs.

@@ -9,12 +9,12 @@ use std::task::Waker;
 use tokio::sync::oneshot;
 use trilith_engine::Root;
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
 
 use crate::apply::Answer;
 use crate::apply::deferred::Deferred;
 use crate::apply::range::Budget;
-use crate::reply::Reply;
-use crate::status::Status;
 
 /// A response as the core passes it to a request handler.
 #[derive(Debug)]

@@ -4,12 +4,15 @@
 //! and starts over. Attempts are bounded, because each repeats the work of the last, and a small cache may evict a
 //! page before it is used.
 
-use trilith_engine::{Miss, Root, StoreError, View};
+use std::io;
+use std::os::fd::BorrowedFd;
 
-use crate::activity::{self, Phase};
-use crate::runtime::{PageLoad, Runtime};
-use crate::status::Status;
-use crate::{blocking, scope};
+use tokio::sync::oneshot;
+use trilith_engine::{Miss, Root, StoreError, View};
+use trilith_rpc::activity::{self, Phase};
+use trilith_rpc::runtime::{MissedPage, PageLoad, Runtime};
+use trilith_rpc::status::Status;
+use trilith_rpc::{blocking, scope};
 
 /// Attempts per read: enough for a key whose paths in the index and in the history are both entirely cold.
 const ATTEMPTS_MAX: usize = 16;
@@ -17,6 +20,36 @@ const ATTEMPTS_MAX: usize = 16;
 const CONCURRENT_MISSES_MAX: usize = 256;
 /// The most that is loaded in advance for one request. More could evict itself from the cache before it is used.
 const LOAD_BYTES_MAX: usize = 16 << 20;
+
+/// A missed page, and the request that waits for it. The request may stop waiting at any time.
+#[derive(Debug)]
+struct Load {
+    miss: Miss,
+    done: oneshot::Sender<Result<(), StoreError>>,
+}
+
+impl Load {
+    /// Hands a miss to the runtime. The receiver fails if the runtime shuts down first.
+    fn start(runtime: &dyn Runtime, miss: Miss) -> oneshot::Receiver<Result<(), StoreError>> {
+        let (done, loaded) = oneshot::channel();
+        runtime.load(PageLoad(Box::new(Load { miss, done })));
+        loaded
+    }
+}
+
+impl MissedPage for Load {
+    fn location(&self) -> (BorrowedFd<'_>, u64, usize) {
+        (self.miss.fd(), self.miss.offset(), self.miss.len())
+    }
+
+    fn read(self: Box<Self>) {
+        drop(self.done.send(self.miss.read()));
+    }
+
+    fn complete(self: Box<Self>, result: io::Result<&[u8]>) {
+        drop(self.done.send(self.miss.complete(result)));
+    }
+}
 
 /// An error that may wrap one of the store.
 pub(crate) trait ReadFailure: From<StoreError> {
@@ -39,7 +72,7 @@ pub(crate) async fn try_read<T, E: ReadFailure>(
     for _ in 0..ATTEMPTS_MAX {
         let loaded = match read(root.view().nonblocking()).map_err(E::into_store_error) {
             Ok(output) => return Some(Ok(output)),
-            Err(Ok(StoreError::NotCached(miss))) => PageLoad::start(runtime, *miss),
+            Err(Ok(StoreError::NotCached(miss))) => Load::start(runtime, *miss),
             Err(Ok(error)) => return Some(Err(error.into())),
             Err(Err(error)) => return Some(Err(error)),
         };
@@ -116,7 +149,7 @@ impl Misses {
             });
 
             // All loads start before the first is awaited, so that the disk works on them concurrently.
-            let loads: Vec<_> = self.pages.drain(..).map(|miss| PageLoad::start(runtime, miss)).collect();
+            let loads: Vec<_> = self.pages.drain(..).map(|miss| Load::start(runtime, miss)).collect();
             for loaded in loads {
                 // After a transient error, the next round tries again.
                 if let Ok(Err(error)) = loaded.await

@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_disk::Disk;
+use trilith_rpc::activity::{Activity, TRACE_THRESHOLD};
+use trilith_rpc::pool::Pools;
+use trilith_rpc::runtime::Runtime;
+use trilith_telemetry::metrics::Metrics;
 use trilith_wal::IoChoice;
 
-use crate::activity::{Activity, TRACE_THRESHOLD};
 use crate::apply::command::KINDS;
 use crate::apply::quota::Quota;
 use crate::auth;
-use crate::metrics::Metrics;
-use crate::pool::Pools;
-use crate::runtime::Runtime;
+
+pub use trilith_rpc::runtime::peer_timeout;
 
 /// How much of the history is kept: --auto-compaction-mode and --auto-compaction-retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -270,13 +272,4 @@ impl Config {
         let minimum = self.heartbeat * ticks as u32;
         minimum.as_millis().div_ceil(1000) as i64
     }
-}
-
-/// Adapts a time limit between members to --election-timeout, which operators raise for a slow network.
-///
-/// Each second of `default` counts as one election timeout, up to five: a longer limit is mostly for the peer's work.
-/// The result is never shorter than `default`.
-pub fn peer_timeout(default: Duration, election: Duration) -> Duration {
-    const ELECTION_TIMEOUTS_MAX: f64 = 5.0;
-    default.max(election.mul_f64(default.as_secs_f64().min(ELECTION_TIMEOUTS_MAX)))
 }

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use trilith_disk::{Disk, Overlay};
+use trilith_rpc::runtime::Inline;
 
 use crate::config::{Config, Peer};
 use crate::core::Core;
 use crate::error::{Fatal, StartError};
-use crate::runtime::Inline;
 use crate::start::repair::StartupRepair;
 
 /// The outcome of a start.

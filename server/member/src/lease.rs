@@ -15,8 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-
-use crate::status::{self, Status};
+use trilith_rpc::status::{self, Status};
 
 /// The maximum TTL that can be granted, in seconds.
 pub const TTL_MAX_SECONDS: i64 = 9_000_000_000;

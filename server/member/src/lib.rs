@@ -8,39 +8,29 @@
 //! [`runtime::Runtime`].
 #![forbid(unsafe_code)]
 
-pub mod activity;
 pub mod agreement;
 mod answers;
 pub mod apply;
 pub mod auth;
-pub mod blocking;
 mod cold;
 pub mod config;
 pub mod core;
 pub mod error;
-pub mod fields;
 pub mod forecast;
 pub mod lease;
-pub mod log_value;
 pub mod membership;
-pub mod metrics;
 pub mod pace;
-pub mod pool;
 pub mod quarantine;
-pub mod reply;
 pub mod request_log;
-pub mod runtime;
-pub mod scope;
 pub mod service;
 mod start;
-pub mod status;
 mod storage;
-mod turns;
 pub mod upkeep;
-pub mod url;
 pub mod watch;
 
 pub use start::{history, repair, v2_nodes};
+pub use trilith_rpc::{activity, blocking, fields, pool, reply, runtime, scope, status, url};
+pub use trilith_telemetry::{log_value, metrics};
 
 /// The former path of [`repair`].
 #[doc(hidden)]

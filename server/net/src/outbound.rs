@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 
 use trilith_dns::{HttpProxy, Protocol};
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 
 use crate::socket::Socket;
 

@@ -18,7 +18,7 @@ use rustix::net::RecvFlags;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::{Instant, Sleep, sleep_until};
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 
 /// Equals Linux's default `somaxconn`. All clients may reconnect at once, and a client that finds the backlog full
 /// retries only after a second.
@@ -388,7 +388,7 @@ mod tests {
 
     #[tokio::test]
     async fn connect_uses_the_source_address() {
-        let url = |text: &str| trilith_member::url::Url::parse(text).unwrap();
+        let url = |text: &str| trilith_rpc::url::Url::parse(text).unwrap();
         let listener = Listener::bind(&url("http://127.0.0.1:0"), false).unwrap();
         let target = url(&format!("http://{}", listener.local_addr().unwrap().unwrap()));
         let from: IpAddr = "127.7.7.7".parse().unwrap();
@@ -424,7 +424,7 @@ mod tests {
 
     #[tokio::test]
     async fn backlog_absorbs_a_burst_of_connections() {
-        let url = |text: &str| trilith_member::url::Url::parse(text).unwrap();
+        let url = |text: &str| trilith_rpc::url::Url::parse(text).unwrap();
         let listener = Listener::bind(&url("http://127.0.0.1:0"), false).unwrap();
         let address = listener.local_addr().unwrap().unwrap();
         // With a full queue the system ignores a client's first packet, and the client repeats it after a second.

@@ -15,7 +15,7 @@ use base64::engine::general_purpose::NO_PAD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
 use trilith_member::auth::{Identity, SignedTokens};
-use trilith_member::status::{self, Status};
+use trilith_rpc::status::{self, Status};
 
 use super::keys::Key;
 

@@ -13,7 +13,7 @@ use ring::{hmac, signature as scheme};
 use rsa::pkcs1::{DecodeRsaPrivateKey, DecodeRsaPublicKey, EncodeRsaPublicKey};
 use rsa::traits::PublicKeyParts;
 use sha2::{Sha256, Sha384, Sha512};
-use trilith_member::status::Status;
+use trilith_rpc::status::Status;
 use trilith_tls::pem;
 
 use super::key_formats;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use trilith_member::url::{self, Url};
+use trilith_rpc::url::{self, Url};
 
 use super::flags::{Flags, Note};
 use super::table::flag;

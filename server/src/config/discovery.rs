@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trilith_member::url::Url;
 use trilith_net::grpc::client::endpoint;
+use trilith_rpc::url::Url;
 use trilith_tls::Settings;
 
 use super::advertise::lists_cluster;

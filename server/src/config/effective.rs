@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trilith_gocompat::format_duration;
 use trilith_member::config::Retention;
-use trilith_member::url::{self, Url};
+use trilith_rpc::url::{self, Url};
 
 use super::Config;
 use super::discovery::Discovery;

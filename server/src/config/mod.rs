@@ -42,9 +42,9 @@ use std::time::Duration;
 
 use trilith_gocompat::SignedDuration;
 use trilith_member::config::Config as MemberConfig;
-use trilith_member::url::{self, Url};
 use trilith_process::logging;
 use trilith_proto::ETCD_VERSION;
+use trilith_rpc::url::{self, Url};
 
 use discovery::Discovery;
 use flags::Flags;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 use trilith_tls::{Limits, Settings};
 
 use super::file;

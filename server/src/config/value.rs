@@ -37,7 +37,7 @@ fn check_type(value_type: Type, value: &str) -> Result<(), String> {
         Type::Size => require(parse_size(value).is_some()),
         Type::Duration => require(parse_duration(value).is_ok()),
         Type::UrlList if value == "*" => Ok(()),
-        Type::UrlList => trilith_member::url::parse_list(value).map(drop),
+        Type::UrlList => trilith_rpc::url::parse_list(value).map(drop),
         Type::LogLevel if logging::parse_level(value).is_none() => Err(format!(
             "unrecognized level: {value:?}; possible values: debug, info, warn, error, panic, fatal"
         )),

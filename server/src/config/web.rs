@@ -1,7 +1,7 @@
 //! Flags for plain HTTP: its extra listeners, and which hosts and origins it accepts.
 
-use trilith_member::url::{self, Url};
 pub use trilith_net::http::{Access, Allowlist};
+use trilith_rpc::url::{self, Url};
 
 use super::flags::Flags;
 use super::listen_urls;

@@ -24,13 +24,13 @@ use trilith_gocompat::format_duration;
 use trilith_member::apply::alarm::Alarms;
 use trilith_member::apply::command::Command;
 use trilith_member::apply::members;
-use trilith_member::blocking;
 use trilith_member::core::Handle;
-use trilith_member::status::Status;
 use trilith_net::tls::Connector;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use trilith_rpc::blocking;
+use trilith_rpc::status::Status;
 
 use crate::config::Checks;
 use crate::peer::{PeerError, fetch_hash_kv};

@@ -19,10 +19,10 @@ use http::{Method, Request, Uri};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 use trilith_dns::{HttpProxy, Protocol};
-use trilith_member::url::Url;
 use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, RequestError, read_response};
 use trilith_net::tls::{Connector, Handshakes};
 use trilith_proto::ids;
+use trilith_rpc::url::Url;
 
 use super::registry::{DOUBLINGS_MAX, JoinError, parse_members};
 use super::{Members, format_cluster, sorted_strings};

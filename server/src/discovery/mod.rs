@@ -8,7 +8,7 @@ pub(crate) mod directory;
 mod registry;
 mod srv;
 
-use trilith_member::url::{self, Url};
+use trilith_rpc::url::{self, Url};
 
 pub use crate::config::discovery::Members;
 pub(crate) use registry::client;

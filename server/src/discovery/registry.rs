@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
-use trilith_member::status::{Status, WATCH_CANCELED};
-use trilith_member::url::Url;
 use trilith_net::grpc::client::failover::{Client, Options};
 use trilith_proto::mvccpb::{Event, KeyValue};
 use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_rpc::status::{Status, WATCH_CANCELED};
+use trilith_rpc::url::Url;
 
 use super::{Members, format_cluster, sorted_strings};
 use crate::config::discovery::Service;

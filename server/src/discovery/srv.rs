@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use trilith_dns::{LookupError, Resolver};
-use trilith_member::url::{self, Url};
+use trilith_rpc::url::{self, Url};
 
 use super::{Members, format_cluster};
 use crate::config::discovery::Srv;

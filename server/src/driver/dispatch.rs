@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep_until};
 use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, Outgoing, PeerEvent};
 use trilith_member::service::cluster::{Peers, Promoting};
-use trilith_member::status;
 use trilith_proto::ETCD_VERSION;
+use trilith_rpc::status;
 
 use crate::peer::{PeerError, Remote, Transport};
 

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::apply::members;
 use trilith_member::core::{Handle, LeaseCall, LeaseTtl};
-use trilith_member::status::Status;
+use trilith_rpc::status::Status;
 
 use super::lease_batch::UNFINISHED;
 use super::registry::Registry;

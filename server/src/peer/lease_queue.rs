@@ -7,9 +7,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Semaphore, oneshot};
-use trilith_member::status::Status;
 use trilith_net::http::client::Pool;
 use trilith_process::open_files;
+use trilith_rpc::status::Status;
 
 use super::lease_batch;
 

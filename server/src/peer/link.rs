@@ -7,12 +7,12 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
-use trilith_member::config::peer_timeout;
 use trilith_member::core::PeerEvent;
-use trilith_member::metrics::PeerMetrics;
 use trilith_net::http::client::Pool;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_rpc::runtime::peer_timeout;
+use trilith_telemetry::metrics::PeerMetrics;
 
 use super::codec::Kind;
 use super::headers::{

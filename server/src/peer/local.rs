@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use trilith_member::apply::downgrade;
 use trilith_member::apply::members::{self, Member};
-use trilith_member::auth::Caller;
-use trilith_member::blocking;
 use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_member::service::cluster;
-use trilith_member::status::Status;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::Message;
+use trilith_rpc::blocking;
+use trilith_rpc::credentials::Caller;
+use trilith_rpc::status::Status;
 
 use super::versions::Versions;
 use super::{BoxFuture, Sink};

@@ -54,12 +54,12 @@ use trilith_disk::{Disk, RealDisk};
 use trilith_member::apply::command::KINDS;
 use trilith_member::apply::members::Member;
 use trilith_member::core::{Handle, PeerEvent, QueueFull};
-use trilith_member::metrics::Metrics;
-use trilith_member::status::Status;
 use trilith_net::http::client::IO_TIMEOUT;
 use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
 use trilith_proto::raftpb::Message;
+use trilith_rpc::status::Status;
+use trilith_telemetry::metrics::Metrics;
 
 use versions::Versions;
 

@@ -15,10 +15,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use trilith_member::url::Url;
 use trilith_net::http::half_close::{HalfClosable, HalfClose};
 use trilith_net::socket::{self, Socket};
 use trilith_net::tls::{Acceptor, HANDSHAKE_TIMEOUT, Stream};
+use trilith_rpc::url::Url;
 
 use super::registry::Registry;
 use super::{Options, route};

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 
 use super::codec::Kind;
 use super::link::{Link, Peer};

@@ -14,15 +14,16 @@ use tokio::time::timeout;
 use trilith_engine::IMAGE_VERSION;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, PeerEvent};
-use trilith_member::status::{self, Code, Status};
 use trilith_member::upkeep::RepairCall;
-use trilith_member::{blocking, log_value};
 use trilith_net::http::client::next_data;
 use trilith_process::runtime::Tokio;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::MessageType;
+use trilith_rpc::blocking;
+use trilith_rpc::status::{self, Code, Status};
+use trilith_telemetry::log_value;
 
 use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};
 use super::headers::{

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use trilith_member::apply::members;
 use trilith_member::core::Handle;
-use trilith_member::status::Status;
 use trilith_proto::ETCD_VERSION;
+use trilith_rpc::status::Status;
 
 /// The body of a `/version` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

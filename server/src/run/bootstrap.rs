@@ -10,9 +10,9 @@ use std::time::Duration;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Join;
 use trilith_member::error::StartError;
-use trilith_member::url::Url;
 use trilith_net::tls::Connector;
 use trilith_proto::{ETCD_VERSION, ids};
+use trilith_rpc::url::Url;
 
 use super::failure::Failure;
 use super::lost_voter;
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     fn cluster(parts: &[(&str, &str)]) -> Vec<(String, Vec<Url>)> {
-        let urls = |text: &str| trilith_member::url::parse_list(text).unwrap();
+        let urls = |text: &str| trilith_rpc::url::parse_list(text).unwrap();
         parts.iter().map(|(name, text)| ((*name).to_owned(), urls(text))).collect()
     }
 

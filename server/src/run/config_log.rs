@@ -1,8 +1,8 @@
 //! Logs the configuration at startup, in the form that etcd uses.
 
 use log::kv::Value;
-use trilith_member::log_value::List;
 use trilith_proto::ETCD_VERSION;
+use trilith_telemetry::log_value::List;
 
 use crate::config::{Config, GIT_SHA, Note, Setting, go_arch, suggest};
 

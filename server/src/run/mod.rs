@@ -26,8 +26,8 @@ use std::sync::Arc;
 
 use rustix::process::Signal;
 use trilith_gocompat::help::show;
-use trilith_member::activity::Activity;
 use trilith_process::logging;
+use trilith_rpc::activity::Activity;
 
 use self::default_host::default_host;
 use self::failure::Failure;

@@ -12,13 +12,13 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 use trilith_member::config::Retention;
 use trilith_member::core::Handle;
-use trilith_member::url::Url;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{
     Diversion, IDLE_TIMEOUT, Options, Server, Stop, max_connections, monitoring_options,
 };
 use trilith_net::http::Pages;
 use trilith_net::http::v2::LocalServices;
+use trilith_rpc::url::Url;
 
 use super::v2_history::CompactingServices;
 use super::{stall, tls};

@@ -13,12 +13,12 @@ use trilith_member::config::{Config as MemberConfig, Join, Peer};
 use trilith_member::core::Handle;
 use trilith_member::error::Fatal;
 use trilith_member::repair::has_run_before;
-use trilith_member::url::Url;
 use trilith_net::grpc::tracing::Exporter;
 use trilith_net::tls::Connector;
 use trilith_process::profiles;
 use trilith_process::runtime::{disable_io_uring, single_threaded};
 use trilith_process::signals::{log_shutdown, shutdown_signal};
+use trilith_rpc::url::Url;
 use trilith_wal::{IoChoice, Wal};
 
 use super::failure::Failure;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use trilith_member::url::Url;
 use trilith_net::tls::{Acceptor, Connector, Handshakes, self_signed};
+use trilith_rpc::url::Url;
 use trilith_tls::{Settings, Source};
 
 use crate::config::Config;
@@ -76,7 +76,7 @@ fn local_address(config: &Config) -> Option<IpAddr> {
             log::info!("LocalAddr" = address.to_string().as_str(); "setting member local address");
         }
         None => log::warn!(
-            "advertise-peer-urls" = trilith_member::url::join(urls).as_str();
+            "advertise-peer-urls" = trilith_rpc::url::join(urls).as_str();
             "unable to set a member local address due to lack of suitable local addresses"
         ),
     }

@@ -11,13 +11,13 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use trilith_engine::{KeyRange, StoreError, View};
 use trilith_member::apply::command::Command;
-use trilith_member::blocking;
 use trilith_member::core::Handle;
-use trilith_member::runtime::Runtime;
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_net::http::v2::{ClientInfo, LocalFuture, LocalServices};
 use trilith_proto::etcdserverpb::CompactionRequest;
+use trilith_rpc::blocking;
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::status::{self, Status};
 use trilith_v2::{Cluster, Path};
 
 /// Below this share of the quota, all history stays.

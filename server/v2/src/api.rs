@@ -10,11 +10,11 @@ use bytes::Bytes;
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, Version};
-use trilith_member::pool::Reservation;
-use trilith_member::status::{self, Status};
 use trilith_net::http::client::Payload;
 use trilith_net::http::v2::{ClientInfo, Handler, LocalFuture};
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::status::{self, Status};
 
 use crate::error::Error;
 use crate::event::list_json;

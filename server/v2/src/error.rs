@@ -1,7 +1,7 @@
 //! The errors of `/v2/keys`, with etcd's codes, messages and statuses, and the v3 errors that lead to them.
 
 use http::StatusCode;
-use trilith_member::status::{self, Code, Status};
+use trilith_rpc::status::{self, Code, Status};
 
 use crate::event::push_string;
 

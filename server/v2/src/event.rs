@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use trilith_member::log_value::Timestamp;
+use trilith_telemetry::log_value::Timestamp;
 
 use crate::path::Path;
 use crate::record::{Action, MICROS_PER_SECOND, Node};

@@ -4,9 +4,9 @@
 //! subdirectory after each page. It then fetches the values of the children alone.
 
 use bytes::Bytes;
-use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::status::Status;
 
 use crate::path::{Part, Path};
 use crate::record::Node;

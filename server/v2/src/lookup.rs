@@ -3,9 +3,9 @@
 //! A directory has expired if its directory key has outlived its record. Its subtree then does not exist, even while
 //! the keys are still there. Ancestors that the user may not read are taken for directories.
 
-use trilith_member::status::Status;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::status::Status;
 
 use crate::error::{self, Error};
 use crate::path::Path;

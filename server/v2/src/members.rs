@@ -5,11 +5,11 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use trilith_member::status::{self, Status};
-use trilith_member::url::Url;
 use trilith_net::http::client::Payload;
 use trilith_net::http::text::{PLAIN, with_type};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status::{self, Status};
+use trilith_rpc::url::Url;
 
 use crate::error::{INSUFFICIENT_CREDENTIALS, is_unauthorized};
 use crate::request::media_type;

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use trilith_member::pool::{Pool, Reservation};
-use trilith_member::status::{Code, Status};
 use trilith_net::http::v2::{ClientInfo, FREE_BYTES, Lasting, Memory};
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::status::{Code, Status};
 
 /// The memory for each byte of a response: the message, its nodes and their JSON.
 const BYTES_PER_RESPONSE_BYTE: usize = 4;

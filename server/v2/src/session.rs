@@ -11,12 +11,12 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue};
 use prost::Message;
 use tokio::time::timeout;
-use trilith_member::pool::Pool;
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::client::{Receiver, Sender, unavailable};
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::http::v2::{ClientInfo, LocalFuture, LocalServices};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::pool::Pool;
+use trilith_rpc::status::{self, Status};
 
 use crate::error::needs_login;
 use crate::logins::{Credentials, Fingerprint, Logins, Token};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::task::{self, AbortHandle};
 use tokio::time::{Instant, sleep, sleep_until};
-use trilith_member::status::Status;
+use trilith_rpc::status::Status;
 
 use crate::error::is_unauthorized;
 use crate::path::Path;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status::{self, Status};
 
 use crate::error::{self, Error, had_no_effect};
 use crate::event::Event;

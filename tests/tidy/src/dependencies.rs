@@ -22,14 +22,22 @@ const CRATES: &[(&str, &[&str])] = &[
     ("wal", &["disk", "failpoint", "proto"]),
     ("engine", &["disk", "failpoint", "proto"]),
     ("raft", &["disk", "failpoint", "proto", "wal"]),
-    ("server/member", &["disk", "engine", "failpoint", "gocompat", "proto", "raft", "values", "wal"]),
+    ("lib/telemetry", &["gocompat", "proto"]),
+    ("lib/rpc", &["disk", "failpoint", "gocompat", "proto", "telemetry"]),
+    (
+        "server/member",
+        &["disk", "engine", "failpoint", "gocompat", "proto", "raft", "rpc", "telemetry", "values", "wal"],
+    ),
     ("lib/objects", &["disk", "tls"]),
-    ("server/backup", &["disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
-    ("server/process", &["disk", "engine", "member", "proto"]),
-    ("server/net", &["disk", "dns", "gocompat", "json", "member", "process", "proto", "tls"]),
-    ("server/proxy", &["dns", "gocompat", "member", "net", "process", "proto", "tls"]),
+    (
+        "server/backup",
+        &["disk", "engine", "failpoint", "member", "objects", "proto", "rpc", "telemetry", "wal"],
+    ),
+    ("server/process", &["disk", "proto", "rpc", "telemetry"]),
+    ("server/net", &["disk", "dns", "gocompat", "json", "process", "proto", "rpc", "telemetry", "tls"]),
+    ("server/proxy", &["dns", "gocompat", "net", "process", "proto", "rpc", "tls"]),
     ("server/membership", &["gocompat", "member", "net", "proto", "tls"]),
-    ("server/v2", &["gocompat", "member", "net", "proto"]),
+    ("server/v2", &["gocompat", "member", "net", "proto", "rpc", "telemetry"]),
     (
         "server",
         &[
@@ -47,12 +55,17 @@ const CRATES: &[(&str, &[&str])] = &[
             "process",
             "proto",
             "proxy",
+            "rpc",
+            "telemetry",
             "tls",
             "v2",
             "wal",
         ],
     ),
-    ("tests/sim", &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "wal"]),
+    (
+        "tests/sim",
+        &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "rpc", "telemetry", "wal"],
+    ),
     (
         "tools",
         &[
@@ -68,6 +81,8 @@ const CRATES: &[(&str, &[&str])] = &[
             "net",
             "objects",
             "proto",
+            "rpc",
+            "telemetry",
             "tls",
             "v2",
             "values",
@@ -124,8 +139,11 @@ fn crates_and_their_tests_depend_downwards() {
 /// Cargo unifies features across the workspace, so the compiler alone would not notice.
 #[test]
 fn the_member_uses_no_runtime_and_no_sockets() {
-    let violations =
-        SOURCES.iter().filter(|source| source.path.starts_with("server/member/")).filter(|source| {
+    let simulated = ["lib/rpc/", "lib/telemetry/", "server/member/"];
+    let violations = SOURCES
+        .iter()
+        .filter(|source| simulated.iter().any(|name| source.path.starts_with(name)))
+        .filter(|source| {
             let code = source.production_code().replace("tokio::sync", "");
             ["tokio::", "TcpStream", "TcpListener", "UdpSocket", "unix::net"]
                 .iter()

@@ -17,15 +17,15 @@ const EXEMPT: [&str; 4] = ["benches/", "tests/testkit/", "tests/tidy/", "tools/"
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("engine/src/checkpoint/parallel.rs", THREAD, "compresses values, if the caller asks for threads"),
-    ("engine/src/file/read_time.rs", CLOCK, "the time of reads is reported, and decides nothing"),
+    ("lib/disk/src/read_time.rs", CLOCK, "the time of reads is reported, and decides nothing"),
     ("engine/src/bolt/task.rs", THREAD, "the stages of an import, if the caller grants several cores"),
     ("lib/disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
     ("lib/dns/src/exchange.rs", CLOCK, "timeout of a query"),
     ("lib/dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),
     ("lib/failpoint/src/", SLEEP, "a failpoint can sleep"),
     ("lib/failpoint/src/http.rs", THREAD, "sets failpoints while others sleep"),
-    ("server/member/src/log_value/time.rs", WALL_CLOCK, "timestamps in log lines"),
-    ("server/member/src/metrics/", CLOCK, "durations are reported, and decide nothing"),
+    ("lib/telemetry/src/log_value/time.rs", WALL_CLOCK, "timestamps in log lines"),
+    ("lib/telemetry/src/metrics/", CLOCK, "durations are reported, and decide nothing"),
     ("server/member/src/request_log/trace.rs", WALL_CLOCK, "the id of a trace"),
     ("lib/objects/src/s3/", CLOCK, "renews credentials"),
     ("lib/objects/src/s3/bucket.rs", THREAD, "drives the connections"),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::tree::{SOURCES, Source, assert_none, read};
 
 /// The file that defines a constant for each error.
-const STATUS_TABLE: &str = "server/member/src/status.rs";
+const STATUS_TABLE: &str = "proto/src/status.rs";
 
 /// Facts without a test, each with the reason.
 const UNTESTED: &[(&str, &str)] = &[

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use trilith_gocompat::format_duration;
 use trilith_gocompat::pflag::FlagSet;
-use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::output::Section;
 use super::setup::{Bench, MAX_CONCURRENCY, keys, number, periodically, value};

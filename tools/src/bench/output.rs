@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use trilith_gocompat::pflag::FlagSet;
-use trilith_member::log_value::Timestamp;
+use trilith_telemetry::log_value::Timestamp;
 
 use super::{export, plot, report};
 use crate::exit::Failure;

@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 use trilith_backup::{Encrypter, Identities, Recipients};
 use trilith_gocompat::format_duration;
-use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::Session;
 use crate::client::{DEADLINE_EXCEEDED, rpc_error_text};

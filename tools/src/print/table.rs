@@ -1,7 +1,7 @@
 //! The table format. The simple format uses some of the same rows.
 
-use trilith_member::log_value::human_bytes;
 use trilith_proto::etcdserverpb as pb;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::{Answer, Health};
 

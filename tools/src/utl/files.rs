@@ -11,7 +11,7 @@ use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Root, Store, StoreError};
 use trilith_member::apply::quota::Quota;
-use trilith_member::log_value::human_bytes;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::unnamed::UnnamedDisk;
 use crate::exit::Failure;

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use trilith_engine::bolt::{BoltError, Kind, Summary, summarize, summarize_root};
-use trilith_member::log_value::human_bytes;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::files::{MEMORY_BYTES, cores, kind, open_bolt, read_store};
 use super::print::{Column, Printer};

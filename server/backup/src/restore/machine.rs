@@ -18,8 +18,8 @@ use trilith_member::apply::write::Write;
 use trilith_member::apply::{self, Applied, ApplyError, Context};
 use trilith_member::auth::Logins;
 use trilith_member::lease::Lessor;
-use trilith_member::metrics::Metrics;
-use trilith_member::runtime::Inline;
+use trilith_rpc::runtime::Inline;
+use trilith_telemetry::metrics::Metrics;
 
 use super::error::RestoreError;
 use crate::error::PieceError;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use trilith_engine::Root;
 use trilith_member::core::{EntryFeed, Handle, WallClock};
-use trilith_member::metrics::{BackupMetrics, Metrics};
 use trilith_member::pace::{Pacer, Urgency};
 use trilith_objects::BackupTarget;
+use trilith_telemetry::metrics::{BackupMetrics, Metrics};
 
 use crate::encryption::Recipients;
 use crate::piece::Settings;

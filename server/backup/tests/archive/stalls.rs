@@ -12,9 +12,9 @@ use trilith_disk::RealDisk;
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::core::{Core, WallClock};
-use trilith_member::metrics::BackupMetrics;
-use trilith_member::runtime::Inline;
 use trilith_objects::{BackupTarget, Folder, Listing};
+use trilith_rpc::runtime::Inline;
+use trilith_telemetry::metrics::BackupMetrics;
 use trilith_testkit::TempDir;
 
 #[derive(Debug, Default)]

@@ -9,10 +9,10 @@ use prost::Message;
 use trilith_engine::{Store, StoreError, TreeId, View};
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use trilith_rpc::status::{self, Status};
 
 use super::command::Command;
 use super::quota;
-use crate::status::{self, Status};
 
 /// The active alarms.
 #[derive(Debug, Clone, Default)]

@@ -10,10 +10,10 @@
 use serde::Deserialize;
 use trilith_engine::Store;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
+use trilith_rpc::status::{self, Status};
 
 use super::members::{self, Member};
 use super::{ApplyError, Failure};
-use crate::status::{self, Status};
 
 /// The context of a conf change, in etcd's JSON format.
 #[derive(Debug, Deserialize)]

@@ -6,6 +6,7 @@
 use trilith_engine::{Revision, Root};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
+use trilith_rpc::reply::{Body, RangeSize, put_bool, put_int64, put_message};
 
 use super::list::Outline;
 use super::range::FIELD_HEADER;
@@ -13,7 +14,6 @@ use super::txn::{
     DELETE_DELETED, DELETE_PREV_KVS, OP_DELETE, OP_PUT, OP_RANGE, OP_TXN, PUT_PREV_KV, Path, TXN_RESPONSES,
     TXN_SUCCEEDED, TxnError, next_path,
 };
-use crate::reply::{Body, RangeSize, put_bool, put_int64, put_message};
 
 /// A request that was executed.
 #[derive(Debug)]

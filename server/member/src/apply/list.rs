@@ -12,11 +12,13 @@ use bytes::{Bytes, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use trilith_engine::{Root, StoreError};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use trilith_rpc::reply::{
+    self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, embedded_len, put_message,
+};
+use trilith_rpc::status::Status;
 
 use super::range::sorted::Sorted;
 use super::range::{self, Budget, FIELD_HEADER, FIELD_KVS, ReadError};
-use crate::reply::{self, Body, FRAME_HEADER_BYTES, Parts, RangeSize, Reply, embedded_len, put_message};
-use crate::status::Status;
 
 /// A chunk ends at about this length, or with a single large pair beyond it. The transport copies one above 64 KiB.
 const CHUNK_BYTES: usize = 56 << 10;

@@ -36,6 +36,9 @@ use bytes::BytesMut;
 use prost::Message;
 use trilith_engine::{Change, Store, StoreError, TreeId};
 use trilith_proto::{etcdserverpb as pb, leasepb, membershippb};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
+use trilith_telemetry::metrics::{Metrics, Ops};
 
 use self::alarm::Alarms;
 use self::auth::{Auth, permit};
@@ -47,9 +50,6 @@ use self::txn::{Execution, TxnError};
 use self::write::{PUT_COST_BYTES, Write};
 use crate::auth::{Identity, Logins};
 use crate::lease::Lessor;
-use crate::metrics::{Metrics, Ops};
-use crate::reply::Reply;
-use crate::status::Status;
 
 /// Bytes reserved for a response without key-value pairs.
 const SMALL_REPLY_BYTES: usize = 64;

@@ -6,11 +6,11 @@ use trilith_engine::{KeyRange, Reader, StoreError, TreeId, View};
 use trilith_proto::etcdserverpb::compare::CompareTarget;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use trilith_rpc::runtime::Runtime;
 
 use super::command::Command;
 use super::range::key_range;
 use crate::cold::Misses;
-use crate::runtime::Runtime;
 
 /// The keys of intervals and leases that are visited for one command. It bounds the time of a search.
 const LISTED_KEYS_MAX: usize = 512;

@@ -8,9 +8,9 @@ use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::raftpb;
+use trilith_rpc::status;
 
 use super::*;
-use crate::status;
 
 pub(super) fn store() -> Store {
     let options = trilith_engine::Options {
@@ -40,7 +40,7 @@ impl Fixture {
         let mut store = store();
         Fixture {
             auth: Auth::restore(&mut store).unwrap(),
-            logins: Logins::new(Default::default(), &crate::runtime::Inline),
+            logins: Logins::new(Default::default(), &trilith_rpc::runtime::Inline),
             store,
             lessor: Mutex::new(Lessor::new(2)),
             changes: Vec::new(),

@@ -11,13 +11,13 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
+use trilith_rpc::reply::{embedded_len, put_bool, put_embedded, put_int64, put_message};
+use trilith_rpc::status::{self, Status};
+use trilith_telemetry::metrics::Ops;
 
 use super::key_set::KeySet;
 use super::range::{self, Budget, Current, ReadError, key_range};
 use crate::cold::ReadFailure;
-use crate::metrics::Ops;
-use crate::reply::{embedded_len, put_bool, put_embedded, put_int64, put_message};
-use crate::status::{self, Status};
 
 const FIELD_HEADER: u32 = 1;
 pub(super) const PUT_PREV_KV: u32 = 2;
@@ -25,6 +25,8 @@ pub(super) const DELETE_DELETED: u32 = 2;
 pub(super) const DELETE_PREV_KVS: u32 = 3;
 pub(super) const TXN_SUCCEEDED: u32 = 2;
 pub(super) const TXN_RESPONSES: u32 = 3;
+
+pub use trilith_rpc::txn::{is_read_only, is_serializable};
 
 /// Field numbers of ResponseOp.
 pub(super) const OP_RANGE: u32 = 1;
@@ -152,20 +154,6 @@ impl Execution {
         }
         Ok(())
     }
-}
-
-/// Whether every operation of both branches is a range. Such a transaction does not go through the log.
-pub fn is_read_only(request: &TxnRequest) -> bool {
-    request.success.iter().chain(&request.failure).all(|op| matches!(op.request, Some(Op::RequestRange(_))))
-}
-
-/// Whether every operation of both branches is a serializable range. Such a transaction needs no read index.
-pub fn is_serializable(request: &TxnRequest) -> bool {
-    request
-        .success
-        .iter()
-        .chain(&request.failure)
-        .all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.serializable))
 }
 
 /// The branch that a transaction takes, and those that the transactions nested in this branch take, in order.

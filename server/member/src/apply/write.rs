@@ -11,15 +11,15 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, LeaseRevokeResponse, PutRequest, ResponseHeader, TxnRequest,
 };
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
+use trilith_telemetry::metrics::{Metrics, Ops};
 
 use super::deferred::{self, Deferred};
 use super::range::{Budget, ReadError, key_range};
 use super::txn::{self, Execution, Path, TxnError, TxnState};
 use super::{Applied, ApplyError, Failure, SMALL_REPLY_BYTES, lock};
 use crate::lease::Lessor;
-use crate::metrics::{Metrics, Ops};
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 /// The work of a put besides its bytes, as a [`Budget`] counts it.
 pub(super) const PUT_COST_BYTES: usize = 256;

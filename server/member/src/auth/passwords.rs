@@ -18,12 +18,12 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
+use trilith_rpc::blocking;
+use trilith_rpc::pool::Pool;
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::status::{Code, Status};
 
 use super::bcrypt;
-use crate::blocking;
-use crate::pool::Pool;
-use crate::runtime::Runtime;
-use crate::status::{Code, Status};
 
 /// How long a verified password stays in the cache.
 const CACHE_TTL: Duration = Duration::from_secs(300);
@@ -146,8 +146,9 @@ pub fn stored(password: &str, hashed: &str, entry: u64) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use trilith_rpc::runtime::Inline;
+
     use super::*;
-    use crate::runtime::Inline;
 
     fn run<F: Future>(call: F) -> F::Output {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(call)

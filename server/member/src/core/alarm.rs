@@ -4,11 +4,11 @@
 
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use trilith_rpc::status;
 
 use super::proposals::Announcement;
 use crate::answers::{AnswerQueue, Responder};
 use crate::apply::command::Command;
-use crate::status;
 
 #[derive(Debug, Default)]
 pub(super) struct PendingAlarms {

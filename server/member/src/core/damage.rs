@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use trilith_disk::Open;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::proposals::Announcement;
 use super::timer::Timer;
 use crate::answers::{AnswerQueue, respond};
 use crate::config::Config;
-use crate::status::{self, Code, Status};
 use crate::storage;
 
 /// How long a request waits for repairs before its client is told to try elsewhere.
@@ -226,7 +226,11 @@ mod tests {
     use super::*;
 
     fn intact() -> DamageState {
-        DamageState::load(&Config::new("data".into(), Arc::new(SimDisk::new()), &crate::runtime::Inline))
+        DamageState::load(&Config::new(
+            "data".into(),
+            Arc::new(SimDisk::new()),
+            &trilith_rpc::runtime::Inline,
+        ))
     }
 
     #[test]

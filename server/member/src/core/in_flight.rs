@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::pool::Reservation;
+use trilith_rpc::pool::Reservation;
 
 /// While abandoned writes hold more than this, no further write of a client enters the log.
 const ABANDONED_BYTES_MAX: usize = 16 << 20;

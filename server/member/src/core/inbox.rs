@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use trilith_proto::raftpb::{ConfChange, MessageType};
 use trilith_raft::Node;
+use trilith_rpc::status::{self, Status};
 
 use super::damage::{RepairWait, StoreRequest};
 use super::leases::LeaseCall;
@@ -18,7 +19,6 @@ use super::reads::ReadRequest;
 use super::transfers::Transfer;
 use crate::answers::Responder;
 use crate::config::MemorySizes;
-use crate::status::{self, Status};
 use crate::upkeep::install::ReceivedSnapshot;
 
 /// Applies separately to forwarded proposals and to other peer events, so that proposals cannot crowd out heartbeats.

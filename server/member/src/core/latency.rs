@@ -5,12 +5,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use trilith_rpc::activity::{self, Activity, Breakdown, Phase};
+use trilith_rpc::status::{Code, Status};
+use trilith_telemetry::metrics::Stopwatch;
+
 use super::proposals::Timing;
-use crate::activity::{self, Activity, Breakdown, Phase};
 use crate::answers::Response;
-use crate::metrics::Stopwatch;
 use crate::request_log::trace;
-use crate::status::{Code, Status};
 
 /// Syncs within this time of each other are recorded as one.
 const SYNC_RESOLUTION: Duration = Duration::from_millis(5);

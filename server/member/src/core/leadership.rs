@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use trilith_gocompat::format_duration;
 use trilith_raft::{Node, RaftError, Status as RaftStatus};
+use trilith_telemetry::metrics::Metrics;
 
 use super::group::Group;
 use super::timer::Timer;
 use crate::config::Config;
-use crate::metrics::Metrics;
 
 /// How long after the start the first election timeout may be shortened.
 const FAST_ELECTION_WINDOW: Duration = Duration::from_secs(5);

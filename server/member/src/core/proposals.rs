@@ -11,11 +11,11 @@ use bytes::Bytes;
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb;
 use trilith_raft::{Node, RaftError, Status as RaftStatus};
+use trilith_rpc::pool::Reservation;
+use trilith_telemetry::metrics::Stopwatch;
 
 use super::in_flight::InFlight;
 use crate::answers::Responder;
-use crate::metrics::Stopwatch;
-use crate::pool::Reservation;
 
 /// A client's encoded request.
 #[derive(Debug)]

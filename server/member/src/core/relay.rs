@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use tokio::sync::oneshot;
+use trilith_rpc::status::{self, Status};
 
 use super::proposals::Proposal;
 use super::reads::{Need, ReadRequest};
 use super::shared::{Shared, lock};
 use crate::answers::{Mailbox, respond};
-use crate::status::{self, Status};
 
 thread_local! {
     static OUTBOX: RefCell<Option<Outbox>> = const { RefCell::new(None) };

@@ -10,20 +10,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trilith_engine::Reader;
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_rpc::activity::Activity;
+use trilith_rpc::pool::{Pool, Pools};
+use trilith_rpc::runtime::Runtime;
+use trilith_telemetry::metrics::Metrics;
 use trilith_wal::Stats;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
-use crate::activity::Activity;
 use crate::answers::Mailbox;
 use crate::apply::auth::{AuthStatus, PermissionCache};
 use crate::apply::quota::Quota;
 use crate::auth::Logins;
 use crate::config::Config;
 use crate::lease::Lessor;
-use crate::metrics::Metrics;
-use crate::pool::{Pool, Pools};
-use crate::runtime::Runtime;
 use crate::start::Ids;
 use crate::watch::Hub;
 

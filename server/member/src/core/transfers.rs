@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use trilith_raft::Node;
+use trilith_rpc::status::{self, Status};
 
 use super::group::Group;
 use crate::answers::respond;
-use crate::status::{self, Status};
 
 /// A MoveLeader request.
 #[derive(Debug)]

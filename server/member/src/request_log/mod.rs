@@ -2,6 +2,6 @@
 //!
 //! [`slow`] reports that a request took too long, and `trace` which of its steps did.
 
+mod entry_text;
 pub mod slow;
-mod text_format;
 pub(crate) mod trace;

@@ -11,12 +11,12 @@ use prost::Message;
 use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest};
+use trilith_rpc::activity::{self, Breakdown, TRACE_THRESHOLD as THRESHOLD};
+use trilith_rpc::reply::Body;
+use trilith_rpc::status::Status;
+use trilith_telemetry::log_value::{self, List};
 
-use crate::activity::{self, Breakdown, TRACE_THRESHOLD as THRESHOLD};
 use crate::apply::command::{self, Command};
-use crate::log_value::{self, List};
-use crate::reply::Body;
-use crate::status::Status;
 
 /// The step in which a read waits for its read index.
 pub(crate) const READ_INDEX: &str = "agreement among raft nodes before linearized reading";

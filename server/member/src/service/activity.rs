@@ -8,13 +8,13 @@ use trilith_proto::trilithpb::{
     ActivityRequest, ActivityResponse, SlowRequestsRequest, SlowRequestsResponse, Watcher, WatchersRequest,
     WatchersResponse,
 };
+use trilith_rpc::blocking;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
+use trilith_telemetry::metrics::Stopwatch;
 
 use super::overview::header;
-use crate::blocking;
 use crate::core::Handle;
-use crate::metrics::Stopwatch;
-use crate::reply::Reply;
-use crate::status::Status;
 
 const WATCHERS_DEFAULT: usize = 1000;
 /// The writer waits while watchers are copied, about a millisecond for this many.

@@ -11,14 +11,14 @@ use trilith_engine::{Root, TreeId};
 use trilith_proto::authpb::Permission;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::blocking;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use crate::apply::auth::{AuthStatus, ROOT, all, role, user};
 use crate::apply::command::Command;
 use crate::auth::{Provider, tokens};
-use crate::blocking;
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 /// Generates handlers for requests that are proposed unchanged.
 macro_rules! proposed {

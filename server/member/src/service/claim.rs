@@ -22,14 +22,14 @@ use trilith_proto::etcdserverpb::{
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::blocking;
+use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::status::{Code, Status};
 
 use super::{kv, lease, watch};
 use crate::apply::command::Command;
-use crate::blocking;
 use crate::core::Handle;
-use crate::reply::{Body, Reply};
-use crate::runtime::Runtime;
-use crate::status::{Code, Status};
 
 /// TTL in seconds of a lease that the server grants because the client named none, as in etcd.
 const LEASE_TTL_SECONDS: i64 = 60;

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
 use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::runtime::timeout;
+use trilith_rpc::status::{self, Status};
+use trilith_rpc::url::Url;
 
 use crate::apply::conf_change::promotion;
 use crate::apply::members::{self, Member};
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::runtime::timeout;
-use crate::status::{self, Status};
-use crate::url::Url;
 
 /// A member counts as healthy once its connection has been up for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);

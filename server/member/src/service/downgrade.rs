@@ -6,12 +6,12 @@
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_proto::etcdserverpb::{DowngradeRequest, DowngradeResponse};
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use crate::apply::command::Command;
 use crate::apply::{downgrade, members};
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 /// Validates, starts or cancels a downgrade. The response has the cluster version, `X.Y`.
 pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Reply, Status> {

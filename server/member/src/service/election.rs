@@ -14,12 +14,12 @@ use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use super::claim::{self, Claim, as_client_error, txn_if_created_at};
 use super::watch;
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{self, Status};
 use crate::watch::{Delivery, Payload, Stream};
 
 /// Enters an election. Responds once the candidate leads.

@@ -9,6 +9,11 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
+use trilith_rpc::blocking;
+use trilith_rpc::reply::{Body, Reply, put_embedded};
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::status::{self, Status};
+use trilith_telemetry::metrics::{Metrics, Ops, Stopwatch};
 
 use super::duplicate_keys;
 use crate::apply::auth::permit;
@@ -18,13 +23,9 @@ use crate::apply::range::sorted::Sorted;
 use crate::apply::range::{self, Budget, ReadError};
 use crate::apply::txn::{self, Execution, Path, TxnError, TxnState};
 use crate::apply::{list, quota};
+use crate::cold;
 use crate::core::Handle;
-use crate::metrics::{Metrics, Ops, Stopwatch};
-use crate::reply::{Body, Reply, put_embedded};
 use crate::request_log::{slow, trace};
-use crate::runtime::Runtime;
-use crate::status::{self, Status};
-use crate::{blocking, cold};
 
 /// The step of a read trace in which the store is read.
 const READ_STORE: &str = "range keys from the store";

@@ -6,6 +6,8 @@ use trilith_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
+use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::status::{self, Status};
 
 use super::lease_keys;
 use crate::apply::command::Command;
@@ -13,8 +15,6 @@ use crate::apply::quota;
 use crate::apply::range::ReadError;
 use crate::cold;
 use crate::core::Handle;
-use crate::reply::{Body, Reply};
-use crate::status::{self, Status};
 
 /// The memory that listing takes for each lease: the sorted ids, and the response.
 const LISTED_LEASE_BYTES: usize = 64;

@@ -4,11 +4,12 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use trilith_engine::{Root, StoreError, View};
 use trilith_proto::etcdserverpb::LeaseTimeToLiveResponse;
+use trilith_rpc::blocking;
+use trilith_rpc::reply::{self, Body, Parts, Reply, embedded_len, put_embedded};
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::status::Status;
 
-use crate::reply::{self, Body, Parts, Reply, embedded_len, put_embedded};
-use crate::runtime::Runtime;
-use crate::status::Status;
-use crate::{blocking, cold};
+use crate::cold;
 
 const FIELD_KEYS: u32 = 5;
 /// The limits of a chunk. A response with fewer keys is built in one piece.

@@ -2,12 +2,12 @@
 
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use super::claim::{self, Claim, as_client_error, decode};
 use super::kv;
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 /// Acquires a lock. Responds once the caller owns it.
 pub async fn lock(handle: &Handle, request: LockRequest) -> Result<Reply, Status> {

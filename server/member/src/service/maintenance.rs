@@ -6,15 +6,15 @@ use trilith_proto::etcdserverpb::{
     AlarmRequest, DefragmentRequest, DefragmentResponse, DowngradeInfo, HashKvRequest, HashKvResponse,
     HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
+use trilith_rpc::blocking;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
+use trilith_telemetry::metrics::InFlight;
 
 use crate::apply::alarm::{self, Alarms};
 use crate::apply::command::Command;
 use crate::apply::{downgrade, members};
-use crate::blocking;
 use crate::core::Handle;
-use crate::metrics::InFlight;
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 /// Lists, activates or deactivates alarms, through the log. Every user may list them; the rest needs root.
 pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Reply, Status> {

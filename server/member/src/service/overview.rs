@@ -7,15 +7,15 @@ use prometheus::Histogram;
 use prometheus::core::Metric;
 use trilith_proto::etcdserverpb::{AlarmType, ResponseHeader};
 use trilith_proto::trilithpb::{MemberState, OverviewResponse, Sample, SyncTimes, TaskState};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
+use trilith_telemetry::metrics::Stopwatch;
 use trilith_wal::SYNC_BUCKETS_MICROS;
 use trilith_wal::disk_check::DiskCheck;
 
 use crate::apply::alarm::Alarms;
 use crate::apply::members::{self, Member};
 use crate::core::Handle;
-use crate::metrics::Stopwatch;
-use crate::reply::Reply;
-use crate::status::Status;
 
 /// The time between two calls of [`take_sample`].
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);

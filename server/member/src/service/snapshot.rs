@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export, ExportHash};
 use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use trilith_rpc::blocking;
+use trilith_rpc::reply::{Pieces, embedded_len, put_frame_header};
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::status::Status;
 
 use crate::apply::members;
-use crate::blocking;
 use crate::core::Handle;
-use crate::reply::{Pieces, embedded_len, put_frame_header};
-use crate::runtime::Runtime;
-use crate::status::Status;
 
 /// The number of messages in a batch, which are half a MiB together.
 const BATCH_MESSAGES: usize = (512 << 10) / CHUNK_BYTES;

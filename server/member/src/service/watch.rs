@@ -1,10 +1,10 @@
 //! Permissions of watchers. `rpc` implements the streams of the Watch service, and `watch::Hub` the watchers.
 
 use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_rpc::status::{self, Code, Status};
 
 use crate::apply::range::key_range;
 use crate::core::Handle;
-use crate::status::{self, Code, Status};
 use crate::watch::Stream;
 
 /// Checks that the caller may watch the requested keys. If not, returns the cancel reason for the client. As in etcd,

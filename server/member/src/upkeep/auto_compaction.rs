@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use log::kv::Value;
 use trilith_gocompat::format_duration;
+use trilith_rpc::status;
 
 use crate::apply::Answer;
 use crate::config::Retention;
-use crate::status;
 
 /// The interval between compactions in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_engine::{CompactionJob, ObsoleteRevisions, Store, StoreError};
+use trilith_rpc::status::Status;
+use trilith_telemetry::metrics::Metrics;
 
 use super::compaction_log::CompactionLog;
 use crate::answers::{AnswerQueue, Responder};
 use crate::apply::Answer;
-use crate::metrics::Metrics;
 use crate::pace::{Pacer, Urgency};
-use crate::status::Status;
 
 /// The intended duration of a slice, and so the delay that a compaction may add to a put.
 const TARGET_SLICE_TIME: Duration = Duration::from_micros(250);

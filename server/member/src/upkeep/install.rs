@@ -21,12 +21,12 @@ use tokio::sync::oneshot;
 use trilith_engine::Store;
 use trilith_proto::raftpb::{Message, MessageType, SnapshotMetadata};
 use trilith_raft::{Node, Output, RaftError};
+use trilith_rpc::status::Status;
 
 use super::staged_store;
 use crate::answers::respond;
 use crate::config::Config;
 use crate::error::{Fatal, InstallError};
-use crate::status::Status;
 
 /// A MsgSnap whose database the transport has stored.
 #[derive(Debug)]

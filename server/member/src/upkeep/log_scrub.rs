@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use trilith_raft::{Node, RaftError};
+use trilith_telemetry::metrics::Metrics;
 use trilith_wal::{ScrubPosition, ScrubStep};
 
 use super::scrub_schedule::ScrubSchedule;
-use crate::metrics::Metrics;
 use crate::pace::Urgency;
 
 /// The time between two steps after damage. Each reads 256 KiB.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use trilith_engine::Fork;
+use trilith_telemetry::metrics::Stopwatch;
 
 use crate::apply::ApplyError;
 use crate::apply::write::{Write, Written};
-use crate::metrics::Stopwatch;
 
 /// A heavy write, and the fork to run it on.
 #[derive(Debug)]

@@ -43,9 +43,10 @@ pub use self::repair::{RepairCall, RepairJob, RepairResult};
 use self::reserve::Reserve;
 use self::scrub::Scrubber;
 pub use self::scrub::{ScrubJob, ScrubProgress};
+use trilith_rpc::status::Status;
+
 use self::shrink::Shrinker;
 use crate::config::Config;
-use crate::status::Status;
 
 /// The interval between the checkpoints that make a repair durable.
 const REPAIR_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,13 +6,13 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use trilith_engine::{Change, Root, StoreError, Value, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
+use trilith_rpc::reply::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Reply, put_frame_header};
 
 use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
 use super::shared::PreviousPairs;
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
-use crate::reply::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Reply, put_frame_header};
 
 /// Encodes the responses of a watch stream.
 #[derive(Debug, Clone)]
@@ -211,9 +211,10 @@ fn encode_response(head: &WatchResponse, events: &[Prepared<'_>]) -> Pieces {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use trilith_engine::Revision;
     use trilith_proto::mvccpb::{Event as PbEvent, KeyValue, event::EventType};
+
+    use super::*;
 
     fn change(main: i64, deleted: bool, value_bytes: usize) -> Change {
         let key = Bytes::from_static(b"key");

@@ -12,7 +12,6 @@
 //! When memory is short, a stream whose client does not read gives up its queue. A response that does not fit is
 //! encoded from the store as the client reads it ([`Transfer`]).
 
-pub mod allowance;
 mod catchup;
 mod delivery;
 mod encode;
@@ -34,12 +33,12 @@ use std::task::{Context, Poll};
 
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::reply::Pieces;
+use trilith_rpc::runtime::Runtime;
+use trilith_rpc::{activity, blocking};
 
 use crate::cold::{self, Misses};
-use crate::pool::{Pool, Reservation};
-use crate::reply::Pieces;
-use crate::runtime::Runtime;
-use crate::{activity, blocking};
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
 use shared::PreviousPairs;
@@ -50,6 +49,7 @@ pub use delivery::{Delivery, Payload, Span};
 pub use encode::Encoder;
 pub use state::{Counts, Created, Refused};
 pub use transfer::{Chunk, Transfer};
+pub use trilith_rpc::allowance;
 
 /// If more changes than this wait for another thread, the writer distributes them itself.
 const DEFERRED_BYTES_MAX: usize = 4 << 20;

@@ -8,13 +8,13 @@ use std::task::Waker;
 use bytes::Bytes;
 use trilith_engine::{Change, ChangeRef, Revision, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_rpc::pool::Pool;
 use trilith_testkit::{Rng, fresh_seed};
 
 use super::catchup::History;
 use super::delivery::{Delivery, Payload};
 use super::matcher::Interval;
 use super::state::{Counts, State, Work};
-use crate::pool::Pool;
 
 /// A pool for a few large values.
 const SHORT_POOL_BYTES: usize = 400_000;

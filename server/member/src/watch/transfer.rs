@@ -7,12 +7,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use trilith_engine::{Change, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::WatchResponse;
+use trilith_rpc::reply::FRAME_HEADER_BYTES;
+use trilith_rpc::status::{Code, Status};
 
 use super::delivery::Span;
 use super::event::{Event, previous};
 use super::search::Search;
-use crate::reply::FRAME_HEADER_BYTES;
-use crate::status::{Code, Status};
 
 /// A step ends after this many entries of the store, which takes a few milliseconds, or this many bytes of pairs.
 const STEP_ENTRIES_MAX: usize = 4096;

@@ -7,10 +7,11 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::apply::command::Command;
 use trilith_member::apply::quota::Quota;
 use trilith_member::config::Config;
-use trilith_member::{service, status};
+use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmMember, AlarmType};
+use trilith_rpc::status;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, op_delete, op_get, op_put, put, txn};

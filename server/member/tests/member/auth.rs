@@ -11,14 +11,14 @@ use trilith_disk::{Disk, Open};
 use trilith_member::apply::command::Command;
 use trilith_member::auth::{Caller, Options};
 use trilith_member::config::Config;
-use trilith_member::reply::Reply;
 use trilith_member::service::cluster::{self, Peers, Promoting};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot, watch};
-use trilith_member::status::{self, Status};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::authpb::{Permission, UserAddOptions};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{

@@ -10,11 +10,11 @@ use std::time::Duration;
 use trilith_disk::{ReadRequest, RealDisk};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
-use trilith_member::reply::Reply;
-use trilith_member::runtime::{Inline, PageLoad, Runtime, Task};
 use trilith_member::service::{kv, maintenance};
-use trilith_member::status;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::runtime::{Inline, PageLoad, Runtime, Task};
+use trilith_rpc::status;
 use trilith_testkit::{Rng, TempDir};
 
 use crate::messages::{decode, get, get_range, inner_range, op_get, op_put, put, text, txn, whole};

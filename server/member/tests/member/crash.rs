@@ -10,11 +10,11 @@ use std::time::Duration;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
-use trilith_member::reply::Reply;
 use trilith_member::service;
-use trilith_member::status::Status;
 use trilith_member::upkeep::JobKind;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use trilith_member::status::{self, Status};
 use trilith_member::{apply, service};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use trilith_rpc::status::{self, Status};
 
 use crate::harness::TestNode;
 use crate::messages::decode;

@@ -21,11 +21,11 @@ use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::Export;
 use trilith_member::config::Config;
 use trilith_member::error::Fatal;
-use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
-use trilith_member::status::{self, Status};
 use trilith_member::watch::Payload;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::status::{self, Status};
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};

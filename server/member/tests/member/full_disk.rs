@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::Config;
+use trilith_member::service;
 use trilith_member::upkeep::JobKind;
-use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get_range, op_delete, op_put, op_txn, put, text, txn};

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Entry, File, Open};
 use trilith_member::config::Config;
-use trilith_member::{service, status};
+use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
+use trilith_rpc::status;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};

@@ -11,11 +11,11 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
-use trilith_member::runtime::{Runtime, Task};
 use trilith_member::service;
-use trilith_member::status::Status;
 use trilith_member::upkeep::JobKind;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::runtime::{Runtime, Task};
+use trilith_rpc::status::Status;
 
 use crate::messages::{decode, get, put, text, whole};
 

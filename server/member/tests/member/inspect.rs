@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use trilith_member::auth::Caller;
 use trilith_member::service::{auth, inspect};
-use trilith_member::status::{self, Status};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::authpb::{Permission, UserAddOptions};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::trilithpb::{
     FindRequest, FindResponse, HistoryRequest, HistoryResponse, Usage, UsageRequest, UsageResponse,
 };
+use trilith_rpc::credentials::Caller;
+use trilith_rpc::status::{self, Status};
 use trilith_testkit::{Rng, fresh_seed};
 
 use crate::harness::TestNode;

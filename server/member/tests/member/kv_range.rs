@@ -1,10 +1,10 @@
 //! Range and RangeStream (R1 to R16 of `proto/reference/behaviours.md`), and their headers (H1, H2 and H4).
 
 use trilith_member::service;
-use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use trilith_rpc::status::{self, Status};
 
 use crate::harness::TestNode;
 use crate::messages::{decode, get, get_range, keys, put, revision_of, text};

@@ -1,10 +1,10 @@
 //! Transactions (T1 to T14 of `proto/reference/behaviours.md`), and the headers inside their responses (H3).
 
-use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use trilith_rpc::status::{self, Status};
 
 use crate::harness::TestNode;
 use crate::messages::{

@@ -1,7 +1,7 @@
 //! Put, DeleteRange and Compact (P1 to P7, D1 to D6, C1 to C6, H1 and Z1 of `proto/reference/behaviours.md`).
 
-use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
+use trilith_rpc::status::{self, Status};
 
 use crate::harness::TestNode;
 use crate::messages::{bytes, delete, get, get_range, keys, put, revision_of, text};

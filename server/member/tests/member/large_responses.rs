@@ -2,11 +2,11 @@
 
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
-use trilith_member::reply::Body;
 use trilith_member::service::{kv, lease};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
+use trilith_rpc::reply::Body;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
@@ -17,7 +17,7 @@ fn node(change: impl FnOnce(Config) -> Config) -> TestNode {
     TestNode::with(change(config(&disk)), disk).unwrap()
 }
 
-fn run_txn(node: &mut TestNode, request: pb::TxnRequest) -> Result<Body, trilith_member::status::Status> {
+fn run_txn(node: &mut TestNode, request: pb::TxnRequest) -> Result<Body, trilith_rpc::status::Status> {
     let handle = node.handle.clone();
     node.run(async move { kv::txn(&handle, request).await })
 }
@@ -78,7 +78,7 @@ fn large_values_are_streamed_from_deletes_and_transactions() {
         let Body::Parts(mut parts) = body else { panic!("the response is held in one piece") };
         let chunks: Vec<_> = std::iter::from_fn(|| parts.next()).map(Result::unwrap).collect();
         assert!(chunks.iter().all(|chunk| chunk.len() < 700_000));
-        trilith_member::reply::Reply(chunks.concat().into())
+        trilith_rpc::reply::Reply(chunks.concat().into())
     };
 
     let list = || op(Op::RequestRange(get_range("k", "l")));

@@ -7,9 +7,10 @@ use std::time::Duration;
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
-use trilith_member::pool::Pools;
-use trilith_member::{service, status};
+use trilith_member::service;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
+use trilith_rpc::pool::Pools;
+use trilith_rpc::status;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, keys, put, revision_of, text};

@@ -4,14 +4,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use trilith_member::core::Handle;
-use trilith_member::reply::Reply;
 use trilith_member::service::{election, lock};
-use trilith_member::status::{self, Code, Status};
 use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Code, Status};
 
 use crate::harness::TestNode;
 use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::KeyRange;
-use trilith_member::auth::Caller;
 use trilith_member::config::Config;
 use trilith_member::service::{auth, maintenance};
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::{etcdserverpb as pb, mvccpb};
+use trilith_rpc::credentials::Caller;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{bytes, decode};

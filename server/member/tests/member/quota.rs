@@ -6,7 +6,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_member::apply::quota::Quota;
 use trilith_member::config::Config;
-use trilith_member::status;
+use trilith_rpc::status;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};

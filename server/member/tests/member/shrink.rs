@@ -6,9 +6,9 @@ use std::time::Duration;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
-use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::Reply;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};

@@ -10,11 +10,12 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::config::{Config, Join, Peer};
 use trilith_member::core::{Core, PeerEvent};
 use trilith_member::error::Fatal;
+use trilith_member::service;
 use trilith_member::upkeep::{Job, JobKind};
-use trilith_member::{service, status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_rpc::status;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, get_range, op, op_delete, op_put, put, revision_of, txn};

@@ -1,8 +1,8 @@
 //! Maintenance.Snapshot: the messages and the content of the file.
 
-use trilith_member::reply::Reply;
 use trilith_member::service::snapshot;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::Reply;
 
 use crate::harness::TestNode;
 use crate::import::import_of;

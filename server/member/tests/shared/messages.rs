@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_member::reply::{Body, Reply};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::response_op::Response;
+use trilith_rpc::reply::{Body, Reply};
 
 /// Reads all of a response.
 pub(crate) fn whole(body: Body) -> Reply {

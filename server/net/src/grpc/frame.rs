@@ -4,7 +4,7 @@
 //! grows with the received bytes, up to the message size limit.
 
 use bytes::{Buf, Bytes, BytesMut};
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 /// The flag and the length that precede each message.
 pub const HEADER_BYTES: usize = 5;

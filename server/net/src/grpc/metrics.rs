@@ -8,10 +8,10 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::HeaderMap;
 use prometheus::proto::{Counter, Metric, MetricFamily};
-use trilith_member::activity;
-use trilith_member::metrics::cells::{Cells, DurationHistograms, Stopwatch, family, labels};
-use trilith_member::metrics::table::row;
-use trilith_member::status::{Code, Status};
+use trilith_rpc::activity;
+use trilith_rpc::status::{Code, Status};
+use trilith_telemetry::metrics::cells::{Cells, DurationHistograms, Stopwatch, family, labels};
+use trilith_telemetry::metrics::table::row;
 
 use super::tracing::Span;
 

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use trilith_dns::HttpProxy;
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 
 use crate::outbound::proxy_for_http;
 pub use crate::payload::Payload;

@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, Metric, MetricFamily, MetricType};
-use trilith_member::metrics::cells::{family, labels};
-use trilith_member::metrics::table::row;
-use trilith_member::status::Status;
+use trilith_rpc::status::Status;
+use trilith_telemetry::metrics::cells::{family, labels};
+use trilith_telemetry::metrics::table::row;
 use trilith_tls::Source;
 
 use crate::grpc::metrics::CallMetrics;

@@ -26,8 +26,8 @@ use std::sync::Arc;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
-use trilith_member::pool::Pool;
 use trilith_process::profiles;
+use trilith_rpc::pool::Pool;
 
 use crate::grpc::server::{Diversion, Options, Routes, Stop};
 use crate::json_gateway::{self, Backend, Gateway, Memory, RequestBody, ResponseBody, WebSocket};

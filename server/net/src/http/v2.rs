@@ -10,7 +10,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Response};
-use trilith_member::status::Status;
+use trilith_rpc::status::Status;
 
 use crate::grpc::client::{Receiver, Sender};
 use crate::grpc::server::{Options, Routes, Stop};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 use super::JSON;
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use trilith_member::pool::{Pool, Reservation};
+use trilith_rpc::pool::{Pool, Reservation};
 
 /// The size up to which a buffer needs no reservation.
 pub const FREE_BYTES: usize = 16 << 10;

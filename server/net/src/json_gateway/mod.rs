@@ -24,8 +24,8 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response};
 use trilith_json as json;
-use trilith_member::pool::Pool;
-use trilith_member::status::Status;
+use trilith_rpc::pool::Pool;
+use trilith_rpc::status::Status;
 
 use crate::grpc::server::{Options, Routes, Stop};
 use crate::percent;

@@ -1,7 +1,7 @@
 //! Turns the JSON values of a request body into messages. A large value is read only when there is memory for it.
 
 use bytes::{Bytes, BytesMut};
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 use super::RequestBody;
 use super::json::{self, Method, Values};

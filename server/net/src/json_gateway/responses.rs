@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes};
 use http::Response;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::oneshot;
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 use super::json::{Encoder, Method};
 use super::memory::{FREE_BYTES, Lasting, Memory};

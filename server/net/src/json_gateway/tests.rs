@@ -7,9 +7,9 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use http::HeaderMap;
 use tokio::sync::mpsc;
-use trilith_member::reply::Reply;
-use trilith_member::status;
 use trilith_proto::etcdserverpb::SnapshotResponse;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status;
 
 use super::memory::FREE_BYTES;
 use super::responses::Chunk;

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
-use trilith_member::status::{self, Code, Status};
+use trilith_rpc::status::{self, Code, Status};
 
 use super::memory::FREE_BYTES;
 use super::services::{CLIENT_ADDRESS, CLIENT_COMMON_NAME, Services};

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::time::timeout;
-use trilith_member::pool::Reservation;
-use trilith_member::status::{self, Code, Status};
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::RequestBody;
 use super::memory::{FREE_BYTES, Memory};

@@ -24,9 +24,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use trilith_dns::HttpProxy;
-use trilith_member::config::peer_timeout;
-use trilith_member::log_value::List;
-use trilith_member::url::Url;
+use trilith_rpc::runtime::peer_timeout;
+use trilith_rpc::url::Url;
+use trilith_telemetry::log_value::List;
 use trilith_tls::{CertificateInfo, Settings, Source, error_text};
 
 use crate::outbound;

@@ -10,7 +10,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use trilith_disk::{Disk, RealDisk};
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 use trilith_tls::Settings;
 
 /// Keeps the expiry year within four digits.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use trilith_member::activity::audit::{Audit, lost_line};
+use trilith_rpc::activity::audit::{Audit, lost_line};
 
 use super::rotation::{RotatingFile, Rotation, append_whole};
 

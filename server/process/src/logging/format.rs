@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use log::kv::{Key, Value, VisitSource};
 use log::{Level, Record};
-use trilith_member::log_value::{Timestamp, push_displayed, push_json_string, separator};
+use trilith_telemetry::log_value::{Timestamp, push_displayed, push_json_string, separator};
 
 /// The key that names the component that logged a line. It precedes the caller.
 const LOGGER_KEY: &str = "logger";
@@ -128,7 +128,7 @@ fn push_float(out: &mut String, number: f64) {
 mod tests {
     use std::time::Duration;
 
-    use trilith_member::log_value::List;
+    use trilith_telemetry::log_value::List;
 
     use super::*;
 

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use log::{LevelFilter, Log, Metadata, Record};
-use trilith_member::log_value::{Timestamp, zone};
+use trilith_telemetry::log_value::{Timestamp, zone};
 
 use format::Line;
 use queue::Queue;

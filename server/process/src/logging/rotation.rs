@@ -18,7 +18,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
 use serde_json::error::Category;
-use trilith_member::log_value::Timestamp;
+use trilith_telemetry::log_value::Timestamp;
 
 use super::outputs::Output;
 use crate::runtime::lower_thread_priority;

@@ -11,8 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
 use tokio::sync::watch;
-use trilith_engine::Reader;
-use trilith_member::pool::Pools;
+use trilith_rpc::pool::Pools;
 
 pub use system::{limit, resident};
 
@@ -36,9 +35,11 @@ static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_o
 static USABLE: LazyLock<watch::Sender<usize>> =
     LazyLock::new(|| watch::Sender::new(LIMIT.load(Ordering::Relaxed)));
 static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
-/// The store, and its budget as a function of the usable memory. Unset in a proxy.
-static STORE: OnceLock<(Reader, BudgetFor)> = OnceLock::new();
+/// The store's memory, and its budget as a function of the usable memory. Unset in a proxy.
+static STORE: OnceLock<(UsedBytes, BudgetFor)> = OnceLock::new();
 
+/// Returns the memory that the store holds.
+type UsedBytes = Box<dyn Fn() -> usize + Send + Sync>;
 /// Returns the store's budget for a usable memory.
 pub type BudgetFor = Box<dyn Fn(usize) -> usize + Send + Sync>;
 
@@ -62,8 +63,8 @@ pub fn pools() -> &'static Pools {
 }
 
 /// Counts a store as elastic. The caller must resize it after [`changes`].
-pub fn add_store(reader: Reader, budget: BudgetFor) {
-    STORE.get_or_init(|| (reader, budget));
+pub fn add_store(reader: impl Into<UsedBytes>, budget: BudgetFor) {
+    STORE.get_or_init(|| (reader.into(), budget));
 }
 
 /// Adapts the process to a limit that [`limit`] has returned, and to the memory that it uses now.
@@ -76,7 +77,7 @@ pub fn follow(limit: u64) {
 
     let budget = |memory| STORE.get().map_or(0, |(_, budget)| budget(memory));
     // What the store holds beyond its budget is pinned by readers.
-    let store = STORE.get().map_or(0, |(reader, _)| reader.memory_bytes().min(budget(before)));
+    let store = STORE.get().map_or(0, |(used, _)| used().min(budget(before)));
     let used = to_usize(system::unreclaimable().unwrap_or(0));
     let inelastic = used.saturating_sub(store + POOLS.elastic_used());
     let memory = fitting(limit, inelastic, |memory| budget(memory) + Pools::elastic_limit(memory));

@@ -11,7 +11,7 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use trilith_disk::OptionalCall;
-use trilith_member::runtime::{PageLoad, Runtime, Task};
+use trilith_rpc::runtime::{PageLoad, Runtime, Task};
 
 use crate::worker;
 

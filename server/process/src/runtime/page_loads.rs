@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use trilith_disk::{RingReader, ThreadReader};
-use trilith_member::runtime::PageLoad;
+use trilith_rpc::runtime::PageLoad;
 
 use super::event_fd;
 

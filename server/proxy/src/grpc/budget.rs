@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trilith_member::pool::{Pool, Pools};
+use trilith_rpc::pool::{Pool, Pools};
 
 const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The receive window of a call to the cluster. The minimum is one DATA frame.

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use trilith_gocompat::pflag::FlagSet;
-use trilith_member::url::Url;
 use trilith_net::grpc::server;
+use trilith_rpc::url::Url;
 use trilith_tls::{Limits, Settings};
 
 use super::upstream;

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
-use trilith_member::pool::Pool;
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::server::{Call, Outlet, Replies, Requests};
+use trilith_rpc::pool::Pool;
+use trilith_rpc::status::{self, Status};
 
 use super::messages::Messages;
 use super::upstream::Upstream;

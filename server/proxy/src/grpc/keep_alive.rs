@@ -10,12 +10,12 @@ use std::time::Duration;
 use http::HeaderMap;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
-use trilith_member::pool::Pool;
-use trilith_member::reply::Reply;
-use trilith_member::status::{self, Code, Status};
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_net::grpc::server::{Call, KeepAliveStreams, Replies, Requests};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use trilith_rpc::pool::Pool;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::identity::Identity;
 use super::leader::Leader;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
 use tokio::sync::watch;
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::server::requires_leader;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use trilith_rpc::status::{self, Status};
 
 use super::upstream::Upstream;
 

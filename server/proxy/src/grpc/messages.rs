@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_member::pool::{Pool, Reservation};
-use trilith_member::reply::Reply;
-use trilith_member::status::{Code, Status};
-use trilith_member::watch::allowance;
 use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::Outlet;
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_rpc::allowance;
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{Code, Status};
 
 use super::rewrite::Rewriter;
 

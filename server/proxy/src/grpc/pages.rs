@@ -7,13 +7,13 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
 use tokio::time::timeout;
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::http::text::{error, with_type};
 use trilith_net::http::{Page, Site, client, health, metrics};
 use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_rpc::status::{self, Status};
 use trilith_tls::Source;
 
 use super::metrics::ProxyMetrics;

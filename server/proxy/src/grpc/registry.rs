@@ -11,9 +11,9 @@ use http::HeaderMap;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::server::Stop;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status::{self, Status};
 
 use super::upstream::Upstream;
 

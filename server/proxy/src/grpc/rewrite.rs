@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use prost::encoding::decode_varint;
-use trilith_member::status::{Code, Status};
 use trilith_net::grpc::frame::HEADER_BYTES;
+use trilith_rpc::status::{Code, Status};
 
 use super::namespace::Namespace;
 
@@ -210,9 +210,9 @@ fn put_varint(mut number: usize, width: usize, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use prost::Message;
-    use trilith_member::reply::Reply;
     use trilith_proto::etcdserverpb::{self as pb, response_op::Response};
     use trilith_proto::mvccpb::{Event, KeyValue};
+    use trilith_rpc::reply::Reply;
 
     use super::*;
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use trilith_member::reply::Reply;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{Call, PlainHttp, Routes};
 use trilith_proto::etcdserverpb::MemberListRequest;
+use trilith_rpc::reply::Reply;
 
 use super::budget::Budget;
 use super::flags::Flags;

@@ -14,14 +14,14 @@ use rustix::process::Signal;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 use trilith_dns::Resolver;
-use trilith_member::status;
-use trilith_member::url::Url;
 use trilith_net::grpc::server::{Server, Stop, monitoring_options};
 use trilith_net::http::{Access, Pages};
 use trilith_net::tls::{Acceptor, Connector, Handshakes, self_signed};
 use trilith_process::signals::{log_shutdown, shutdown_signal};
 use trilith_process::{logging, profiles, systemd};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status;
+use trilith_rpc::url::Url;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
 
 use super::budget::Budget;

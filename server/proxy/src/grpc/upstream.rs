@@ -14,11 +14,11 @@ use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use trilith_member::status::{self, Code, Status};
-use trilith_member::url::Url;
 use trilith_net::grpc::client::{Connection, Keepalive, Receiver, Sender, Settings, endpoint, unavailable};
 use trilith_net::outbound::proxy_for_grpc;
 use trilith_net::tls::{Connector, Handshakes};
+use trilith_rpc::status::{self, Code, Status};
+use trilith_rpc::url::Url;
 
 /// Time between probes of the current endpoint, if there are others.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

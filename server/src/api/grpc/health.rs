@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use trilith_member::reply::Reply;
-use trilith_member::status::{Code, Status};
 use trilith_net::grpc::server::Replies;
 use trilith_proto::healthpb::health_check_response::ServingStatus;
 use trilith_proto::healthpb::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{Code, Status};
 
 fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }

@@ -7,11 +7,9 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trilith_member::activity::{self, Phase};
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
-use trilith_member::status::{self, Code, Status};
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{
     Call, Diversion, KeepAliveStreams, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
@@ -19,6 +17,8 @@ use trilith_net::grpc::server::{
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
+use trilith_rpc::activity::{self, Phase};
+use trilith_rpc::status::{self, Code, Status};
 use trilith_wal::disk_check::DiskCheck;
 
 use self::watch::Watches;

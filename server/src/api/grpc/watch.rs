@@ -10,17 +10,17 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
 use trilith_member::core::Handle;
-use trilith_member::metrics::Stopwatch;
-use trilith_member::reply::{Pieces, Reply};
 use trilith_member::service::watch::refusal;
-use trilith_member::status::{self, Code, Status};
 use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
-use trilith_member::{activity, blocking};
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet, Replies, Requests};
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
+use trilith_rpc::reply::{Pieces, Reply};
+use trilith_rpc::status::{self, Code, Status};
+use trilith_rpc::{activity, blocking};
+use trilith_telemetry::metrics::Stopwatch;
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]

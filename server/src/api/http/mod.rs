@@ -13,7 +13,6 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
-use trilith_member::blocking;
 use trilith_member::core::Handle;
 use trilith_net::grpc::server::Diversion;
 use trilith_net::http::metrics::CONTENT_TYPE;
@@ -21,6 +20,7 @@ use trilith_net::http::text::{Query, error, with_type};
 use trilith_net::http::{Page, Site};
 use trilith_process::runtime::Tokio;
 use trilith_process::vars;
+use trilith_rpc::blocking;
 
 use crate::peer::versions::Versions;
 

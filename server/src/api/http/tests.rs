@@ -7,9 +7,9 @@ use tokio::task::LocalSet;
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
-use trilith_member::url::Url;
 use trilith_net::grpc::server::{IDLE_TIMEOUT, Options, Server, Stop};
 use trilith_net::http::Pages;
+use trilith_rpc::url::Url;
 
 use super::*;
 

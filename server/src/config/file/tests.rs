@@ -193,7 +193,7 @@ fn a_file_has_its_own_defaults() {
     let urls = |text: &str| {
         let (config, warnings) = config(text);
         assert_eq!(warnings, [], "{text}");
-        [trilith_member::url::join(&config.listen_client_urls), config.member.client_urls.join(",")]
+        [trilith_rpc::url::join(&config.listen_client_urls), config.member.client_urls.join(",")]
     };
     let (localhost, other) = ("http://localhost:2379", "http://127.0.0.1:1");
     assert_eq!(urls("name: a"), [localhost, localhost]);

@@ -1,9 +1,9 @@
 //! The client of `--trilith-join`, with errors that tell whether waiting can help.
 
 use prost::Message;
-use trilith_member::status::{self, Code, Status};
 use trilith_membership::{Client, Obstacle};
 use trilith_net::grpc::client::failover;
+use trilith_rpc::status::{self, Code, Status};
 
 use crate::config::discovery::Service;
 use crate::discovery;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use trilith_member::status;
-use trilith_member::url::Url;
 use trilith_net::tls::Connector;
 use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_rpc::status;
+use trilith_rpc::url::Url;
 
 use crate::config::Config;
 use crate::config::discovery::Service;

@@ -12,9 +12,9 @@ use http::Request;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use trilith_dns::Resolver;
-use trilith_member::url::Url;
 use trilith_net::http::client::{RequestError, call};
 use trilith_net::tls::Connector;
+use trilith_rpc::url::Url;
 
 use crate::config::Config;
 use crate::config::discovery::Discovery;

@@ -11,7 +11,6 @@ use http::{HeaderMap, HeaderValue};
 use rustix::process::Signal;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
-use trilith_member::status::Status;
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_net::grpc::server::{Options, Server, Stop, max_connections};
 use trilith_net::http::Pages;
@@ -20,6 +19,7 @@ use trilith_net::tls::{Connector, Handshakes};
 use trilith_process::signals::{log_shutdown, shutdown_signal};
 use trilith_process::{memory, systemd};
 use trilith_proxy::grpc::{Upstream, UpstreamOptions, site_of};
+use trilith_rpc::status::Status;
 use trilith_tls::Settings;
 use trilith_v2::{Api, Cluster};
 

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_member::status;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest};
 use trilith_proto::{etcdserverpb as pb, healthpb, v3electionpb, v3lockpb};
+use trilith_rpc::status;
 
 use crate::support::{Client, block_on, frame, new_data_dir, start};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use trilith_member::auth::{Identity, Provider, SignedTokens};
-use trilith_member::status;
+use trilith_rpc::status;
 use trilith_server::auth;
 use trilith_testkit::TempDir;
 

@@ -9,10 +9,10 @@ use trilith_disk::RealDisk;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service::cluster::{Peers, Promoting};
-use trilith_member::url::Url;
 use trilith_net::grpc::server::{Options, Server, Stop};
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::url::Url;
 use trilith_server::api::Api;
 use trilith_server::driver;
 

@@ -11,11 +11,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConnection, ProtocolVersion};
-use trilith_member::reply::Reply;
-use trilith_member::url::Url;
 use trilith_net::grpc::server::{Call, Options, Routes, Server, Stop};
 use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::url::Url;
 use trilith_testkit::{Rng, TempDir, free_address};
 use trilith_tls::{Limits, Settings, Source};
 
@@ -542,7 +542,7 @@ fn peers_check_each_other() {
         let (accepted, read) = handshake(&one, &anonymous, "127.0.0.1").await;
         assert!(!accepted && read.is_err());
         // With self-signed certificates, neither side verifies the other.
-        let urls = trilith_member::url::parse_list("https://127.0.0.1:1").unwrap();
+        let urls = trilith_rpc::url::parse_list("https://127.0.0.1:1").unwrap();
         let dir = fixture.files.path("fixtures/peer");
         let own = trilith_net::tls::self_signed(Settings::default(), &dir, &urls, 1).unwrap();
         assert_eq!(handshake(&own, &own, "somewhere.example").await, (true, Ok(b'x')));

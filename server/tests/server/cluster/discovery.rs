@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use bytes::Bytes;
-use trilith_member::url;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use trilith_proto::ids;
+use trilith_rpc::url;
 use trilith_server::config::discovery::Service;
 use trilith_server::discovery::{Members, join};
 use trilith_testkit::{free_address, real_etcd};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use trilith_member::core::PeerEvent;
-use trilith_member::url::Url;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_rpc::url::Url;
 use trilith_server::peer::{Listener, Options, Remote, Transport};
 use trilith_testkit::{Rng, TempDir};
 

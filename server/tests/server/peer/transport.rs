@@ -15,9 +15,9 @@ use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{BoltFile, Export, Import, import};
 use trilith_member::apply::members::Member;
 use trilith_member::core::PeerEvent;
-use trilith_member::url::Url;
 use trilith_net::tls::Connector;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_rpc::url::Url;
 use trilith_server::peer::{
     Listener, Options, PeerError, Remote, Transport, fetch_downgrade_enabled, fetch_members, fetch_version,
 };

@@ -8,9 +8,9 @@ use std::time::Duration;
 use prost::Message;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
-use trilith_member::status::{self, Status};
 use trilith_net::grpc::client::{Sender, unavailable};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status::{self, Status};
 
 use super::hub::{Handle, Notice};
 use super::revision::Revision;

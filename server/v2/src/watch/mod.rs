@@ -12,10 +12,10 @@ use std::io;
 use http::{Response, StatusCode};
 use prost::Message;
 use tokio::sync::mpsc;
-use trilith_member::pool::Reservation;
-use trilith_member::status::{self, Status};
 use trilith_net::http::client::Payload;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::status::{self, Status};
 
 use crate::error::{self, Error};
 use crate::path::Path;

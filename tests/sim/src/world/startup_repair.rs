@@ -20,8 +20,8 @@ use trilith_member::config::{Config, Join};
 use trilith_member::core::{Core, Handle, stored_snapshot};
 use trilith_member::error::Fatal;
 use trilith_member::repair::{Entries, Fetched, Peers, StartupRepair};
-use trilith_member::status::Status;
 use trilith_proto::raftpb::SnapshotMetadata;
+use trilith_rpc::status::Status;
 
 use super::transport::{export_for_peer, store};
 use super::{Event, World};

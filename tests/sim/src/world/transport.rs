@@ -12,8 +12,8 @@ use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_engine::{Image, Root};
 use trilith_member::core::{LeaseCall, Outgoing, PeerEvent, stored_snapshot};
-use trilith_member::status::Status;
 use trilith_proto::raftpb;
+use trilith_rpc::status::Status;
 
 use crate::member::{Member, poll};
 use crate::net::Transfer;

@@ -4,10 +4,10 @@
 use trilith_member::auth::{Caller, Options, tokens};
 use trilith_member::config::Config;
 use trilith_member::service::{auth, kv};
-use trilith_member::status::{self, Status};
 use trilith_proto::authpb::Permission;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
 
 use crate::messages::{bytes, decode, get, put, whole};

@@ -6,10 +6,10 @@ use std::time::Duration;
 use trilith_backup::writer::Policy;
 use trilith_backup::{Chain, Goal, Segment, encode_segment};
 use trilith_member::config::Config;
-use trilith_member::metrics::BackupMetrics;
 use trilith_member::service;
 use trilith_objects::BackupTarget;
 use trilith_sim::{Crash, SimTarget, World, small_config};
+use trilith_telemetry::metrics::BackupMetrics;
 
 use crate::messages::put;
 

@@ -13,8 +13,8 @@ use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::Core;
 use trilith_member::service;
-use trilith_member::status::{self, Status};
 use trilith_proto::{etcdserverpb as pb, ids, raftpb};
+use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
 
 use crate::messages::{decode, put};

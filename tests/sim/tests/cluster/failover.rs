@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use trilith_disk::sim::Survivors;
 use trilith_member::config::Config;
-use trilith_member::{service, status};
+use trilith_member::service;
+use trilith_rpc::status;
 use trilith_sim::{Crash, World, small_config};
 
 use crate::messages::put;

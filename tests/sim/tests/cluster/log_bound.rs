@@ -5,8 +5,9 @@ use std::time::Duration;
 use trilith_disk::Disk;
 use trilith_disk::sim::Survivors;
 use trilith_member::config::Config;
-use trilith_member::{service, status};
+use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status;
 use trilith_sim::{World, small_config};
 
 use crate::messages::{delete, put};

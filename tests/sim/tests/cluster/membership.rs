@@ -6,11 +6,11 @@ use std::time::Duration;
 use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::Handle;
-use trilith_member::reply::Reply;
 use trilith_member::service::cluster::{self, Peers, Promoting};
 use trilith_member::service::{kv, maintenance};
-use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
 
 use crate::messages::{decode, get, put, whole};

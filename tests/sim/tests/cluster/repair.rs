@@ -11,9 +11,9 @@ use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service::kv;
-use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::{etcdserverpb as pb, raftpb};
+use trilith_rpc::status::{self, Code, Status};
 use trilith_sim::{Crash, World};
 
 use crate::messages::{decode, get, put, text, whole};

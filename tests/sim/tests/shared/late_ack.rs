@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use trilith_member::service;
-use trilith_member::status::{self, Status};
 use trilith_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use trilith_rpc::status::{self, Status};
 use trilith_sim::World;
 
 const LEASE: i64 = 7;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use trilith_gocompat::format_duration;
 use trilith_gocompat::pflag::Flag;
-use trilith_member::log_value::Timestamp;
 use trilith_proto::trilithpb::{SlowRequest, SlowRequestsRequest};
+use trilith_telemetry::log_value::Timestamp;
 
 use super::{CLUSTER_FLAG, Members, caller_text, range_text, text};
 use crate::ctl::Session;

@@ -9,8 +9,8 @@ use rustix::termios::tcgetwinsize;
 use tokio::time::{MissedTickBehavior, interval};
 use trilith_gocompat::pflag::Kind::{Bool, Str};
 use trilith_gocompat::pflag::{Flag, flag};
-use trilith_member::activity::keep_busiest;
 use trilith_proto::trilithpb::{ActivityRequest, ActivityResponse, Rate};
+use trilith_rpc::activity::keep_busiest;
 
 use super::{Answers, CLUSTER_FLAG, Members, caller_text, text};
 use crate::ctl::Session;

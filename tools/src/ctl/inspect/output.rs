@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage, Value};
 use serde_json::Value as Json;
 pub(crate) use trilith_gocompat::escape as printable;
-pub(crate) use trilith_member::log_value::human_bytes as size;
+pub(crate) use trilith_telemetry::log_value::human_bytes as size;
 
 use crate::exit::Failure;
 use crate::print::{Format, Printer, draw};

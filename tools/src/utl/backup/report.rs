@@ -1,7 +1,7 @@
 //! What the backup commands print: results on standard output, and warnings and advice on standard error.
 
 use trilith_backup::{BaseName, Chain, PieceError, Point, Problem, RestoreError, Restored, Span};
-use trilith_member::log_value::human_bytes;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::time;
 use crate::exit::Failure;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, FixedOffset, Local, NaiveDateTime};
 use trilith_gocompat::parse_duration;
-use trilith_member::log_value::Timestamp;
+use trilith_telemetry::log_value::Timestamp;
 
 /// The number of digits of a Unix time since 2001. Other numbers may be dates, years or milliseconds.
 const UNIX_SECONDS_DIGITS: usize = 10;

@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use trilith_disk::{Disk, Open, RealDisk};
-use trilith_member::log_value::human_bytes;
+use trilith_telemetry::log_value::human_bytes;
 
 use crate::exit::Failure;
 use crate::terminal::print_err;

@@ -6,7 +6,7 @@ use trilith_disk::RealDisk;
 use trilith_engine::bolt::{BoltError, Kind, kind_of, summarize};
 use trilith_engine::{Fault, FilePart, KeySpan, TreeId};
 use trilith_gocompat::quote;
-use trilith_member::log_value::human_bytes;
+use trilith_telemetry::log_value::human_bytes;
 
 use super::report::Severity::{Fatal, Note, Recoverable};
 use super::report::{Finding, Report};

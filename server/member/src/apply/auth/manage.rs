@@ -6,14 +6,14 @@
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::authpb::{Permission, Role, User, UserAddOptions};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use super::records::{put_role, put_user, role, user};
 use super::{Auth, ROOT, all};
 use crate::apply::command::Command;
 use crate::apply::{Context, Failure, members};
 use crate::auth::{Provider, passwords, tokens};
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 /// Maximum length of a name. Longer ones do not fit into etcd's files.
 const NAME_BYTES_MAX: usize = 32 << 10;

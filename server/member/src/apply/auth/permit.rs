@@ -7,11 +7,11 @@
 use trilith_engine::{KeyRange, View};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use trilith_rpc::status::Status;
 
 use super::Guard;
 use crate::apply::command::Command;
 use crate::apply::range::{ReadError, key_range};
-use crate::status::Status;
 
 /// Permission denied, or a failure of the store.
 pub type Error = ReadError;

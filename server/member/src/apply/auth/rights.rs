@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use trilith_engine::{KeyRange, StoreError, TreeId, View};
 use trilith_proto::authpb::permission::Type;
+use trilith_rpc::status::{self, Status};
 
 use super::ROOT;
 use super::intervals::{Interval, Intervals};
 use super::records::{AuthStatus, role, user};
 use crate::apply::range::{ReadError, key_range};
 use crate::auth::Identity;
-use crate::status::{self, Status};
 
 /// The number of users whose permissions are cached. Beyond it the cache starts over.
 const CACHED_USERS_MAX: usize = 4096;

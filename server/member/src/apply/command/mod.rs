@@ -12,9 +12,9 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, encoded_len_varint};
 use trilith_proto::{etcdserverpb as pb, membershippb};
+use trilith_rpc::fields;
 
 use crate::auth::Identity;
-use crate::fields;
 
 const FIELD_ID: u32 = 1;
 /// A request of the v2 API.

@@ -13,11 +13,11 @@ use trilith_engine::{KeyMeta, KeyRange, Keys, Pairs, Revision, StoreError, View}
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
+use trilith_rpc::reply::{embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message};
+use trilith_rpc::status::Status;
 
 use self::sorted::Sorted;
 use crate::cold::ReadFailure;
-use crate::reply::{embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message};
-use crate::status::Status;
 
 pub(super) const FIELD_HEADER: u32 = 1;
 pub(super) const FIELD_KVS: u32 = 2;

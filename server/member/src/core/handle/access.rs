@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use trilith_engine::Root;
+use trilith_rpc::status::{self, Status};
 
 use super::Handle;
 use crate::apply::auth::{AuthStatus, Guard};
 use crate::auth::{Caller, Identity, Logins, Provider, tokens};
 use crate::core::shared::lock;
-use crate::status::{self, Status};
 
 impl Handle {
     /// A handle to the same core with other credentials.

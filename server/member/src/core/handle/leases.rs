@@ -8,14 +8,14 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use trilith_engine::View;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
+use trilith_rpc::blocking;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::Handle;
 use crate::answers::respond;
 use crate::apply::command::Command;
-use crate::blocking;
 use crate::core::leases::{LeaseCall, LeaseTtl};
 use crate::lease::Renewal;
-use crate::status::{self, Code, Status};
 
 impl Handle {
     /// A positive id for a lease whose client did not choose one.

@@ -18,19 +18,20 @@ use trilith_engine::{Reader, Root};
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
-pub use self::observe::LastCaller;
 pub use self::requests::OverQuota;
+use trilith_rpc::activity;
+pub use trilith_rpc::activity::LastCaller;
+use trilith_rpc::credentials::Caller;
+use trilith_rpc::pool::Pools;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::runtime::Runtime;
+use trilith_telemetry::metrics::Metrics;
+
 use super::member_status::MemberStatus;
 use super::relay;
 use super::shared::{Shared, lock};
-use crate::activity;
 use crate::apply::Answer;
 use crate::apply::quota::Quota;
-use crate::auth::Caller;
-use crate::metrics::Metrics;
-use crate::pool::Pools;
-use crate::reply::Reply;
-use crate::runtime::Runtime;
 use crate::watch::Hub;
 
 /// A cheap, thread-safe reference to a core, with the credentials of one caller.
@@ -177,9 +178,9 @@ impl Handle {
         self.shared.limits.request_timeout
     }
 
-    /// Adapts a time limit to this member's election timeout: see [`crate::config::peer_timeout`].
+    /// Adapts a time limit to this member's election timeout: see [`trilith_rpc::runtime::peer_timeout`].
     pub fn peer_timeout(&self, default: Duration) -> Duration {
-        crate::config::peer_timeout(default, self.shared.limits.election_timeout)
+        trilith_rpc::runtime::peer_timeout(default, self.shared.limits.election_timeout)
     }
 
     /// The limit of the store's size: --quota-backend-bytes.

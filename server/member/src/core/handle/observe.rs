@@ -4,16 +4,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Handle;
-use crate::activity::{Activity, CallerName, Observation, Observer, Origin};
-use crate::auth::Caller;
+use trilith_rpc::activity::{Activity, CallerName, LastCaller, Observation, Observe, Observer, Origin};
 
-/// The caller of a connection's previous call. Most connections have only one, which is then identified only once.
-#[derive(Debug, Default)]
-pub struct LastCaller {
-    /// None while authentication is disabled.
-    credentials: Option<Caller>,
-    observer: Option<Rc<Observer>>,
+use super::Handle;
+
+impl Observe for Handle {
+    fn observe(&self, path: &str, origin: Origin<'_>, last: &mut LastCaller) -> Observation {
+        Handle::observe(self, path, origin, last)
+    }
 }
 
 impl Handle {

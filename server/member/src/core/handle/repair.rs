@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use trilith_rpc::blocking;
+use trilith_rpc::status::{Code, Status};
 
 use super::Handle;
-use crate::blocking;
 use crate::core::damage::{RepairWait, StoreRequest};
-use crate::status::{Code, Status};
 use crate::upkeep::repair::Request;
 
 impl Handle {

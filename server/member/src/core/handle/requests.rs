@@ -6,9 +6,14 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::{AlarmType, PutResponse};
 use trilith_proto::raftpb;
+use trilith_rpc::activity::{self, Phase};
+use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::runtime::timeout;
+use trilith_rpc::status::{self, Code, Status};
+use trilith_rpc::{blocking, scope};
+use trilith_telemetry::metrics::Stopwatch;
 
 use super::Handle;
-use crate::activity::{self, Phase};
 use crate::answers::Response;
 use crate::apply::Answer;
 use crate::apply::command::{self, Command};
@@ -21,13 +26,8 @@ use crate::core::proposals::Proposal;
 use crate::core::reads::{Need, ReadRequest};
 use crate::core::transfers::Transfer;
 use crate::core::{alarm, latency, relay};
-use crate::metrics::Stopwatch;
-use crate::reply::{Body, Reply};
-use crate::runtime::timeout;
-use crate::status::{self, Code, Status};
 use crate::upkeep::install::ReceivedSnapshot;
 use crate::upkeep::pressure::needs_space;
-use crate::{blocking, scope};
 
 /// As in etcd, proposals are rejected while more committed entries than this wait to be applied.
 const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn z2_requests_are_refused_while_too_many_entries_wait_to_be_applied() {
         let disk = Arc::new(trilith_disk::sim::SimDisk::new());
-        let config = Config::new("data".into(), disk, &crate::runtime::Inline);
+        let config = Config::new("data".into(), disk, &trilith_rpc::runtime::Inline);
         let (_core, handle) = Core::open(config).unwrap();
         let put = Command::Put(trilith_proto::etcdserverpb::PutRequest::default());
         for (commit, refused) in [(5001, None), (5002, Some(status::TOO_MANY_REQUESTS))] {

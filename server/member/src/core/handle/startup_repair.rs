@@ -5,15 +5,15 @@ use trilith_engine::Root;
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_raft::{AppliedEntries, Node};
+use trilith_rpc::blocking;
+use trilith_rpc::status::{self, Status};
 
 use super::Handle;
 use crate::apply::alarm::Alarms;
 use crate::apply::command::Command;
 use crate::apply::members;
-use crate::blocking;
 use crate::core::inbox::NodeQuery;
 use crate::start::repair::Entries;
-use crate::status::{self, Status};
 
 /// The size of the entries in one response. A single entry may exceed it.
 const RESPONSE_BYTES: usize = 8 << 20;

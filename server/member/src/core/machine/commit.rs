@@ -11,6 +11,8 @@ use trilith_engine::{Change, Store, StoreError};
 use trilith_proto::etcdserverpb::{AlarmType, EmptyResponse};
 use trilith_proto::raftpb::{ConfChange, Message, MessageType};
 use trilith_raft::{Body, Committed};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 
 use super::Core;
 use super::long_entry::LongRequest;
@@ -30,9 +32,7 @@ use crate::core::proposals::{Timing, Waiter};
 use crate::core::shared::lock;
 use crate::error::Fatal;
 use crate::lease::Lessor;
-use crate::reply::Reply;
 use crate::request_log::slow;
-use crate::status::{self, Status};
 use crate::upkeep::install::Progress;
 
 /// A large batch, as after a restart, is published after each such amount of entries, which frees their memory.
@@ -569,7 +569,7 @@ mod tests {
     fn i3_an_unknown_entry_stops_the_member_with_its_index() {
         for (data, cause) in [(&[0xe2, 0xea, 0x04, 0x00][..], "[9900]"), (&[0x22, 0x7f], "does not decode")] {
             let disk = Arc::new(SimDisk::new());
-            let config = Config::new("data".into(), disk, &crate::runtime::Inline);
+            let config = Config::new("data".into(), disk, &trilith_rpc::runtime::Inline);
             let (mut core, handle) = Core::open(config).unwrap();
             core.step(Duration::ZERO).unwrap();
             let applied = handle.facts().applied;

@@ -8,6 +8,8 @@ use std::time::Duration;
 use trilith_proto::etcdserverpb::{AlarmType, CompactionRequest, LeaseRevokeRequest};
 use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_rpc::status::{self, Status};
+use trilith_telemetry::metrics::Stopwatch;
 
 use super::Core;
 use crate::apply::command::{self, Command, v2};
@@ -15,8 +17,6 @@ use crate::apply::{Answer, members, quota};
 use crate::core::proposals::{Announcement, Payload, Purpose, Timing, Waiter};
 use crate::core::{alarm, leases};
 use crate::error::Fatal;
-use crate::metrics::Stopwatch;
-use crate::status::{self, Status};
 
 impl Core {
     /// Passes the backlog to raft. Without a leader, or under memory pressure, proposals keep waiting.

@@ -9,10 +9,10 @@ use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb::{
     ConfChange, ConfChangeType, ConfState, Message, MessageType, Snapshot, SnapshotMetadata,
 };
+use trilith_rpc::status::{self, Code, Status};
 
 use super::Core;
 use crate::error::Fatal;
-use crate::status::{self, Code, Status};
 
 impl Core {
     /// Passes the damage that readers, jobs and the writer have found to the repair.

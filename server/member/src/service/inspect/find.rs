@@ -6,13 +6,13 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use trilith_engine::{KeyMeta, Pairs, Revision, StoreError, View};
 use trilith_proto::trilithpb::{FindRequest, FindResponse, Match};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{Code, Status};
 
 use super::{ITEM_BYTES, RESPONSE_BYTES, State, limit_or, serve};
 use crate::apply::auth::Interval;
 use crate::apply::range::stored_value;
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{Code, Status};
 
 const DEFAULT_MATCHES: usize = 1000;
 /// The most keys that a step visits, deleted ones included.

@@ -7,12 +7,12 @@ use prost::Message;
 use trilith_engine::{KeyRange, Revision, View};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::trilithpb::{Change, HistoryRequest, HistoryResponse};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Status};
 use trilith_values::Decoded;
 
 use super::{RESPONSE_BYTES, State, limit_or, serve};
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{self, Status};
 
 const DEFAULT_CHANGES: usize = 100;
 /// A response has at most this many changes, whatever its limit.

@@ -17,12 +17,13 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 pub use self::find::find;
 pub use self::history::history;
 pub use self::usage::usage;
+use trilith_rpc::blocking;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::runtime::timeout;
+use trilith_rpc::status::Status;
+
 use crate::apply::auth::Guard;
-use crate::blocking;
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::runtime::timeout;
-use crate::status::Status;
 
 /// A response takes no further items once it has this size.
 const RESPONSE_BYTES: usize = 1 << 20;

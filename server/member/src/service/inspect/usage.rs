@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use trilith_engine::{self as engine, StoreError};
 use trilith_proto::trilithpb::{Usage, UsageRequest, UsageResponse};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{Code, Status};
 
 use super::survey::{Grouping, Ranking, Survey};
 use super::{ITEM_BYTES, RESPONSE_BYTES, State, limit_or, serve};
 use crate::apply::auth::Interval;
 use crate::core::Handle;
-use crate::reply::Reply;
-use crate::status::{Code, Status};
 
 const DEFAULT_CHILDREN: usize = 100;
 const DEPTH_MAX: u32 = 16;

@@ -20,11 +20,12 @@ pub use self::call::RepairCall;
 pub(crate) use self::call::Request;
 use self::job::Task;
 pub use self::job::{RepairJob, RepairResult};
+use trilith_telemetry::metrics::Metrics;
+
 use self::pages::PageRepair;
 use self::whole_store::{StoreFetch, StoreTransfers};
 use super::scrub::Scrubber;
 use crate::config::{Config, peer_timeout};
-use crate::metrics::Metrics;
 
 /// A round holds at most the memory budget divided by this.
 const ROUND_MEMORY_DIVISOR: usize = 8;

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use trilith_rpc::activity::CallerName;
 
 use super::{State, WatcherKey};
-use crate::activity::CallerName;
 
 /// A watcher, as an operator sees it.
 #[derive(Debug)]

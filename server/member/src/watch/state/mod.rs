@@ -19,13 +19,13 @@ use std::task::Waker;
 
 use trilith_engine::Change;
 use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_rpc::activity::CallerName;
+use trilith_rpc::pool::{Pool, Reservation};
 
 use super::allowance::{self, STALLED_BYTES_MIN};
 use super::catchup::{Round, RoundResult, RoundWatcher};
 use super::delivery::{Delivery, NO_WATCHER, OVERHEAD_BYTES, Payload, Selector, change_bytes};
 use super::matcher::Matcher;
-use crate::activity::CallerName;
-use crate::pool::{Pool, Reservation};
 
 /// The largest delivery that is queued. An empty queue always accepts it: a put of the default maximum size fits.
 const DELIVERY_BYTES_MAX: usize = 3 << 20;

@@ -1,10 +1,10 @@
 //! Tests of the hub's state.
 
 use bytes::Bytes;
+use trilith_engine::Revision;
 
 use super::*;
 use crate::watch::catchup::Advance;
-use trilith_engine::Revision;
 
 fn request(key: &'static str, end: &'static [u8]) -> WatchCreateRequest {
     WatchCreateRequest {
@@ -294,7 +294,7 @@ fn watchers_beyond_their_memory_are_refused_except_the_first_of_a_stream() {
         state.create(greedy, &request("k", b""), 1).unwrap();
     }
     let refused = state.create(greedy, &request("k", b""), 1).unwrap_err();
-    assert_eq!(refused.reason, crate::status::TOO_MANY_REQUESTS.message);
+    assert_eq!(refused.reason, trilith_rpc::status::TOO_MANY_REQUESTS.message);
     state.cancel(greedy, 7).unwrap();
     state.create(greedy, &request("k", b""), 1).unwrap();
     state.create(modest, &request("k", b""), 1).unwrap();

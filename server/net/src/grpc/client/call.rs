@@ -12,8 +12,8 @@ use h2::client::ResponseFuture;
 use h2::{RecvStream, SendStream};
 use http::HeaderMap;
 use prost::Message;
-use trilith_member::reply::Reply;
-use trilith_member::status::{Code, Status};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{Code, Status};
 
 use super::unavailable;
 use crate::grpc::flow_control::poll_send;

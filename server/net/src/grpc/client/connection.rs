@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use trilith_member::status::{Code, Status};
-use trilith_member::url::Url;
+use trilith_rpc::status::{Code, Status};
+use trilith_rpc::url::Url;
 
 use super::call::{Calls, Receiver, Sender};
 use crate::cork::with_corked;

@@ -1,6 +1,6 @@
 //! Parses the endpoints that a client dials, in the forms that etcd's client accepts.
 
-use trilith_member::url::Url;
+use trilith_rpc::url::Url;
 
 /// Parses a URL or `host:port`. The latter uses TLS if `secure` is set. An empty host means this machine.
 pub fn parse(endpoint: &str, secure: bool) -> Result<Url, String> {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use http::HeaderMap;
 use prost::Message;
 use tokio::time::timeout;
-use trilith_member::status::{AUTH_NOT_ENABLED, Code, Status};
 use trilith_proto::etcdserverpb as pb;
+use trilith_rpc::status::{AUTH_NOT_ENABLED, Code, Status};
 
 use super::{Keepalive, Receiver, Settings, endpoint, unavailable};
 use crate::outbound::proxy_for_grpc;

@@ -11,7 +11,7 @@ pub mod failover;
 
 pub use call::{Receiver, Sender};
 pub use connection::{Connection, Keepalive, Settings};
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 /// The status of a call that cannot reach its server.
 pub fn unavailable(cause: impl std::fmt::Display) -> Status {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
-use trilith_member::pool::{Pool, Reservation};
-use trilith_member::url::Url;
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::url::Url;
 
 use super::stop::SHUTDOWN_GRACE;
 use super::{IdleTimer, Options, Routes, Stop, conn};

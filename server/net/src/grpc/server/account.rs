@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
-use trilith_member::pool::{Pool, Pools, Reservation};
+use trilith_rpc::pool::{Pool, Pools, Reservation};
 
 use super::patience::Patience;
 

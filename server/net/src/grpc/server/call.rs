@@ -21,17 +21,16 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, StatusCode, request};
 use prost::Message;
 use tokio::time::{Instant, Sleep};
-use trilith_member::activity::{self, Observation, Origin};
-use trilith_member::auth::Caller;
-use trilith_member::blocking;
-use trilith_member::core::{Handle, LastCaller};
-use trilith_member::metrics::Stopwatch;
-use trilith_member::pool::Reservation;
-use trilith_member::reply::{Body, Parts, Pieces, Reply};
-use trilith_member::request_log::slow;
-use trilith_member::scope::Scope;
-use trilith_member::status::{self, Code, Status};
 use trilith_process::runtime::Tokio;
+use trilith_rpc::activity::{self, LastCaller, Observation, Observe, Origin};
+use trilith_rpc::blocking;
+use trilith_rpc::credentials::Caller;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::reply::{Body, Parts, Pieces, Reply};
+use trilith_rpc::scope::Scope;
+use trilith_rpc::slow_call;
+use trilith_rpc::status::{self, Code, Status};
+use trilith_telemetry::metrics::Stopwatch;
 
 use super::account::Account;
 use super::call_log::CallLog;
@@ -159,7 +158,7 @@ impl Requests {
             if let Some(span) = self.recorder.span().filter(|_| response.is_some()) {
                 span.add_operation(method, request.clone(), took);
             }
-            slow::Call { method, remote, request, took, expected: slow_call }.log(response);
+            slow_call::Call { method, remote, request, took, expected: slow_call }.log(response);
         }
     }
 }
@@ -578,7 +577,7 @@ impl Call {
     }
 
     /// Lets a member observe the call, for its lists of callers and slow requests, and for its audit log.
-    pub fn observe(&mut self, core: &Handle, path: &str) {
+    pub fn observe(&mut self, server: &impl Observe, path: &str) {
         let connection = &self.requests.connection;
         let origin = Origin {
             address: self.requests.remote,
@@ -589,7 +588,7 @@ impl Call {
                 .map_or("", |name| name),
             agent: self.headers.get(USER_AGENT).map_or(&[], |agent| agent.as_bytes()),
         };
-        self.observation = core.observe(path, origin, &mut connection.last_caller.borrow_mut());
+        self.observation = server.observe(path, origin, &mut connection.last_caller.borrow_mut());
     }
 
     /// Records the client's API version in the metrics.

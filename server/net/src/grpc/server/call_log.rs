@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use trilith_member::metrics::Stopwatch;
-use trilith_member::status::Code;
+use trilith_rpc::status::Code;
+use trilith_telemetry::metrics::Stopwatch;
 
 /// Logs the start of a call when created, and its end when dropped.
 #[derive(Debug)]

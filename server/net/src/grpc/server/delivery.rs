@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::{Buf, Bytes};
 use h2::{Reason, SendStream};
 use tokio::sync::Notify;
-use trilith_member::pool::Reservation;
-use trilith_member::scope::Scope;
-use trilith_member::status::Status;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::scope::Scope;
+use trilith_rpc::status::Status;
 
 use super::account::{Account, Transfer};
 use super::patience::{Progress, eviction};

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 /// The highest ratio that the deflate format can reach.
 const RATIO_MAX: usize = 1032;

@@ -15,11 +15,11 @@ use std::rc::Rc;
 use bytes::Bytes;
 use h2::RecvStream;
 use tokio::task::JoinHandle;
-use trilith_member::blocking;
-use trilith_member::pool::Reservation;
-use trilith_member::scope::Scope;
-use trilith_member::status::{self, Code, Status};
 use trilith_process::runtime::Tokio;
+use trilith_rpc::blocking;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::scope::Scope;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::account::{Account, Charge};
 use super::gzip;

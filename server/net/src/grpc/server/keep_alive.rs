@@ -15,10 +15,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until};
-use trilith_member::pool::Pool;
-use trilith_member::reply::Reply;
-use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::LeaseKeepAliveRequest;
+use trilith_rpc::pool::Pool;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
 
 use super::call::{Replies, Requests};
 

@@ -46,7 +46,7 @@ use std::fmt::Debug;
 use std::pin::Pin;
 
 use http::HeaderMap;
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 use super::metrics::is_known_service;
 use crate::tls::Stream;

@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use trilith_member::pool::Pools;
 use trilith_process::open_files;
+use trilith_rpc::pool::Pools;
 
 /// File descriptors kept from clients, including those for monitoring connections.
 const RESERVED_FILES: u64 = 150;

@@ -9,10 +9,10 @@ use std::task::Poll;
 
 use bytes::{Buf, Bytes};
 use tokio::sync::Notify;
-use trilith_member::pool::{Pool, Reservation};
-use trilith_member::reply::{Pieces, Reply};
-use trilith_member::status::{self, Status};
-use trilith_member::watch::allowance;
+use trilith_rpc::allowance;
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::reply::{Pieces, Reply};
+use trilith_rpc::status::{self, Status};
 
 use super::call::Replies;
 use crate::grpc::frame::HEADER_BYTES;

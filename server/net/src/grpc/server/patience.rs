@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use trilith_member::pool::Pool;
-use trilith_member::status::{self, Status};
+use trilith_rpc::pool::Pool;
+use trilith_rpc::status::{self, Status};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A call that has waited this long for memory is refused.

@@ -19,12 +19,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
-use trilith_member::pool::Pool;
-use trilith_member::reply::{Body, Parts, RangeSize, Reply};
-use trilith_member::status::{Code, Status};
-use trilith_member::url::Url;
 use trilith_proto::healthpb::HealthCheckResponse;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::pool::Pool;
+use trilith_rpc::reply::{Body, Parts, RangeSize, Reply};
+use trilith_rpc::status::{Code, Status};
+use trilith_rpc::url::Url;
 
 use super::{Call, Options, Outlet, Replies, Requests, Routes, Server, Stop, serve_local};
 use crate::http::{Page, Pages, Site};

@@ -8,8 +8,8 @@ use std::io;
 use std::net::SocketAddr;
 
 use tokio::sync::mpsc;
-use trilith_member::url::Url;
 use trilith_process::runtime::spawn_thread;
+use trilith_rpc::url::Url;
 
 use super::accept::{self, Incoming, Port};
 use super::stop::SHUTDOWN_GRACE;

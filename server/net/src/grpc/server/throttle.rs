@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
-use trilith_member::watch::allowance;
+use trilith_rpc::allowance;
 
 use super::account::{Account, Intake};
 
@@ -202,7 +202,7 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::io::{AsyncReadExt, Repeat, repeat};
     use tokio::task::{unconstrained, yield_now};
-    use trilith_member::pool::Pools;
+    use trilith_rpc::pool::Pools;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Measures a transaction before it is decoded. An operation of two bytes takes over a hundred in memory.
 
-use trilith_member::fields::delimited;
 use trilith_proto::etcdserverpb::{Compare, RequestOp};
+use trilith_rpc::fields::delimited;
 
 /// The field numbers of TxnRequest, and of the nested transaction in RequestOp.
 const COMPARE: u32 = 1;

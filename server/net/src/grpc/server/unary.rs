@@ -10,10 +10,10 @@ use std::task::Poll;
 
 use h2::SendStream;
 use h2::server::SendResponse;
-use trilith_member::pool::{Pool, Reservation};
-use trilith_member::reply::Reply;
-use trilith_member::scope::Scope;
-use trilith_member::status::{self, Code, Status};
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::scope::Scope;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::account::{Account, Charge};
 use super::class::Class;

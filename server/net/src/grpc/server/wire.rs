@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, request};
-use trilith_member::status::{Code, Status};
+use trilith_rpc::status::{Code, Status};
 
 use crate::percent;
 

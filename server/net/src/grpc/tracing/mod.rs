@@ -20,11 +20,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http::HeaderMap;
 use tokio::sync::mpsc;
-use trilith_member::status::{Code, Status};
 use trilith_proto::otlp::any_value::Value;
 use trilith_proto::otlp::span::SpanKind;
 use trilith_proto::otlp::status::StatusCode;
 use trilith_proto::otlp::{self, AnyValue, KeyValue};
+use trilith_rpc::status::{Code, Status};
 
 use context::Parent;
 

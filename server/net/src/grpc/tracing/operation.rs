@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_member::apply::txn::is_read_only;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
 use trilith_proto::otlp::KeyValue;
+use trilith_rpc::txn::is_read_only;
 
 use super::attribute;
 

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::HeaderMap;
 use prost::Message;
-use trilith_member::reply::Reply;
 use trilith_proto::etcdserverpb::RangeRequest;
+use trilith_rpc::reply::Reply;
 
 use crate::grpc::upstream::credentials;
 use crate::grpc::watermark::Watermark;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
-use trilith_member::pool::Pool;
-use trilith_member::status::Status;
 use trilith_net::grpc::client::Receiver;
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_rpc::pool::Pool;
+use trilith_rpc::status::Status;
 
 use super::keys::Keyed;
 use crate::grpc::messages::{MessageStart, Messages};

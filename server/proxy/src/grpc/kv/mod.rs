@@ -15,14 +15,14 @@ use std::time::Instant;
 
 use http::HeaderMap;
 use prost::Message;
-use trilith_member::apply::txn::{is_read_only, is_serializable};
-use trilith_member::pool::Pool;
-use trilith_member::reply::Reply;
-use trilith_member::status::{Code, Status};
 use trilith_net::grpc::server::{Call, Outlet, Replies, no_such_method};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
+use trilith_rpc::pool::Pool;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{Code, Status};
+use trilith_rpc::txn::{is_read_only, is_serializable};
 
 use self::cache::{Cache, Miss};
 use self::cluster::{Cluster, RANGE, TXN};

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use http::HeaderMap;
-use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use trilith_rpc::status::Status;
 
 use super::cluster::Cluster;
 use super::keys::Keyed;

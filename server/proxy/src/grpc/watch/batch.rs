@@ -3,14 +3,14 @@
 use std::ops::Range;
 
 use prost::Message;
-use trilith_member::pool::Reservation;
-use trilith_member::status::Status;
-use trilith_member::watch::allowance;
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet};
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_proto::mvccpb::{self, event::EventType};
+use trilith_rpc::allowance;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::status::Status;
 
 use crate::grpc::namespace::Namespace;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
-use trilith_member::status::Status;
-use trilith_member::watch::allowance;
+use trilith_rpc::allowance;
+use trilith_rpc::status::Status;
 
 use super::batch::Batch;
 use super::queue::Queue;

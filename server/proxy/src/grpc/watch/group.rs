@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trilith_member::reply::Reply;
-use trilith_member::status::Status;
 use trilith_net::grpc::server::Outlet;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
 
 use super::batch::{Batch, Format, head, send_events};
 use super::catch_up::CatchUp;

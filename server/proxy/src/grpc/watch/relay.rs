@@ -5,11 +5,11 @@ use std::ops::Range;
 
 use prost::Message;
 use tokio::time::{sleep, timeout};
-use trilith_member::status::Status;
-use trilith_member::watch::allowance::STALLED_BYTES_MIN;
 use trilith_net::grpc::server::Outlet;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchResponse};
+use trilith_rpc::allowance::STALLED_BYTES_MIN;
+use trilith_rpc::status::Status;
 
 use super::batch::Format;
 use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, Topic, WATCH, send_request};

@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, message};
 use prost::{DecodeError, Message};
-use trilith_member::pool::Reservation;
-use trilith_member::status::{self, Code, Status};
-use trilith_member::watch::allowance::STALLED_BYTES_MIN;
 use trilith_net::grpc::client::Sender;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use trilith_proto::mvccpb;
+use trilith_rpc::allowance::STALLED_BYTES_MIN;
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Batch, EVENTS_FIELD, Event};
 use crate::grpc::budget::Budget;

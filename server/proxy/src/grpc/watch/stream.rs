@@ -11,14 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use trilith_member::pool::Reservation;
-use trilith_member::reply::Reply;
-use trilith_member::status::{self, Code, Status};
 use trilith_net::grpc::server::{Outlet, Replies, Requests};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Format, head};
 use super::feed::Feeds;

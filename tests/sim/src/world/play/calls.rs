@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trilith_member::core::Handle;
-use trilith_member::reply::{Body, Reply};
 use trilith_member::service;
 use trilith_member::service::cluster::Peers;
-use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
+use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::status::{self, Code, Status};
 
 use super::PlayEvent;
 use super::locks::{self, Lock, LockStep};

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use trilith_member::core::Handle;
-use trilith_member::reply::Reply;
 use trilith_member::service;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
+use trilith_rpc::reply::Reply;
 
 use crate::member::{PendingCall, decode};
 use crate::world::World;

@@ -12,8 +12,8 @@ mod watchers;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use trilith_member::reply::Reply;
-use trilith_member::status::Status;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
 
 use crate::random::Random;
 use crate::script::{Action, Step};

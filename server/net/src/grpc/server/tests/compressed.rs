@@ -4,7 +4,7 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use trilith_member::pool::Pools;
+use trilith_rpc::pool::Pools;
 use trilith_testkit::Rng;
 
 use super::*;

@@ -2,10 +2,10 @@
 
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_local};
-use trilith_member::blocking;
-use trilith_member::pool::Pools;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
+use trilith_rpc::blocking;
+use trilith_rpc::pool::Pools;
 
 use super::*;
 use crate::grpc::server::windows::{NARROW_BYTES, WIDE_BYTES};

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use http::HeaderMap;
-use trilith_member::status::Status;
 use trilith_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{self as pb, Compare};
+use trilith_rpc::status::Status;
 
 use crate::grpc::kv::cluster::{Cluster, revision_of};
 

@@ -12,10 +12,10 @@ use http::HeaderMap;
 use prost::Message;
 use tokio::sync::{RwLock, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
-use trilith_member::status::{self, Code, Status};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest, RangeResponse};
+use trilith_rpc::status::{self, Code, Status};
 
 use super::marker::{attached_to, changed, created_at, txn};
 use crate::grpc::kv::cluster::{Cluster, TXN};

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use http::HeaderMap;
 use prost::Message;
-use trilith_member::reply::Reply;
-use trilith_member::status::Status;
 use trilith_net::grpc::server::Outlet;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op::Response;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::reply::Reply;
+use trilith_rpc::status::Status;
 
 use super::marker::{changed, created_at, txn};
 use super::owner::Leasing;

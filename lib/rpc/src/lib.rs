@@ -1,0 +1,26 @@
+//! What a transport and a request handler share. It knows no sockets, no store and no raft.
+//!
+//! | subject | modules |
+//! | --- | --- |
+//! | requests | [`url`], [`credentials`], [`fields`], [`txn`] |
+//! | responses | [`status`], [`reply`] |
+//! | the current call | [`scope`], [`activity`], [`slow_call`], [`text_format`] |
+//! | admission to memory and threads | [`pool`], [`allowance`], [`blocking`], [`runtime`] |
+#![forbid(unsafe_code)]
+
+pub mod activity;
+pub mod allowance;
+pub mod blocking;
+pub mod credentials;
+pub mod fields;
+pub mod pool;
+pub mod reply;
+pub mod runtime;
+pub mod scope;
+pub mod slow_call;
+pub mod text_format;
+mod turns;
+pub mod txn;
+pub mod url;
+
+pub use trilith_proto::status;

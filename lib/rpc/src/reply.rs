@@ -1,0 +1,210 @@
+//! Encoded responses: gRPC frames (flag, length, message) that are sent without another copy.
+//!
+//! Responses with key-value pairs are assembled from stored bytes, because the store keeps each pair as an encoded
+//! mvccpb.KeyValue.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+
+use crate::status::{Code, Status};
+
+/// The compression flag and the length that gRPC sends before each message.
+pub const FRAME_HEADER_BYTES: usize = 5;
+/// Maximum length of a message that may be sent, as in etcd.
+const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
+/// Copying a shorter piece costs less than sending it as a buffer of its own.
+pub const PIECE_BYTES_MIN: usize = 4 << 10;
+
+/// One response message as an uncompressed gRPC frame. A call's whole response is a [`Body`].
+#[derive(Debug, Clone)]
+pub struct Reply(pub Bytes);
+
+impl Reply {
+    /// Encodes a message into a buffer of exactly its size.
+    pub fn of<M: prost::Message>(message: &M) -> Reply {
+        Reply::build(message.encoded_len(), |buf| message.encode_raw(buf))
+    }
+
+    /// Builds a message in place, which must not exceed the maximum length. Reserves `size_hint` bytes for it.
+    pub fn build(size_hint: usize, fill: impl FnOnce(&mut BytesMut)) -> Reply {
+        let filled = Reply::try_build(size_hint, |buf| {
+            fill(buf);
+            Ok::<(), Status>(())
+        });
+        filled.expect("the caller keeps the message below the maximum length")
+    }
+
+    /// Builds a message in place. Fails if `fill` does, or if the message exceeds the maximum length.
+    pub fn try_build<E: From<Status>>(
+        size_hint: usize,
+        fill: impl FnOnce(&mut BytesMut) -> Result<(), E>,
+    ) -> Result<Reply, E> {
+        let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES + size_hint);
+        buf.put_bytes(0, FRAME_HEADER_BYTES);
+        fill(&mut buf)?;
+
+        let len = check_len((buf.len() - FRAME_HEADER_BYTES) as u64)?;
+        buf[1..FRAME_HEADER_BYTES].copy_from_slice(&len.to_be_bytes());
+        Ok(Reply(buf.freeze()))
+    }
+
+    /// The message without its frame header.
+    pub fn message(&self) -> Bytes {
+        self.0.slice(FRAME_HEADER_BYTES..)
+    }
+}
+
+/// One response message as a frame in several pieces, so that a large piece is sent without a copy.
+#[derive(Debug, Clone)]
+pub struct Pieces(pub Vec<Bytes>);
+
+impl Pieces {
+    /// The length of the message without its frame header, in bytes.
+    pub fn message_len(&self) -> usize {
+        self.0.iter().map(Bytes::len).sum::<usize>() - FRAME_HEADER_BYTES
+    }
+
+    /// The bytes of consecutive messages, with each run of short pieces joined.
+    pub fn gather(messages: Vec<Pieces>) -> Vec<Bytes> {
+        let mut pieces: Vec<Bytes> = messages.into_iter().flat_map(|message| message.0).collect();
+        let runs = pieces.chunk_by_mut(|first, second| first.len().max(second.len()) < PIECE_BYTES_MIN);
+        runs.map(|run| if let [piece] = run { std::mem::take(piece) } else { run.concat().into() }).collect()
+    }
+}
+
+impl From<Reply> for Pieces {
+    fn from(reply: Reply) -> Pieces {
+        Pieces(vec![reply.0])
+    }
+}
+
+impl From<Pieces> for Reply {
+    fn from(pieces: Pieces) -> Reply {
+        Reply(pieces.0.concat().into())
+    }
+}
+
+/// The response to a unary call.
+#[derive(Debug)]
+pub enum Body {
+    /// A response that is encoded in one piece.
+    Whole(Reply),
+    /// A response that is too large to be held in memory, and so is encoded in chunks.
+    Parts(Box<dyn Parts>),
+}
+
+impl Body {
+    /// The length of the message without its frame header, in bytes.
+    pub fn message_len(&self) -> u64 {
+        match self {
+            Body::Whole(reply) => (reply.0.len() - FRAME_HEADER_BYTES) as u64,
+            Body::Parts(parts) => parts.message_len(),
+        }
+    }
+
+    /// The response in one piece, for a caller that knows it to be small. Blocks for as long as reading it takes.
+    pub fn into_whole(self) -> Result<Reply, Status> {
+        match self {
+            Body::Whole(reply) => Ok(reply),
+            Body::Parts(mut parts) => {
+                let chunks: Result<Vec<_>, _> = std::iter::from_fn(|| parts.next()).collect();
+                Ok(Reply(chunks?.concat().into()))
+            }
+        }
+    }
+}
+
+impl From<Reply> for Body {
+    fn from(reply: Reply) -> Body {
+        Body::Whole(reply)
+    }
+}
+
+/// The size of a range response.
+#[derive(Debug, Clone, Copy)]
+pub struct RangeSize {
+    /// The number of pairs in the response.
+    pub pairs: usize,
+    /// The number of keys in the interval.
+    pub count: usize,
+}
+
+/// A message in chunks, each encoded when the client is ready for it.
+pub trait Parts: std::fmt::Debug + Send + 'static {
+    /// The length of the message without its frame header, in bytes.
+    fn message_len(&self) -> u64;
+
+    /// The numbers of pairs and keys, if the message is a range response.
+    fn range_size(&self) -> RangeSize {
+        RangeSize { pairs: 0, count: 0 }
+    }
+
+    /// A sender should take chunks until it has this many bytes, or at least one.
+    fn batch_bytes(&self) -> usize {
+        0
+    }
+
+    /// Returns the next bytes of the frame. None after the last ones, and after an error. Blocks for as long as
+    /// reading them takes.
+    fn next(&mut self) -> Option<Result<Bytes, Status>>;
+}
+
+/// Checks that a message does not exceed the maximum length. The error is gRPC's.
+pub fn check_len(message_len: u64) -> Result<u32, Status> {
+    match u32::try_from(message_len) {
+        Ok(len) if message_len <= MESSAGE_BYTES_MAX => Ok(len),
+        _ => Err(Status {
+            code: Code::ResourceExhausted,
+            message: format!(
+                "grpc: trying to send message larger than max ({message_len} vs. {MESSAGE_BYTES_MAX})"
+            )
+            .into(),
+        }),
+    }
+}
+
+/// Appends the header of a frame: its flag and length.
+pub fn put_frame_header(buf: &mut BytesMut, message_len: u64) -> Result<(), Status> {
+    buf.put_u8(0);
+    buf.put_u32(check_len(message_len)?);
+    Ok(())
+}
+
+/// Appends an embedded message that is already encoded.
+pub fn put_embedded(buf: &mut BytesMut, field: u32, message: &[u8]) {
+    encode_key(field, WireType::LengthDelimited, buf);
+    encode_varint(message.len() as u64, buf);
+    buf.put_slice(message);
+}
+
+/// Appends an embedded message that is already encoded, in two pieces.
+pub fn put_embedded_parts(buf: &mut BytesMut, field: u32, front: &[u8], back: &[u8]) {
+    encode_key(field, WireType::LengthDelimited, buf);
+    encode_varint((front.len() + back.len()) as u64, buf);
+    buf.put_slice(front);
+    buf.put_slice(back);
+}
+
+/// The number of bytes that `put_embedded` appends for a message of this length.
+pub fn embedded_len(field: u32, message_len: usize) -> usize {
+    prost::encoding::key_len(field) + encoded_len_varint(message_len as u64) + message_len
+}
+
+/// Encodes and appends an embedded message.
+pub fn put_message<M: prost::Message>(buf: &mut BytesMut, field: u32, message: &M) {
+    prost::encoding::message::encode(field, message, buf);
+}
+
+/// Appends an integer field. proto3 omits it if it is zero.
+pub fn put_int64(buf: &mut BytesMut, field: u32, value: i64) {
+    if value != 0 {
+        prost::encoding::int64::encode(field, &value, buf);
+    }
+}
+
+/// Appends a boolean field. proto3 omits it if it is false.
+pub fn put_bool(buf: &mut BytesMut, field: u32, value: bool) {
+    if value {
+        prost::encoding::bool::encode(field, &value, buf);
+    }
+}

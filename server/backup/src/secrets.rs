@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use trilith_member::apply::command::{self, Command, Request};
-use trilith_member::auth::passwords;
+use trilith_state::apply::command::{self, Command, Request};
+use trilith_state::auth::passwords;
 
 /// The first bytes of a put, a delete and a transaction. Nearly all entries are these, and need no decoding.
 const KEY_VALUE_TAGS: [u8; 3] = [0x22, 0x2a, 0x32];

@@ -10,8 +10,8 @@
 use trilith_engine::{Root, StoreError};
 use trilith_rpc::blocking;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::members::{self, Member};
 
-use crate::apply::members::{self, Member};
 use crate::core::Handle;
 
 /// Without a majority, a member accepts that it differs after this many checks in a row. Until then a silent voter may

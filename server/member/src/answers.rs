@@ -11,10 +11,9 @@ use trilith_engine::Root;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::Status;
-
-use crate::apply::Answer;
-use crate::apply::deferred::Deferred;
-use crate::apply::range::Budget;
+use trilith_state::apply::Answer;
+use trilith_state::apply::deferred::Deferred;
+use trilith_state::apply::range::Budget;
 
 /// A response as the core passes it to a request handler.
 #[derive(Debug)]

@@ -8,12 +8,11 @@ use trilith_disk::Disk;
 use trilith_rpc::activity::{Activity, TRACE_THRESHOLD};
 use trilith_rpc::pool::Pools;
 use trilith_rpc::runtime::Runtime;
+use trilith_state::apply::command::KINDS;
+use trilith_state::apply::quota::Quota;
+use trilith_state::auth;
 use trilith_telemetry::metrics::Metrics;
 use trilith_wal::IoChoice;
-
-use crate::apply::command::KINDS;
-use crate::apply::quota::Quota;
-use crate::auth;
 
 pub use trilith_rpc::runtime::peer_timeout;
 

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use trilith_engine::StoreError;
 use trilith_engine::bolt::BoltError;
 use trilith_raft::RaftError;
+use trilith_state::apply::ApplyError;
 use trilith_wal::WalError;
 use trilith_wal::label::PREFIX;
 
-use crate::apply::ApplyError;
 use crate::quarantine::Quarantine;
 
 /// The member cannot continue, and its process must exit. Unanswered requests have an unknown outcome.

@@ -1,8 +1,8 @@
 //! One member of an etcd cluster, without sockets, HTTP, TLS or an async runtime.
 //!
 //! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `upkeep` has
-//! its maintenance work. `apply` turns committed entries into changes, `watch` delivers them, and `auth` identifies
-//! callers. `service` has the request handlers, and `activity` observes their calls.
+//! its background work. `service` has the request handlers. The core applies committed entries with `trilith_state`,
+//! and passes their changes to `trilith_watch`.
 //!
 //! The server and the simulator embed this crate. They step the core, carry its messages, and supply a
 //! [`runtime::Runtime`].
@@ -10,15 +10,10 @@
 
 pub mod agreement;
 mod answers;
-pub mod apply;
-pub mod auth;
-mod cold;
 pub mod config;
 pub mod core;
 pub mod error;
 pub mod forecast;
-pub mod lease;
-pub mod membership;
 pub mod pace;
 pub mod quarantine;
 pub mod request_log;
@@ -26,11 +21,12 @@ pub mod service;
 mod start;
 mod storage;
 pub mod upkeep;
-pub mod watch;
 
 pub use start::{history, repair, v2_nodes};
 pub use trilith_rpc::{activity, blocking, fields, pool, reply, runtime, scope, status, url};
+pub use trilith_state::{apply, auth, lease, membership};
 pub use trilith_telemetry::{log_value, metrics};
+pub use trilith_watch as watch;
 
 /// The former path of [`repair`].
 #[doc(hidden)]

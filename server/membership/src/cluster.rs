@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
-use trilith_member::apply::members::Member;
 use trilith_proto::etcdserverpb as pb;
+use trilith_state::apply::members::Member;
 
 use crate::client::{Client, Obstacle};
 use crate::contact::{self, Contact, Endpoint};

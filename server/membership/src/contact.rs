@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
-use trilith_member::apply::members::Member;
 use trilith_proto::{etcdserverpb as pb, trilithpb};
+use trilith_state::apply::members::Member;
 
 use crate::client::Client;
 use crate::metrics;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trilith_gocompat::format_duration;
-use trilith_member::apply::members::Member;
+use trilith_state::apply::members::Member;
 
 use crate::contact::Contact;
 

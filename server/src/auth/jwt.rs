@@ -14,8 +14,8 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::general_purpose::NO_PAD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde::{Deserialize, Serialize};
-use trilith_member::auth::{Identity, SignedTokens};
 use trilith_rpc::status::{self, Status};
+use trilith_state::auth::{Identity, SignedTokens};
 
 use super::keys::Key;
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use trilith_gocompat::parse_duration;
-use trilith_member::auth::{BCRYPT_COSTS, BCRYPT_DEFAULT_COST, Options, Provider};
+use trilith_state::auth::{BCRYPT_COSTS, BCRYPT_DEFAULT_COST, Options, Provider};
 
 use super::jwt::Jwt;
 use super::keys::{Files, Key};

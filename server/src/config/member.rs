@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use trilith_disk::RealDisk;
 use trilith_gocompat::{SignedDuration, parse_duration};
-use trilith_member::apply::quota::Quota;
 use trilith_member::config::{Config, Retention};
 use trilith_process::runtime::Tokio;
+use trilith_state::apply::quota::Quota;
 use trilith_wal::IoChoice;
 
 use super::flags::Flags;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use trilith_member::agreement::{Agreement, Divergence, missed_member};
-use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::Handle;
 use trilith_member::quarantine::{Cause, Quarantine};
+use trilith_state::apply::members;
 
 use super::{Ticker, raise_alarm};
 use crate::config::Checks;

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, Outgoing, PeerEvent};
 use trilith_member::service::cluster::{Peers, Promoting};
 use trilith_proto::ETCD_VERSION;
 use trilith_rpc::status;
+use trilith_state::apply::members::{self, Member};
 
 use crate::peer::{PeerError, Remote, Transport};
 

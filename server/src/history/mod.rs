@@ -17,10 +17,10 @@ use http::HeaderMap;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use trilith_engine::{HISTORY_ID, StoreError, TreeId, View};
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Config;
 use trilith_member::core::Handle;
 use trilith_member::quarantine::{Cause, Quarantine};
+use trilith_state::apply::members::{self, Member};
 
 pub(crate) use self::identity::{Conflict, Greeting};
 use self::identity::{Identity, Origin};

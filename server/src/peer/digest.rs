@@ -8,8 +8,8 @@ use http::{Method, Response, StatusCode};
 use prost::Message;
 use tokio::task::spawn_local;
 use trilith_member::agreement::{self, Digest, Peers, Position};
-use trilith_member::apply::members::Member;
 use trilith_member::core::Handle;
+use trilith_state::apply::members::Member;
 
 use super::fetch::fetch_hash_kv;
 use super::link::Link;

@@ -9,11 +9,11 @@ use http::{Method, Request, header};
 use prost::Message as _;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep_until, timeout};
-use trilith_member::apply::members::Member;
 use trilith_net::http::client::{Pool, call};
 use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
+use trilith_state::apply::members::Member;
 
 use super::headers::CLUSTER_ID;
 use super::link::Link;

@@ -1,7 +1,7 @@
 //! The headers with which rafthttp identifies the cluster, the members and their versions.
 
 use http::HeaderMap;
-use trilith_member::apply::members;
+use trilith_state::apply::members;
 
 pub(super) const CLUSTER_ID: &str = "x-etcd-cluster-id";
 pub(super) const SERVER_FROM: &str = "x-server-from";

@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use trilith_member::apply::members;
 use trilith_member::core::{Handle, LeaseCall, LeaseTtl};
 use trilith_rpc::status::Status;
+use trilith_state::apply::members;
 
 use super::lease_batch::UNFINISHED;
 use super::registry::Registry;

@@ -1,8 +1,6 @@
 //! Implements [`Sink`] for the local member, which connects the peer port to the core.
 
 use bytes::Bytes;
-use trilith_member::apply::downgrade;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_member::service::cluster;
 use trilith_process::runtime::Tokio;
@@ -11,6 +9,8 @@ use trilith_proto::raftpb::Message;
 use trilith_rpc::blocking;
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::status::Status;
+use trilith_state::apply::downgrade;
+use trilith_state::apply::members::{self, Member};
 
 use super::versions::Versions;
 use super::{BoxFuture, Sink};

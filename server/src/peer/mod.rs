@@ -51,14 +51,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trilith_disk::{Disk, RealDisk};
-use trilith_member::apply::command::KINDS;
-use trilith_member::apply::members::Member;
 use trilith_member::core::{Handle, PeerEvent, QueueFull};
 use trilith_net::http::client::IO_TIMEOUT;
 use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse};
 use trilith_proto::raftpb::Message;
 use trilith_rpc::status::Status;
+use trilith_state::apply::command::KINDS;
+use trilith_state::apply::members::Member;
 use trilith_telemetry::metrics::Metrics;
 
 use versions::Versions;

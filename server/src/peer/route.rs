@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 use trilith_engine::IMAGE_VERSION;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::core::{Handle, PeerEvent};
 use trilith_member::upkeep::RepairCall;
 use trilith_net::http::client::next_data;
@@ -23,6 +22,7 @@ use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::MessageType;
 use trilith_rpc::blocking;
 use trilith_rpc::status::{self, Code, Status};
+use trilith_state::apply::members::{self, Member};
 use trilith_telemetry::log_value;
 
 use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use trilith_engine::Root;
 use trilith_member::agreement;
-use trilith_member::apply::members::Member;
 use trilith_member::core::{Handle, LeaseCall};
 use trilith_member::upkeep::RepairCall;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_state::apply::members::Member;
 
 use super::lease_calls::Forwarder;
 use super::link::Link;

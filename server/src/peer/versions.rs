@@ -1,10 +1,10 @@
 //! The versions that a member reports at `/version`, to clients and to peers.
 
 use serde::{Deserialize, Serialize};
-use trilith_member::apply::members;
 use trilith_member::core::Handle;
 use trilith_proto::ETCD_VERSION;
 use trilith_rpc::status::Status;
+use trilith_state::apply::members;
 
 /// The body of a `/version` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

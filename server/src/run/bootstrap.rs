@@ -7,12 +7,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Join;
 use trilith_member::error::StartError;
 use trilith_net::tls::Connector;
 use trilith_proto::{ETCD_VERSION, ids};
 use trilith_rpc::url::Url;
+use trilith_state::apply::members::{self, Member};
 
 use super::failure::Failure;
 use super::lost_voter;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use trilith_member::apply::members::Member;
 use trilith_net::tls::Connector;
+use trilith_state::apply::members::Member;
 
 use crate::peer::{self, PeerError};
 

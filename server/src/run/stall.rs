@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
-use trilith_member::apply::members::{self, Member};
 use trilith_member::core::Handle;
 use trilith_net::grpc::server::{Diversion, Stop};
 use trilith_process::runtime::spawn_thread;
+use trilith_state::apply::members::{self, Member};
 
 use crate::peer::Transport;
 use crate::peer::progress::PeerHealth;

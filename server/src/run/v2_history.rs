@@ -10,7 +10,6 @@ use http::HeaderMap;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use trilith_engine::{KeyRange, StoreError, View};
-use trilith_member::apply::command::Command;
 use trilith_member::core::Handle;
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_net::http::v2::{ClientInfo, LocalFuture, LocalServices};
@@ -18,6 +17,7 @@ use trilith_proto::etcdserverpb::CompactionRequest;
 use trilith_rpc::blocking;
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::command::Command;
 use trilith_v2::{Cluster, Path};
 
 /// Below this share of the quota, all history stays.

@@ -6,7 +6,7 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use percent_encoding::percent_decode;
 use trilith_gocompat::{parse_bool, parse_uint, quote};
-use trilith_member::lease::TTL_MAX_SECONDS;
+use trilith_state::lease::TTL_MAX_SECONDS;
 
 use crate::error::{self, Error, Kind};
 use crate::path::Path;

@@ -7,13 +7,13 @@ mod late_ack;
 use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::core::PeerEvent;
 use trilith_member::service;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest, PutRequest};
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
 use trilith_sim::{World, peer_urls};
+use trilith_state::apply::members::{self, Member};
 
 const MS: Duration = Duration::from_millis(1);
 

@@ -24,20 +24,35 @@ const CRATES: &[(&str, &[&str])] = &[
     ("raft", &["disk", "failpoint", "proto", "wal"]),
     ("lib/telemetry", &["gocompat", "proto"]),
     ("lib/rpc", &["disk", "failpoint", "gocompat", "proto", "telemetry"]),
+    ("server/state", &["disk", "engine", "failpoint", "proto", "rpc", "telemetry"]),
+    ("server/watch", &["engine", "failpoint", "proto", "rpc", "state"]),
     (
         "server/member",
-        &["disk", "engine", "failpoint", "gocompat", "proto", "raft", "rpc", "telemetry", "values", "wal"],
+        &[
+            "disk",
+            "engine",
+            "failpoint",
+            "gocompat",
+            "proto",
+            "raft",
+            "rpc",
+            "state",
+            "telemetry",
+            "values",
+            "wal",
+            "watch",
+        ],
     ),
     ("lib/objects", &["disk", "tls"]),
     (
         "server/backup",
-        &["disk", "engine", "failpoint", "member", "objects", "proto", "rpc", "telemetry", "wal"],
+        &["disk", "engine", "failpoint", "member", "objects", "proto", "rpc", "state", "telemetry", "wal"],
     ),
     ("server/process", &["disk", "proto", "rpc", "telemetry"]),
     ("server/net", &["disk", "dns", "gocompat", "json", "process", "proto", "rpc", "telemetry", "tls"]),
     ("server/proxy", &["dns", "gocompat", "net", "process", "proto", "rpc", "tls"]),
-    ("server/membership", &["gocompat", "member", "net", "proto", "tls"]),
-    ("server/v2", &["gocompat", "member", "net", "proto", "rpc", "telemetry"]),
+    ("server/membership", &["gocompat", "net", "proto", "state", "tls"]),
+    ("server/v2", &["gocompat", "net", "proto", "rpc", "state", "telemetry"]),
     (
         "server",
         &[
@@ -56,15 +71,30 @@ const CRATES: &[(&str, &[&str])] = &[
             "proto",
             "proxy",
             "rpc",
+            "state",
             "telemetry",
             "tls",
             "v2",
             "wal",
+            "watch",
         ],
     ),
     (
         "tests/sim",
-        &["backup", "disk", "engine", "failpoint", "member", "objects", "proto", "rpc", "telemetry", "wal"],
+        &[
+            "backup",
+            "disk",
+            "engine",
+            "failpoint",
+            "member",
+            "objects",
+            "proto",
+            "rpc",
+            "state",
+            "telemetry",
+            "wal",
+            "watch",
+        ],
     ),
     (
         "tools",
@@ -82,6 +112,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "objects",
             "proto",
             "rpc",
+            "state",
             "telemetry",
             "tls",
             "v2",
@@ -139,7 +170,7 @@ fn crates_and_their_tests_depend_downwards() {
 /// Cargo unifies features across the workspace, so the compiler alone would not notice.
 #[test]
 fn the_member_uses_no_runtime_and_no_sockets() {
-    let simulated = ["lib/rpc/", "lib/telemetry/", "server/member/"];
+    let simulated = ["lib/rpc/", "lib/telemetry/", "server/member/", "server/state/", "server/watch/"];
     let violations = SOURCES
         .iter()
         .filter(|source| simulated.iter().any(|name| source.path.starts_with(name)))

@@ -8,8 +8,8 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
-use trilith_member::apply::members::Member;
 use trilith_membership::{Cluster, Contact, Obstacle, Plan, Step};
+use trilith_state::apply::members::Member;
 
 use super::{Session, member};
 use crate::client::{Client, Config};

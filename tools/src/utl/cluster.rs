@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
 
 use trilith_gocompat::quote;
-use trilith_member::apply::members::Member;
 use trilith_proto::{ids, raftpb};
+use trilith_state::apply::members::Member;
 
 use crate::exit::Failure;
 
@@ -181,7 +181,7 @@ fn urls<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<String>, Failure>
 
 #[cfg(test)]
 mod tests {
-    use trilith_member::apply::members;
+    use trilith_state::apply::members;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Root, Store, StoreError};
-use trilith_member::apply::quota::Quota;
+use trilith_state::apply::quota::Quota;
 use trilith_telemetry::log_value::human_bytes;
 
 use super::unnamed::UnnamedDisk;

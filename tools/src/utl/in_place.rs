@@ -19,8 +19,8 @@ use std::sync::Arc;
 use trilith_disk::{File, Open};
 use trilith_engine::Store;
 use trilith_engine::bolt::Kind;
-use trilith_member::apply::{members, v2_store};
 use trilith_proto::{raftpb, walpb};
+use trilith_state::apply::{members, v2_store};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, snapshot_file};
 

@@ -15,10 +15,10 @@ use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_gocompat::quote;
-use trilith_member::apply::members;
 use trilith_member::history::{self, RESTORING_STORE_NAME};
-use trilith_member::membership;
 use trilith_proto::{raftpb, walpb};
+use trilith_state::apply::members;
+use trilith_state::membership;
 use trilith_wal::label::{Label, Origin};
 use trilith_wal::{EntryRef, Metadata, Wal};
 

@@ -12,9 +12,9 @@ use trilith_engine::bolt::{Kind, kind_of};
 use trilith_engine::{KeySpan, Options, TreeId};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_gocompat::quote;
-use trilith_member::apply::auth::AuthStatus;
 use trilith_member::error::Fatal;
 use trilith_member::history::{self, Pairing};
+use trilith_state::apply::auth::AuthStatus;
 
 use super::data_dir::DataDir;
 use super::files::{MEMORY_BYTES, disk, save_root_as_bolt, store_options};

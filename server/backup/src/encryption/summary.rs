@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use prost::Message;
 use trilith_engine::{KeyRange, View};
-use trilith_member::apply::command;
+use trilith_state::apply::command;
 
 /// The stanza that each encrypted piece has in its age header.
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::iter::Peekable;
 
 use trilith_engine::{Options, StoreError};
-use trilith_member::apply::ApplyError;
+use trilith_state::apply::ApplyError;
 
 use super::error::{Problem, RestoreError};
 use super::machine::Machine;

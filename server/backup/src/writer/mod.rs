@@ -28,10 +28,10 @@ use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
-use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_objects::BackupTarget;
+use trilith_state::apply::members;
 
 use self::base::BaseUpload;
 use self::check::BaseCheck;

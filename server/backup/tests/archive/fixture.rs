@@ -8,9 +8,9 @@ use bytes::Bytes;
 use trilith_backup::*;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{KeyRange, Options, Store};
-use trilith_member::apply::command::{self, Command};
 use trilith_objects::{BackupTarget, Folder};
 use trilith_proto::etcdserverpb as pb;
+use trilith_state::apply::command::{self, Command};
 
 pub(crate) const CHAIN: ChainId = ChainId { cluster: 0xc1, id: 7, is_encrypted: false };
 pub(crate) const SETTINGS: Settings = Settings { min_lease_ttl: 5, persist_lease_checkpoints: false };

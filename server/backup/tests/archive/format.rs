@@ -4,10 +4,10 @@
 use bytes::{Buf, BufMut};
 use crc32c::crc32c;
 use trilith_backup::*;
-use trilith_member::apply::auth::user;
-use trilith_member::apply::command::Command;
-use trilith_member::auth::passwords;
 use trilith_proto::etcdserverpb as pb;
+use trilith_state::apply::auth::user;
+use trilith_state::apply::command::Command;
+use trilith_state::auth::passwords;
 use trilith_testkit::mutate;
 
 use crate::fixture::{CHAIN, Fixture, assert_incomplete};

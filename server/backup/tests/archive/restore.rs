@@ -3,8 +3,8 @@
 use prost::Message;
 use trilith_backup::*;
 use trilith_engine::TreeId;
-use trilith_member::apply::command::Command;
 use trilith_proto::{etcdserverpb as pb, leasepb};
+use trilith_state::apply::command::Command;
 use trilith_testkit::{Rng, fresh_seed};
 
 use crate::fixture::{CHAIN, Fixture, SETTINGS, assert_incomplete};

@@ -12,13 +12,13 @@ use trilith_backup::{Salvage, Salvaged};
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{KeyRange, Options, Store, TreeId, View};
-use trilith_member::apply::command::{self, Command};
-use trilith_member::apply::range::key_range;
 use trilith_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::{self as pb, request_op::Request as Op};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::raftpb::{EntryType, HardState};
 use trilith_proto::{leasepb, walpb};
+use trilith_state::apply::command::{self, Command};
+use trilith_state::apply::range::key_range;
 use trilith_testkit::Rng;
 use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
 

@@ -5,10 +5,10 @@
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use trilith_rpc::status;
+use trilith_state::apply::command::Command;
 
 use super::proposals::Announcement;
 use crate::answers::{AnswerQueue, Responder};
-use crate::apply::command::Command;
 
 #[derive(Debug, Default)]
 pub(super) struct PendingAlarms {

@@ -13,11 +13,11 @@ use std::time::Duration;
 use trilith_engine::{Store, View};
 use trilith_raft::{Body, Committed};
 use trilith_rpc::runtime::Task;
+use trilith_state::apply::command::{self, Command, Request};
+use trilith_state::apply::prefetch::Prefetch;
 
 use super::proposals::Proposals;
 use super::shared::Shared;
-use crate::apply::command::{self, Command, Request};
-use crate::apply::prefetch::Prefetch;
 
 /// The most commands in a window. Their pages fit into the smallest cache.
 const MAX_WINDOW_COMMANDS: usize = 256;

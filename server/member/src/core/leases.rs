@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseTimeToLiveResponse};
 use trilith_rpc::status::Status;
+use trilith_state::apply::command::Command;
+use trilith_state::lease::{self, Lessor};
 
 use super::timer::Timer;
-use crate::apply::command::Command;
-use crate::lease::{self, Lessor};
 
 /// Enough to revoke hundreds of thousands of leases in seconds, while delaying other writes by only milliseconds.
 const MAX_REVOKES_IN_FLIGHT: usize = 512;

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use trilith_engine::{Root, Store, StoreError};
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_raft::{Node, RaftError};
+use trilith_state::apply::members::Member;
+use trilith_state::apply::v2_store;
 
 use super::leases::LeaseCall;
 use super::timer::Timer;
-use crate::apply::members::Member;
-use crate::apply::v2_store;
 use crate::error::StartError;
 use crate::upkeep::RepairCall;
 use crate::upkeep::log_truncation::LogTruncation;

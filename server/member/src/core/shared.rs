@@ -13,19 +13,19 @@ use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::activity::Activity;
 use trilith_rpc::pool::{Pool, Pools};
 use trilith_rpc::runtime::Runtime;
+use trilith_state::apply::auth::{AuthStatus, PermissionCache};
+use trilith_state::apply::quota::Quota;
+use trilith_state::auth::Logins;
+use trilith_state::lease::Lessor;
 use trilith_telemetry::metrics::Metrics;
 use trilith_wal::Stats;
+use trilith_watch::Hub;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
 use crate::answers::Mailbox;
-use crate::apply::auth::{AuthStatus, PermissionCache};
-use crate::apply::quota::Quota;
-use crate::auth::Logins;
 use crate::config::Config;
-use crate::lease::Lessor;
 use crate::start::Ids;
-use crate::watch::Hub;
 
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
 const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use trilith_engine::{StoreError, View};
 use trilith_proto::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
+use trilith_state::apply::command::Command;
+use trilith_state::apply::{downgrade, members};
 
 use super::timer::Timer;
-use crate::apply::command::Command;
-use crate::apply::{downgrade, members};
 
 type Version = (u32, u32, u32);
 

@@ -1,8 +1,7 @@
 //! Formats log entries for log lines as etcd does, without values and passwords.
 
 use trilith_rpc::text_format::{Fields, delete_range, put, txn};
-
-use crate::apply::command::{self, Command, KINDS};
+use trilith_state::apply::command::{self, Command, KINDS};
 
 /// Formats an entry of the log. Commands that are never slow appear without their fields.
 pub(crate) fn entry(request: &command::Request) -> String {
@@ -42,9 +41,9 @@ mod tests {
         CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
     };
     use trilith_rpc::text_format::range;
+    use trilith_state::auth::Identity;
 
     use super::*;
-    use crate::auth::Identity;
 
     fn entry_of(command: Command) -> String {
         entry(&command::Request { id: 7, identity: Identity::default(), command: Some(command) })

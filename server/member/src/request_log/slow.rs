@@ -10,10 +10,10 @@ use trilith_rpc::reply::Body;
 use trilith_rpc::slow_call::{decode_body, range_size};
 use trilith_rpc::status::Status;
 use trilith_rpc::text_format;
+use trilith_state::apply::{Applied, command};
 use trilith_telemetry::metrics::Metrics;
 
 use super::entry_text;
-use crate::apply::{Applied, command};
 
 pub use trilith_rpc::slow_call::Call;
 

@@ -14,9 +14,8 @@ use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest};
 use trilith_rpc::activity::{self, Breakdown, TRACE_THRESHOLD as THRESHOLD};
 use trilith_rpc::reply::Body;
 use trilith_rpc::status::Status;
+use trilith_state::apply::command::{self, Command};
 use trilith_telemetry::log_value::{self, List};
-
-use crate::apply::command::{self, Command};
 
 /// The step in which a read waits for its read index.
 pub(crate) const READ_INDEX: &str = "agreement among raft nodes before linearized reading";

@@ -14,10 +14,10 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::blocking;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::auth::{AuthStatus, ROOT, all, role, user};
+use trilith_state::apply::command::Command;
+use trilith_state::auth::{Provider, tokens};
 
-use crate::apply::auth::{AuthStatus, ROOT, all, role, user};
-use crate::apply::command::Command;
-use crate::auth::{Provider, tokens};
 use crate::core::Handle;
 
 /// Generates handlers for requests that are proposed unchanged.

@@ -26,9 +26,9 @@ use trilith_rpc::blocking;
 use trilith_rpc::reply::{Body, Reply};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{Code, Status};
+use trilith_state::apply::command::Command;
 
 use super::{kv, lease, watch};
-use crate::apply::command::Command;
 use crate::core::Handle;
 
 /// TTL in seconds of a lease that the server grants because the client named none, as in etcd.

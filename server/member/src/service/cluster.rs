@@ -14,9 +14,9 @@ use trilith_rpc::reply::Reply;
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Status};
 use trilith_rpc::url::Url;
+use trilith_state::apply::conf_change::promotion;
+use trilith_state::apply::members::{self, Member};
 
-use crate::apply::conf_change::promotion;
-use crate::apply::members::{self, Member};
 use crate::core::Handle;
 
 /// A member counts as healthy once its connection has been up for this long, as in etcd.

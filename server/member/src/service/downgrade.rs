@@ -8,9 +8,9 @@ use trilith_proto::etcdserverpb::{DowngradeRequest, DowngradeResponse};
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::command::Command;
+use trilith_state::apply::{downgrade, members};
 
-use crate::apply::command::Command;
-use crate::apply::{downgrade, members};
 use crate::core::Handle;
 
 /// Validates, starts or cancels a downgrade. The response has the cluster version, `X.Y`.

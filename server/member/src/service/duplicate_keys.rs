@@ -5,8 +5,7 @@ use std::collections::HashSet;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, RequestOp};
 use trilith_rpc::status::{self, Status};
-
-use crate::apply::key_set::KeySet;
+use trilith_state::apply::key_set::KeySet;
 
 /// As in etcd, the end of the interval is taken literally. So a delete whose end is a single zero byte, which means
 /// all keys from `key` on, conflicts with no put, like any interval that ends before it starts.

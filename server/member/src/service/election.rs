@@ -16,11 +16,11 @@ use trilith_proto::v3electionpb::{
 };
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{self, Status};
+use trilith_watch::{Delivery, Payload, Stream};
 
 use super::claim::{self, Claim, as_client_error, txn_if_created_at};
 use super::watch;
 use crate::core::Handle;
-use crate::watch::{Delivery, Payload, Stream};
 
 /// Enters an election. Responds once the candidate leads.
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply, Status> {

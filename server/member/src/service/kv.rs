@@ -13,17 +13,17 @@ use trilith_rpc::blocking;
 use trilith_rpc::reply::{Body, Reply, put_embedded};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::auth::permit;
+use trilith_state::apply::command::Command;
+use trilith_state::apply::deferred::{self, Deferred};
+use trilith_state::apply::range::sorted::Sorted;
+use trilith_state::apply::range::{self, Budget, ReadError};
+use trilith_state::apply::txn::{self, Execution, Path, TxnError, TxnState};
+use trilith_state::apply::{list, quota};
+use trilith_state::cold;
 use trilith_telemetry::metrics::{Metrics, Ops, Stopwatch};
 
 use super::duplicate_keys;
-use crate::apply::auth::permit;
-use crate::apply::command::Command;
-use crate::apply::deferred::{self, Deferred};
-use crate::apply::range::sorted::Sorted;
-use crate::apply::range::{self, Budget, ReadError};
-use crate::apply::txn::{self, Execution, Path, TxnError, TxnState};
-use crate::apply::{list, quota};
-use crate::cold;
 use crate::core::Handle;
 use crate::request_log::{slow, trace};
 

@@ -8,12 +8,12 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_rpc::reply::{Body, Reply};
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::command::Command;
+use trilith_state::apply::quota;
+use trilith_state::apply::range::ReadError;
+use trilith_state::cold;
 
 use super::lease_keys;
-use crate::apply::command::Command;
-use crate::apply::quota;
-use crate::apply::range::ReadError;
-use crate::cold;
 use crate::core::Handle;
 
 /// The memory that listing takes for each lease: the sorted ids, and the response.

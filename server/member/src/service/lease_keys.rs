@@ -8,8 +8,7 @@ use trilith_rpc::blocking;
 use trilith_rpc::reply::{self, Body, Parts, Reply, embedded_len, put_embedded};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::Status;
-
-use crate::cold;
+use trilith_state::cold;
 
 const FIELD_KEYS: u32 = 5;
 /// The limits of a chunk. A response with fewer keys is built in one piece.

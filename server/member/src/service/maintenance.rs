@@ -9,11 +9,11 @@ use trilith_proto::etcdserverpb::{
 use trilith_rpc::blocking;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::alarm::{self, Alarms};
+use trilith_state::apply::command::Command;
+use trilith_state::apply::{downgrade, members};
 use trilith_telemetry::metrics::InFlight;
 
-use crate::apply::alarm::{self, Alarms};
-use crate::apply::command::Command;
-use crate::apply::{downgrade, members};
 use crate::core::Handle;
 
 /// Lists, activates or deactivates alarms, through the log. Every user may list them; the rest needs root.

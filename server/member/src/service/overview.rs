@@ -9,12 +9,12 @@ use trilith_proto::etcdserverpb::{AlarmType, ResponseHeader};
 use trilith_proto::trilithpb::{MemberState, OverviewResponse, Sample, SyncTimes, TaskState};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::Status;
+use trilith_state::apply::alarm::Alarms;
+use trilith_state::apply::members::{self, Member};
 use trilith_telemetry::metrics::Stopwatch;
 use trilith_wal::SYNC_BUCKETS_MICROS;
 use trilith_wal::disk_check::DiskCheck;
 
-use crate::apply::alarm::Alarms;
-use crate::apply::members::{self, Member};
 use crate::core::Handle;
 
 /// The time between two calls of [`take_sample`].

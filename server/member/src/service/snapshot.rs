@@ -16,8 +16,8 @@ use trilith_rpc::blocking;
 use trilith_rpc::reply::{Pieces, embedded_len, put_frame_header};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::Status;
+use trilith_state::apply::members;
 
-use crate::apply::members;
 use crate::core::Handle;
 
 /// The number of messages in a batch, which are half a MiB together.

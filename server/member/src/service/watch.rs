@@ -2,10 +2,10 @@
 
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_rpc::status::{self, Code, Status};
+use trilith_state::apply::range::key_range;
+use trilith_watch::Stream;
 
-use crate::apply::range::key_range;
 use crate::core::Handle;
-use crate::watch::Stream;
 
 /// Checks that the caller may watch the requested keys. If not, returns the cancel reason for the client. As in etcd,
 /// permissions are checked only when the watcher is created.

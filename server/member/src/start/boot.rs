@@ -7,16 +7,17 @@ use bytes::Bytes;
 use trilith_engine::Store;
 use trilith_proto::{ids, raftpb};
 use trilith_raft::Node;
+use trilith_state::apply::members::{self, Member};
+use trilith_state::membership;
 use trilith_wal::{Metadata, Replay, Wal};
 
 use super::history::{self, Pairing, bind};
 use super::{force_new, stale_members, takeover};
-use crate::apply::members::{self, Member};
 use crate::config::{Config, Peer};
 use crate::error::{Fatal, FileError, StartError};
 use crate::quarantine::Quarantine;
+use crate::storage;
 use crate::upkeep::staged_store;
-use crate::{membership, storage};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ids {

@@ -17,10 +17,10 @@ use prost::Message;
 use trilith_engine::View;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, HardState};
 use trilith_raft::RaftError;
+use trilith_state::apply::conf_change::promotion;
+use trilith_state::apply::members::{self, Member};
 use trilith_wal::{EntryRef, Replay, Wal};
 
-use crate::apply::conf_change::promotion;
-use crate::apply::members::{self, Member};
 use crate::config::Config;
 use crate::error::Fatal;
 

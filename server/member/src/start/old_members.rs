@@ -11,13 +11,13 @@ use prost::Message;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Store, StoreError, View};
 use trilith_proto::{membershippb, raftpb};
+use trilith_state::apply::command::{self, Command};
+use trilith_state::apply::conf_change::conf_change;
+use trilith_state::apply::{ApplyError, members, set_member_attributes};
+use trilith_state::membership;
 use trilith_wal::{Replay, Wal, snapshot_file};
 
-use crate::apply::command::{self, Command};
-use crate::apply::conf_change::conf_change;
-use crate::apply::{ApplyError, members, set_member_attributes};
 use crate::error::{FileError, TakeoverError};
-use crate::membership;
 
 /// How much of the log is read at a time.
 const LOG_READ_BYTES: usize = 4 << 20;

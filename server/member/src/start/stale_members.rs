@@ -14,16 +14,16 @@ use std::collections::BTreeSet;
 
 use trilith_engine::{Store, StoreError, View};
 use trilith_proto::raftpb::{ConfChangeType, Entry};
+use trilith_state::apply::conf_change::is_promotion;
+use trilith_state::apply::members;
+use trilith_state::membership;
 use trilith_wal::WalError;
 use trilith_wal::inspect::Item;
 use trilith_wal::repair::survey;
 
 use super::old_members::{apply_entry, changes_membership, conf_change_of};
-use crate::apply::conf_change::is_promotion;
-use crate::apply::members;
 use crate::config::Config;
 use crate::error::Fatal;
-use crate::membership;
 
 /// Whether the membership may be wrong. Only then is it worth reading the whole log.
 pub(super) fn are_possible(store: &Store) -> Result<bool, StoreError> {

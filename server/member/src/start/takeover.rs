@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use trilith_disk::Open;
 use trilith_engine::Store;
 use trilith_engine::bolt::{BoltError, BoltFile, Imported, Kind, kind_of};
+use trilith_state::apply::members;
 use trilith_wal::{Replay, Wal};
 
 use super::old_members::OldMembers;
 use super::v2_nodes::V2Nodes;
-use crate::apply::members;
 use crate::config::Config;
 use crate::error::{Fatal, FileError, StartError, TakeoverError};
 use crate::storage::{self, stored_snapshot};

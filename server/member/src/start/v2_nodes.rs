@@ -10,12 +10,12 @@ use bytes::Bytes;
 use prost::Message;
 use trilith_disk::Disk;
 use trilith_proto::raftpb::EntryType;
+use trilith_state::apply::command::v2::{V2Request, is_client_path};
+use trilith_state::apply::v2_store;
 use trilith_wal::inspect::Item;
 use trilith_wal::repair::survey;
 
 use super::old_members::{read_v2_store, snapshot_files};
-use crate::apply::command::v2::{V2Request, is_client_path};
-use crate::apply::v2_store;
 use crate::error::TakeoverError;
 
 /// The expiration of a node that has no TTL, or an unknown one.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use log::kv::Value;
 use trilith_gocompat::format_duration;
 use trilith_rpc::status;
+use trilith_state::apply::Answer;
 
-use crate::apply::Answer;
 use crate::config::Retention;
 
 /// The interval between compactions in revision mode.

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use trilith_engine::{CompactionJob, ObsoleteRevisions, Store, StoreError};
 use trilith_rpc::status::Status;
+use trilith_state::apply::Answer;
 use trilith_telemetry::metrics::Metrics;
 
 use super::compaction_log::CompactionLog;
 use crate::answers::{AnswerQueue, Responder};
-use crate::apply::Answer;
 use crate::pace::{Pacer, Urgency};
 
 /// The intended duration of a slice, and so the delay that a compaction may add to a put.

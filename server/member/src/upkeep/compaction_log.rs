@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use trilith_engine::{Store, StoreError};
 use trilith_gocompat::format_duration;
+use trilith_state::apply::quota;
 use trilith_telemetry::log_value::human_bytes;
-
-use crate::apply::quota;
 
 /// A compaction that has begun, and whose end is not logged yet.
 #[derive(Debug)]

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use trilith_engine::Store;
 use trilith_raft::{Node, RaftError};
-
-use crate::apply::members::Member;
+use trilith_state::apply::members::Member;
 
 /// How long truncation waits for a follower that has installed its snapshot but makes no progress.
 const MAX_STALL_TIME: Duration = Duration::from_secs(30);

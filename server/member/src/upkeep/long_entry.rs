@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use trilith_engine::Fork;
+use trilith_state::apply::ApplyError;
+use trilith_state::apply::write::{Write, Written};
 use trilith_telemetry::metrics::Stopwatch;
-
-use crate::apply::ApplyError;
-use crate::apply::write::{Write, Written};
 
 /// A heavy write, and the fork to run it on.
 #[derive(Debug)]

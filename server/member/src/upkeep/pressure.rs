@@ -14,8 +14,7 @@ use std::time::Duration;
 use trilith_engine::{Store, StoreError};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
-
-use crate::apply::command::Command;
+use trilith_state::apply::command::Command;
 
 /// The bounds of the exponential backoff between checkpoints on a full disk.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);

@@ -10,10 +10,10 @@ use trilith_disk::Disk;
 use trilith_engine::{Store, StoreError, TreeId, install_image, is_image};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
+use trilith_state::membership;
 
 use crate::config::Config;
 use crate::error::{Fatal, FileError, InstallError};
-use crate::membership;
 use crate::storage::{self, RECEIVED_DB_SUFFIX, stored_snapshot};
 
 pub(crate) const FILE_NAME: &str = "db.snap";

@@ -4,14 +4,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
-use trilith_member::apply::command::Command;
-use trilith_member::apply::quota::Quota;
 use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmMember, AlarmType};
 use trilith_rpc::status;
+use trilith_state::apply::command::Command;
+use trilith_state::apply::quota::Quota;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, op_delete, op_get, op_put, put, txn};

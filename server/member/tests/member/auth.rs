@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
-use trilith_member::apply::command::Command;
-use trilith_member::auth::{Caller, Options};
 use trilith_member::config::Config;
 use trilith_member::service::cluster::{self, Peers, Promoting};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot, watch};
@@ -19,6 +17,8 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::command::Command;
+use trilith_state::auth::{Caller, Options};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{
@@ -330,7 +330,7 @@ fn a10_the_log_has_no_password() {
     let mut node = node();
     try_as!(node, anonymous(), auth::user_add, user("u")).unwrap();
     let root = node.handle.root();
-    let stored = trilith_member::apply::auth::user(root.view(), "u").unwrap().unwrap();
+    let stored = trilith_state::apply::auth::user(root.view(), "u").unwrap().unwrap();
     assert!(stored.password.starts_with(b"$2a$04$") && stored.password.len() == 60, "{stored:?}");
     assert_eq!(stored.options, Some(UserAddOptions { no_password: false }));
     let written = log_bytes(&node.disk);
@@ -387,7 +387,7 @@ fn a12_a_read_sees_one_state_of_keys_and_permissions() {
     try_as!(node, root, kv::put, put("k", "secret")).unwrap();
     let caller = node.handle.called_by(named("u"));
     let range = crate::messages::get("k");
-    let check_read = |root| trilith_member::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
+    let check_read = |root| trilith_state::apply::auth::permit::range(&caller.guard(root).unwrap(), &range);
     assert_eq!(check_read(&before), Ok(()), "the old root has the permission, but not the key");
     assert_eq!(check_read(&node.handle.root()), Err(status::PERMISSION_DENIED));
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use trilith_member::{apply, service};
+use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply;
 
 use crate::harness::TestNode;
 use crate::messages::decode;

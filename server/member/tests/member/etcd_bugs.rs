@@ -7,8 +7,8 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_engine::TreeId;
 use trilith_member::config::Config;
 use trilith_member::service::{auth, maintenance};
-use trilith_member::watch::{Payload, Stream};
 use trilith_proto::etcdserverpb as pb;
+use trilith_watch::{Payload, Stream};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{bytes, delete, get_range, put, revision_of};

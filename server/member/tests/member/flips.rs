@@ -22,11 +22,11 @@ use trilith_engine::bolt::Export;
 use trilith_member::config::Config;
 use trilith_member::error::Fatal;
 use trilith_member::service;
-use trilith_member::watch::Payload;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::reply::{Body, Reply};
 use trilith_rpc::status::{self, Status};
 use trilith_testkit::Rng;
+use trilith_watch::Payload;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, op_delete, op_put, txn};

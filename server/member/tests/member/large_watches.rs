@@ -8,12 +8,12 @@ use prost::Message;
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::service::{election, kv, lock};
-use trilith_member::watch::{Delivery, Encoder, Payload, Stream, Transfer};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::Event;
 use trilith_proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse};
 use trilith_rpc::reply::Pieces;
+use trilith_watch::{Delivery, Encoder, Payload, Stream, Transfer};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{bytes, decode, delete, op_delete, op_put, text, txn};

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
-use trilith_member::apply::range::{self, Budget, ReadError};
 use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_rpc::reply::{Body, Reply};
+use trilith_state::apply::range::{self, Budget, ReadError};
 use trilith_testkit::Rng;
 
 use crate::harness::TestNode;

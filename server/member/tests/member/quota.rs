@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
-use trilith_member::apply::quota::Quota;
 use trilith_member::config::Config;
 use trilith_rpc::status;
+use trilith_state::apply::quota::Quota;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};

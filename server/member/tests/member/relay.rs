@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use trilith_member::service::kv;
-use trilith_member::watch::{Payload, Stream};
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status;
+use trilith_watch::{Payload, Stream};
 
 use crate::harness::TestNode;
 use crate::messages::{bytes, decode, put};

@@ -7,14 +7,14 @@ use prost::Message;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
 use trilith_engine::{KeyRange, Store, TreeId};
-use trilith_member::apply::members::{self, Member};
-use trilith_member::apply::v2_store;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service;
 use trilith_proto::{etcdserverpb as pb, raftpb};
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::status;
+use trilith_state::apply::members::{self, Member};
+use trilith_state::apply::v2_store;
 use trilith_wal::{Wal, snapshot_file};
 
 use crate::etcd_dir::{as_of_3_4, log_options, names, replace_by_database};

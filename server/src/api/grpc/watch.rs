@@ -11,7 +11,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
 use trilith_member::core::Handle;
 use trilith_member::service::watch::refusal;
-use trilith_member::watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet, Replies, Requests};
 use trilith_process::runtime::Tokio;
@@ -21,6 +20,7 @@ use trilith_rpc::reply::{Pieces, Reply};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{activity, blocking};
 use trilith_telemetry::metrics::Stopwatch;
+use trilith_watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]

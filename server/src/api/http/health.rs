@@ -8,12 +8,12 @@ use std::fmt::Write as _;
 use http::{Response, StatusCode, header};
 use tokio::time::timeout;
 use trilith_engine::KeyRange;
-use trilith_member::apply::alarm::Alarms;
 use trilith_member::core::Handle;
 use trilith_net::http::health::report;
 use trilith_net::http::text::{PLAIN, Query, error, with_type};
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::alarm::Alarms;
 
 /// GET /health. `stall` says why the member diverts its clients, if it does.
 pub(super) async fn health(core: &Handle, stall: Option<&str>, query: &Query) -> Response<String> {

@@ -12,7 +12,6 @@ use hyper::body::Incoming;
 use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_engine::IMAGE_VERSION;
-use trilith_member::apply::members::Member;
 use trilith_member::config::{Config, Join};
 use trilith_member::core::stored_snapshot;
 use trilith_member::repair::{Entries, Peers};
@@ -20,6 +19,7 @@ use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, read_resp
 use trilith_net::tls::Connector;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::SnapshotMetadata;
+use trilith_state::apply::members::Member;
 
 use super::{
     CRC_HEADER, IMAGE_HEADER, POSITION_HEADER, STARTUP_PATH_PREFIX, encode_position, number_in, position_in,

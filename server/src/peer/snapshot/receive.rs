@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use http::StatusCode;
 use hyper::body::Incoming;
-use trilith_member::apply::v2_store;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_state::apply::v2_store;
 
 use super::metadata_index;
 use crate::peer::codec::decode_message;

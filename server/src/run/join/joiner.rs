@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use trilith_gocompat::format_duration;
-use trilith_member::apply::members::Member;
 use trilith_member::config::Join;
 use trilith_membership::{Cluster, Contact, Obstacle, Step};
 use trilith_net::tls::Connector;
+use trilith_state::apply::members::Member;
 
 use super::client::JoinClient;
 use super::peer_ports::{PeerPorts, is_unstarted};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use trilith_member::apply::members::Member;
 use trilith_membership::Obstacle;
 use trilith_net::tls::Connector;
+use trilith_state::apply::members::Member;
 
 use crate::peer;
 

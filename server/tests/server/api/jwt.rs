@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use trilith_member::auth::{Identity, Provider, SignedTokens};
 use trilith_rpc::status;
 use trilith_server::auth;
+use trilith_state::auth::{Identity, Provider, SignedTokens};
 use trilith_testkit::TempDir;
 
 fn openssl(dir: &Path, line: &str) -> Output {

@@ -1,7 +1,7 @@
 //! A member whose list of members is wrong corrects it, or stops.
 
 use trilith_engine::{Store, TreeId};
-use trilith_member::apply::members::{self, Member};
+use trilith_state::apply::members::{self, Member};
 
 use crate::support::block_on;
 use crate::support::cluster::{Cluster, MemberSpec, member_list, put, store_options, until};

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use trilith_member::apply::members::Member;
 use trilith_member::core::PeerEvent;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
+use trilith_state::apply::members::Member;
 
 use crate::support::peers::{HttpResponse, Node, Proxy, block_on, fetch, files, message, parse};
 

@@ -13,7 +13,6 @@ use tokio::time::timeout;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{BoltFile, Export, Import, import};
-use trilith_member::apply::members::Member;
 use trilith_member::core::PeerEvent;
 use trilith_net::tls::Connector;
 use trilith_proto::raftpb::{Message, MessageType};
@@ -21,6 +20,7 @@ use trilith_rpc::url::Url;
 use trilith_server::peer::{
     Listener, Options, PeerError, Remote, Transport, fetch_downgrade_enabled, fetch_members, fetch_version,
 };
+use trilith_state::apply::members::Member;
 use trilith_testkit::{TempDir, free_address};
 
 use crate::support::WAIT_TIMEOUT;

@@ -16,7 +16,6 @@ use tokio::time::timeout;
 use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{Options as StoreOptions, Store, TreeId};
-use trilith_member::apply::members::Member;
 use trilith_member::core::{PeerEvent, QueueFull};
 use trilith_proto::etcdserverpb::{HashKvResponse, LeaseTimeToLiveResponse, ResponseHeader};
 use trilith_proto::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
@@ -24,6 +23,7 @@ use trilith_rpc::status::{self, Status};
 use trilith_rpc::url::Url;
 use trilith_server::peer::versions::Versions;
 use trilith_server::peer::{BoxFuture, Listener, Options, Remote, Sink, Transport};
+use trilith_state::apply::members::Member;
 use trilith_testkit::{Rng, TempDir};
 
 use super::WAIT_TIMEOUT;

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trilith_engine::{TreeId, View};
-use trilith_member::apply::alarm::Alarms;
 use trilith_proto::etcdserverpb::AlarmType;
+use trilith_state::apply::alarm::Alarms;
 
 /// The greatest error of a member's clock, in percent.
 const MAX_DRIFT_PERCENT: u32 = 1;

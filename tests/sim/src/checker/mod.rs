@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trilith_engine::{TreeId, View};
-use trilith_member::apply::members;
 use trilith_member::core::{Core, Handle};
+use trilith_state::apply::members;
 
 use crate::trace::Trace;
 

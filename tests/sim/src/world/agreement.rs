@@ -6,10 +6,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use trilith_member::agreement::{self, Agreement, Digest, Peers, Position};
-use trilith_member::apply::members::Member;
 use trilith_member::core::Handle;
 use trilith_member::error::Fatal;
 use trilith_member::quarantine::{Cause, Quarantine};
+use trilith_state::apply::members::Member;
 
 use super::World;
 use crate::member::poll;

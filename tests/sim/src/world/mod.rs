@@ -15,13 +15,13 @@ mod transport;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
-use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::{LeaseCall, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::upkeep::{InstallResult, JobKind, JobResult, RepairCall};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::Status;
+use trilith_state::apply::members;
 
 use crate::checker::Checker;
 use crate::member::{Member, Process, poll, small_config};

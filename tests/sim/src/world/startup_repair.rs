@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::{Core, Handle, stored_snapshot};
 use trilith_member::error::Fatal;
 use trilith_member::repair::{Entries, Fetched, Peers, StartupRepair};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_rpc::status::Status;
+use trilith_state::apply::members::{self, Member};
 
 use super::transport::{export_for_peer, store};
 use super::{Event, World};

@@ -1,7 +1,6 @@
 //! Users, logins and permissions in a cluster. A change through one member applies to all, whichever leads, and so
 //! does one that arrives in a snapshot.
 
-use trilith_member::auth::{Caller, Options, tokens};
 use trilith_member::config::Config;
 use trilith_member::service::{auth, kv};
 use trilith_proto::authpb::Permission;
@@ -9,6 +8,7 @@ use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
+use trilith_state::auth::{Caller, Options, tokens};
 
 use crate::messages::{bytes, decode, get, put, whole};
 

@@ -8,14 +8,14 @@ use raftpb::ConfChangeType::{
 };
 use trilith_disk::sim::Survivors;
 use trilith_engine::{TreeId, View};
-use trilith_member::apply::conf_change::promotion;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::Core;
 use trilith_member::service;
 use trilith_proto::{etcdserverpb as pb, ids, raftpb};
 use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
+use trilith_state::apply::conf_change::promotion;
+use trilith_state::apply::members::{self, Member};
 
 use crate::messages::{decode, put};
 

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service::cluster::{self, Peers, Promoting};
 use trilith_member::service::{kv, lease, maintenance};
-use trilith_member::watch::{Payload, Stream};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
 use trilith_rpc::status;
 use trilith_sim::{World, peer_urls};
+use trilith_state::apply::members::{self, Member};
+use trilith_watch::{Payload, Stream};
 
 use crate::messages::{bytes, decode, get, op, op_put, put, revision_of, txn};
 

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trilith_disk::sim::Survivors;
-use trilith_member::apply::command::Command;
-use trilith_member::apply::downgrade;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::service;
-use trilith_member::watch::Payload;
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
 use trilith_proto::{etcdserverpb as pb, ids, raftpb};
 use trilith_rpc::status::{self, Status};
 use trilith_sim::{NetFaults, World as Sim, small_config};
+use trilith_state::apply::command::Command;
+use trilith_state::apply::downgrade;
+use trilith_state::apply::members::{self, Member};
+use trilith_watch::Payload;
 
 use crate::messages::{decode, get, put, text, whole};
 

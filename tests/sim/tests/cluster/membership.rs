@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers, Promoting};
@@ -12,6 +11,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
+use trilith_state::apply::members::{self, Member};
 
 use crate::messages::{decode, get, put, whole};
 

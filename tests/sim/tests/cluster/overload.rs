@@ -3,13 +3,13 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use trilith_member::apply::Answer;
 use trilith_member::config::{Config, MemorySizes};
 use trilith_member::service;
 use trilith_proto::etcdserverpb::PutResponse;
 use trilith_rpc::scope::Scope;
 use trilith_rpc::status;
 use trilith_sim::{World, small_config};
+use trilith_state::apply::Answer;
 
 use crate::messages::{decode, put, revision_of};
 

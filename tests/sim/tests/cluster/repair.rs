@@ -5,9 +5,6 @@ use std::time::Duration;
 
 use trilith_disk::sim::Survivors;
 use trilith_disk::{Disk, Open};
-use trilith_member::apply::alarm::Alarms;
-use trilith_member::apply::command::Command;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service::kv;
@@ -15,6 +12,9 @@ use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::{etcdserverpb as pb, raftpb};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_sim::{Crash, World};
+use trilith_state::apply::alarm::Alarms;
+use trilith_state::apply::command::Command;
+use trilith_state::apply::members::{self, Member};
 
 use crate::messages::{decode, get, put, text, whole};
 

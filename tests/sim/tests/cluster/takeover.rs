@@ -7,12 +7,12 @@ use std::time::Duration;
 use trilith_disk::sim::Survivors;
 use trilith_engine::KeyRange;
 use trilith_engine::bolt::Export;
-use trilith_member::apply::members;
 use trilith_member::config::Config;
 use trilith_member::core::{Core, stored_snapshot};
 use trilith_member::service;
 use trilith_proto::walpb;
 use trilith_sim::World as Sim;
+use trilith_state::apply::members;
 use trilith_wal::Wal;
 
 use crate::etcd_dir::{as_of_3_4, log_options, names, replace_by_database};

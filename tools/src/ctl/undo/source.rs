@@ -5,9 +5,9 @@ use prost::Message;
 use tonic::Status;
 use trilith_engine::{KeyRange, Root};
 use trilith_gocompat::pflag::FlagSet;
-use trilith_member::apply::members;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_state::apply::members;
 
 use super::cluster::{Cluster, malformed};
 use crate::client::status_failure;

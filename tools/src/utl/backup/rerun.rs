@@ -13,7 +13,7 @@ use std::time::Duration;
 use trilith_backup::{Chain, ChainId, Goal};
 use trilith_engine::KeyRange;
 use trilith_gocompat::pflag::FlagSet;
-use trilith_member::apply::members;
+use trilith_state::apply::members;
 
 use super::archive::Archive;
 use super::revision;

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 
 use trilith_engine::salvage::{DamagedFile, Gaps, KeyState};
 use trilith_engine::{KeySpan, Options, Root, Store, StoreError, TreeId, parse_revision_key};
-use trilith_member::apply::ApplyError;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_state::apply::ApplyError;
 
 use self::key_states::KeyStates;
 use self::log::Log;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use trilith_engine::Root;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::auth::{AuthStatus, Guard};
+use trilith_state::auth::{Caller, Identity, Logins, Provider, tokens};
 
 use super::Handle;
-use crate::apply::auth::{AuthStatus, Guard};
-use crate::auth::{Caller, Identity, Logins, Provider, tokens};
 use crate::core::shared::lock;
 
 impl Handle {

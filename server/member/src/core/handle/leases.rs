@@ -10,12 +10,12 @@ use trilith_engine::View;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use trilith_rpc::blocking;
 use trilith_rpc::status::{self, Code, Status};
+use trilith_state::apply::command::Command;
+use trilith_state::lease::Renewal;
 
 use super::Handle;
 use crate::answers::respond;
-use crate::apply::command::Command;
 use crate::core::leases::{LeaseCall, LeaseTtl};
-use crate::lease::Renewal;
 
 impl Handle {
     /// A positive id for a lease whose client did not choose one.

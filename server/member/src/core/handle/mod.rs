@@ -25,14 +25,14 @@ use trilith_rpc::credentials::Caller;
 use trilith_rpc::pool::Pools;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::runtime::Runtime;
+use trilith_state::apply::Answer;
+use trilith_state::apply::quota::Quota;
 use trilith_telemetry::metrics::Metrics;
+use trilith_watch::Hub;
 
 use super::member_status::MemberStatus;
 use super::relay;
 use super::shared::{Shared, lock};
-use crate::apply::Answer;
-use crate::apply::quota::Quota;
-use crate::watch::Hub;
 
 /// A cheap, thread-safe reference to a core, with the credentials of one caller.
 ///

@@ -11,14 +11,14 @@ use trilith_rpc::reply::{Body, Reply};
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{blocking, scope};
+use trilith_state::apply::Answer;
+use trilith_state::apply::command::{self, Command};
+use trilith_state::apply::prefetch::Prefetch;
+use trilith_state::auth::Identity;
 use trilith_telemetry::metrics::Stopwatch;
 
 use super::Handle;
 use crate::answers::Response;
-use crate::apply::Answer;
-use crate::apply::command::{self, Command};
-use crate::apply::prefetch::Prefetch;
-use crate::auth::Identity;
 use crate::config::MemorySizes;
 use crate::core::inbox::{ConfProposal, QueueFull};
 use crate::core::peers::PeerEvent;

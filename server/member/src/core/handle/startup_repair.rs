@@ -7,11 +7,11 @@ use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_raft::{AppliedEntries, Node};
 use trilith_rpc::blocking;
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::alarm::Alarms;
+use trilith_state::apply::command::Command;
+use trilith_state::apply::members;
 
 use super::Handle;
-use crate::apply::alarm::Alarms;
-use crate::apply::command::Command;
-use crate::apply::members;
 use crate::core::inbox::NodeQuery;
 use crate::start::repair::Entries;
 

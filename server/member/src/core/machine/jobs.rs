@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use trilith_engine::CheckpointDone;
+use trilith_state::apply::command::{self, Command};
 
 use super::Core;
-use crate::apply::command::{self, Command};
 use crate::error::Fatal;
 use crate::upkeep::checkpoints::CheckpointKind;
 use crate::upkeep::{Job, JobKind, JobResult};

@@ -5,10 +5,10 @@
 //! fails, the fork is discarded, and the entry is later applied from its start.
 
 use trilith_raft::Body;
+use trilith_state::apply::ApplyError;
+use trilith_state::apply::write::Write;
 
 use super::Core;
-use crate::apply::ApplyError;
-use crate::apply::write::Write;
 use crate::core::proposals::{Timing, Waiter};
 use crate::error::Fatal;
 use crate::upkeep::{LongEntryJob, LongEntryResult};

@@ -9,11 +9,11 @@ use trilith_proto::etcdserverpb::{AlarmType, CompactionRequest, LeaseRevokeReque
 use trilith_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::status::{self, Status};
+use trilith_state::apply::command::{self, Command, v2};
+use trilith_state::apply::{Answer, members, quota};
 use trilith_telemetry::metrics::Stopwatch;
 
 use super::Core;
-use crate::apply::command::{self, Command, v2};
-use crate::apply::{Answer, members, quota};
 use crate::core::proposals::{Announcement, Payload, Purpose, Timing, Waiter};
 use crate::core::{alarm, leases};
 use crate::error::Fatal;

@@ -6,14 +6,14 @@
 
 use trilith_engine::StoreError;
 use trilith_raft::{Body, Committed};
+use trilith_state::apply::ApplyError;
+use trilith_state::apply::alarm::Alarms;
+use trilith_state::apply::auth::{Auth, AuthStatus};
+use trilith_state::apply::command::Command;
+use trilith_state::lease::SavedLease;
 
 use super::Core;
-use crate::apply::ApplyError;
-use crate::apply::alarm::Alarms;
-use crate::apply::auth::{Auth, AuthStatus};
-use crate::apply::command::Command;
 use crate::error::Fatal;
-use crate::lease::SavedLease;
 
 /// The entries that are applied but not published, and what they have changed in memory.
 #[derive(Debug, Default)]

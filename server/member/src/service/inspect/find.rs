@@ -8,10 +8,10 @@ use trilith_engine::{KeyMeta, Pairs, Revision, StoreError, View};
 use trilith_proto::trilithpb::{FindRequest, FindResponse, Match};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{Code, Status};
+use trilith_state::apply::auth::Interval;
+use trilith_state::apply::range::stored_value;
 
 use super::{ITEM_BYTES, RESPONSE_BYTES, State, limit_or, serve};
-use crate::apply::auth::Interval;
-use crate::apply::range::stored_value;
 use crate::core::Handle;
 
 const DEFAULT_MATCHES: usize = 1000;

@@ -21,8 +21,8 @@ use trilith_rpc::blocking;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::Status;
+use trilith_state::apply::auth::Guard;
 
-use crate::apply::auth::Guard;
 use crate::core::Handle;
 
 /// A response takes no further items once it has this size.

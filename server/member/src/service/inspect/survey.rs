@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use trilith_engine::{Revision, StoreError, Usage, View};
+use trilith_state::apply::auth::Interval;
 
 use super::ITEM_BYTES;
-use crate::apply::auth::Interval;
 
 /// The steps that a descent of the index counts as, and those of the sums of an interval.
 const SEEK_STEPS: usize = 40;

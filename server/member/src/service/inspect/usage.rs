@@ -7,10 +7,10 @@ use trilith_engine::{self as engine, StoreError};
 use trilith_proto::trilithpb::{Usage, UsageRequest, UsageResponse};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::{Code, Status};
+use trilith_state::apply::auth::Interval;
 
 use super::survey::{Grouping, Ranking, Survey};
 use super::{ITEM_BYTES, RESPONSE_BYTES, State, limit_or, serve};
-use crate::apply::auth::Interval;
 use crate::core::Handle;
 
 const DEFAULT_CHILDREN: usize = 100;

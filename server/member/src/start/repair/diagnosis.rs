@@ -7,11 +7,11 @@ use prost::Message;
 use trilith_engine::StoreError;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, SnapshotMetadata};
 use trilith_raft::RaftError;
+use trilith_state::apply::ApplyError;
+use trilith_state::apply::members::{self, Member};
 use trilith_wal::inspect::Item;
 use trilith_wal::{Wal, WalError, repair};
 
-use crate::apply::ApplyError;
-use crate::apply::members::{self, Member};
 use crate::config::{Config, Join};
 use crate::error::{Fatal, StartError};
 use crate::quarantine::Cause;

@@ -25,11 +25,11 @@ use tokio::sync::oneshot;
 use trilith_engine::Header;
 use trilith_proto::raftpb::{Entry, HardState, SnapshotMetadata};
 use trilith_proto::walpb;
+use trilith_state::apply::members::Member;
 use trilith_wal::repair::{self, NewLog};
 use trilith_wal::{Metadata, WalError};
 
 use self::diagnosis::Diagnosis;
-use crate::apply::members::Member;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
 use crate::quarantine::Quarantine;

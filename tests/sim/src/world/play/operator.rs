@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use trilith_member::apply::alarm::Alarms;
-use trilith_member::apply::members::{self, Member};
 use trilith_member::config::{Config, Join};
 use trilith_proto::etcdserverpb::AlarmType;
+use trilith_state::apply::alarm::Alarms;
+use trilith_state::apply::members::{self, Member};
 
 use super::PlayEvent;
 use super::calls::CallKind;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_member::watch::Stream;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event as WatchEvent, KeyValue};
+use trilith_watch::Stream;
 
 use super::PlayEvent;
 use super::requests::interval;

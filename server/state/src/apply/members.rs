@@ -121,7 +121,7 @@ pub fn is_removed(view: View<'_>, id: u64) -> Result<bool, StoreError> {
 }
 
 /// Whether the cluster has a member with this id, or has had one.
-pub(crate) fn is_known(view: View<'_>, id: u64) -> Result<bool, StoreError> {
+pub fn is_known(view: View<'_>, id: u64) -> Result<bool, StoreError> {
     Ok(get(view, id)?.is_some() || is_removed(view, id)?)
 }
 

@@ -52,7 +52,8 @@ impl MissedPage for Load {
 }
 
 /// An error that may wrap one of the store.
-pub(crate) trait ReadFailure: From<StoreError> {
+pub trait ReadFailure: From<StoreError> {
+    /// Returns the wrapped error, or else itself.
     fn into_store_error(self) -> Result<StoreError, Self>;
 }
 
@@ -64,7 +65,7 @@ impl ReadFailure for StoreError {
 
 /// Runs a read on this thread, and awaits the pages that it misses. None if it misses too many: the caller then
 /// repeats it on a thread that may block.
-pub(crate) async fn try_read<T, E: ReadFailure>(
+pub async fn try_read<T, E: ReadFailure>(
     runtime: &dyn Runtime,
     root: &Root,
     read: impl Fn(View<'_>) -> Result<T, E>,
@@ -88,7 +89,7 @@ pub(crate) async fn try_read<T, E: ReadFailure>(
 }
 
 /// Like [`try_read`], but moves the read to a thread that may block if it misses too many pages.
-pub(crate) async fn read<T: Send + 'static, E: ReadFailure + Into<Status>>(
+pub async fn read<T: Send + 'static, E: ReadFailure + Into<Status>>(
     runtime: &dyn Runtime,
     root: Root,
     read: impl Fn(View<'_>) -> Result<T, E> + Send + Sync + 'static,
@@ -101,7 +102,7 @@ pub(crate) async fn read<T: Send + 'static, E: ReadFailure + Into<Status>>(
 
 /// The pages that independent reads have missed, to be loaded concurrently before the reads are needed.
 #[derive(Debug, Default)]
-pub(crate) struct Misses {
+pub struct Misses {
     pages: Vec<Miss>,
     damage: Option<StoreError>,
 }
@@ -109,7 +110,7 @@ pub(crate) struct Misses {
 impl Misses {
     /// Returns the output of a read, or records its miss or the damage that it found. Other errors are left for the
     /// real read to report.
-    pub(crate) fn record<T>(&mut self, result: Result<T, StoreError>) -> Option<T> {
+    pub fn record<T>(&mut self, result: Result<T, StoreError>) -> Option<T> {
         match result {
             Ok(output) => return Some(output),
             Err(StoreError::NotCached(miss)) => self.pages.push(*miss),
@@ -123,17 +124,19 @@ impl Misses {
         self.pages.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether no read has missed a page or met damage.
+    pub fn is_empty(&self) -> bool {
         self.pages.is_empty() && self.damage.is_none()
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    /// Whether the caller should stop looking for more.
+    pub fn is_full(&self) -> bool {
         self.pages.len() >= CONCURRENT_MISSES_MAX
     }
 
     /// Loads the pages, and then those that `find_more` records, until it finds none or a limit is reached. Fails
     /// if a page is damaged.
-    pub(crate) async fn load(
+    pub async fn load(
         mut self,
         runtime: &dyn Runtime,
         mut find_more: impl FnMut(&mut Misses),

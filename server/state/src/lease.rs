@@ -46,7 +46,7 @@ struct Lease {
 
 /// A lease, or its absence, before a grant or revocation.
 #[derive(Debug)]
-pub(crate) struct SavedLease(i64, Option<Lease>);
+pub struct SavedLease(i64, Option<Lease>);
 
 /// The outcome of a renewal.
 #[derive(Debug)]
@@ -104,12 +104,12 @@ impl Lessor {
     }
 
     /// Copies a lease before an entry changes it, for [`Lessor::reset`].
-    pub(crate) fn save(&self, id: i64) -> SavedLease {
+    pub fn save(&self, id: i64) -> SavedLease {
         SavedLease(id, self.leases.get(&id).cloned())
     }
 
     /// Undoes a grant or revocation that will be applied again. So a revoked lease needs no place in the queues.
-    pub(crate) fn reset(&mut self, SavedLease(id, saved): SavedLease) {
+    pub fn reset(&mut self, SavedLease(id, saved): SavedLease) {
         let Some(lease) = saved else { return self.revoke(id) };
         self.leases.entry(id).or_insert(Lease { queued: None, checkpoint_at: None, ..lease });
     }

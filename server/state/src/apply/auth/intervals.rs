@@ -9,11 +9,11 @@ use trilith_engine::KeyRange;
 
 /// The keys from `start` up to, but not including, `end`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Interval {
+pub struct Interval {
     /// The first key.
-    pub(crate) start: Bytes,
+    pub start: Bytes,
     /// The first key after the interval. None if it has no end.
-    pub(crate) end: Option<Bytes>,
+    pub end: Option<Bytes>,
 }
 
 impl Interval {
@@ -34,26 +34,26 @@ impl Interval {
     }
 
     /// The keys that begin with a prefix.
-    pub(crate) fn of_prefix(prefix: &[u8]) -> Interval {
+    pub fn of_prefix(prefix: &[u8]) -> Interval {
         let last = prefix.iter().rposition(|byte| *byte != 0xff);
         let end = last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat().into());
         Interval { start: Bytes::copy_from_slice(prefix), end }
     }
 
     /// The keys that are in both intervals. None if there are none.
-    pub(crate) fn intersection(&self, other: &Interval) -> Option<Interval> {
+    pub fn intersection(&self, other: &Interval) -> Option<Interval> {
         let start = (&self.start).max(&other.start).clone();
         let common = Interval { start, end: self.end.iter().chain(&other.end).min().cloned() };
         common.ends_after(&common.start).then_some(common)
     }
 
     /// The same keys, for a read of the store.
-    pub(crate) fn range(&self) -> KeyRange<'_> {
+    pub fn range(&self) -> KeyRange<'_> {
         KeyRange { start: &self.start, end: Some(self.end.as_deref().unwrap_or_default()) }
     }
 
     /// Whether the end of the interval is above the key.
-    pub(crate) fn ends_after(&self, key: &[u8]) -> bool {
+    pub fn ends_after(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 }

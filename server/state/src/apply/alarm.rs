@@ -75,7 +75,7 @@ impl Alarms {
     }
 
     /// Logs the active alarms when the member starts.
-    pub(crate) fn log(&self) {
+    pub fn log(&self) {
         self.active.iter().for_each(|entry| log_alarm(entry, raised_message(entry.0)));
     }
 

@@ -14,34 +14,40 @@ use crate::auth::Identity;
 
 /// The fields of etcdserverpb.Request that are used here.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct V2Request {
+pub struct V2Request {
     #[prost(uint64, tag = "1")]
     id: u64,
+    /// `PUT`, `POST`, `DELETE`, `QGET` or `SYNC`.
     #[prost(string, tag = "2")]
-    pub(crate) method: String,
+    pub method: String,
     /// Clients' paths and values need not be UTF-8.
     #[prost(bytes = "bytes", tag = "3")]
-    pub(crate) path: Bytes,
+    pub path: Bytes,
+    /// The new value.
     #[prost(bytes = "bytes", tag = "4")]
-    pub(crate) value: Bytes,
+    pub value: Bytes,
+    /// The value that the node must have, unless empty.
     #[prost(bytes = "bytes", tag = "6")]
-    pub(crate) prev_value: Bytes,
+    pub prev_value: Bytes,
+    /// The index that the node must have, unless 0.
     #[prost(uint64, tag = "7")]
-    pub(crate) prev_index: u64,
+    pub prev_index: u64,
+    /// Whether the node must exist, or must not.
     #[prost(bool, optional, tag = "8")]
-    pub(crate) prev_exist: Option<bool>,
+    pub prev_exist: Option<bool>,
     /// In nanoseconds since 1970; 0 without a TTL.
     #[prost(int64, tag = "9")]
-    pub(crate) expiration: i64,
+    pub expiration: i64,
+    /// Whether a delete includes a directory's children.
     #[prost(bool, tag = "12")]
-    pub(crate) recursive: bool,
+    pub recursive: bool,
     /// A SYNC removes the nodes whose expiration is not after this.
     #[prost(int64, tag = "15")]
-    pub(crate) time: i64,
+    pub time: i64,
 }
 
 /// Whether a path of the v2 store holds data of clients: a key, a directory, a user or a role.
-pub(crate) fn is_client_path(path: &[u8]) -> bool {
+pub fn is_client_path(path: &[u8]) -> bool {
     ["/1/", "/2/users/", "/2/roles/"].iter().any(|prefix| path.starts_with(prefix.as_bytes()))
 }
 
@@ -57,7 +63,7 @@ const METHODS: [&str; 7] = ["DELETE", "GET", "HEAD", "POST", "PUT", "QGET", "SYN
 
 /// Encodes a member's attributes for a cluster with members of version 3.4, which panic at a request that they do not
 /// know.
-pub(crate) fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
+pub fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
     let attributes = set.member_attributes.clone().unwrap_or_default();
     let json = AttributesJson { name: attributes.name, client_urls: Some(attributes.client_urls) };
     let request = V2Request {
@@ -71,7 +77,7 @@ pub(crate) fn encode(id: u64, set: &ClusterMemberAttrSetRequest) -> Bytes {
 }
 
 /// Encodes the cluster version as etcd 3.4 does.
-pub(crate) fn encode_version(id: u64, set: &ClusterVersionSetRequest) -> Bytes {
+pub fn encode_version(id: u64, set: &ClusterVersionSetRequest) -> Bytes {
     let (method, path) = ("PUT".to_owned(), Bytes::from_static(b"/0/version"));
     let request = V2Request { id, method, path, value: set.ver.clone().into(), ..V2Request::default() };
     prost::Message::encode_to_vec(&request).into()
@@ -79,7 +85,7 @@ pub(crate) fn encode_version(id: u64, set: &ClusterVersionSetRequest) -> Bytes {
 
 /// Combines both forms of a request in one entry, for peers of unknown releases. etcd up to 3.6 applies the v2 form.
 /// 3.7 skips that field, whereas its first releases panic at a bare v2 request.
-pub(crate) fn combine(v2_request: &Bytes, entry: &[u8]) -> Bytes {
+pub fn combine(v2_request: &Bytes, entry: &[u8]) -> Bytes {
     let mut combined = Vec::new();
     prost::encoding::bytes::encode(FIELD_V2, v2_request, &mut combined);
     combined.extend_from_slice(entry);

@@ -10,23 +10,23 @@ use super::{State, WatcherKey};
 
 /// A watcher, as an operator sees it.
 #[derive(Debug)]
-pub(crate) struct Listed {
-    pub(crate) caller: Option<Arc<CallerName>>,
-    pub(crate) watch_id: i64,
-    pub(crate) key: Bytes,
+pub struct Listed {
+    pub caller: Option<Arc<CallerName>>,
+    pub watch_id: i64,
+    pub key: Bytes,
     /// As in the request: empty for a single key, and a zero byte for all keys from `key` on.
-    pub(crate) range_end: Bytes,
-    pub(crate) prev_kv: bool,
-    pub(crate) revisions_behind: i64,
+    pub range_end: Bytes,
+    pub prev_kv: bool,
+    pub revisions_behind: i64,
 }
 
 impl State {
-    pub(in crate::watch) fn set_caller(&mut self, key: u64, caller: Option<Arc<CallerName>>) {
+    pub(crate) fn set_caller(&mut self, key: u64, caller: Option<Arc<CallerName>>) {
         self.stream(key).caller = caller;
     }
 
     /// Up to `limit` watchers, the furthest behind first, and the number of all.
-    pub(in crate::watch) fn list(&self, limit: usize) -> (Vec<Listed>, usize) {
+    pub(crate) fn list(&self, limit: usize) -> (Vec<Listed>, usize) {
         // The oldest revision that each watcher still has to get.
         let mut unsent: HashMap<WatcherKey, i64> = HashMap::new();
         for (&key, stream) in &self.streams {

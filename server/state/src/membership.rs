@@ -22,13 +22,13 @@ const VERIFIED: usize = 4;
 const _: () = assert!(HISTORY_ID < VERIFIED && VERIFIED < COUNTERS, "each counter has its own slot");
 
 /// Whether the release that wrote this store takes its members from the v2 store.
-pub(crate) fn is_in_v2_store(view: View<'_>) -> Result<bool, StoreError> {
+pub fn is_in_v2_store(view: View<'_>) -> Result<bool, StoreError> {
     Ok(members::storage_version(view)?.is_none())
 }
 
 /// Sets the membership of a store that came with this v2 store, which may be empty, and this configuration of raft.
 /// Without a configuration, the members' records are the only source.
-pub(crate) fn adopt(store: &mut Store, v2_store: &[u8], raft: Option<&ConfState>) -> Result<(), StoreError> {
+pub fn adopt(store: &mut Store, v2_store: &[u8], raft: Option<&ConfState>) -> Result<(), StoreError> {
     if !v2_store.is_empty() && is_in_v2_store(store.view())? {
         let invalid = |error| StoreError::Inconsistent(format!("the members in etcd's v2 store: {error}"));
         let Membership { members, removed } = v2_store::decode(v2_store).map_err(invalid)?;
@@ -62,7 +62,7 @@ pub fn replace(store: &mut Store, new_members: &[Member]) -> Result<(), StoreErr
 }
 
 /// Whether the member list has exactly these voters and learners.
-pub(crate) fn agrees(view: View<'_>, raft: &ConfState) -> Result<bool, StoreError> {
+pub fn agrees(view: View<'_>, raft: &ConfState) -> Result<bool, StoreError> {
     let (list, removed) = (members::list(view)?, members::removed(view)?);
     let fits = |member: &Member| {
         is_learner(raft, member.id) == Some(member.is_learner) && !removed.contains(&member.id)
@@ -71,7 +71,7 @@ pub(crate) fn agrees(view: View<'_>, raft: &ConfState) -> Result<bool, StoreErro
 }
 
 /// Corrects the member list by raft's configuration. Returns the ids in that configuration which have no record.
-pub(crate) fn align(store: &mut Store, raft: &ConfState) -> Result<Vec<u64>, StoreError> {
+pub fn align(store: &mut Store, raft: &ConfState) -> Result<Vec<u64>, StoreError> {
     let list = members::list(store.view())?;
     for member in &list {
         let key = members::tree_key(member.id);
@@ -101,21 +101,24 @@ fn is_learner(raft: &ConfState, id: u64) -> Option<bool> {
 }
 
 /// Sets raft's configuration from a member list that is known to be right.
-pub(crate) fn derive_conf_state(store: &mut Store) -> Result<(), StoreError> {
+pub fn derive_conf_state(store: &mut Store) -> Result<(), StoreError> {
     let conf_state = conf_state_of(&members::list(store.view())?);
     mark_verified(store);
     members::put_conf_state(store, &conf_state)
 }
 
-pub(crate) fn conf_state_of(list: &[Member]) -> ConfState {
+/// The configuration of raft that matches a member list.
+pub fn conf_state_of(list: &[Member]) -> ConfState {
     let ids = |learners| list.iter().filter(|it| it.is_learner == learners).map(|it| it.id).collect();
     ConfState { voters: ids(false), learners: ids(true), auto_leave: Some(false), ..ConfState::default() }
 }
 
-pub(crate) fn mark_verified(store: &mut Store) {
+/// Records that the store's member list needs no correction.
+pub fn mark_verified(store: &mut Store) {
     store.set_counter(VERIFIED, 1);
 }
 
-pub(crate) fn is_verified(view: View<'_>) -> bool {
+/// Whether [`mark_verified`] was called for this store.
+pub fn is_verified(view: View<'_>) -> bool {
     view.counter(VERIFIED) != 0
 }

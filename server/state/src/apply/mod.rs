@@ -16,7 +16,7 @@ pub mod downgrade;
 pub mod key_set;
 pub mod list;
 pub mod members;
-pub(crate) mod prefetch;
+pub mod prefetch;
 pub mod quota;
 pub mod range;
 #[cfg(test)]
@@ -407,7 +407,7 @@ fn set_cluster_version(
 }
 
 /// Sets a member's name and client URLs. Ignores a member that has been removed since the request was proposed.
-pub(crate) fn set_member_attributes(
+pub fn set_member_attributes(
     store: &mut Store,
     request: membershippb::ClusterMemberAttrSetRequest,
 ) -> Result<(), StoreError> {

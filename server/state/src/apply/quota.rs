@@ -38,7 +38,7 @@ impl Quota {
     }
 
     /// The same quota, but it tolerates a burst since the store had this size.
-    pub(crate) fn with_earlier_size(self, earlier_size: u64) -> Quota {
+    pub fn with_earlier_size(self, earlier_size: u64) -> Quota {
         Quota { earlier_size, ..self }
     }
 
@@ -66,20 +66,21 @@ impl Quota {
 
 /// The store's size at two recent times.
 #[derive(Debug, Default)]
-pub(crate) struct SizeSamples {
+pub struct SizeSamples {
     sizes: [Option<u64>; 2],
     next_at: Duration,
 }
 
 impl SizeSamples {
-    pub(crate) fn record(&mut self, now: Duration, size: u64) {
+    /// Records the store's size at this time.
+    pub fn record(&mut self, now: Duration, size: u64) {
         if now >= self.next_at {
             *self = SizeSamples { sizes: [self.sizes[1], Some(size)], next_at: now + ETCD_COMMIT_INTERVAL };
         }
     }
 
     /// A size that is at least as old as the one that etcd's quota would see.
-    pub(crate) fn earlier(&self) -> u64 {
+    pub fn earlier(&self) -> u64 {
         self.sizes.into_iter().flatten().min().unwrap_or(u64::MAX)
     }
 }

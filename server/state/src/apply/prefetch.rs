@@ -17,7 +17,7 @@ const LISTED_KEYS_MAX: usize = 512;
 
 /// Commands that need pages from the disk.
 #[derive(Debug)]
-pub(crate) struct Prefetch {
+pub struct Prefetch {
     commands: Vec<Command>,
     misses: Misses,
     /// Whether this member builds the responses. If not, it skips the ranges of transactions.
@@ -26,28 +26,29 @@ pub(crate) struct Prefetch {
 
 impl Prefetch {
     /// For commands of this member's clients.
-    pub(crate) fn with_responses() -> Prefetch {
+    pub fn with_responses() -> Prefetch {
         Prefetch { commands: Vec::new(), misses: Misses::default(), needs_response: true }
     }
 
     /// For commands for which no client of this member waits.
-    pub(crate) fn without_responses() -> Prefetch {
+    pub fn without_responses() -> Prefetch {
         Prefetch { needs_response: false, ..Prefetch::with_responses() }
     }
 
     /// Adds a command, unless its pages are all cached.
-    pub(crate) fn add(&mut self, view: View<'_>, command: &Command) {
+    pub fn add(&mut self, view: View<'_>, command: &Command) {
         if find_misses(view, command, self.needs_response, &mut self.misses) {
             self.commands.push(command.clone());
         }
     }
 
-    pub(crate) fn misses(&self) -> &Misses {
+    /// The pages that are needed and not cached.
+    pub fn misses(&self) -> &Misses {
         &self.misses
     }
 
     /// Loads the pages concurrently, one level of the trees at a time. Fails if a page is damaged.
-    pub(crate) async fn load(self, runtime: &dyn Runtime, reader: Reader) -> Result<(), StoreError> {
+    pub async fn load(self, runtime: &dyn Runtime, reader: Reader) -> Result<(), StoreError> {
         let Prefetch { mut commands, misses, needs_response } = self;
         let find_more = |misses: &mut Misses| {
             let root = reader.root();

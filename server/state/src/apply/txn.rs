@@ -168,7 +168,8 @@ impl Path {
         self.nested.iter()
     }
 
-    pub(crate) fn ops<'r>(&self, request: &'r TxnRequest) -> &'r [RequestOp] {
+    /// The operations of the branch that is taken.
+    pub fn ops<'r>(&self, request: &'r TxnRequest) -> &'r [RequestOp] {
         if self.succeeded { &request.success } else { &request.failure }
     }
 }

@@ -30,7 +30,8 @@ pub fn promotion(id: u64) -> Vec<u8> {
     format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#).into_bytes()
 }
 
-pub(crate) fn is_promotion(change: &ConfChange) -> bool {
+/// Whether the change makes a learner a voter.
+pub fn is_promotion(change: &ConfChange) -> bool {
     subject(change).is_ok_and(|subject| subject.is_promote)
 }
 

@@ -37,7 +37,7 @@ pub struct Deferred {
 
 impl Deferred {
     /// Whether the transaction and each nested one succeeded, in the order of their execution. Empty for a delete.
-    pub(crate) fn branches(&self) -> Vec<bool> {
+    pub fn branches(&self) -> Vec<bool> {
         fn flatten(path: &Path) -> Vec<bool> {
             [path.succeeded].into_iter().chain(path.nested().flat_map(flatten)).collect()
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use trilith_engine::Revision;
 
 use super::*;
-use crate::watch::catchup::Advance;
+use crate::catchup::Advance;
 
 fn request(key: &'static str, end: &'static [u8]) -> WatchCreateRequest {
     WatchCreateRequest {

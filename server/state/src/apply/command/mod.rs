@@ -4,7 +4,7 @@
 //! Each entry holds exactly one request. An entry without one, or with an unknown one, must not be skipped, because
 //! the other members apply it.
 
-pub(crate) mod v2;
+pub mod v2;
 
 use std::cell::RefCell;
 
@@ -104,7 +104,7 @@ pub enum Command {
 impl Command {
     /// A command that changes nothing, and that no alarm or permission rejects: it lists the alarms. An empty entry
     /// would not do, because an etcd leader renews all leases when it applies one.
-    pub(crate) fn no_op() -> Command {
+    pub fn no_op() -> Command {
         Command::Alarm(pb::AlarmRequest::default())
     }
 }
@@ -218,7 +218,7 @@ pub fn decode(data: Bytes) -> Result<Request, BadRequest> {
 
 /// The key that an entry probably writes, found without decoding the entry: that of a put, or the last one that a
 /// transaction compares.
-pub(crate) fn likely_key(data: &[u8]) -> Option<&[u8]> {
+pub fn likely_key(data: &[u8]) -> Option<&[u8]> {
     match fields::delimited(data).next()? {
         (FIELD_PUT, put) => Some(fields::bytes(put, &[PUT_KEY])),
         (FIELD_TXN, txn) => Some(fields::bytes(txn, &[TXN_COMPARE, COMPARE_KEY])),

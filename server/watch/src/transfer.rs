@@ -346,7 +346,7 @@ mod tests {
         };
         assert!(matches!(phase(MESSAGE_BYTES_MAX - 2), Phase::Send(_)));
 
-        let selector = crate::watch::delivery::Selector::of(&Default::default());
+        let selector = crate::delivery::Selector::of(&Default::default());
         let span = Span { first: Revision::default(), last: Revision::default(), selector, pin: None };
         let transfer = Transfer {
             phase: phase(MESSAGE_BYTES_MAX - 1),

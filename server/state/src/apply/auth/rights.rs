@@ -160,7 +160,7 @@ impl Guard {
     }
 
     /// The parts of an interval that the caller may read, in order. Fails if there are none.
-    pub(crate) fn readable(&self, interval: &Interval) -> Result<Vec<Interval>, Status> {
+    pub fn readable(&self, interval: &Interval) -> Result<Vec<Interval>, Status> {
         let parts = match self.keys.as_ref().map_err(Status::clone)? {
             Scope::All => vec![interval.clone()],
             Scope::Limited(rights) => rights.read.within(interval),

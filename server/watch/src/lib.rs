@@ -11,6 +11,7 @@
 //! Everything that a stream holds can be read again from the store, so its memory is only a cache ([`allowance`]).
 //! When memory is short, a stream whose client does not read gives up its queue. A response that does not fit is
 //! encoded from the store as the client reads it ([`Transfer`]).
+#![forbid(unsafe_code)]
 
 mod catchup;
 mod delivery;
@@ -37,8 +38,8 @@ use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::reply::Pieces;
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::{activity, blocking};
+use trilith_state::cold::{self, Misses};
 
-use crate::cold::{self, Misses};
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
 use shared::PreviousPairs;
@@ -90,7 +91,7 @@ impl Hub {
 
     /// Like [`Hub::publish`], but leaves the work to [`Hub::distribute`] if there is any to speak of. Returns whether
     /// that must be called.
-    pub(crate) fn publish_later(&self, mut changes: Vec<Change>) -> bool {
+    pub fn publish_later(&self, mut changes: Vec<Change>) -> bool {
         self.pins.advance();
         let mut deferred = self.deferred();
         deferred.1 += changes.iter().map(delivery::change_bytes).sum::<usize>();
@@ -108,7 +109,7 @@ impl Hub {
     }
 
     /// Queues the changes that were published so far for their watchers. Any thread may call it.
-    pub(crate) fn distribute(&self) {
+    pub fn distribute(&self) {
         if self.deferred().0.is_empty() {
             return;
         }
@@ -220,7 +221,7 @@ impl Hub {
     }
 
     /// Up to `limit` watchers, the furthest behind first, and the number of all.
-    pub(crate) fn list(&self, limit: usize) -> (Vec<Listed>, usize) {
+    pub fn list(&self, limit: usize) -> (Vec<Listed>, usize) {
         self.lock().list(limit)
     }
 

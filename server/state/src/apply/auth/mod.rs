@@ -17,7 +17,7 @@ use trilith_engine::{Store, StoreError, View};
 
 use crate::auth::Identity;
 
-pub(crate) use intervals::Interval;
+pub use intervals::Interval;
 pub(super) use manage::manage;
 pub use records::{AuthStatus, all, role, user};
 pub use rights::{Guard, PermissionCache};
@@ -44,7 +44,8 @@ impl Auth {
         Ok(Auth::new(status))
     }
 
-    pub(crate) fn new(status: AuthStatus) -> Auth {
+    /// Starts from the status that a store holds.
+    pub fn new(status: AuthStatus) -> Auth {
         Auth { status, rights: PermissionCache::default() }
     }
 

@@ -1,6 +1,6 @@
 //! One member of an etcd cluster, without sockets, HTTP, TLS or an async runtime.
 //!
-//! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `upkeep` has
+//! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `maintenance` has
 //! its background work. `service` has the request handlers. The core applies committed entries with `trilith_state`,
 //! and passes their changes to `trilith_watch`.
 //!
@@ -14,13 +14,13 @@ pub mod config;
 pub mod core;
 pub mod error;
 pub mod forecast;
+pub mod maintenance;
 pub mod pace;
 pub mod quarantine;
 pub mod request_log;
 pub mod service;
 mod start;
 mod storage;
-pub mod upkeep;
 
 pub use start::{history, repair, v2_nodes};
 pub use trilith_rpc::{activity, blocking, fields, pool, reply, runtime, scope, status, url};
@@ -34,6 +34,8 @@ pub mod rescue {
     pub use crate::repair::{Entries, Fetched, Peers, StartupRepair as Rescue, has_run_before};
 }
 
-// The former path of a module that has moved.
+// The former paths of modules that have moved.
+#[doc(hidden)]
+pub use maintenance as upkeep;
 #[doc(hidden)]
 pub use request_log::slow;

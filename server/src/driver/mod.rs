@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 use trilith_member::core::{Core, Outgoing};
 use trilith_member::error::Fatal;
-use trilith_member::upkeep::{Job, JobKind, JobResult};
+use trilith_member::maintenance::{Job, JobKind, JobResult};
 use trilith_process::runtime::event_fd;
 use trilith_process::worker;
 

@@ -13,7 +13,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 use trilith_engine::IMAGE_VERSION;
 use trilith_member::core::{Handle, PeerEvent};
-use trilith_member::upkeep::RepairCall;
+use trilith_member::maintenance::RepairCall;
 use trilith_net::http::client::next_data;
 use trilith_process::runtime::Tokio;
 use trilith_proto::ETCD_VERSION;

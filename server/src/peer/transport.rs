@@ -9,7 +9,7 @@ use std::time::Duration;
 use trilith_engine::Root;
 use trilith_member::agreement;
 use trilith_member::core::{Handle, LeaseCall};
-use trilith_member::upkeep::RepairCall;
+use trilith_member::maintenance::RepairCall;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_state::apply::members::Member;

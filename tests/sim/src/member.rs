@@ -11,7 +11,7 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::{Config, Peer};
 use trilith_member::core::{Core, Handle, Membership, PeerEvent};
 use trilith_member::error::{Fatal, StartError};
-use trilith_member::upkeep::{Job, JobKind};
+use trilith_member::maintenance::{Job, JobKind};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::runtime::Inline;
 use trilith_rpc::status::Status;

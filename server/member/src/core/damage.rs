@@ -1,5 +1,5 @@
 //! The core's state while its store is damaged: the requests and committed entries that wait for the repair, and the
-//! CORRUPT alarm. The repair itself is in `upkeep::repair`.
+//! CORRUPT alarm. The repair itself is in `maintenance::repair`.
 //!
 //! A response whose entry was rolled back is withheld until that entry is applied again and published.
 

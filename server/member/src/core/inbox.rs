@@ -19,7 +19,7 @@ use super::reads::ReadRequest;
 use super::transfers::Transfer;
 use crate::answers::Responder;
 use crate::config::MemorySizes;
-use crate::upkeep::install::ReceivedSnapshot;
+use crate::maintenance::install::ReceivedSnapshot;
 
 /// Applies separately to forwarded proposals and to other peer events, so that proposals cannot crowd out heartbeats.
 const MAX_PEER_EVENTS: usize = 4096;

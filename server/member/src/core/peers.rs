@@ -15,8 +15,8 @@ use trilith_state::apply::v2_store;
 use super::leases::LeaseCall;
 use super::timer::Timer;
 use crate::error::StartError;
-use crate::upkeep::RepairCall;
-use crate::upkeep::log_truncation::LogTruncation;
+use crate::maintenance::RepairCall;
+use crate::maintenance::log_truncation::LogTruncation;
 
 /// A member keeps running for this long after applying its own removal, so that its peers learn of the commit.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);

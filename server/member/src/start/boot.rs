@@ -15,9 +15,9 @@ use super::history::{self, Pairing, bind};
 use super::{force_new, stale_members, takeover};
 use crate::config::{Config, Peer};
 use crate::error::{Fatal, FileError, StartError};
+use crate::maintenance::staged_store;
 use crate::quarantine::Quarantine;
 use crate::storage;
-use crate::upkeep::staged_store;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ids {

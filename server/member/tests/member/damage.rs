@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
+use trilith_member::maintenance::JobKind;
 use trilith_member::service;
-use trilith_member::upkeep::JobKind;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status;
 

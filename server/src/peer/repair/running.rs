@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::Method;
 use trilith_member::core::PeerEvent;
-use trilith_member::upkeep::RepairCall;
+use trilith_member::maintenance::RepairCall;
 
 use super::RUNNING_PATH;
 use crate::peer::PeerError;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use trilith_member::config::Config;
 use trilith_member::core::{LeaseCall, PeerEvent};
 use trilith_member::error::Fatal;
-use trilith_member::upkeep::{InstallResult, JobKind, JobResult, RepairCall};
+use trilith_member::maintenance::{InstallResult, JobKind, JobResult, RepairCall};
 use trilith_rpc::reply::Reply;
 use trilith_rpc::status::Status;
 use trilith_state::apply::members;

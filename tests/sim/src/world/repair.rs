@@ -6,7 +6,7 @@ use std::time::Duration;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{FilePart, Options, verify};
 use trilith_member::core::PeerEvent;
-use trilith_member::upkeep::RepairCall;
+use trilith_member::maintenance::RepairCall;
 
 use super::{Event, World};
 use crate::member::{Member, PendingRepairCall, Process, poll};

@@ -8,7 +8,7 @@ use trilith_rpc::status::{Code, Status};
 
 use super::Handle;
 use crate::core::damage::{RepairWait, StoreRequest};
-use crate::upkeep::repair::Request;
+use crate::maintenance::repair::Request;
 
 impl Handle {
     /// Whether the store has damage that is not repaired and verified yet.

@@ -26,8 +26,8 @@ use crate::core::proposals::Proposal;
 use crate::core::reads::{Need, ReadRequest};
 use crate::core::transfers::Transfer;
 use crate::core::{alarm, latency, relay};
-use crate::upkeep::install::ReceivedSnapshot;
-use crate::upkeep::pressure::needs_space;
+use crate::maintenance::install::ReceivedSnapshot;
+use crate::maintenance::pressure::needs_space;
 
 /// As in etcd, proposals are rejected while more committed entries than this wait to be applied.
 const MAX_UNAPPLIED_ENTRIES: u64 = 5000;

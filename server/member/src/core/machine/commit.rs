@@ -32,8 +32,8 @@ use crate::core::peers::Membership;
 use crate::core::proposals::{Timing, Waiter};
 use crate::core::shared::lock;
 use crate::error::Fatal;
+use crate::maintenance::install::Progress;
 use crate::request_log::slow;
-use crate::upkeep::install::Progress;
 
 /// A large batch, as after a restart, is published after each such amount of entries, which frees their memory.
 const MAX_UNPUBLISHED_BYTES: usize = 4 << 20;

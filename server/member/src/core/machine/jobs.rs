@@ -1,4 +1,4 @@
-//! Connects the maintenance tasks of `upkeep` to the store and the log: hands out their jobs, and routes the results.
+//! Connects the maintenance tasks of `maintenance` to the store and the log: hands out their jobs, and routes the results.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use trilith_state::apply::command::{self, Command};
 
 use super::Core;
 use crate::error::Fatal;
-use crate::upkeep::checkpoints::CheckpointKind;
-use crate::upkeep::{Job, JobKind, JobResult};
+use crate::maintenance::checkpoints::CheckpointKind;
+use crate::maintenance::{Job, JobKind, JobResult};
 
 /// How much of the log one job reads for a lagging follower.
 const LOG_READ_BYTES: usize = 8 << 20;

@@ -11,7 +11,7 @@ use trilith_state::apply::write::Write;
 use super::Core;
 use crate::core::proposals::{Timing, Waiter};
 use crate::error::Fatal;
-use crate::upkeep::{LongEntryJob, LongEntryResult};
+use crate::maintenance::{LongEntryJob, LongEntryResult};
 
 /// The request of a long entry.
 #[derive(Debug, Clone, Copy)]

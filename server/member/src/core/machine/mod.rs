@@ -56,9 +56,9 @@ use super::version::ClusterVersion;
 use crate::answers::{AnswerQueue, respond};
 use crate::config::Config;
 use crate::error::Fatal;
+use crate::maintenance::Upkeep;
 use crate::quarantine::{Cause, Quarantine};
 use crate::start::{self, Opened};
-use crate::upkeep::Upkeep;
 
 /// How often timeouts are checked. It also bounds how far the time that handles see can lag.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(100);

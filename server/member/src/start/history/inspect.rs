@@ -12,7 +12,7 @@ use trilith_wal::inspect::{self, Item};
 use trilith_wal::{Metadata, WalError, snapshot_file};
 
 use crate::error::FileError;
-use crate::upkeep::staged_store;
+use crate::maintenance::staged_store;
 
 /// The term of the entries with which a first start or a restore begins a log. No leader has this term.
 const FIRST_TERM: u64 = 1;

@@ -32,10 +32,10 @@ use trilith_wal::{Metadata, WalError};
 use self::diagnosis::Diagnosis;
 use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
+use crate::maintenance::staged_store;
 use crate::quarantine::Quarantine;
 use crate::start::history::bind;
 use crate::storage;
-use crate::upkeep::staged_store;
 
 /// The name under which a replaced store is kept.
 const OLD_STORE_NAME: &str = "db.broken";

@@ -43,7 +43,7 @@ pub enum RepairResult {
 }
 
 impl RepairJob {
-    pub(in crate::upkeep) fn run(self) -> RepairResult {
+    pub(in crate::maintenance) fn run(self) -> RepairResult {
         let RepairJob { task, root, max_bytes } = self;
         match task {
             Task::Locate(damage) => {

@@ -9,6 +9,8 @@ use flate2::read::GzDecoder;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::profiles::Profile;
 
 use crate::support::{Client, block_on, new_data_dir, start};
@@ -95,9 +97,14 @@ fn profiles_name_the_functions_of_the_member() {
         assert!(metrics > all / 4, "{metrics} of {all} ns render metrics");
         assert!(threads > all / 4, "{threads} of {all} ns have complete stacks");
 
-        let client = Client::connect(address).await;
-        for key in 0..20 {
-            client.put(&format!("k{key}"), vec![b'v'; 1_000_000]).await;
+        // The keys of watchers stay in memory. Stored values may leave it at any checkpoint.
+        let (client, mut streams) = (Client::connect(address).await, Vec::new());
+        for byte in 1..=20 {
+            let create = WatchCreateRequest { key: vec![byte; 1_000_000].into(), ..Default::default() };
+            let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+            let mut stream = client.open("/etcdserverpb.Watch/Watch", &request, false).await;
+            assert!(!stream.next::<WatchResponse>().await.unwrap().canceled);
+            streams.push(stream);
         }
         let heap = get(address, "/debug/pprof/heap").await.profile();
         assert_eq!(names(&heap), ["alloc_objects", "alloc_space", "inuse_objects", "inuse_space"]);

@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse, StatusRequest, StatusResponse};
-
-use crate::client::{Client, path};
-use crate::{Error, Result};
+use trilith_system::client::{Client, path};
+use trilith_system::{Error, Result};
 
 /// Compacts at the current revision. With `physical`, also waits until the old revisions are removed.
 pub async fn compact(address: SocketAddr, physical: bool) -> Result<()> {

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::load::{Measurement, Server};
-use crate::member::trilith_binary;
-use crate::{Result, run_tool};
+use trilith_system::load::{Measurement, Server};
+use trilith_system::member::trilith_binary;
+use trilith_system::{Result, run_tool};
 
 const MICROSECONDS_PER_SECOND: f64 = 1e6;
 

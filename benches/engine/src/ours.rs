@@ -36,8 +36,7 @@ impl Engine for Ours {
     }
 
     fn sync(&mut self) -> Outcome<()> {
-        let job = self.0.begin_checkpoint().ok_or("nothing to write")?;
-        self.0.finish_checkpoint(job.run()?)?;
+        self.0.checkpoint()?;
         Ok(())
     }
 

@@ -24,7 +24,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("raft", &["disk", "failpoint", "proto", "wal"]),
     ("lib/telemetry", &["gocompat", "proto"]),
     ("lib/rpc", &["disk", "failpoint", "gocompat", "proto", "telemetry"]),
-    ("server/state", &["disk", "engine", "failpoint", "proto", "rpc", "telemetry"]),
+    ("server/state", &["disk", "engine", "failpoint", "gocompat", "proto", "rpc", "telemetry"]),
     ("server/watch", &["engine", "failpoint", "proto", "rpc", "state"]),
     (
         "server/member",
@@ -48,7 +48,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "server/backup",
         &["disk", "engine", "failpoint", "member", "objects", "proto", "rpc", "state", "telemetry", "wal"],
     ),
-    ("server/process", &["disk", "proto", "rpc", "telemetry"]),
+    ("server/process", &["disk", "gocompat", "proto", "rpc", "telemetry"]),
     ("server/net", &["disk", "dns", "gocompat", "json", "process", "proto", "rpc", "telemetry", "tls"]),
     ("server/proxy", &["dns", "gocompat", "net", "process", "proto", "rpc", "tls"]),
     ("server/membership", &["gocompat", "net", "proto", "state", "tls"]),
@@ -120,7 +120,8 @@ const CRATES: &[(&str, &[&str])] = &[
             "wal",
         ],
     ),
-    ("benches", &["proto", "testkit"]),
+    ("tests/system", &["proto", "testkit"]),
+    ("benches", &["proto", "system", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
 ];
 

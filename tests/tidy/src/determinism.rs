@@ -1,8 +1,9 @@
 //! Server code receives time, threads and randomness from its caller, so that the simulator can replace them.
+//! Tests receive their seeds from the testkit, so that they can be replayed.
 
 use std::collections::BTreeSet;
 
-use crate::tree::{SOURCES, assert_none};
+use crate::tree::{SOURCES, Source, assert_none};
 
 const WALL_CLOCK: &str = "SystemTime::now";
 const CLOCK: &str = "Instant::now";
@@ -12,7 +13,7 @@ const SLEEP: &str = "sleep(";
 const RANDOM: &str = "getrandom";
 
 /// Crates that are not part of a server.
-const EXEMPT: [&str; 4] = ["benches/", "tests/testkit/", "tests/tidy/", "tools/"];
+const EXEMPT: [&str; 5] = ["benches/", "tests/system/", "tests/testkit/", "tests/tidy/", "tools/"];
 
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[
@@ -48,7 +49,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/driver/mod.rs", CLOCK, "passes the time to the core"),
     ("server/proxy/src/tcp/forward.rs", SLEEP, "backoff when file descriptors run out"),
     ("server/net/src/grpc/server/keep_alive.rs", CLOCK, "how long a response waits for earlier ones"),
-    ("server/net/src/grpc/client/", SLEEP, "the interval between keepalive pings"),
+    ("server/net/src/grpc/client/", SLEEP, "keepalive pings, and the pause before a redial"),
     ("server/process/src/logging/", WALL_CLOCK, "timestamps of lines and rotated files"),
     ("server/process/src/logging/mod.rs", THREAD, "writes the log lines"),
     ("server/process/src/runtime/page_loads.rs", SLEEP, "backoff when the kernel is busy"),
@@ -56,7 +57,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/proxy/src/grpc/", SLEEP, "backoff and intervals"),
     ("server/proxy/src/grpc/kv/", CLOCK, "the age of cached responses and leasing sessions"),
-    ("server/proxy/src/grpc/upstream.rs", CLOCK, "the time since an endpoint has failed"),
+    ("server/net/src/grpc/client/channel.rs", CLOCK, "the time since an endpoint has failed"),
     ("server/v2/src/record.rs", WALL_CLOCK, "the expiration that a node shows"),
     ("server/v2/src/write.rs", CLOCK, "the end of a TTL"),
     ("server/v2/src/timers.rs", SLEEP, "waits for the end of a TTL"),
@@ -113,5 +114,23 @@ fn clocks_threads_and_randomness_are_used_only_where_listed() {
         }
     }
     violations.extend(unused.iter().map(|(path, call, _)| format!("{path} no longer uses {call}")));
+    assert_none(violations);
+}
+
+#[test]
+fn tests_take_their_seeds_from_the_testkit_and_skip_visibly() {
+    let mut violations = Vec::new();
+    let is_checked = |path: &str| !path.starts_with("tests/testkit/") && !path.starts_with("tests/tidy/");
+    for Source { path, text, code } in SOURCES.iter().filter(|source| is_checked(&source.path)) {
+        let is_harness = path.contains("tests") || path.starts_with("benches/");
+        let tests =
+            if is_harness { code.as_str() } else { code.split("mod tests {").nth(1).unwrap_or_default() };
+        if code.contains("fresh_seed") || tests.contains("RandomState") || text.contains("SEED\")") {
+            violations.push(format!("{path} chooses its own seed; call trilith_testkit::seed"));
+        }
+        if !tests.is_empty() && text.contains("println!(\"skip") {
+            violations.push(format!("{path} skips a test unseen; call trilith_testkit::skip"));
+        }
+    }
     assert_none(violations);
 }

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use trilith_benches::Result;
-use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::load::{Concurrency, Dataset, RequestKind, Server, fill};
-use trilith_benches::member::{Member, cleared_path};
+use trilith_system::Result;
+use trilith_system::cluster::{Cluster, Network};
+use trilith_system::load::{Concurrency, Dataset, RequestKind, Server, fill};
+use trilith_system::member::{Member, cleared_path};
 
 use crate::args::Args;
 use crate::measure::{MANY_CLIENTS, ONE_CLIENT, Target, measure};

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use trilith_benches::client::{Client, path};
 use trilith_benches::compaction::compact;
 use trilith_benches::kubernetes::PodLoad;
-use trilith_benches::load::Server;
-use trilith_benches::{Result, host};
 use trilith_proto::etcdserverpb::*;
+use trilith_system::client::{Client, path};
+use trilith_system::load::Server;
+use trilith_system::{Result, host};
 
 use crate::args::Args;
 use crate::measure::{Target, cell_of, launch};

@@ -17,9 +17,9 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::Parser;
-use trilith_benches::load::{self, Concurrency, Dataset, RequestKind, Server};
-use trilith_benches::member::{Launch, Member, trilith_binary};
-use trilith_benches::{Result, block_on, host};
+use trilith_system::load::{self, Concurrency, Dataset, RequestKind, Server};
+use trilith_system::member::{Launch, Member, trilith_binary};
+use trilith_system::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
 use args::Args;

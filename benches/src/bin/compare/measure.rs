@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use trilith_benches::compaction::{compact, compact_regularly};
-use trilith_benches::load::{Concurrency, Dataset, Load, Measurement, RequestKind, Server};
-use trilith_benches::member::{Launch, cleared_path};
-use trilith_benches::{Result, host};
+use trilith_system::load::{Concurrency, Dataset, Load, Measurement, RequestKind, Server};
+use trilith_system::member::{Launch, cleared_path};
+use trilith_system::{Result, host};
 
 use crate::args::Args;
 use crate::table::Cell;

@@ -7,11 +7,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
-use trilith_benches::client::{Client, path};
-use trilith_benches::http::Http;
-use trilith_benches::member::{Launch, Member, cleared_path};
-use trilith_benches::{Result, eventually, run_tool};
 use trilith_proto::etcdserverpb::{MemberAddRequest, MemberAddResponse};
+use trilith_system::client::{Client, path};
+use trilith_system::http::Http;
+use trilith_system::member::{Launch, Member, cleared_path};
+use trilith_system::{Result, eventually, run_tool};
 use trilith_testkit::free_address;
 
 use crate::measure::Target;

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::time::sleep;
-use trilith_benches::load::{self, Concurrency, Dataset, Load, Measurement, RequestKind};
 use trilith_benches::stats::{mean_and_error, median};
-use trilith_benches::{Result, eventually, host};
+use trilith_system::load::{self, Concurrency, Dataset, Load, Measurement, RequestKind};
+use trilith_system::{Result, eventually, host};
 use trilith_testkit::TempDir;
 
 use crate::rounds::Rounds;

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::{Advice, fadvise};
-use trilith_benches::cgroup::Cgroup;
-use trilith_benches::load::{self, Concurrency, Dataset, Measurement, RequestKind, Server};
-use trilith_benches::member::Launch;
 use trilith_benches::stats::median;
-use trilith_benches::{Result, host, on_own_thread};
+use trilith_system::cgroup::Cgroup;
+use trilith_system::load::{self, Concurrency, Dataset, Measurement, RequestKind, Server};
+use trilith_system::member::Launch;
+use trilith_system::{Result, host, on_own_thread};
 
 use crate::rounds::{Rounds, describe, medians, parse_seconds};
 use crate::target::{ONE_CLIENT, Running, Target};

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use trilith_benches::Result;
 use trilith_benches::compaction::{compact, compact_regularly};
-use trilith_benches::load::{self, Dataset, Measurement, RequestKind};
+use trilith_system::Result;
+use trilith_system::load::{self, Dataset, Measurement, RequestKind};
 
 use crate::target::{MANY_CLIENTS, Running, Target};
 

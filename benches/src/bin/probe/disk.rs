@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use trilith_benches::Result;
-use trilith_benches::latency::Latencies;
+use trilith_system::Result;
+use trilith_system::latency::Latencies;
 
 const BLOCK_BYTES: usize = 4096;
 const BLOCKS: u64 = 1024;

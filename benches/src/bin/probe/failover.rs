@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
-use trilith_benches::Result;
-use trilith_benches::client::{Client, path};
-use trilith_benches::cluster::Cluster;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
+use trilith_system::Result;
+use trilith_system::client::{Client, path};
+use trilith_system::cluster::Cluster;
 
 use crate::target::{Target, start_cluster};
 

@@ -10,9 +10,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{Request, StatusCode};
-use trilith_benches::http::Http;
-use trilith_benches::load::{self, Concurrency, Dataset, RequestKind};
-use trilith_benches::{Result, host};
+use trilith_system::http::Http;
+use trilith_system::load::{self, Concurrency, Dataset, RequestKind};
+use trilith_system::{Result, host};
 use trilith_testkit::Rng;
 
 use crate::target::{Running, Target};
@@ -56,7 +56,7 @@ async fn puts(running: &Running, connections: usize, time: Duration) -> Result<f
     let loops: Vec<_> = (0..connections)
         .map(|seed| tokio::task::spawn_local(put_random_keys(address, seed as u64, answered.clone())))
         .collect();
-    let now = || Ok::<_, trilith_benches::Error>((answered.get(), host::usage(running.member.pid())?));
+    let now = || Ok::<_, trilith_system::Error>((answered.get(), host::usage(running.member.pid())?));
     tokio::time::sleep(WARM_UP).await;
     let (before, cpu_before) = now()?;
     tokio::time::sleep(time).await;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use trilith_benches::idle::{Connections, Protocol};
-use trilith_benches::{Result, host};
+use trilith_system::idle::{Connections, Protocol};
+use trilith_system::{Result, host};
 
 use crate::target::{Running, Target};
 

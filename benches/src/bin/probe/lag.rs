@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::time::{interval, sleep};
-use trilith_benches::client::{Client, path};
-use trilith_benches::latency::Latencies;
-use trilith_benches::load::{self, Dataset, RequestKind};
 use trilith_benches::stats::median;
-use trilith_benches::{Result, on_own_thread};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use trilith_system::client::{Client, path};
+use trilith_system::latency::Latencies;
+use trilith_system::load::{self, Dataset, RequestKind};
+use trilith_system::{Result, on_own_thread};
 
 use crate::rounds::Rounds;
 use crate::target::{MANY_CLIENTS, Target, cluster_server, start_cluster};

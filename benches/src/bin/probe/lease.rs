@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use trilith_benches::client::{Client, path};
-use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::*;
+use trilith_system::client::{Client, path};
+use trilith_system::{Error, Result};
 
 use crate::target::{Running, Target};
 

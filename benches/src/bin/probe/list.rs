@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use trilith_benches::client::path;
-use trilith_benches::load::{self, Dataset};
-use trilith_benches::{Result, host};
 use trilith_proto::etcdserverpb::RangeRequest;
+use trilith_system::client::path;
+use trilith_system::load::{self, Dataset};
+use trilith_system::{Result, host};
 
 use crate::target::Target;
 

@@ -30,8 +30,8 @@ mod written;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
-use trilith_benches::member::trilith_binary;
-use trilith_benches::{Result, block_on, host};
+use trilith_system::member::trilith_binary;
+use trilith_system::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
 use target::Target;

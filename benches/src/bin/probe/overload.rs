@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
-use trilith_benches::client::{Client, frame, path};
-use trilith_benches::latency::Latencies;
-use trilith_benches::load::{self, Dataset};
-use trilith_benches::{Result, host, on_own_thread};
 use trilith_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
+use trilith_system::client::{Client, frame, path};
+use trilith_system::latency::Latencies;
+use trilith_system::load::{self, Dataset};
+use trilith_system::{Result, host, on_own_thread};
 use trilith_testkit::Rng;
 
 use crate::rounds::parse_seconds;

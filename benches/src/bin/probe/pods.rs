@@ -6,11 +6,11 @@
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
-use trilith_benches::Result;
 use trilith_benches::compaction::compact;
 use trilith_benches::kubernetes::PodLoad;
-use trilith_benches::load::Measurement;
 use trilith_benches::stats::median;
+use trilith_system::Result;
+use trilith_system::load::Measurement;
 
 use crate::rounds::{Rounds, describe, medians};
 use crate::target::{Running, Target};

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use trilith_benches::client::{Client, path};
-use trilith_benches::load::{self, Concurrency, Dataset, RequestKind, Server};
-use trilith_benches::member::Member;
 use trilith_benches::stats::median;
-use trilith_benches::{Result, host};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest};
+use trilith_system::client::{Client, path};
+use trilith_system::load::{self, Concurrency, Dataset, RequestKind, Server};
+use trilith_system::member::Member;
+use trilith_system::{Result, host};
 
 use crate::rounds::{Rounds, describe, medians};
 use crate::target::{MANY_CLIENTS, ONE_CLIENT, Running, Target};

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use trilith_benches::Result;
-use trilith_benches::cgroup::Cgroup;
-use trilith_benches::client::{Client, path};
-use trilith_benches::load::{self, Dataset, Server};
-use trilith_benches::member::Member;
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use trilith_system::Result;
+use trilith_system::cgroup::Cgroup;
+use trilith_system::client::{Client, path};
+use trilith_system::load::{self, Dataset, Server};
+use trilith_system::member::Member;
 
 use crate::disk::Writer;
 use crate::stall;

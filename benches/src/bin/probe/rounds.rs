@@ -4,9 +4,9 @@ use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use trilith_benches::Result;
-use trilith_benches::load::Measurement;
 use trilith_benches::stats::median;
+use trilith_system::Result;
+use trilith_system::load::Measurement;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Rounds {

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use trilith_benches::load::{self, Dataset, Measurement, RequestKind};
 use trilith_benches::stats::median;
-use trilith_benches::{Result, host};
+use trilith_system::load::{self, Dataset, Measurement, RequestKind};
+use trilith_system::{Result, host};
 
 use crate::rounds::{Rounds, describe, medians};
 use crate::target::{MANY_CLIENTS, Running, Target};

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use trilith_benches::Result;
-use trilith_benches::client::path;
-use trilith_benches::load::{self, Dataset, RequestKind};
 use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
+use trilith_system::Result;
+use trilith_system::client::path;
+use trilith_system::load::{self, Dataset, RequestKind};
 
 use crate::target::Target;
 

@@ -7,10 +7,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use http::{Method, Request};
-use trilith_benches::Result;
-use trilith_benches::cluster::Cluster;
-use trilith_benches::http::Http;
-use trilith_benches::load::{self, Dataset, RequestKind};
+use trilith_system::Result;
+use trilith_system::cluster::Cluster;
+use trilith_system::http::Http;
+use trilith_system::load::{self, Dataset, RequestKind};
 use trilith_testkit::free_address;
 
 use crate::rounds::{Rounds, describe, medians};

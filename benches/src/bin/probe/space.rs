@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use trilith_benches::Result;
-use trilith_benches::client::{Client, path};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RequestOp, StatusRequest,
     StatusResponse, TxnRequest, TxnResponse,
 };
+use trilith_system::Result;
+use trilith_system::client::{Client, path};
 use trilith_testkit::Rng;
 
 use crate::target::Target;

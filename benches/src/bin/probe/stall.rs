@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use trilith_benches::client::{Client, frame, path};
-use trilith_benches::latency::Latencies;
-use trilith_benches::load::{self, Dataset};
-use trilith_benches::{Result, block_on};
 use trilith_proto::etcdserverpb::*;
+use trilith_system::client::{Client, frame, path};
+use trilith_system::latency::Latencies;
+use trilith_system::load::{self, Dataset};
+use trilith_system::{Result, block_on};
 use trilith_testkit::Rng;
 
 use crate::disk::Writer;

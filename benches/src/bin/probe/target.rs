@@ -2,15 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use trilith_benches::Result;
-use trilith_benches::client::{Client, path};
-use trilith_benches::cluster::{Cluster, Network};
-use trilith_benches::http::Http;
-use trilith_benches::load::{Concurrency, Dataset, Server};
-use trilith_benches::member::{Launch, Member, cleared_path};
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
 };
+use trilith_system::Result;
+use trilith_system::client::{Client, path};
+use trilith_system::cluster::{Cluster, Network};
+use trilith_system::http::Http;
+use trilith_system::load::{Concurrency, Dataset, Server};
+use trilith_system::member::{Launch, Member, cleared_path};
 
 pub(crate) const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
 pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
@@ -101,7 +101,7 @@ pub(crate) async fn delete(running: &Running, data: Dataset, chosen: fn(u64) -> 
                 let request = TxnRequest { success, ..Default::default() };
                 client.call::<_, TxnResponse>(path::TXN, &request).await?;
             }
-            Ok::<_, trilith_benches::Error>(())
+            Ok::<_, trilith_system::Error>(())
         }));
     }
     for task in tasks {
@@ -111,6 +111,6 @@ pub(crate) async fn delete(running: &Running, data: Dataset, chosen: fn(u64) -> 
 }
 
 fn delete_one(number: u64) -> RequestOp {
-    let request = DeleteRangeRequest { key: trilith_benches::load::key(number), ..Default::default() };
+    let request = DeleteRangeRequest { key: trilith_system::load::key(number), ..Default::default() };
     RequestOp { request: Some(request_op::Request::RequestDeleteRange(request)) }
 }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::time::MissedTickBehavior;
-use trilith_benches::client::{Client, Stream, path};
-use trilith_benches::load::{self, Dataset, RequestKind};
-use trilith_benches::{Error, Result};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse};
+use trilith_system::client::{Client, Stream, path};
+use trilith_system::load::{self, Dataset, RequestKind};
+use trilith_system::{Error, Result};
 use trilith_testkit::Rng;
 
 use crate::target::{MANY_CLIENTS, Running, Target};

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use trilith_benches::Result;
-use trilith_benches::load::{self, Dataset, RequestKind};
+use trilith_system::Result;
+use trilith_system::load::{self, Dataset, RequestKind};
 
 use crate::target::{MANY_CLIENTS, Target};
 

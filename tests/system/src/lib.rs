@@ -1,0 +1,71 @@
+//! Shared code of the harnesses, which test and measure servers from outside: servers as child
+//! processes, load generators, and process statistics.
+//!
+//! A harness treats a real etcd and Trilith alike. It knows only the protocol and the process, so this crate uses no
+//! other crate of the server than the generated messages.
+#![forbid(unsafe_code)]
+
+pub mod agreement;
+pub mod cgroup;
+pub mod cluster;
+pub mod cluster_load;
+pub mod host;
+pub mod http;
+pub mod idle;
+pub mod latency;
+pub mod load;
+pub mod member;
+pub mod namespaces;
+pub mod proxy;
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+pub use trilith_testkit::grpc as client;
+
+/// How long [`eventually`] waits.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An error that ends a harness. It is printed.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// The result of a step of a harness.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// Runs a harness on a single thread, so that the client takes little CPU from the server that it measures.
+pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    tokio::task::LocalSet::new().block_on(&runtime, work)
+}
+
+/// Runs a client on its own thread, so that its latencies exclude the queue of the load generator.
+pub async fn on_own_thread<T: Send + 'static>(
+    work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(move || block_on(work())).await?
+}
+
+/// Runs a tool, and returns what it prints.
+pub fn run_tool(command: &mut Command) -> Result<String> {
+    let output = command.output().map_err(|error| format!("cannot run {command:?}: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Waits until a condition holds, with a timeout.
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let outcome = holds().await;
+        if matches!(outcome, Ok(true)) {
+            return Ok(());
+        }
+        if started.elapsed() > TIMEOUT {
+            let why = outcome.err().map_or_else(String::new, |error| format!(": {error}"));
+            return Err(Error::from(format!("timed out after {TIMEOUT:?} waiting until {what}{why}")));
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use trilith_disk::{ALIGNMENT, AlignedBuf};
 
 use crate::types::{EntryRef, Metadata};
@@ -18,6 +19,8 @@ pub(crate) const SNAPSHOT: u64 = 5;
 
 /// The size of the length field before a record, and the alignment of frames.
 pub(crate) const LENGTH_BYTES: usize = 8;
+/// The length of a varint with 64 bits.
+const VARINT_BYTES_MAX: usize = 10;
 /// Writes begin and end at multiples of this.
 pub(crate) const BLOCK_BYTES: usize = ALIGNMENT;
 /// Batches begin and end at multiples of this. It is the unit of atomic writes, at which a power failure tears them.
@@ -56,17 +59,10 @@ impl Prefix {
         self.len += 1;
     }
 
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.byte(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.byte(value as u8);
-    }
-
     fn field(&mut self, tag: u8, value: u64) {
         self.byte(tag);
-        self.varint(value);
+        encode_varint(value, &mut &mut self.bytes[self.len..]);
+        self.len += encoded_len_varint(value);
     }
 
     fn slice(&mut self, bytes: &[u8]) {
@@ -80,10 +76,6 @@ impl std::ops::Deref for Prefix {
     fn deref(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
-}
-
-fn varint_len(value: u64) -> usize {
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
 /// An upper bound on the frame size of a record or entry with `data` bytes of payload.
@@ -166,7 +158,7 @@ impl Encoder {
         let room = frame.unwrap_or(EMPTY_CRC_BYTES) - LENGTH_BYTES;
         if frame.is_some() {
             let left = room - body.len - 1;
-            let data = (0..=2).map(|n| left - 1 - n).find(|d| varint_len(*d as u64) + d <= left);
+            let data = (0..=2).map(|n| left - 1 - n).find(|d| encoded_len_varint(*d as u64) + d <= left);
             let data = data.expect("a varint of a block's length has at most three bytes");
             body.field(TAG_3_BYTES, data as u64);
             len = body.len + data;
@@ -184,7 +176,7 @@ impl Encoder {
         self.types = add_type(self.types, kind);
         let data = first.len() + second.len();
         let crc = u64::from(self.crc);
-        let len = 2 + 1 + varint_len(crc) + 1 + varint_len(data as u64) + data;
+        let len = 2 + 1 + encoded_len_varint(crc) + 1 + encoded_len_varint(data as u64) + data;
 
         let mut prefix = Prefix::new();
         prefix.slice(&length_field(len).to_le_bytes());
@@ -453,18 +445,11 @@ impl Cursor<'_> {
     }
 
     fn varint(&mut self) -> Result<u64, ParseError> {
-        let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            if shift == 63 && byte > 1 {
-                break;
-            }
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
-        }
-        Err(self.error("a varint of the record is wider than 64 bits"))
+        // Finds its end first, since recovery needs the exact offset of an error.
+        let start = self.at;
+        while self.byte()? >= 0x80 && self.at - start < VARINT_BYTES_MAX {}
+        decode_varint(&mut &self.file[start..self.at])
+            .map_err(|_| self.error("a varint of the record is wider than 64 bits"))
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::Path;
 use common::{
     OWNER, Record, crc32c, entry, hard_state, parse_segment, read_file, segments, sim_options, types_checksum,
 };
+use prost::encoding::encode_varint;
 use trilith_disk::sim::{SECTOR_BYTES, SimDisk};
 use trilith_disk::{Disk, Open};
 use trilith_proto::{raftpb, walpb};
@@ -19,7 +20,6 @@ use trilith_wal::{Options, Wal, WalError};
 const BLOCK_BYTES: usize = 4096;
 const SEGMENT_BYTES: u64 = 32 << 10;
 const MEMORY_BYTES: u64 = 512 << 20;
-const SECONDS: u64 = 5;
 
 /// Entries as they were appended: term, index, data.
 type Appended = Vec<(u64, u64, Vec<u8>)>;
@@ -125,7 +125,7 @@ fn open(options: &Options, after: u64) -> Option<Appended> {
 #[test]
 fn random_mutations_leave_a_prefix_or_an_error() {
     let mut opened = 0;
-    let rounds = trilith_testkit::run("wal, blind", SECONDS, MEMORY_BYTES, |rng| {
+    let rounds = trilith_testkit::fuzz("wal, blind", 10_000, MEMORY_BYTES, |rng| {
         let (disk, options, appended) = random_log(rng);
         let paths = segments(&disk, &options.dir);
         for _ in 0..1 + rng.below(2) {
@@ -148,26 +148,21 @@ fn random_mutations_leave_a_prefix_or_an_error() {
     assert!(opened * 50 > rounds || rounds < 100, "{opened} of {rounds} logs opened");
 }
 
-fn varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 /// Encodes a frame. With `malformed`, it may break a rule of the format.
 fn frame(out: &mut Vec<u8>, record: &Record, malformed: bool, rng: &mut Rng) {
     let kind = if malformed && rng.one_in(6) { rng.number() } else { record.kind };
     let mut body = vec![8];
-    varint(&mut body, kind);
+    encode_varint(kind, &mut body);
     if !(malformed && rng.one_in(8)) {
         body.push(16);
-        varint(&mut body, if malformed && rng.one_in(8) { rng.number() } else { record.crc.into() });
+        encode_varint(if malformed && rng.one_in(8) { rng.number() } else { record.crc.into() }, &mut body);
     }
     if !record.data.is_empty() || rng.one_in(20) {
         body.push(26);
-        varint(&mut body, if malformed && rng.one_in(4) { rng.number() } else { record.data.len() as u64 });
+        encode_varint(
+            if malformed && rng.one_in(4) { rng.number() } else { record.data.len() as u64 },
+            &mut body,
+        );
         body.extend(&record.data);
     }
     if malformed && rng.one_in(8) {
@@ -187,11 +182,11 @@ fn message(numbers: &[u64], rest: Option<&[u8]>, rng: &mut Rng) -> Vec<u8> {
     let mut data = Vec::new();
     for (field, number) in (1u8..).zip(numbers) {
         data.push(field << 3);
-        varint(&mut data, *number);
+        encode_varint(*number, &mut data);
     }
     if let Some(rest) = rest {
         data.push((numbers.len() as u8 + 1) << 3 | 2);
-        varint(&mut data, if rng.one_in(10) { rng.number() } else { rest.len() as u64 });
+        encode_varint(if rng.one_in(10) { rng.number() } else { rest.len() as u64 }, &mut data);
         data.extend(rest);
     }
     data
@@ -247,7 +242,7 @@ fn encode_segment(records: &[Record], start: u32, rng: &mut Rng) -> Vec<u8> {
 fn mutations_with_valid_checksums_never_invent_data() {
     let golden = include_bytes!("data/0000000000000000-0000000000000000.wal");
     let mut opened = 0;
-    let rounds = trilith_testkit::run("wal, structure", SECONDS, MEMORY_BYTES, |rng| {
+    let rounds = trilith_testkit::fuzz("wal, structure", 7000, MEMORY_BYTES, |rng| {
         let (disk, options, _) = random_log(rng);
         let paths = segments(&disk, &options.dir);
         let at = rng.below(paths.len());

@@ -7,6 +7,7 @@
 //! never read past the end.
 
 use bytes::{Bytes, BytesMut};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::Change;
 use crate::error::StoreError;
@@ -153,7 +154,7 @@ impl Live {
         buffer.clear();
         buffer.push(if old.is_some() { PUT_AGAIN } else { PUT_FIRST });
         for number in [self.create_revision, self.version, self.lease] {
-            put_varint(number as u64, |byte| buffer.push(byte));
+            encode_varint(number as u64, buffer);
         }
         if let Some(value_len) = self.value_len {
             lengths_after(old, value_len).append_to(buffer);
@@ -163,14 +164,14 @@ impl Live {
     /// Decodes an index value: `Some(None)` for a tombstone, None for malformed bytes.
     pub(crate) fn parse(value: &[u8]) -> Option<Option<Live>> {
         let (content, lengths) = lengths::split(value);
-        let rest = match content.split_first()? {
+        let mut rest = match content.split_first()? {
             (&(TOMBSTONE | TOMBSTONE_FIRST), rest) => return rest.is_empty().then_some(None),
             (&(PUT_AGAIN | PUT_FIRST), rest) => rest,
             _ => return None,
         };
-        let (create_revision, rest) = take_varint(rest)?;
-        let (version, rest) = take_varint(rest)?;
-        let (lease, rest) = take_varint(rest)?;
+        let create_revision = decode_varint(&mut rest).ok()?;
+        let version = decode_varint(&mut rest).ok()?;
+        let lease = decode_varint(&mut rest).ok()?;
         let live = Live {
             create_revision: create_revision as i64,
             version: version as i64,
@@ -238,7 +239,7 @@ impl Pair<'_> {
 /// The length of a stored pair, from those of its key and value, and its numbers.
 #[inline]
 pub(super) fn pair_len(key: usize, value: usize, numbers: [i64; 4]) -> usize {
-    let numbers = numbers.map(|number| if number == 0 { 0 } else { 1 + varint_len(number as u64) });
+    let numbers = numbers.map(|number| if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) });
     bytes_field_len(key) + bytes_field_len(value) + numbers.iter().sum::<usize>()
 }
 
@@ -259,8 +260,8 @@ pub(crate) fn encode_tombstone(chunks: &mut Chunks, key: &[u8]) -> (Bytes, Bytes
 /// The position of the user key in a stored pair. An empty pair has the empty key: when etcd's restore raises the
 /// revision, it can add an entry with an empty value.
 pub(super) fn key_of_pair(pair: &[u8]) -> Option<std::ops::Range<usize>> {
-    let Some((0x0a, rest)) = pair.split_first() else { return Some(0..0) };
-    let (len, rest) = take_varint(rest)?;
+    let Some((0x0a, mut rest)) = pair.split_first() else { return Some(0..0) };
+    let len = decode_varint(&mut rest).ok()?;
     let start = pair.len() - rest.len();
     let end = start.checked_add(usize::try_from(len).ok()?)?;
     (end <= pair.len()).then_some(start..end)
@@ -272,14 +273,13 @@ pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
     let mut live = Live { create_revision: 0, version: 0, lease: 0, value_len: Some(0) };
     let (mut modified, mut last, mut rest) = (0, 0, pair);
     while !rest.is_empty() {
-        let (tag, after) = take_varint(rest)?;
-        let (number, after) = take_varint(after)?;
+        let tag = decode_varint(&mut rest).ok()?;
+        let number = decode_varint(&mut rest).ok()?;
         // Every encoder writes the fields in ascending order. This also refuses duplicate fields.
         if tag <= last {
             return None;
         }
         last = tag;
-        rest = after;
         match tag {
             TAG_KEY | TAG_VALUE => {
                 let (bytes, after) = rest.split_at_checked(usize::try_from(number).ok()?)?;
@@ -327,7 +327,7 @@ impl Chunks {
     /// Returns the pair just written, and the key as a slice of it.
     fn end(&mut self, len: usize, key_len: usize) -> (Bytes, Bytes) {
         let pair = self.take(len);
-        let key_start = if key_len == 0 { 0 } else { 1 + varint_len(key_len as u64) };
+        let key_start = if key_len == 0 { 0 } else { 1 + encoded_len_varint(key_len as u64) };
         let key = pair.slice(key_start..key_start + key_len);
         (pair, key)
     }
@@ -343,13 +343,13 @@ impl Chunks {
 }
 
 fn bytes_field_len(len: usize) -> usize {
-    if len == 0 { 0 } else { 1 + varint_len(len as u64) + len }
+    if len == 0 { 0 } else { 1 + encoded_len_varint(len as u64) + len }
 }
 
 fn put_bytes_field(buffer: &mut BytesMut, tag: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         buffer.extend_from_slice(&[tag]);
-        put_varint(bytes.len() as u64, |byte| buffer.extend_from_slice(&[byte]));
+        encode_varint(bytes.len() as u64, buffer);
         buffer.extend_from_slice(bytes);
     }
 }
@@ -357,34 +357,8 @@ fn put_bytes_field(buffer: &mut BytesMut, tag: u8, bytes: &[u8]) {
 fn put_number_field(buffer: &mut BytesMut, tag: u8, number: i64) {
     if number != 0 {
         buffer.extend_from_slice(&[tag]);
-        put_varint(number as u64, |byte| buffer.extend_from_slice(&[byte]));
+        encode_varint(number as u64, buffer);
     }
-}
-
-fn put_varint(mut number: u64, mut push: impl FnMut(u8)) {
-    while number >= 0x80 {
-        push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    push(number as u8);
-}
-
-fn varint_len(number: u64) -> usize {
-    (64 - (number | 1).leading_zeros() as usize).div_ceil(7)
-}
-
-pub(super) fn take_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let mut number = 0u64;
-    for (i, byte) in bytes.iter().enumerate().take(10) {
-        if i == 9 && *byte > 1 {
-            return None;
-        }
-        number |= u64::from(byte & 0x7f) << (7 * i);
-        if byte & 0x80 == 0 {
-            return Some((number, &bytes[i + 1..]));
-        }
-    }
-    None
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::encoding::encode_varint;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use trilith_testkit::{Rng, mutate, run};
 
@@ -36,17 +37,9 @@ fn messages() -> HashMap<&'static str, Vec<Field>> {
     all
 }
 
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 fn put_bytes(out: &mut Vec<u8>, number: u64, bytes: &[u8]) {
-    put_varint(out, number << 3 | 2);
-    put_varint(out, bytes.len() as u64);
+    encode_varint(number << 3 | 2, out);
+    encode_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
 
@@ -74,8 +67,8 @@ fn message(all: &HashMap<&str, Vec<Field>>, name: &str, depth: u32, rng: &mut Rn
                 kind if kind.starts_with("map<") => {}
                 _ => {
                     let value = if rng.one_in(3) { rng.number() } else { rng.below(6) as u64 };
-                    put_varint(&mut out, field.number << 3);
-                    put_varint(&mut out, value);
+                    encode_varint(field.number << 3, &mut out);
+                    encode_varint(value, &mut out);
                 }
             }
         }

@@ -5,6 +5,10 @@
 //! sync, keeps up to four in flight, and acknowledges them in order. There is no timer: the next batch fills while
 //! earlier ones are in flight.
 //!
+//! The caller's thread writes through io_uring, with `O_DIRECT` and `RWF_DSYNC`. Where io_uring is forbidden, another
+//! thread writes and calls `fdatasync`. Segments are allocated in advance. While batches are small, segments are also
+//! zeroed in the background, so that a sync only overwrites existing blocks.
+//!
 //! Guarantees:
 //! - A ticket returned by [`Wal::poll`] is durable, and so are all earlier tickets.
 //! - The bytes of a sector with acknowledged records never change. Only zeros follow the last record.
@@ -54,3 +58,8 @@ pub use writer::Wal;
 // An earlier name.
 #[doc(hidden)]
 pub use repair as salvage;
+
+/// Runs the example of the README as a test.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -68,9 +68,9 @@ mod tests {
     fn syncs_of_more_than_a_second_are_logged() {
         let slow = |micros| slow(Duration::from_micros(micros));
         assert_eq!((slow(0), slow(1_000_000)), (None, None));
-        let texts =
+        let strings =
             [1_000_001, 1_200_000, 2_000_000, 10_050_000, 60_000_000, 123_000_001].map(|m| slow(m).unwrap());
-        assert_eq!(texts, ["1.000001s", "1.2s", "2s", "10.05s", "1m0s", "2m3.000001s"]);
+        assert_eq!(strings, ["1.000001s", "1.2s", "2s", "10.05s", "1m0s", "2m3.000001s"]);
     }
 
     #[test]

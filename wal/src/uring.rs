@@ -276,7 +276,7 @@ mod tests {
         let mut uring = match Uring::start(&RealDisk, dir, notifier, true) {
             Ok(uring) => uring?,
             Err(e) => {
-                eprintln!("skipping io_uring: {e}");
+                trilith_testkit::skip(format!("no io_uring: {e}"));
                 return None;
             }
         };

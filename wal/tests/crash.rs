@@ -10,7 +10,7 @@ use common::*;
 use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_proto::{raftpb, walpb};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 use trilith_wal::{Options, Replay, Ticket, Wal, WalError};
 
 const SEGMENT_BYTES: u64 = 32 << 10;
@@ -225,7 +225,7 @@ fn reopen(run: &Run, disk: &SimDisk, ops: usize, context: &str) {
 #[test]
 fn every_acknowledged_record_survives_every_crash() {
     let (mut torn, mut full) = (0, 0);
-    for seed in 1..=12 {
+    for seed in seeds(1..13) {
         let disk = SimDisk::new();
         let run = run_workload(&disk, seed, seed % 2 == 0, seed > 8);
         full += run.full;

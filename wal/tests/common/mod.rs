@@ -223,7 +223,7 @@ pub fn on_every_path(segment_bytes: u64, test: impl Fn(Options)) {
         if io == IoChoice::Uring {
             let trial = Options { dir: temp.join("trial"), ..options.clone() };
             if let Err(e) = Wal::create(trial, OWNER) {
-                eprintln!("skipping io_uring: {e}");
+                trilith_testkit::skip(format!("no io_uring: {e}"));
                 continue;
             }
         }

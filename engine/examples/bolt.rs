@@ -112,8 +112,7 @@ fn fill(path: &str, keys: u64, bytes: usize) -> Outcome {
         if i % 100 == 99 || i + 1 == keys {
             store.publish();
             if store.checkpoint_due() || i + 1 == keys {
-                let job = store.begin_checkpoint().ok_or("a checkpoint is running")?;
-                store.finish_checkpoint(job.run()?)?;
+                store.checkpoint()?;
             }
         }
     }

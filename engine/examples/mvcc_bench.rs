@@ -113,9 +113,7 @@ impl Bench {
 
     fn checkpoint(&mut self) -> Result<(), StoreError> {
         let start = cpu_time();
-        if let Some(job) = self.store.begin_checkpoint() {
-            self.store.finish_checkpoint(job.run()?)?;
-        }
+        self.store.checkpoint()?;
         report("checkpoint, per change", self.keys * 3, start);
         Ok(())
     }

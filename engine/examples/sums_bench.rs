@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_disk::RealDisk;
-use trilith_engine::{KeyRange, Options, Root, Store, StoreError, TreeId};
+use trilith_engine::{KeyRange, Maintenance, Options, Root, Store, StoreError, TreeId};
 use trilith_testkit::TempDir;
 
 /// Changes per publish.
@@ -40,15 +40,12 @@ fn run(mut store: Store, keys: usize, value: &[u8]) -> Result<(), StoreError> {
     puts(&mut store, 0..BATCH, value)?;
     measure(&store.reader().root(), false)?;
     println!("after a checkpoint");
-    checkpoint(&mut store)?;
+    store.checkpoint()?;
     measure(&store.reader().root(), false)?;
     println!("once a compaction has settled");
     store.compact(store.view().revision())?;
-    while !store.compact_step(1 << 20)? {
-        store.publish();
-    }
-    store.publish();
-    checkpoint(&mut store)?;
+    store.maintain(Maintenance::Minimal)?;
+    store.checkpoint()?;
     measure(&store.reader().root(), false)?;
     for changes in [1000, 10_000, 100_000] {
         println!("after {changes} more puts");
@@ -67,13 +64,6 @@ fn puts(store: &mut Store, numbers: std::ops::Range<usize>, value: &[u8]) -> Res
         if number % BATCH == BATCH - 1 {
             store.publish();
         }
-    }
-    Ok(())
-}
-
-fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
-    if let Some(job) = store.begin_checkpoint() {
-        store.finish_checkpoint(job.run()?)?;
     }
     Ok(())
 }

@@ -20,6 +20,7 @@
 //! - `store`: the writer.
 //! - `mvcc`: etcd's revisions.
 //! - `repair`: replaces damaged pages with content from a peer.
+//! - `maintenance`: all background work in one blocking call.
 //! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file for a peer.
 //! - `header`, `verify`, `salvage`: the summary, the check and the intact content of a file that is not open.
 
@@ -29,6 +30,7 @@ mod error;
 mod file;
 mod header;
 mod image;
+mod maintenance;
 mod mvcc;
 mod mvcc_state;
 mod options;
@@ -52,6 +54,7 @@ pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, DEFRAGMENTATION_DUE, HISTORY_ID};
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, install_image, is_image};
+pub use maintenance::Maintenance;
 pub use mvcc::{
     BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, MigrationScan, Pairs, Txn,
     Usage, parse_revision_key,
@@ -76,3 +79,8 @@ pub use verify::{Fault, FilePart, Verification, verify};
 // An earlier name.
 #[doc(hidden)]
 pub use repair::LossReport as Loss;
+
+/// Runs the example of the README as a test.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

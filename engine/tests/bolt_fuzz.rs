@@ -17,8 +17,6 @@ use trilith_testkit::Rng;
 const SNAPSHOT: &[u8] = include_bytes!("bolt/small.snapshot");
 const PAGE: usize = 4096;
 const HASH: usize = 32;
-/// Duration of each test in its short form.
-const SECONDS: u64 = 2;
 const MEMORY_BYTES: u64 = 1 << 30;
 
 fn disk_with(bytes: &[u8]) -> SimDisk {
@@ -46,7 +44,7 @@ fn read(disk: &SimDisk) -> Result<usize, BoltError> {
 #[test]
 fn a_randomly_changed_file_is_read_or_refused() {
     let mut refused = 0;
-    let rounds = trilith_testkit::run("bolt, blind", SECONDS, MEMORY_BYTES, |rng| {
+    let rounds = trilith_testkit::fuzz("bolt, blind", 3000, MEMORY_BYTES, |rng| {
         let mut bytes = SNAPSHOT.to_vec();
         trilith_testkit::mutate(&mut bytes, PAGE, rng);
         let disk = disk_with(&bytes);
@@ -85,7 +83,7 @@ fn change_structure(bytes: &mut [u8], rng: &mut Rng) {
 #[test]
 fn a_changed_file_with_a_valid_hash_is_refused_or_gives_a_valid_store() {
     let (mut refused, mut made) = (0u64, 0u64);
-    trilith_testkit::run("bolt, structure", SECONDS, MEMORY_BYTES, |rng| {
+    trilith_testkit::fuzz("bolt, structure", 500, MEMORY_BYTES, |rng| {
         let mut bytes = SNAPSHOT[..SNAPSHOT.len() - HASH].to_vec();
         for _ in 0..=rng.below(3) {
             change_structure(&mut bytes, rng);

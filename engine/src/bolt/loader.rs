@@ -86,13 +86,13 @@ impl Loader {
         self.frozen_bytes = 0;
 
         self.store.state.source.register_dictionary(&dictionary);
-        self.store.dictionary_schedule.add(DictionaryChange::Add(dictionary));
+        self.store.shrinker.dictionaries.add(DictionaryChange::Add(dictionary));
         Ok(())
     }
 
     /// Begins a checkpoint if enough has been inserted, after waiting for the previous one.
     pub(super) fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
-        if self.store.dirty_bytes() < self.frozen_bytes + self.store.dirty_bytes_max {
+        if self.store.dirty_bytes() < self.frozen_bytes + self.store.dirty.limit {
             return Ok(());
         }
         self.begin_checkpoint()?;

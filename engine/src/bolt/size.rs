@@ -24,10 +24,12 @@ impl Store {
     /// An upper bound for the size of a snapshot, and so of the database of an etcd that restores or receives it. It
     /// reads nothing. Entries removed since the last checkpoint still count.
     pub fn snapshot_bytes(&self) -> u64 {
-        let buckets =
-            TreeId::ALL.into_iter().zip(self.durable.roots).filter(|(tree, _)| tree.is_etcd_bucket());
+        let buckets = TreeId::ALL
+            .into_iter()
+            .zip(self.checkpoints.durable.roots)
+            .filter(|(tree, _)| tree.is_etcd_bucket());
         let entries: u64 = buckets.filter_map(|(_, root)| root).map(|root| root.sums.count).sum();
-        let (written, unwritten) = (self.durable.bolt_bytes, self.unwritten_insert_bytes());
+        let (written, unwritten) = (self.checkpoints.durable.bolt_bytes, self.unwritten_insert_bytes());
 
         // A leaf ends when it is full enough, or else with less than a page unused at its greatest size.
         let unused = entries * UNUSED_BYTES_PER_ENTRY_MAX as u64 + written / (LEAF_BYTES_MAX / PAGE) as u64;

@@ -19,9 +19,7 @@ fn put_all(store: &mut Store, values: impl IntoIterator<Item = Vec<u8>>) {
         let key = format!("/{:07}", store.view().revision());
         store.txn().put(key.as_bytes(), &value, 0).unwrap();
     }
-    store.publish();
-    let done = store.begin_checkpoint().unwrap().run().unwrap();
-    store.finish_checkpoint(done).unwrap();
+    store.checkpoint().unwrap();
 }
 
 /// Adds documents from new templates of 4,000 bytes, with a dictionary that is trained on just these.
@@ -39,7 +37,7 @@ fn add_era(store: &mut Store, rng: &mut Rng, templates: usize, documents: usize)
     let number = store.state.source.unused_dictionary_number().unwrap();
     let dictionary = Arc::new(Dictionary::new(number, bytes, 0).unwrap());
     store.state.source.register_dictionary(&dictionary);
-    store.dictionary_schedule.add(DictionaryChange::Add(dictionary));
+    store.shrinker.dictionaries.add(DictionaryChange::Add(dictionary));
     put_all(store, values);
 }
 

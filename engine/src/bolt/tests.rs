@@ -1,7 +1,7 @@
 //! Tests of reading and writing bbolt files: a snapshot of a real etcd, exports compared with the store, truncated
 //! files and damaged ones.
 //!
-//! `TRILITH_BOLT_SEED` repeats a run; `TRILITH_BOLT_TIMES=100` makes the random tests 100 times as long.
+//! `TRILITH_SEED` repeats a run; `TRILITH_BOLT_TIMES=100` makes the random tests 100 times as long.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use std::sync::Arc;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_testkit::Rng;
+pub(super) use trilith_testkit::seed;
 
 use super::format::Meta;
 use super::*;
@@ -19,12 +20,6 @@ pub(super) const SNAPSHOT: &[u8] = include_bytes!("../../tests/bolt/small.snapsh
 const FACTS: &str = include_str!("../../tests/bolt/small.txt");
 
 type Content = BTreeMap<String, Vec<(Vec<u8>, Vec<u8>)>>;
-
-pub(super) fn seed(usual: u64) -> u64 {
-    let seed = std::env::var("TRILITH_BOLT_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(usual);
-    println!("seed: TRILITH_BOLT_SEED={seed}");
-    seed
-}
 
 /// The number of rounds of a random test. The long form has more.
 pub(super) fn rounds(usual: usize) -> usize {
@@ -224,8 +219,7 @@ fn an_export_reads_back_at_every_page_size() {
         let entries = 10 + rng.below(600);
         fill(&mut rng, &mut store, entries);
         if round % 2 == 0 {
-            let done = store.begin_checkpoint().unwrap().run().unwrap();
-            store.finish_checkpoint(done).unwrap();
+            store.checkpoint().unwrap();
         }
         let root = store.reader().root();
         let expected = content_of(&root);

@@ -5,6 +5,8 @@
 //! entry without is evicted. Tree pages start in the main queue, whereas values have to earn their place there.
 //!
 //! Values are cached as the file stores them. While most of the cache is free, listed ones are also kept decompressed.
+//! These take up to a sixteenth of the budget and at most 64 MiB, never replace each other, and are evicted first.
+//! A scan uses only free memory, or a sixteenth of a full cache.
 //!
 //! An evicted entry stays valid while a reader holds it. The lock of the queues is taken before that of a shard.
 

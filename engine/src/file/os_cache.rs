@@ -190,7 +190,7 @@ mod tests {
     fn large_batches_end_the_cold_state_sooner() {
         let mut store = Store::open(model_options(&SimDisk::new())).unwrap();
         for (writes, expected) in [(1, 1024), (32, 32), (2000, 8)] {
-            store.state().source.os_cache.mark_cold();
+            store.state.source.os_cache.mark_cold();
             let mut batches = 0;
             while store.view().may_be_cold() {
                 (0..writes).for_each(|_| store.txn().put(b"key", b"", 0).unwrap());

@@ -58,11 +58,11 @@ impl Store {
         }
 
         let finished = self.view().finished_compaction()? >= compacted;
-        if self.removal.running.is_none() && finished {
-            self.removal.settled = true;
+        if self.mvcc.removal.running.is_none() && finished {
+            self.mvcc.removal.settled = true;
         }
         if finished {
-            self.removal.hash = Some((compacted, revision));
+            self.mvcc.removal.hash = Some((compacted, revision));
         }
 
         let marker = RevisionKey::new(Revision { main: revision, sub: 0 }, false);
@@ -79,7 +79,7 @@ impl Store {
         let published = self.reader().root().0;
         // A large piece is cheaper: most leaves of `Key` that it touches lose all their entries, and are freed
         // without being copied.
-        self.compaction_in(published, Limit::within(self.dirty_bytes_max / PIECE_MEMORY_DIVISOR))
+        self.compaction_in(published, Limit::within(self.dirty.limit / PIECE_MEMORY_DIVISOR))
     }
 
     fn compaction_in(
@@ -88,7 +88,7 @@ impl Store {
         limit: Limit,
     ) -> Result<Option<CompactionJob>, StoreError> {
         let finished = self.view().finished_compaction()?;
-        let removal = &mut self.removal;
+        let removal = &mut self.mvcc.removal;
         let mut hash = None;
         let target = state.view().compact_revision();
 
@@ -131,14 +131,14 @@ impl Store {
         obsolete: &mut ObsoleteRevisions,
         work: usize,
     ) -> Result<usize, StoreError> {
-        if obsolete.restarts != self.removal.restarts {
+        if obsolete.restarts != self.mvcc.removal.restarts {
             obsolete.take();
         }
         if obsolete.is_done() {
             return Ok(0);
         }
 
-        self.removal.batch = self.state.batch;
+        self.mvcc.removal.batch = self.state.batch;
         let mut left = work.max(1);
         let lists = [
             (TreeId::Key, None, &mut obsolete.history),
@@ -156,7 +156,7 @@ impl Store {
 
         let mut obsolete = obsolete.take();
         // A piece of another compaction than the running one was only done twice.
-        if let Some(running) = &mut self.removal.running
+        if let Some(running) = &mut self.mvcc.removal.running
             && running.target == obsolete.target
             && running.position == obsolete.from
         {
@@ -172,7 +172,7 @@ impl Store {
             }
         }
 
-        self.removal.spent.extend([obsolete.history.keys, obsolete.index.keys]);
+        self.mvcc.removal.spent.extend([obsolete.history.keys, obsolete.index.keys]);
         Ok(work.max(1) - left)
     }
 
@@ -181,10 +181,10 @@ impl Store {
         trilith_failpoint::hit("compactBeforeSetFinishedCompact");
         self.insert(TreeId::Meta, FINISHED, &marker)?;
         trilith_failpoint::hit("compactAfterSetFinishedCompact");
-        if let Some(hash) = self.removal.running.take().and_then(|running| running.hash) {
+        if let Some(hash) = self.mvcc.removal.running.take().and_then(|running| running.hash) {
             self.keep_hash(hash);
         }
-        self.removal.settled = true;
+        self.mvcc.removal.settled = true;
         self.sizes.finish_compaction(target, self.state.batch);
         Ok(())
     }
@@ -193,10 +193,10 @@ impl Store {
     /// another thread. `budget` sets the approximate number of entries in a step. Returns true when nothing is left
     /// to remove.
     pub fn compact_step(&mut self, budget: usize) -> Result<bool, StoreError> {
-        let mut obsolete = match self.removal.piece.take() {
+        let mut obsolete = match self.mvcc.removal.piece.take() {
             Some(obsolete) => obsolete,
             None => {
-                let state = Arc::new(self.state().clone());
+                let state = Arc::new(self.state.clone());
                 match self.compaction_in(state, Limit::of(budget))? {
                     None => return Ok(true),
                     Some(job) => job.run()?,
@@ -206,7 +206,7 @@ impl Store {
 
         self.remove_obsolete(&mut obsolete, budget)?;
         if !obsolete.is_done() {
-            self.removal.piece = Some(obsolete);
+            self.mvcc.removal.piece = Some(obsolete);
         }
         Ok(self.view().finished_compaction()? >= self.view().compact_revision())
     }
@@ -229,8 +229,8 @@ mod tests {
         store.compact(store.view().revision()).unwrap();
         let mut pieces = 0;
         while !store.compact_step(100).unwrap() {
-            pieces += usize::from(store.removal.piece.is_none());
-            assert!(store.removal.spent.len() <= 2, "after {pieces} pieces");
+            pieces += usize::from(store.mvcc.removal.piece.is_none());
+            assert!(store.mvcc.removal.spent.len() <= 2, "after {pieces} pieces");
         }
         assert!(pieces > 5, "{pieces}");
     }

@@ -13,7 +13,7 @@ use super::codec::{self, Live, RevisionKey, inconsistent};
 use super::read::parse_index_key;
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
-use crate::mvcc_state::migration::MigrationPiece;
+use crate::mvcc_state::migration::{Migration, MigrationPiece};
 use crate::page::Location;
 use crate::root::{State, View};
 use crate::store::Store;
@@ -127,50 +127,44 @@ impl View<'_> {
 impl Store {
     /// Creates a scan, if the index may lack lengths. Its result goes to [`Store::finish_migration_scan`].
     pub fn begin_migration_scan(&mut self) -> Option<MigrationScan> {
-        let migration = &mut self.migration;
-        if migration.is_settled || migration.is_scanning || migration.pending.len() > 0 {
-            return None;
-        }
-        migration.is_settled = true;
-        migration.is_scanning = !matches!(self.state.trees[TreeId::Index as usize], TreeRoot::Empty);
-        self.migration.is_scanning.then(|| MigrationScan(self.published()))
+        let Migration::ScanDue = self.mvcc.migration else { return None };
+        let has_index = !matches!(self.state.trees[TreeId::Index as usize], TreeRoot::Empty);
+        self.mvcc.migration =
+            if has_index { Migration::Scanning { is_outdated: false } } else { Migration::Idle };
+        has_index.then(|| MigrationScan(self.published()))
     }
 
     /// Takes the result of a scan. Ignores one that a replaced store has begun.
     pub fn finish_migration_scan(&mut self, piece: Result<MigrationPiece, StoreError>) {
-        if !std::mem::take(&mut self.migration.is_scanning) {
-            return;
-        }
-        match piece {
-            Ok(MigrationPiece(entries)) => {
-                self.migration.is_settled &= entries.is_empty();
-                self.migration.pending = entries.into_iter();
-            }
-            Err(error) => warn_of_pause(&error),
-        }
+        let Migration::Scanning { is_outdated } = self.mvcc.migration else { return };
+        self.mvcc.migration = match piece.inspect_err(warn_of_pause) {
+            Ok(MigrationPiece(entries)) if !entries.is_empty() => Migration::Applying(entries.into_iter()),
+            _ if is_outdated => Migration::ScanDue,
+            _ => Migration::Idle,
+        };
     }
 
     /// Whether the migration has ended, or waits for a repair.
     pub fn migration_is_idle(&self) -> bool {
-        self.migration.is_settled && !self.migration.is_scanning
+        matches!(self.mvcc.migration, Migration::Idle)
     }
 
     /// Whether [`Store::migrate_step`] has something to do, and memory for it.
     pub fn migration_has_work(&self) -> bool {
-        self.migration.pending.len() > 0
+        matches!(self.mvcc.migration, Migration::Applying(_))
             && !self.checkpoint_due()
-            && self.memory_since_checkpoint().is_none_or(|bytes| bytes < self.dirty_bytes_max / 2)
+            && self.memory_since_checkpoint().is_none_or(|bytes| bytes < self.dirty.limit / 2)
     }
 
     /// Migrates up to this many entries, and publishes them. The store must have no unpublished changes.
     /// Errors: Stopped. A read error only pauses the migration.
     pub fn migrate_step(&mut self, entries: usize) -> Result<(), StoreError> {
         for _ in 0..entries {
-            let Some((entry, lengths)) = self.migration.pending.next() else { break };
+            let Some((entry, lengths)) = self.mvcc.migration.next_entry() else { break };
             if let Err(error) = self.migrate(&entry, lengths) {
                 self.rollback()?;
                 warn_of_pause(&error);
-                (self.migration.pending, self.migration.is_settled) = (Default::default(), true);
+                self.mvcc.migration = Migration::Idle;
             }
         }
         self.publish();

@@ -59,9 +59,9 @@ impl Txn<'_> {
     /// Writes a new version of a key. Attaches the key to `lease`, or to none if it is 0, and detaches it from its
     /// old lease.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: i64) -> Result<(), StoreError> {
-        let mut buffers = std::mem::take(&mut self.store.mvcc);
+        let mut buffers = std::mem::take(&mut self.store.mvcc.buffers);
         let done = self.put_with(&mut buffers, key, value, lease);
-        self.store.mvcc = buffers;
+        self.store.mvcc.buffers = buffers;
         done.and_then(|()| self.store.spill_if_due())
     }
 
@@ -118,7 +118,7 @@ impl Txn<'_> {
     /// Stops the batch after an error if a part of the transaction is written: that part must not be published.
     fn stop_if(&self, part_is_written: bool, error: &StoreError) {
         if part_is_written {
-            self.store.state().source.stop_batch(error);
+            self.store.state.source.stop_batch(error);
         }
     }
 
@@ -176,14 +176,14 @@ impl Txn<'_> {
         &mut self,
         mut keys: impl Iterator<Item = (&'k [u8], Live)>,
     ) -> Result<(), StoreError> {
-        let mut buffers = std::mem::take(&mut self.store.mvcc);
+        let mut buffers = std::mem::take(&mut self.store.mvcc.buffers);
         let done = keys.try_for_each(|(key, old)| {
             let (kv, key) = codec::encode_tombstone(&mut buffers.chunks, key);
             codec::encode_index_tombstone(Some(old), &mut buffers.value);
             let change = Change { revision: self.next_revision(), deleted: true, key, kv };
             self.write(&mut buffers, change, (old.lease, 0), false)
         });
-        self.store.mvcc = buffers;
+        self.store.mvcc.buffers = buffers;
         done.and_then(|()| self.store.spill_if_due())
     }
 
@@ -217,12 +217,12 @@ impl Txn<'_> {
         self.count += 1;
 
         if self.store.is_fork() {
-            self.store.newest.evict(&change.key, self.main);
+            self.store.mvcc.newest.evict(&change.key, self.main);
             return Ok(());
         }
 
         let is_short_put = !change.deleted && change.kv.len() <= VALUE_INLINE_MAX;
-        self.store.newest.record(&change.key, change.revision, is_short_put);
+        self.store.mvcc.newest.record(&change.key, change.revision, is_short_put);
         self.changes.push(change);
         Ok(())
     }

@@ -10,6 +10,10 @@ pub(crate) mod newest;
 
 use bytes::BytesMut;
 
+use self::compaction::Removal;
+use self::migration::Migration;
+use self::newest::NewestCacheWriter;
+
 /// Counters of the root: the current revision (0 in a new store, which is at revision 1), and the compacted revision
 /// plus one (0 before the first compaction).
 pub(crate) const CURRENT_REVISION: usize = 0;
@@ -25,6 +29,36 @@ pub struct Revision {
     pub main: i64,
     /// The position of the change within that transaction.
     pub sub: i64,
+}
+
+/// The writer's part of the MVCC state.
+#[derive(Debug)]
+pub(crate) struct MvccState {
+    pub(crate) buffers: TxnBuffers,
+    pub(crate) newest: NewestCacheWriter,
+    pub(crate) removal: Removal,
+    pub(crate) migration: Migration,
+}
+
+impl MvccState {
+    pub(crate) fn new(newest: NewestCacheWriter) -> MvccState {
+        MvccState {
+            buffers: TxnBuffers::default(),
+            newest,
+            removal: Removal::default(),
+            migration: Migration::default(),
+        }
+    }
+
+    /// Forgets the changes of the current batch.
+    pub(crate) fn rollback(&mut self, batch: u64) {
+        self.newest.rollback();
+        if self.removal.batch == batch {
+            self.removal.restart();
+            // Its progress is undone, so patches from the published root stay valid.
+            self.removal.batch -= 1;
+        }
+    }
 }
 
 /// Buffers that the writer reuses from one transaction to the next.

@@ -156,13 +156,13 @@ impl Store {
         source.damage_log().forget_page(page);
         self.rewrite_checkpoints();
         // Entries from a peer have no lengths, and the migration may have waited for this page.
-        self.migration.is_settled = false;
+        self.mvcc.migration.request_scan();
         installed
     }
 
     fn link_patch(&mut self, patch: Patch) -> Result<bool, StoreError> {
         // The patch could bring back a tombstone that the index has dropped since.
-        if patch.compacted_in.is_some_and(|batch| batch < self.removal.batch) {
+        if patch.compacted_in.is_some_and(|batch| batch < self.mvcc.removal.batch) {
             return Ok(false);
         }
         let Some(path) = find(&self.state, &patch.lost)? else { return Ok(false) };
@@ -191,19 +191,19 @@ impl Store {
             self.set_counter(UNSWEPT_REPAIRS, self.view().counter(UNSWEPT_REPAIRS).saturating_add(1));
         }
         if patch.compacted_in.is_some() {
-            self.removal.restart();
+            self.mvcc.removal.restart();
         }
         Ok(true)
     }
 
     /// Requests checkpoints that replace both meta pages, all bitmaps and the index delta.
     pub fn rewrite_checkpoints(&mut self) {
-        self.rewrite.request();
+        self.checkpoints.rewrite.request();
     }
 
     /// Whether a repair is waiting for a checkpoint.
     pub fn repair_wants_checkpoint(&self) -> bool {
-        self.rewrite.is_pending()
+        self.checkpoints.rewrite.is_pending()
     }
 }
 

@@ -80,19 +80,17 @@ impl Store {
     /// Creates a sweep, if repairs have leaked pages and no other sweep is running.
     pub fn begin_sweep(&mut self) -> Option<Sweep> {
         let repairs = self.view().counter(UNSWEPT_REPAIRS);
-        // After the rewrite, the checkpoint has all repairs, and has freed what the last sweep found.
         // Spilled pages are in use, but the checkpoint's trees do not reach them.
-        if repairs == 0 || self.is_sweeping || self.rewrite.is_pending() || self.has_spilled {
+        if repairs == 0 || self.checkpoints.has_spilled || !self.checkpoints.rewrite.begin_sweep() {
             return None;
         }
 
-        self.is_sweeping = true;
         let mut unreached = self.state.generation.in_use.clone();
-        let delta = self.durable.delta.iter().flat_map(|delta| &delta.extents);
+        let delta = self.checkpoints.durable.delta.iter().flat_map(|delta| &delta.extents);
         delta.for_each(|extent| unreached.remove(*extent));
         self.state.dictionaries.extents().for_each(|extent| unreached.remove(extent));
 
-        let roots = TreeId::ALL.into_iter().zip(self.durable.roots);
+        let roots = TreeId::ALL.into_iter().zip(self.checkpoints.durable.roots);
         Some(Sweep {
             source: self.state.source.clone(),
             _generation: self.state.generation.clone(),
@@ -110,9 +108,7 @@ impl Store {
             return;
         }
 
-        assert!(self.is_sweeping, "one sweep runs at a time");
-        self.is_sweeping = false;
-        self.rewrite_checkpoints();
+        self.checkpoints.rewrite.finish_sweep();
         match sweep.outcome {
             None => {}
             Some(Err(error)) => {
@@ -128,6 +124,6 @@ impl Store {
 
     /// Whether all repairs are in both checkpoints, and no page is leaked.
     pub fn repair_is_settled(&self) -> bool {
-        !self.rewrite.is_pending() && self.view().counter(UNSWEPT_REPAIRS) == 0
+        !self.checkpoints.rewrite.is_pending() && self.view().counter(UNSWEPT_REPAIRS) == 0
     }
 }

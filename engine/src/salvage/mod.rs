@@ -155,21 +155,3 @@ impl DamagedFile {
         meta
     }
 }
-
-impl Store {
-    /// Writes a checkpoint on this thread if one is due, which bounds the memory of a tool. Errors: Io.
-    pub fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
-        if self.checkpoint_due() {
-            self.publish();
-            if let Some(job) = self.begin_checkpoint() {
-                self.finish_checkpoint(job.run()?)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// [`Store::insert`], followed by [`Store::checkpoint_if_due`].
-    pub fn insert_blocking(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        self.insert(tree, key, value).and_then(|()| self.checkpoint_if_due())
-    }
-}

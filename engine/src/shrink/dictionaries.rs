@@ -1,14 +1,14 @@
 //! Decides when to train a dictionary and when to look for unused ones.
 //!
-//! One thing happens at a time: a training or a census runs, and then its change waits for a checkpoint. Decisions
+//! One thing happens at a time: a training or a usage scan runs, and then its change waits for a checkpoint. Decisions
 //! depend only on the bytes that checkpoints have compressed, so values that do not compress cause no work.
 
 use std::mem::take;
 use std::sync::Arc;
 
-use super::census::Census;
 use super::job::Task;
 use super::training::{SAMPLE_BYTES, Trained};
+use super::usage_scan::UsageScan;
 use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::page::compress::Compressed;
@@ -31,8 +31,8 @@ enum Phase {
     Idle,
     /// A job is running.
     Running,
-    /// The census needs another piece.
-    Counting(Census),
+    /// The usage scan needs another piece.
+    Counting(UsageScan),
     /// The change waits for a checkpoint.
     Changed(DictionaryChange),
 }
@@ -50,9 +50,9 @@ pub(crate) struct DictionarySchedule {
     failures: u32,
     /// The bytes of values that were compressed since the last training began. None before the first one.
     since_training: Option<u64>,
-    since_census: u64,
+    since_usage_scan: u64,
     is_training_due: bool,
-    is_census_due: bool,
+    is_usage_scan_due: bool,
 }
 
 impl DictionarySchedule {
@@ -68,15 +68,15 @@ impl DictionarySchedule {
         self.is_training_due |= self.since_training != Some(0);
     }
 
-    pub(crate) fn request_census(&mut self) {
-        self.is_census_due = true;
+    pub(crate) fn request_usage_scan(&mut self) {
+        self.is_usage_scan_due = true;
     }
 
-    pub(crate) fn is_census_due(&self) -> bool {
-        self.is_census_due
+    pub(crate) fn is_usage_scan_due(&self) -> bool {
+        self.is_usage_scan_due
     }
 
-    /// Whether a job is running, a census is incomplete, or a change waits for a checkpoint.
+    /// Whether a job is running, a usage scan is incomplete, or a change waits for a checkpoint.
     pub(crate) fn is_busy(&self) -> bool {
         !matches!(self.phase, Phase::Idle)
     }
@@ -84,7 +84,7 @@ impl DictionarySchedule {
     /// Whether nothing is running or due.
     pub(crate) fn is_done(&self, state: &State) -> bool {
         let has_retired = || !state.dictionaries.retired(&state.source).is_empty();
-        !(self.is_busy() || self.is_training_due || self.is_census_due && has_retired())
+        !(self.is_busy() || self.is_training_due || self.is_usage_scan_due && has_retired())
     }
 
     /// The change for the next checkpoint.
@@ -109,9 +109,9 @@ impl DictionarySchedule {
 
         self.history_bytes = history_bytes;
         self.since_training = self.since_training.map(|bytes| bytes + compressed.len);
-        self.since_census += compressed.len;
-        // By then the history may have been replaced, and the census costs little in comparison.
-        self.is_census_due |= self.since_census >= history_bytes.max(WINDOW_BYTES_MIN);
+        self.since_usage_scan += compressed.len;
+        // By then the history may have been replaced, and the usage scan costs little in comparison.
+        self.is_usage_scan_due |= self.since_usage_scan >= history_bytes.max(WINDOW_BYTES_MIN);
 
         self.window.len += compressed.len;
         self.window.stored += compressed.stored;
@@ -161,7 +161,7 @@ impl DictionarySchedule {
             }
             // Forcing all values onto one dictionary would free numbers, but might make them much larger.
             Ok(Trained::NoNumber) => {
-                self.request_census();
+                self.request_usage_scan();
                 false
             }
             Ok(Trained::NoGain) => false,
@@ -174,36 +174,36 @@ impl DictionarySchedule {
         }
     }
 
-    /// Returns the next piece of a census. A new census begins only if `may_begin`.
-    pub(crate) fn begin_census(
+    /// Returns the next piece of a usage scan. A new usage scan begins only if `may_begin`.
+    pub(crate) fn begin_usage_scan(
         &mut self,
         may_begin: bool,
         published: impl FnOnce() -> Arc<State>,
     ) -> Option<Task> {
         match std::mem::replace(&mut self.phase, Phase::Running) {
-            Phase::Counting(census) => return Some(Task::Census(published(), census)),
+            Phase::Counting(usage_scan) => return Some(Task::UsageScan(published(), usage_scan)),
             unchanged => self.phase = unchanged,
         }
-        if self.is_busy() || !may_begin || !take(&mut self.is_census_due) {
+        if self.is_busy() || !may_begin || !take(&mut self.is_usage_scan_due) {
             return None;
         }
 
         // The dictionaries that this root has retired are also retired in every running checkpoint and fork.
         let state = published();
         let retired = state.dictionaries.retired(&state.source);
-        self.since_census = 0;
+        self.since_usage_scan = 0;
         if retired.is_empty() {
             return None;
         }
         self.phase = Phase::Running;
-        Some(Task::Census(state, Census::new(retired)))
+        Some(Task::UsageScan(state, UsageScan::new(retired)))
     }
 
-    pub(crate) fn finish_census(&mut self, result: Result<Census, StoreError>) {
+    pub(crate) fn finish_usage_scan(&mut self, result: Result<UsageScan, StoreError>) {
         self.phase = match result {
-            Ok(census) if !census.is_complete() => Phase::Counting(census),
-            Ok(census) if census.unused.is_empty() => Phase::Idle,
-            Ok(census) => Phase::Changed(DictionaryChange::Remove(census.unused)),
+            Ok(usage_scan) if !usage_scan.is_complete() => Phase::Counting(usage_scan),
+            Ok(usage_scan) if usage_scan.unused.is_empty() => Phase::Idle,
+            Ok(usage_scan) => Phase::Changed(DictionaryChange::Remove(usage_scan.unused)),
             Err(error) => {
                 log::warn!("cannot look for unused compression dictionaries; trying again later: {error}");
                 Phase::Idle

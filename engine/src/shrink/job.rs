@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::census::Census;
 use super::renewal::Survey;
 use super::scan::{PagePlan, PageScan};
 use super::search::Search;
 use super::training::{Trained, train};
+use super::usage_scan::UsageScan;
 use crate::error::StoreError;
 use crate::file::dictionaries::DictionaryChange;
 use crate::root::State;
@@ -15,7 +15,7 @@ use crate::root::State;
 pub(crate) enum Task {
     Pages(PageScan),
     Training(Arc<State>),
-    Census(Arc<State>, Census),
+    UsageScan(Arc<State>, UsageScan),
     /// With the most pages that its work may make dirty.
     Search(Arc<State>, Search, usize),
     Renewal(Arc<State>, Box<Survey>),
@@ -30,7 +30,7 @@ pub struct ShrinkScan(pub(crate) Task);
 pub(crate) enum Outcome {
     Pages(PagePlan),
     Training(Result<Trained, StoreError>),
-    Census(Result<Census, StoreError>),
+    UsageScan(Result<UsageScan, StoreError>),
     Search(Result<Search, StoreError>),
     Renewal(Result<(u8, DictionaryChange), StoreError>),
 }
@@ -45,7 +45,7 @@ impl ShrinkScan {
         Ok(ShrinkPlan(match self.0 {
             Task::Pages(scan) => Outcome::Pages(scan.run()?),
             Task::Training(state) => Outcome::Training(train(state)),
-            Task::Census(state, census) => Outcome::Census(census.advance(&state)),
+            Task::UsageScan(state, usage_scan) => Outcome::UsageScan(usage_scan.advance(&state)),
             Task::Search(state, search, pages) => Outcome::Search(search.advance(&state, pages)),
             Task::Renewal(state, survey) => Outcome::Renewal(survey.renew(&state)),
         }))

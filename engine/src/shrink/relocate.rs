@@ -8,7 +8,8 @@
 
 use std::sync::Arc;
 
-use super::scan::{Group, PACKED_BYTES, ShrinkTarget, extents_to_rewrite};
+use super::scan::Group;
+use super::select::{PACKED_BYTES, ShrinkTarget, extents_to_rewrite};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes};

@@ -8,10 +8,11 @@ use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 
 use super::fast_cover;
+use super::training::{SAMPLE_BYTES, stored_bytes};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::dictionaries::DictionaryChange;
-use crate::page::compress::{Compressed, Compressor};
+use crate::page::compress::Compressed;
 use crate::page::dictionary::{DICTIONARIES_MAX, DICTIONARY_BYTES_MAX, Dictionary};
 use crate::root::State;
 use crate::tree::node::NodeRef;
@@ -75,7 +76,7 @@ impl Survey {
     fn train(self, state: &State, unused: u8) -> Result<Option<Arc<Dictionary>>, StoreError> {
         let (mut bytes, mut lens, mut stored) = (Vec::new(), Vec::new(), 0);
         for (_, key, stored_len) in self.sample.into_sorted_vec() {
-            if bytes.len() < super::training::SAMPLE_BYTES
+            if bytes.len() < SAMPLE_BYTES
                 && let Some(value) = state.view().with_mode(ReadMode::SinglePass).get(TreeId::Key, &key)?
             {
                 bytes.extend_from_slice(&value);
@@ -101,15 +102,4 @@ impl Survey {
         let successor = built.and_then(|built| Dictionary::new(unused, built, per_mille)).map(Arc::new);
         Ok(successor.filter(|successor| stored_bytes(&bytes, &lens, Some(successor.clone())) < without))
     }
-}
-
-/// The size of consecutive values as a checkpoint would store them.
-fn stored_bytes(mut bytes: &[u8], lens: &[usize], dictionary: Option<Arc<Dictionary>>) -> u64 {
-    let (mut compressor, mut stored) = (Compressor::new(true), 0);
-    compressor.set_dictionary(dictionary);
-    for len in lens {
-        stored += compressor.compress(&bytes[..*len]).map_or(*len, <[u8]>::len) as u64;
-        bytes = &bytes[*len..];
-    }
-    stored
 }

@@ -11,7 +11,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::scan::{Group, PACKED_BYTES, PagePlan, PageScan, ScanPosition, ShrinkTarget};
+use super::position::ScanPosition;
+use super::scan::{Group, PagePlan, PageScan, Round};
+use super::select::{PACKED_BYTES, ShrinkTarget};
 use crate::error::StoreError;
 use crate::file::space::Occupancy;
 use crate::page::{PAGE, Sums};
@@ -56,31 +58,33 @@ enum Phase {
     Working,
 }
 
-/// One round over all trees.
+/// The values to which a requested pass gives the current dictionary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recompression {
+    All,
+    /// For a store whose values need different dictionaries.
+    None,
+}
+
+/// Two rounds over all trees.
 #[derive(Debug)]
 struct Pass {
     /// The page at which the file should end.
     target_end: u64,
     /// The occupancy when the pass began.
     occupancy: Occupancy,
-    /// The position of the next scan.
-    from: ScanPosition,
-    /// Whether this is the second round, which also reads leaves.
-    leaves: bool,
+    /// Where the next scan begins. None once both rounds have reached the end.
+    next: Option<(Round, ScanPosition)>,
     /// Whether any scan has found work.
     found: bool,
-    /// Whether both rounds have reached the end.
-    complete: bool,
 }
 
 /// The state machine that schedules shrinking.
 #[derive(Debug, Default)]
 pub(crate) struct Shrink {
     phase: Phase,
-    /// Shrinking was requested, so even a small gain counts.
-    eager: bool,
-    /// Whether the request leaves the values as they are. Otherwise they get the current dictionary.
-    keeps_dictionaries: bool,
+    /// Set if shrinking was requested, so that even a small gain counts.
+    request: Option<Recompression>,
     /// A request arrived during a pass, which may have missed its pages. Another pass follows.
     requested_again: bool,
     pass: Option<Pass>,
@@ -112,39 +116,33 @@ fn cached_sums(root: &TreeRoot) -> Sums {
 
 impl Shrink {
     /// Requests a pass in which even a small gain counts.
-    pub(crate) fn request(&mut self) {
-        (self.eager, self.keeps_dictionaries, self.stuck_excess) = (true, false, None);
+    pub(crate) fn request(&mut self, recompression: Recompression) {
+        (self.request, self.stuck_excess) = (Some(recompression), None);
         match self.phase {
             Phase::Idle => self.phase = Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS),
             _ => self.requested_again = true,
         }
     }
 
-    /// Like [`Shrink::request`], for a store whose values need different dictionaries.
-    pub(crate) fn request_without_recompression(&mut self) {
-        self.request();
-        self.keeps_dictionaries = true;
-    }
-
     pub(crate) fn is_requested(&self) -> bool {
-        self.eager
+        self.request.is_some()
     }
 
     /// Whether all values are to get the current dictionary.
     pub(crate) fn merges_dictionaries(&self) -> bool {
-        self.eager && !self.keeps_dictionaries
+        self.request == Some(Recompression::All)
     }
 
     /// Like [`Shrink::request`], unless a requested pass is still to come.
     pub(crate) fn request_once(&mut self) {
-        if !self.eager {
-            self.request();
+        if !self.is_requested() {
+            self.request(Recompression::All);
         }
     }
 
     /// Whether a requested pass has begun, and no further one is requested.
     pub(crate) fn is_recompressing(&self) -> bool {
-        self.eager && self.pass.is_some() && !self.requested_again
+        self.is_requested() && self.pass.is_some() && !self.requested_again
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -153,7 +151,7 @@ impl Shrink {
 
     /// Whether a pass is running or requested. Checkpoints must then write every tree.
     pub(crate) fn is_active(&self) -> bool {
-        self.pass.is_some() || self.eager || self.requested_again
+        self.pass.is_some() || self.is_requested() || self.requested_again
     }
 
     /// Whether the writer has pages to relocate, and memory for them.
@@ -173,8 +171,9 @@ impl Shrink {
     pub(crate) fn begin_scan(&mut self, state: Arc<State>, dirty_bytes_max: usize) -> Option<PageScan> {
         let target = self.target(&state).filter(|_| self.phase == Phase::Ready)?;
         let pass = self.pass.as_mut()?;
+        let (round, from) = pass.next.clone().expect("no scan is due in a complete pass");
         // Dictionaries move first, while the free space still has long runs.
-        if !pass.leaves && pass.from == ScanPosition::default() {
+        if round == Round::Branches && from == ScanPosition::default() {
             pass.found |= state.dictionaries.request_moves(target.end);
         }
 
@@ -182,7 +181,7 @@ impl Shrink {
         let pages_max =
             free.min((dirty_bytes_max / DIRTY_SCAN_DIVISOR / PAGE) as u64).min(SCAN_PAGES_MAX) as usize;
         self.phase = Phase::Scanning;
-        Some(PageScan { state, target, pages_max, leaves: pass.leaves, from: pass.from.clone() })
+        Some(PageScan { state, target, pages_max, round, from })
     }
 
     /// The target of the running pass.
@@ -247,7 +246,7 @@ impl Shrink {
     fn after_checkpoints(&mut self) {
         self.phase = Phase::Ready;
         match self.pass.take() {
-            Some(pass) if !pass.complete => self.pass = Some(pass),
+            Some(pass) if pass.next.is_some() => self.pass = Some(pass),
             Some(pass) => {
                 let shorter = pass.occupancy.high_water.saturating_sub(self.occupancy.high_water);
                 let emptier = pass.occupancy.used.saturating_sub(self.occupancy.used);
@@ -259,18 +258,11 @@ impl Shrink {
     }
 
     fn begin_pass(&mut self) {
-        if !self.eager && !self.is_oversized(2 * self.occupancy.held) {
+        if !self.is_requested() && !self.is_oversized(2 * self.occupancy.held) {
             return self.end_pass();
         }
-        let (occupancy, from) = (self.occupancy, ScanPosition::default());
-        self.pass = Some(Pass {
-            target_end: occupancy.target_end,
-            occupancy,
-            from,
-            leaves: false,
-            found: false,
-            complete: false,
-        });
+        let (occupancy, next) = (self.occupancy, Some((Round::Branches, ScanPosition::default())));
+        self.pass = Some(Pass { target_end: occupancy.target_end, occupancy, next, found: false });
     }
 
     fn end_pass(&mut self) {
@@ -279,20 +271,14 @@ impl Shrink {
             return self.work.clear();
         }
         self.stuck_excess = self.is_oversized(0).then(|| self.excess());
-        (self.phase, self.eager, self.pass) = (Phase::Idle, false, None);
+        (self.phase, self.request, self.pass) = (Phase::Idle, None, None);
         self.work.clear();
     }
 
     pub(crate) fn finish_scan(&mut self, plan: PagePlan) {
         let Some(pass) = &mut self.pass else { return self.end_pass() };
         pass.found |= !plan.work.is_empty();
-        self.work = plan.work;
-
-        match plan.rest {
-            Some(from) => pass.from = from,
-            None if pass.leaves => pass.complete = true,
-            None => (pass.from, pass.leaves) = (ScanPosition::default(), true),
-        }
+        (self.work, pass.next) = (plan.work, plan.next);
 
         if self.work.is_empty() {
             self.finish_plan(0);
@@ -305,7 +291,7 @@ impl Shrink {
     /// it.
     fn finish_plan(&mut self, running: u8) {
         let Some(pass) = &self.pass else { return self.end_pass() };
-        self.phase = match (pass.complete, pass.found, self.phase) {
+        self.phase = match (pass.next.is_none(), pass.found, self.phase) {
             (true, true, _) => Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS + running),
             (true, false, _) => return self.end_pass(),
             (false, _, Phase::Scanning) => Phase::Ready,

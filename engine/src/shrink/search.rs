@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
+use super::position::ScanPosition;
 use super::renewal::Survey;
-use super::scan::ScanPosition;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::extent::{Extent, LargeRef};

@@ -51,7 +51,8 @@ struct Sample {
     /// The values to train on, one after another, and their lengths.
     bytes: Vec<u8>,
     lens: Vec<usize>,
-    held_out: Vec<Vec<u8>>,
+    held_out: Vec<u8>,
+    held_out_lens: Vec<usize>,
     /// The size of the sampled values that are in the file.
     on_disk: Compressed,
     /// An estimate of the bytes of all such values in the tree.
@@ -137,8 +138,9 @@ impl Sample {
     }
 
     fn add(&mut self, value: &[u8]) {
-        if (self.lens.len() + self.held_out.len()).is_multiple_of(HELD_OUT_DIVISOR) {
-            self.held_out.push(value.to_vec());
+        if (self.lens.len() + self.held_out_lens.len()).is_multiple_of(HELD_OUT_DIVISOR) {
+            self.held_out.extend_from_slice(value);
+            self.held_out_lens.push(value.len());
         } else {
             self.bytes.extend_from_slice(value);
             self.lens.push(value.len());
@@ -147,15 +149,20 @@ impl Sample {
 
     /// The size of the held-out values as a checkpoint would store them, in thousandths of their length.
     fn stored_per_mille(&self, dictionary: Option<Arc<Dictionary>>) -> u64 {
-        let mut compressor = Compressor::new(true);
-        compressor.set_dictionary(dictionary);
-        let (mut len, mut stored) = (0, 0);
-        for value in &self.held_out {
-            len += value.len() as u64;
-            stored += compressor.compress(value).map_or(value.len(), <[u8]>::len) as u64;
-        }
-        (stored * 1000).div_ceil(len.max(1))
+        let stored = stored_bytes(&self.held_out, &self.held_out_lens, dictionary);
+        (stored * 1000).div_ceil(self.held_out.len().max(1) as u64)
     }
+}
+
+/// The size of consecutive values as a checkpoint would store them.
+pub(super) fn stored_bytes(mut bytes: &[u8], lens: &[usize], dictionary: Option<Arc<Dictionary>>) -> u64 {
+    let (mut compressor, mut stored) = (Compressor::new(true), 0);
+    compressor.set_dictionary(dictionary);
+    for len in lens {
+        stored += compressor.compress(&bytes[..*len]).map_or(*len, <[u8]>::len) as u64;
+        bytes = &bytes[*len..];
+    }
+    stored
 }
 
 /// The leaf and the cell of the entry that has this offset among all keys and values of a subtree.

@@ -16,6 +16,7 @@
 use std::mem::{replace, take};
 
 use super::Store;
+use super::checkpoints::Checkpoints;
 use crate::checkpoint::wipe::Wipe;
 use crate::error::StoreError;
 use crate::file::dictionaries::DictionaryChange;
@@ -23,9 +24,11 @@ use crate::file::meta::{DEFRAGMENTATION_DUE, DEFRAGMENTED_COMPACTION, UNSWEPT_RE
 use crate::mvcc_state::COMPACT_REVISION;
 use crate::page::PAGE;
 use crate::page::dictionary::DICTIONARIES_MAX;
+use crate::root::State;
+use crate::shrink::dictionaries::DictionarySchedule;
 use crate::shrink::job::Task;
 use crate::shrink::renewal::Survey;
-use crate::shrink::schedule::RECLAIM_CHECKPOINTS;
+use crate::shrink::schedule::{RECLAIM_CHECKPOINTS, Recompression, Shrink};
 use crate::shrink::search::{Goal, Search};
 
 /// One checkpoint rewrites the used pages divided by this, within these limits. The file grows by three such pieces
@@ -66,8 +69,8 @@ enum Stage {
     Surveyed(Box<Survey>),
     /// A job owns the search or the survey.
     InJob,
-    /// Waits until a census has freed the dictionary with this number.
-    Census(u8),
+    /// Waits until a usage scan has freed the dictionary with this number.
+    UsageScan(u8),
     BeginShrinking,
     Shrinking,
     Sweep,
@@ -95,6 +98,14 @@ pub(super) struct Defragmentation {
     error: Option<StoreError>,
 }
 
+/// The other parts of the store, which a defragmentation observes and gives work to.
+pub(super) struct StoreParts<'s> {
+    pub(super) state: &'s State,
+    pub(super) checkpoints: &'s Checkpoints,
+    pub(super) passes: &'s mut Shrink,
+    pub(super) dictionaries: &'s mut DictionarySchedule,
+}
+
 impl Defragmentation {
     pub(super) fn is_running(&self) -> bool {
         !matches!(self.stage, Stage::Idle | Stage::Done)
@@ -105,7 +116,7 @@ impl Defragmentation {
         use Stage::*;
         matches!(
             self.stage,
-            ListDictionaries | NextDictionary | Searching(_) | Surveyed(_) | InJob | Census(_)
+            ListDictionaries | NextDictionary | Searching(_) | Surveyed(_) | InJob | UsageScan(_)
         )
     }
 
@@ -152,18 +163,132 @@ impl Defragmentation {
     fn has_failed(&self) -> bool {
         self.error.is_some() || self.has_skipped_wait
     }
+
+    /// Pauses the defragmentation until this many checkpoints that begin from now on are durable.
+    fn await_checkpoints(&mut self, count: u8, checkpoints: &Checkpoints) {
+        self.checkpoints = count + u8::from(checkpoints.is_running());
+    }
+
+    /// Moves on as far as that needs no job, step or checkpoint. Changes no tree.
+    pub(super) fn advance(&mut self, parts: &mut StoreParts<'_>) {
+        while self.is_running() && self.checkpoints == 0 {
+            let stage = take(&mut self.stage);
+            let before = std::mem::discriminant(&stage);
+            self.stage = self.next_stage(stage, parts);
+            if std::mem::discriminant(&self.stage) == before {
+                break;
+            }
+        }
+    }
+
+    fn next_stage(&mut self, stage: Stage, parts: &mut StoreParts<'_>) -> Stage {
+        let StoreParts { state, checkpoints, passes, dictionaries: schedule } = parts;
+        match stage {
+            Stage::Compaction if self.has_failed() => Stage::BeginShrinking,
+            Stage::Compaction => match state.view().finished_compaction() {
+                Ok(finished) if finished < self.compaction as i64 - 1 => Stage::Compaction,
+                Ok(_) => {
+                    self.await_checkpoints(RECLAIM_CHECKPOINTS, checkpoints);
+                    Stage::ListDictionaries
+                }
+                Err(error) => self.fail(error),
+            },
+            Stage::ListDictionaries if !schedule.is_busy() => {
+                self.dictionaries =
+                    state.dictionaries.numbers().filter(|_| has_stale_dictionary(state)).collect();
+                self.pinned_bytes = checkpoints.pinned_bytes();
+                Stage::NextDictionary
+            }
+            Stage::NextDictionary => {
+                self.dictionaries.retain(|number| state.dictionaries.has(*number));
+                let survey = self.dictionaries.first().map(|number| Goal::Survey(Survey::new(*number)));
+                Stage::Searching(Search::new(survey.unwrap_or(Goal::Separators)))
+            }
+            Stage::Searching(search) if search.is_complete() => self.stage_after(search.goal, parts),
+            Stage::UsageScan(number) if !state.dictionaries.has(number) => Stage::NextDictionary,
+            // The usage scan could not read a page, or a value does not decompress.
+            Stage::UsageScan(number) if !schedule.is_busy() && !schedule.is_usage_scan_due() => {
+                self.fail(state.source.corrupt(
+                    checkpoints.durable.slot,
+                    "dictionary of a rewritten value",
+                    0,
+                    number.into(),
+                ))
+            }
+            Stage::BeginShrinking => {
+                match state.dictionaries.0.len() {
+                    1 if self.has_renewed => passes.request(Recompression::All),
+                    0 | 1 => {
+                        passes.request(Recompression::All);
+                        schedule.request_training();
+                    }
+                    _ => passes.request(Recompression::None),
+                }
+                Stage::Shrinking
+            }
+            // Under load, an automatic pass may follow at once.
+            Stage::Shrinking if !passes.is_requested() && (schedule.is_done(state) || !passes.is_idle()) => {
+                Stage::Sweep
+            }
+            Stage::Sweep if self.has_failed() || state.view().counter(UNSWEPT_REPAIRS) == 0 => {
+                Stage::Wiping(Wipe::default())
+            }
+            Stage::Wiping(wipe) if wipe.is_done() => {
+                self.error = self.error.take().or(wipe.error);
+                Stage::Done
+            }
+            waiting => waiting,
+        }
+    }
+
+    fn stage_after(&mut self, goal: Goal, parts: &mut StoreParts<'_>) -> Stage {
+        match goal {
+            Goal::Survey(survey) => Stage::Surveyed(survey),
+            Goal::Values(number) => {
+                parts.dictionaries.request_usage_scan();
+                Stage::UsageScan(number)
+            }
+            Goal::Separators => {
+                // A running checkpoint may be writing a separator that is gone by now.
+                self.await_checkpoints(0, parts.checkpoints);
+                Stage::Searching(Search::new(Goal::Slack))
+            }
+            Goal::Slack => Stage::BeginShrinking,
+        }
+    }
+
+    pub(super) fn finish_renewal(
+        &mut self,
+        result: Result<(u8, DictionaryChange), StoreError>,
+        schedule: &mut DictionarySchedule,
+    ) {
+        self.has_renewed = true;
+        self.stage = match result {
+            Ok((number, change)) => {
+                schedule.add(change);
+                Stage::Searching(Search::new(Goal::Values(number)))
+            }
+            Err(error) => self.fail(error),
+        };
+    }
+}
+
+fn has_stale_dictionary(state: &State) -> bool {
+    state.counters[COMPACT_REVISION] != state.counters[DEFRAGMENTED_COMPACTION]
+        && !state.dictionaries.0.is_empty()
 }
 
 impl Store {
     /// Begins a defragmentation, and returns whether it did. One that is running has to end first, unless it waits for
     /// a reader. The caller drives it like shrinking, and calls [`Store::poll_defragment`].
     pub fn begin_defragment(&mut self) -> bool {
-        if !matches!(self.defragmentation.stage, Stage::Idle) && !self.defragment_awaits_reader() {
+        if !matches!(self.shrinker.defragmentation.stage, Stage::Idle) && !self.defragment_awaits_reader() {
             return false;
         }
 
         let compaction = self.view().counter(COMPACT_REVISION);
-        self.defragmentation = Defragmentation { stage: Stage::Compaction, compaction, ..Default::default() };
+        self.shrinker.defragmentation =
+            Defragmentation { stage: Stage::Compaction, compaction, ..Default::default() };
         self.advance_defragment();
         true
     }
@@ -172,12 +297,12 @@ impl Store {
     /// The store must not be forked.
     pub fn poll_defragment(&mut self) -> Option<DefragmentProgress> {
         self.advance_defragment();
-        Some(match self.defragmentation.stage {
+        Some(match self.shrinker.defragmentation.stage {
             Stage::Idle => return None,
             Stage::Compaction => DefragmentProgress::AwaitsCompaction,
             Stage::Sweep => DefragmentProgress::AwaitsSweep,
             Stage::Done => {
-                let ended = take(&mut self.defragmentation);
+                let ended = take(&mut self.shrinker.defragmentation);
                 if !ended.has_failed() {
                     self.set_counter(DEFRAGMENTED_COMPACTION, ended.compaction);
                     self.set_counter(DEFRAGMENTATION_DUE, 0);
@@ -191,29 +316,27 @@ impl Store {
 
     /// Lets the defragmentation free what it can without the compaction or sweep that it waits for.
     pub fn skip_defragment_wait(&mut self) {
-        self.defragmentation.has_skipped_wait = true;
+        self.shrinker.defragmentation.has_skipped_wait = true;
         self.advance_defragment();
     }
 
     /// Whether a dictionary may contain parts of values that have been compacted.
     pub fn has_stale_dictionary(&self) -> bool {
-        let is_compacted =
-            self.view().counter(COMPACT_REVISION) != self.view().counter(DEFRAGMENTED_COMPACTION);
-        is_compacted && !self.state.dictionaries.0.is_empty()
+        has_stale_dictionary(&self.state)
     }
 
     pub(super) fn defragment_wants_checkpoint(&self) -> bool {
-        self.defragmentation.needs_full_checkpoints() || self.defragment_awaits_reader()
+        self.shrinker.defragmentation.needs_full_checkpoints() || self.defragment_awaits_reader()
     }
 
     /// The error with which the running defragmentation will end, if it has met one.
     pub fn defragment_error(&self) -> Option<&StoreError> {
-        self.defragmentation.error.as_ref()
+        self.shrinker.defragmentation.error.as_ref()
     }
 
     /// Whether the state is [`DefragmentProgress::AwaitsReader`], in which frequent checkpoints gain nothing.
     pub fn defragment_awaits_reader(&self) -> bool {
-        let run = &self.defragmentation;
+        let run = &self.shrinker.defragmentation;
         match &run.stage {
             _ if run.checkpoints > 0 => false,
             Stage::Wiping(wipe) => wipe.awaits_reader(),
@@ -235,140 +358,42 @@ impl Store {
         (self.size_in_use_bytes() / PIECE_DIVISOR).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
     }
 
-    /// Pauses the defragmentation until this many checkpoints that begin from now on are durable.
-    fn await_checkpoints(&mut self, count: u8) {
-        self.defragmentation.checkpoints = count + u8::from(self.is_checkpointing());
-    }
-
-    /// Moves on as far as that needs no job, step or checkpoint. Changes no tree.
-    pub(super) fn advance_defragment(&mut self) {
-        while self.defragmentation.is_running() && self.defragmentation.checkpoints == 0 {
-            let stage = take(&mut self.defragmentation.stage);
-            let before = std::mem::discriminant(&stage);
-            self.defragmentation.stage = self.next_stage(stage);
-            if std::mem::discriminant(&self.defragmentation.stage) == before {
-                break;
-            }
-        }
-    }
-
-    fn next_stage(&mut self, stage: Stage) -> Stage {
-        let has_stale_dictionary = self.has_stale_dictionary();
-        let (run, schedule, state) = (&mut self.defragmentation, &self.dictionary_schedule, &self.state);
-        match stage {
-            Stage::Compaction if run.has_failed() => Stage::BeginShrinking,
-            Stage::Compaction => match state.view().finished_compaction() {
-                Ok(finished) if finished < run.compaction as i64 - 1 => Stage::Compaction,
-                Ok(_) => {
-                    self.await_checkpoints(RECLAIM_CHECKPOINTS);
-                    Stage::ListDictionaries
-                }
-                Err(error) => run.fail(error),
-            },
-            Stage::ListDictionaries if !schedule.is_busy() => {
-                run.dictionaries = state.dictionaries.numbers().filter(|_| has_stale_dictionary).collect();
-                self.defragmentation.pinned_bytes = self.pinned_bytes();
-                Stage::NextDictionary
-            }
-            Stage::NextDictionary => {
-                run.dictionaries.retain(|number| state.dictionaries.has(*number));
-                let survey = run.dictionaries.first().map(|number| Goal::Survey(Survey::new(*number)));
-                Stage::Searching(Search::new(survey.unwrap_or(Goal::Separators)))
-            }
-            Stage::Searching(search) if search.is_complete() => self.stage_after(search.goal),
-            Stage::Census(number) if !state.dictionaries.has(number) => Stage::NextDictionary,
-            // The census could not read a page, or a value does not decompress.
-            Stage::Census(number) if !schedule.is_busy() && !schedule.is_census_due() => run.fail(
-                state.source.corrupt(self.durable.slot, "dictionary of a rewritten value", 0, number.into()),
-            ),
-            Stage::BeginShrinking => {
-                match state.dictionaries.0.len() {
-                    1 if run.has_renewed => self.shrink.request(),
-                    0 | 1 => self.shrink_now(),
-                    _ => self.shrink.request_without_recompression(),
-                }
-                Stage::Shrinking
-            }
-            // Under load, a pass that nobody has requested may follow at once.
-            Stage::Shrinking
-                if !self.shrink.is_requested() && (schedule.is_done(state) || !self.shrink.is_idle()) =>
-            {
-                Stage::Sweep
-            }
-            Stage::Sweep if run.has_failed() || state.view().counter(UNSWEPT_REPAIRS) == 0 => {
-                Stage::Wiping(Wipe::default())
-            }
-            Stage::Wiping(wipe) if wipe.is_done() => {
-                run.error = run.error.take().or(wipe.error);
-                Stage::Done
-            }
-            waiting => waiting,
-        }
-    }
-
-    fn stage_after(&mut self, goal: Goal) -> Stage {
-        match goal {
-            Goal::Survey(survey) => Stage::Surveyed(survey),
-            Goal::Values(number) => {
-                self.dictionary_schedule.request_census();
-                Stage::Census(number)
-            }
-            Goal::Separators => {
-                // A running checkpoint may be writing a separator that is gone by now.
-                self.await_checkpoints(0);
-                Stage::Searching(Search::new(Goal::Slack))
-            }
-            Goal::Slack => Stage::BeginShrinking,
-        }
-    }
-
     /// The next job of stages 2 to 4, if one is due.
     pub(super) fn begin_defragment_task(&mut self) -> Option<Task> {
         // A job needs the root that the last checkpoint has relinked.
-        if self.relinked {
+        if self.batch.is_relinked() {
             return None;
         }
-        let is_census = matches!(self.defragmentation.stage, Stage::Census(_));
-        if is_census || self.dictionary_schedule.is_busy() {
-            return self.dictionary_schedule.begin_census(is_census, || self.published.load_full());
+        let is_usage_scan = matches!(self.shrinker.defragmentation.stage, Stage::UsageScan(_));
+        if is_usage_scan || self.shrinker.dictionaries.is_busy() {
+            return self.shrinker.dictionaries.begin_usage_scan(is_usage_scan, || self.published.load_full());
         }
-        if self.defragmentation.has_work() || self.defragment_wants_checkpoint() {
+        if self.shrinker.defragmentation.has_work() || self.defragment_wants_checkpoint() {
             return None;
         }
 
-        match replace(&mut self.defragmentation.stage, Stage::InJob) {
+        match replace(&mut self.shrinker.defragmentation.stage, Stage::InJob) {
             Stage::Searching(search) => {
-                let memory = self.state.source.preload_bytes().min(self.dirty_bytes_max / DIRTY_DIVISOR);
+                let memory = self.state.source.preload_bytes().min(self.dirty.limit / DIRTY_DIVISOR);
                 Some(Task::Search(self.published(), search, memory.min(self.piece_bytes() as usize) / PAGE))
             }
             Stage::Surveyed(survey) => Some(Task::Renewal(self.published(), survey)),
             other => {
-                self.defragmentation.stage = other;
+                self.shrinker.defragmentation.stage = other;
                 None
             }
         }
-    }
-
-    pub(super) fn finish_renewal(&mut self, result: Result<(u8, DictionaryChange), StoreError>) {
-        self.defragmentation.has_renewed = true;
-        self.defragmentation.stage = match result {
-            Ok((number, change)) => {
-                self.dictionary_schedule.add(change);
-                Stage::Searching(Search::new(Goal::Values(number)))
-            }
-            Err(error) => self.defragmentation.fail(error),
-        };
     }
 
     /// Does the work of the last search until about `pages` pages are dirty. Errors: Stopped.
     pub(super) fn defragment_step(&mut self, pages: usize) -> Result<(), StoreError> {
         let dirty_max = self.dirty_bytes().saturating_add(pages.saturating_mul(PAGE));
         for _ in 0..pages {
-            let Stage::Searching(search) = &mut self.defragmentation.stage else { break };
+            let Stage::Searching(search) = &mut self.shrinker.defragmentation.stage else { break };
             let Some((tree, erasure)) = search.work.pop_front() else { break };
             let (mut edit, root) = self.edit(tree);
             if let Err(error) = edit.erase(root, &erasure) {
-                self.defragmentation.stage = self.defragmentation.fail(error);
+                self.shrinker.defragmentation.stage = self.shrinker.defragmentation.fail(error);
                 return self.state.source.check_running().or_else(|_| self.rollback());
             }
             if self.dirty_bytes() >= dirty_max {
@@ -376,8 +401,8 @@ impl Store {
             }
         }
 
-        if !self.defragmentation.has_work() {
-            self.await_checkpoints(1);
+        if !self.shrinker.defragmentation.has_work() {
+            self.shrinker.defragmentation.await_checkpoints(1, &self.checkpoints);
         }
         Ok(())
     }

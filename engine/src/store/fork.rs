@@ -11,11 +11,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use super::Store;
-use crate::checkpoint::index_delta::PendingDelta;
 use crate::checkpoint::pages::{PageWriter, clear_locations};
 use crate::error::StoreError;
 use crate::file::access::Generation;
-use crate::file::space::{InUse, Space};
+use crate::file::space::InUse;
+use crate::mvcc_state::MvccState;
 use crate::page::extent::Extent;
 use crate::tree::search::TreeRoot;
 use crate::tree_id::TREES;
@@ -47,10 +47,6 @@ impl Fork {
             spilling.dirty_bytes_max = usize::MAX;
         }
     }
-
-    fn take_space(&mut self) -> Space {
-        self.0.space.take().expect("a fork begins no checkpoint")
-    }
 }
 
 impl Store {
@@ -59,46 +55,33 @@ impl Store {
     pub fn fork(&mut self, dirty_bytes_max: usize) -> Option<Fork> {
         self.state.source.check_running().ok()?;
         self.publish();
-        let mut space = self.space.take()?;
-        self.release_reusable(&mut space);
-        space.begin();
+        if !self.checkpoints.is_idle() {
+            return None;
+        }
 
+        let checkpoints = self.checkpoints.begin_fork(&self.state.generation);
         let spilling = Spilling {
-            base: space.in_use(),
+            base: checkpoints.space().in_use(),
             shared_bytes: self.dirty_bytes(),
-            dirty_bytes_max: dirty_bytes_max.min(self.dirty_bytes_max),
+            dirty_bytes_max: dirty_bytes_max.min(self.dirty.limit),
         };
-        let mut pending_delta = PendingDelta::default();
-        pending_delta.invalidate();
 
         Some(Fork(Box::new(Store {
             state: self.state.clone(),
             published: Arc::new(ArcSwap::new(self.published())),
-            batch_garbage: Default::default(),
-            garbage: Default::default(),
-            space: Some(space),
-            durable: self.durable.clone(),
+            batch: Default::default(),
+            dirty: self.dirty,
+            checkpoints,
             sizes: self.sizes.clone(),
-            rewrite: Default::default(),
-            reclaimer: Default::default(),
-            retired: Vec::new(),
-            shrink: Default::default(),
-            defragmentation: Default::default(),
-            dictionary_schedule: Default::default(),
-            mvcc: Default::default(),
-            newest: self.newest.fork(),
-            pending_delta,
-            removal: Default::default(),
-            migration: Default::default(),
+            shrinker: Default::default(),
+            mvcc: MvccState::new(self.mvcc.newest.fork()),
             spilling: Some(spilling),
-            has_spilled: false,
-            ..*self
         })))
     }
 
     /// Whether a fork is out. The store must not be changed meanwhile.
     pub fn is_forked(&self) -> bool {
-        self.space.is_none() && self.frozen.is_none()
+        self.checkpoints.is_forked()
     }
 
     pub(crate) fn is_fork(&self) -> bool {
@@ -106,47 +89,43 @@ impl Store {
     }
 
     /// Takes over the changes of a fork. They cannot be rolled back, so the caller publishes them next.
-    pub fn merge(&mut self, mut fork: Fork) {
+    pub fn merge(&mut self, fork: Fork) {
         assert!(Arc::ptr_eq(&fork.0.state.source, &self.state.source), "the fork belongs to this store");
-        assert!(self.is_forked() && !self.changed, "the store has not changed since the fork");
+        assert!(self.batch.is_empty(), "the store has not changed since the fork");
 
-        let mut space = fork.take_space();
-        space.keep();
         let mut fork = *fork.0;
+        let has_spilled = fork.checkpoints.has_spilled;
+        self.checkpoints.end_fork(fork.checkpoints).keep();
 
-        if fork.changed {
+        if !fork.batch.is_empty() {
             assert_eq!(fork.state.batch, self.state.batch, "the store has not published since the fork");
             let before = std::mem::replace(&mut self.state, fork.state);
-            self.retire(&before);
-            self.batch_garbage.extents.append(&mut fork.batch_garbage.extents);
-            self.retired.append(&mut fork.batch_garbage.nodes);
-            (self.dirty_bytes, self.sizes.inserted) = (fork.dirty_bytes, fork.sizes.inserted);
-            self.pending_delta.invalidate();
-            (self.changed, self.relinked) = (true, true);
+            self.batch.retire(&before);
+            self.batch.garbage.extents.append(&mut fork.batch.garbage.extents);
+            self.batch.retired.append(&mut fork.batch.garbage.nodes);
+            (self.dirty.by_tree, self.sizes.inserted) = (fork.dirty.by_tree, fork.sizes.inserted);
+            self.checkpoints.pending_delta.invalidate();
+            self.batch.record_relink();
         }
 
-        if fork.has_spilled {
+        if has_spilled {
             // Later roots refer to the spilled pages, and must pin them.
-            self.state.generation = Generation::new(&self.state.source, space.in_use());
-            self.reclaimer.add(self.durable.checkpoint, self.state.generation.clone(), Vec::new());
-            self.sizes.measure_file(&space);
-            self.has_spilled = true;
+            self.state.generation = Generation::new(&self.state.source, self.checkpoints.space().in_use());
+            self.checkpoints.add_generation(&self.state.generation, Vec::new());
+            self.sizes.measure_file(self.checkpoints.space());
+            self.checkpoints.has_spilled = true;
         }
-
-        self.space = Some(space);
     }
 
     /// Drops a fork, and returns the space that it took. Errors: Stopped, if the fork has stopped the store; Io.
-    pub fn discard(&mut self, mut fork: Fork) -> Result<(), StoreError> {
-        assert!(self.is_forked(), "the fork belongs to this store");
-        let space = self.space.insert(fork.take_space());
-        space.abandon();
-        clear_locations(&self.state.trees, self.next_checkpoint);
+    pub fn discard(&mut self, fork: Fork) -> Result<(), StoreError> {
+        self.checkpoints.end_fork(fork.0.checkpoints).abandon();
+        clear_locations(&self.state.trees, self.checkpoints.next_number);
 
         let source = &self.state.source;
         source.resume_batch();
         source.check_not_stopped()?;
-        source.truncate(space.high_water())
+        source.truncate(self.checkpoints.space().high_water())
     }
 
     /// Bounds the memory of a fork. Does nothing in any other store. Errors: Io, which may be a lack of space;
@@ -157,24 +136,23 @@ impl Store {
         // The cache yields to the dirty nodes.
         self.state.source.end_batch(0);
         let own_bytes = self.dirty_bytes().saturating_sub(spilling.shared_bytes);
-        if self.changed && own_bytes >= spilling.dirty_bytes_max { self.spill() } else { Ok(()) }
+        if !self.batch.is_empty() && own_bytes >= spilling.dirty_bytes_max { self.spill() } else { Ok(()) }
     }
 
     fn spill(&mut self) -> Result<(), StoreError> {
-        let (Some(spilling), Some(space)) = (&mut self.spilling, &mut self.space) else {
-            unreachable!("only a fork spills")
-        };
+        let spilling = self.spilling.as_mut().expect("only a fork spills");
+        let (checkpoint, space) = (self.checkpoints.next_number, self.checkpoints.space_mut());
         let source = &self.state.source;
 
         // No root or checkpoint has seen the pages of earlier spills, so replaced ones are free at once.
-        let extents = &mut self.batch_garbage.extents;
+        let extents = &mut self.batch.garbage.extents;
         for list in [&mut extents.index, &mut extents.others] {
             for extent in list.extract_if(.., |extent: &mut Extent| !spilling.base.has(extent.page)) {
                 space.free(extent).map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
             }
         }
 
-        let mut writer = PageWriter::new(source, space, self.next_checkpoint, false);
+        let mut writer = PageWriter::new(source, space, checkpoint, false);
         writer.dictionary = self.state.dictionaries.current(source).cloned();
         let mut links = [None; TREES];
         for (link, root) in links.iter_mut().zip(&self.state.trees) {
@@ -185,8 +163,8 @@ impl Store {
         source.end_checkpoint();
 
         self.state.trees = links.map(TreeRoot::from);
-        drop(take(&mut self.batch_garbage.nodes));
-        (self.dirty_bytes, spilling.shared_bytes, self.has_spilled) = ([0; TREES], 0, true);
+        drop(take(&mut self.batch.garbage.nodes));
+        (self.dirty.by_tree, spilling.shared_bytes, self.checkpoints.has_spilled) = ([0; TREES], 0, true);
         Ok(())
     }
 }

@@ -17,33 +17,6 @@ pub const RESERVE_BASE_BYTES: u64 = 4 << 20;
 const COPIES_DIVISOR: u64 = 8;
 /// While the disk is far from full, a delete gets at most this, or half of the used pages.
 const ROOMY_DELETE_BYTES: u64 = 32 << 20;
-/// What an entry of the index takes besides its key and value.
-const INDEX_CELL_BYTES: u64 = 8;
-
-/// The bytes of index entries that the index in the file lacks.
-#[derive(Debug, Default, Clone, Copy)]
-pub(super) struct IndexGrowth {
-    total: u64,
-    frozen: u64,
-}
-
-impl IndexGrowth {
-    pub(super) fn new(total: u64) -> IndexGrowth {
-        IndexGrowth { total, frozen: 0 }
-    }
-
-    pub(super) fn record(&mut self, bytes: usize) {
-        self.total += bytes as u64 + INDEX_CELL_BYTES;
-    }
-
-    pub(super) fn freeze(&mut self) {
-        self.frozen = self.total;
-    }
-
-    pub(super) fn index_written(&mut self) {
-        self.total -= std::mem::take(&mut self.frozen);
-    }
-}
 
 /// How much of its reserve a store has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,11 +50,11 @@ impl Store {
     /// reserve until the first call.
     pub fn plan_reserve(&self, base_bytes: u64) -> ReserveLevel {
         let source = &self.state.source;
-        let (used, flushable) = (self.size_in_use_bytes(), self.flushable_bytes() as u64);
+        let (used, flushable) = (self.size_in_use_bytes(), self.dirty.flushable() as u64);
         let copies = used / COPIES_DIVISOR;
         let delete_max =
             if source.allocation.is_tight() { u64::MAX } else { (used / 2).max(ROOMY_DELETE_BYTES) };
-        let index = self.delete_bytes().min(delete_max).max(self.dirty_bytes[TreeId::Index as usize] as u64);
+        let index = self.delete_bytes().min(delete_max).max(self.dirty.index() as u64);
 
         // Large values need runs of free pages, which only the end of the file is sure to have.
         let in_total = used + self.pinned_bytes() + flushable + index + copies + base_bytes;
@@ -100,10 +73,12 @@ impl Store {
 
     /// Estimates the pages that a delete of all keys writes.
     fn delete_bytes(&self) -> u64 {
-        let sums = |tree: TreeId| self.durable.roots[tree as usize].map(|link| link.sums).unwrap_or_default();
+        let sums = |tree: TreeId| {
+            self.checkpoints.durable.roots[tree as usize].map(|link| link.sums).unwrap_or_default()
+        };
         // The sums of a damaged root can have any value.
         let bytes = |tree| sums(tree).leaf_bytes().min(self.size_in_use_bytes());
-        let (index, added) = (sums(TreeId::Index), self.index_growth.total);
+        let (index, added) = (sums(TreeId::Index), self.sizes.index_growth.total);
         let live =
             bytes(TreeId::Index) / index.count.max(1) * index.live.unsigned_abs().min(index.count) + added;
 

@@ -2,35 +2,133 @@
 //!
 //! Taking a result changes no tree, so a fork may be out meanwhile.
 
+use std::sync::Arc;
+
 use super::Store;
+use super::batch::Batch;
+use super::checkpoints::{CheckpointKind, Checkpoints};
+use super::defragment::{Defragmentation, StoreParts};
+use crate::checkpoint::CheckpointJob;
 use crate::error::StoreError;
+use crate::page::Sums;
+use crate::page::compress::Compressed;
+use crate::root::State;
+use crate::shrink::dictionaries::DictionarySchedule;
 use crate::shrink::job::{Outcome, ShrinkPlan, ShrinkScan, Task};
+use crate::shrink::schedule::{Recompression, Shrink};
+
+/// The three state machines that share the scans, steps and checkpoints of shrinking.
+#[derive(Debug, Default)]
+pub(crate) struct Shrinker {
+    passes: Shrink,
+    pub(crate) dictionaries: DictionarySchedule,
+    pub(super) defragmentation: Defragmentation,
+}
+
+impl Shrinker {
+    pub(super) fn new(history: Sums) -> Shrinker {
+        Shrinker { dictionaries: DictionarySchedule::new(history), ..Shrinker::default() }
+    }
+
+    pub(super) fn needs_full_checkpoints(&self) -> bool {
+        self.passes.is_active() || self.defragmentation.needs_full_checkpoints()
+    }
+
+    /// Adds the work of shrinking to a checkpoint.
+    pub(super) fn begin_checkpoint(&mut self, job: &mut CheckpointJob, unpublished: &Batch) {
+        job.dictionary_change = self.dictionaries.change().cloned();
+        job.recompresses = self.passes.merges_dictionaries() && !self.defragmentation.is_rewriting();
+        // The frozen root must have all the changes of the stages before.
+        if unpublished.is_empty() {
+            job.wipe = self.defragmentation.take_wipe();
+        }
+    }
+
+    /// Advances the schedules after a durable checkpoint.
+    pub(super) fn finish_checkpoint(
+        &mut self,
+        checkpoints: &Checkpoints,
+        frozen: &State,
+        kind: CheckpointKind,
+        compressed: Compressed,
+    ) {
+        let durable = &checkpoints.durable;
+        self.passes.checkpoint(checkpoints.space().occupancy(), &frozen.trees, kind != CheckpointKind::Full);
+        self.dictionaries.checkpoint(&durable.dictionaries, compressed, durable.history().bytes);
+    }
+
+    /// The next task outside a defragmentation. `state` is the writer's, and `published` supplies the root to read.
+    fn begin_scan(
+        &mut self,
+        state: &State,
+        published: impl Fn() -> Arc<State> + Copy,
+        dirty_bytes_max: usize,
+    ) -> Option<Task> {
+        let schedule = &mut self.dictionaries;
+        // A pass would have to start again for a new dictionary, and leaves less for a usage scan to read.
+        let training =
+            if self.passes.is_recompressing() { None } else { schedule.begin_training(state, published) };
+        if let Some(task) = training.or_else(|| schedule.begin_usage_scan(self.passes.is_idle(), published)) {
+            return Some(task);
+        }
+        if schedule.is_busy() {
+            return None;
+        }
+
+        let scan = self.passes.begin_scan(published(), dirty_bytes_max)?;
+        schedule.request_usage_scan();
+        Some(Task::Pages(scan))
+    }
+
+    fn finish_scan(&mut self, outcome: Result<ShrinkPlan, StoreError>) {
+        match outcome.map(|plan| plan.0) {
+            Ok(Outcome::Pages(plan)) => self.passes.finish_scan(plan),
+            Ok(Outcome::Training(result)) => {
+                if self.dictionaries.finish_training(result) {
+                    self.passes.request_once();
+                }
+            }
+            Ok(Outcome::UsageScan(result)) => self.dictionaries.finish_usage_scan(result),
+            Ok(Outcome::Search(result)) => self.defragmentation.finish_search(result),
+            Ok(Outcome::Renewal(result)) => {
+                self.defragmentation.finish_renewal(result, &mut self.dictionaries)
+            }
+            Err(error) => self.give_up(error),
+        }
+    }
+
+    fn give_up(&mut self, error: StoreError) {
+        self.passes.give_up(&error);
+        self.defragmentation.shrinking_failed(error);
+    }
+}
 
 impl Store {
     /// Requests that the file shrinks as far as possible, which includes compressing its values with the best
     /// dictionary. [`Store::shrink_is_idle`] says when that is done. Unlike [`Store::begin_defragment`], it does not
     /// erase removed data.
     pub fn shrink_now(&mut self) {
-        self.shrink.request();
-        self.dictionary_schedule.request_training();
+        self.shrinker.passes.request(Recompression::All);
+        self.shrinker.dictionaries.request_training();
     }
 
     /// Whether shrinking is idle: the file is small enough, or cannot shrink further.
     pub fn shrink_is_idle(&self) -> bool {
-        self.shrink.is_idle()
-            && !self.defragmentation.is_running()
-            && self.dictionary_schedule.is_done(&self.state)
+        self.shrinker.passes.is_idle()
+            && !self.shrinker.defragmentation.is_running()
+            && self.shrinker.dictionaries.is_done(&self.state)
     }
 
     /// Whether [`Store::shrink_step`] has something to do.
     pub fn shrink_has_work(&self) -> bool {
-        self.defragmentation.has_work() || self.shrink.has_work(self.dirty_bytes(), self.dirty_bytes_max)
+        self.shrinker.defragmentation.has_work()
+            || self.shrinker.passes.has_work(self.dirty_bytes(), self.dirty.limit)
     }
 
     /// Whether shrinking is waiting for a checkpoint.
     pub fn shrink_wants_checkpoint(&self) -> bool {
-        self.shrink.wants_checkpoint(self.dirty_bytes(), self.dirty_bytes_max)
-            || self.dictionary_schedule.change().is_some()
+        self.shrinker.passes.wants_checkpoint(self.dirty_bytes(), self.dirty.limit)
+            || self.shrinker.dictionaries.change().is_some()
             || self.state.dictionaries.must_move()
             || self.defragment_wants_checkpoint()
     }
@@ -38,76 +136,50 @@ impl Store {
     /// Creates a shrink scan, if one is due. Its result goes to [`Store::finish_shrink_scan`].
     pub fn begin_shrink_scan(&mut self) -> Option<ShrinkScan> {
         self.advance_defragment();
-        if self.defragmentation.is_rewriting() {
+        if self.shrinker.defragmentation.is_rewriting() {
             return self.begin_defragment_task().map(ShrinkScan);
         }
 
-        let (schedule, published) = (&mut self.dictionary_schedule, || self.published.load_full());
-        // A pass would have to start again for a new dictionary, and leaves less for a census to read.
-        let training = if self.shrink.is_recompressing() {
-            None
-        } else {
-            schedule.begin_training(&self.state, published)
-        };
-        if let Some(task) = training.or_else(|| schedule.begin_census(self.shrink.is_idle(), published)) {
-            return Some(ShrinkScan(task));
-        }
-        if schedule.is_busy() {
-            return None;
-        }
-
-        let scan = self.shrink.begin_scan(published(), self.dirty_bytes_max)?;
-        schedule.request_census();
-        Some(ShrinkScan(Task::Pages(scan)))
+        self.shrinker.begin_scan(&self.state, || self.published.load_full(), self.dirty.limit).map(ShrinkScan)
     }
 
     /// Takes the result of a scan. An error ends the pass: unreadable pages stay, and their readers get the error.
     pub fn finish_shrink_scan(&mut self, outcome: Result<ShrinkPlan, StoreError>) {
-        match outcome.map(|plan| plan.0) {
-            Ok(Outcome::Pages(plan)) => self.shrink.finish_scan(plan),
-            Ok(Outcome::Training(result)) => {
-                if self.dictionary_schedule.finish_training(result) {
-                    self.shrink.request_once();
-                }
-            }
-            Ok(Outcome::Census(result)) => self.dictionary_schedule.finish_census(result),
-            Ok(Outcome::Search(result)) => self.defragmentation.finish_search(result),
-            Ok(Outcome::Renewal(result)) => self.finish_renewal(result),
-            Err(error) => self.give_up_shrinking(error),
-        }
+        self.shrinker.finish_scan(outcome);
         self.advance_defragment();
     }
 
-    fn give_up_shrinking(&mut self, error: StoreError) {
-        self.shrink.give_up(&error);
-        self.defragmentation.shrinking_failed(error);
+    pub(super) fn advance_defragment(&mut self) {
+        let Shrinker { passes, dictionaries, defragmentation } = &mut self.shrinker;
+        let (state, checkpoints) = (&self.state, &self.checkpoints);
+        defragmentation.advance(&mut StoreParts { state, checkpoints, passes, dictionaries });
     }
 
     /// Makes about `pages` pages dirty, so that the next checkpoint relocates them. Returns whether there is anything
     /// to publish. Errors: Stopped. A read error only ends the pass.
     pub fn shrink_step(&mut self, pages: usize) -> Result<bool, StoreError> {
         self.state.source.check_running()?;
-        if self.defragmentation.has_work() {
+        if self.shrinker.defragmentation.has_work() {
             return self.defragment_step(pages).map(|()| true);
         }
-        let Some(target) = self.shrink.target(&self.state).filter(|_| self.shrink_has_work()) else {
+        let Some(target) = self.shrinker.passes.target(&self.state).filter(|_| self.shrink_has_work()) else {
             return Ok(false);
         };
 
         let mut loaded = 0;
         while loaded < pages
-            && let Some(work) = self.shrink.next_work()
+            && let Some(work) = self.shrinker.passes.next_work()
         {
             let (mut edit, root) = self.edit(work.tree);
             match edit.relocate(root, &work, target) {
                 Ok(count) => loaded += count,
                 Err(error) => {
-                    self.give_up_shrinking(error);
+                    self.shrinker.give_up(error);
                     return Ok(true);
                 }
             }
         }
-        self.shrink.finish_step(self.is_checkpointing());
+        self.shrinker.passes.finish_step(self.checkpoints.is_running());
         Ok(true)
     }
 }

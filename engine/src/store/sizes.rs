@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use super::Store;
-use crate::checkpoint::Durable;
+use super::checkpoints::Checkpoints;
 use crate::file::space::Space;
 use crate::page::PAGE;
 
@@ -19,6 +19,25 @@ const REPLACED_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 1 << 20;
 /// A compaction that this many others have followed is stuck, and no longer lowers the content size.
 const PENDING_COMPACTIONS_MAX: usize = 64;
+/// What an entry of the index takes besides its key and value.
+const INDEX_CELL_BYTES: u64 = 8;
+
+/// The bytes of index entries that the index in the file lacks.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct IndexGrowth {
+    pub(super) total: u64,
+    frozen: u64,
+}
+
+impl IndexGrowth {
+    pub(super) fn record(&mut self, bytes: usize) {
+        self.total += bytes as u64 + INDEX_CELL_BYTES;
+    }
+
+    pub(super) fn index_written(&mut self) {
+        self.total -= std::mem::take(&mut self.frozen);
+    }
+}
 
 /// The inserts into etcd's buckets since the store was opened, in bytes of a bbolt file, as of four states.
 #[derive(Debug, Default, Clone, Copy)]
@@ -50,6 +69,7 @@ pub(crate) struct Sizes {
     /// The reported size before the newest checkpoint.
     reported_bytes: u64,
     pub(super) inserted: Inserted,
+    pub(super) index_growth: IndexGrowth,
     /// Oldest first.
     compactions: VecDeque<PendingCompaction>,
     /// What compactions have made dirty since the last checkpoint began.
@@ -57,9 +77,10 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    pub(super) fn new(space: &Space, durable: &Durable) -> Sizes {
+    pub(super) fn new(checkpoints: &Checkpoints, dirty_index_bytes: usize) -> Sizes {
         let mut sizes = Sizes { reported_bytes: u64::MAX, ..Sizes::default() };
-        sizes.finish_checkpoint(0, space, durable, false);
+        sizes.index_growth.total = dirty_index_bytes as u64 / 2;
+        sizes.finish_checkpoint(0, checkpoints, false);
         sizes
     }
 
@@ -69,18 +90,19 @@ impl Sizes {
 
     pub(super) fn begin_checkpoint(&mut self) {
         (self.inserted.frozen, self.compaction_dirty_bytes) = (self.inserted.published, 0);
+        self.index_growth.frozen = self.index_growth.total;
     }
 
     /// Records the durable checkpoint of a batch.
     pub(super) fn finish_checkpoint(
         &mut self,
         batch: u64,
-        space: &Space,
-        durable: &Durable,
+        checkpoints: &Checkpoints,
         is_defragmenting: bool,
     ) {
-        self.measure_file(space);
-        let dictionary_pages = durable.dictionaries.extents().map(|extent| u64::from(extent.pages)).sum();
+        self.measure_file(checkpoints.space());
+        let dictionary_pages =
+            checkpoints.durable.dictionaries.extents().map(|extent| u64::from(extent.pages)).sum();
         let stored = self.used_pages.saturating_sub(dictionary_pages) * PAGE as u64;
         let growth_max =
             if is_defragmenting { self.inserted.frozen - self.inserted.durable } else { u64::MAX };
@@ -128,12 +150,12 @@ impl Store {
 
     /// The size of the pages that only old roots pin.
     pub fn pinned_bytes(&self) -> u64 {
-        self.reclaimer.pinned_pages() * PAGE as u64
+        self.checkpoints.pinned_bytes()
     }
 
     /// The minimum size of a bbolt file with the same content. Entries removed since the last checkpoint still count.
     pub fn bolt_size_bytes(&self) -> u64 {
-        bolt_file_bytes(self.durable.bolt_bytes + self.unwritten_insert_bytes())
+        bolt_file_bytes(self.checkpoints.durable.bolt_bytes + self.unwritten_insert_bytes())
     }
 
     /// The inserts that no checkpoint has, in bytes of a bbolt file.
@@ -146,7 +168,7 @@ impl Store {
         let sizes = &self.sizes;
         // Inserts may have replaced each other, and dirty nodes may only be moving.
         let unwritten = self.unwritten_insert_bytes().min(self.dirty_bytes() as u64);
-        let entries = self.durable.bolt_bytes + unwritten;
+        let entries = self.checkpoints.durable.bolt_bytes + unwritten;
 
         // etcd may have finished the compactions that are pending here, and reused their space. But it had room for
         // the entries before the oldest of them, and has those after the newest.
@@ -178,7 +200,7 @@ impl Store {
     /// Whether the compaction should pause until a checkpoint has begun. Otherwise it could rewrite the whole
     /// store before one page is reusable. On a full disk it continues, since it may free the nodes that do not fit.
     pub fn compaction_awaits_checkpoint(&self) -> bool {
-        !self.no_space && self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
+        !self.checkpoints.lacks_space() && self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
     }
 
     /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of
@@ -187,7 +209,7 @@ impl Store {
         // Up to the size of etcd's file, fewer writes are worth more than less space.
         let spare = self.bolt_size_bytes().saturating_mul(5) / 4;
         let allowed = spare.saturating_sub(self.size_in_use_bytes()).max(self.replaced_bytes_max());
-        (self.garbage.extents.index.len() * PAGE) as u64 >= allowed
+        (self.checkpoints.garbage.extents.index.len() * PAGE) as u64 >= allowed
             || self.sizes.compactions.front().is_some_and(|oldest| oldest.finished_in.is_some())
     }
 }

@@ -45,7 +45,7 @@ fn store() -> (ValidFile, Vec<Leaf>) {
         store.insert(TREE, &key(n * 10), b"value").unwrap();
     }
     checkpoint(&mut store);
-    let (tree, root) = store.state().tree(TREE);
+    let (tree, root) = store.state.tree(TREE);
     let top = tree.top(root).unwrap().unwrap();
     assert!(top.page().level() >= 3);
     let mut found = Vec::new();

@@ -2,7 +2,7 @@
 //! one of the checkpoints, never one older than the last acknowledged one, and can be written to.
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 use super::durable::{begin_any, checkpoint};
 use super::model::*;
@@ -162,7 +162,7 @@ fn cuts_before_syncs_find_a_checkpoint() {
 /// hold.
 #[test]
 fn the_previous_checkpoint_stays_intact_while_the_next_is_written() {
-    for seed in 0..30 {
+    for seed in seeds(0..30) {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
         let mut disk = SimDisk::new();
@@ -193,7 +193,7 @@ fn the_previous_checkpoint_stays_intact_while_the_next_is_written() {
 /// Repeated crashes: each run starts from the state that the last cut left.
 #[test]
 fn crashes_in_a_row_find_a_checkpoint() {
-    for seed in 0..model_ops(4_000) as u64 / 400 {
+    for seed in seeds(0..model_ops(4_000) as u64 / 400) {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
         let mut disk = SimDisk::new();
@@ -234,7 +234,7 @@ fn crashes_in_a_row_find_a_checkpoint() {
 #[test]
 fn a_damaged_checkpoint_falls_back_to_the_previous_one() {
     let path = std::path::Path::new("d/db");
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
         let disk = SimDisk::new();

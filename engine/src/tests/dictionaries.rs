@@ -76,10 +76,11 @@ fn numbers(store: &Store) -> Vec<u8> {
 /// Makes the next checkpoint store these bytes as a dictionary, if it can take one. That saves a training.
 fn add_content(store: &mut Store, content: Vec<u8>) {
     let source = &store.state.source;
-    if let Some(number) = source.unused_dictionary_number().filter(|_| !store.dictionary_schedule.is_busy()) {
+    if let Some(number) = source.unused_dictionary_number().filter(|_| !store.shrinker.dictionaries.is_busy())
+    {
         let dictionary = Arc::new(Dictionary::new(number, content, 1000).unwrap());
         source.register_dictionary(&dictionary);
-        store.dictionary_schedule.add(DictionaryChange::Add(dictionary));
+        store.shrinker.dictionaries.add(DictionaryChange::Add(dictionary));
     }
 }
 
@@ -144,7 +145,7 @@ fn a_store_that_does_not_compress_reads_dictionaries_but_trains_none() {
     drop(small_store(&disk));
     let mut store = Store::open(Options { compress: false, ..sim_options(&disk) }).unwrap();
     put_objects(&mut store, 2, 0..900);
-    store.dictionary_schedule.request_census();
+    store.shrinker.dictionaries.request_usage_scan();
     shrink_fully(&mut store);
     assert_eq!(numbers(&store), [1]);
     assert!(store.size_in_use_bytes() > 900 * OBJECT_BYTES as u64);
@@ -161,7 +162,7 @@ fn a_store_that_does_not_compress_reads_dictionaries_but_trains_none() {
 fn a_dictionary_is_freed_after_its_last_value_and_outlives_its_readers() {
     let disk = SimDisk::new();
     let mut store = open_uncached(&disk);
-    // The values of dictionary 2 are beyond the first pieces of a census.
+    // The values of dictionary 2 are beyond the first pieces of a usage scan.
     for (kind, count) in [(1, 600), (2, 1), (3, 100)] {
         add_content(&mut store, template(kind));
         put_objects(&mut store, kind, 0..count);
@@ -169,16 +170,16 @@ fn a_dictionary_is_freed_after_its_last_value_and_outlives_its_readers() {
         (0..20).for_each(|_| store.txn().put(b"short", &[0; 400], 0).unwrap());
         checkpoint(&mut store);
     }
-    let after_census = |store: &mut Store| {
-        store.dictionary_schedule.request_census();
+    let after_usage_scan = |store: &mut Store| {
+        store.shrinker.dictionaries.request_usage_scan();
         shrink_fully(store);
         numbers(store)
     };
-    assert_eq!(after_census(&mut store), [1, 2, 3]);
+    assert_eq!(after_usage_scan(&mut store), [1, 2, 3]);
 
     let old_root = store.reader().root();
     delete_objects(&mut store, 2);
-    assert_eq!(after_census(&mut store), [1, 3]);
+    assert_eq!(after_usage_scan(&mut store), [1, 3]);
     add_content(&mut store, template(4));
     put_objects(&mut store, 4, 0..300);
     assert_eq!(numbers(&store), [1, 3, 4], "the old root still has number 2");
@@ -428,7 +429,7 @@ fn a_fork_spills_with_the_dictionary() {
     drop(txn);
     add_content(&mut store, template(2));
     store.merge(fork);
-    assert!(store.has_spilled);
+    assert!(store.checkpoints.has_spilled);
 
     checkpoint(&mut store);
     assert!(store.size_in_use_bytes() < before + 200 * OBJECT_BYTES as u64 / 4);

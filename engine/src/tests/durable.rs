@@ -26,9 +26,7 @@ pub(crate) fn real_options(dir: &Path, fits: bool) -> Options {
 }
 
 pub(crate) fn checkpoint(store: &mut Store) -> CheckpointInfo {
-    store.publish();
-    let done = store.begin_checkpoint().unwrap().run().unwrap();
-    store.finish_checkpoint(done).unwrap()
+    store.checkpoint().unwrap()
 }
 
 /// Begins a full or a light checkpoint.

@@ -14,7 +14,7 @@ use crate::file::dictionaries::DictionaryChange;
 use crate::page::dictionary::Dictionary;
 use crate::page::{Location, PAGE, PageMut};
 use crate::tree::search::TreeRoot;
-use crate::{DefragmentProgress, KeyRange, Store, StoreError, TreeId};
+use crate::{DefragmentProgress, KeyRange, Maintenance, Store, StoreError, TreeId};
 
 /// All removed keys and values have it, and no others.
 const MARKER: &str = "GONE!";
@@ -52,7 +52,7 @@ fn add_dictionary(store: &mut Store, content: &str) {
     let number = source.unused_dictionary_number().unwrap();
     let dictionary = Arc::new(Dictionary::new(number, format!("{MARKER}{content}").into(), 1000).unwrap());
     source.register_dictionary(&dictionary);
-    store.dictionary_schedule.add(DictionaryChange::Add(dictionary));
+    store.shrinker.dictionaries.add(DictionaryChange::Add(dictionary));
 }
 
 fn put(store: &mut Store, key: &str, value: &str) {
@@ -204,6 +204,29 @@ fn power_cuts_lose_nothing_and_the_next_defragmentation_erases_the_rest() {
         assert_eq!(markers(&file(&cut), &known), [0, 0], "cut at {ops}");
         assert_same(&cut, &store);
     }
+}
+
+#[test]
+fn each_level_of_maintenance_does_its_work_in_one_call() {
+    let disk = SimDisk::new();
+    let mut store = planted(&disk, 6, 10);
+    let after_power_cut = || Store::open(sim_options(&disk.crash(disk.op_count(), Survivors::None))).unwrap();
+    let (known, old_root) = (dictionaries(&store), store.reader().root());
+
+    store.maintain(Maintenance::Minimal).unwrap();
+    assert_eq!(store.reader().root().view().finished_compaction().unwrap(), store.view().compact_revision());
+
+    put(&mut store, "new", "value");
+    store.shrink_now();
+    store.maintain(Maintenance::Routine).unwrap();
+    assert!(store.shrink_is_idle());
+    assert_same(&after_power_cut(), &store);
+
+    let error = store.maintain(Maintenance::Defragment).unwrap_err();
+    assert!(error.to_string().contains("an old root"), "{error}");
+    drop(old_root);
+    store.maintain(Maintenance::Defragment).unwrap();
+    assert_eq!(markers(&file(&after_power_cut()), &known), [0, 0]);
 }
 
 #[test]

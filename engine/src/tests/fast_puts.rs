@@ -14,7 +14,7 @@ use crate::{Root, Store, StoreError, TreeId};
 
 /// How many entries were appended, and how many inserted after another one, by the fast path.
 fn fast_counts(store: &Store) -> [u64; 2] {
-    [0, 1].map(|path: usize| store.state().source.fast_puts[path].load(Relaxed))
+    [0, 1].map(|path: usize| store.state.source.fast_puts[path].load(Relaxed))
 }
 
 /// Sometimes publishes, writes a checkpoint or opens the store again.

@@ -24,7 +24,6 @@ use crate::page::{Link, Location, PAGE, PageView};
 use crate::{KeyRange, Scrub, Store, StoreError, TreeId};
 
 pub(super) const MEMORY_BYTES: u64 = 1 << 30;
-pub(super) const SECONDS: u64 = 4;
 /// The most entries that a scan reads: more than any of the unchanged stores has.
 const ENTRIES_MAX: usize = 20_000;
 
@@ -372,7 +371,7 @@ pub(super) fn on_disk(bytes: &[u8]) -> SimDisk {
 fn reading_a_damaged_store_never_panics() {
     let stores: Vec<ValidFile> = (0..4).map(ValidFile::new).collect();
     let (mut opened, mut valid) = (0, 0);
-    let rounds = trilith_testkit::run("store", SECONDS, MEMORY_BYTES, |rng| {
+    let rounds = trilith_testkit::fuzz("store", 1000, MEMORY_BYTES, |rng| {
         let original = &stores[rng.below(stores.len())];
         let mut bytes = original.bytes.clone();
         for _ in 0..1 + rng.below(3) {

@@ -6,7 +6,7 @@
 
 use trilith_testkit::Rng;
 
-use super::fuzz::{MEMORY_BYTES, SECONDS, ValidFile, allow, assert_caused_by_damage, on_disk};
+use super::fuzz::{MEMORY_BYTES, ValidFile, allow, assert_caused_by_damage, on_disk};
 use super::model::sim_options;
 use super::model::{TREES, random_key, random_value};
 use crate::{KeyRange, Revision, Store, StoreError, TreeId, View};
@@ -156,7 +156,7 @@ fn assert_damage_or_stopped(error: &StoreError) {
 fn writing_to_a_damaged_store_terminates() {
     let stores: Vec<ValidFile> = (0..4).map(ValidFile::new).collect();
     let (mut opened, mut stopped) = (0, 0);
-    let rounds = trilith_testkit::run("writes to a store", SECONDS, MEMORY_BYTES, |rng| {
+    let rounds = trilith_testkit::fuzz("writes to a store", 330, MEMORY_BYTES, |rng| {
         let original = &stores[rng.below(stores.len())];
         let mut bytes = original.bytes.clone();
         for _ in 0..rng.below(4) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use trilith_disk::sim::SimDisk;
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 use super::durable::checkpoint;
 use super::model::{Model, assert_equal, model_key, seed, sim_options};
@@ -91,7 +91,7 @@ fn dead_space_is_bounded() {
 /// that was written has at most one owner.
 #[test]
 fn a_leaf_changed_under_a_checkpoint_shares_no_extent() {
-    for seed in 0..60 {
+    for seed in seeds(0..60) {
         println!("seed {seed}");
         let (disk, mut rng, mut model) = (SimDisk::new(), Rng::new(seed), Model::new());
         let mut store = Store::open(sim_options(&disk)).unwrap();

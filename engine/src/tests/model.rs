@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use trilith_disk::sim::SimDisk;
 use trilith_testkit::Rng;
+pub(crate) use trilith_testkit::seed;
 
 use crate::page::order::Order;
 use crate::{Options, Root, Store, TreeId, View};
@@ -150,13 +151,6 @@ pub(crate) fn sim_options(disk: &SimDisk) -> Options {
 
 pub(crate) fn model_ops(short: usize) -> usize {
     std::env::var("TRILITH_MODEL_OPS").ok().and_then(|ops| ops.parse().ok()).unwrap_or(short)
-}
-
-/// Returns and prints the seed of a run: `usual`, unless `TRILITH_SEED` is set.
-pub(crate) fn seed(usual: u64) -> u64 {
-    let seed = std::env::var("TRILITH_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(usual);
-    println!("seed {seed}");
-    seed
 }
 
 #[test]

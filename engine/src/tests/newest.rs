@@ -56,7 +56,7 @@ fn reads_agree_with_and_without_the_cache() {
         let keys = 10 + i as u64 / 4;
         change(&mut rng, &mut store, keys);
         // The writer's own view does not use the cache, which is older.
-        let own = Root(Arc::new(store.state().clone()));
+        let own = Root(Arc::new(store.state.clone()));
         assert!(!read(&own, &key(&mut rng, keys), 0).1);
         if rng.one_in(8) {
             store.publish();

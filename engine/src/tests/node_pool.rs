@@ -12,7 +12,7 @@ use crate::{Store, TreeId};
 
 /// The unused bytes between slots and cells of every page of a tree that is on disk.
 fn gaps(store: &Store, tree: TreeId) -> Vec<Vec<u8>> {
-    let (tree, root) = store.state().tree(tree);
+    let (tree, root) = store.state.tree(tree);
     let mut nodes: Vec<_> = tree.top(root).unwrap().into_iter().collect();
     let mut gaps = Vec::new();
     while let Some(node) = nodes.pop() {

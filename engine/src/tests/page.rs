@@ -1,6 +1,6 @@
 //! Edits of a page against a vector, and searches within a page.
 
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 use crate::page::order::Order;
 use crate::page::*;
@@ -39,7 +39,7 @@ fn check_narrow(page: PageView<'_>, order: Order, model: &[(Vec<u8>, Vec<u8>)], 
 
 #[test]
 fn edits_equal_a_vector() {
-    for seed in 0..12 {
+    for seed in seeds(0..12) {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
         let order = if seed % 2 == 0 { Order::Bytes } else { Order::KeyThenRevision };

@@ -406,7 +406,7 @@ fn fuzz_messages() {
     pair.damage(TreeId::Key, 0, b"");
     pair.damage(TreeId::LeaseKey, 0, b"");
     let (root, peer, damage) = (pair.store.reader().root(), pair.peer.reader().root(), scrub(&pair.store));
-    trilith_testkit::run("repair messages", 1, u64::MAX, |rng| {
+    trilith_testkit::fuzz("repair messages", 1500, u64::MAX, |rng| {
         let mut mutated = |message: &[u8], start: u32| {
             let mut body = message[..message.len() - 4].to_vec();
             mutate(&mut body, 16, rng);

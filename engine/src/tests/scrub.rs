@@ -154,7 +154,7 @@ fn the_scrub_finds_damage_under_a_cached_page() {
     let [Damage { tree: TreeId::Meta, page: found, .. }] = store.take_damage()[..] else { panic!() };
     assert_eq!(found, page);
     assert_eq!(root.view().get(TreeId::Meta, &77u64.to_be_bytes()).unwrap().unwrap()[..], [1; 100]);
-    store.state().source.invalidate(crate::page::extent::Extent::single(page));
+    store.state.source.invalidate(crate::page::extent::Extent::single(page));
     assert!(
         matches!(store.check(), Err(StoreError::Corrupt { .. })),
         "the page is verified when it is loaded again"

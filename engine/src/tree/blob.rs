@@ -34,7 +34,7 @@ pub(crate) struct Blob {
 struct Compression {
     /// The reference by which it was read.
     large: LargeRef,
-    /// Keeps the dictionary in memory, and its number taken, even if a census frees it in the file.
+    /// Keeps the dictionary in memory, and its number taken, even if a usage scan frees it in the file.
     dictionary: Option<Arc<Dictionary>>,
 }
 

@@ -1,13 +1,11 @@
 //! Helpers shared by the MVCC tests.
 #![allow(dead_code, reason = "each test binary uses a part")]
 
-use std::hash::{BuildHasher, Hasher};
 use std::path::Path;
 use std::sync::Arc;
 
 use trilith_disk::RealDisk;
 use trilith_engine::{Change, KeyRange, Options, Store, StoreError, View};
-use trilith_testkit::Rng;
 
 pub(crate) fn open(dir: &Path, fits: bool) -> Store {
     let (cache_bytes, os_cache_bytes) = if fits { (1 << 30, u64::MAX) } else { (2 << 20, 0) };
@@ -25,9 +23,7 @@ pub(crate) fn open(dir: &Path, fits: bool) -> Store {
 
 /// Publishes, and writes a checkpoint.
 pub(crate) fn checkpoint(store: &mut Store) {
-    store.publish();
-    let job = store.begin_checkpoint().expect("no other checkpoint is running");
-    store.finish_checkpoint(job.run().unwrap()).unwrap();
+    store.checkpoint().unwrap();
 }
 
 pub(crate) fn one(key: &[u8]) -> KeyRange<'_> {
@@ -63,12 +59,4 @@ pub(crate) fn list(view: View<'_>, range: KeyRange<'_>, revision: i64) -> Result
             Ok(format!("{name} {}.{} {} {} {}", at.main, at.sub, key.create_revision, key.version, key.lease))
         })
         .collect()
-}
-
-/// A generator with the seed in `TRILITH_MODEL_SEED`, or a random one. Prints the seed.
-pub(crate) fn seeded_rng() -> Rng {
-    let seed = std::env::var("TRILITH_MODEL_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(|| std::hash::RandomState::new().build_hasher().finish());
-    println!("seed: TRILITH_MODEL_SEED={seed}");
-    Rng::new(seed)
 }

@@ -5,7 +5,7 @@
 //! older than the last acknowledged one. Unfinished work must continue and finish as if nothing had happened. The
 //! continued run is cut once more.
 //!
-//! `TRILITH_CRASH_RUNS` sets the number of runs, each with a new seed; `TRILITH_MODEL_SEED` repeats one.
+//! `TRILITH_CRASH_RUNS` sets the number of runs, each with its own seed; `TRILITH_SEED` sets the first.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -15,10 +15,9 @@ use trilith_disk::Disk;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_engine::bolt::{BoltFile, Export, Import, import};
 use trilith_engine::{KeyRange, ObsoleteRevisions, Options, Revision, Store};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 use crate::model::Model;
-use crate::mvcc_common::seeded_rng;
 use crate::{LEASES, check_all, check_whole_trees};
 
 const STORE: &str = "d/db";
@@ -329,8 +328,9 @@ fn one_run(rng: &mut Rng, exhaustive: bool) {
 
 #[test]
 fn every_power_cut_keeps_acknowledged_state_and_work_resumes() {
-    let runs: Option<usize> = std::env::var("TRILITH_CRASH_RUNS").ok().and_then(|runs| runs.parse().ok());
-    for _ in 0..runs.unwrap_or(1) {
-        one_run(&mut seeded_rng(), runs.is_some());
+    let runs: Option<u64> = std::env::var("TRILITH_CRASH_RUNS").ok().and_then(|runs| runs.parse().ok());
+    for seed in seeds(0..runs.unwrap_or(1)) {
+        println!("seed {seed}");
+        one_run(&mut Rng::new(seed), runs.is_some());
     }
 }

@@ -1,7 +1,7 @@
 //! Random histories: the store against a list of all events (`model.rs`). Old roots are held while the writer
 //! continues, obsolete revisions are removed in steps, and checkpoints and restarts happen at random moments.
 //!
-//! `TRILITH_MODEL_OPS` sets the number of operations, `TRILITH_MODEL_SEED` repeats a run.
+//! `TRILITH_MODEL_OPS` sets the number of operations, `TRILITH_SEED` repeats a run.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "../mvcc_common/mod.rs"]
@@ -13,13 +13,13 @@ mod model;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use mvcc_common::{ALL, open, seeded_rng};
+use mvcc_common::{ALL, open};
 use trilith_engine::{
     Change, CompactionJob, KeyMeta, KeyRange, ObsoleteRevisions, Revision, Root, Store, StoreError, TreeId,
     Usage, View,
 };
 use trilith_proto::mvccpb::KeyValue;
-use trilith_testkit::{Rng, TempDir};
+use trilith_testkit::{Rng, TempDir, seed};
 
 use model::Model;
 
@@ -52,7 +52,7 @@ fn operations() -> usize {
 
 #[test]
 fn the_store_equals_a_list_of_events() {
-    let mut run = Run::new(seeded_rng());
+    let mut run = Run::new(Rng::new(seed(1)));
     for op in 0..operations() {
         run.step(op);
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 use trilith_disk::RealDisk;
-use trilith_engine::{KeyRange, Options, Store, TreeId};
+use trilith_engine::{KeyRange, Maintenance, Options, Store, TreeId};
 use trilith_testkit::{Rng, TempDir};
 
 /// Mostly short values; half of the long ones can be compressed.
@@ -36,13 +36,7 @@ fn train(store: &mut Store, rng: &mut Rng) {
         store.txn().put(format!("/similar/{n}").as_bytes(), &template, 0).unwrap();
     }
     store.shrink_now();
-    while !store.shrink_is_idle() {
-        checkpoint(store, false);
-        if let Some(scan) = store.begin_shrink_scan() {
-            store.finish_shrink_scan(scan.run());
-        }
-        store.shrink_step(1000).unwrap();
-    }
+    store.maintain(Maintenance::Routine).unwrap();
 }
 
 /// Makes a store with puts, deletes, a compaction, large keys and values, and several checkpoints.

@@ -7,17 +7,13 @@
 use std::path::{Path, PathBuf};
 
 use trilith_engine::bolt::Kind;
-use trilith_engine::{DefragmentProgress, RESERVE_BASE_BYTES, Store, StoreError, TreeId};
+use trilith_engine::{Maintenance, RESERVE_BASE_BYTES, Store, TreeId};
 use trilith_gocompat::parse_int;
 
 use super::files::{kind, open_store};
 use crate::exit::Failure;
 use crate::terminal::column_info as info;
 
-/// The number of pages to relocate in one step.
-const STEP_PAGES: usize = 1024;
-/// The number of obsolete revisions to remove in one step.
-const STEP_REVISIONS: usize = 4096;
 /// The key of the storage version in the `meta` bucket.
 const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// The first release (3.x) that has a storage version.
@@ -32,27 +28,13 @@ pub(super) fn store_file(data_dir: &str) -> PathBuf {
 
 fn open(path: &Path) -> Result<Store, Failure> {
     match kind(path)? {
-        Kind::Store => open_store(path),
+        // Without a plan, a checkpoint cuts off the member's reserve, and a full disk may never return it.
+        Kind::Store => open_store(path).inspect(|store| _ = store.plan_reserve(RESERVE_BASE_BYTES)),
         _ => Err(Failure::error(format_args!(
             "{} is not a Trilith store; use etcd's own etcdutl for it",
             path.display()
         ))),
     }
-}
-
-fn checkpoint(store: &mut Store) -> Result<(), StoreError> {
-    store.publish();
-    // Otherwise the checkpoint cuts off the member's reserve, and a full disk may never return it.
-    store.plan_reserve(RESERVE_BASE_BYTES);
-
-    while let Some(job) = store.begin_checkpoint() {
-        match store.finish_checkpoint(job.run()?) {
-            // It has released pages for the next attempt.
-            Err(error) if error.is_no_space() && !store.no_space() => {}
-            result => return result.map(drop),
-        }
-    }
-    Ok(())
 }
 
 /// Shrinks the store's file as far as possible, and erases removed data from it.
@@ -63,48 +45,13 @@ pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
     };
     let mut store = open(&path).map_err(|failure| failed(&failure.text))?;
     let before = store.file_bytes();
-    defragment(&mut store).map_err(|error| failed(&error))?;
+    store.maintain(Maintenance::Defragment).map_err(|error| failed(&error))?;
     info("etcdutl/defrag", "finished defragmenting directory", |line| {
         line.text("path", &path.display().to_string());
         line.plain("previous-db-size-bytes", before);
         line.plain("current-db-size-bytes", store.file_bytes());
     });
     Ok(())
-}
-
-fn defragment(store: &mut Store) -> Result<(), StoreError> {
-    store.begin_defragment();
-    while let Some(progress) = store.poll_defragment() {
-        match progress {
-            DefragmentProgress::Done(result) => result?,
-            DefragmentProgress::AwaitsCompaction => _ = store.compact_step(STEP_REVISIONS)?,
-            DefragmentProgress::AwaitsSweep => sweep(store)?,
-            _ => {}
-        }
-
-        store.publish();
-        if let Some(scan) = store.begin_shrink_scan() {
-            store.finish_shrink_scan(scan.run());
-        }
-        store.shrink_step(STEP_PAGES)?;
-        if store.shrink_wants_checkpoint() || store.compaction_awaits_checkpoint() {
-            checkpoint(store)?;
-        }
-    }
-    checkpoint(store)
-}
-
-/// Frees the pages that repairs have leaked.
-fn sweep(store: &mut Store) -> Result<(), StoreError> {
-    if let Some(mut sweep) = store.begin_sweep() {
-        sweep.run(u64::MAX);
-        store.finish_sweep(sweep);
-    }
-    while store.repair_wants_checkpoint() {
-        checkpoint(store)?;
-    }
-    let failed = || StoreError::Inconsistent("cannot find its unused pages; run etcdutl verify".to_owned());
-    store.repair_is_settled().then_some(()).ok_or_else(failed)
 }
 
 /// Sets the storage version that snapshots and exports of the store will have. etcd refuses those with a newer version
@@ -132,7 +79,7 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
         Some(version) => store.insert(TreeId::Meta, STORAGE_VERSION, version.as_bytes()),
         None => store.remove(TreeId::Meta, STORAGE_VERSION).map(drop),
     }
-    .and_then(|()| checkpoint(&mut store))
+    .and_then(|()| store.checkpoint())
     .map_err(Failure::error)?;
 
     if minor > LAST_MINOR {

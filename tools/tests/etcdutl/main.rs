@@ -419,7 +419,5 @@ fn open(path: &str) -> Store {
 }
 
 fn checkpoint(store: &mut Store) {
-    store.publish();
-    let job = store.begin_checkpoint().unwrap();
-    store.finish_checkpoint(job.run().unwrap()).unwrap();
+    store.checkpoint().unwrap();
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{BoltError, BoltFile, Import, import};
-use trilith_engine::{Options, Root, Store, StoreError, TreeId};
+use trilith_engine::{Maintenance, Options, Root, Store, StoreError, TreeId};
 use trilith_rpc::runtime::Inline;
 use trilith_state::apply::alarm::Alarms;
 use trilith_state::apply::auth::Auth;
@@ -26,8 +26,6 @@ use crate::error::PieceError;
 use crate::name::BaseName;
 use crate::piece::{Base, Entry, Settings};
 
-/// Obsolete revisions to remove between two checks of the memory.
-const COMPACTION_STEP_ENTRIES: usize = 10_000;
 /// An entry with more work runs on a fork of the store, which bounds its memory.
 const LONG_ENTRY_BYTES: usize = 4 << 20;
 
@@ -68,7 +66,7 @@ impl Machine {
     }
 
     pub(super) fn of(mut store: Store) -> Result<Machine, StoreError> {
-        finish_compaction(&mut store)?;
+        store.maintain(Maintenance::Minimal)?;
         Ok(Machine {
             settings: None,
             lessor: Mutex::new(Lessor::new(0)),
@@ -119,7 +117,7 @@ impl Machine {
             };
             is_accepted = !matches!(applied, Applied::Done(Err(_)));
             if compacts {
-                finish_compaction(&mut self.store)?;
+                self.store.maintain(Maintenance::Minimal)?;
             }
         }
 
@@ -159,11 +157,4 @@ fn download(mut base: Base, disk: &dyn Disk, path: &Path) -> Result<(), RestoreE
 fn remove(disk: &dyn Disk, path: &Path) -> Result<(), BoltError> {
     let removed = if disk.exists(path) { disk.remove(path) } else { Ok(()) };
     removed.map_err(|source| BoltError::Io { path: path.to_owned(), action: "remove", source })
-}
-
-pub(super) fn finish_compaction(store: &mut Store) -> Result<(), StoreError> {
-    while !store.compact_step(COMPACTION_STEP_ENTRIES)? {
-        store.checkpoint_if_due()?;
-    }
-    Ok(())
 }

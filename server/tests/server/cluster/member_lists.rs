@@ -15,9 +15,7 @@ fn change_store(cluster: &mut Cluster, change: impl FnOnce(&mut Store)) {
     let mut store = Store::open(store_options(&cluster.specs[0].dir)).unwrap();
     change(&mut store);
     store.set_counter(VERIFIED, 0);
-    store.publish();
-    let job = store.begin_checkpoint().unwrap();
-    store.finish_checkpoint(job.run().unwrap()).unwrap();
+    store.checkpoint().unwrap();
 }
 
 /// Leaves the store as if it had rejected the member's addition.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use trilith_engine::salvage::Gaps;
 use trilith_engine::salvage::KeyState::{Known, Renumbered, Unknown, ValueLost};
-use trilith_engine::{KeyRange, Store, StoreError, TreeId};
+use trilith_engine::{KeyRange, Maintenance, Store, StoreError, TreeId};
 use trilith_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::leasepb::Lease;
@@ -22,7 +22,7 @@ use super::key_states::{ALL_KEYS, KeyStates};
 use super::log::Operations;
 use super::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvaged};
 use crate::piece::{Entry, Settings};
-use crate::restore::machine::{Machine, finish_compaction};
+use crate::restore::machine::Machine;
 
 /// Those of a member with default flags. They affect only the TTL of leases.
 const SETTINGS: Settings = Settings { min_lease_ttl: 2, persist_lease_checkpoints: false };
@@ -294,7 +294,7 @@ impl Replay {
         assert!(losses.history || losses.key_count == 0, "no older value of a lost key stays readable");
         if losses.history && store.view().revision() > store.view().compact_revision() {
             store.compact(store.view().revision())?;
-            finish_compaction(store)?;
+            store.maintain(Maintenance::Minimal)?;
         }
         if disables_auth {
             set_auth(store, false)?;

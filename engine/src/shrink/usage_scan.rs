@@ -1,4 +1,4 @@
-//! The census: finds the retired dictionaries that no value uses any more.
+//! The usage scan: finds the retired dictionaries that no value uses any more.
 //!
 //! It reads the leaves of the history, but no values, in pieces that each take the newest root. That is safe because a
 //! retired dictionary gets no new values, and a value never changes its key: a reference that still exists at the end
@@ -17,16 +17,16 @@ use crate::tree_id::TreeId;
 const LEAVES_MAX: usize = if cfg!(test) { 3 } else { 4096 };
 
 #[derive(Debug)]
-pub(crate) struct Census {
+pub(crate) struct UsageScan {
     /// The numbers of the retired dictionaries for which no value has been found yet.
     pub(super) unused: Vec<u8>,
     /// The key at which the next piece resumes. None after the last piece.
     from: Option<Vec<u8>>,
 }
 
-impl Census {
-    pub(super) fn new(retired: Vec<u8>) -> Census {
-        Census { unused: retired, from: Some(Vec::new()) }
+impl UsageScan {
+    pub(super) fn new(retired: Vec<u8>) -> UsageScan {
+        UsageScan { unused: retired, from: Some(Vec::new()) }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -34,7 +34,7 @@ impl Census {
     }
 
     /// Runs one piece. Blocks. Errors: Io, Corrupt.
-    pub(super) fn advance(mut self, state: &State) -> Result<Census, StoreError> {
+    pub(super) fn advance(mut self, state: &State) -> Result<UsageScan, StoreError> {
         let (tree, root) = state.view().with_mode(ReadMode::SinglePass).tree(TreeId::Key);
         if let (Some(top), Some(from)) = (tree.top(root)?, self.from.take()) {
             let mut leaves_left = LEAVES_MAX;

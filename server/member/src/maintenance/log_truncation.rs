@@ -29,19 +29,27 @@ pub(crate) struct LogTruncation {
     truncated_index: u64,
     /// The index of the last checkpoint that was logged.
     logged_index: u64,
-    /// Followers that are catching up from a snapshot, by id.
+    /// The members that were sent a snapshot, by id.
     receivers: BTreeMap<u64, Receiver>,
-    /// The same followers with their snapshots' indexes, until they have reached the newest segment.
-    segment_readers: BTreeMap<u64, (u64, Receiver)>,
     /// The index up to which the log is released once the checkpoints allow it.
     release_goal: u64,
 }
 
 /// A follower that was sent a snapshot.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Receiver {
-    /// 0 after a failed transfer, since no installation follows.
     snapshot_index: u64,
+    /// Pauses the truncation, until the follower has the entries that it would drop.
+    entry_pin: Option<Pin>,
+    /// Retains segments, until the follower has reached the newest one.
+    segment_pin: Option<Pin>,
+}
+
+/// Holds a part of the log for as long as a follower makes progress.
+#[derive(Debug, Default, Clone, Copy)]
+struct Pin {
+    /// The snapshot's index, or 0 after a failed transfer, since no installation follows.
+    installing_index: u64,
     /// When the transfer ended.
     sent_at: Option<Duration>,
     /// The follower's last known entry, and when it advanced or the transfer ended.
@@ -49,14 +57,14 @@ struct Receiver {
     progressed_at: Duration,
 }
 
-impl Receiver {
+impl Pin {
     /// Records the follower's progress. Returns whether it is still worth waiting for.
     fn is_catching_up(&mut self, matched: u64, now: Duration) -> bool {
         let Some(sent_at) = self.sent_at else { return true };
         if matched > self.matched {
             (self.progressed_at, self.matched) = (now, matched);
         }
-        let is_installing = matched < self.snapshot_index;
+        let is_installing = matched < self.installing_index;
         (is_installing || now < self.progressed_at + MAX_STALL_TIME) && now < sent_at + MAX_CATCH_UP_TIME
     }
 }
@@ -114,20 +122,16 @@ impl LogTruncation {
     /// The oldest entry that the receiver of a snapshot still needs.
     fn oldest_needed(&mut self, now: Duration, node: &Node) -> u64 {
         let mut oldest = u64::MAX;
-        if self.segment_readers.is_empty() {
-            return oldest;
-        }
+        for (&id, Receiver { snapshot_index, segment_pin, .. }) in &mut self.receivers {
+            let Some(pin) = segment_pin else { continue };
+            let matched = matched_index(&node.progress(), id);
+            let newest_segment = node.log().index_to_retain(1).unwrap_or(0);
 
-        let (progress, newest_segment) = (node.progress(), node.log().index_to_retain(1).unwrap_or(0));
-        self.segment_readers.retain(|id, (snapshot_index, receiver)| {
-            let Some(&(_, matched)) = progress.iter().find(|(other, _)| other == id) else { return false };
-            let is_behind =
-                matched < newest_segment.max(*snapshot_index) && receiver.is_catching_up(matched, now);
-            if is_behind {
-                oldest = oldest.min(matched.max(*snapshot_index));
+            match matched < newest_segment.max(*snapshot_index) && pin.is_catching_up(matched, now) {
+                true => oldest = oldest.min(matched.max(*snapshot_index)),
+                false => *segment_pin = None,
             }
-            is_behind
-        });
+        }
         oldest
     }
 
@@ -145,16 +149,16 @@ impl LogTruncation {
     }
 
     pub(crate) fn snapshot_started(&mut self, to: u64, snapshot_index: u64) {
-        self.receivers.insert(to, Receiver { snapshot_index, ..Receiver::default() });
-        self.segment_readers.insert(to, (snapshot_index, Receiver { snapshot_index, ..Receiver::default() }));
+        let pin = Some(Pin { installing_index: snapshot_index, ..Pin::default() });
+        self.receivers.insert(to, Receiver { snapshot_index, entry_pin: pin, segment_pin: pin });
     }
 
     pub(crate) fn snapshot_sent(&mut self, to: u64, delivered: bool, now: Duration) {
-        let reader = self.segment_readers.get_mut(&to).map(|(_, receiver)| receiver);
-        for receiver in self.receivers.get_mut(&to).into_iter().chain(reader) {
-            (receiver.sent_at, receiver.progressed_at) = (Some(now), now);
+        let Some(receiver) = self.receivers.get_mut(&to) else { return };
+        for pin in receiver.entry_pin.iter_mut().chain(&mut receiver.segment_pin) {
+            (pin.sent_at, pin.progressed_at) = (Some(now), now);
             if !delivered {
-                receiver.snapshot_index = 0;
+                pin.installing_index = 0;
             }
         }
     }
@@ -165,18 +169,20 @@ impl LogTruncation {
     }
 
     /// Whether a snapshot's receiver still needs entries up to `index`. `progress` returns each member's last entry.
-    fn is_pinned(&mut self, index: u64, now: Duration, progress: impl FnOnce() -> Vec<(u64, u64)>) -> bool {
-        if self.receivers.is_empty() {
-            return false;
+    fn is_pinned(&mut self, index: u64, now: Duration, progress: impl Fn() -> Vec<(u64, u64)>) -> bool {
+        for (&id, receiver) in &mut self.receivers {
+            receiver.entry_pin.take_if(|pin| {
+                let matched = matched_index(&progress(), id);
+                pin.sent_at.is_some() && (matched >= index || !pin.is_catching_up(matched, now))
+            });
         }
-
-        let progress: BTreeMap<u64, u64> = progress().into_iter().collect();
-        self.receivers.retain(|id, receiver| {
-            let matched = progress.get(id).copied().unwrap_or(u64::MAX);
-            receiver.sent_at.is_none() || (matched < index && receiver.is_catching_up(matched, now))
-        });
-        !self.receivers.is_empty()
+        self.receivers.values().any(|receiver| receiver.entry_pin.is_some())
     }
+}
+
+/// A member's last entry. A member that raft does not track needs no entries.
+fn matched_index(progress: &[(u64, u64)], id: u64) -> u64 {
+    progress.iter().find(|(other, _)| *other == id).map_or(u64::MAX, |(_, matched)| *matched)
 }
 
 #[cfg(test)]

@@ -103,10 +103,10 @@ pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, 
     if handle.is_damaged() {
         return Err(status::CORRUPT);
     }
-    let (root, facts) = (handle.root(), handle.facts());
+    let (root, status) = (handle.root(), handle.status());
     let digest = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer)?)).await?;
-    let leader_term = if facts.leader == facts.member_id { facts.term } else { 0 };
-    Ok(Digest { leader_term, last_index: facts.last_index, member_id: facts.member_id, ..digest })
+    let leader_term = if status.leader == status.member_id { status.term } else { 0 };
+    Ok(Digest { leader_term, last_index: status.last_index, member_id: status.member_id, ..digest })
 }
 
 /// Requests to other members. None stands for any failure.
@@ -175,12 +175,12 @@ impl Agreement {
             return Ok(None);
         }
 
-        let (root, facts) = (handle.root(), handle.facts());
+        let (root, status) = (handle.root(), handle.status());
         let own = Position::of(&root);
         let mut others = members::list(root.view())?;
         others.retain(|member| !member.is_learner);
         let voters = others.len();
-        others.retain(|member| member.id != facts.member_id);
+        others.retain(|member| member.id != status.member_id);
 
         let digests = peers.digests(&others, own).await;
         let (mut differing, mut unknown) = (Vec::new(), Vec::new());
@@ -191,7 +191,7 @@ impl Agreement {
                 continue;
             };
             // A leader has every entry that was committed in its term or before.
-            if digest.leader_term >= facts.term.max(1) && digest.last_index < own.index {
+            if digest.leader_term >= status.term.max(1) && digest.last_index < own.index {
                 let (leader, last_index) = (member.id, digest.last_index);
                 return Ok(Some(Divergence::AheadOfLeader { applied: own.index, leader, last_index }));
             }
@@ -218,11 +218,11 @@ impl Agreement {
         }
 
         // The leader differs, and the voters that agree with this member are no majority.
-        if differing.contains(&facts.leader) && voters - differing.len() - silent <= voters / 2 {
+        if differing.contains(&status.leader) && voters - differing.len() - silent <= voters / 2 {
             self.checks_without_majority = earlier_checks + 1;
         }
         let gives_way = self.checks_without_majority >= CHECKS_WITHOUT_MAJORITY_MAX;
-        Ok(gives_way.then_some(Divergence::Leader { revision: own.revision, leader: facts.leader }))
+        Ok(gives_way.then_some(Divergence::Leader { revision: own.revision, leader: status.leader }))
     }
 }
 

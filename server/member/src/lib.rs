@@ -1,23 +1,23 @@
 //! One member of an etcd cluster, without sockets, HTTP, TLS or an async runtime.
 //!
-//! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `maintenance` has
-//! its background work. `service` has the request handlers. The core applies committed entries with `trilith_state`,
-//! and passes their changes to `trilith_watch`.
+//! `core` owns raft, the log and the store's writer, and is stepped by one task. `start` opens it, and `maintenance`
+//! has its background work. `service` has the request handlers. The core applies committed entries with
+//! `trilith_state`, and passes their changes to `trilith_watch`.
 //!
 //! The server and the simulator embed this crate. They step the core, carry its messages, and supply a
 //! [`runtime::Runtime`].
 #![forbid(unsafe_code)]
 
 pub mod agreement;
-mod answers;
 pub mod config;
 pub mod core;
+pub mod dry_run;
 pub mod error;
-pub mod forecast;
 pub mod maintenance;
 pub mod pace;
 pub mod quarantine;
 pub mod request_log;
+mod responses;
 pub mod service;
 mod start;
 mod storage;
@@ -27,6 +27,12 @@ pub use trilith_rpc::{activity, blocking, fields, pool, reply, runtime, scope, s
 pub use trilith_state::{apply, auth, lease, membership};
 pub use trilith_telemetry::{log_value, metrics};
 pub use trilith_watch as watch;
+
+/// The former path of [`dry_run`].
+#[doc(hidden)]
+pub mod forecast {
+    pub use crate::dry_run::{StartOutcome as Forecast, start as forecast};
+}
 
 /// The former path of [`repair`].
 #[doc(hidden)]

@@ -1,24 +1,50 @@
 //! Raises this member's alarms through the log.
 //!
 //! An alarm is proposed again until it is applied, so the code that detects a problem only has to report it once.
+//!
+//! The member disarms CORRUPT only if it has raised it for damage. An empty file records that cause across restarts,
+//! because the store may be unable to take a write.
 
+use std::io;
+use std::path::PathBuf;
+
+use trilith_disk::Open;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use trilith_rpc::status;
 use trilith_state::apply::command::Command;
 
 use super::proposals::Announcement;
-use crate::answers::{AnswerQueue, Responder};
+use crate::config::Config;
+use crate::responses::{Responder, ResponseQueue};
+use crate::storage;
+
+/// The state of a CORRUPT alarm whose cause is damage. Its marker file exists unless this is `Clear`.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum DamageAlarm {
+    #[default]
+    Clear,
+    Raised,
+    /// The proposal that disarms it is in flight.
+    Disarming,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct PendingAlarms {
     no_space: Announcement,
     corrupt: Announcement,
+    damage: DamageAlarm,
     /// Callers whose requests exceeded the quota. As in etcd, they get their error once NOSPACE is active.
     over_quota: Vec<Responder>,
 }
 
 impl PendingAlarms {
+    pub(super) fn load(config: &Config) -> PendingAlarms {
+        let damage =
+            if config.disk.exists(&marker(config)) { DamageAlarm::Raised } else { DamageAlarm::Clear };
+        PendingAlarms { damage, ..PendingAlarms::default() }
+    }
+
     pub(super) fn of(&mut self, alarm: AlarmType) -> &mut Announcement {
         match alarm {
             AlarmType::Corrupt => &mut self.corrupt,
@@ -27,7 +53,7 @@ impl PendingAlarms {
     }
 
     /// Rejects a request that exceeded the quota. If NOSPACE is pending, the response waits for its proposal.
-    pub(super) fn reject_over_quota(&mut self, responder: Responder, responses: &mut AnswerQueue) {
+    pub(super) fn reject_over_quota(&mut self, responder: Responder, responses: &mut ResponseQueue) {
         match self.no_space {
             Announcement::Done => responses.push(responder, Err(status::NO_SPACE)),
             Announcement::Needed | Announcement::InFlight => self.over_quota.push(responder),
@@ -38,12 +64,57 @@ impl PendingAlarms {
         &mut self,
         alarm: AlarmType,
         succeeded: bool,
-        responses: &mut AnswerQueue,
+        responses: &mut ResponseQueue,
     ) {
         self.of(alarm).finish(succeeded);
         if alarm == AlarmType::Nospace {
             self.over_quota.drain(..).for_each(|responder| responses.push(responder, Err(status::NO_SPACE)));
         }
+    }
+
+    pub(super) fn is_raised_for_damage(&self) -> bool {
+        self.damage != DamageAlarm::Clear
+    }
+
+    /// Asks for CORRUPT, and records damage as its cause.
+    pub(super) fn raise_for_damage(&mut self, config: &Config) {
+        if self.damage == DamageAlarm::Clear {
+            self.damage = DamageAlarm::Raised;
+            sync_marker(config, config.disk.open(&marker(config), Open::OpenOrCreate).map(drop));
+        }
+        self.corrupt.request();
+    }
+
+    /// Returns whether the caller must now propose to disarm CORRUPT. That waits for any proposal that raises it.
+    pub(super) fn begin_disarm(&mut self) -> bool {
+        let is_due = self.damage == DamageAlarm::Raised && self.corrupt != Announcement::InFlight;
+        if is_due {
+            (self.damage, self.corrupt) = (DamageAlarm::Disarming, Announcement::Done);
+        }
+        is_due
+    }
+
+    /// Ends that proposal. `is_resolved` means that it has succeeded, and that no data was lost again meanwhile.
+    pub(super) fn finish_disarm(&mut self, is_resolved: bool, config: &Config) {
+        assert_eq!(self.damage, DamageAlarm::Disarming, "only a proposal in flight finishes");
+
+        self.damage = if is_resolved { DamageAlarm::Clear } else { DamageAlarm::Raised };
+        if is_resolved {
+            let removed = storage::remove_if_exists(config.disk.as_ref(), &marker(config));
+            sync_marker(config, removed.map_err(|failed| failed.error));
+        }
+    }
+}
+
+fn marker(config: &Config) -> PathBuf {
+    config.snap_dir().join("db.damaged")
+}
+
+/// Makes the creation or removal of the marker durable. A failure is only logged.
+fn sync_marker(config: &Config, changed: io::Result<()>) {
+    if let Err(error) = changed.and_then(|()| config.disk.sync_dir(&config.snap_dir())) {
+        log::warn!(error:%, path:% = marker(config).display();
+            "failed to record the cause of the CORRUPT alarm; check 'etcdctl alarm list' after a restart");
     }
 }
 

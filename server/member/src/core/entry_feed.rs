@@ -234,7 +234,7 @@ impl Ring {
     }
 }
 
-/// The applied entries of a member. See [`Core::tap`](super::Core::tap).
+/// The applied entries of a member. See [`Core::entry_feed`](super::Core::entry_feed).
 #[derive(Debug)]
 pub struct EntryFeed {
     ring: Mutex<Ring>,

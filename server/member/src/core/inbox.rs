@@ -9,17 +9,16 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use trilith_proto::raftpb::{ConfChange, MessageType};
 use trilith_raft::Node;
-use trilith_rpc::status::{self, Status};
+use trilith_rpc::status::{self, Code, Status};
 
-use super::damage::{RepairWait, StoreRequest};
 use super::leases::LeaseCall;
 use super::peers::PeerEvent;
 use super::proposals::Proposal;
 use super::reads::ReadRequest;
 use super::transfers::Transfer;
-use crate::answers::Responder;
 use crate::config::MemorySizes;
 use crate::maintenance::install::ReceivedSnapshot;
+use crate::responses::Responder;
 
 /// Applies separately to forwarded proposals and to other peer events, so that proposals cannot crowd out heartbeats.
 const MAX_PEER_EVENTS: usize = 4096;
@@ -38,6 +37,24 @@ pub(super) struct ConfProposal {
     pub(super) change: ConfChange,
     pub(super) started: Duration,
     pub(super) responder: Responder,
+}
+
+/// A request that has met damage.
+#[derive(Debug)]
+pub(super) struct RepairWait {
+    /// When the request first met damage.
+    pub(super) since: Duration,
+    /// Receives Ok if the request should try again, or the code to fail with.
+    pub(super) responder: oneshot::Sender<Result<(), Code>>,
+}
+
+/// A damaged peer's request for a snapshot.
+#[derive(Debug)]
+pub(super) struct StoreRequest {
+    pub(super) from: u64,
+    /// The peer's applied index. An older snapshot would take it back in time.
+    pub(super) min_index: u64,
+    pub(super) responder: oneshot::Sender<Result<(), Status>>,
 }
 
 /// Reads raft's state on the core's task.

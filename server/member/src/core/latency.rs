@@ -10,8 +10,8 @@ use trilith_rpc::status::{Code, Status};
 use trilith_telemetry::metrics::Stopwatch;
 
 use super::proposals::Timing;
-use crate::answers::Response;
 use crate::request_log::trace;
+use crate::responses::CoreResponse;
 
 /// Syncs within this time of each other are recorded as one.
 const SYNC_RESOLUTION: Duration = Duration::from_millis(5);
@@ -27,11 +27,13 @@ pub(super) struct Latency {
     batch_time: Duration,
 }
 
-impl Latency {
-    pub(super) fn new() -> Latency {
+impl Default for Latency {
+    fn default() -> Latency {
         Latency { syncs: SyncHistory::default(), stopwatch: Stopwatch::start(), batch_time: Duration::ZERO }
     }
+}
 
+impl Latency {
     pub(super) fn begin_batch(&mut self) {
         (self.stopwatch, self.batch_time) = (Stopwatch::start(), Duration::ZERO);
     }
@@ -85,9 +87,9 @@ pub(super) struct AppliedEntry {
 }
 
 /// Tells the observation of a handler's call how its proposal has ended, and traces it if it was slow.
-pub(super) fn end_proposal(result: &Result<Response, Status>, is_compaction: bool, now: Stopwatch) {
+pub(super) fn end_proposal(result: &Result<CoreResponse, Status>, is_compaction: bool, now: Stopwatch) {
     match result {
-        Ok(Response::Deferred(deferred, root)) => {
+        Ok(CoreResponse::Deferred(deferred, root)) => {
             activity::note_applied(root.view().revision(), deferred.branches())
         }
         Ok(_) => activity::note_applied(0, Vec::new()),

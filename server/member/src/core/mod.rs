@@ -9,13 +9,12 @@
 //! [`Core`] has no clock, thread or runtime: `step(now)` does whatever is possible without waiting. The modules form
 //! three layers:
 //!
-//! - `machine` is `Core` itself. It connects the components, and alone determines the order of effects.
+//! - `machine` is `Core` and its four parts. It connects the components, and alone determines the order of effects.
 //! - Components such as `proposals`, `reads` and `leadership` each own one piece of state. None of them sees `Core`.
 //! - `handle`, `shared`, `inbox`, `relay`, `member_status` and `entry_feed` are the boundary to other tasks.
 
 mod alarm;
 mod apply_queue;
-mod damage;
 mod entry_feed;
 mod followers;
 mod forwarded;
@@ -33,6 +32,7 @@ mod proposals;
 mod reads;
 mod relay;
 mod shared;
+mod stall;
 mod timer;
 mod transfers;
 mod version;

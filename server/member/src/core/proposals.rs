@@ -15,7 +15,7 @@ use trilith_rpc::pool::Reservation;
 use trilith_telemetry::metrics::Stopwatch;
 
 use super::in_flight::InFlight;
-use crate::answers::Responder;
+use crate::responses::Responder;
 
 /// A client's encoded request.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use trilith_rpc::status::{self, Status};
 
-use crate::answers::respond;
 use crate::request_log::trace;
+use crate::responses::respond;
 
 /// A request without a response is repeated after this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,6 +6,8 @@
 //! distributes changes to watchers.
 //!
 //! The proposals of a thread keep their order. A thread without a relay uses the core's inbox directly.
+//!
+//! All linearizable reads of an outbox become one request. A serializable read involves neither the core nor a relay.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -18,7 +20,7 @@ use trilith_rpc::status::{self, Status};
 use super::proposals::Proposal;
 use super::reads::{Need, ReadRequest};
 use super::shared::{Shared, lock};
-use crate::answers::{Mailbox, respond};
+use crate::responses::{Mailbox, respond};
 
 thread_local! {
     static OUTBOX: RefCell<Option<Outbox>> = const { RefCell::new(None) };

@@ -23,8 +23,8 @@ use trilith_watch::Hub;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
-use crate::answers::Mailbox;
 use crate::config::Config;
+use crate::responses::Mailbox;
 use crate::start::Ids;
 
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
@@ -239,6 +239,10 @@ pub(super) struct Connections(OnceLock<Uptime>);
 impl Connections {
     pub(super) fn register(&self, uptime: Uptime) {
         self.0.get_or_init(|| uptime);
+    }
+
+    pub(super) fn is_up(&self, peer: u64) -> bool {
+        self.is_up_for(peer, Duration::ZERO)
     }
 
     pub(super) fn is_up_for(&self, peer: u64, time: Duration) -> bool {

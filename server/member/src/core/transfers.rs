@@ -7,7 +7,7 @@ use trilith_raft::Node;
 use trilith_rpc::status::{self, Status};
 
 use super::group::Group;
-use crate::answers::respond;
+use crate::responses::respond;
 
 /// A MoveLeader request.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use log::kv::Value;
 use trilith_gocompat::format_duration;
 use trilith_rpc::status;
-use trilith_state::apply::Answer;
+use trilith_state::apply::Outcome;
 
 use crate::config::Retention;
 
@@ -102,7 +102,7 @@ impl AutoCompaction {
     }
 
     /// Records the proposal's result. A failed compaction is retried at the next sample.
-    pub(crate) fn finish(&mut self, now: Duration, revision: i64, response: &Answer) {
+    pub(crate) fn finish(&mut self, now: Duration, revision: i64, response: &Outcome) {
         let took = format_duration(now - self.proposed_at.take().expect("a compaction is in flight"));
         let (mode, key, retention) = self.log_fields();
         match response {

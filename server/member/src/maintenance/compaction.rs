@@ -3,18 +3,21 @@
 //! A background job scans for obsolete revisions. The writer removes them in slices between the core's steps. The
 //! driver times each slice, and the next one is sized to last about [`TARGET_SLICE_TIME`] on this machine under
 //! this load.
+//!
+//! Only the compaction revision is replicated, and older revisions are refused at once. Each member then removes them
+//! on its own, and finishes one compaction before it begins the next.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_engine::{CompactionJob, ObsoleteRevisions, Store, StoreError};
 use trilith_rpc::status::Status;
-use trilith_state::apply::Answer;
+use trilith_state::apply::Outcome;
 use trilith_telemetry::metrics::Metrics;
 
 use super::compaction_log::CompactionLog;
-use crate::answers::{AnswerQueue, Responder};
 use crate::pace::{Pacer, Urgency};
+use crate::responses::{Responder, ResponseQueue};
 
 /// The intended duration of a slice, and so the delay that a compaction may add to a put.
 const TARGET_SLICE_TIME: Duration = Duration::from_micros(250);
@@ -51,7 +54,7 @@ pub(crate) struct Compactor {
     /// False until a compaction is requested. Any before that was interrupted by a restart.
     was_requested: bool,
     /// Responses to physical compactions, each withheld until the removal has reached its revision.
-    waiting: Vec<(i64, Responder, Answer)>,
+    waiting: Vec<(i64, Responder, Outcome)>,
     metrics: Arc<Metrics>,
 }
 
@@ -92,7 +95,7 @@ impl Compactor {
     }
 
     /// Withholds a response until all obsolete revisions up to `revision` are removed.
-    pub(crate) fn respond_after(&mut self, revision: i64, responder: Responder, response: Answer) {
+    pub(crate) fn respond_after(&mut self, revision: i64, responder: Responder, response: Outcome) {
         self.waiting.push((revision, responder, response));
     }
 
@@ -107,7 +110,7 @@ impl Compactor {
         now: Duration,
         unix_seconds: impl FnOnce() -> u64,
         store: &mut Store,
-        responses: &mut AnswerQueue,
+        responses: &mut ResponseQueue,
     ) -> Result<Option<CompactionJob>, StoreError> {
         if !matches!(self.stage, Stage::ScanNeeded) {
             return Ok(None);
@@ -164,20 +167,20 @@ impl Compactor {
     }
 
     /// Fails the physical compactions that wait for a repair which may never come.
-    pub(crate) fn fail_if_blocked(&mut self, responses: &mut AnswerQueue) {
+    pub(crate) fn fail_if_blocked(&mut self, responses: &mut ResponseQueue) {
         if let Stage::Blocked(_, status) = &self.stage {
             self.fail_waiting(&status.clone(), responses);
         }
     }
 
     /// Gives up until the next compaction. Leftover revisions are no reason to stop serving.
-    pub(crate) fn scan_failed(&mut self, error: StoreError, responses: &mut AnswerQueue) {
+    pub(crate) fn scan_failed(&mut self, error: StoreError, responses: &mut ResponseQueue) {
         log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
         self.fail_waiting(&error.into(), responses);
         self.stage = Stage::Idle;
     }
 
-    fn fail_waiting(&mut self, status: &Status, responses: &mut AnswerQueue) {
+    fn fail_waiting(&mut self, status: &Status, responses: &mut ResponseQueue) {
         for (_, responder, _) in self.waiting.drain(..) {
             responses.push(responder, Err(status.clone()));
         }
@@ -189,7 +192,7 @@ impl Compactor {
         &mut self,
         now: Duration,
         store: &mut Store,
-        responses: &mut AnswerQueue,
+        responses: &mut ResponseQueue,
     ) -> Result<bool, StoreError> {
         let Stage::Removing(obsolete) = &mut self.stage else { return Ok(false) };
         if !self.pacer.is_due(now) || store.compaction_awaits_checkpoint() {
@@ -254,7 +257,11 @@ impl Compactor {
     }
 
     /// Responds to the physical compactions whose revisions are all removed.
-    fn respond_to_finished(&mut self, store: &Store, responses: &mut AnswerQueue) -> Result<(), StoreError> {
+    fn respond_to_finished(
+        &mut self,
+        store: &Store,
+        responses: &mut ResponseQueue,
+    ) -> Result<(), StoreError> {
         if self.waiting.is_empty() {
             return Ok(());
         }

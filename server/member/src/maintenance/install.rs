@@ -13,6 +13,9 @@
 //! skips `Accepted`: like a checkpoint, it only waits until those entries are committed and durable here.
 //!
 //! `staged_store.rs` has the file operations and crash recovery.
+//!
+//! Readers of the old store keep their roots, and watchers catch up from the new one. The jobs run at normal priority
+//! and never pause, because the cluster lacks a member until they end.
 
 use std::fmt;
 
@@ -24,9 +27,9 @@ use trilith_raft::{Node, Output, RaftError};
 use trilith_rpc::status::Status;
 
 use super::staged_store;
-use crate::answers::respond;
 use crate::config::Config;
 use crate::error::{Fatal, InstallError};
+use crate::responses::respond;
 
 /// A MsgSnap whose database the transport has stored.
 #[derive(Debug)]

@@ -53,7 +53,7 @@ const REPAIR_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All maintenance tasks of a member.
 #[derive(Debug)]
-pub(crate) struct Upkeep {
+pub(crate) struct Maintenance {
     pub(crate) checkpoints: Checkpoints,
     pub(crate) compactor: Compactor,
     pub(crate) auto_compaction: AutoCompaction,
@@ -69,9 +69,9 @@ pub(crate) struct Upkeep {
     pub(crate) memory: MemoryPressure,
 }
 
-impl Upkeep {
-    pub(crate) fn new(config: &Config) -> Upkeep {
-        Upkeep {
+impl Maintenance {
+    pub(crate) fn new(config: &Config) -> Maintenance {
+        Maintenance {
             checkpoints: Checkpoints::new(config.checkpoint_interval, config.checkpoint_log_bytes),
             compactor: Compactor::new(
                 config.compaction_batch,
@@ -101,7 +101,7 @@ impl Upkeep {
             .chain(self.migrator.deadline(store))
             .chain(self.log_scrubber.deadline(node))
             .chain(self.repairer.deadline())
-            .chain(self.scrubber.deadline(store).filter(|_| !self.repairer.has_backlog()))
+            .chain(self.scrubber.deadline(store).filter(|_| !self.repairer.pages.has_backlog()))
             .min()
     }
 
@@ -195,7 +195,7 @@ impl Upkeep {
 
         store.rollback()?;
         self.compactor.block(page, error);
-        self.repairer.block_compaction(page);
+        self.repairer.pages.block_compaction(page);
         self.suspect_damage();
         Ok(())
     }

@@ -8,6 +8,9 @@
 //! *Memory.* Changes stay in memory until a checkpoint has written them. If they arrive faster than that, proposals
 //! wait for the running checkpoint: latency grows, memory does not. A leader also holds forwarded proposals, and a
 //! follower drops appends, which the leader sends again.
+//!
+//! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
+//! On a full disk neither waits, since they may free space.
 
 use std::time::Duration;
 

@@ -2,6 +2,8 @@
 //!
 //! The space is preallocated ahead of the writes, off the core's thread. So a put is refused while all acknowledged
 //! ones still fit into the file.
+//!
+//! A ballast file would not do: it has to be freed first, and another process could take its space.
 
 use std::time::Duration;
 

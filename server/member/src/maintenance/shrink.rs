@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 use trilith_engine::{DEFRAGMENTATION_DUE, DefragmentProgress, ShrinkPlan, ShrinkScan, Store, StoreError};
 use trilith_rpc::status::Status;
 
-use crate::answers::respond;
 use crate::pace::{Pacer, Urgency};
+use crate::responses::respond;
 
 const PAGES_PER_STEP: usize = 16;
 /// The time between checkpoints that are written only for shrinking, unless a client waits.

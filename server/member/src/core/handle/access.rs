@@ -54,7 +54,7 @@ impl Handle {
     pub fn is_behind_caller(&self) -> bool {
         let index = || self.caller.token().and_then(tokens::index_of);
         // The token ends with the index before the login's.
-        self.auth_enabled() && index().is_some_and(|index| index >= self.facts().applied)
+        self.auth_enabled() && index().is_some_and(|index| index >= self.status().applied)
     }
 
     /// The caller's permissions as of this root.

@@ -14,8 +14,8 @@ use trilith_state::apply::command::Command;
 use trilith_state::lease::Renewal;
 
 use super::Handle;
-use crate::answers::respond;
 use crate::core::leases::{LeaseCall, LeaseTtl};
+use crate::responses::respond;
 
 impl Handle {
     /// A positive id for a lease whose client did not choose one.
@@ -151,7 +151,7 @@ impl Handle {
             }
 
             if self.now() >= started + self.request_timeout() {
-                let leaderless = self.facts().leader == 0;
+                let leaderless = self.status().leader == 0;
                 return Err(if leaderless { status::NO_LEADER } else { status::TIMEOUT });
             }
         }

@@ -23,9 +23,9 @@ use trilith_rpc::activity;
 pub use trilith_rpc::activity::LastCaller;
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::pool::Pools;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::runtime::Runtime;
-use trilith_state::apply::Answer;
+use trilith_state::apply::Outcome;
 use trilith_state::apply::quota::Quota;
 use trilith_telemetry::metrics::Metrics;
 use trilith_watch::Hub;
@@ -111,8 +111,14 @@ impl Handle {
     }
 
     /// The member's ids, raft position and store size.
-    pub fn facts(&self) -> MemberStatus {
+    pub fn status(&self) -> MemberStatus {
         self.shared.member_status()
+    }
+
+    /// The former name of [`Handle::status`].
+    #[doc(hidden)]
+    pub fn facts(&self) -> MemberStatus {
+        self.status()
     }
 
     /// Whether this member has no vote.
@@ -169,8 +175,8 @@ impl Handle {
     }
 
     /// Encodes a successful response.
-    pub fn reply<M: prost::Message>(&self, message: &M) -> Answer {
-        Ok(Reply::of(message))
+    pub fn reply<M: prost::Message>(&self, message: &M) -> Outcome {
+        Ok(Response::of(message))
     }
 
     /// How long a request may wait for the cluster.

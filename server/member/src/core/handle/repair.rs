@@ -7,7 +7,7 @@ use trilith_rpc::blocking;
 use trilith_rpc::status::{Code, Status};
 
 use super::Handle;
-use crate::core::damage::{RepairWait, StoreRequest};
+use crate::core::inbox::{RepairWait, StoreRequest};
 use crate::maintenance::repair::Request;
 
 impl Handle {

@@ -7,18 +7,17 @@ use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::{AlarmType, PutResponse};
 use trilith_proto::raftpb;
 use trilith_rpc::activity::{self, Phase};
-use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::response::{Body, Response};
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{blocking, scope};
-use trilith_state::apply::Answer;
+use trilith_state::apply::Outcome;
 use trilith_state::apply::command::{self, Command};
 use trilith_state::apply::prefetch::Prefetch;
 use trilith_state::auth::Identity;
 use trilith_telemetry::metrics::Stopwatch;
 
 use super::Handle;
-use crate::answers::Response;
 use crate::config::MemorySizes;
 use crate::core::inbox::{ConfProposal, QueueFull};
 use crate::core::peers::PeerEvent;
@@ -28,6 +27,7 @@ use crate::core::transfers::Transfer;
 use crate::core::{alarm, latency, relay};
 use crate::maintenance::install::ReceivedSnapshot;
 use crate::maintenance::pressure::needs_space;
+use crate::responses::CoreResponse;
 
 /// As in etcd, proposals are rejected while more committed entries than this wait to be applied.
 const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
@@ -40,16 +40,16 @@ pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
 /// A proposal that has passed the checks.
 enum Submitted {
     /// The proposal is in the core's inbox.
-    Queued(oneshot::Receiver<Result<Response, Status>>),
+    Queued(oneshot::Receiver<Result<CoreResponse, Status>>),
     /// The future waits for its turn or loads its pages, passes it to the core, and yields the response.
-    Delayed(Pin<Box<dyn Future<Output = Result<Response, Status>> + Send>>),
+    Delayed(Pin<Box<dyn Future<Output = Result<CoreResponse, Status>> + Send>>),
 }
 
-fn encoded(response: Response) -> Answer {
+fn encoded(response: CoreResponse) -> Outcome {
     match response {
-        Response::Encoded(reply) => Ok(reply),
-        Response::Put(header) => Ok(Reply::of(&PutResponse { header: Some(header), prev_kv: None })),
-        Response::Deferred(deferred, root) => deferred.into_body(root)?.into_whole(),
+        CoreResponse::Encoded(response) => Ok(response),
+        CoreResponse::Put(header) => Ok(Response::of(&PutResponse { header: Some(header), prev_kv: None })),
+        CoreResponse::Deferred(deferred, root) => deferred.into_body(root)?.into_whole(),
     }
 }
 
@@ -60,7 +60,7 @@ impl Handle {
     /// same reason, only a few large commands are in flight at a time, and connections take turns.
     ///
     /// Dropping the future cancels the request, unless it is already in the log.
-    pub fn propose(&self, command: &Command) -> impl Future<Output = Answer> + Send + use<> {
+    pub fn propose(&self, command: &Command) -> impl Future<Output = Outcome> + Send + use<> {
         let response = self.propose_for_response(command);
         async move { encoded(response.await?) }
     }
@@ -73,7 +73,7 @@ impl Handle {
         let (response, runtime) = (self.propose_for_response(command), self.runtime());
         async move {
             match response.await? {
-                Response::Deferred(deferred, root) => {
+                CoreResponse::Deferred(deferred, root) => {
                     Box::pin(blocking::read(runtime, move || Ok(deferred.into_body(root)?))).await
                 }
                 small => encoded(small).map(Body::from),
@@ -84,7 +84,7 @@ impl Handle {
     fn propose_for_response(
         &self,
         command: &Command,
-    ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
+    ) -> impl Future<Output = Result<CoreResponse, Status>> + Send + use<> {
         let (kind, mut stopwatch) = (command.kind(), Stopwatch::start());
         let is_compaction = matches!(command, Command::Compaction(_));
         activity::enter_phase_at(Phase::Quorum, stopwatch);
@@ -182,7 +182,7 @@ impl Handle {
     }
 
     /// Proposes a conf change under a new request id, and waits until it is applied or rejected.
-    pub async fn propose_conf_change(&self, mut change: raftpb::ConfChange) -> Answer {
+    pub async fn propose_conf_change(&self, mut change: raftpb::ConfChange) -> Outcome {
         let (id, started, inbox) = (self.shared.next_request_id(), self.now(), &self.shared.inbox);
         change.id = Some(id);
         activity::enter_phase(Phase::Quorum);
@@ -198,7 +198,7 @@ impl Handle {
             return None;
         }
 
-        let member = self.facts();
+        let member = self.status();
         let alarm =
             (!member.no_space).then(|| self.propose(&alarm::activate(member.member_id, AlarmType::Nospace)));
         Some(Box::pin(async move {
@@ -247,7 +247,7 @@ impl Handle {
     /// Waits for a linearizable read point on behalf of a request that etcd sends through the log although it only
     /// reads. The request is counted like a proposal, and fails like one when no leader is known.
     pub async fn read_point_for(&self, command: &Command) -> Result<(), Status> {
-        let (mut stopwatch, leader) = (Stopwatch::start(), self.facts().leader);
+        let (mut stopwatch, leader) = (Stopwatch::start(), self.status().leader);
         let result = self.read_point().await.map_err(|error| match leader {
             0 if error == status::TIMEOUT => status::DEADLINE_EXCEEDED,
             _ => error,
@@ -292,7 +292,7 @@ impl Handle {
 
     /// Defragments the store if at least `bytes` of its file are free, and logs the result.
     pub async fn defragment_if_it_frees(&self, bytes: u64) {
-        let before = self.facts();
+        let before = self.status();
         let free = before.db_size.saturating_sub(before.db_size_in_use);
         if free < bytes {
             log::info!("free-bytes" = free, "bootstrap-defrag-threshold-bytes" = bytes; "Skipping defragmentation");
@@ -301,7 +301,7 @@ impl Handle {
 
         match self.defragment().await {
             Ok(()) => log::info!(
-                "size-bytes-before" = before.db_size, "size-bytes-after" = self.facts().db_size;
+                "size-bytes-before" = before.db_size, "size-bytes-after" = self.status().db_size;
                 "finished defragmenting"
             ),
             Err(error) => log::warn!(error = error.message.as_ref(); "failed to defragment"),

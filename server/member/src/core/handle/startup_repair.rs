@@ -48,7 +48,7 @@ impl Handle {
     /// Returns the latest root and its position, unless this member has the CORRUPT alarm.
     pub fn store_for_peer(&self) -> Result<(Root, SnapshotMetadata), Status> {
         let root = self.root();
-        if Alarms::restore(root.view())?.is_raised_by(self.facts().member_id, AlarmType::Corrupt) {
+        if Alarms::restore(root.view())?.is_raised_by(self.status().member_id, AlarmType::Corrupt) {
             return Err(status::CORRUPT);
         }
         let ((index, term), conf_state) = (root.applied(), Some(members::conf_state(root.view())?));

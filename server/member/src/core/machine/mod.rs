@@ -1,64 +1,53 @@
-//! The core's state, and the order of a step.
+//! The core's parts, and the order of a step.
+//!
+//! Each part owns its data, and borrows only the parts below it:
+//!
+//! | part | owns |
+//! | --- | --- |
+//! | [`RepairDriver`] | the requests that wait for a repair, and the timers of a damaged member |
+//! | [`Applier`] | committed entries, until they are published |
+//! | [`Proposer`] | proposals, until they have a result |
+//! | [`Replica`] | raft, the store, their maintenance, and the state that is derived from the store |
 //!
 //! [`Core::step`] takes new input, runs timers, and drives raft as far as it goes without waiting for the disk. It
 //! never blocks and draws no random numbers. It is told the time, and reads a clock only for metrics and traces.
-//!
-//! The applied index never exceeds the commit index, and the commit index and the term only grow.
-//!
-//! `propose` has the path into the log, `commit` the path from the log into the store, and `jobs` the background work.
-//! `long_entry` applies entries that do not fit into a step. `repair` and `rollback` handle damage in the store.
+//! `jobs` hands out the work that blocks.
 
-mod commit;
+mod applier;
 mod jobs;
-mod long_entry;
-mod propose;
+mod proposer;
 mod repair;
-mod resize;
-mod rollback;
+mod replica;
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trilith_engine::Store;
 use trilith_proto::etcdserverpb::AlarmType;
-use trilith_proto::raftpb::MessageType;
-use trilith_raft::{Node, Output, RaftError};
-use trilith_state::apply::alarm::Alarms;
-use trilith_state::apply::auth::Auth;
-use trilith_state::apply::{members, quota};
-use trilith_state::lease::Lessor;
+use trilith_raft::RaftError;
 use trilith_wal::WalError;
 
-use self::commit::{AppliedState, load_leases};
-use self::long_entry::LongEntry;
-use self::rollback::Batch;
-use super::alarm::PendingAlarms;
-use super::apply_queue::ApplyQueue;
-use super::damage::{DamageState, StoreRequest};
+use self::applier::Applier;
+use self::proposer::Proposer;
+use self::repair::{RepairDriver, report_damage};
+use self::replica::Replica;
 use super::entry_feed::{EntryFeed, WallClock};
 use super::followers::FollowerLag;
-use super::forwarded::Forwarded;
-use super::group::Group;
 use super::handle::Handle;
-use super::inbox::{ConfProposal, Input};
-use super::latency::Latency;
-use super::leadership::{self, Leadership, RoleChange};
-use super::leases::{LeaseCalls, LeaseExpiry};
-use super::member_status::MemberStatus;
-use super::peers::{Outgoing, PeerEvent, Peers};
-use super::proposals::{Announcement, Payload, Proposals, Waiter};
-use super::reads::{Need, Reads};
-use super::shared::{Shared, lock};
+use super::inbox::{ConfProposal, Input, StoreRequest};
+use super::leadership::RoleChange;
+use super::leases::LeaseCalls;
+use super::peers::{Outgoing, PeerEvent};
+use super::proposals::{Payload, Waiter};
+use super::reads::Reads;
+use super::shared::lock;
 use super::timer::Timer;
 use super::transfers::{self, Transfers};
-use super::version::ClusterVersion;
-use crate::answers::{AnswerQueue, respond};
 use crate::config::Config;
 use crate::error::Fatal;
-use crate::maintenance::Upkeep;
+use crate::maintenance::Maintenance;
 use crate::quarantine::{Cause, Quarantine};
-use crate::start::{self, Opened};
+use crate::responses::respond;
 
 /// How often timeouts are checked. It also bounds how far the time that handles see can lag.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,111 +55,46 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(100);
 /// A member's state machine, owned and stepped by one task.
 #[derive(Debug)]
 pub struct Core {
-    node: Node,
-    store: Store,
-    shared: Arc<Shared>,
-    config: Config,
-    now: Duration,
-    is_closing: bool,
+    replica: Replica,
+    proposer: Proposer,
+    applier: Applier,
+    repair: RepairDriver,
 
-    // Derived from the store, and reloaded when a snapshot replaces it.
-    state: AppliedState,
-    group: Group,
-    version: ClusterVersion,
-
-    // Requests in progress.
-    proposals: Proposals,
-    forwarded: Forwarded,
-    apply_queue: ApplyQueue,
-    batch: Batch,
-    /// The work of the entries that this step has applied, as a budget counts it.
-    work_in_step: usize,
-    long_entry: LongEntry,
+    // Requests that bypass the log.
     reads: Reads,
     transfers: Transfers,
     lease_calls: LeaseCalls,
-    responses: AnswerQueue,
-    /// The hub holds changes that an I/O thread must be woken for.
-    has_deferred_changes: bool,
 
-    // The member's own duties.
-    leadership: Leadership,
-    peers: Peers,
-    attributes: Announcement,
-    pending_alarms: PendingAlarms,
-    size_samples: quota::SizeSamples,
-    lease_expiry: LeaseExpiry,
-    upkeep: Upkeep,
     housekeeping: Timer,
-    entry_feed: Option<Arc<EntryFeed>>,
-    damage: DamageState,
-
-    // Diagnostics, which influence no decision.
-    latency: Latency,
     follower_lag: FollowerLag,
-
-    // Buffers that are reused across steps.
+    /// The buffers that are exchanged with the inbox. They are empty between steps.
     input: Input,
-    raft_output: Output,
 }
 
 impl Core {
     /// Opens or creates a member. Blocks while it reads the log.
     pub fn open(config: Config) -> Result<(Core, Handle), Fatal> {
-        let Opened { node, mut store, ids } = start::open(&config)?;
-        let mut lessor = match config.lease_checkpoints {
-            true => Lessor::with_checkpoints(config.min_lease_ttl()),
-            false => Lessor::new(config.min_lease_ttl()),
-        };
-        load_leases(&store, &mut lessor, &config)?;
-        let shared = Arc::new(Shared::new(&config, ids, store.reader(), lessor));
-        let auth = Auth::restore(&mut store)?;
-        shared.set_auth(auth.switch());
-
+        let replica = Replica::open(config)?;
         let mut core = Core {
-            now: Duration::ZERO,
-            is_closing: false,
-            group: Group { own_id: ids.member_id, conf_state: members::conf_state(store.view())? },
-            version: ClusterVersion::load(store.view(), config.downgrade_check_interval)?,
-            state: AppliedState { auth, alarms: Alarms::restore(store.view())?, unpublished: Vec::new() },
-            proposals: Proposals::default(),
-            forwarded: Forwarded::new(config.memory_budget),
-            apply_queue: ApplyQueue::default(),
-            batch: Batch::default(),
-            work_in_step: 0,
-            long_entry: LongEntry::default(),
+            proposer: Proposer::new(&replica.config),
+            replica,
+            applier: Applier::default(),
+            repair: RepairDriver::default(),
             reads: Reads::default(),
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
-            responses: AnswerQueue::default(),
-            has_deferred_changes: false,
-            leadership: Leadership::new(&config),
-            peers: Peers::default(),
-            attributes: Announcement::Needed,
-            size_samples: quota::SizeSamples::default(),
-            pending_alarms: PendingAlarms::default(),
-            lease_expiry: LeaseExpiry::default(),
-            upkeep: Upkeep::new(&config),
             housekeeping: Timer::default(),
-            entry_feed: None,
-            damage: DamageState::load(&config),
-            latency: Latency::new(),
             follower_lag: FollowerLag::default(),
             input: Input::default(),
-            raft_output: Output::default(),
-            node,
-            store,
-            shared,
-            config,
         };
 
         // A restart forgets which pages were damaged, so the scrub must find them again.
-        if core.damage.alarm.is_raised() {
-            core.upkeep.suspect_damage();
+        if core.proposer.alarms.is_raised_for_damage() {
+            core.replica.maintenance.suspect_damage();
         }
-        core.reload_membership()?;
-        core.publish_status();
-        core.state.alarms.log();
+        core.replica.reload_membership()?;
+        core.applier.publish_status(&core.replica);
+        core.replica.alarms.log();
 
         let handle = core.handle();
         Ok((core, handle))
@@ -182,63 +106,55 @@ impl Core {
     }
 
     fn run_step(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.now = now;
-        self.responses.begin_step();
-        self.work_in_step = 0;
-        self.shared.set_now(now);
+        self.replica.now = now;
+        self.proposer.responses.begin_step();
+        self.applier.begin_step();
+        self.replica.shared.set_now(now);
 
         self.take_input()?;
         self.run_timers();
-        self.lease_calls.forward(
-            self.node.status().leader,
-            self.group.own_id,
-            &mut self.peers.outgoing.leases,
-        );
-        self.upkeep.bound_log(now, &self.store, &mut self.node, self.config.max_wals)?;
-        self.check_disk_space();
-        self.repair_step()?;
+
+        let Replica { node, store, peers, maintenance, group, config, .. } = &mut self.replica;
+        self.lease_calls.forward(node.status().leader, group.own_id, &mut peers.outgoing.leases);
+        maintenance.bound_log(now, store, node, config.max_wals)?;
+        self.replica.check_disk_space();
+        self.repair.step(&mut self.replica, &mut self.proposer, &mut self.applier.stall)?;
 
         while self.run_round()? {}
-        self.report_damage();
-        self.publish_status();
+        report_damage(&mut self.replica, &mut self.proposer);
+        self.applier.publish_status(&self.replica);
         Ok(())
     }
 
     /// Feeds raft, handles its output, and reacts to the new state. Returns whether another round may have work.
     fn run_round(&mut self) -> Result<bool, Fatal> {
-        self.request_read_index();
-        self.submit_proposals()?;
-        let polled = self.node.poll(&mut self.raft_output)?;
+        let Core { replica, proposer, applier, reads, .. } = self;
+        if replica.has_leader()
+            && let Some(context) = reads.begin(replica.now, || replica.shared.next_request_id())
+        {
+            replica.node.read_index(context);
+        }
+        if proposer.can_submit(replica) && !applier.is_paused_and_full(replica) {
+            proposer.submit(replica)?;
+            applier.send_responses(replica, proposer);
+        }
+        let polled = replica.node.poll(&mut replica.raft_output)?;
 
-        self.latency.syncs.record(self.node.status().persisted, self.now);
+        applier.latency.syncs.record(replica.node.status().persisted, replica.now);
         // Snapshots must get their root before further entries are applied.
-        self.queue_snapshots()?;
-        self.apply_committed()?;
+        replica.queue_snapshots()?;
+        applier.apply_committed(replica, proposer)?;
         let has_new_leader = self.observe_leadership();
-        self.release_reads();
 
-        let (applied, _) = self.store.applied();
-        let campaigned = self.leadership.campaign_if_sole_voter(&mut self.node, &self.group, applied)?;
-        let proposed = self.propose_duties();
-        let installed = self.advance_installation()?;
-        self.peers.outgoing.messages.append(&mut self.raft_output.messages);
+        let Core { replica, proposer, applier, reads, .. } = self;
+        applier.release_reads(replica, reads);
+        let (applied, _) = replica.store.applied();
+        let campaigned =
+            replica.leadership.campaign_if_sole_voter(&mut replica.node, &replica.group, applied)?;
+        let proposed = proposer.propose_duties(replica, applier.stall.is_active());
+        let installed = applier.advance_installation(replica, proposer)?;
+        replica.peers.outgoing.messages.append(&mut replica.raft_output.messages);
         Ok(polled || has_new_leader || campaigned || proposed || installed)
-    }
-
-    /// Passes raft's snapshots to the transport. If damage prevents that, they count as undelivered.
-    fn queue_snapshots(&mut self) -> Result<(), Fatal> {
-        let messages = &mut self.raft_output.messages;
-        match self.peers.queue_snapshots(messages, &self.store, &mut self.upkeep.truncation) {
-            Err(error) if error.damaged_page().is_some() => {}
-            result => return Ok(result?),
-        }
-
-        let failed: Vec<_> =
-            messages.extract_if(.., |message| message.r#type() == MessageType::MsgSnap).collect();
-        for message in failed {
-            self.handle_peer_event(PeerEvent::SnapshotSent { to: message.to(), delivered: false })?;
-        }
-        Ok(())
     }
 
     /// Records an error which shows that this member's log is not the one that the cluster knows.
@@ -248,281 +164,193 @@ impl Core {
             Fatal::Raft(reason @ RaftError::Conflict { .. }) => (Cause::Diverged, reason),
             _ => return error,
         };
-        Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), cause, reason).into()
+        Quarantine::impose(&*self.replica.config.disk, &self.replica.config.snap_dir(), cause, reason).into()
     }
 
     /// Passes everything in the inbox to the component that handles it.
     fn take_input(&mut self) -> Result<(), Fatal> {
+        let Core { replica, proposer, applier, .. } = self;
+        // After an error, dropping the rest of the input tells its callers that the core has stopped.
         let mut input = std::mem::take(&mut self.input);
-        self.shared.inbox.swap(&mut input);
-        let last_index = self.node.status().last;
-        self.upkeep.shrinker.defragment(self.now, last_index, &mut self.store, &mut input.defragments);
+        replica.shared.inbox.swap(&mut input);
+        let last_index = replica.node.status().last;
+        let shrinker = &mut replica.maintenance.shrinker;
+        shrinker.defragment(replica.now, last_index, &mut replica.store, &mut input.defragments);
 
         // Held proposals go first, so that newer ones do not overtake them.
-        self.release_forwarded()?;
+        proposer.release_forwarded(replica)?;
         for event in input.peer_events.drain(..) {
-            self.handle_peer_event(event)?;
+            handle_peer_event(replica, proposer, applier, event)?;
         }
         for snapshot in input.snapshots.drain(..) {
-            let is_requested = self.upkeep.repairer.is_failing();
-            self.upkeep.installer.receive(snapshot, is_requested, &mut self.node, &self.config)?;
+            let Maintenance { installer, repairer, .. } = &mut replica.maintenance;
+            installer.receive(snapshot, repairer.is_failing(), &mut replica.node, &replica.config)?;
         }
         for StoreRequest { from, min_index, responder } in input.store_requests.drain(..) {
-            respond(responder, self.send_store(from, min_index));
+            respond(responder, replica.send_store(from, min_index));
         }
-        self.damage.enqueue_requests(&mut input.repair_waits);
+        self.repair.enqueue_requests(&mut input.repair_waits);
 
-        input.proposals.drain(..).for_each(|proposal| self.proposals.add_from_client(proposal));
+        input.proposals.drain(..).for_each(|proposal| proposer.proposals.add_from_client(proposal));
         if let Some(sizes) = input.memory_sizes.take() {
-            self.resize(sizes);
+            replica.resize(sizes);
+            proposer.forwarded.set_budget(sizes.memory_budget);
         }
         for ConfProposal { id, change, started, responder } in input.conf_changes.drain(..) {
-            self.proposals.add(id, Payload::ConfChange(change), Waiter::Client(responder), started, None);
+            proposer.proposals.add(id, Payload::ConfChange(change), Waiter::Client(responder), started, None);
         }
         for transfer in input.transfers.drain(..) {
-            self.transfers.begin(transfer, &mut self.node, &self.group);
+            self.transfers.begin(transfer, &mut replica.node, &replica.group);
         }
 
         self.lease_calls.enqueue(&mut input.lease_calls);
         self.reads.enqueue(&mut input.reads);
-        input.node_queries.drain(..).for_each(|query| query.0(&self.node));
+        input.node_queries.drain(..).for_each(|query| query.0(&replica.node));
         self.input = input;
         Ok(())
     }
 
-    fn handle_peer_event(&mut self, event: PeerEvent) -> Result<(), Fatal> {
-        match event {
-            PeerEvent::Message(message) if self.upkeep.installer.is_premature(&message, &self.node) => {}
-            PeerEvent::Message(message) if self.has_no_room_for(&message) => {}
-            PeerEvent::Message(message) if self.must_hold(&message) => self.forwarded.hold(self.now, message),
-            PeerEvent::Message(message) => self.peers.deliver(self.now, message, &mut self.node)?,
-            PeerEvent::Unreachable(id) => self.node.report_unreachable(id),
-            PeerEvent::Down(id) => self.node.report_down(id),
-            PeerEvent::SnapshotSent { to, delivered } => {
-                self.node.report_snapshot(to, delivered);
-                self.upkeep.truncation.snapshot_sent(to, delivered, self.now);
-                self.upkeep.repairer.transfers.ended(self.now, to);
-            }
-            PeerEvent::Versions { lowest } => self.propose_version(lowest.as_deref()),
-            PeerEvent::RepairResponse { id, body } => self.upkeep.repairer.receive(self.now, id, body),
-            PeerEvent::Downgraded => self.propose_end_of_downgrade(),
-            PeerEvent::Removed => self.peers.stop_as_removed(self.now),
-        }
-        Ok(())
-    }
-
     fn run_timers(&mut self) {
-        // A member must not become the leader while its store is being replaced.
-        match self.upkeep.installer.is_replacing() && !self.node.is_installing_snapshot() {
-            true => self.leadership.skip_tick(self.now),
-            false => {
-                self.leadership.tick_if_due(self.now, &mut self.node, &self.group, &self.shared.metrics);
-                self.node.campaign_in_turn();
-            }
-        }
-
-        if self.housekeeping.fire(self.now, HOUSEKEEPING_INTERVAL) {
+        self.replica.tick();
+        if self.housekeeping.fire(self.replica.now, HOUSEKEEPING_INTERVAL) {
             self.run_housekeeping();
         }
-        if self.leadership.is_primary() && self.lease_expiry.begin_scan(self.now) {
-            self.shared.lessor().scan(self.now);
-            self.propose_lease_checkpoints();
-        }
+        self.proposer.scan_leases(&self.replica);
     }
 
     /// Runs the retries, timeouts and samples that need no exact time.
     fn run_housekeeping(&mut self) {
+        let Core { replica, proposer, applier, .. } = self;
         self.lease_calls.retry_all();
-        self.leadership.speed_up_first_election(self.now, &mut self.node, || {
-            self.group.reaches_most_voters(|id| self.shared.connections.is_up_for(id, Duration::ZERO))
+        replica.leadership.speed_up_first_election(replica.now, &mut replica.node, || {
+            replica.group.reaches_most_voters(|id| replica.shared.connections.is_up(id))
         });
-        if let Some(context) = self.reads.retry(self.now, || self.shared.next_request_id()) {
-            self.node.read_index(context);
+        if let Some(context) = self.reads.retry(replica.now, || replica.shared.next_request_id()) {
+            replica.node.read_index(context);
         }
 
-        if let Some(cutoff) = self.now.checked_sub(self.config.request_timeout()) {
-            self.expire_proposals(cutoff);
+        if let Some(cutoff) = replica.now.checked_sub(replica.config.request_timeout()) {
+            proposer.expire(replica, cutoff);
             if self.reads.expire(cutoff) {
-                self.shared.metrics.slow_reads.inc();
+                replica.shared.metrics.slow_reads.inc();
             }
         }
 
-        *lock(&self.shared.stats) = (self.proposals.len(), self.node.log_stats());
-        self.publish_disk_waits();
-        self.shared.metrics.installing.set(i64::from(self.upkeep.installer.is_replacing()));
-        self.shared.metrics.snapshot_size.set(self.store.snapshot_bytes() as i64, self.config.quota.bytes());
+        *lock(&replica.shared.stats) = (proposer.proposals.len(), replica.node.log_stats());
+        replica.publish_samples(applier.awaits_fork());
 
-        self.propose_auto_compaction();
-        self.repair_housekeeping();
-        self.advance_past_damaged_log();
-        self.follower_lag.report(self.now, &self.node);
-    }
-
-    fn publish_disk_waits(&mut self) {
-        let status = self.node.status();
-        let awaits_checkpoint =
-            self.upkeep.memory.stalls_writes(&self.store) || self.long_entry.awaits_fork();
-        *lock(&self.shared.disk_waits) = [
-            (status.persisted < status.last).then_some(status.persisted),
-            awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),
-        ];
-    }
-
-    fn has_leader(&self) -> bool {
-        self.node.status().leader != 0
-    }
-
-    fn request_read_index(&mut self) {
-        if self.has_leader()
-            && let Some(context) = self.reads.begin(self.now, || self.shared.next_request_id())
-        {
-            self.node.read_index(context);
-        }
-    }
-
-    /// Lets the linearizable reads proceed whose read index is applied.
-    fn release_reads(&mut self) {
-        assert!(self.batch.is_empty(), "a linearizable read sees every entry up to its read index");
-
-        for (context, index) in self.raft_output.reads.drain(..) {
-            self.reads.confirm(context, index, self.now);
-        }
-        self.reads.release(self.store.applied().0, self.now);
-        self.reads.release_early(|need, index| match need {
-            Need::AllEntries => false,
-            Need::Revocations(lease) => !self.apply_queue.may_revoke(lease, index),
-            Need::Progress => self.long_entry.makes_progress(),
-        });
+        proposer.propose_auto_compaction(replica);
+        self.repair.run_timers(replica, &mut applier.stall);
+        replica.advance_past_damaged_log();
+        self.follower_lag.report(replica.now, &replica.node);
     }
 
     /// Reacts to a new leader, and to a change of this member's role. Returns whether there is a new leader.
     fn observe_leadership(&mut self) -> bool {
-        let (status, metrics) = (self.node.status(), &self.shared.metrics);
-        let has_new_leader = self.leadership.observe_leader(self.now, &status, self.group.own_id, metrics);
+        let Core { replica, proposer, applier, .. } = self;
+        let (status, metrics) = (replica.node.status(), &replica.shared.metrics);
+        let has_new_leader =
+            replica.leadership.observe_leader(replica.now, &status, replica.group.own_id, metrics);
         if has_new_leader {
             metrics.reads_failed.inc_by(self.reads.leader_changed());
-            self.proposals.leader_changed();
-            self.repeat_attributes();
+            proposer.proposals.leader_changed();
+            proposer.repeat_attributes(replica);
         }
 
-        let (_, applied_term) = self.store.applied();
-        if self.leadership.observe_applied_term(applied_term) {
-            self.fail_proposals_before(applied_term);
+        let (_, applied_term) = replica.store.applied();
+        if replica.leadership.observe_applied_term(applied_term) {
+            proposer.fail_proposals_before(replica, applied_term);
+            applier.send_responses(replica, proposer);
         }
-        match self.leadership.observe_role(&status, applied_term) {
+        match replica.leadership.observe_role(&status, applied_term) {
             Some(RoleChange::Promoted) => {
-                self.version.schedule_check(self.now);
-                self.shared.lessor().promote(self.now, self.config.election);
+                replica.version.schedule_check(replica.now);
+                replica.shared.lessor().promote(replica.now, replica.config.election);
             }
-            Some(RoleChange::Demoted) => self.shared.lessor().demote(),
+            Some(RoleChange::Demoted) => replica.shared.lessor().demote(),
             None => {}
         }
 
         if !self.transfers.is_empty() {
-            let cutoff = self.now.saturating_sub(self.config.request_timeout());
+            let cutoff = replica.now.saturating_sub(replica.config.request_timeout());
             self.transfers.respond_to_finished(status.leader, cutoff);
         }
         has_new_leader
     }
 
-    /// Shows raft's position and the store's size to the handles.
-    fn publish_status(&mut self) {
-        let status = self.node.status();
-        let (applied, applied_term) = self.store.applied();
-        let before = self.shared.member_status();
-        assert!(applied <= status.commit, "only committed entries are applied");
-        assert!(status.commit >= before.commit, "the commit index only grows");
-        assert!(status.term >= before.term, "the term only grows");
-
-        let db_size_in_use = quota::db_size_in_use(&self.store);
-        self.size_samples.record(self.now, db_size_in_use);
-        self.shared.status.set_earlier_size(self.size_samples.earlier());
-
-        let member_status = MemberStatus {
-            leader: status.leader,
-            term: status.term,
-            last_index: status.last,
-            commit: status.commit,
-            applied,
-            applied_term,
-            db_size: quota::db_size(&self.store),
-            db_size_in_use,
-            no_space: self.state.alarms.is_raised_by(self.group.own_id, AlarmType::Nospace),
-            is_learner: self.group.is_learner(),
-            ..MemberStatus::default()
-        };
-
-        if !self.group.is_sole_member() {
-            *lock(&self.shared.progress) = self.node.progress();
-        }
-        if let Some(feed) = &self.entry_feed {
-            feed.published(&self.store, status.persisted);
-        }
-
-        self.shared.set_in_long_entry(self.long_entry.makes_progress());
-        let reads_are_local = leadership::reads_are_local(&status, applied_term, &self.group);
-        let leader_is_lost = status.leader == 0 && self.leadership.is_leader_lost(self.now);
-        self.shared.publish_status(&member_status, reads_are_local, leader_is_lost);
-    }
-
     /// An anonymous handle to this core.
     pub fn handle(&self) -> Handle {
-        Handle::new(Arc::clone(&self.shared))
+        Handle::new(Arc::clone(&self.replica.shared))
     }
 
     /// Returns the feed from which a backup reads the applied entries. Call it before the first step.
+    pub fn entry_feed(&mut self, clock: Arc<dyn WallClock>) -> Arc<EntryFeed> {
+        let Replica { config, store, node, .. } = &self.replica;
+        Arc::clone(self.applier.entry_feed.insert(Arc::new(EntryFeed::new(config, store, node, clock))))
+    }
+
+    /// The former name of [`Core::entry_feed`].
+    #[doc(hidden)]
     pub fn tap(&mut self, clock: Arc<dyn WallClock>) -> Arc<EntryFeed> {
-        let feed = EntryFeed::new(&self.config, &self.store, &self.node, clock);
-        Arc::clone(self.entry_feed.insert(Arc::new(feed)))
+        self.entry_feed(clock)
     }
 
     /// A descriptor that becomes readable when the log needs a step. None if steps do the log's I/O themselves.
     pub fn event_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.node.event_fd()
+        self.replica.node.event_fd()
+    }
+
+    /// Whether the last step has left committed entries to the next one, other than those that wait for the disk.
+    pub fn has_more_to_apply(&self) -> bool {
+        self.applier.has_work(&self.replica)
     }
 
     /// The latest time for the next step.
     pub fn deadline(&self) -> Duration {
+        let Replica { now, node, store, leadership, maintenance, .. } = &self.replica;
         if self.has_more_to_apply() {
-            return self.now;
+            return *now;
         }
-        let timers = self.leadership.next_tick_at().min(self.housekeeping.due_at);
-        // Most upkeep waits while the store is forked.
-        self.upkeep
-            .deadline(&self.store, &self.node)
-            .filter(|_| !self.store.is_forked())
-            .map_or(timers, |upkeep| upkeep.min(timers))
+
+        let timers = leadership.next_tick_at().min(self.housekeeping.due_at);
+        // Most maintenance waits while the store is forked.
+        maintenance.deadline(store, node).filter(|_| !store.is_forked()).map_or(timers, |at| at.min(timers))
     }
 
     /// Takes the output for the transport, if there is any.
     pub fn take_outgoing(&mut self) -> Option<Outgoing> {
-        self.peers.take_outgoing()
+        self.replica.peers.take_outgoing()
     }
 
     /// Whether this member was removed from the cluster and should shut down now.
     pub fn is_removed(&self) -> bool {
-        self.peers.must_stop(self.now)
+        self.replica.peers.must_stop(self.replica.now)
     }
 
     /// Whether this member is the raft leader.
     pub fn is_leader(&self) -> bool {
-        self.node.status().is_leader
+        self.replica.is_leader()
+    }
+
+    /// Raises an alarm for this member, unless it is already active or pending.
+    pub fn raise_alarm(&mut self, alarm: AlarmType) {
+        self.proposer.raise_alarm(&self.replica, alarm);
     }
 
     /// Starts a leadership transfer before a shutdown, and returns how long to wait for it. None if this member does
     /// not lead or has no successor.
     pub fn hand_over(&mut self) -> Option<Duration> {
-        let successor = transfers::best_successor(&self.node, &self.group)?;
+        let successor = transfers::best_successor(&self.replica.node, &self.replica.group)?;
         log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
-        self.node.transfer_leader(successor);
-        Some(self.config.election)
+        self.replica.node.transfer_leader(successor);
+        Some(self.replica.config.election)
     }
 
     /// Rejects new requests, makes the accepted ones durable, and responds to those that commit. Requests that do not
     /// fit on a full disk are never acknowledged.
     pub fn close(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.shared.close();
-        self.is_closing = true;
+        self.replica.shared.close();
+        self.applier.close();
 
         // The first step appends the accepted requests to the log. The others apply what the flush has committed.
         self.step(now)?;
@@ -536,7 +364,7 @@ impl Core {
 
     /// Blocks until the log is durable. A full disk is no error here, so that it cannot prevent a clean shutdown.
     pub fn flush(&mut self) -> Result<(), Fatal> {
-        match self.node.flush() {
+        match self.replica.node.flush() {
             Err(RaftError::Wal(error @ WalError::Full { .. })) => {
                 log::warn!(error:%; "no space on the disk to write the end of the log");
                 Ok(())
@@ -549,7 +377,58 @@ impl Core {
 impl Drop for Core {
     /// Closes and empties the inbox, so that all waiting and future callers get STOPPED.
     fn drop(&mut self) {
-        self.shared.close();
-        self.shared.inbox.swap(&mut self.input);
+        self.replica.shared.close();
+        self.replica.shared.inbox.swap(&mut self.input);
+    }
+}
+
+fn handle_peer_event(
+    replica: &mut Replica,
+    proposer: &mut Proposer,
+    applier: &Applier,
+    event: PeerEvent,
+) -> Result<(), Fatal> {
+    match event {
+        PeerEvent::Message(message)
+            if replica.maintenance.installer.is_premature(&message, &replica.node) => {}
+        PeerEvent::Message(message) if applier.has_no_room_for(replica, &message) => {}
+        PeerEvent::Message(message) => proposer.deliver_or_hold(replica, message)?,
+        PeerEvent::Unreachable(id) => replica.node.report_unreachable(id),
+        PeerEvent::Down(id) => replica.node.report_down(id),
+        PeerEvent::SnapshotSent { to, delivered } => replica.snapshot_sent(to, delivered),
+        PeerEvent::Versions { lowest } => proposer.propose_version(replica, lowest.as_deref()),
+        PeerEvent::RepairResponse { id, body } => replica.maintenance.repairer.receive(replica.now, id, body),
+        PeerEvent::Downgraded => proposer.propose_end_of_downgrade(replica),
+        PeerEvent::Removed => replica.peers.stop_as_removed(replica.now),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use tokio::sync::oneshot;
+    use trilith_disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn i3_an_unknown_entry_stops_the_member_with_its_index() {
+        for (data, cause) in [(&[0xe2, 0xea, 0x04, 0x00][..], "[9900]"), (&[0x22, 0x7f], "does not decode")] {
+            let disk = Arc::new(SimDisk::new());
+            let config = Config::new("data".into(), disk, &trilith_rpc::runtime::Inline);
+            let (mut core, handle) = Core::open(config).unwrap();
+            core.step(Duration::ZERO).unwrap();
+            let applied = handle.status().applied;
+            let (responder, _response) = oneshot::channel();
+            let payload = Payload::Request(Bytes::copy_from_slice(data));
+            core.proposer.proposals.add(1, payload, Waiter::Client(responder.into()), Duration::ZERO, None);
+            let error = core.step(Duration::ZERO).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("log entry {}", applied + 1)) && error.contains(cause),
+                "{error}"
+            );
+            assert_eq!(handle.root().applied().0, applied, "the entry is not published");
+        }
     }
 }

@@ -1,207 +1,216 @@
-//! Connects the repair of a damaged store to the rest of the member: damage reports, waiting requests, leadership
-//! and the alarm.
+//! Drives the repair of a damaged store, and connects it to the rest of the member: waiting requests, stalled entries,
+//! leadership and the alarm. The repair itself is in `maintenance::repair`.
 //!
 //! CORRUPT stops the writes of the whole cluster, so it is raised only once data counts as lost.
 
 use std::time::Duration;
 
 use trilith_proto::etcdserverpb::AlarmType;
-use trilith_proto::raftpb::{
-    ConfChange, ConfChangeType, ConfState, Message, MessageType, Snapshot, SnapshotMetadata,
-};
-use trilith_rpc::status::{self, Code, Status};
+use trilith_rpc::status::Code;
 
-use super::Core;
+use super::proposer::Proposer;
+use super::replica::Replica;
+use crate::core::inbox::RepairWait;
+use crate::core::stall::Stall;
+use crate::core::timer::Timer;
 use crate::error::Fatal;
+use crate::maintenance::Maintenance;
+use crate::responses::respond;
 
-impl Core {
-    /// Passes the damage that readers, jobs and the writer have found to the repair.
-    pub(super) fn report_damage(&mut self) {
-        for damage in self.store.take_damage() {
-            self.upkeep.repairer.add(damage, &mut self.upkeep.scrubber);
-            self.upkeep.log_scrubber.hurry();
-            if self.unrepairable_code().is_some() {
-                self.raise_damage_alarm();
-            }
-        }
+/// How long a request waits for repairs before its client is told to try elsewhere.
+const MAX_REPAIR_WAIT: Duration = Duration::from_secs(2);
+/// A leader that applies nothing tries to hand over once in this many election timeouts.
+const HAND_OVER_INTERVAL_TIMEOUTS: u32 = 3;
+/// How often a compaction that met damage starts over while the repair goes on.
+const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct RepairDriver {
+    waiting_requests: Vec<RepairWait>,
+    compaction_retry: Timer,
+    hand_over_timer: Timer,
+    /// The target of the last leadership transfer.
+    last_successor: u64,
+}
+
+impl RepairDriver {
+    pub(super) fn enqueue_requests(&mut self, requests: &mut Vec<RepairWait>) {
+        self.waiting_requests.append(requests);
     }
 
     /// Advances the repair by one step of the core. Does next to nothing while the store is intact.
-    pub(super) fn repair_step(&mut self) -> Result<(), Fatal> {
-        self.report_damage();
-        let blocking_page = self.upkeep.compactor.blocking_page();
-        if let Some(code) = self.unrepairable_code() {
-            self.damage.wake_requests(self.now, Some(code));
-            if blocking_page.is_some_and(|page| self.upkeep.repairer.has_given_up(page)) {
-                self.upkeep.compactor.fail_if_blocked(&mut self.responses);
+    pub(super) fn step(
+        &mut self,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+        stall: &mut Stall,
+    ) -> Result<(), Fatal> {
+        report_damage(replica, proposer);
+        let blocking_page = replica.maintenance.compactor.blocking_page();
+        if let Some(code) = unrepairable_code(replica) {
+            self.wake_requests(replica.now, Some(code));
+            if blocking_page.is_some_and(|page| replica.maintenance.repairer.pages.has_given_up(page)) {
+                replica.maintenance.compactor.fail_if_blocked(&mut proposer.responses);
             }
         }
-        if !self.upkeep.repairer.is_damaged() || self.store.is_forked() {
+        if !replica.maintenance.repairer.is_damaged() || replica.store.is_forked() {
             return Ok(());
         }
 
-        let peers = || self.group.peers(|id| self.shared.connections.is_up_for(id, Duration::ZERO));
-        if self.upkeep.repairer.step(self.now, &mut self.store, peers)? {
-            self.retry_after_damage();
-            if blocking_page.is_some_and(|page| !self.upkeep.repairer.is_pending(page)) {
-                self.upkeep.compactor.unblock();
+        let peers = || replica.group.peers(|id| replica.shared.connections.is_up(id));
+        if replica.maintenance.repairer.step(replica.now, &mut replica.store, peers)? {
+            self.retry(replica, stall);
+            if blocking_page.is_some_and(|page| !replica.maintenance.repairer.pages.is_pending(page)) {
+                replica.maintenance.compactor.unblock();
             }
         }
-        self.fetch_store_if_needed();
+        self.fetch_store_if_needed(replica, stall);
 
         // Without a leader, or while a snapshot may be on its way, failed attempts do not show that data is lost.
-        let is_excused = !self.has_leader() || self.awaits_store();
-        if self.upkeep.repairer.check_data_loss(self.now, !self.group.is_sole_member(), is_excused) {
-            self.raise_damage_alarm();
+        let is_conclusive = replica.has_leader() && !replica.awaits_store();
+        let has_peers = !replica.group.is_sole_member();
+        if replica.maintenance.repairer.check_data_loss(replica.now, has_peers, is_conclusive) {
+            raise_damage_alarm(replica, proposer);
         }
 
-        let repairer = &mut self.upkeep.repairer;
-        if repairer.has_caught_up(&self.upkeep.scrubber) {
-            self.upkeep.compactor.unblock();
-            repairer.verify(&mut self.store, &mut self.upkeep.scrubber);
+        let Maintenance { repairer, scrubber, compactor, .. } = &mut replica.maintenance;
+        if repairer.has_caught_up(scrubber) {
+            compactor.unblock();
+            repairer.verify(&mut replica.store, scrubber);
         }
 
-        self.peers.outgoing.repairs.append(&mut repairer.outbox.calls);
-        self.shared.set_damaged(repairer.is_damaged());
+        replica.peers.outgoing.repairs.append(&mut repairer.outbox.calls);
+        replica.shared.set_damaged(repairer.is_damaged());
         Ok(())
     }
 
-    /// The error code for requests that meet damage which no repair is expected to fix. None if they may wait for the
-    /// repair. In a cluster, the code tells the client to try another member.
-    fn unrepairable_code(&self) -> Option<Code> {
-        match self.group.is_sole_member() {
-            true => Some(Code::Internal),
-            false => self.upkeep.repairer.is_lost().then_some(Code::Unavailable),
+    /// Runs the retries and timeouts of everything that waits for the repair.
+    pub(super) fn run_timers(&mut self, replica: &mut Replica, stall: &mut Stall) {
+        self.retry(replica, stall);
+        if let Some(cutoff) = replica.now.checked_sub(replica.config.request_timeout()) {
+            stall.expire_responses(cutoff);
+        }
+
+        let is_stuck = stall.has_lasted(replica.config.election, replica.now);
+        if is_stuck || replica.awaits_store() {
+            self.yield_leadership(replica);
+        }
+
+        let is_retry_due = self.compaction_retry.fire(replica.now, COMPACTION_RETRY_INTERVAL);
+        if is_retry_due && unrepairable_code(replica).is_none() {
+            replica.maintenance.compactor.unblock();
+        }
+
+        // An election may need this member to apply a conf change.
+        if replica.leadership.is_leader_lost(replica.now) {
+            replica.maintenance.installer.cancel_repair();
         }
     }
 
     /// Lets the requests and the entry that have met damage try again.
-    fn retry_after_damage(&mut self) {
-        let error = self.unrepairable_code();
-        self.damage.wake_requests(self.now, error);
-        self.damage.resume_entries(|page| self.upkeep.repairer.is_pending(page));
+    fn retry(&mut self, replica: &Replica, stall: &mut Stall) {
+        self.wake_requests(replica.now, unrepairable_code(replica));
+        stall.resume_entries(|page| replica.maintenance.repairer.pages.is_pending(page));
     }
 
-    /// Runs the retries and timeouts of everything that waits for the repair.
-    pub(super) fn repair_housekeeping(&mut self) {
-        self.retry_after_damage();
-        if let Some(cutoff) = self.now.checked_sub(self.config.request_timeout()) {
-            self.damage.expire_responses(cutoff);
+    /// Fails the waiting requests with `error`. Without one, each tries again unless it has waited too long.
+    fn wake_requests(&mut self, now: Duration, error: Option<Code>) {
+        for RepairWait { since, responder } in self.waiting_requests.drain(..) {
+            let timeout = (now >= since + MAX_REPAIR_WAIT).then_some(Code::Unavailable);
+            respond(responder, error.or(timeout).map_or(Ok(()), Err));
         }
-
-        let is_stuck = self.damage.is_stalled_for(self.config.election, self.now);
-        if is_stuck || self.awaits_store() {
-            self.yield_leadership();
-        }
-
-        if self.damage.take_compaction_retry(self.now) && self.unrepairable_code().is_none() {
-            self.upkeep.compactor.unblock();
-        }
-
-        // An election may need this member to apply a conf change.
-        if self.leadership.is_leader_lost(self.now) {
-            self.upkeep.installer.cancel_repair();
-        }
-    }
-
-    /// Whether committed entries must wait for the repair.
-    pub(super) fn awaits_repair(&self) -> bool {
-        self.damage.awaited_page().is_some() || self.awaits_store()
-    }
-
-    /// Whether a snapshot that replaces the damaged store is requested or being built.
-    pub(super) fn awaits_store(&self) -> bool {
-        self.upkeep.repairer.fetch.is_waiting() || self.upkeep.installer.is_repairing()
     }
 
     /// Asks the leader for a snapshot once single pages have failed for long enough.
-    fn fetch_store_if_needed(&mut self) {
-        let repairer = &mut self.upkeep.repairer;
-        if !repairer.wants_store(self.damage.is_stalled()) {
+    fn fetch_store_if_needed(&mut self, replica: &mut Replica, stall: &Stall) {
+        let (now, Maintenance { repairer, installer, .. }) = (replica.now, &mut replica.maintenance);
+        if !repairer.wants_store(stall.is_active()) {
             return;
         }
 
-        let status = self.node.status();
+        let status = replica.node.status();
         if status.leader == 0 && repairer.fetch.is_waiting() {
-            repairer.fetch.back_off(self.now);
+            repairer.fetch.back_off(now);
         }
-        if status.leader == 0 || !self.upkeep.installer.is_idle() || !repairer.fetch.poll(self.now) {
+        if status.leader == 0 || !installer.is_idle() || !repairer.fetch.poll(now) {
             return;
         }
 
         // Only a leader sends snapshots, so a damaged leader must step down first.
         if status.is_leader {
-            repairer.fetch.back_off(self.now);
-            self.yield_leadership();
+            repairer.fetch.back_off(now);
+            self.yield_leadership(replica);
         } else {
-            repairer.fetch.ask(self.now, status.leader, self.store.applied().0, &mut repairer.outbox);
+            repairer.fetch.ask(now, status.leader, replica.store.applied().0, &mut repairer.outbox);
         }
     }
 
     /// Transfers leadership to a connected voter, because this member cannot apply entries.
-    fn yield_leadership(&mut self) {
-        if !self.is_leader() {
+    fn yield_leadership(&mut self, replica: &mut Replica) {
+        if !replica.is_leader() {
             return;
         }
 
-        let is_eligible =
-            |id| self.group.has_voter(id) && self.shared.connections.is_up_for(id, Duration::ZERO);
-        let voters = || self.group.peers(is_eligible);
-        if let Some(successor) = self.damage.next_successor(self.now, self.config.election, voters) {
+        let is_eligible = |id| replica.group.has_voter(id) && replica.shared.connections.is_up(id);
+        let voters = || replica.group.peers(is_eligible);
+        if let Some(successor) = self.next_successor(replica.now, replica.config.election, voters) {
             log::warn!("transferee-member-id":% = format!("{successor:x}");
                 "transferring leadership: this member waits for the repair of its database file, or for disk space");
-            self.node.transfer_leader(successor);
+            replica.node.transfer_leader(successor);
         }
     }
 
-    /// Sends a snapshot to a damaged peer, unless one is on its way. The peer repeats its request until it has one.
-    pub(super) fn send_store(&mut self, to: u64, min_index: u64) -> Result<(), Status> {
-        if !self.is_leader() {
-            return Err(status::NOT_LEADER);
+    /// Returns the target of a leadership transfer, if one is due. The candidates take turns, since one of them may be
+    /// damaged as well.
+    fn next_successor(
+        &mut self,
+        now: Duration,
+        election_timeout: Duration,
+        candidates: impl FnOnce() -> Vec<u64>,
+    ) -> Option<u64> {
+        if !self.hand_over_timer.fire(now, HAND_OVER_INTERVAL_TIMEOUTS * election_timeout) {
+            return None;
         }
-        let repairer = &mut self.upkeep.repairer;
-        if repairer.is_failing() || repairer.transfers.has_failed(self.now, to) {
-            return Err(Status::internal("the leader cannot send its database at present"));
-        }
-
-        let (index, term) = self.store.applied();
-        if index >= min_index && repairer.transfers.begin(to) {
-            let conf_state = Some(self.group.conf_state.clone());
-            let metadata = Some(SnapshotMetadata { index: Some(index), term: Some(term), conf_state });
-            self.raft_output.messages.push(Message {
-                r#type: Some(MessageType::MsgSnap as i32),
-                from: Some(self.group.own_id),
-                to: Some(to),
-                term: Some(self.node.status().term),
-                snapshot: Some(Snapshot { metadata, data: None }),
-                ..Message::default()
-            });
-        }
-        Ok(())
+        self.last_successor = candidates().into_iter().min_by_key(|&id| (id <= self.last_successor, id))?;
+        Some(self.last_successor)
     }
+}
 
-    /// Gives raft the effect of the conf changes that a store has skipped without raft installing it as a snapshot.
-    pub(super) fn catch_up_conf_state(&mut self, old: &ConfState) {
-        let new = &self.group.conf_state;
-        let voters = new.voters.iter().filter(|id| !old.voters.contains(id));
-        let learners = new.learners.iter().filter(|id| !old.learners.contains(id));
-        let is_gone = |id: &&u64| !new.voters.contains(id) && !new.learners.contains(id);
-        let removed = old.voters.iter().chain(&old.learners).filter(is_gone);
-
-        // Additions come first, because raft cannot remove its last voter.
-        let changes = (voters.map(|id| (ConfChangeType::ConfChangeAddNode, id)))
-            .chain(learners.map(|id| (ConfChangeType::ConfChangeAddLearnerNode, id)))
-            .chain(removed.map(|id| (ConfChangeType::ConfChangeRemoveNode, id)));
-        for (kind, &id) in changes {
-            let change = ConfChange { r#type: Some(kind as i32), node_id: Some(id), ..ConfChange::default() };
-            self.node.apply_conf_change(Some(&change));
+/// Passes the damage that readers, jobs and the writer have found to the repair.
+pub(super) fn report_damage(replica: &mut Replica, proposer: &mut Proposer) {
+    for damage in replica.store.take_damage() {
+        replica.maintenance.repairer.add(damage, &mut replica.maintenance.scrubber);
+        replica.maintenance.log_scrubber.hurry();
+        if unrepairable_code(replica).is_some() {
+            raise_damage_alarm(replica, proposer);
         }
     }
+}
 
-    fn raise_damage_alarm(&mut self) {
-        if !self.state.alarms.is_raised_by(self.group.own_id, AlarmType::Corrupt) {
-            self.damage.alarm.set_raised(true, &self.config);
-            self.raise_alarm(AlarmType::Corrupt);
-        }
+/// The error code for requests that meet damage which no repair is expected to fix. None if they may wait for the
+/// repair. In a cluster, the code tells the client to try another member.
+fn unrepairable_code(replica: &Replica) -> Option<Code> {
+    match replica.group.is_sole_member() {
+        true => Some(Code::Internal),
+        false => replica.maintenance.repairer.is_lost().then_some(Code::Unavailable),
+    }
+}
+
+fn raise_damage_alarm(replica: &Replica, proposer: &mut Proposer) {
+    if !replica.has_own_alarm(AlarmType::Corrupt) {
+        proposer.alarms.raise_for_damage(&replica.config);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successors_take_turns() {
+        let mut driver = RepairDriver::default();
+        let successors = [0, 2, 3, 6]
+            .map(|at| driver.next_successor(Duration::from_secs(at), Duration::from_secs(1), || vec![4, 7]));
+        assert_eq!(successors, [Some(4), None, Some(7), Some(4)]);
     }
 }

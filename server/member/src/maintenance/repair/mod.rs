@@ -1,10 +1,23 @@
-//! Repairs a damaged store while the member runs: see docs/internals/repair.md.
+//! Repairs a damaged store while the member runs. docs/internals/repair.md describes the whole design.
 //!
-//! The store counts as damaged from the first damaged page until a pass of the scrub finds nothing and all patches
-//! are durable. `pages` rebuilds single pages, and `whole_store` fetches a snapshot if that fails. This file decides
-//! when to move from one to the other, and when to report data as lost. The attempts never end.
+//! ```text
+//!         damage             all known damage is repaired,                the pass finds nothing,
+//!         is found           and the scrub's fast pass has ended          and all patches are durable
+//! Intact ---------> Damaged ------------------------------------> Verifying --------------------------> Intact
+//!                      ^------- more damage, or a new store ----------'
+//! ```
+//!
+//! The longer a page fails, the more expensive the remedy:
+//!
+//! 1. `pages` rebuilds the page from the entries of peers, and never stops trying.
+//! 2. If the page blocks a compaction, `pages` also tries the member's own data.
+//! 3. If peers respond but their entries do not fit, `whole_store` fetches the leader's snapshot.
+//! 4. `data_loss` declares the data lost.
+//!
+//! `call` has the requests to peers, and `job` the steps that block.
 
 mod call;
+mod data_loss;
 mod job;
 mod pages;
 mod whole_store;
@@ -22,121 +35,102 @@ use self::job::Task;
 pub use self::job::{RepairJob, RepairResult};
 use trilith_telemetry::metrics::Metrics;
 
-use self::pages::PageRepair;
+use self::data_loss::DataLoss;
+use self::pages::{FailurePeriod, PageRepair};
 use self::whole_store::{StoreFetch, StoreTransfers};
 use super::scrub::Scrubber;
 use crate::config::{Config, peer_timeout};
 
-/// A round holds at most the memory budget divided by this.
+/// A round of `pages` holds at most the memory budget divided by this.
 const ROUND_MEMORY_DIVISOR: usize = 8;
+/// Patches are installed on the core's thread, so a step takes only a few.
 const PATCHES_PER_STEP: usize = 8;
-/// How long pages are retried before the whole store is fetched. A peer may only be lagging or compacting. A member
-/// that cannot apply entries has less to gain from waiting.
+/// How long pages are retried before the whole store is fetched. A peer may only be lagging or compacting.
 const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
+/// The same for a member that cannot apply entries, which has less to gain from waiting.
 const STALLED_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
 /// How long the peers are tried before a member scans its own trees for a compaction, which costs much more.
 const OWN_REPAIR_DELAY: Duration = Duration::from_secs(5);
-/// How long attempts must fail, with a leader that offers no snapshot, before the data counts as lost.
-const DATA_LOSS_DELAY: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Intact,
+    /// Damage was found, and no verifying pass of the scrub has begun since.
+    Damaged,
+    /// All known damage is repaired. A pass of the scrub must confirm that.
+    Verifying,
+}
 
 #[derive(Debug)]
 pub(crate) struct Repairer {
-    /// None while the store is intact.
-    episode: Option<Episode>,
-    pages: PageRepair,
+    health: Health,
+    pub(crate) pages: PageRepair,
     pub(crate) fetch: StoreFetch,
-    pub(crate) transfers: StoreTransfers,
-    pub(crate) outbox: Outbox,
-    data_loss_delay: Duration,
-    /// The sweep for leaked pages between two of its jobs.
+    data_loss: DataLoss,
+    /// The search for the pages that lost subtrees have leaked, between two of its jobs.
     sweep: Option<Box<Sweep>>,
+    pub(crate) outbox: Outbox,
+    /// The snapshots that this member sends to damaged peers.
+    pub(crate) transfers: StoreTransfers,
+
+    /// The number of pages that were repaired since the store was last intact.
+    repaired_pages: u64,
+    last_repaired_page: u64,
     round_bytes: usize,
     metrics: Arc<Metrics>,
-}
-
-/// The time from the first damaged page until the store is intact again.
-#[derive(Debug, Default)]
-struct Episode {
-    /// Damage was found since the last fast pass of the scrub began.
-    needs_pass: bool,
-    repaired_pages: u64,
-    /// The page of the last installed patch, so that each page counts once.
-    last_page: u64,
-    /// Failures before this time do not show that data is lost.
-    excused_until: Duration,
-    /// No peer has supplied the data of some page for too long.
-    is_lost: bool,
-    /// Data counted as lost, and a peer has supplied it since.
-    is_recovered: bool,
-    must_report_lost_data: bool,
 }
 
 impl Repairer {
     pub(super) fn new(config: &Config) -> Repairer {
         Repairer {
-            episode: None,
+            health: Health::Intact,
             pages: PageRepair::default(),
             fetch: StoreFetch::default(),
-            transfers: StoreTransfers::default(),
-            outbox: Outbox::new(peer_timeout(RepairCall::TIMEOUT, config.election)),
-            data_loss_delay: peer_timeout(DATA_LOSS_DELAY, config.election),
+            data_loss: DataLoss::new(config.election),
             sweep: None,
+            outbox: Outbox::new(peer_timeout(RepairCall::TIMEOUT, config.election)),
+            transfers: StoreTransfers::default(),
+            repaired_pages: 0,
+            last_repaired_page: 0,
             round_bytes: config.memory_budget / ROUND_MEMORY_DIVISOR,
             metrics: Arc::clone(&config.metrics),
         }
     }
 
+    /// Whether the store has yet to prove intact.
     pub(crate) fn is_damaged(&self) -> bool {
-        self.episode.is_some()
+        self.health != Health::Intact
     }
 
-    /// Whether at least one attempt to rebuild a page has failed.
+    /// Whether some page is still damaged after an attempt to rebuild it.
     pub(crate) fn is_failing(&self) -> bool {
-        self.pages.failing().is_some()
+        self.pages.longest_failure().is_some()
     }
 
-    /// Whether a page is known to be damaged, and not repaired yet.
-    pub(crate) fn is_pending(&self, page: u64) -> bool {
-        self.pages.is_pending(page)
-    }
-
-    /// Records that a compaction has met damage in this page.
-    pub(super) fn block_compaction(&mut self, page: u64) {
-        self.pages.block_compaction(page);
-    }
-
-    /// Whether every way to repair the page that blocks a compaction has failed.
-    pub(crate) fn has_given_up(&self, page: u64) -> bool {
-        self.pages.has_given_up(page)
-    }
-
+    /// Whether the data of some page counts as lost.
     pub(crate) fn is_lost(&self) -> bool {
-        self.episode.as_ref().is_some_and(|episode| episode.is_lost)
+        self.data_loss.is_lost()
     }
 
     /// Whether an alarm for lost data may end. That does not wait for the scrub, which can take hours. Only after a
     /// restart, when the lost pages are unknown, must the whole store prove intact.
     pub(crate) fn may_disarm(&self) -> bool {
-        self.episode.as_ref().is_none_or(|episode| episode.is_recovered)
-    }
-
-    /// Whether the scrub should wait for the repair.
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.pages.has_backlog()
+        !self.is_damaged() || self.data_loss.is_recovered()
     }
 
     /// Counts the store as damaged until the scrub proves otherwise.
-    pub(crate) fn suspect(&mut self, scrubber: &mut Scrubber) {
-        if !self.is_damaged() {
+    pub(super) fn suspect(&mut self, scrubber: &mut Scrubber) {
+        if self.health == Health::Intact {
             scrubber.begin_fast_pass();
         }
-        self.episode.get_or_insert_default().needs_pass = true;
+        self.health = Health::Damaged;
     }
 
     /// Logs a damaged page, and queues it for repair.
     pub(crate) fn add(&mut self, damage: Damage, scrubber: &mut Scrubber) {
         let (tree, page, error) = (damage.tree.name(), damage.page, damage.message.as_str());
         log::error!(tree, page, error; "found damaged data in the database file; check the disk");
+
         self.suspect(scrubber);
         self.pages.add(damage);
     }
@@ -154,56 +148,59 @@ impl Repairer {
         store: &mut Store,
         peers: impl FnOnce() -> Vec<u64>,
     ) -> Result<bool, StoreError> {
-        let Some(episode) = &mut self.episode else { return Ok(false) };
+        assert!(self.is_damaged(), "an intact store is not repaired");
+
         let round_ended = self.pages.step(now, peers, &mut self.outbox);
+        let had_patches = !self.pages.patches.is_empty();
+        self.install_patches(store)?;
 
-        let patches = self.pages.patches.len().min(PATCHES_PER_STEP);
-        for patch in self.pages.patches.drain(..patches) {
-            let page = patch.page();
-            match store.install_patch(patch) {
-                // An extent has one patch for each of its values.
-                Ok(true) if std::mem::replace(&mut episode.last_page, page) == page => {}
-                Ok(true) => {
-                    episode.repaired_pages += 1;
-                    self.metrics.repaired_pages.inc();
-                }
-                Err(error) if error.damaged_page().is_none() => return Err(error),
-                // The page is reported again if it still matters.
-                Ok(false) | Err(_) => {}
-            }
-        }
-
+        // The pages that called for a snapshot may have been rebuilt meanwhile.
         if !self.pages.needs_store() {
             self.fetch = StoreFetch::default();
         }
-        Ok((round_ended || patches > 0) && self.pages.patches.is_empty())
+        Ok((round_ended || had_patches) && self.pages.patches.is_empty())
+    }
+
+    fn install_patches(&mut self, store: &mut Store) -> Result<(), StoreError> {
+        for patch in self.pages.patches.drain(..self.pages.patches.len().min(PATCHES_PER_STEP)) {
+            let page = patch.page();
+            let is_installed = match store.install_patch(patch) {
+                // The page is reported again if it still matters.
+                Err(error) if error.damaged_page().is_some() => false,
+                result => result?,
+            };
+
+            // An extent has one patch for each of its values, but counts once.
+            if is_installed && page != self.last_repaired_page {
+                self.last_repaired_page = page;
+                self.repaired_pages += 1;
+                self.metrics.repaired_pages.inc();
+            }
+        }
+        Ok(())
+    }
+
+    /// The next step is due at once while patches wait.
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        (!self.pages.patches.is_empty()).then_some(Duration::ZERO)
     }
 
     /// Whether to ask for the leader's whole store. `is_stalled` means that committed entries wait for the repair.
     pub(crate) fn wants_store(&self, is_stalled: bool) -> bool {
         let delay = if is_stalled { STALLED_STORE_FETCH_DELAY } else { STORE_FETCH_DELAY };
-        self.pages.needs_store()
-            && (self.fetch.is_waiting()
-                || self.pages.failing().is_some_and(|(first, last)| last >= first + delay))
+        let is_overdue = self.pages.longest_failure().is_some_and(|failure| failure.duration() >= delay);
+        self.pages.needs_store() && (is_overdue || self.fetch.is_waiting())
     }
 
-    /// Returns whether data has just come to count as lost. While `is_excused`, failures prove nothing.
-    pub(crate) fn check_data_loss(&mut self, now: Duration, has_peers: bool, is_excused: bool) -> bool {
-        let Some(episode) = &mut self.episode else { return false };
-        if is_excused || self.fetch.is_offered() {
-            episode.excused_until = now;
-        }
+    /// Returns whether data has just come to count as lost. Unless a failure at this time `is_conclusive`, the timeout
+    /// starts again.
+    pub(crate) fn check_data_loss(&mut self, now: Duration, has_peers: bool, is_conclusive: bool) -> bool {
+        assert!(self.is_damaged(), "an intact store has lost nothing");
 
-        let Some((first, last)) = self.pages.failing() else {
-            episode.is_recovered |= std::mem::take(&mut episode.is_lost) && has_peers;
-            return false;
-        };
-
-        if episode.is_lost || (has_peers && last < first.max(episode.excused_until) + self.data_loss_delay) {
-            return false;
+        if !is_conclusive || self.fetch.is_offered() {
+            self.data_loss.restart_timeout(now);
         }
-        (episode.is_lost, episode.is_recovered, episode.must_report_lost_data) = (true, false, true);
-        true
+        self.data_loss.update(self.pages.longest_failure(), has_peers)
     }
 
     /// Whether a pass of the scrub has ended, and all known damage is repaired.
@@ -211,22 +208,25 @@ impl Repairer {
         self.pages.is_done() && !scrubber.is_fast()
     }
 
-    /// Starts a pass that must find nothing, or ends the episode after one. The repair must have caught up.
+    /// Starts a pass that must find nothing, or ends the repair after one. The repair must have caught up.
     pub(crate) fn verify(&mut self, store: &mut Store, scrubber: &mut Scrubber) {
         assert!(self.has_caught_up(scrubber), "a store with known damage is not verified");
 
-        let Some(episode) = &mut self.episode else { return };
-        if std::mem::take(&mut episode.needs_pass) {
-            store.rewrite_checkpoints();
-            scrubber.begin_fast_pass();
-        } else if store.repair_is_settled() {
-            log::info!(pages = episode.repaired_pages; "the database file is intact again");
-            self.episode = None;
+        match self.health {
+            Health::Intact => unreachable!("an intact store is not verified"),
+            Health::Damaged => {
+                store.rewrite_checkpoints();
+                scrubber.begin_fast_pass();
+                self.health = Health::Verifying;
+            }
+            Health::Verifying if store.repair_is_settled() => {
+                log::info!(pages = self.repaired_pages; "the database file is intact again");
+                (self.repaired_pages, self.last_repaired_page) = (0, 0);
+                self.data_loss.reset();
+                self.health = Health::Intact;
+            }
+            Health::Verifying => {}
         }
-    }
-
-    pub(super) fn deadline(&self) -> Option<Duration> {
-        (!self.pages.patches.is_empty()).then_some(Duration::ZERO)
     }
 
     /// Returns the next job, if there is any work for one. `urgent_page` is the one that committed entries wait for.
@@ -237,24 +237,31 @@ impl Repairer {
         scrubber: &Scrubber,
         urgent_page: Option<u64>,
     ) -> Option<RepairJob> {
-        let peers_have_failed =
-            self.is_lost() || self.pages.failing().is_some_and(|(first, _)| now >= first + OWN_REPAIR_DELAY);
-        let task = if self.pages.is_done() {
-            Task::Sweep(match self.sweep.take() {
-                Some(sweep) => sweep,
-                None if scrubber.is_fast() => return None,
-                None => Box::new(store.begin_sweep()?),
-            })
-        } else if let Some(task) = self.pages.begin_task(now, urgent_page, peers_have_failed) {
-            task
-        // The report waits for the scrub, so that it is complete.
-        } else if !scrubber.is_fast() && std::mem::take(&mut self.episode.as_mut()?.must_report_lost_data) {
-            Task::ReportLostData(self.pages.failed())
-        } else {
-            return None;
+        let task = match self.pages.is_done() {
+            true => self.sweep_task(store, scrubber)?,
+            false => self.page_task(now, urgent_page).or_else(|| self.report_task(scrubber))?,
         };
-
         Some(RepairJob { task, root: store.reader().root(), max_bytes: self.round_bytes })
+    }
+
+    fn page_task(&mut self, now: Duration, urgent_page: Option<u64>) -> Option<Task> {
+        let is_overdue = |failure: FailurePeriod| now >= failure.first_at + OWN_REPAIR_DELAY;
+        let peers_have_failed = self.is_lost() || self.pages.longest_failure().is_some_and(is_overdue);
+        self.pages.begin_task(now, urgent_page, peers_have_failed)
+    }
+
+    /// The report of lost data waits for the scrub, so that it is complete.
+    fn report_task(&mut self, scrubber: &Scrubber) -> Option<Task> {
+        let is_due = !scrubber.is_fast() && self.data_loss.take_due_report();
+        is_due.then(|| Task::ReportLostData(self.pages.failed()))
+    }
+
+    /// A new sweep waits for the scrub, which may find more damage.
+    fn sweep_task(&mut self, store: &mut Store, scrubber: &Scrubber) -> Option<Task> {
+        if self.sweep.is_none() && !scrubber.is_fast() {
+            self.sweep = store.begin_sweep().map(Box::new);
+        }
+        self.sweep.take().map(Task::Sweep)
     }
 
     pub(crate) fn finish_job(&mut self, result: RepairResult, store: &mut Store) {
@@ -262,6 +269,7 @@ impl Repairer {
             RepairResult::Advanced(repair) => self.pages.finish_task(repair, false),
             RepairResult::Rejected(repair) => self.pages.finish_task(repair, true),
             RepairResult::Reported => {}
+            // A forked store takes no changes, so a later job ends the sweep.
             RepairResult::Swept(sweep, true) if !store.is_forked() => store.finish_sweep(*sweep),
             RepairResult::Swept(sweep, _) => self.sweep = Some(sweep),
         }
@@ -270,8 +278,8 @@ impl Repairer {
     /// Forgets the damaged pages. The new store is on the same disk, so it is verified too.
     pub(super) fn store_replaced(&mut self) {
         (self.pages, self.fetch, self.sweep) = Default::default();
-        if let Some(episode) = &mut self.episode {
-            episode.needs_pass = true;
+        if self.is_damaged() {
+            self.health = Health::Damaged;
             self.metrics.repaired_stores.inc();
         }
     }

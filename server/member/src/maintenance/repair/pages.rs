@@ -35,13 +35,25 @@ enum Stage {
     Responded(Box<Repair>, Bytes),
 }
 
-/// A page that a round could not rebuild, with the times of its first and its last failure.
+/// The times of the first and the last failed attempt to rebuild a page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FailurePeriod {
+    pub(super) first_at: Duration,
+    pub(super) last_at: Duration,
+}
+
+impl FailurePeriod {
+    pub(super) fn duration(&self) -> Duration {
+        self.last_at - self.first_at
+    }
+}
+
+/// A page that a round could not rebuild.
 #[derive(Debug)]
 struct FailedPage {
     damage: Damage,
     reason: Unresolved,
-    first_at: Duration,
-    last_at: Duration,
+    period: FailurePeriod,
 }
 
 /// The attempt to repair the page that blocks a compaction from the member's own data. It scans whole trees, so it
@@ -55,7 +67,7 @@ enum OwnRepair {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct PageRepair {
+pub(crate) struct PageRepair {
     own_repair: OwnRepair,
     stage: Stage,
     /// Damaged pages for the next rounds, the most urgent first.
@@ -67,8 +79,8 @@ pub(super) struct PageRepair {
     peer: u64,
     /// The unresolved pages, by number.
     failed: BTreeMap<u64, FailedPage>,
-    /// The first and the last attempt at the page that has failed for the longest time.
-    failing: Option<(Duration, Duration)>,
+    // Two summaries of `failed`, which every step needs.
+    longest_failure: Option<FailurePeriod>,
     needs_store: bool,
     retry_at: Duration,
     /// Verified content that the writer has not installed yet.
@@ -83,16 +95,17 @@ impl PageRepair {
     }
 
     /// Records that a compaction has met damage in this page.
-    pub(super) fn block_compaction(&mut self, page: u64) {
+    pub(crate) fn block_compaction(&mut self, page: u64) {
         self.own_repair = OwnRepair::Due(page);
     }
 
     /// Whether neither the peers nor the member's own data could repair the page that blocks a compaction.
-    pub(super) fn has_given_up(&self, page: u64) -> bool {
+    pub(crate) fn has_given_up(&self, page: u64) -> bool {
         self.own_repair == OwnRepair::Ended && self.failed.contains_key(&page)
     }
 
-    pub(super) fn has_backlog(&self) -> bool {
+    /// Whether the scrub should wait for the repair.
+    pub(crate) fn has_backlog(&self) -> bool {
         self.queue.len() >= ROUND_PAGES_MAX
     }
 
@@ -104,12 +117,13 @@ impl PageRepair {
             && self.patches.is_empty()
     }
 
-    pub(super) fn failing(&self) -> Option<(Duration, Duration)> {
-        self.failing
+    /// The period of the page that has failed for the longest time.
+    pub(super) fn longest_failure(&self) -> Option<FailurePeriod> {
+        self.longest_failure
     }
 
     /// Whether a page is known to be damaged, and not repaired yet.
-    pub(super) fn is_pending(&self, page: u64) -> bool {
+    pub(crate) fn is_pending(&self, page: u64) -> bool {
         self.failed.contains_key(&page)
             || self.round_pages.contains(&page)
             || self.queue.iter().any(|damage| damage.page == page)
@@ -255,19 +269,19 @@ impl PageRepair {
         let mut resolved = std::mem::take(&mut self.round_pages);
         for (damage, reason) in repair.unresolved() {
             resolved.retain(|&page| page != damage.page);
-            let first_at = self.failed.get(&damage.page).map(|failure| failure.first_at);
+            let first_at = self.failed.get(&damage.page).map(|page| page.period.first_at);
             if matches!(reason, Unresolved::Deferred) {
                 self.queue.push_back(damage);
             } else if first_at.is_some() || self.failed.len() < FAILED_PAGES_MAX {
-                let first_at = first_at.unwrap_or(now);
-                self.retry_at = now + ((now - first_at) / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                self.failed.insert(damage.page, FailedPage { damage, reason, first_at, last_at: now });
+                let period = FailurePeriod { first_at: first_at.unwrap_or(now), last_at: now };
+                self.retry_at = now + (period.duration() / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+                self.failed.insert(damage.page, FailedPage { damage, reason, period });
             }
         }
 
         self.failed.retain(|page, _| !resolved.contains(page));
-        let attempts = self.failed.values().map(|failure| (failure.first_at, failure.last_at));
-        self.failing = attempts.max_by_key(|&(first_at, last_at)| last_at - first_at);
+        self.longest_failure =
+            self.failed.values().map(|page| page.period).max_by_key(FailurePeriod::duration);
         self.needs_store =
             self.failed.values().any(|failure| !matches!(failure.reason, Unresolved::Unavailable));
     }

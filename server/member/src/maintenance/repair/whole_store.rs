@@ -12,11 +12,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed attempt doubles up to this.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// How far the latest attempt has come.
+#[derive(Debug, Default, Clone, Copy)]
+enum Stage {
+    /// There was none, or it has failed before the leader agreed.
+    #[default]
+    Idle,
+    Requested,
+    /// The leader has agreed to send its store.
+    Offered,
+    /// The attempt has failed after the leader agreed.
+    Interrupted,
+}
+
 /// The damaged member's side.
 #[derive(Debug, Default)]
 pub(crate) struct StoreFetch {
-    is_waiting: bool,
-    is_offered: bool,
+    stage: Stage,
     call: Option<PendingCall>,
     next_at: Duration,
     retry_delay: Duration,
@@ -25,12 +37,12 @@ pub(crate) struct StoreFetch {
 impl StoreFetch {
     /// Whether a snapshot may be on its way.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.is_waiting
+        matches!(self.stage, Stage::Requested | Stage::Offered)
     }
 
     /// Whether the leader agreed to the last attempt. Then no data is lost, even if the transfer failed.
     pub(super) fn is_offered(&self) -> bool {
-        self.is_offered
+        matches!(self.stage, Stage::Offered | Stage::Interrupted)
     }
 
     /// Returns whether the caller must now either `ask` or `back_off`.
@@ -45,8 +57,8 @@ impl StoreFetch {
     pub(crate) fn ask(&mut self, now: Duration, leader: u64, applied: u64, outbox: &mut Outbox) {
         assert!(self.call.is_none(), "one request for the store is outstanding at a time");
 
-        if !std::mem::replace(&mut self.is_waiting, true) {
-            self.is_offered = false;
+        if !self.is_waiting() {
+            self.stage = Stage::Requested;
             log::warn!("the damaged pages cannot be rebuilt; asking the leader for its whole database");
         }
         self.call = Some(outbox.send(now, leader, &Request::Store(applied)));
@@ -56,14 +68,15 @@ impl StoreFetch {
     /// Gives up on this attempt, and schedules the next one.
     pub(crate) fn back_off(&mut self, now: Duration) {
         let retry_delay = (2 * self.retry_delay).clamp(POLL_INTERVAL, MAX_RETRY_DELAY);
-        *self =
-            StoreFetch { is_waiting: false, call: None, next_at: now + retry_delay, retry_delay, ..*self };
+        let stage = if self.is_offered() { Stage::Interrupted } else { Stage::Idle };
+        *self = StoreFetch { stage, call: None, next_at: now + retry_delay, retry_delay };
     }
 
     pub(super) fn receive(&mut self, now: Duration, id: u64, succeeded: bool) {
         if self.call.take_if(|call| call.id == id).is_some() {
+            assert!(self.is_waiting(), "a call ends with its attempt");
             match succeeded {
-                true => self.is_offered = true,
+                true => self.stage = Stage::Offered,
                 false => self.back_off(now),
             }
         }

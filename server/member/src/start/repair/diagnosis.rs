@@ -71,7 +71,7 @@ fn damaged_file(error: &Fatal) -> Option<DamagedFile> {
 }
 
 impl Fatal {
-    /// The error's text, with the last resort if it is due to damage.
+    /// The error's message, with the last resort if it is due to damage.
     pub fn with_advice(&self) -> String {
         let is_in_entry = match self {
             Fatal::Entry { error: ApplyError::Store(error), .. } => error.damaged_page().is_some(),

@@ -4,7 +4,7 @@
 //! and alarms. Other effects, such as issuing a token, may safely happen twice. Raft cannot undo a conf change, so one
 //! is published at once.
 
-use trilith_engine::StoreError;
+use trilith_engine::{Change, StoreError};
 use trilith_raft::{Body, Committed};
 use trilith_state::apply::ApplyError;
 use trilith_state::apply::alarm::Alarms;
@@ -12,7 +12,9 @@ use trilith_state::apply::auth::{Auth, AuthStatus};
 use trilith_state::apply::command::Command;
 use trilith_state::lease::SavedLease;
 
-use super::Core;
+use super::Applier;
+use crate::core::machine::proposer::Proposer;
+use crate::core::machine::replica::Replica;
 use crate::error::Fatal;
 
 /// The entries that are applied but not published, and what they have changed in memory.
@@ -20,6 +22,8 @@ use crate::error::Fatal;
 pub(super) struct Batch {
     entries: Vec<Committed>,
     data_bytes: usize,
+    /// The changes that watchers get when the batch is published.
+    pub(super) changes: Vec<Change>,
 
     // The state before the batch.
     leases: Vec<SavedLease>,
@@ -48,73 +52,78 @@ impl Batch {
     }
 
     /// Empties the batch, and keeps its buffers.
-    fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.entries.clear();
         self.leases.clear();
         (self.data_bytes, self.auth, self.alarms) = (0, None, None);
     }
 }
 
-impl Core {
+impl Applier {
     /// Saves the state in memory that a command is about to change.
-    pub(super) fn save_for_rollback(&mut self, command: &Command) {
+    pub(super) fn save_for_rollback(&mut self, replica: &Replica, command: &Command) {
         let batch = &mut self.batch;
-        batch.auth.get_or_insert(self.state.auth.switch());
+        batch.auth.get_or_insert(replica.auth.switch());
         match command {
-            Command::LeaseGrant(grant) => batch.leases.push(self.shared.lessor().save(grant.id)),
-            Command::LeaseRevoke(revoke) => batch.leases.push(self.shared.lessor().save(revoke.id)),
-            Command::Alarm(_) if batch.alarms.is_none() => batch.alarms = Some(self.state.alarms.clone()),
+            Command::LeaseGrant(grant) => batch.leases.push(replica.shared.lessor().save(grant.id)),
+            Command::LeaseRevoke(revoke) => batch.leases.push(replica.shared.lessor().save(revoke.id)),
+            Command::Alarm(_) if batch.alarms.is_none() => batch.alarms = Some(replica.alarms.clone()),
             _ => {}
         }
     }
 
-    /// Records that all entries up to `index` are published.
-    pub(super) fn end_batch(&mut self, index: u64) {
-        self.batch.clear();
-        self.damage.entries_published(index, &mut self.responses);
-    }
-
     /// Handles an entry that has failed. If it has met damage that a peer can repair, it is applied again later. Any
     /// other error stops the member.
-    pub(super) fn roll_back_or_fail(&mut self, failed: Committed, error: ApplyError) -> Result<(), Fatal> {
+    pub(super) fn roll_back_or_fail(
+        &mut self,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+        failed: Committed,
+        error: ApplyError,
+    ) -> Result<(), Fatal> {
         if let ApplyError::Store(error) = &error
             && let Some(page) = error.damaged_page()
-            && !self.group.is_sole_member()
+            && !replica.group.is_sole_member()
         {
-            return Ok(self.roll_back(failed, page)?);
+            return Ok(self.roll_back(replica, proposer, failed, page)?);
         }
         Err(Fatal::Entry { index: failed.index, term: failed.term, error })
     }
 
     /// Undoes the batch and the entry that failed at `page`, and puts them back into the queue.
-    fn roll_back(&mut self, failed: Committed, page: u64) -> Result<(), StoreError> {
-        trilith_failpoint::plant!("bugSkipDamagedEntry", self.skip_batch(&failed));
-        self.store.rollback()?;
-        self.state.unpublished.clear();
+    fn roll_back(
+        &mut self,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+        failed: Committed,
+        page: u64,
+    ) -> Result<(), StoreError> {
+        trilith_failpoint::plant!("bugSkipDamagedEntry", self.skip_batch(replica, &failed));
+        replica.store.rollback()?;
         let last_undone = self.batch.last_index();
         let Batch { mut entries, leases, auth, alarms, .. } = std::mem::take(&mut self.batch);
 
         // Newest first, so that a lease which the batch changed twice ends in its oldest state.
-        leases.into_iter().rev().for_each(|saved| self.shared.lessor().reset(saved));
+        leases.into_iter().rev().for_each(|saved| replica.shared.lessor().reset(saved));
         if let Some(switch) = auth {
-            self.state.auth = Auth::new(switch);
+            replica.auth = Auth::new(switch);
         }
         if let Some(alarms) = alarms {
-            self.state.alarms = alarms;
+            replica.alarms = alarms;
         }
 
-        self.damage.stall_at(self.now, failed.index, page, last_undone, &mut self.responses);
+        self.stall.begin(replica.now, failed.index, page, last_undone, &mut proposer.responses);
         entries.push(failed);
-        self.apply_queue.put_back(entries);
-        self.upkeep.suspect_damage();
+        self.queue.put_back(entries);
+        replica.maintenance.suspect_damage();
         Ok(())
     }
 
-    /// The planted bug of [`Core::roll_back`].
-    fn skip_batch(&mut self, failed: &Committed) -> Result<(), StoreError> {
-        self.store.rollback()?;
+    /// The planted bug of [`Applier::roll_back`].
+    fn skip_batch(&mut self, replica: &mut Replica, failed: &Committed) -> Result<(), StoreError> {
+        replica.store.rollback()?;
         self.batch.clear();
-        self.store.set_applied(failed.index, failed.term);
+        replica.store.set_applied(failed.index, failed.term);
         Ok(())
     }
 }

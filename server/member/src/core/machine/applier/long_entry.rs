@@ -3,12 +3,22 @@
 //! A job runs it on a fork of the store, while the core keeps driving raft and serving the state before it. The entry
 //! stays at the front of the queue until the fork is merged, and the store takes no other change meanwhile. If the job
 //! fails, the fork is discarded, and the entry is later applied from its start.
+//!
+//! The fork *spills* whenever it has dirtied a quarter of the memory budget: it writes its nodes to free pages, but
+//! commits nothing, so after a crash the log replays the entry. A retry on a full disk does without spills. Each
+//! member decides by itself which entries are long, since the result is the same.
+//!
+//! Later writes and linearizable reads wait for a long entry. A health check does not, and a lease renewal waits only
+//! for entries that revoke its lease. Both still confirm the leader.
 
 use trilith_raft::Body;
 use trilith_state::apply::ApplyError;
 use trilith_state::apply::write::Write;
 
-use super::Core;
+use super::Applier;
+use super::entry::observe_entry;
+use crate::core::machine::proposer::Proposer;
+use crate::core::machine::replica::Replica;
 use crate::core::proposals::{Timing, Waiter};
 use crate::error::Fatal;
 use crate::maintenance::{LongEntryJob, LongEntryResult};
@@ -44,18 +54,9 @@ impl LongEntry {
         self.stage = Stage::Waiting(request, write);
     }
 
-    /// Whether the entry keeps the queue from being applied.
-    pub(super) fn blocks_queue(&self) -> bool {
+    /// Whether the entry is being applied, or is about to be. The rest of the queue waits for it.
+    pub(super) fn is_active(&self) -> bool {
         !matches!(self.stage, Stage::None)
-    }
-
-    pub(super) fn awaits_fork(&self) -> bool {
-        matches!(self.stage, Stage::Waiting(..))
-    }
-
-    /// Whether the entry is being applied, or is about to be.
-    pub(super) fn makes_progress(&self) -> bool {
-        self.blocks_queue()
     }
 
     /// Records that entries were applied. After a compaction, the one that lacked space may not even be long.
@@ -70,75 +71,89 @@ impl LongEntry {
     }
 }
 
-impl Core {
+impl Applier {
+    /// Whether a long entry waits for its fork of the store.
+    pub(crate) fn awaits_fork(&self) -> bool {
+        matches!(self.long_entry.stage, Stage::Waiting(..))
+    }
+
     /// Forks the store for the waiting entry, if there is one and the store allows it.
-    pub(super) fn begin_long_entry(&mut self) -> Option<LongEntryJob> {
-        let is_blocked = self.upkeep.installer.blocks_store_jobs() || self.awaits_store();
-        if !matches!(self.long_entry.stage, Stage::Waiting(..)) || is_blocked {
+    pub(crate) fn begin_long_entry(
+        &mut self,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+    ) -> Option<LongEntryJob> {
+        if !self.awaits_fork() || replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store()
+        {
             return None;
         }
 
-        let mut fork = self.store.fork(self.config.spill_bytes)?;
+        let mut fork = replica.store.fork(replica.config.spill_bytes)?;
         // Waiting for space would also block the compaction that frees it.
-        if self.long_entry.lacks_space || self.store.no_space() {
+        if self.long_entry.lacks_space || replica.store.no_space() {
             fork.forbid_spills();
         }
         let Stage::Waiting(request, write) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("the stage was checked above")
         };
-        self.long_entry.stage = Stage::Running(request, self.proposals.take(request.id));
+        self.long_entry.stage = Stage::Running(request, proposer.proposals.take(request.id));
         Some(LongEntryJob { write, fork })
     }
 
     /// Merges and publishes the job's fork, or discards it so that the entry is tried again.
-    pub(super) fn finish_long_entry(&mut self, result: LongEntryResult) -> Result<(), Fatal> {
+    pub(crate) fn finish_long_entry(
+        &mut self,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+        result: LongEntryResult,
+    ) -> Result<(), Fatal> {
         let LongEntryResult { written, fork, took } = result;
         let Stage::Running(request, waiter) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("only a running entry has a job")
         };
-        let entry = self.apply_queue.take_first().expect("a long entry stays in the queue");
+        let entry = self.queue.take_first().expect("a long entry stays in the queue");
         let (index, term) = (entry.index, entry.term);
-        assert_eq!(index, self.store.applied().0 + 1, "no entry is applied while a long one runs");
+        assert_eq!(index, replica.store.applied().0 + 1, "no entry is applied while a long one runs");
 
         let written = match written {
             // A damaged store must not overtake the snapshot that replaces it.
-            Ok(written) if !self.awaits_store() => written,
+            Ok(written) if !replica.awaits_store() => written,
             unusable => {
-                self.store.discard(fork)?;
-                self.proposals.put_back(request.id, waiter);
+                replica.store.discard(fork)?;
+                proposer.proposals.put_back(request.id, waiter);
                 match unusable {
                     Err(ApplyError::Store(error)) if error.is_no_space() => {
                         log::warn!(error:%, index;
                             "no space on the disk for a large change; keeping it in memory");
                         self.long_entry.lacks_space = true;
                     }
-                    Err(error) => return self.roll_back_or_fail(entry, error),
+                    Err(error) => return self.roll_back_or_fail(replica, proposer, entry, error),
                     Ok(_) => {}
                 }
-                self.apply_queue.put_back(vec![entry]);
+                self.queue.put_back(vec![entry]);
                 return Ok(());
             }
         };
 
-        let revision_before = self.store.view().revision();
-        self.store.merge(fork);
-        let outcome = written.finish(&self.shared.lessor, &self.shared.metrics);
-        self.store.set_applied(index, term);
-        self.publish_applied(index)?;
+        let revision_before = replica.store.view().revision();
+        replica.store.merge(fork);
+        let outcome = written.finish(&replica.shared.lessor, &replica.shared.metrics);
+        replica.store.set_applied(index, term);
+        self.publish(replica, proposer, index)?;
 
-        let revision = self.store.view().revision();
+        let revision = replica.store.view().revision();
         if revision > revision_before {
             // The changes are not in memory, so watchers read them from the store.
-            self.shared.hub.restore(revision);
+            replica.shared.hub.restore(revision);
         }
 
         if let Body::Normal(data) = &entry.body {
-            self.observe_entry(request.kind, data, took, &outcome);
+            observe_entry(replica, request.kind, data, took, &outcome);
         }
         let (waiter, timing) = waiter.unzip();
-        self.report_latency(timing, (request.id, index), took, true);
-        self.route_outcome(outcome, waiter);
-        self.send_responses();
+        self.report_latency(replica, timing, (request.id, index), took, true);
+        proposer.route_outcome(replica, outcome, waiter);
+        self.send_responses(replica, proposer);
         Ok(())
     }
 }

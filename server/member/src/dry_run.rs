@@ -13,7 +13,7 @@ use crate::start::repair::StartupRepair;
 
 /// The outcome of a start.
 #[derive(Debug)]
-pub enum Forecast {
+pub enum StartOutcome {
     /// The member opens its files.
     Starts,
     /// It cannot open them, and repairs them if its peers have a quorum.
@@ -26,16 +26,16 @@ pub enum Forecast {
 
 /// Predicts a start with default flags. A database of etcd would be converted in memory, so the caller must not pass
 /// one.
-pub fn forecast(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> Forecast {
+pub fn start(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> StartOutcome {
     let config = Config {
         wal_dir: Some(log_dir.to_owned()),
         ..Config::new(data_dir.to_owned(), Arc::new(Overlay::new(disk)), &Inline)
     };
     let error = match Core::open(config.clone()) {
-        Ok(_) => return Forecast::Starts,
+        Ok(_) => return StartOutcome::Starts,
         // This is a first start, which only the flags decide.
         Err(Fatal::Start(StartError::NotInInitialCluster(_) | StartError::WrongMember { .. })) => {
-            return Forecast::Starts;
+            return StartOutcome::Starts;
         }
         Err(error) => error,
     };
@@ -44,10 +44,10 @@ pub fn forecast(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> Forecas
         |initial_cluster| StartupRepair::after(&error, &Config { initial_cluster, ..config.clone() });
     let any_peer = Peer { name: format!("not {}", config.name), peer_urls: vec![String::new()] };
     if with_peers(Vec::new()).is_some() {
-        Forecast::Repairs(error)
+        StartOutcome::Repairs(error)
     } else if with_peers(vec![any_peer]).is_some() {
-        Forecast::RepairsWithFlags(error)
+        StartOutcome::RepairsWithFlags(error)
     } else {
-        Forecast::Refuses(error)
+        StartOutcome::Refuses(error)
     }
 }

@@ -9,35 +9,35 @@ use std::task::Waker;
 use tokio::sync::oneshot;
 use trilith_engine::Root;
 use trilith_proto::etcdserverpb::ResponseHeader;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
-use trilith_state::apply::Answer;
+use trilith_state::apply::Outcome;
 use trilith_state::apply::deferred::Deferred;
 use trilith_state::apply::range::Budget;
 
 /// A response as the core passes it to a request handler.
 #[derive(Debug)]
-pub(crate) enum Response {
-    Encoded(Reply),
+pub(crate) enum CoreResponse {
+    Encoded(Response),
     /// The response to a put that has only this header. The handler encodes it.
     Put(ResponseHeader),
     /// The handler builds it from this root.
     Deferred(Box<Deferred>, Root),
 }
 
-type Outcome = Result<Response, Status>;
-type Batch = Vec<(Responder, Outcome)>;
+type CoreResult = Result<CoreResponse, Status>;
+type Batch = Vec<(Responder, CoreResult)>;
 
 /// The channel on which a request handler awaits its response.
 #[derive(Debug)]
 pub(crate) struct Responder {
-    sender: oneshot::Sender<Outcome>,
+    sender: oneshot::Sender<CoreResult>,
     /// The mailbox of the handler's thread, if it has one.
     mailbox: Option<Arc<Mailbox>>,
 }
 
-impl From<oneshot::Sender<Outcome>> for Responder {
-    fn from(sender: oneshot::Sender<Outcome>) -> Responder {
+impl From<oneshot::Sender<CoreResult>> for Responder {
+    fn from(sender: oneshot::Sender<CoreResult>) -> Responder {
         Responder { sender, mailbox: None }
     }
 }
@@ -53,7 +53,7 @@ impl Responder {
     }
 
     /// Wakes the handler directly.
-    pub(crate) fn send(self, outcome: Outcome) {
+    pub(crate) fn send(self, outcome: CoreResult) {
         respond(self.sender, outcome);
     }
 }
@@ -106,14 +106,14 @@ impl Mailbox {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct AnswerQueue {
+pub(crate) struct ResponseQueue {
     queue: Batch,
     /// The buffers in which responses are sorted by mailbox. They are empty between calls.
     sorted: Vec<(Arc<Mailbox>, Batch)>,
     bytes_in_step: usize,
 }
 
-impl AnswerQueue {
+impl ResponseQueue {
     pub(crate) fn begin_step(&mut self) {
         self.bytes_in_step = 0;
     }
@@ -123,23 +123,23 @@ impl AnswerQueue {
         self.bytes_in_step
     }
 
-    pub(crate) fn push(&mut self, responder: Responder, answer: Answer) {
-        self.bytes_in_step += answer.as_ref().map_or(0, |reply| reply.0.len());
-        self.queue.push((responder, answer.map(Response::Encoded)));
+    pub(crate) fn push(&mut self, responder: Responder, outcome: Outcome) {
+        self.bytes_in_step += outcome.as_ref().map_or(0, |response| response.0.len());
+        self.queue.push((responder, outcome.map(CoreResponse::Encoded)));
     }
 
     pub(crate) fn push_put(&mut self, responder: Responder, header: ResponseHeader) {
-        self.queue.push((responder, Ok(Response::Put(header))));
+        self.queue.push((responder, Ok(CoreResponse::Put(header))));
     }
 
     pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {
         // Before it deferred the response, the writer may have built as much of it as the budget allows.
         self.bytes_in_step += Budget::UNCHUNKED.left();
-        self.queue.push((responder, Ok(Response::Deferred(deferred, root))));
+        self.queue.push((responder, Ok(CoreResponse::Deferred(deferred, root))));
     }
 
     /// Takes all responses from another queue.
-    pub(crate) fn append(&mut self, other: &mut AnswerQueue) {
+    pub(crate) fn append(&mut self, other: &mut ResponseQueue) {
         self.queue.append(&mut other.queue);
     }
 

@@ -66,7 +66,7 @@ impl Monitor {
                 Some(divergence) if self.must_stop(&divergence) => return self.quarantine(&divergence),
                 Some(divergence) => {
                     log::error!("this member's data differs from its cluster's: {divergence}");
-                    if let Err(error) = raise_alarm(&self.handle, self.handle.facts().member_id).await {
+                    if let Err(error) = raise_alarm(&self.handle, self.handle.status().member_id).await {
                         log::warn!(error:%; "failed to raise the CORRUPT alarm; retrying");
                     }
                 }
@@ -102,7 +102,7 @@ async fn compare_members(handle: Handle, transport: Transport, config: Config) -
     let _ready = handle.ready().await;
     loop {
         let peers = members::list(handle.root().view()).unwrap_or_default();
-        for peer in peers.iter().filter(|peer| peer.id != handle.facts().member_id) {
+        for peer in peers.iter().filter(|peer| peer.id != handle.status().member_id) {
             let listed = transport.members_of(peer, limit).await.unwrap_or_default();
             if let Ok(Some(missed)) = missed_member(&handle, &transport.digests(limit), listed).await {
                 let reason = format!(

@@ -42,7 +42,7 @@ pub(crate) use divergence::Monitor;
 /// # Errors
 /// The data of another member differs, or the hashes cannot be computed. The member must not serve clients.
 pub async fn check_at_start(handle: &Handle, dialer: &Connector) -> Result<(), String> {
-    let own_id = format!("{:x}", handle.facts().member_id);
+    let own_id = format!("{:x}", handle.status().member_id);
     log::info!("local-member-id" = own_id.as_str(), timeout:% = format_duration(handle.request_timeout());
         "starting initial corruption check");
 
@@ -77,7 +77,7 @@ pub async fn run_checks(handle: Handle, dialer: Connector, checks: Checks) {
 
 async fn run_periodic_checks(handle: &Handle, dialer: &Connector, every: Duration) {
     if !every.is_zero() {
-        log::info!("local-member-id":% = format!("{:x}", handle.facts().member_id),
+        log::info!("local-member-id":% = format!("{:x}", handle.status().member_id),
             interval:% = format_duration(every);
             "enabled corruption checking");
     }
@@ -105,7 +105,7 @@ async fn run_compaction_checks(handle: &Handle, dialer: &Connector, every: Durat
         if !is_leader(handle) {
             continue;
         }
-        log::info!("local-member-id":% = format!("{:x}", handle.facts().member_id),
+        log::info!("local-member-id":% = format!("{:x}", handle.status().member_id),
             timeout:% = format_duration(handle.request_timeout());
             "starting compact hash check");
         match check_compactions(handle, dialer, &mut checked).await {
@@ -144,13 +144,13 @@ impl Ticker {
 }
 
 fn is_leader(handle: &Handle) -> bool {
-    let facts = handle.facts();
-    facts.leader == facts.member_id
+    let member_status = handle.status();
+    member_status.leader == member_status.member_id
 }
 
 /// Compares all members at the leader's revision. Returns how many could be compared.
 async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status> {
-    let own = handle.facts().member_id;
+    let own = handle.status().member_id;
     let before = local_state(handle).await?;
     let peers = fetch_peer_hashes(handle, dialer, before.kv_hash.newest).await?;
     // After a read point, this member has applied everything that the others can have applied when they answered.
@@ -170,7 +170,7 @@ async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status>
 /// Compares the members at the newest compaction whose hash all of them have stored. Returns how many compactions it
 /// has considered.
 async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i64) -> Result<usize, Status> {
-    let own = handle.facts().member_id;
+    let own = handle.status().member_id;
     let root = handle.root();
     let newer: Vec<i64> =
         root.view().scanning().hashed_compactions().into_iter().filter(|at| at > checked).collect();
@@ -278,15 +278,15 @@ async fn fetch_peer_hashes(
     dialer: &Connector,
     revision: i64,
 ) -> Result<Vec<PeerHash>, Status> {
-    let (facts, limit) = (handle.facts(), handle.request_timeout());
+    let (member_status, limit) = (handle.status(), handle.request_timeout());
     let mut requests = JoinSet::new();
     for member in members::list(handle.root().view())? {
-        if member.id == facts.member_id || member.peer_urls.is_empty() {
+        if member.id == member_status.member_id || member.peer_urls.is_empty() {
             continue;
         }
         let (id, urls, dialer) = (member.id, member.peer_urls, dialer.clone());
         requests.spawn_local(async move {
-            let remote = fetch_hash_kv(&dialer, &urls, facts.cluster_id, revision, limit).await;
+            let remote = fetch_hash_kv(&dialer, &urls, member_status.cluster_id, revision, limit).await;
             if let Err(error) = &remote {
                 log_fetch_error(id, revision, error);
             }

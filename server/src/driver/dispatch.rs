@@ -75,7 +75,7 @@ impl Peers for Transport {
 /// Reports the lowest version of all members to the core, which derives the cluster version from it.
 async fn report_versions(transport: Transport, handle: Handle) {
     let members = members::list(handle.root().view()).unwrap_or_default();
-    let own = handle.facts().member_id;
+    let own = handle.status().member_id;
     let mut lowest = Some(ETCD_VERSION.to_owned());
     let mut all_same_minor = true;
 

@@ -151,7 +151,7 @@ impl Ports {
 }
 
 fn client_pages(config: &Config, core: &Handle, api: &Api, site: MemberSite, stop: &Stop) -> Pages {
-    let (pool, cluster_id) = (Arc::clone(&core.pools().gateway), core.facts().cluster_id);
+    let (pool, cluster_id) = (Arc::clone(&core.pools().gateway), core.status().cluster_id);
     let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&pool)));
     let site = site.with_console(config.web.console);
     let pages = Pages::for_clients(site, config.web.access.clone(), gateway);

@@ -96,10 +96,10 @@ impl Monitor {
         let (mut timer, mut applied) = (self.every(READ_TICKS), 0);
         loop {
             timer.tick().await;
-            let facts = self.core.facts();
-            let has_applied = std::mem::replace(&mut applied, facts.applied) != facts.applied;
+            let status = self.core.status();
+            let has_applied = std::mem::replace(&mut applied, status.applied) != status.applied;
             if has_applied {
-                self.reload_voters(facts.member_id);
+                self.reload_voters(status.member_id);
             }
 
             let is_in_doubt = !has_applied || self.stall.get().is_some();
@@ -121,7 +121,7 @@ impl Monitor {
 
     /// Whether the cluster could go on without this member. One that knows no leader keeps its clients, as in etcd.
     fn should_progress(&self) -> bool {
-        self.core.facts().leader != 0 && !self.voters.borrow().others.is_empty()
+        self.core.status().leader != 0 && !self.voters.borrow().others.is_empty()
     }
 
     async fn detect_stalls(&self) {
@@ -131,9 +131,9 @@ impl Monitor {
             timer.tick().await;
             self.ticks.set(self.ticks.get() + 1);
 
-            let (facts, [log, store]) = (self.core.facts(), self.core.disk_waits());
+            let (status, [log, store]) = (self.core.status(), self.core.disk_waits());
             // Each of the three only grows. A new term gives its leader the full time.
-            let progress = facts.applied.wrapping_add(facts.term).wrapping_add(self.reads.get());
+            let progress = status.applied.wrapping_add(status.term).wrapping_add(self.reads.get());
             let symptoms = [
                 (self.core.is_disk_full().then_some(0), FULL_DISK_TICKS, "the disk is full"),
                 (log, STALL_TICKS, "a write to the log does not finish"),
@@ -227,8 +227,8 @@ impl Monitor {
 
     /// A stalled leader would also stall the clients of the others, and expire no leases.
     async fn hand_over(&self, successor: u64) {
-        let facts = self.core.facts();
-        if facts.leader != facts.member_id || self.stall.get().is_none() {
+        let status = self.core.status();
+        if status.leader != status.member_id || self.stall.get().is_none() {
             return;
         }
 

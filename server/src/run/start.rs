@@ -168,11 +168,11 @@ fn log_opening(config: &Config, first_start: bool) {
 }
 
 fn log_opened(handle: &Handle, history: &History) {
-    let facts = handle.facts();
+    let status = handle.status();
     log::info!(
-        "member-id" = format!("{:x}", facts.member_id).as_str(),
-        "cluster-id" = format!("{:x}", facts.cluster_id).as_str(),
-        "applied-index" = facts.applied,
+        "member-id" = format!("{:x}", status.member_id).as_str(),
+        "cluster-id" = format!("{:x}", status.cluster_id).as_str(),
+        "applied-index" = status.applied,
         history:% = history.greeting();
         "opened the data directory"
     );
@@ -190,10 +190,10 @@ async fn data_appears(config: Config) -> String {
 }
 
 fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::Options {
-    let facts = handle.facts();
+    let status = handle.status();
     peer::Options {
-        member_id: facts.member_id,
-        cluster_id: facts.cluster_id,
+        member_id: status.member_id,
+        cluster_id: status.cluster_id,
         advertise_urls: to_strings(&config.advertise_peer_urls),
         election: config.member.election,
         read_timeout: config.system.peer_read_timeout.max(config.member.election),

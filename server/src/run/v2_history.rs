@@ -75,7 +75,7 @@ impl CompactingServices {
 
     async fn make_room(&self) {
         let Ok(quota) = u64::try_from(self.core.quota().bytes()) else { return };
-        if is_nearly_full(self.core.facts().db_size_in_use, quota)
+        if is_nearly_full(self.core.status().db_size_in_use, quota)
             && let Ok(Err(error)) = timeout(WAIT_MAX, Box::pin(self.compact_if_due(quota))).await
             // Another member was faster.
             && error != status::COMPACTED
@@ -92,7 +92,7 @@ impl CompactingServices {
         }
 
         loop {
-            let (root, size) = (self.core.root(), self.core.facts().db_size_in_use);
+            let (root, size) = (self.core.root(), self.core.status().db_size_in_use);
             match blocking::read(self.runtime, move || Ok(decide(root.view(), size, quota)?)).await? {
                 Decision::Compact(revision) => {
                     self.core

@@ -104,7 +104,7 @@ pub struct Process {
 
 impl std::fmt::Debug for Process {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Process").field("facts", &self.handle.facts()).finish_non_exhaustive()
+        f.debug_struct("Process").field("facts", &self.handle.status()).finish_non_exhaustive()
     }
 }
 
@@ -193,7 +193,7 @@ impl Member {
             ..self.config.clone()
         };
         let (core, handle) = Core::open(config)?;
-        self.id = handle.facts().member_id;
+        self.id = handle.status().member_id;
         self.process = Some(Box::new(Process {
             core,
             handle,
@@ -233,7 +233,7 @@ impl Member {
 
     /// Its published state; None while it is down.
     pub fn facts(&self) -> Option<trilith_member::core::MemberStatus> {
-        self.process.as_ref().map(|process| process.handle.facts())
+        self.process.as_ref().map(|process| process.handle.status())
     }
 }
 

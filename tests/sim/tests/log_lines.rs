@@ -37,9 +37,9 @@ fn leader_changes_are_logged_as_in_etcd() {
     let number = sim.elect();
     sim.agree();
     let logged = |sim: &Sim, event: &str| {
-        let leader = sim.handle(number).facts();
+        let leader = sim.handle(number).status();
         let line = |member: u64| {
-            let member = sim.handle(member).facts().member_id;
+            let member = sim.handle(member).status().member_id;
             format!("INFO raft.node: {member:x} {event} {:x} at term {}", leader.member_id, leader.term)
         };
         let mut logged = RAFT_LINES.take();

@@ -113,9 +113,9 @@ fn expired_leases_do_not_fill_the_log_during_a_corrupt_alarm() {
         })
         .unwrap();
     world.agree();
-    let applied = world.handle(leader).facts().applied;
+    let applied = world.handle(leader).status().applied;
     world.run_for(9000 * MS);
-    assert_eq!(world.handle(leader).facts().applied, applied);
+    assert_eq!(world.handle(leader).status().applied, applied);
     assert!(world.handle(leader).leases().contains(&7));
     let handle = world.handle(leader);
     world
@@ -139,7 +139,7 @@ fn a_snapshot_is_acknowledged_only_after_installation() {
     };
     world.isolated = vec![lagging];
     (0..200).for_each(|_| put(&mut world));
-    let missed = world.handle(leader).facts().applied;
+    let missed = world.handle(leader).status().applied;
     // Background jobs of this member hang.
     world.members.get_mut(&lagging).unwrap().disk_faults.sync_time = Duration::MAX;
     world.isolated.clear();
@@ -148,7 +148,7 @@ fn a_snapshot_is_acknowledged_only_after_installation() {
         world.run_for(300 * MS);
     }
     assert_eq!((world.snapshots_acknowledged, world.snapshots_installed), (0, 0));
-    assert!(world.handle(lagging).facts().applied < missed);
+    assert!(world.handle(lagging).status().applied < missed);
     world.members.get_mut(&lagging).unwrap().disk_faults.sync_time = Duration::ZERO;
     world.agree();
     assert_eq!((world.snapshots_acknowledged, world.snapshots_installed), (1, 1), "one snapshot is enough");

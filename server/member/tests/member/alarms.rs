@@ -39,12 +39,12 @@ fn member_status(node: &mut TestNode) -> pb::StatusResponse {
 /// A member whose store may grow by `bytes` before it reaches its quota.
 fn with_free_quota(bytes: u64) -> TestNode {
     let disk = SimDisk::new();
-    let size = TestNode::on(disk.fork()).handle.facts().db_size;
+    let size = TestNode::on(disk.fork()).handle.status().db_size;
     let quota = Quota::new((size + bytes) as i64);
     // Avoids checkpoints, which would compress the values.
     let config = Config { quota, checkpoint_log_bytes: 1 << 20, ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
-    assert_eq!(node.handle.facts().db_size, size);
+    assert_eq!(node.handle.status().db_size, size);
     assert_eq!(member_status(&mut node).db_size_quota, quota.bytes());
     node
 }
@@ -53,7 +53,7 @@ fn with_free_quota(bytes: u64) -> TestNode {
 #[test]
 fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
     let mut node = with_free_quota(256 << 10);
-    let id = node.handle.facts().member_id;
+    let id = node.handle.status().member_id;
     let value = "v".repeat(4 << 10);
     let mut written = 0;
     let refused = loop {
@@ -70,9 +70,9 @@ fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
     let reported = member_status(&mut node);
     assert_eq!(reported.errors, [format!("memberID:{id} alarm:NOSPACE")]);
     assert!(reported.db_size + 4096 + 300 >= reported.db_size_quota, "{reported:?}");
-    let applied = node.handle.facts().applied;
+    let applied = node.handle.status().applied;
     assert_eq!(node.try_put(put("", &value)), Err(status::NO_SPACE), "the quota is checked first");
-    assert_eq!(node.handle.facts().applied, applied, "the alarm is not proposed again");
+    assert_eq!(node.handle.status().applied, applied, "the alarm is not proposed again");
 
     assert_eq!(node.txn(txn(vec![op_put("a", "b")], vec![])), Err(status::NO_SPACE));
     assert_eq!(node.grant(5, 60), Err(status::NO_SPACE));
@@ -117,7 +117,7 @@ fn x4_defragmentation_frees_a_small_quota() {
     }
     let (size, in_use) = size(&mut node);
     assert!(in_use <= size && size <= 7 * 4096, "{size} bytes; etcd has one large value in 7 pages");
-    let id = node.handle.facts().member_id;
+    let id = node.handle.status().member_id;
     alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Nospace);
     node.put("4th", &"a".repeat(64));
     assert_eq!(alarms(&mut node), []);
@@ -126,7 +126,7 @@ fn x4_defragmentation_frees_a_small_quota() {
 #[test]
 fn x5_an_entry_over_the_quota_is_applied_and_returns_no_space() {
     let mut node = with_free_quota(8 << 10);
-    let id = node.handle.facts().member_id;
+    let id = node.handle.status().member_id;
     // Another member may have accepted this request, or this one before it knew its size.
     let request = put("big", &"v".repeat(64 << 10));
     let call = node.handle.propose(&Command::Put(request));
@@ -143,15 +143,15 @@ fn x5_an_entry_over_the_quota_is_applied_and_returns_no_space() {
 fn x3_the_corrupt_alarm_blocks_writes_but_not_reads() {
     let mut node = TestNode::new();
     node.put("a", "b");
-    let id = node.handle.facts().member_id;
-    let applied = node.handle.facts().applied;
+    let id = node.handle.status().member_id;
+    let applied = node.handle.status().applied;
     node.core.raise_alarm(AlarmType::Corrupt);
     node.core.raise_alarm(AlarmType::Corrupt);
     node.step().unwrap();
     node.advance(Duration::from_millis(100));
     node.core.raise_alarm(AlarmType::Corrupt);
     node.advance(Duration::from_millis(100));
-    assert_eq!(node.handle.facts().applied, applied + 1, "the alarm is proposed once");
+    assert_eq!(node.handle.status().applied, applied + 1, "the alarm is proposed once");
     assert_eq!(alarms(&mut node), [AlarmMember { member_id: id, alarm: AlarmType::Corrupt as i32 }]);
     assert_eq!(node.try_put(put("a", "c")), Err(status::CORRUPT));
     assert_eq!(node.delete(delete("a", "")), Err(status::CORRUPT));

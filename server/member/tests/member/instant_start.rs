@@ -54,7 +54,7 @@ fn bytes_read_at_start(keys: usize) -> (u64, u64) {
     let config = Config { disk: Arc::new(counting), ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
     assert!(node.get("k000000").is_some());
-    (read.load(Ordering::Relaxed), node.handle.facts().db_size_in_use)
+    (read.load(Ordering::Relaxed), node.handle.status().db_size_in_use)
 }
 
 #[test]

@@ -119,11 +119,11 @@ fn pairs_and_headers_have_all_fields() {
         (b.create_revision, b.mod_revision, b.version, text(&b.value), b.lease),
         (3, 5, 2, "5".into(), 0)
     );
-    let facts = node.handle.facts();
+    let status = node.handle.status();
     let header = response.header.unwrap();
-    assert_eq!((header.cluster_id, header.member_id), (facts.cluster_id, facts.member_id), "H1");
-    assert_eq!(header.raft_term, facts.applied_term, "H2");
-    assert_eq!((facts.member_id, facts.cluster_id), (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32), "M2");
+    assert_eq!((header.cluster_id, header.member_id), (status.cluster_id, status.member_id), "H1");
+    assert_eq!(header.raft_term, status.applied_term, "H2");
+    assert_eq!((status.member_id, status.cluster_id), (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32), "M2");
 }
 
 #[test]

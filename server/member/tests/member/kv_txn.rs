@@ -270,15 +270,15 @@ fn t11_t12_t13_effects_and_revisions() {
 fn t14_reads_do_not_go_through_the_log() {
     let mut node = TestNode::new();
     node.put("a", "1");
-    let applied = node.handle.facts().applied;
+    let applied = node.handle.status().applied;
     let response = node.txn(txn(vec![op_get("a"), op_get("b")], vec![])).unwrap();
     assert_eq!((keys(inner_range(&response, 0)).as_str(), inner_range(&response, 1).count), ("a", 0));
     assert_eq!((revision_of(&response.header), revision_of(&inner_range(&response, 0).header)), (2, 2));
     let empty = node.txn(TxnRequest::default()).unwrap();
     assert!(empty.succeeded && empty.responses.is_empty());
-    assert_eq!(node.handle.facts().applied, applied, "no entry");
+    assert_eq!(node.handle.status().applied, applied, "no entry");
     node.txn(txn(vec![op_txn(vec![op_get("a")], vec![])], vec![])).unwrap();
-    assert_eq!(node.handle.facts().applied, applied + 1, "a nested transaction makes it a write");
+    assert_eq!(node.handle.status().applied, applied + 1, "a nested transaction makes it a write");
 }
 
 #[test]

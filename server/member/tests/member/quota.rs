@@ -55,7 +55,7 @@ fn copy_on_write_takes_none_of_the_quota_and_little_of_the_file() {
         node.compact(revision, true).unwrap();
         node.advance(Duration::from_secs(2));
 
-        assert!(node.handle.facts().db_size < 6 * MIB + MIB / 4, "{:?}", node.handle.facts());
+        assert!(node.handle.status().db_size < 6 * MIB + MIB / 4, "{:?}", node.handle.status());
         assert!(file_bytes(&node) < 19 * MIB, "{} bytes", file_bytes(&node));
     }
 }

@@ -162,7 +162,7 @@ fn checkpoints_bound_the_replay() {
     }
     // Each entry takes 1 KiB of log, and a start may have to replay at most 256 KiB.
     let disk = node.disk.fork();
-    let applied = node.handle.facts().applied;
+    let applied = node.handle.status().applied;
     drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     let (at_start, _) = handle.root().applied();
@@ -199,7 +199,7 @@ fn an_idle_member_checkpoints_its_last_changes() {
     node.advance(Duration::from_secs(60));
     assert_eq!(node.disk.op_count(), ops, "an idle member writes nothing");
     let disk = node.disk.fork();
-    let applied = node.handle.facts().applied;
+    let applied = node.handle.status().applied;
     drop(node);
     let (core, handle) = Core::open(config(&disk)).unwrap();
     assert_eq!(handle.root().applied().0, applied);
@@ -366,7 +366,7 @@ fn recipients_of_proposals(config: Config) -> Vec<u64> {
     let mut recipients = Vec::new();
     core.step(Duration::ZERO).unwrap();
     for (leader, term) in [(2, 2), (2, 2), (3, 3), (3, 3)] {
-        let to = Some(handle.facts().member_id);
+        let to = Some(handle.status().member_id);
         let mut heartbeat = Message { from: Some(leader), to, term: Some(term), ..Message::default() };
         heartbeat.set_type(MessageType::MsgHeartbeat);
         handle.peer_event(PeerEvent::Message(heartbeat)).unwrap();

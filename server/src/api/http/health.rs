@@ -47,7 +47,7 @@ async fn check_overall(
     if let Some(reason) = stall.filter(|_| !serializable) {
         return Err(format!("STALLED: {reason}"));
     }
-    if !serializable && core.facts().leader == 0 {
+    if !serializable && core.status().leader == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }
     let timeout_error = status::DEADLINE_EXCEEDED;

@@ -52,18 +52,18 @@ pub(super) fn page(core: &Handle, server: &ServerMetrics, is_diverting: bool) ->
 }
 
 fn add_member(page: &mut Page, core: &Handle) {
-    let facts = core.facts();
+    let status = core.status();
     let is = |yes: bool| f64::from(u8::from(yes));
-    page.one("etcd_server_has_leader", is(facts.leader != 0));
-    page.one("etcd_server_is_leader", is(facts.leader == facts.member_id));
-    page.one("etcd_server_is_learner", is(facts.is_learner));
-    page.label("etcd_server_id", format!("{:x}", facts.member_id));
+    page.one("etcd_server_has_leader", is(status.leader != 0));
+    page.one("etcd_server_is_leader", is(status.leader == status.member_id));
+    page.one("etcd_server_is_learner", is(status.is_learner));
+    page.label("etcd_server_id", format!("{:x}", status.member_id));
     page.label("etcd_server_version", ETCD_VERSION.to_owned());
-    page.one("etcd_server_proposals_committed_total", facts.commit as f64);
-    page.one("etcd_server_proposals_applied_total", facts.applied as f64);
+    page.one("etcd_server_proposals_committed_total", status.commit as f64);
+    page.one("etcd_server_proposals_applied_total", status.applied as f64);
     page.one("etcd_server_quota_backend_bytes", core.quota().bytes() as f64);
-    page.one("etcd_mvcc_db_total_size_in_bytes", facts.db_size as f64);
-    page.one("etcd_mvcc_db_total_size_in_use_in_bytes", facts.db_size_in_use as f64);
+    page.one("etcd_mvcc_db_total_size_in_bytes", status.db_size as f64);
+    page.one("etcd_mvcc_db_total_size_in_use_in_bytes", status.db_size_in_use as f64);
     page.one("trilith_disk_full", is(core.is_disk_full()));
     page.one("trilith_store_damaged", is(core.is_damaged()));
     let lost = core.activity().audit.as_ref().map_or(0, |audit| audit.lost());
@@ -73,7 +73,7 @@ fn add_member(page: &mut Page, core: &Handle) {
 fn add_store(page: &mut Page, core: &Handle) -> Result<(), StoreError> {
     let root = core.root();
     let view = root.view();
-    let own = format!("{:x}", core.facts().member_id);
+    let own = format!("{:x}", core.status().member_id);
     if let Some((major, minor, _)) =
         members::cluster_version(view)?.as_deref().and_then(members::parse_version)
     {

@@ -105,17 +105,17 @@ fn version(core: &Handle) -> Response<String> {
 
 /// Raft's status, without two of etcd's fields: the member does not publish its vote or a leadership transfer.
 fn raft_status(core: &Handle) -> Value {
-    let facts = core.facts();
-    let leads = facts.leader == facts.member_id;
+    let member_status = core.status();
+    let leads = member_status.leader == member_status.member_id;
     let progress = if leads { core.progress() } else { Vec::new() };
     let progress = progress.into_iter().map(|(id, entry)| (format!("{id:x}"), json!({ "match": entry })));
     json!({
-        "id": format!("{:x}", facts.member_id),
-        "term": facts.term,
-        "commit": facts.commit,
-        "lead": format!("{:x}", facts.leader),
+        "id": format!("{:x}", member_status.member_id),
+        "term": member_status.term,
+        "commit": member_status.commit,
+        "lead": format!("{:x}", member_status.leader),
         "raftState": if leads { "StateLeader" } else { "StateFollower" },
-        "applied": facts.applied,
+        "applied": member_status.applied,
         "progress": progress.collect::<serde_json::Map<_, _>>(),
     })
 }

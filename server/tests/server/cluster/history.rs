@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use trilith_disk::RealDisk;
-use trilith_member::forecast::{Forecast, forecast};
+use trilith_member::dry_run::{self, StartOutcome};
 
 use crate::support::block_on;
 use crate::support::cluster::{Cluster, alarms, alter_value, get, hash, put, store_options, until};
@@ -31,7 +31,7 @@ fn put_back(dir: &Path) {
 }
 
 fn predict(dir: &Path) -> Forecast {
-    forecast(Arc::new(RealDisk), dir, &dir.join("member/wal"))
+    dry_run::start(Arc::new(RealDisk), dir, &dir.join("member/wal"))
 }
 
 /// Starts a member, which must repair itself in that one process.
@@ -56,7 +56,7 @@ fn assert_diverges(cluster: &Cluster, at: usize, reason: &str) {
         assert!(line.contains("this member's data differs") && line.contains(reason), "{line}");
         assert_eq!(member.wait().0, Some(1));
     }
-    assert!(matches!(predict(&cluster.specs[at].dir), Forecast::Refuses(_)));
+    assert!(matches!(predict(&cluster.specs[at].dir), StartOutcome::Refuses(_)));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_follower_that_lost_acknowledged_entries_repairs_itself() {
     (0..3).for_each(|_| _ = write(&cluster, at, "acknowledged"));
     cluster.kill(at);
     put_back(&dir);
-    assert!(matches!(predict(&dir), Forecast::Starts));
+    assert!(matches!(predict(&dir), StartOutcome::Starts));
     assert_repairs(&mut cluster, at);
 
     // The end of the log reads as zeros.
@@ -89,7 +89,7 @@ fn a_follower_that_lost_acknowledged_entries_repairs_itself() {
     // The log is deleted.
     stop(&mut cluster, at);
     std::fs::remove_dir_all(dir.join("member/wal")).unwrap();
-    assert!(matches!(predict(&dir), Forecast::Repairs(_)));
+    assert!(matches!(predict(&dir), StartOutcome::Repairs(_)));
     assert_repairs(&mut cluster, at);
 
     // The log is deleted, and the store has no checkpoint with entries yet.

@@ -77,7 +77,7 @@ impl Checker {
 
     /// Checks a member after a step. A `damaged` member may be unable to read its store.
     pub fn observe(&mut self, now: Duration, member: u64, core: &Core, handle: &Handle, damaged: bool) {
-        let facts = handle.facts();
+        let facts = handle.status();
         if core.is_leader() {
             if !self.leaders.contains_key(&facts.term) {
                 self.leases.leader_changed(now);

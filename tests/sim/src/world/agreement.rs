@@ -30,7 +30,7 @@ struct Reachable(Vec<Handle>);
 
 impl Reachable {
     fn find(&self, member: &Member) -> Option<&Handle> {
-        self.0.iter().find(|handle| handle.facts().member_id == member.id)
+        self.0.iter().find(|handle| handle.status().member_id == member.id)
     }
 }
 

@@ -405,7 +405,7 @@ impl World {
             self.checker.observe(now, number, &process.core, &process.handle, damaged);
         }
         self.play.counts.steps_ahead_of_log += u64::from(process.core.is_ahead_of_log());
-        let facts = process.handle.facts();
+        let facts = process.handle.status();
         let state = [number, facts.applied, facts.commit, facts.term, facts.leader];
         self.trace.number(&state);
         if process.core.is_removed() {

@@ -91,10 +91,10 @@ fn a6_logins_and_permissions_hold_at_every_member() {
 #[test]
 fn a6_a_cluster_with_an_older_build_uses_its_form_of_tokens() {
     let mut sim = with_auth(33);
-    let older = sim.handle(3).facts().member_id;
+    let older = sim.handle(3).status().member_id;
     let index = |sim: &mut Sim| {
         let user = log_in(sim, 1);
-        let login = sim.handle(1).facts().applied;
+        let login = sim.handle(1).status().applied;
         for member in 1..=3 {
             assert_eq!(read_and_write(sim, member, &user, "k"), [Ok(()), Ok(())], "{member}");
         }

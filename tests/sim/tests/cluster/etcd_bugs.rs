@@ -198,9 +198,9 @@ fn a_renewal_that_a_revocation_overtakes_fails() {
     grant(&mut world, 1, 7, 1000);
     let handle = world.handle(1);
     world.run_for(290 * SECOND);
-    let applied = handle.facts().applied;
+    let applied = handle.status().applied;
     world.run_for(20 * SECOND);
-    assert_eq!(handle.facts().applied, applied + 1, "the lease has a checkpoint");
+    assert_eq!(handle.status().applied, applied + 1, "the lease has a checkpoint");
 
     let mut revocation = Box::pin(lease::revoke(&handle, pb::LeaseRevokeRequest { id: 7 }));
     let mut renewal = Box::pin(handle.keep_alive(7));

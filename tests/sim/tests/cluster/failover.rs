@@ -19,13 +19,13 @@ fn followers(world: &World, leader: u64) -> Vec<u64> {
 }
 
 fn term(world: &World, number: u64) -> u64 {
-    world.handle(number).facts().term
+    world.handle(number).status().term
 }
 
 /// Returns the time until a member has seen a leader of a later term, and has written through it.
 fn time_to_write(world: &mut World, number: u64, old_term: u64) -> Duration {
     let (began, handle) = (world.now, world.handle(number));
-    while handle.facts().applied_term <= old_term {
+    while handle.status().applied_term <= old_term {
         assert!(world.now < began + 60_000 * MS, "seed {}: no new leader", world.seed);
         world.run_for(MS);
     }
@@ -142,13 +142,13 @@ fn a_forwarded_write_that_survives_its_leader_succeeds() {
     world.agree();
     let handle = world.handle(followers(&world, leader)[0]);
 
-    let last = handle.facts().last_index;
+    let last = handle.status().last_index;
     let mut write = Box::pin(service::kv::put(&handle, put("key", "1")));
-    while handle.facts().last_index == last {
+    while handle.status().last_index == last {
         assert!(world.poll(write.as_mut()).is_none());
         world.run_for(Duration::from_micros(20));
     }
-    assert_eq!(handle.facts().commit, last);
+    assert_eq!(handle.status().commit, last);
     world.crash(leader, Crash::Killed);
     world.run(write).unwrap();
     assert_eq!(handle.root().view().revision(), 2);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
-use trilith_member::forecast::{Forecast, forecast};
+use trilith_member::dry_run::{self, StartOutcome};
 use trilith_member::quarantine::{Cause, Quarantine};
 use trilith_member::service;
 use trilith_sim::World;
@@ -154,8 +154,8 @@ fn a_member_with_another_history_stops_and_keeps_its_data() {
         assert!(quarantine(&world, 2).is_none() && quarantine(&world, 3).is_none(), "{case}");
 
         let (disk, config) = (Arc::new(world.members[&1].disk.fork()), world.members[&1].config.clone());
-        let predicted = forecast(disk.clone(), &config.data_dir, &config.data_dir.join("member/wal"));
-        assert!(matches!(predicted, Forecast::Refuses(_)), "{case}");
+        let predicted = dry_run::start(disk.clone(), &config.data_dir, &config.data_dir.join("member/wal"));
+        assert!(matches!(predicted, StartOutcome::Refuses(_)), "{case}");
         let (_, handle) = Core::open(Config { disk, force_new_cluster: true, ..config }).unwrap();
         let hash =
             |handle: trilith_member::core::Handle| handle.root().view().hash_kv(own as i64 + 1).unwrap();

@@ -72,11 +72,11 @@ fn snapshot_installation_survives_a_crash_at_any_point() {
 fn crash_during_installation(sends_images: bool, ops_min: usize, starts_min: usize) {
     let (mut sim, leader, lagging) = with_lagging_member(21);
     sim.sends_images = sends_images;
-    let before = sim.handle(lagging).facts().applied;
+    let before = sim.handle(lagging).status().applied;
     let first_op = sim.members[&lagging].disk.op_count();
     sim.isolated.clear();
     // The others continue to write, so entries after the snapshot arrive before its store is in place.
-    while sim.handle(lagging).facts().applied == before {
+    while sim.handle(lagging).status().applied == before {
         try_put(&mut sim, leader, "meanwhile", "1").unwrap();
     }
     sim.agree();
@@ -249,11 +249,11 @@ fn a_member_joins() {
         let refused = sim.run(async move { follower.propose_conf_change(duplicate).await });
         assert_eq!(refused.unwrap_err(), status::MEMBER_EXIST);
 
-        let cluster_id = sim.handle(leader).facts().cluster_id;
+        let cluster_id = sim.handle(leader).status().cluster_id;
         let join = Some(Join { cluster_id, member_id: id });
         let config = Config { existing: true, join, initial_cluster: Vec::new(), ..small_config(4, 3, 24) };
         sim.add(4, config);
-        assert_eq!(sim.handle(4).facts().member_id, id);
+        assert_eq!(sim.handle(4).status().member_id, id);
         // It may be restarted before it has received anything. It then knows its id without a new request to the
         // others.
         sim.crash(4, Survivors::None);
@@ -315,7 +315,7 @@ fn only_the_leader_manages_leases() {
     let header = remaining.header.unwrap();
     assert_eq!(
         header.member_id,
-        sim.handle(follower).facts().member_id,
+        sim.handle(follower).status().member_id,
         "H6: the header names the member that was called"
     );
     assert_eq!(time_to_live(&mut sim, follower, 99).ttl, -1);
@@ -368,7 +368,7 @@ fn leadership_is_transferred_on_request_and_at_shutdown() {
     let mut sim = Sim::new(3, 32);
     let leader = sim.elect();
     let next = other(&sim, &[leader]);
-    let id = |sim: &Sim, number| sim.handle(number).facts().member_id;
+    let id = |sim: &Sim, number| sim.handle(number).status().member_id;
     let transfer = |sim: &mut Sim, from: u64, to: u64| {
         let handle = sim.handle(from);
         sim.run(async move { handle.transfer_leader(to).await })
@@ -377,9 +377,9 @@ fn leadership_is_transferred_on_request_and_at_shutdown() {
     assert_eq!(transfer(&mut sim, next, next_id), Err(status::NOT_LEADER));
     assert_eq!(transfer(&mut sim, leader, 0x99), Err(status::BAD_LEADER_TRANSFEREE));
     assert_eq!(transfer(&mut sim, leader, leader_id), Ok(()));
-    let term = sim.handle(leader).facts().term;
+    let term = sim.handle(leader).status().term;
     assert_eq!(transfer(&mut sim, leader, next_id), Ok(()));
-    assert_eq!((sim.elect(), sim.handle(next).facts().term), (next, term + 1));
+    assert_eq!((sim.elect(), sim.handle(next).status().term), (next, term + 1));
     // A disconnected member cannot become the leader.
     sim.isolated = vec![leader];
     assert_eq!(transfer(&mut sim, next, leader_id), Err(status::TIMEOUT_LEADER_TRANSFER));
@@ -405,7 +405,7 @@ fn calls_without_a_leader_wait_and_then_fail() {
     let follower = other(&sim, &[leader]);
     sim.isolated = vec![1, 2, 3];
     sim.run_for(2 * SECOND);
-    assert_eq!(sim.handle(leader).facts().leader, 0, "a leader without a quorum steps down");
+    assert_eq!(sim.handle(leader).status().leader, 0, "a leader without a quorum steps down");
     // G5: streams that require a leader end after three election timeouts without one.
     let handle = sim.handle(follower);
     let mut lost = Box::pin(async move { handle.leader_lost().await });
@@ -417,7 +417,7 @@ fn calls_without_a_leader_wait_and_then_fail() {
     sim.isolated.clear();
     // As soon as a leader is known, streams that require one are accepted and do not end.
     let handle = sim.handle(follower);
-    while handle.facts().leader == 0 {
+    while handle.status().leader == 0 {
         assert!(sim.poll(Box::pin(handle.leader_lost()).as_mut()).is_some());
         sim.run_for(Duration::from_millis(1));
     }
@@ -462,7 +462,7 @@ fn proposals_without_a_leader_exceed_their_deadline() {
     sim.isolated = vec![1, 2, 3];
     sim.run_for(3 * SECOND);
     let handle = sim.handle(leader);
-    assert_eq!(handle.facts().leader, 0);
+    assert_eq!(handle.status().leader, 0);
     type Call = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
     macro_rules! call {
         ($service:path, $request:expr) => {{
@@ -504,7 +504,7 @@ fn abandoned_requests_are_not_proposed() {
     sim.isolated = vec![1, 2, 3];
     sim.run_for(3 * SECOND);
     let handles = [1, 2, 3].map(|number| sim.handle(number));
-    assert!(handles.iter().all(|handle| handle.facts().leader == 0));
+    assert!(handles.iter().all(|handle| handle.status().leader == 0));
     // The clients stop waiting after a second.
     let mut calls = handles.each_ref().map(|handle| {
         let change = raftpb::ConfChange {

@@ -43,7 +43,7 @@ fn connections(sim: &Sim, without: &[u64]) -> Connections {
 }
 
 fn id_of(sim: &Sim, number: u64) -> u64 {
-    sim.handle(number).facts().member_id
+    sim.handle(number).status().member_id
 }
 
 fn other(sim: &Sim, excluded: &[u64]) -> u64 {
@@ -97,7 +97,7 @@ fn list(sim: &mut Sim, through: u64, linearizable: bool) -> Result<pb::MemberLis
 }
 
 fn start(sim: &mut Sim, number: u64, id: u64) {
-    let cluster_id = sim.handle(1).facts().cluster_id;
+    let cluster_id = sim.handle(1).status().cluster_id;
     let join = Some(Join { cluster_id, member_id: id });
     sim.add(
         number,

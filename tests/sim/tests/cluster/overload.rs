@@ -69,7 +69,7 @@ fn a_write_waits_only_for_a_few_large_writes_of_another_connection() {
 #[test]
 fn a_large_write_keeps_its_turn_after_its_client_has_gone_but_not_under_a_new_leader() {
     let (mut world, leader) = cluster(3);
-    let last_index = |world: &World| world.handle(leader).facts().last_index;
+    let last_index = |world: &World| world.handle(leader).status().last_index;
     let before = last_index(&world);
     world.isolated = vec![leader];
     let abandoned: Vec<_> = (0..3).map(|_| start_put(&mut world, leader, 1, MIB)).collect();

@@ -57,7 +57,7 @@ fn is_ahead(world: &World, number: u64) -> bool {
 fn power_cycle(world: &mut World, number: u64) -> u64 {
     world.crash(number, Survivors::None);
     world.start(number);
-    world.handle(number).facts().applied
+    world.handle(number).status().applied
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_member_that_is_always_ahead_of_its_log_writes_checkpoints() {
         world.members[&number].disk.set_sync_time(SLOW_SYNC);
         write(world, number, 500);
         assert!(is_ahead(world, number));
-        let (applied, hash) = (world.handle(number).facts().applied, world.hashes()[number as usize - 1]);
+        let (applied, hash) = (world.handle(number).status().applied, world.hashes()[number as usize - 1]);
         let checkpoint = power_cycle(world, number);
         assert!((applied - 400..applied).contains(&checkpoint), "{checkpoint} of {applied}");
         world.elect();
@@ -92,7 +92,7 @@ fn a_shutdown_ahead_of_the_log_checkpoints_everything() {
         world.members[&number].disk.set_sync_time(Duration::from_millis(900));
         write(world, number, 200);
         assert!(is_ahead(world, number));
-        let applied = world.handle(number).facts().applied;
+        let applied = world.handle(number).status().applied;
         world.stop(number);
         assert_eq!(power_cycle(world, number), applied);
     });
@@ -104,7 +104,7 @@ fn a_shutdown_ahead_of_a_full_log_skips_the_checkpoint() {
         let disk = world.members[&number].disk.clone();
         disk.set_sync_time(Duration::from_millis(900));
         write(world, number, 200);
-        let applied = world.handle(number).facts().applied;
+        let applied = world.handle(number).status().applied;
         disk.set_copy_on_write(true);
         disk.set_limit(Some(0));
         let now = world.now;

@@ -140,7 +140,7 @@ fn a_repair_waits_for_the_only_other_copy_of_a_committed_entry() {
     let state = inspect::dry_run(&member.disk, Path::new(LOG), 0, 0).unwrap().hard_state;
     assert_eq!(
         (state.term(), state.vote()),
-        (world.handle(leader).facts().term, member.id),
+        (world.handle(leader).status().term, member.id),
         "the vote is cast"
     );
     assert_equal_hashes(&mut world);

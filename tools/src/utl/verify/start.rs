@@ -2,7 +2,7 @@
 
 use trilith_disk::RealDisk;
 use trilith_engine::bolt::{Kind, kind_of};
-use trilith_member::forecast::{Forecast, forecast};
+use trilith_member::dry_run::{self, StartOutcome};
 
 use crate::utl::data_dir::DataDir;
 use crate::utl::files::disk;
@@ -25,11 +25,11 @@ impl Start {
         if kind_of(&RealDisk, &dir.db).is_ok_and(|kind| kind == Kind::Bolt) {
             return (Start::Converts, None);
         }
-        let (start, error) = match forecast(disk(), &dir.path, &dir.wal) {
-            Forecast::Starts => return (Start::Starts, None),
-            Forecast::Repairs(error) => (Start::Repairs, error),
-            Forecast::RepairsWithFlags(error) => (Start::RepairsWithFlags, error),
-            Forecast::Refuses(error) => (Start::Refuses, error),
+        let (start, error) = match dry_run::start(disk(), &dir.path, &dir.wal) {
+            StartOutcome::Starts => return (Start::Starts, None),
+            StartOutcome::Repairs(error) => (Start::Repairs, error),
+            StartOutcome::RepairsWithFlags(error) => (Start::RepairsWithFlags, error),
+            StartOutcome::Refuses(error) => (Start::Refuses, error),
         };
         (start, Some(error.to_string()))
     }

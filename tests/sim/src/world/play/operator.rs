@@ -58,7 +58,7 @@ impl World {
     fn cluster_state(&self) -> Option<ClusterState> {
         let healthy = self.members.values().filter(|member| !member.damaged);
         let processes = healthy.filter_map(|member| member.process.as_ref());
-        let newest = processes.max_by_key(|process| process.handle.facts().applied)?;
+        let newest = processes.max_by_key(|process| process.handle.status().applied)?;
         let root = newest.handle.root();
         let view = root.view();
         let corrupt = Alarms::restore(view).ok()?;

@@ -10,7 +10,7 @@ use trilith_proto::mvccpb::KeyValue;
 use super::Answer;
 use super::simple::{alarm_type, event_type};
 
-pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
+pub(super) fn render(answer: &Answer<'_>, hex: bool) -> Option<String> {
     let mut writer = Writer { out: String::new(), hex };
     match answer {
         Answer::Get(answer) => writer.get(answer),
@@ -53,7 +53,7 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
             writer.header(&answer.header);
             answer.members.iter().for_each(|member| writer.member(member));
         }
-        // `Printer::render` refuses these, like etcd's tool.
+        // etcd's tool does not support this format for these.
         Answer::Downgrade { .. }
         | Answer::AuthStatus(_)
         | Answer::UserGet(..)
@@ -62,7 +62,7 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
         | Answer::MemberRemove(..)
         | Answer::MemberUpdate(..)
         | Answer::MemberPromote(..)
-        | Answer::MoveLeader(..) => {}
+        | Answer::MoveLeader(..) => return None,
         Answer::Health(endpoints) => {
             for health in *endpoints {
                 writer.field("Endpoint", quote(health.endpoint.as_bytes()));
@@ -79,7 +79,7 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
             endpoints.iter().for_each(|(endpoint, answer)| writer.hash(endpoint, answer))
         }
     }
-    writer.out
+    Some(writer.out)
 }
 
 struct Writer {

@@ -26,6 +26,21 @@ pub(crate) enum Format {
     Protobuf,
 }
 
+impl Format {
+    /// # Errors
+    /// Code 4: the format is unknown.
+    pub(crate) fn parse(name: &str) -> Result<Format, Failure> {
+        Ok(match name {
+            "simple" => Format::Simple,
+            "json" => Format::Json,
+            "fields" => Format::Fields,
+            "table" => Format::Table,
+            "protobuf" => Format::Protobuf,
+            _ => return Err(Failure::bad_feature("unsupported output format")),
+        })
+    }
+}
+
 /// The result of an endpoint's health check.
 #[derive(Debug)]
 pub(crate) struct Health {
@@ -93,24 +108,6 @@ pub(crate) enum Answer<'a> {
     HashKv(&'a [(String, pb::HashKvResponse)]),
 }
 
-impl Answer<'_> {
-    /// Whether etcd's tool does not support the fields format for this answer.
-    fn lacks_fields(&self) -> bool {
-        matches!(
-            self,
-            Answer::Downgrade { .. }
-                | Answer::AuthStatus(_)
-                | Answer::UserGet(..)
-                | Answer::UserList(_)
-                | Answer::MemberAdd(_)
-                | Answer::MemberRemove(..)
-                | Answer::MemberUpdate(..)
-                | Answer::MemberPromote(..)
-                | Answer::MoveLeader(..)
-        )
-    }
-}
-
 /// Prints answers in one format.
 #[derive(Clone, Debug)]
 pub(crate) struct Printer {
@@ -127,15 +124,7 @@ impl Printer {
     /// # Errors
     /// Code 4: the format is unknown.
     pub(crate) fn new(format: &str, hex: bool) -> Result<Printer, Failure> {
-        let format = match format {
-            "simple" => Format::Simple,
-            "json" => Format::Json,
-            "fields" => Format::Fields,
-            "table" => Format::Table,
-            "protobuf" => Format::Protobuf,
-            _ => return Err(Failure::bad_feature("unsupported output format")),
-        };
-        Ok(Printer { format, hex, value_only: false, columns: None })
+        Ok(Printer { format: Format::parse(format)?, hex, value_only: false, columns: None })
     }
 
     /// Writes an answer to standard output.
@@ -147,26 +136,22 @@ impl Printer {
     }
 
     fn render(&self, answer: &Answer<'_>) -> Result<Vec<u8>, Failure> {
+        let unsupported = |name: &str| Failure::bad_feature(format!("{name} not supported as output format"));
         Ok(match self.format {
             Format::Simple => simple::render(answer, self.hex, self.value_only),
             Format::Json => json::render(answer, self.hex).into_bytes(),
-            Format::Fields if answer.lacks_fields() => {
-                return Err(Failure::bad_feature("fields not supported as output format"));
+            Format::Fields => {
+                fields::render(answer, self.hex).ok_or_else(|| unsupported("fields"))?.into_bytes()
             }
-            Format::Fields => fields::render(answer, self.hex).into_bytes(),
             Format::Table => {
-                let unsupported = || Failure::bad_feature("table not supported as output format");
-                table::render(answer, self.columns).ok_or_else(unsupported)?.into_bytes()
+                table::render(answer, self.columns).ok_or_else(|| unsupported("table"))?.into_bytes()
             }
             Format::Protobuf if matches!(answer, Answer::Revoke(..)) => {
                 return Err(Failure::bad_feature(
                     "marshal unsupported for type *clientv3.LeaseRevokeResponse",
                 ));
             }
-            Format::Protobuf => {
-                let unsupported = || Failure::bad_feature("protobuf not supported as output format");
-                protobuf(answer).ok_or_else(unsupported)?
-            }
+            Format::Protobuf => protobuf(answer).ok_or_else(|| unsupported("protobuf"))?,
         })
     }
 }

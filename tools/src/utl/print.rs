@@ -4,7 +4,7 @@ use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
 use crate::gojson::object;
-use crate::print::draw;
+use crate::print::{Format, draw};
 use crate::terminal::print_out;
 
 /// Whether `--write-out` is `json`, for commands whose only other format is `simple`.
@@ -43,56 +43,42 @@ impl Column {
     }
 }
 
+/// Prints results in one format. No result supports `protobuf`. As in etcd's tool, that is reported only when there is
+/// a result to print.
 #[derive(Clone, Copy, Debug)]
-enum Format {
-    Simple,
-    Json,
-    Fields,
-    Table,
-    /// A table with the borders of etcd 3.5.
-    AsciiTable,
-    /// Not supported for any result. As in etcd's tool, this is reported only when there is a result to print.
-    Protobuf,
+pub(super) struct Printer {
+    format: Format,
+    /// Whether the table of a single result has the borders of etcd 3.5.
+    has_ascii_borders: bool,
 }
-
-/// Prints results in one format.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Printer(Format);
 
 impl Printer {
     /// # Errors
     /// Code 4: the format is unknown.
     pub(super) fn new(format: &str) -> Result<Printer, Failure> {
-        Ok(Printer(match format {
-            "simple" => Format::Simple,
-            "json" => Format::Json,
-            "fields" => Format::Fields,
-            "table" => Format::Table,
-            "protobuf" => Format::Protobuf,
-            _ => return Err(Failure::bad_feature("unsupported output format")),
-        }))
+        Ok(Printer { format: Format::parse(format)?, has_ascii_borders: false })
     }
 
     /// Like [`Printer::new`], but refuses `protobuf` at once: for commands that work long before they print.
     pub(super) fn supported(format: &str) -> Result<Printer, Failure> {
-        let printer = Printer::new(format).ok().filter(|printer| !matches!(printer.0, Format::Protobuf));
+        let printer = Printer::new(format).ok().filter(|printer| !matches!(printer.format, Format::Protobuf));
         printer.ok_or_else(|| {
             Failure::bad_feature("unsupported output format; use simple, json, fields or table")
         })
     }
 
     pub(super) fn with_ascii_tables(self) -> Printer {
-        if matches!(self.0, Format::Table) { Printer(Format::AsciiTable) } else { self }
+        Printer { has_ascii_borders: true, ..self }
     }
 
     pub(super) fn is_simple(self) -> bool {
-        matches!(self.0, Format::Simple)
+        matches!(self.format, Format::Simple)
     }
 
     /// Prints results with the same columns: as one table, as a JSON array, or one after another.
     pub(super) fn print_rows(self, rows: &[Vec<Column>]) -> Result<(), Failure> {
         let each = || rows.iter().map(|row| self.render(row)).collect::<Vec<_>>();
-        let out = match (self.0, rows) {
+        let out = match (self.format, rows) {
             (Format::Json, _) => format!("[{}]\n", each().join(",").replace('\n', "")),
             (Format::Table, [first, ..]) => {
                 let titles: Vec<_> = first.iter().map(|column| column.title).collect();
@@ -106,7 +92,7 @@ impl Printer {
     /// # Errors
     /// Code 4: the format is not supported. Code 6: standard output is closed.
     pub(super) fn print(self, columns: &[Column]) -> Result<(), Failure> {
-        match self.0 {
+        match self.format {
             Format::Protobuf => Err(Failure::bad_feature("protobuf not supported as output format")),
             _ => print_out(self.render(columns).as_bytes()),
         }
@@ -114,16 +100,16 @@ impl Printer {
 
     fn render(self, columns: &[Column]) -> String {
         let mut out = String::new();
-        match self.0 {
+        match self.format {
             Format::Simple => out = shown(columns).join(", ") + "\n",
             Format::Protobuf => {}
             Format::Table => {
                 let titles: Vec<_> = columns.iter().map(|column| column.title).collect();
                 out = draw(&titles, &[shown(columns)]);
-            }
-            Format::AsciiTable => {
-                let table = Printer(Format::Table).render(columns).replace('─', "-").replace('│', "|");
-                out = table.replace(['┌', '┬', '┐', '├', '┼', '┤', '└', '┴', '┘'], "+");
+                if self.has_ascii_borders {
+                    let table = out.replace('─', "-").replace('│', "|");
+                    out = table.replace(['┌', '┬', '┐', '├', '┼', '┤', '└', '┴', '┘'], "+");
+                }
             }
             Format::Json => {
                 object(&mut out, |line| {

@@ -1,18 +1,18 @@
-//! The differences between two texts, as a unified diff. The result depends on no clock.
+//! The differences between two strings, as a unified diff. The result depends on no clock.
 
 use similar::udiff::UnifiedHunkHeader;
 use similar::{Algorithm, DiffOp, capture_diff_slices, group_diff_ops};
 
 /// The unchanged lines before and after a change.
 const CONTEXT_LINES: usize = 3;
-/// If both texts together have more lines between their first and last difference, those count as replaced. The search
+/// If the two strings have more lines between their first and last difference, those count as replaced. The search
 /// for common lines takes more than linear time.
 const SEARCHED_LINES_MAX: usize = 20_000;
 
-/// The hunks that turn `old` into `new`, without file names. Each line ends with a line feed. Empty if the texts are
+/// The hunks that turn `old` into `new`, without file names. Each line ends with a line feed. Empty if the strings are
 /// equal.
 ///
-/// A text that ends with a line feed has an empty last line, so that difference shows too.
+/// A string that ends with a line feed has an empty last line, so that difference shows too.
 pub fn diff(old: &str, new: &str) -> String {
     let [old, new] = [old, new].map(|text| Vec::from_iter(text.split('\n').filter(|_| !text.is_empty())));
     let mut out = String::new();

@@ -1,6 +1,7 @@
 //! Shows stored values as text, for the server and the tools.
 //!
-//! Any bytes have a text. It contains only printable characters, tabs and line feeds, so it is safe in a terminal.
+//! Any bytes can be shown as a string. It contains only printable characters, tabs and line feeds, so it is safe in a
+//! terminal.
 //! The work is linear in the size of the value, and the caller bounds the size of the text.
 #![forbid(unsafe_code)]
 
@@ -63,7 +64,7 @@ pub struct Decoded {
     pub is_secret: bool,
 }
 
-/// Decodes a value. A text above `text_bytes_max` is cut off, and ends with a line that says so.
+/// Decodes a value. A string above `text_bytes_max` is cut off, and ends with a line that says so.
 pub fn decode(value: &[u8], text_bytes_max: usize) -> Decoded {
     let (mut out, mut is_secret) = (Text::new(text_bytes_max), false);
     let utf8 = std::str::from_utf8(value).ok();

@@ -1,7 +1,7 @@
 //! Tests the decoders and the diff with examples, and with random and damaged values.
 
 use prost::encoding::encode_varint;
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, fuzz, mutate};
 
 use super::*;
 
@@ -134,7 +134,7 @@ fn depth_and_size_are_bounded() {
 fn any_value_has_a_printable_text_within_the_limit() {
     let json = "{\"kind\":\"a\\\\\",\"b\":[1,-2e3,true,{\"c\":\"\u{202e}\"},[]]}";
     let samples = [object("Pod"), object("Pod")[4..].to_vec(), json.into(), b"k8s:enc:a:b:c:d".to_vec()];
-    run("values", 1, u64::MAX, |rng| {
+    fuzz("values", 10_000, u64::MAX, |rng| {
         let mut value = rng.pick_ref(&samples).clone();
         if rng.one_in(2) {
             mutate(&mut value, 4, rng);
@@ -192,5 +192,5 @@ fn a_diff_turns_the_old_text_into_the_new_one() {
         assert_eq!(patch(&old, &diff(&old.join("\n"), &new.join("\n"))), new);
     };
     check(15_000, &mut Rng::new(1));
-    run("diffs", 1, u64::MAX, |rng| check(rng.below(60), rng));
+    fuzz("diffs", 7000, u64::MAX, |rng| check(rng.below(60), rng));
 }

@@ -5,6 +5,7 @@ use std::fmt::{Display, Write};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use trilith_gocompat::json::Dialect;
 
 /// A JSON object under construction. The `*_set` methods omit fields with Go's zero value (`omitempty` in Go); the
 /// other methods always write the field.
@@ -95,23 +96,7 @@ pub(crate) fn bytes(out: &mut String, value: &[u8]) {
 }
 
 fn string(out: &mut String, value: &str) {
-    out.push('"');
-    for c in value.chars() {
-        let _ = match c {
-            '"' => out.write_str("\\\""),
-            '\\' => out.write_str("\\\\"),
-            '\n' => out.write_str("\\n"),
-            '\r' => out.write_str("\\r"),
-            '\t' => out.write_str("\\t"),
-            '\u{8}' => out.write_str("\\b"),
-            '\u{c}' => out.write_str("\\f"),
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\0'..='\u{1f}' => {
-                write!(out, "\\u{:04x}", u32::from(c))
-            }
-            c => out.write_char(c),
-        };
-    }
-    out.push('"');
+    Dialect::Standard.push_string(out, value.as_bytes());
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 mod duration;
 pub mod flag;
 pub mod help;
+pub mod json;
 pub mod pflag;
 mod quote;
 mod strconv;
@@ -18,3 +19,10 @@ mod strconv;
 pub use duration::{SignedDuration, format_duration, parse_duration};
 pub use quote::{escape, quote, quote_protobuf, unquote_prefix};
 pub use strconv::{NumError, format_float, parse_bool, parse_int, parse_uint, parse_uint32};
+
+/// Go's message for an error of the operating system, such as `no such file or directory`.
+pub fn os_error_text(error: &std::io::Error) -> String {
+    let text = error.to_string();
+    let mut chars = text.split(" (os error").next().unwrap_or_default().chars();
+    chars.next().map(|first| first.to_ascii_lowercase()).into_iter().chain(chars).collect()
+}

@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Buf;
 use prost::DecodeError;
 use prost::encoding::{WireType, decode_key, decode_varint};
+use trilith_gocompat::json::Dialect;
 
 use crate::Invalid;
 use crate::schema::{self, Field, Kind};
@@ -285,21 +286,9 @@ fn write_base64(bytes: &[u8], json: &mut Vec<u8>) {
 }
 
 fn write_escaped(text: &[u8], json: &mut Vec<u8>) {
-    let mut rest = text;
-    while let Some(at) = rest.iter().position(|byte| *byte < b' ' || matches!(byte, b'"' | b'\\')) {
-        json.extend_from_slice(&rest[..at]);
-        let escape = match rest[at] {
-            b'"' => "\\\"",
-            b'\\' => "\\\\",
-            b'\x08' => "\\b",
-            b'\x0c' => "\\f",
-            b'\n' => "\\n",
-            b'\r' => "\\r",
-            b'\t' => "\\t",
-            byte => &format!("\\u{byte:04x}"),
-        };
-        json.extend_from_slice(escape.as_bytes());
-        rest = &rest[at + 1..];
+    for chunk in text.utf8_chunks() {
+        Dialect::Minimal.escape(chunk.valid(), |part| json.extend_from_slice(part.as_bytes()));
+        // The input may begin or end within a character.
+        json.extend_from_slice(chunk.invalid());
     }
-    json.extend_from_slice(rest);
 }

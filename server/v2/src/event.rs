@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use trilith_gocompat::json::Dialect;
 use trilith_telemetry::log_value::Timestamp;
 
 use crate::path::Path;
@@ -123,24 +124,7 @@ fn close_node(json: &mut String, node: &Node, modified_index: i64) {
 
 /// Appends a string as Go does. It escapes markup, and replaces each byte that is not UTF-8.
 pub(crate) fn push_string(json: &mut String, bytes: &[u8]) {
-    let needs_escape =
-        |c: char| matches!(c, '\0'..' ' | '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}');
-    json.reserve(bytes.len() + 2);
-    json.push('"');
-    for chunk in bytes.utf8_chunks() {
-        let (text, mut copied) = (chunk.valid(), 0);
-        for (at, c) in text.char_indices().filter(|(_, c)| needs_escape(*c)) {
-            json.push_str(&text[copied..at]);
-            copied = at + c.len_utf8();
-            match c {
-                '"' | '\\' | '\n' | '\r' | '\t' => json.extend(c.escape_default()),
-                _ => drop(write!(json, "\\u{:04x}", u32::from(c))),
-            }
-        }
-        json.push_str(&text[copied..]);
-        chunk.invalid().iter().for_each(|_| json.push_str("\\ufffd"));
-    }
-    json.push('"');
+    Dialect::Legacy.push_string(json, bytes);
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("lib/values", &["gocompat"]),
     ("proto", &[]),
     ("lib/json", &["gocompat", "proto"]),
+    ("lib/load", &[]),
     ("lib/console", &[]),
     ("lib/disk", &[]),
     ("lib/tls", &[]),
@@ -106,6 +107,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "engine",
             "gocompat",
             "json",
+            "load",
             "member",
             "membership",
             "net",
@@ -120,8 +122,8 @@ const CRATES: &[(&str, &[&str])] = &[
             "wal",
         ],
     ),
-    ("tests/system", &["proto", "testkit"]),
-    ("benches", &["proto", "system", "testkit"]),
+    ("tests/system", &["load", "proto", "testkit"]),
+    ("benches", &["load", "proto", "system", "testkit"]),
     ("benches/engine", &["disk", "engine", "testkit"]),
 ];
 

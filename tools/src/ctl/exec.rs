@@ -6,8 +6,8 @@ use std::process::{self, Command, ExitStatus};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::task::{JoinHandle, spawn_blocking};
+use trilith_gocompat::os_error_text;
 
-use super::snapshot::os_error_text;
 use crate::exit::Failure;
 use crate::open_files;
 use crate::terminal::print_err;

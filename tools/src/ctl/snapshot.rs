@@ -21,7 +21,7 @@ use rustix::fs::{Advice, fadvise, fstatvfs};
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 use trilith_backup::{Encrypter, Identities, Recipients};
-use trilith_gocompat::format_duration;
+use trilith_gocompat::{format_duration, os_error_text};
 use trilith_proto::etcdserverpb as pb;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -226,13 +226,6 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
-}
-
-/// The text of an operating system error, as Go formats it.
-pub(super) fn os_error_text(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    text[..1].to_lowercase() + &text[1..]
 }
 
 /// The encrypter for `--encrypt-to`, and the identities with which `--verify` reads the file back.

@@ -37,11 +37,7 @@ pub(super) fn cores() -> usize {
 
 /// Formats an operating system error about a path like Go.
 pub(super) fn path_error(operation: &str, path: &Path, error: &Error) -> Failure {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    let first = text.chars().next().map(|c| c.to_ascii_lowercase());
-    let rest: String = first.into_iter().chain(text.chars().skip(1)).collect();
-    Failure::error(format_args!("{operation} {}: {rest}", path.display()))
+    Failure::error(format_args!("{operation} {}: {}", path.display(), trilith_gocompat::os_error_text(error)))
 }
 
 impl From<StoreError> for Failure {

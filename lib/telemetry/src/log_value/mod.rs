@@ -4,7 +4,9 @@ mod time;
 pub mod zone;
 
 use std::cell::Cell;
-use std::fmt::{self, Write as _};
+use std::fmt;
+
+use trilith_gocompat::json::Dialect;
 
 pub use time::unix_time;
 pub use time::{Timestamp, time_before};
@@ -38,26 +40,9 @@ pub fn push_displayed(out: &mut String, value: &dyn fmt::Display, spaced: bool) 
     }
 }
 
-/// Appends a text as a JSON string. It also escapes the characters that control a terminal or reorder a line.
+/// Appends a JSON string. It also escapes the characters that control a terminal or reorder a line.
 pub fn push_json_string(out: &mut String, text: &str) {
-    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
-    let (plain, rest) = text.split_at(text.bytes().position(|byte| !is_plain(byte)).unwrap_or(text.len()));
-    out.push('"');
-    out.push_str(plain);
-    for c in rest.chars() {
-        match c {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
-            '\r' => out.push_str("\\r"),
-            '\t' => out.push_str("\\t"),
-            '\0'..' ' | '\u{80}'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                let _ = write!(out, "\\u{:04x}", c as u32);
-            }
-            c => out.push(c),
-        }
-    }
-    out.push('"');
+    Dialect::Log.push_string(out, text.as_bytes());
 }
 
 /// How the logger and a [`List`] agree that the value's text is JSON: a value of the `log` crate can only be

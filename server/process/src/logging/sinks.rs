@@ -4,6 +4,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
+use trilith_gocompat::os_error_text;
+
 use super::Options;
 use super::format::Line;
 use super::journal::Journal;
@@ -36,33 +38,27 @@ impl Sink {
     }
 }
 
-/// Go's message for an error of the operating system.
-fn reason(error: &io::Error) -> String {
-    let text = error.to_string();
-    text.split(" (os error").next().unwrap_or_default().to_lowercase()
-}
-
 /// Opens all outputs. The error names the one that cannot be opened.
 pub(super) fn open(options: &Options, journal: &Path) -> Result<Vec<Sink>, String> {
     let open = |output: &Output| {
-        Ok(match output {
-            Output::Stderr => Sink::Stderr,
-            Output::Stdout => Sink::Stdout,
-            Output::Journal => Sink::Journal(Journal::open(journal).map_err(|error| {
+        Ok(match (output, &options.rotation) {
+            (Output::Stderr, _) => Sink::Stderr,
+            (Output::Stdout, _) => Sink::Stdout,
+            (Output::Journal, _) => Sink::Journal(Journal::open(journal).map_err(|error| {
                 format!(
                     "cannot log to the systemd journal: connecting to {} failed: {error}",
                     journal.display()
                 )
             })?),
             // As in etcd, the first line creates the file and its directory.
-            Output::File(path) if let Some(rotation) = &options.rotation => {
+            (Output::File(path), Some(rotation)) => {
                 Sink::Rotating(RotatingFile::new(path.clone(), rotation.clone()))
             }
-            Output::File(path) => {
+            (Output::File(path), None) => {
                 let file = OpenOptions::new().create(true).append(true).open(path);
                 Sink::File(file.map_err(|error| {
                     let path = path.display().to_string();
-                    format!("open sink {path:?}: open {path}: {}", reason(&error))
+                    format!("open sink {path:?}: open {path}: {}", os_error_text(&error))
                 })?)
             }
         })

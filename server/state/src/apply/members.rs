@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 use trilith_engine::{Store, StoreError, TreeId, View};
+use trilith_gocompat::json::Dialect;
 use trilith_proto::raftpb;
 
 const CONF_STATE: &[u8] = b"confState";
@@ -55,12 +56,7 @@ fn null_is_empty<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::
 pub(super) fn go_json<T: Serialize>(value: &T) -> Vec<u8> {
     let plain = serde_json::to_string(value).expect("structs of numbers, strings and lists always encode");
     let mut out = String::with_capacity(plain.len());
-    for c in plain.chars() {
-        match c {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => out.push_str(&format!("\\u{:04x}", c as u32)),
-            c => out.push(c),
-        }
-    }
+    Dialect::Markup.escape(&plain, |part| out.push_str(part));
     out.into_bytes()
 }
 

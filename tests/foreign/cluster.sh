@@ -137,7 +137,7 @@ session() {
     stop_members
 }
 
-[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$TARGET/debug/etcdctl"
+[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$BUILT/etcdctl"
 for CTL in "$@"; do
     [ -x "$CTL" ] || fail "$CTL is missing"
     session

@@ -259,7 +259,7 @@ unix_socket() {
 
 command -v openssl >/dev/null || fail "openssl is missing: install it first"
 SCHEME=http
-[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$TARGET/debug/etcdctl"
+[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$BUILT/etcdctl"
 for CTL in "$@"; do
     [ -x "$CTL" ] || fail "$CTL is missing: install or build it first"
     PORT=$(free_port)

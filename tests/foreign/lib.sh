@@ -9,7 +9,8 @@ set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-SERVER=${SERVER:-$TARGET/debug/etcd}
+BUILT=$TARGET/${TRILITH_PROFILE:-debug}
+SERVER=${SERVER:-$BUILT/etcd}
 WORK=$(mktemp -d)
 SERVER_PID=
 SERVER_LOG=$WORK/server.log

@@ -5,8 +5,8 @@
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-CTL=$TARGET/debug/etcdctl
-UTL=$TARGET/debug/etcdutl
+CTL=$BUILT/etcdctl
+UTL=$BUILT/etcdutl
 declare -A PID URL PEER
 export ETCDCTL_API=3
 

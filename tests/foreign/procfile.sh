@@ -36,7 +36,7 @@ session() {
     local endpoints dead=127.0.0.1:22379 words found
     # Otherwise the loop below could read the previous session's status file.
     rm -rf local-cluster.data status
-    tools/local-cluster debug >status 2>&1 &
+    tools/local-cluster "${BUILT##*/}" >status 2>&1 &
     CLUSTER_PID=$!
     for _ in $(seq 300); do
         if grep -qs '^export' status; then break; fi
@@ -59,7 +59,7 @@ session() {
         fail "$CTL: a dead endpoint answers"
     [[ ${found,,} == *"connection refused"* || $found == *TransientFailure* ]] ||
         fail "$CTL: the dead endpoint: $found"
-    read -ra words <<<"$(sed -n "s|^etcd2: target/release|$TARGET/debug|p" Procfile)"
+    read -ra words <<<"$(sed -n "s|^etcd2: target/release|$BUILT|p" Procfile)"
     "${words[@]}" --data-dir local-cluster.data/etcd2 >>local-cluster.data/etcd2.log 2>&1 &
     RESTARTED_PID=$!
     for _ in $(seq 100); do
@@ -71,5 +71,5 @@ session() {
     echo "Procfile, $CTL: ok"
 }
 
-[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$TARGET/debug/etcdctl"
+[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$BUILT/etcdctl"
 for CTL in "$@"; do session; done

@@ -6,7 +6,7 @@
 
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-BOLT=$TARGET/debug/examples/bolt
+BOLT=$BUILT/examples/bolt
 OURS=$SERVER
 REAL_ETCD=$(command -v etcd)
 
@@ -116,7 +116,7 @@ imported_by_trilith() {
 # Both etcdctl binaries must reject invalid arguments with the same exit code and error.
 same_errors() {
     local ctl code output arguments first=
-    for ctl in "$(command -v etcdctl)" "$TARGET/debug/etcdctl"; do
+    for ctl in "$(command -v etcdctl)" "$BUILT/etcdctl"; do
         output=
         for arguments in "" "$WORK/a $WORK/b" "$WORK/none/file" "--endpoints=127.0.0.1:1,127.0.0.1:2 $WORK/file"; do
             code=0
@@ -131,7 +131,7 @@ same_errors() {
 }
 
 same_errors
-[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$TARGET/debug/etcdctl"
+[ $# -gt 0 ] || set -- "$(command -v etcdctl)" "$BUILT/etcdctl"
 for ctl in "$@"; do
     restored_by_etcd "$ctl"
     imported_by_trilith "$ctl"

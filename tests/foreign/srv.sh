@@ -144,7 +144,7 @@ session() {
 }
 
 CTLS=("$@")
-[ $# -gt 0 ] || CTLS=("$(command -v etcdctl)" "$TARGET/debug/etcdctl")
+[ $# -gt 0 ] || CTLS=("$(command -v etcdctl)" "$BUILT/etcdctl")
 certificates 2>"$WORK/openssl.log" || { cat "$WORK/openssl.log" >&2; fail "no certificates"; }
 session http ""
 session https -ssl

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use trilith_testkit::Rng;
 
@@ -121,7 +122,7 @@ pub struct Load {
     /// The writes and reads so far.
     pub history: Rc<History>,
     stop: Rc<Cell<bool>>,
-    clients: RefCell<JoinSet<()>>,
+    clients: RefCell<JoinSet<Result<()>>>,
     retrying: bool,
 }
 
@@ -130,25 +131,25 @@ impl Load {
     pub fn start(addresses: Vec<SocketAddr>, options: LoadOptions) -> Load {
         let LoadOptions { clients, seed, retrying, steady } = options;
         let (history, stop) = (Rc::new(History::default()), Rc::new(Cell::new(false)));
-        let mut tasks = JoinSet::new();
-        for number in 0..clients + READERS {
-            let rng = Rng::new(seed.wrapping_add(number as u64 + 1));
-            let (history, stop) = (history.clone(), stop.clone());
-            let mut worker = Worker { addresses: addresses.clone(), connection: None, rng, history };
-            tasks.spawn_local(async move {
-                while !stop.get() {
-                    match number < clients {
-                        true => {
-                            worker.write(retrying).await;
-                            if steady {
-                                sleep(WRITE_PAUSE).await;
-                            }
-                        }
-                        false => worker.read().await,
-                    }
-                }
-            });
-        }
+        let mut workers = Vec::from_iter((1..=clients + READERS).map(|number| {
+            let rng = Rng::new(seed.wrapping_add(number as u64));
+            Worker { addresses: addresses.clone(), connection: None, rng, history: history.clone() }
+        }));
+        let step = async move |worker: &mut Worker, turn: Turn| {
+            match turn.client < clients {
+                true => worker.write(retrying).await,
+                false => worker.read().await,
+            }
+            if steady && turn.client < clients {
+                sleep(WRITE_PAUSE).await;
+            }
+            Ok(())
+        };
+
+        let (mut tasks, stopped) = (JoinSet::new(), stop.clone());
+        tasks.spawn_local(async move {
+            drive(&mut workers, Schedule::Unlimited, |_, _| !stopped.get(), step).await
+        });
         Load { history, stop, clients: RefCell::new(tasks), retrying }
     }
 
@@ -162,7 +163,7 @@ impl Load {
         self.stop.set(true);
         let mut clients = self.clients.take();
         while let Some(ended) = clients.join_next().await {
-            ended?;
+            ended??;
         }
         if self.retrying && self.history.failed.get() > 0 {
             return Err(format!("{} requests failed", self.history.failed.get()).into());

@@ -1,4 +1,4 @@
-//! A closed-loop load generator: a fixed number of requests in flight over a fixed number of connections.
+//! Measures puts and gets, with a fixed number of requests in flight over a fixed number of connections.
 //!
 //! The client runs on one thread. It checks that every answer decodes.
 
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use trilith_testkit::Rng;
 
@@ -27,7 +28,7 @@ const VOCABULARY_WORDS: usize = 500;
 const TICKS_PER_MICROSECOND: u64 = 10;
 const NANOSECONDS_PER_TICK: u64 = 100;
 
-/// The seed of the next request loop. With equal seeds, a round would find the keys of the previous one in the cache.
+/// The seed of the next load. With equal seeds, a round would find the keys of the previous one in the cache.
 static NEXT_SEED: AtomicU64 = AtomicU64::new(1);
 
 /// The target of a load: a single server or the members of a cluster.
@@ -107,6 +108,22 @@ pub struct Concurrency {
     pub in_flight: usize,
 }
 
+impl Concurrency {
+    /// Connects to the addresses in turn. Returns a client for each request in flight.
+    pub async fn connect(self, addresses: &[SocketAddr]) -> Result<Vec<Client>> {
+        let mut clients = Vec::with_capacity(self.connections);
+        for address in addresses.iter().cycle().take(self.connections) {
+            clients.push(Client::connect(*address).await?);
+        }
+        Ok(clients.iter().cycle().take(self.in_flight).cloned().collect())
+    }
+}
+
+/// Opens `count` connections to a server.
+pub async fn connect(address: SocketAddr, count: usize) -> Result<Vec<Client>> {
+    Concurrency { connections: count, in_flight: count }.connect(&[address]).await
+}
+
 /// The results of a load.
 #[derive(Debug, Clone, Default)]
 pub struct Measurement {
@@ -145,7 +162,8 @@ pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("{number:08}"))
 }
 
-fn request(kind: RequestKind, number: u64, value: Bytes) -> (&'static str, Bytes) {
+/// The method and the encoded request for the key with this number.
+pub fn request(kind: RequestKind, number: u64, value: Bytes) -> (&'static str, Bytes) {
     let key = key(number);
     match kind {
         RequestKind::Put => (path::PUT, frame(&PutRequest { key, value, ..Default::default() })),
@@ -169,91 +187,45 @@ impl Clock {
     }
 }
 
-/// The state that all loops of a run share.
+/// The state that all clients of a run share.
 struct Run {
     kind: RequestKind,
-    keys: u64,
     /// Random bytes, of which each value is the next slice.
     values: Bytes,
     value_bytes: usize,
-    value_offset: Cell<usize>,
-    /// The next key, if each key is written once. Otherwise keys are random until `stop`.
-    sequence: Option<Cell<u64>>,
-    /// The pause of each loop after an answer.
-    pause: Duration,
     clock: Cell<Clock>,
     stop: Cell<bool>,
-    measuring: Cell<bool>,
-    requests: Cell<u64>,
     latencies: RefCell<Histogram<u64>>,
 }
 
 impl Run {
-    fn new(kind: RequestKind, data: Dataset, sequence: bool, pause: Duration) -> Result<Rc<Run>> {
-        Ok(Rc::new(Run {
+    fn new(kind: RequestKind, data: Dataset) -> Result<Run> {
+        Ok(Run {
             kind,
-            keys: data.keys,
             values: data.values().into(),
             value_bytes: data.value_bytes,
-            value_offset: Cell::new(0),
-            sequence: sequence.then(|| Cell::new(0)),
-            pause,
             clock: Cell::new(Clock { earlier: Duration::ZERO, running_since: Some(Instant::now()) }),
             stop: Cell::new(false),
-            measuring: Cell::new(sequence),
-            requests: Cell::new(0),
             latencies: RefCell::new(Histogram::new_with_bounds(1, 60_000_000 * TICKS_PER_MICROSECOND, 3)?),
-        }))
+        })
     }
 
-    fn next_key(&self, rng: &mut Rng) -> Option<u64> {
-        match &self.sequence {
-            Some(next) if next.get() >= self.keys => None,
-            Some(next) => Some(next.replace(next.get() + 1)),
-            None if self.stop.get() => None,
-            None => Some(rng.below_u64(self.keys)),
+    /// Sends a request for the key with this number, and records its latency.
+    async fn send(&self, client: &mut Client, turn: Turn, number: u64) -> Result<()> {
+        let offset = turn.number as usize * self.value_bytes % VALUE_CYCLE_BYTES;
+        let (path, body) = request(self.kind, number, self.values.slice(offset..offset + self.value_bytes));
+        let sent = self.clock.get().now();
+        let answer = client.unary_frame(path, body).await?;
+        match self.kind {
+            RequestKind::Put => drop(answer.decode::<PutResponse>()?),
+            RequestKind::Range | RequestKind::RangeSerializable => drop(answer.decode::<RangeResponse>()?),
         }
-    }
 
-    fn next_value(&self) -> Bytes {
-        let start = self.value_offset.get();
-        self.value_offset.set((start + self.value_bytes) % VALUE_CYCLE_BYTES);
-        self.values.slice(start..start + self.value_bytes)
-    }
-
-    /// Sends one request after another.
-    async fn drive(self: Rc<Run>, mut client: Client) -> Result<()> {
-        let mut rng = Rng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed));
-        while let Some(number) = self.next_key(&mut rng) {
-            let (path, body) = request(self.kind, number, self.next_value());
-            let sent = self.clock.get().now();
-            let answer = client.unary_frame(path, body).await?;
-            match self.kind {
-                RequestKind::Put => drop(answer.decode::<PutResponse>()?),
-                RequestKind::Range | RequestKind::RangeSerializable => {
-                    drop(answer.decode::<RangeResponse>()?)
-                }
-            }
-            if self.measuring.get() {
-                let ticks = (self.clock.get().now() - sent).as_nanos() as u64 / NANOSECONDS_PER_TICK;
-                self.latencies.borrow_mut().saturating_record(ticks);
-                self.requests.set(self.requests.get() + 1);
-            }
-            if !self.pause.is_zero() {
-                tokio::time::sleep(self.pause).await;
-            }
+        if !self.stop.get() {
+            let ticks = (self.clock.get().now() - sent).as_nanos() as u64 / NANOSECONDS_PER_TICK;
+            self.latencies.borrow_mut().saturating_record(ticks);
         }
         Ok(())
-    }
-
-    async fn start(self: &Rc<Run>, addresses: &[SocketAddr], concurrency: Concurrency) -> Result<Vec<Loop>> {
-        let mut clients = Vec::with_capacity(concurrency.connections);
-        for address in addresses.iter().cycle().take(concurrency.connections) {
-            clients.push(Client::connect(*address).await?);
-        }
-        let in_flight = 0..concurrency.in_flight;
-        let drive = |i: usize| self.clone().drive(clients[i % concurrency.connections].clone());
-        Ok(in_flight.map(|i| tokio::task::spawn_local(drive(i))).collect())
     }
 
     fn measured(
@@ -262,7 +234,7 @@ impl Run {
         before: (Usage, Traffic),
         after: (Usage, Traffic),
     ) -> Result<Measurement> {
-        let requests = self.requests.get();
+        let requests = self.latencies.borrow().len();
         if requests == 0 {
             return Err(Error::from("no request was answered in the measured time"));
         }
@@ -275,15 +247,6 @@ impl Run {
             ..Measurement::of_usage(requests, before, after)
         })
     }
-}
-
-type Loop = tokio::task::JoinHandle<Result<()>>;
-
-async fn finish(loops: Vec<Loop>) -> Result<()> {
-    for task in loops {
-        task.await??;
-    }
-    Ok(())
 }
 
 /// Sends requests for random keys, and measures them for `time` after a warm-up.
@@ -317,7 +280,7 @@ pub async fn run_paced(
 pub struct Load<'s> {
     server: Server<'s>,
     run: Rc<Run>,
-    loops: Vec<Loop>,
+    task: tokio::task::JoinHandle<Result<()>>,
     began: Duration,
     before: (Usage, Traffic),
 }
@@ -332,12 +295,19 @@ impl<'s> Load<'s> {
         warm_up: Duration,
         pause: Duration,
     ) -> Result<Load<'s>> {
-        let run = Run::new(kind, data, false, pause)?;
-        let loops = run.start(&server.addresses, concurrency).await?;
+        let run = Rc::new(Run::new(kind, data)?);
+        let (shared, mut clients) = (run.clone(), concurrency.connect(&server.addresses).await?);
+        let task = tokio::task::spawn_local(async move {
+            let rng = RefCell::new(Rng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed)));
+            let next_key = || rng.borrow_mut().below_u64(data.keys);
+            let send = async |client: &mut Client, turn| shared.send(client, turn, next_key()).await;
+            drive(&mut clients, Schedule::Paused(pause), |_, _| !shared.stop.get(), send).await
+        });
+
         tokio::time::sleep(warm_up).await;
         let (before, began) = (server.usage()?, run.clock.get().now());
-        run.measuring.set(true);
-        Ok(Load { server, run, loops, began, before })
+        run.latencies.borrow_mut().reset();
+        Ok(Load { server, run, task, began, before })
     }
 
     /// Excludes the time of a suspension from the rate and the latencies. The requests stay in flight.
@@ -348,20 +318,21 @@ impl<'s> Load<'s> {
 
     /// Ends the measurement, and waits for the last answers.
     pub async fn finish(self) -> Result<Measurement> {
-        self.run.measuring.set(false);
         let elapsed = self.run.clock.get().now() - self.began;
         let after = self.server.usage()?;
         self.run.stop.set(true);
-        finish(self.loops).await?;
+        self.task.await??;
         self.run.measured(elapsed, self.before, after)
     }
 }
 
 /// Writes each key once, in order, with 1000 requests in flight over 100 connections.
 pub async fn fill(server: Server<'_>, data: Dataset) -> Result<Measurement> {
-    let run = Run::new(RequestKind::Put, data, true, Duration::ZERO)?;
+    let run = Run::new(RequestKind::Put, data)?;
     let before = server.usage()?;
     let begin = Instant::now();
-    finish(run.start(&server.addresses, Concurrency { connections: 100, in_flight: 1000 }).await?).await?;
+    let mut clients = Concurrency { connections: 100, in_flight: 1000 }.connect(&server.addresses).await?;
+    let send = async |client: &mut Client, turn| run.send(client, turn, turn.number).await;
+    drive(&mut clients, Schedule::Unlimited, |_, number| number < data.keys, send).await?;
     run.measured(begin.elapsed(), before, server.usage()?)
 }

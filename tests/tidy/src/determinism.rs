@@ -13,7 +13,8 @@ const SLEEP: &str = "sleep(";
 const RANDOM: &str = "getrandom";
 
 /// Crates that are not part of a server.
-const EXEMPT: [&str; 5] = ["benches/", "tests/system/", "tests/testkit/", "tests/tidy/", "tools/"];
+const EXEMPT: [&str; 6] =
+    ["benches/", "lib/load/", "tests/system/", "tests/testkit/", "tests/tidy/", "tools/"];
 
 /// The exceptions: a file or directory, what it may use, and why.
 const ALLOWED: &[(&str, &str, &str)] = &[

@@ -1,15 +1,14 @@
 //! Measures the server's CPU time for puts through the JSON gateway, compared with gRPC.
 
 use std::cell::Cell;
-use std::net::SocketAddr;
 use std::path::Path;
-use std::rc::Rc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{Request, StatusCode};
+use trilith_load::{Schedule, Turn, drive};
 use trilith_system::http::Http;
 use trilith_system::load::{self, Concurrency, Dataset, RequestKind};
 use trilith_system::{Result, host};
@@ -51,38 +50,27 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
 
 /// Measures the server's CPU seconds per put.
 async fn puts(running: &Running, connections: usize, time: Duration) -> Result<f64> {
-    let answered = Rc::new(Cell::new(Some(0)));
-    let address = running.launch.client;
-    let loops: Vec<_> = (0..connections)
-        .map(|seed| tokio::task::spawn_local(put_random_keys(address, seed as u64, answered.clone())))
-        .collect();
-    let now = || Ok::<_, trilith_system::Error>((answered.get(), host::usage(running.member.pid())?));
-    tokio::time::sleep(WARM_UP).await;
-    let (before, cpu_before) = now()?;
-    tokio::time::sleep(time).await;
-    let (after, cpu_after) = now()?;
-    answered.set(None);
-    for put in loops {
-        put.await??;
-    }
-    let count = after.unwrap_or(0) - before.unwrap_or(0);
-    Ok((cpu_after.cpu_seconds - cpu_before.cpu_seconds) / f64::from(count))
-}
-
-/// Sends one put after another, until `answered` is None.
-async fn put_random_keys(address: SocketAddr, seed: u64, answered: Rc<Cell<Option<u32>>>) -> Result<()> {
-    let mut http = Http::new(address);
-    let mut rng = Rng::new(seed);
-    let value = rng.bytes(DATA.value_bytes);
-    let value = STANDARD.encode(value);
-    while answered.get().is_some() {
-        let key = STANDARD.encode(load::key(rng.below_u64(DATA.keys)));
+    let (answered, stop) = (Cell::new(0), Cell::new(false));
+    let put = async |(http, value): &mut (Http, String), turn: Turn| -> Result<()> {
+        let key = STANDARD.encode(load::key(Rng::new(turn.number).below_u64(DATA.keys)));
         let body = Bytes::from(format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}"));
         let response = http.send(Request::post("/v3/kv/put").body(body)?).await?;
         if response.status() != StatusCode::OK {
             return Err(format!("a put was refused: {response:?}").into());
         }
-        answered.set(answered.get().map(|count| count + 1));
-    }
-    Ok(())
+        answered.set(answered.get() + 1);
+        Ok(())
+    };
+    let measure = async {
+        tokio::time::sleep(WARM_UP).await;
+        let before = host::usage(running.member.pid())?.cpu_seconds;
+        answered.set(0);
+        tokio::time::sleep(time).await;
+        stop.set(true);
+        Ok((host::usage(running.member.pid())?.cpu_seconds - before) / f64::from(answered.get()))
+    };
+
+    let values = (0..connections as u64).map(|seed| STANDARD.encode(Rng::new(seed).bytes(DATA.value_bytes)));
+    let mut clients = Vec::from_iter(values.map(|value| (Http::new(running.launch.client), value)));
+    Ok(tokio::try_join!(drive(&mut clients, Schedule::Unlimited, |_, _| !stop.get(), put), measure)?.1)
 }

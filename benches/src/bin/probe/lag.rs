@@ -4,16 +4,18 @@
 //! or a later one. It includes the latency of that read. Samples start at a fixed rate, so a stall counts in
 //! proportion to its length.
 
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tokio::time::{interval, sleep};
+use tokio::time::sleep;
 use trilith_benches::stats::median;
+use trilith_load::{Schedule, drive};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use trilith_system::client::{Client, path};
 use trilith_system::latency::Latencies;
-use trilith_system::load::{self, Dataset, RequestKind};
+use trilith_system::load::{self, Concurrency, Dataset, RequestKind};
 use trilith_system::{Result, on_own_thread};
 
 use crate::rounds::Rounds;
@@ -57,26 +59,20 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
 
 async fn sample_round(rounds: Rounds, leader: SocketAddr, followers: &[SocketAddr]) -> Result<Latencies> {
     let writer = Client::connect(leader).await?;
-    let mut readers = Vec::new();
-    for follower in followers {
-        readers.push(Client::connect(*follower).await?);
-    }
-    sleep(rounds.warm_up()).await;
     let count = rounds.time.div_duration_f64(SAMPLE_INTERVAL).ceil() as usize;
-    let mut ticks = interval(SAMPLE_INTERVAL);
-    let mut samples = Vec::new();
-    for reader in readers.iter().cycle().take(count) {
-        ticks.tick().await;
-        samples.push(tokio::task::spawn_local(sample(writer.clone(), reader.clone())));
-    }
-    let mut lags = Latencies::default();
-    for sample in samples {
-        lags.add(sample.await??);
-    }
-    Ok(lags)
+    let mut readers =
+        Concurrency { connections: followers.len(), in_flight: count }.connect(followers).await?;
+    sleep(rounds.warm_up()).await;
+
+    let lags = RefCell::new(Latencies::default());
+    let send = async |reader: &mut Client, _| {
+        sample(writer.clone(), reader).await.map(|lag| lags.borrow_mut().add(lag))
+    };
+    drive(&mut readers, Schedule::Open(SAMPLE_INTERVAL), |_, number| number < count as u64, send).await?;
+    Ok(lags.take())
 }
 
-async fn sample(mut leader: Client, mut follower: Client) -> Result<Duration> {
+async fn sample(mut leader: Client, follower: &mut Client) -> Result<Duration> {
     let put = PutRequest { key: MARKER_KEY.into(), ..Default::default() };
     let answer: PutResponse = leader.call(path::PUT, &put).await?;
     let acknowledged = Instant::now();

@@ -2,19 +2,20 @@
 
 use std::cell::Cell;
 use std::path::Path;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use trilith_load::{Schedule, drive};
 use trilith_proto::etcdserverpb::*;
-use trilith_system::client::{Client, path};
+use trilith_system::client::{Client, Stream, path};
+use trilith_system::load::Concurrency;
 use trilith_system::{Error, Result};
 
 use crate::target::{Running, Target};
 
 const CONNECTIONS: usize = 20;
 /// The number of concurrent grants.
-const IN_FLIGHT: u64 = 1000;
+const IN_FLIGHT: usize = 1000;
 /// How long the leases may take to end.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,51 +52,38 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
     Ok(())
 }
 
-async fn connect(running: &Running) -> Result<Vec<Client>> {
-    let mut clients = Vec::new();
-    for _ in 0..CONNECTIONS {
-        clients.push(running.client().await?);
-    }
-    Ok(clients)
+async fn connect(running: &Running, in_flight: usize) -> Result<Vec<Client>> {
+    Concurrency { connections: CONNECTIONS, in_flight }.connect(&[running.launch.client]).await
 }
 
 /// Renews leases in a closed loop on each stream.
 async fn renew(args: &Args, name: &str, running: &Running) -> Result<()> {
-    let mut clients = connect(running).await?;
-    let renewed = Rc::new(Cell::new(0u64));
     let mut streams = Vec::new();
-    for number in 0..args.streams {
-        let client = &mut clients[number % CONNECTIONS];
-        let grant = LeaseGrantRequest { ttl: 3600, id: number as i64 + 1 };
-        let id = client.call::<_, LeaseGrantResponse>(path::LEASE_GRANT, &grant).await?.id;
+    for (id, mut client) in (1..).zip(connect(running, args.streams).await?) {
+        client.call::<_, LeaseGrantResponse>(path::LEASE_GRANT, &LeaseGrantRequest { ttl: 3600, id }).await?;
         let mut stream = client.stream(path::LEASE_KEEP_ALIVE).await?;
-        let (renewed, pipelined) = (renewed.clone(), args.pipelined);
-        streams.push(tokio::task::spawn_local(async move {
-            let request = LeaseKeepAliveRequest { id };
-            for _ in 0..pipelined {
-                stream.send(&request)?;
-            }
-            while let Ok(Some(answer)) = stream.next::<LeaseKeepAliveResponse>().await? {
-                if answer.ttl != 3600 {
-                    return Err(Error::from(format!("a lease was not renewed: {answer:?}")));
-                }
-                renewed.set(renewed.get() + 1);
-                stream.send(&request)?;
-            }
-            Err(Error::from("a keep-alive stream ended"))
-        }));
+        (0..args.pipelined).try_for_each(|_| stream.send(&LeaseKeepAliveRequest { id }))?;
+        streams.push(stream);
     }
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let (before, begin) = (renewed.get(), Instant::now());
-    tokio::time::sleep(Duration::from_secs(args.seconds)).await;
-    let rate = (renewed.get() - before) as f64 / begin.elapsed().as_secs_f64();
-    for stream in streams {
-        if stream.is_finished() {
-            stream.await??;
-        } else {
-            stream.abort();
+
+    let (renewed, stop) = (Cell::new(0_u64), Cell::new(false));
+    let renew = async |stream: &mut Stream, _| match stream.next::<LeaseKeepAliveResponse>().await? {
+        Ok(Some(LeaseKeepAliveResponse { id, ttl: 3600, .. })) => {
+            renewed.set(renewed.get() + 1);
+            stream.send(&LeaseKeepAliveRequest { id })
         }
-    }
+        Ok(Some(answer)) => Err(Error::from(format!("a lease was not renewed: {answer:?}"))),
+        _ => Err(Error::from("a keep-alive stream ended")),
+    };
+    let measure = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let (before, begin) = (renewed.get(), Instant::now());
+        tokio::time::sleep(Duration::from_secs(args.seconds)).await;
+        stop.set(true);
+        Ok((renewed.get() - before) as f64 / begin.elapsed().as_secs_f64())
+    };
+    let load = drive(&mut streams, Schedule::Unlimited, |_, _| args.pipelined > 0 && !stop.get(), renew);
+    let ((), rate) = tokio::try_join!(load, measure)?;
     println!("{name}: {rate:.0} renewals/s over {} streams", args.streams);
     Ok(())
 }
@@ -106,30 +94,18 @@ async fn leases(client: &mut Client) -> Result<usize> {
 }
 
 async fn expire(args: &Args, name: &str, running: &Running) -> Result<()> {
-    let clients = connect(running).await?;
+    let mut clients = connect(running, IN_FLIGHT).await?;
     let mut client = running.client().await?;
     let others = leases(&mut client).await?;
     let begin = Instant::now();
-    let granted = Rc::new(Cell::new(0u64));
-    let mut grants = Vec::new();
-    for task in 0..IN_FLIGHT {
-        let (mut client, granted) = (clients[task as usize % CONNECTIONS].clone(), granted.clone());
-        let (count, ttl) = (args.leases, args.ttl);
-        grants.push(tokio::task::spawn_local(async move {
-            while granted.get() < count {
-                granted.set(granted.get() + 1);
-                // Later leases get a shorter TTL, so that all expire within the same second.
-                let left = ttl.checked_sub(begin.elapsed().as_secs()).filter(|left| *left > 5);
-                let left = left.ok_or("granting took too long for --ttl")?;
-                let request = LeaseGrantRequest { ttl: left as i64, id: 0 };
-                client.call::<_, LeaseGrantResponse>(path::LEASE_GRANT, &request).await?;
-            }
-            Ok::<_, Error>(())
-        }));
-    }
-    for grant in grants {
-        grant.await??;
-    }
+    let grant = async |client: &mut Client, _| {
+        // Later leases get a shorter TTL, so that all expire within the same second.
+        let left = args.ttl.checked_sub(begin.elapsed().as_secs()).filter(|left| *left > 5);
+        let request =
+            LeaseGrantRequest { ttl: left.ok_or("granting took too long for --ttl")? as i64, id: 0 };
+        client.call::<_, LeaseGrantResponse>(path::LEASE_GRANT, &request).await.map(drop)
+    };
+    drive(&mut clients, Schedule::Unlimited, |_, number| number < args.leases, grant).await?;
     println!("{name}: {} leases granted in {:.1} s", args.leases, begin.elapsed().as_secs_f64());
     // By now, the last lease has expired.
     let end = begin + Duration::from_secs(args.ttl + 1);

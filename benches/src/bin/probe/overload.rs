@@ -7,12 +7,12 @@
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use trilith_system::client::{Client, frame, path};
 use trilith_system::latency::Latencies;
@@ -123,27 +123,22 @@ async fn small_puts(address: SocketAddr, time: Duration) -> Result<Vec<Duration>
         let client = Client::connect(address).await?;
         let put =
             frame(&PutRequest { key: "small".into(), value: vec![1; 256].into(), ..Default::default() });
-        let mut ticks = interval(Duration::from_secs(1) / PUTS_PER_SECOND);
-        let mut puts = Vec::new();
-        for _ in 0..put_count(time) {
-            let due = ticks.tick().await;
-            let (mut client, put) = (client.clone(), put.clone());
-            puts.push(tokio::task::spawn_local(async move {
-                let succeeded = client.unary_frame(path::PUT, put).await.is_ok_and(|answer| answer.code == 0);
-                (succeeded, due.elapsed())
-            }));
-        }
+        let (count, interval) = (put_count(time), Duration::from_secs(1) / PUTS_PER_SECOND);
+        let (samples, failures) = (vec![Cell::new(Duration::ZERO); count], Cell::new(0));
+        let (mut clients, began) = (vec![client; count], Instant::now());
+        let send = async |client: &mut Client, turn: Turn| -> Result<()> {
+            let succeeded = client.unary_frame(path::PUT, put.clone()).await.is_ok_and(|it| it.code == 0);
+            let latency = (began + interval * turn.number as u32).elapsed();
+            samples[turn.number as usize].set(if succeeded { latency } else { latency.max(DEADLINE) });
+            failures.set(failures.get() + usize::from(!succeeded));
+            Ok(())
+        };
+        drive(&mut clients, Schedule::Open(interval), |_, number| number < count as u64, send).await?;
 
-        let (mut samples, mut failures) = (Vec::new(), 0);
-        for put in puts {
-            let (succeeded, latency) = put.await?;
-            samples.push(if succeeded { latency } else { latency.max(DEADLINE) });
-            failures += usize::from(!succeeded);
+        if failures.get() > 0 {
+            println!("    {} small puts failed", failures.get());
         }
-        if failures > 0 {
-            println!("    {failures} small puts failed");
-        }
-        Ok(samples)
+        Ok(samples.iter().map(Cell::get).collect())
     })
     .await
 }
@@ -161,12 +156,11 @@ fn time_until_normal(samples: &[Duration], normal_ms: f64) -> Option<Duration> {
     Some(Duration::from_secs(first as u64) / PUTS_PER_SECOND)
 }
 
-#[derive(Clone)]
 struct Aggressor {
-    clients: Rc<[Client]>,
+    clients: Vec<Client>,
     requests: [(&'static str, Bytes); 2],
     in_flight_max: usize,
-    sent: Rc<Cell<usize>>,
+    sent: Cell<usize>,
 }
 
 impl Aggressor {
@@ -183,16 +177,11 @@ impl Aggressor {
             ..Default::default()
         };
         let requests = [(path::RANGE, frame(&list)), (path::PUT, frame(&put))];
-        Ok(Aggressor {
-            clients: clients.into(),
-            requests,
-            in_flight_max: args.in_flight_max,
-            sent: Rc::default(),
-        })
+        Ok(Aggressor { clients, requests, in_flight_max: args.in_flight_max, sent: Cell::new(0) })
     }
 
     /// Sends the next request. Each connection gets both kinds.
-    async fn call(self) -> Result<u64> {
+    async fn call(&self) -> Result<u64> {
         let number = self.sent.replace(self.sent.get() + 1);
         let mut client = self.clients[number / 2 % self.clients.len()].clone();
         let (path, request) = self.requests[number % 2].clone();
@@ -201,38 +190,32 @@ impl Aggressor {
 
     /// Returns the responses per second.
     async fn capacity(&self, time: Duration) -> Result<f64> {
-        let (started, mut calls, mut answered) = (Instant::now(), JoinSet::new(), 0_u32);
-        loop {
-            while calls.len() < CAPACITY_IN_FLIGHT && started.elapsed() < time {
-                calls.spawn_local(self.clone().call());
-            }
-            let Some(outcome) = calls.join_next().await else {
-                return Ok(f64::from(answered) / started.elapsed().as_secs_f64());
-            };
-            outcome??;
-            answered += 1;
-        }
+        let (started, before) = (Instant::now(), self.sent.get());
+        let call = async |(): &mut (), _| self.call().await.map(drop);
+        drive(&mut [(); CAPACITY_IN_FLIGHT], Schedule::Unlimited, |(), _| started.elapsed() < time, call)
+            .await?;
+        Ok((self.sent.get() - before) as f64 / started.elapsed().as_secs_f64())
     }
 
     /// Sends `rate` requests per second, and then waits until all have ended.
     async fn send(&self, rate: f64, time: Duration) -> Result<()> {
-        let (mut ticks, mut calls) = (interval(Duration::try_from_secs_f64(1.0 / rate)?), JoinSet::new());
-        let (mut outcomes, mut skipped) = (Vec::new(), 0);
-        for _ in 0..(rate * time.as_secs_f64()) as u64 {
-            ticks.tick().await;
-            outcomes.extend(std::iter::from_fn(|| calls.try_join_next()).flatten());
-            if calls.len() < self.in_flight_max {
-                calls.spawn_local(self.clone().call());
-            } else {
-                skipped += 1;
+        let (permits, answered, failed) = (Semaphore::new(self.in_flight_max), Cell::new(0), Cell::new(0));
+        let call = async |(): &mut (), _| -> Result<()> {
+            if let Ok(_permit) = permits.try_acquire() {
+                let count = if self.call().await.is_ok() { &answered } else { &failed };
+                count.set(count.get() + 1);
             }
-        }
+            Ok(())
+        };
+        let schedule = Schedule::Open(Duration::try_from_secs_f64(1.0 / rate)?);
+        let total = (rate * time.as_secs_f64()) as u64;
+        // The spare client skips the turns that are due while all others wait.
+        drive(&mut vec![(); self.in_flight_max + 1], schedule, |(), number| number < total, call).await?;
 
-        outcomes.extend(calls.join_all().await);
-        let failed = outcomes.iter().filter(|outcome| outcome.is_err()).count();
+        let (answered, failed, skipped) =
+            (answered.get(), failed.get(), total - answered.get() - failed.get());
         println!(
-            "    aggressor at {rate:.0}/s: {} answered, {failed} refused or late, {skipped} skipped",
-            outcomes.len() - failed
+            "    aggressor at {rate:.0}/s: {answered} answered, {failed} refused or late, {skipped} skipped"
         );
         Ok(())
     }

@@ -5,18 +5,19 @@
 //! compaction, a defragmentation, a snapshot, a list of all keys and a hash, all at the same time. A control thread
 //! writing directly to the same disk (`disk.rs`) shows which latency the disk itself causes.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::*;
-use trilith_system::client::{Client, frame, path};
+use trilith_system::client::{Client, path};
 use trilith_system::latency::Latencies;
-use trilith_system::load::{self, Dataset};
+use trilith_system::load::{self, Dataset, RequestKind};
 use trilith_system::{Result, block_on};
 use trilith_testkit::Rng;
 
@@ -44,15 +45,11 @@ pub(crate) struct Args {
     storms: usize,
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Kind {
-    Put,
-    Linearizable,
-    Serializable,
-}
-
-const KINDS: [(Kind, &str); 3] =
-    [(Kind::Put, "put"), (Kind::Linearizable, "linearizable get"), (Kind::Serializable, "serializable get")];
+const KINDS: [(RequestKind, &str); 3] = [
+    (RequestKind::Put, "put"),
+    (RequestKind::Range, "linearizable get"),
+    (RequestKind::RangeSerializable, "serializable get"),
+];
 
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
     let data = Dataset::random(args.megabytes * 1_000_000 / (8 + args.value_bytes as u64), args.value_bytes);
@@ -120,58 +117,22 @@ pub(crate) fn measure_during<W: Future<Output = Result<()>> + 'static>(
 }
 
 async fn callers(address: SocketAddr, data: Dataset, stop: Arc<AtomicBool>) -> Result<Vec<Latencies>> {
-    let mut tasks = Vec::new();
-    let latencies: Vec<Rc<RefCell<Latencies>>> = KINDS.iter().map(|_| Rc::default()).collect();
-    let seed = Rc::new(Cell::new(1));
-    for ((kind, _), latencies) in KINDS.iter().zip(&latencies) {
-        for _ in 0..CLIENTS_PER_KIND {
-            seed.set(seed.get() + 1);
-            let (client, rng) = (Client::connect(address).await?, Rng::new(seed.get()));
-            tasks.push(tokio::task::spawn_local(caller(
-                client,
-                *kind,
-                data,
-                rng,
-                latencies.clone(),
-                stop.clone(),
-            )));
-        }
-    }
-    for task in tasks {
-        task.await??;
-    }
-    Ok(latencies.iter().map(|latencies| latencies.borrow().clone()).collect())
-}
-
-async fn caller(
-    mut client: Client,
-    kind: Kind,
-    data: Dataset,
-    mut rng: Rng,
-    latencies: Rc<RefCell<Latencies>>,
-    stop: Arc<AtomicBool>,
-) -> Result<()> {
-    let value = rng.bytes(data.value_bytes);
-    while !stop.load(Ordering::Relaxed) {
-        let key = load::key(rng.below_u64(data.keys));
-        let (path, request) = match kind {
-            Kind::Put => {
-                (path::PUT, frame(&PutRequest { key, value: value.clone().into(), ..Default::default() }))
-            }
-            Kind::Linearizable => (path::RANGE, frame(&RangeRequest { key, ..Default::default() })),
-            Kind::Serializable => {
-                (path::RANGE, frame(&RangeRequest { key, serializable: true, ..Default::default() }))
-            }
-        };
-        let sent = Instant::now();
+    let latencies = RefCell::new(vec![Latencies::default(); KINDS.len()]);
+    let value = Bytes::from(Rng::new(1).bytes(data.value_bytes));
+    let call = async |client: &mut Client, turn: Turn| -> Result<()> {
+        let (kind, key) = (turn.client % KINDS.len(), Rng::new(turn.number).below_u64(data.keys));
+        let (path, request) = load::request(KINDS[kind].0, key, value.clone());
         let answer = client.unary_frame(path, request).await?;
         if answer.code != 0 {
             return Err(format!("{path}: {}", answer.message).into());
         }
-        latencies.borrow_mut().add(sent.elapsed());
-        tokio::time::sleep(PAUSE).await;
-    }
-    Ok(())
+        latencies.borrow_mut()[kind].add(turn.start.elapsed());
+        Ok(())
+    };
+
+    let mut clients = load::connect(address, KINDS.len() * CLIENTS_PER_KIND).await?;
+    drive(&mut clients, Schedule::Paused(PAUSE), |_, _| !stop.load(Ordering::Relaxed), call).await?;
+    Ok(latencies.take())
 }
 
 /// Runs all kinds of maintenance at once, each over its own connection, and prints their durations.

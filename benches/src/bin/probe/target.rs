@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use trilith_load::{self, Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
 };
@@ -9,13 +10,14 @@ use trilith_system::Result;
 use trilith_system::client::{Client, path};
 use trilith_system::cluster::{Cluster, Network};
 use trilith_system::http::Http;
-use trilith_system::load::{Concurrency, Dataset, Server};
+use trilith_system::load::{self, Concurrency, Dataset, Server};
 use trilith_system::member::{Launch, Member, cleared_path};
 
 pub(crate) const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
 pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
 /// The number of deletions per transaction. etcd accepts at most 128.
-const DELETES_PER_TXN: u64 = 100;
+const DELETES_PER_TXN: usize = 100;
+const DELETES_IN_FLIGHT: usize = 16;
 
 /// A server in the comparison.
 #[derive(Debug, Clone)]
@@ -89,28 +91,20 @@ impl Running {
 
 /// Deletes the selected keys, with several transactions at once.
 pub(crate) async fn delete(running: &Running, data: Dataset, chosen: fn(u64) -> bool) -> Result<()> {
-    let mut tasks = Vec::new();
-    const TASKS: u64 = 16;
-    for task in 0..TASKS {
-        let mut client = running.client().await?;
-        let mut numbers =
-            (0..data.keys).filter(move |n| n / DELETES_PER_TXN % TASKS == task && chosen(*n)).peekable();
-        tasks.push(tokio::task::spawn_local(async move {
-            while numbers.peek().is_some() {
-                let success = numbers.by_ref().take(DELETES_PER_TXN as usize).map(delete_one).collect();
-                let request = TxnRequest { success, ..Default::default() };
-                client.call::<_, TxnResponse>(path::TXN, &request).await?;
-            }
-            Ok::<_, trilith_system::Error>(())
-        }));
-    }
-    for task in tasks {
-        task.await??;
-    }
-    Ok(())
+    let numbers = Vec::from_iter((0..data.keys).filter(|number| chosen(*number)));
+    let batches = Vec::from_iter(numbers.chunks(DELETES_PER_TXN));
+    let send = async |client: &mut Client, turn: Turn| {
+        let success = batches[turn.number as usize].iter().copied().map(delete_one).collect();
+        client
+            .call::<_, TxnResponse>(path::TXN, &TxnRequest { success, ..Default::default() })
+            .await
+            .map(drop)
+    };
+    let mut clients = load::connect(running.launch.client, DELETES_IN_FLIGHT).await?;
+    drive(&mut clients, Schedule::Unlimited, |_, number| number < batches.len() as u64, send).await
 }
 
 fn delete_one(number: u64) -> RequestOp {
-    let request = DeleteRangeRequest { key: trilith_system::load::key(number), ..Default::default() };
+    let request = DeleteRangeRequest { key: load::key(number), ..Default::default() };
     RequestOp { request: Some(request_op::Request::RequestDeleteRange(request)) }
 }

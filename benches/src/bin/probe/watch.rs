@@ -117,10 +117,7 @@ impl Received {
 }
 
 async fn deliveries(args: &Args, name: &str, running: &Running) -> Result<()> {
-    let mut clients = Vec::new();
-    for _ in 0..CONNECTIONS {
-        clients.push(running.client().await?);
-    }
+    let mut clients = load::connect(running.launch.client, CONNECTIONS).await?;
     let received = Received::new()?;
     for stream in 0..args.streams {
         let numbers = (0..args.watchers).filter(|number| number % args.streams == stream);

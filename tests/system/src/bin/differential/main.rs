@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use trilith_system::member::trilith_binary;
 use trilith_system::{Result, block_on};
-use trilith_testkit::{IO_THREADS, Rng, TempDir, fresh_seed, real_etcd};
+use trilith_testkit::{IO_THREADS, Rng, TempDir, real_etcd, seed};
 
 use generate::Generator;
 use op::Op;
@@ -50,7 +50,7 @@ struct Args {
     /// Number of requests.
     #[arg(long, default_value_t = 100_000)]
     ops: usize,
-    /// Seed of the run. Default: a new one.
+    /// Seed of the run. Default: 1, or as TRILITH_SEED says.
     #[arg(long)]
     seed: Option<u64>,
     /// Real etcd 3.7 binary. Default: the one in the directory that ETCD37 names.
@@ -87,7 +87,7 @@ struct Args {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let seed = args.seed.unwrap_or_else(fresh_seed);
+    let seed = args.seed.unwrap_or_else(|| seed(1));
     println!("differential: {} requests, seed {seed}", args.ops);
     let mut temp_dir = TempDir::try_below(&args.dir, "differential")?;
     let outcome = block_on(differential(&args, seed, &temp_dir));

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::event::EventType;
@@ -303,29 +304,19 @@ async fn read_back(clients: &[Client], writes: &[Write]) -> Result<()> {
             wanted.push((key, answer.revision, value));
         }
     }
-    let wanted = std::rc::Rc::new(wanted);
-    let mut loops = Vec::new();
-    for lane in 0..READS_IN_FLIGHT {
-        let (mut client, wanted) = (clients[lane % clients.len()].clone(), wanted.clone());
-        loops.push(tokio::task::spawn_local(async move {
-            for (key, revision, value) in wanted.iter().skip(lane).step_by(READS_IN_FLIGHT) {
-                let request = RangeRequest { key: key.clone(), revision: *revision, ..Default::default() };
-                let response: RangeResponse = client.call(path::RANGE, &request).await?;
-                let found = response.kvs.first().map(|kv| kv.value.clone());
-                if found != *value {
-                    return Err(format!(
-                        "{key:?} at revision {revision}: found {found:?}, expected {value:?}"
-                    )
-                    .into());
-                }
-            }
-            Ok::<(), trilith_system::Error>(())
-        }));
-    }
-    for one in loops {
-        one.await??;
-    }
-    Ok(())
+
+    let read = async |client: &mut Client, turn: Turn| {
+        let (key, revision, value) = &wanted[turn.number as usize];
+        let request = RangeRequest { key: key.clone(), revision: *revision, ..Default::default() };
+        let response: RangeResponse = client.call(path::RANGE, &request).await?;
+        let found = response.kvs.first().map(|kv| kv.value.clone());
+        if found != *value {
+            return Err(format!("{key:?} at revision {revision}: found {found:?}, expected {value:?}").into());
+        }
+        Ok(())
+    };
+    let mut clients = Vec::from_iter(clients.iter().cycle().take(READS_IN_FLIGHT).cloned());
+    drive(&mut clients, Schedule::Unlimited, |_, number| number < wanted.len() as u64, read).await
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use trilith_proto::etcdserverpb::*;
 use trilith_system::client::{Client, path};
 use trilith_system::member::{Launch, Member, trilith_binary};
 use trilith_system::{Result, block_on, host, load};
-use trilith_testkit::{IO_THREADS, Rng, TempDir, fresh_seed};
+use trilith_testkit::{IO_THREADS, Rng, TempDir, seed};
 
 use check::Model;
 use writes::Round;
@@ -49,7 +49,7 @@ struct Args {
     /// Number of rounds.
     #[arg(long, default_value_t = 200)]
     rounds: usize,
-    /// Seed of the run. Default: a new one. The exact times of the kills depend on the machine.
+    /// Seed of the run. Default: 1, or as TRILITH_SEED says. The exact times of the kills depend on the machine.
     #[arg(long, global = true)]
     seed: Option<u64>,
     /// Number of concurrent clients.
@@ -116,7 +116,7 @@ impl Args {
 
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
-    let seed = args.seed.unwrap_or_else(fresh_seed);
+    let seed = args.seed.unwrap_or_else(|| seed(1));
     let mut temp_dir = TempDir::try_below(&args.dir, "killtest")?;
     println!("killtest: seed {seed}; {}", host::describe(&temp_dir));
     let server = args.server.clone().unwrap_or_else(trilith_binary);
@@ -164,7 +164,7 @@ async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
                 kill_while_starting(args, &mut launch, &mut starts, &mut rng).await?;
             }
             let (next, time) = start(args, &mut launch, &mut starts).await?;
-            let clients = connect(launch.client, 4).await?;
+            let clients = load::connect(launch.client, 4).await?;
             let (writes, reads) = (state.writes.take(), state.reads.take());
             let tally = model.check(&clients, &writes, &reads, state.max_revision.get()).await?;
             check_lease(&mut clients[0].clone(), round).await?;
@@ -217,14 +217,6 @@ async fn kill_while_starting(
     member.kill()
 }
 
-async fn connect(address: SocketAddr, count: usize) -> Result<Vec<Client>> {
-    let mut clients = Vec::with_capacity(count);
-    for _ in 0..count {
-        clients.push(Client::connect(address).await?);
-    }
-    Ok(clients)
-}
-
 /// Puts load on the server for a random time, then kills it.
 async fn load_and_kill(
     args: &Args,
@@ -236,15 +228,10 @@ async fn load_and_kill(
 ) -> Result<Rc<Round>> {
     let round = Rc::new(Round::default());
     round.max_revision.set(model.revision);
-    let clients = connect(address, args.clients).await?;
+    let clients = load::connect(address, args.clients).await?;
     grant_lease(&mut clients[0].clone(), number).await?;
     let compaction = rng.chance(30).then(|| (clients[0].clone(), model.revision));
-    let mut tasks = Vec::new();
-    for (i, client) in clients.into_iter().enumerate() {
-        let name = format!("r{number}c{i}");
-        let rng = Rng::new(rng.next());
-        tasks.push(tokio::task::spawn_local(writes::client(client, round.clone(), rng, name)));
-    }
+    let load = tokio::task::spawn_local(writes::run(clients, round.clone(), Rng::new(rng.next()), number));
     let time = Duration::from_micros(rng.between(15_000, args.load_ms_max as i64 * 1000) as u64);
     tokio::time::sleep(time / 2).await;
     if let Some((mut client, revision)) = compaction {
@@ -254,9 +241,7 @@ async fn load_and_kill(
     }
     tokio::time::sleep(time / 2).await;
     member.kill()?;
-    for task in tasks {
-        task.await?;
-    }
+    load.await??;
     if let Some(violation) = round.violation.borrow().as_ref() {
         return Err(violation.clone().into());
     }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use trilith_load::{Schedule, drive};
 use trilith_proto::etcdserverpb::compare::TargetUnion;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op::Response;
@@ -126,18 +127,18 @@ impl Owner {
     }
 
     async fn run(mut self, compacting: bool) -> Result<Owner> {
-        let mut compacted_at = Instant::now();
-        while !self.shared.stop.get() {
-            let outcome = if compacting && compacted_at.elapsed() > COMPACTION_INTERVAL {
-                compacted_at = Instant::now();
-                self.compact().await
-            } else {
-                self.step().await
-            };
-            // A later step of the test may time out before it collects this error.
-            outcome.inspect_err(|error| eprintln!("client {}: {error}", self.number))?;
-            sleep(PAUSE).await;
-        }
+        let compacted_at = Cell::new(Instant::now());
+        let step = async |owner: &mut Owner, _| {
+            if compacting && compacted_at.get().elapsed() > COMPACTION_INTERVAL {
+                compacted_at.set(Instant::now());
+                return owner.compact().await;
+            }
+            owner.step().await
+        };
+        let this = std::slice::from_mut(&mut self);
+        let outcome = drive(this, Schedule::Paused(PAUSE), |owner, _| !owner.shared.stop.get(), step).await;
+        // A later step of the test may time out before it collects this error.
+        outcome.inspect_err(|error| eprintln!("client {}: {error}", self.number))?;
         Ok(self)
     }
 

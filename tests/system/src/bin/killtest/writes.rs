@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::response_op;
@@ -76,20 +77,20 @@ impl Round {
     }
 }
 
-/// Runs a client until its connection ends with the server.
-pub(crate) async fn client(mut client: Client, round: Rc<Round>, mut rng: Rng, name: String) {
-    let mut count = 0;
-    loop {
-        count += 1;
-        let step = if rng.chance(12) {
-            read(&mut client, &round, &mut rng).await
+/// Runs each client of the round with this number until its connection ends with the server.
+pub(crate) async fn run(clients: Vec<Client>, round: Rc<Round>, mut rng: Rng, number: usize) -> Result<()> {
+    let mut clients =
+        Vec::from_iter(clients.into_iter().map(|client| (client, Rng::new(rng.next()), Ok(()))));
+    let step = async |(client, rng, outcome): &mut (Client, Rng, Result<()>), turn: Turn| {
+        // An error ends only this client: the others may still have acknowledgements to read.
+        *outcome = if rng.chance(12) {
+            read(client, &round, rng).await
         } else {
-            write(&mut client, &round, &mut rng, &format!("{name}-{count}")).await
+            write(client, &round, rng, &format!("r{number}c{}-{}", turn.client, turn.number)).await
         };
-        if step.is_err() {
-            return;
-        }
-    }
+        Ok(())
+    };
+    drive(&mut clients, Schedule::Unlimited, |(.., outcome), _| outcome.is_ok(), step).await
 }
 
 fn key(number: u64) -> Bytes {

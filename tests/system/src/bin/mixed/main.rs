@@ -15,7 +15,7 @@ use std::time::Instant;
 use clap::Parser;
 use trilith_system::member::trilith_binary;
 use trilith_system::{Result, block_on};
-use trilith_testkit::{Rng, TempDir, fresh_seed, real_etcd};
+use trilith_testkit::{Rng, TempDir, real_etcd, seed};
 
 use Kind::{Etcd, Trilith};
 use group::{Group, Kind, Setup};
@@ -35,7 +35,7 @@ struct Args {
     /// Test only the rolling upgrade from this server binary, an earlier release of Trilith.
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
-    /// Seed of the run. Default: a new one.
+    /// Seed of the run. Default: 1, or as TRILITH_SEED says.
     #[arg(long)]
     seed: Option<u64>,
     /// Directory for the data.
@@ -67,7 +67,7 @@ const SCENARIOS: [(&str, Scenario); 6] = [
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let seed = args.seed.unwrap_or_else(fresh_seed);
+    let seed = args.seed.unwrap_or_else(|| seed(1));
     let mut temp_dir = TempDir::try_below(&args.dir, "mixed")?;
     println!("mixed: seed {seed}");
     let setup = Setup {

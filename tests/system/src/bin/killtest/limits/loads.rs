@@ -1,10 +1,11 @@
 //! The scenarios that aim at one member, so that this member bears all of the load.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
+use trilith_load::{Schedule, drive};
 use trilith_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use trilith_system::Result;
 use trilith_system::client::{Client, frame, path};
@@ -201,19 +202,18 @@ pub(super) async fn idle_connections(stage: &Stage, sizes: Sizes) -> Result<()> 
 pub(super) async fn leases(stage: &Stage, sizes: Sizes) -> Result<()> {
     // The leader needs more memory for a lease than the follower that decides on the grant.
     let client = Client::connect(stage.cluster.launches[stage.follower()].client).await?;
-    let (mut grants, mut granted) = (JoinSet::new(), 0);
-    while granted < sizes.leases {
-        while grants.len() < GRANTS_IN_FLIGHT {
-            let (mut client, grant) = (client.clone(), LeaseGrantRequest { ttl: 100_000, id: 0 });
-            grants.spawn_local(async move { client.unary(path::LEASE_GRANT, &grant).await });
-        }
-        match grants.join_next().await.ok_or("no grant is in flight")??? {
-            answer if answer.code == 0 => granted += 1,
-            answer if answer.message == TOO_MANY_REQUESTS => break,
+    let (granted, is_full) = (Cell::new(0), Cell::new(false));
+    let grant = async |client: &mut Client, _| -> Result<()> {
+        match client.unary(path::LEASE_GRANT, &LeaseGrantRequest { ttl: 100_000, id: 0 }).await? {
+            answer if answer.code == 0 => granted.set(granted.get() + 1),
+            answer if answer.message == TOO_MANY_REQUESTS => is_full.set(true),
             answer => return Err(format!("a grant failed: {answer:?}").into()),
         }
-    }
-    grants.join_all().await;
+        Ok(())
+    };
+    let has_turn = |_: &Client, number| number < sizes.leases as u64 && !is_full.get();
+    drive(&mut vec![client; GRANTS_IN_FLIGHT], Schedule::Unlimited, has_turn, grant).await?;
+    let granted = granted.get();
     println!("    {granted} leases granted");
 
     let bytes = granted * LISTED_LEASE_BYTES;

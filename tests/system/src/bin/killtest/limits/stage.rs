@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::*;
 use trilith_system::cgroup::Cgroup;
 use trilith_system::client::{Client, path};
@@ -91,19 +92,14 @@ impl Stage {
             RequestOp { request: Some(request_op::Request::RequestPut(put)) }
         };
 
-        let (step, mut calls) = ((FILL_BYTES_MAX / value_bytes).clamp(1, FILL_KEYS_MAX), JoinSet::new());
-        for first in (0..keys).step_by(step) {
-            let txn = TxnRequest {
-                success: (first..keys.min(first + step)).map(put).collect(),
-                ..Default::default()
-            };
-            let (mut client, tally) = (client.clone(), Rc::clone(&self.tally));
-            calls.spawn_local(async move { tally.retry(async || client.drain(path::TXN, &txn).await).await });
-            if calls.len() == FILL_IN_FLIGHT {
-                calls.join_next().await.transpose()?.transpose()?;
-            }
-        }
-        calls.join_all().await.into_iter().try_for_each(|outcome| outcome.map(drop))
+        let step = (FILL_BYTES_MAX / value_bytes).clamp(1, FILL_KEYS_MAX);
+        let send = async |client: &mut Client, turn: Turn| {
+            let success = (turn.number as usize * step..keys).take(step).map(put).collect();
+            let txn = TxnRequest { success, ..Default::default() };
+            self.tally.retry(async || client.drain(path::TXN, &txn).await).await.map(drop)
+        };
+        let mut clients = vec![client; FILL_IN_FLIGHT];
+        drive(&mut clients, Schedule::Unlimited, |_, number| number as usize * step < keys, send).await
     }
 
     /// Waits until each member has applied the deletion of all stored keys.

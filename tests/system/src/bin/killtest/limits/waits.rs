@@ -1,13 +1,14 @@
 //! Measures the requests that a long entry must not delay, at every member.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::Request;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::*;
 use trilith_system::client::{Client, Stream, path};
 use trilith_system::http::Http;
@@ -52,18 +53,6 @@ impl Probe {
             }
         }
     }
-
-    /// Calls until `running` is dropped. Returns the longest wait.
-    async fn repeat(mut self, running: Weak<()>) -> Result<Duration> {
-        let mut longest = Duration::ZERO;
-        while running.strong_count() > 0 {
-            let started = Instant::now();
-            self.call().await?;
-            longest = longest.max(started.elapsed());
-            tokio::time::sleep(PAUSE).await;
-        }
-        Ok(longest)
-    }
 }
 
 /// Returns the longest wait of each probe while `work` runs.
@@ -88,23 +77,25 @@ async fn probe(
     running: Weak<()>,
 ) -> Result<[Duration; 3]> {
     Client::connect(addresses[0]).await?.call::<_, LeaseGrantResponse>(path::LEASE_GRANT, &LEASE).await?;
-    let mut tasks = JoinSet::new();
+    let mut probes = Vec::new();
     for &address in addresses {
         let mut client = Client::connect(address).await?;
         let renewals = Box::new(client.stream(path::LEASE_KEEP_ALIVE).await?);
-        let probes = [Probe::Read(client), Probe::Health(Http::new(address)), Probe::Renewal(renewals)];
-        for (kind, mut probe) in probes.into_iter().enumerate() {
+        for mut probe in [Probe::Read(client), Probe::Health(Http::new(address)), Probe::Renewal(renewals)] {
             // The first call includes the connection's handshake.
             probe.call().await?;
-            let running = running.clone();
-            tasks.spawn_local(async move { (kind, probe.repeat(running).await) });
+            probes.push(probe);
         }
     }
     let _ = connected.send(());
 
-    let mut longest = [Duration::ZERO; 3];
-    while let Some((kind, wait)) = tasks.join_next().await.transpose()? {
-        longest[kind] = longest[kind].max(wait.map_err(|e| format!("{}: {e}", NAMES[kind]))?);
-    }
-    Ok(longest)
+    let longest = NAMES.map(|_| Cell::new(Duration::ZERO));
+    let call = async |probe: &mut Probe, turn: Turn| -> Result<()> {
+        let kind = turn.client % NAMES.len();
+        probe.call().await.map_err(|e| format!("{}: {e}", NAMES[kind]))?;
+        longest[kind].set(longest[kind].get().max(turn.start.elapsed()));
+        Ok(())
+    };
+    drive(&mut probes, Schedule::Paused(PAUSE), |_, _| running.strong_count() > 0, call).await?;
+    Ok(longest.map(Cell::into_inner))
 }

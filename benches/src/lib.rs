@@ -7,5 +7,6 @@ pub mod stats;
 
 pub use trilith_system::{
     Error, Result, agreement, block_on, cgroup, client, cluster, cluster_load, eventually, host, http, idle,
-    latency, load, member, namespaces, on_own_thread, proxy, run_tool,
+    latency, load, member, namespaces, on_own_thread, run_tool,
 };
+pub use trilith_testkit::links as proxy;

@@ -18,9 +18,10 @@ use trilith_proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use trilith_testkit::{TempDir, free_address};
+use trilith_testkit::{free_address, under_load};
 
-use crate::support::{Client, Member, block_on, new_data_dir, spawn_with};
+use crate::support::cluster::{Cluster, MemberSpec};
+use crate::support::{Client, Member, block_on, io_threads, new_data_dir, spawn_command, spawn_with};
 
 const PAUSE: Duration = Duration::from_millis(400);
 
@@ -155,7 +156,7 @@ fn health_endpoints_respond_while_the_core_is_blocked() {
         for path in ["/livez", "/health?serializable=true", "/metrics"] {
             let asked = Instant::now();
             assert_eq!(port.request("GET", path, "").0, 200, "{path}");
-            assert!(asked.elapsed() < Duration::from_secs(1), "{path}: {:?}", asked.elapsed());
+            assert!(asked.elapsed() < under_load(Duration::from_secs(1)), "{path}: {:?}", asked.elapsed());
         }
     }
     let late = [
@@ -315,40 +316,20 @@ fn lease_failpoints_delay_only_their_own_call() {
     member.stop();
 }
 
-/// Three members that make a snapshot every few entries.
-struct Trio {
-    dirs: [TempDir; 3],
-    peers: [SocketAddr; 3],
-}
-
-impl Trio {
-    fn new(name: &str) -> Trio {
-        let dirs = [0, 1, 2].map(|n| new_data_dir(&format!("failpoints-{name}-{n}")));
-        Trio { peers: dirs.each_ref().map(|_| free_address()), dirs }
-    }
-
-    fn launch(&self, n: usize, terms: &str) -> (Member, Failpoints) {
-        let cluster: Vec<_> = (0..3).map(|n| format!("m{n}=http://{}", self.peers[n])).collect();
-        let flags = [
-            format!("--name=m{n}"),
-            format!("--listen-peer-urls=http://{}", self.peers[n]),
-            format!("--initial-advertise-peer-urls=http://{}", self.peers[n]),
-            format!("--initial-cluster={}", cluster.join(",")),
-            "--snapshot-count=10".to_owned(),
-            "--snapshot-catchup-entries=1".to_owned(),
-        ];
-        let address = free_address();
-        let env = [("GOFAIL_HTTP", &*address.to_string()), ("GOFAIL_FAILPOINTS", terms)];
-        let member = spawn_with(&self.dirs[n], &flags.each_ref().map(String::as_str), &env);
-        (member, Failpoints(address))
-    }
+/// Starts a member of a cluster. It makes a snapshot every few entries.
+fn launch(cluster: &Cluster, at: usize, terms: &str) -> (Member, Failpoints) {
+    let (mut command, address) = (cluster.specs[at].command(), free_address());
+    command.args(["--initial-cluster", &cluster.initial_cluster, &io_threads::flag()]);
+    command.args(["--snapshot-count=10", "--snapshot-catchup-entries=1"]);
+    command.env("GOFAIL_HTTP", address.to_string()).env("GOFAIL_FAILPOINTS", terms);
+    (spawn_command(command, cluster.client(at)), Failpoints(address))
 }
 
 /// Followers forward lease calls to the leader, which hits the failpoints of its peer port.
 #[test]
 fn forwarded_lease_calls_hit_failpoints_on_the_leader() {
-    let trio = Trio::new("forwarded");
-    let members = [0, 1, 2].map(|n| trio.launch(n, ""));
+    let cluster = Cluster::new(MemberSpec::numbered("forwarded", 3));
+    let members = [0, 1, 2].map(|n| launch(&cluster, n, ""));
     for (member, _) in &members {
         member.wait_until_ready();
     }
@@ -361,8 +342,10 @@ fn forwarded_lease_calls_hit_failpoints_on_the_leader() {
         }
         grant(&clients[0], 1).await;
         for client in &clients {
+            let began = Instant::now();
             assert_eq!(renew(client, 1).await, 60);
-            assert!((58..60).contains(&time_to_live(client, 1).await));
+            let left = time_to_live(client, 1).await;
+            assert!((58 - began.elapsed().as_secs() as i64..60).contains(&left), "{left}");
         }
         for name in names {
             let mut counts = members.each_ref().map(|(_, failpoints)| failpoints.count(name));
@@ -387,8 +370,8 @@ fn a_member_recovers_from_a_crash_during_snapshot_installation() {
         ("applyBeforeOpenSnapshot", "panic"),
         ("applyAfterOpenSnapshot", "panic"),
     ] {
-        let trio = Trio::new(name);
-        let members = [trio.launch(0, ""), trio.launch(1, "")];
+        let cluster = Cluster::new(MemberSpec::numbered(name, 3));
+        let members = [launch(&cluster, 0, ""), launch(&cluster, 1, "")];
         members.iter().for_each(|(member, _)| drop(member.wait_until_ready()));
         block_on(async {
             let client = Client::connect(members[0].0.address).await;
@@ -396,9 +379,9 @@ fn a_member_recovers_from_a_crash_during_snapshot_installation() {
                 client.put("k", name).await;
             }
         });
-        let (code, lines) = trio.launch(2, &format!("{name}={term}")).0.wait();
+        let (code, lines) = launch(&cluster, 2, &format!("{name}={term}")).0.wait();
         assert_eq!(code, Some(2), "{name}: {lines:#?}");
-        let (member, _) = trio.launch(2, "");
+        let (member, _) = launch(&cluster, 2, "");
         member.wait_until_ready();
         block_on(async {
             let client = Client::connect(member.address).await;

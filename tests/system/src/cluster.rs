@@ -12,13 +12,13 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_proto::ids;
 use trilith_testkit::IO_THREADS;
+use trilith_testkit::links::Links;
 
 use crate::Result;
 use crate::client::{Client, path};
 use crate::http::Http;
 use crate::member::{Launch, Member};
 use crate::namespaces::Namespaces;
-use crate::proxy::Links;
 
 const CLUSTER_TOKEN: &str = "trilith-cluster";
 /// The timeout of an election or a membership change.

@@ -16,7 +16,6 @@ pub mod latency;
 pub mod load;
 pub mod member;
 pub mod namespaces;
-pub mod proxy;
 
 use std::process::Command;
 use std::time::{Duration, Instant};

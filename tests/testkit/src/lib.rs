@@ -9,18 +9,26 @@ mod fuzz;
 pub mod grpc;
 mod http_proxy;
 mod launch;
+#[cfg(feature = "grpc")]
+pub mod links;
+mod machine;
 mod ports;
 mod process;
 mod real_etcd;
 mod rng;
+mod seed;
 mod temp_dir;
 
 pub use archive::unpack;
-pub use fuzz::{mutate, run};
+#[allow(deprecated)]
+pub use fuzz::run;
+pub use fuzz::{fuzz, mutate};
 pub use http_proxy::MockHttpProxy;
 pub use launch::{Launcher, member_flags};
+pub use machine::{skip, under_load};
 pub use ports::free_address;
 pub use process::{IO_THREADS, Process};
 pub use real_etcd::real_etcd;
 pub use rng::{Rng, fresh_seed};
+pub use seed::{seed, seeds};
 pub use temp_dir::TempDir;

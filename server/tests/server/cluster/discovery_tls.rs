@@ -45,7 +45,7 @@ fn three_members_find_each_other_through_another_cluster() {
     };
 
     // This token has no cluster size.
-    let specs: Vec<_> = (0..3).map(|at| MemberSpec::new("r4", &format!("infra{at}"))).collect();
+    let specs = MemberSpec::numbered("r4", 3);
     let (code, lines) = spawn(&specs[0], &flags("unknown")).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     let has = |lines: &[String], text: &str| lines.iter().any(|line| line.contains(text));

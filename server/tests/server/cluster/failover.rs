@@ -5,26 +5,20 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, get, initial_cluster_of, put, until};
-use crate::support::peers::fetch;
+use crate::support::cluster::{Cluster, MemberSpec, get, put};
+use crate::support::peers::wait_for_a_proposal;
 
 /// Starts a cluster that its first member leads. The others have an election timeout of 50 seconds.
 pub(super) fn start_with_patient_followers(specs: Vec<MemberSpec>) -> Cluster {
-    let initial_cluster = initial_cluster_of(&specs);
-    let spawn = |(at, spec): (usize, &MemberSpec)| {
+    Cluster::start_each(specs, |at| {
         let timeout = if at == 0 { "--election-timeout=3000" } else { "--election-timeout=50000" };
-        Some(
-            spec.spawn(&initial_cluster, &[timeout, &format!("--initial-election-tick-advance={}", at == 0)]),
-        )
-    };
-    let members: Vec<_> = specs.iter().enumerate().map(spawn).collect();
-    members.iter().flatten().for_each(|member| drop(member.wait_until_ready()));
-    Cluster { specs, members, initial_cluster }
+        vec![timeout.to_owned(), format!("--initial-election-tick-advance={}", at == 0)]
+    })
 }
 
 #[test]
 fn requests_resume_long_before_an_election_timeout() {
-    let specs = (0..3).map(|at| MemberSpec::new("failover", &format!("infra{at}"))).collect();
+    let specs = MemberSpec::numbered("failover", 3);
     let mut cluster = start_with_patient_followers(specs);
     let (one, other) = (cluster.client(1), cluster.client(2));
     block_on(async {
@@ -34,11 +28,7 @@ fn requests_resume_long_before_an_election_timeout() {
         // The frozen leader leaves a write and a read unanswered.
         cluster.members[0].as_ref().unwrap().signal(Signal::STOP);
         let kill = async {
-            until(async || {
-                let metrics = fetch(one, "GET", "/metrics", &[], b"").await.text();
-                metrics.contains("\netcd_server_proposals_pending 1\n").then_some(())
-            })
-            .await;
+            wait_for_a_proposal(one).await;
             cluster.kill(0);
             Instant::now()
         };

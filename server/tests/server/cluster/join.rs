@@ -37,9 +37,7 @@ fn spawn_founder(cluster: &mut Cluster, at: usize) {
 }
 
 fn found(test: &str) -> Cluster {
-    let specs: Vec<_> = (0..3).map(|at| MemberSpec::new(test, &format!("infra{at}"))).collect();
-    let initial_cluster = initial_cluster_of(&specs);
-    let mut cluster = Cluster { specs, members: vec![None, None, None], initial_cluster };
+    let mut cluster = Cluster::new(MemberSpec::numbered(test, 3));
     (0..3).for_each(|at| spawn_founder(&mut cluster, at));
     cluster.members.iter().flatten().for_each(|member| drop(member.wait_until_ready()));
     cluster

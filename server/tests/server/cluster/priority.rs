@@ -37,7 +37,7 @@ fn threads(pid: u32) -> Vec<(String, [String; 2])> {
 
 #[test]
 fn sender_and_receiver_of_a_snapshot_keep_their_priority() {
-    let mut specs: Vec<_> = (0..3).map(|at| MemberSpec::new("priority", &format!("infra{at}"))).collect();
+    let mut specs = MemberSpec::numbered("priority", 3);
     let listener = free_address();
     specs[2].peer_listener = Some(listener);
     stall_large_requests(specs[2].peer, listener);

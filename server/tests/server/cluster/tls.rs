@@ -12,50 +12,24 @@ use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_tls::{Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, unchanged};
-use crate::support::cluster::{MemberSpec, TOKEN, alarms, alter_value, get, put, until};
-use crate::support::{Client, Member, block_on, new_data_dir, spawn};
+use crate::support::cluster::{Cluster, MemberSpec, TOKEN, alarms, alter_value, get, put, until};
+use crate::support::{Client, block_on, new_data_dir, spawn};
 
-/// The configuration of three members with custom peer URLs.
-struct Fixture {
-    specs: Vec<MemberSpec>,
-    urls: Vec<String>,
-    initial_cluster: String,
+/// Prepares three members with custom peer URLs.
+fn prepare(name: &str, url: impl Fn(&MemberSpec) -> String) -> Cluster {
+    let mut specs = MemberSpec::numbered(name, 3);
+    specs.iter_mut().for_each(|spec| spec.custom_peer_url = Some(url(spec)));
+    Cluster::new(specs)
 }
 
-impl Fixture {
-    fn new(name: &str, url: impl Fn(&MemberSpec) -> String) -> Fixture {
-        let specs: Vec<_> = (0..3).map(|at| MemberSpec::new(name, &format!("infra{at}"))).collect();
-        let urls: Vec<_> = specs.iter().map(url).collect();
-        let named = specs.iter().zip(&urls).map(|(spec, url)| format!("{}={url}", spec.name));
-        let initial_cluster = named.collect::<Vec<_>>().join(",");
-        Fixture { specs, urls, initial_cluster }
-    }
-
-    fn spawn(&self, at: usize, flags: &[String]) -> Member {
-        let own = ["--listen-peer-urls", "--initial-advertise-peer-urls"];
-        let mut all: Vec<_> = own.iter().map(|flag| format!("{flag}={}", self.urls[at])).collect();
-        all.extend_from_slice(flags);
-        let all: Vec<&str> = all.iter().map(String::as_str).collect();
-        self.specs[at].spawn(&self.initial_cluster, &all)
-    }
-
-    fn start(&self, flags: impl Fn(usize) -> Vec<String>) -> Vec<Member> {
-        let members: Vec<_> = (0..3).map(|at| self.spawn(at, &flags(at))).collect();
-        for member in &members {
-            member.wait_until_ready();
-        }
-        members
-    }
-
-    /// Asserts that a write through any member is visible on all.
-    async fn assert_replicates(&self) {
-        let key = "key";
-        for writer in 0..3 {
-            let value = writer.to_string();
-            put(self.specs[writer].client, key, &value).await.unwrap();
-            for reader in &self.specs {
-                assert_eq!(get(reader.client, key).await.unwrap().as_ref(), Some(&value));
-            }
+/// Asserts that a write through any member is visible on all.
+async fn assert_replicates(cluster: &Cluster) {
+    let key = "key";
+    for writer in 0..3 {
+        let value = writer.to_string();
+        put(cluster.specs[writer].client, key, &value).await.unwrap();
+        for reader in &cluster.specs {
+            assert_eq!(get(reader.client, key).await.unwrap().as_ref(), Some(&value));
         }
     }
 }
@@ -107,72 +81,72 @@ impl Certificates {
 
 #[test]
 fn members_verify_each_other_and_reload_certificates() {
-    let fixture = Fixture::new("peer-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("peer-tls", |spec| format!("https://{}", spec.peer));
     let files = Certificates::new("peer-tls");
-    let mut members = fixture.start(|at| files.flags(at));
-    block_on(fixture.assert_replicates());
+    let mut members = cluster.run_all(|at| files.flags(at));
+    block_on(assert_replicates(&cluster));
 
     // A wrong common name is refused in both directions.
     drop(members.pop());
     files.files.pair("infra2", &files.pair("mallory", 20));
-    let mallory = fixture.spawn(2, &files.flags(2));
+    let mallory = cluster.spawn(2, &files.flags(2));
     for member in &members {
         let lines = member.wait_for("rejected connection on peer endpoint");
         assert!(lines.last().unwrap().contains("client certificate authentication failed"), "{lines:#?}");
     }
     block_on(async {
-        until(async || put(fixture.specs[0].client, "without", "1").await.ok()).await;
+        until(async || put(cluster.specs[0].client, "without", "1").await.ok()).await;
     });
     // With a valid certificate the member rejoins, without any restart.
     files.files.pair("infra2", &files.pair("peer", 21));
     mallory.wait_until_ready();
-    block_on(fixture.assert_replicates());
+    block_on(assert_replicates(&cluster));
 
     // A revoked certificate is refused at its next connection.
     drop(mallory);
     files.files.put("crl.pem", files.authority.revoke(&[21]).0);
     block_on(async {
         // The files are reloaded at most once a second.
-        for spec in &fixture.specs[..2] {
+        for spec in &cluster.specs[..2] {
             while members_at(spec.peer, &files.dialing(2)).await.is_ok() {}
         }
     });
     for member in &members {
         member.wait_for("transport: certificate revoked");
     }
-    let revoked = fixture.spawn(2, &files.flags(2));
+    let revoked = cluster.spawn(2, &files.flags(2));
     for member in &members {
         member.wait_for("transport: certificate revoked");
     }
     files.files.put("crl.pem", files.authority.revoke(&[]).0);
     revoked.wait_until_ready();
-    block_on(fixture.assert_replicates());
+    block_on(assert_replicates(&cluster));
 }
 
 /// Hash requests use the same TLS settings as other peer traffic.
 #[test]
 fn corruption_checks_work_over_tls() {
-    let fixture = Fixture::new("corrupt-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("corrupt-tls", |spec| format!("https://{}", spec.peer));
     let files = Certificates::new("corrupt-tls");
     let flags = |at| [files.flags(at), vec!["--corrupt-check-time=200ms".to_owned()]].concat();
-    let mut members = fixture.start(flags);
-    block_on(fixture.assert_replicates());
+    let mut members = cluster.run_all(flags);
+    block_on(assert_replicates(&cluster));
     let last = members.pop().unwrap();
     last.stop();
-    alter_value(&fixture.specs[2].dir, "key");
+    alter_value(&cluster.specs[2].dir, "key");
 
     // The initial check makes the diverged member exit.
     let gate = "--feature-gates=InitialCorruptCheck=true".to_owned();
-    let (code, lines) = fixture.spawn(2, &[flags(2), vec![gate]].concat()).wait();
+    let (code, lines) = cluster.spawn(2, &[flags(2), vec![gate]].concat()).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     assert!(lines.last().unwrap().contains("found data inconsistency with peers"), "{lines:#?}");
 
-    let _altered = fixture.spawn(2, &flags(2));
+    let _altered = cluster.spawn(2, &flags(2));
     block_on(async {
         let raised =
-            until(async || Some(alarms(fixture.specs[0].client).await).filter(|raised| !raised.is_empty()));
+            until(async || Some(alarms(cluster.specs[0].client).await).filter(|raised| !raised.is_empty()));
         let corrupt = pb::AlarmMember {
-            member_id: ids::member_id(&fixture.urls[2..], TOKEN, None),
+            member_id: ids::member_id(&[cluster.specs[2].peer_url()], TOKEN, None),
             alarm: pb::AlarmType::Corrupt as i32,
         };
         assert_eq!(raised.await, [corrupt]);
@@ -181,15 +155,15 @@ fn corruption_checks_work_over_tls() {
 
 #[test]
 fn repairs_work_over_tls() {
-    let fixture = Fixture::new("repair-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("repair-tls", |spec| format!("https://{}", spec.peer));
     let files = Certificates::new("repair-tls");
-    let mut members = fixture.start(|at| files.flags(at));
-    block_on(put(fixture.specs[2].client, "damaged", "precious")).unwrap();
+    let mut members = cluster.run_all(|at| files.flags(at));
+    block_on(put(cluster.specs[2].client, "damaged", "precious")).unwrap();
     // The damaged page must not be a root: the member would open its previous checkpoint instead.
     for _ in 0..30 {
-        block_on(put(fixture.specs[2].client, "filler", &"x".repeat(300))).unwrap();
+        block_on(put(cluster.specs[2].client, "filler", &"x".repeat(300))).unwrap();
     }
-    let store = fixture.specs[2].dir.join("member/snap/db");
+    let store = cluster.specs[2].dir.join("member/snap/db");
     // A page is fetched while the member runs. Without its meta pages, the whole store is fetched at startup.
     for (whole, done) in [(false, "the database file is intact again"), (true, "repaired the data directory")]
     {
@@ -201,9 +175,9 @@ fn repairs_work_over_tls() {
             }
         }
         std::fs::write(&store, bytes).unwrap();
-        members.push(fixture.spawn(2, &files.flags(2)));
+        members.push(cluster.spawn(2, &files.flags(2)));
         members[2].wait_for(done);
-        let value = block_on(until(async || get(fixture.specs[2].client, "damaged").await.ok()));
+        let value = block_on(until(async || get(cluster.specs[2].client, "damaged").await.ok()));
         assert_eq!(value.unwrap(), "precious");
     }
 }
@@ -222,25 +196,25 @@ async fn members_at(peer: SocketAddr, settings: &Settings) -> std::io::Result<Ve
 
 #[test]
 fn the_peer_port_refuses_clients_without_a_certificate() {
-    let fixture = Fixture::new("peer-tls-stranger", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("peer-tls-stranger", |spec| format!("https://{}", spec.peer));
     let files = Certificates::new("peer-tls-stranger");
     let skip = |at| (at == 1).then(|| "--peer-skip-client-san-verification".to_owned());
-    let members = fixture.start(|at| files.flags(at).into_iter().chain(skip(at)).collect());
+    let members = cluster.run_all(|at| files.flags(at).into_iter().chain(skip(at)).collect());
     let elsewhere = files.authority.pair("peer", &["10.9.9.9"], 30, unchanged);
     let (cert_file, key_file) = files.files.pair("elsewhere", &elsewhere);
     let elsewhere = Settings { cert_file, key_file, ..files.dialing(0) };
     let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
     block_on(async {
-        members_at(fixture.specs[0].peer, &anonymous).await.unwrap_err();
-        let response = members_at(fixture.specs[0].peer, &files.dialing(0)).await.unwrap();
+        members_at(cluster.specs[0].peer, &anonymous).await.unwrap_err();
+        let response = members_at(cluster.specs[0].peer, &files.dialing(0)).await.unwrap();
         assert!(response.starts_with(b"HTTP/1.1 200 OK"), "{:?}", String::from_utf8_lossy(&response));
     });
     let lines = members[0].wait_for("rejected connection on peer endpoint");
     assert!(lines.last().unwrap().contains("tls: client didn't provide a certificate"), "{lines:#?}");
     // A certificate for another address is refused too, unless SAN verification is off.
     block_on(async {
-        members_at(fixture.specs[0].peer, &elsewhere).await.unwrap_err();
-        members_at(fixture.specs[1].peer, &elsewhere).await.unwrap();
+        members_at(cluster.specs[0].peer, &elsewhere).await.unwrap_err();
+        members_at(cluster.specs[1].peer, &elsewhere).await.unwrap();
     });
     members[0].wait_for("x509: certificate is valid for 10.9.9.9, not 127.0.0.1");
 }
@@ -264,9 +238,9 @@ fn secure_clients(spec: &MemberSpec) -> Vec<String> {
 
 #[test]
 fn clients_and_peers_use_mutual_tls() {
-    let fixture = Fixture::new("r2-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("r2-tls", |spec| format!("https://{}", spec.peer));
     let files = Certificates::new("r2-tls");
-    let _members = fixture.start(|at| {
+    let _members = cluster.run_all(|at| {
         let file = |flag: &str, name: &str| format!("--{flag}={}", files.files.path(name).display());
         let own = vec![
             file("cert-file", &format!("infra{at}.crt")),
@@ -274,11 +248,11 @@ fn clients_and_peers_use_mutual_tls() {
             file("trusted-ca-file", "ca.pem"),
             "--client-cert-auth".to_owned(),
         ];
-        [files.flags(at), secure_clients(&fixture.specs[at]), own].concat()
+        [files.flags(at), secure_clients(&cluster.specs[at]), own].concat()
     });
     let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
     block_on(async {
-        for spec in &fixture.specs {
+        for spec in &cluster.specs {
             put_over_tls(spec, &files.dialing(0)).await.unwrap();
             put_over_tls(spec, &anonymous).await.unwrap_err();
         }
@@ -287,14 +261,14 @@ fn clients_and_peers_use_mutual_tls() {
 
 #[test]
 fn clients_and_peers_use_self_signed_certificates() {
-    let fixture = Fixture::new("r2-auto-tls", |spec| format!("https://{}", spec.peer));
-    let _members = fixture.start(|at| {
+    let cluster = prepare("r2-auto-tls", |spec| format!("https://{}", spec.peer));
+    let _members = cluster.run_all(|at| {
         let own = ["--auto-tls", "--peer-auto-tls"].map(str::to_owned);
-        [secure_clients(&fixture.specs[at]), own.to_vec()].concat()
+        [secure_clients(&cluster.specs[at]), own.to_vec()].concat()
     });
     let unverified = Settings { insecure_skip_verify: true, ..Settings::default() };
     block_on(async {
-        for spec in &fixture.specs {
+        for spec in &cluster.specs {
             put_over_tls(spec, &unverified).await.unwrap();
             for port in ["client", "peer"] {
                 assert!(spec.dir.join(format!("fixtures/{port}/cert.pem")).exists());
@@ -305,8 +279,8 @@ fn clients_and_peers_use_self_signed_certificates() {
 
 #[test]
 fn an_https_peer_port_needs_a_certificate() {
-    let fixture = Fixture::new("peer-tls-none", |spec| format!("https://{}", spec.peer));
-    let (code, lines) = fixture.spawn(0, &[]).wait();
+    let cluster = prepare("peer-tls-none", |spec| format!("https://{}", spec.peer));
+    let (code, lines) = cluster.spawn(0, &[]).wait();
     assert_eq!(code, Some(1));
     let expected = "KeyFile and CertFile are not presented";
     assert!(lines.iter().any(|line| line.contains(expected)), "{lines:#?}");
@@ -317,13 +291,13 @@ fn peers_connect_over_unix_sockets() {
     let sockets = Files::new("peer-unix");
     for scheme in ["unix", "unixs"] {
         let url = |spec: &MemberSpec| format!("{scheme}://{}", sockets.path(&spec.name).display());
-        let fixture = Fixture::new(&format!("peer-{scheme}"), url);
-        let members = fixture.start(|_| match scheme {
+        let cluster = prepare(&format!("peer-{scheme}"), url);
+        let members = cluster.run_all(|_| match scheme {
             "unixs" => vec!["--peer-auto-tls".to_owned()],
             _ => Vec::new(),
         });
-        block_on(fixture.assert_replicates());
-        let path = sockets.path(&fixture.specs[0].name);
+        block_on(assert_replicates(&cluster));
+        let path = sockets.path(&cluster.specs[0].name);
         assert!(path.exists());
         for member in members {
             member.stop();

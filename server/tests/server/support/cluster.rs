@@ -25,6 +25,8 @@ pub struct MemberSpec {
     pub peer: SocketAddr,
     /// The real peer listener, if a proxy occupies `peer`.
     pub peer_listener: Option<SocketAddr>,
+    /// Replaces the plain HTTP URL of `peer`.
+    pub custom_peer_url: Option<String>,
     /// The server binary.
     pub program: PathBuf,
 }
@@ -37,12 +39,18 @@ impl MemberSpec {
             client: free_address(),
             peer: free_address(),
             peer_listener: None,
+            custom_peer_url: None,
             program: env!("CARGO_BIN_EXE_etcd").into(),
         }
     }
 
+    /// The members `infra0`, `infra1` and so on.
+    pub fn numbered(test: &str, count: usize) -> Vec<MemberSpec> {
+        (0..count).map(|at| MemberSpec::new(test, &format!("infra{at}"))).collect()
+    }
+
     pub fn peer_url(&self) -> String {
-        format!("http://{}", self.peer)
+        self.custom_peer_url.clone().unwrap_or_else(|| format!("http://{}", self.peer))
     }
 
     /// The member's command, without the flags that say how it finds its cluster.
@@ -63,6 +71,9 @@ impl MemberSpec {
             command.arg(io_threads::flag());
         }
         // The last occurrence of a flag wins.
+        if let Some(url) = &self.custom_peer_url {
+            command.args(["--listen-peer-urls", url, "--initial-advertise-peer-urls", url]);
+        }
         command
             .args(self.peer_listener.map(|address| format!("--listen-peer-urls=http://{address}")))
             .args(flags);
@@ -84,23 +95,38 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Prepares a cluster whose members are all down.
+    pub fn new(specs: Vec<MemberSpec>) -> Cluster {
+        let (members, initial_cluster) = (specs.iter().map(|_| None).collect(), initial_cluster_of(&specs));
+        Cluster { specs, members, initial_cluster }
+    }
+
     /// Starts `count` members and waits until all serve.
     pub fn start(test: &str, count: usize, flags: &[&str]) -> Cluster {
-        Cluster::start_with(
-            (0..count).map(|at| MemberSpec::new(test, &format!("infra{at}"))).collect(),
-            flags,
-        )
+        Cluster::start_with(MemberSpec::numbered(test, count), flags)
     }
 
     /// Starts the given members and waits until all serve.
     pub fn start_with(specs: Vec<MemberSpec>, flags: &[&str]) -> Cluster {
-        let initial_cluster = initial_cluster_of(&specs);
-        let members: Vec<_> = specs.iter().map(|spec| Some(spec.spawn(&initial_cluster, flags))).collect();
-        let cluster = Cluster { specs, members, initial_cluster };
-        for member in cluster.members.iter().flatten() {
-            member.wait_until_ready();
-        }
-        cluster
+        Cluster::start_each(specs, |_| flags.iter().map(|flag| flag.to_string()).collect())
+    }
+
+    /// Like [`Cluster::start_with`], with flags that depend on the member's index.
+    pub fn start_each(specs: Vec<MemberSpec>, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
+        let cluster = Cluster::new(specs);
+        Cluster { members: cluster.run_all(flags).into_iter().map(Some).collect(), ..cluster }
+    }
+
+    /// Starts all members and waits until they serve. The caller owns the processes.
+    pub fn run_all(&self, flags: impl Fn(usize) -> Vec<String>) -> Vec<Member> {
+        let members = Vec::from_iter((0..self.specs.len()).map(|at| self.spawn(at, &flags(at))));
+        members.iter().for_each(|member| drop(member.wait_until_ready()));
+        members
+    }
+
+    /// Starts a member without waiting for it. The caller owns the process.
+    pub fn spawn(&self, at: usize, flags: &[String]) -> Member {
+        self.specs[at].spawn(&self.initial_cluster, &Vec::from_iter(flags.iter().map(String::as_str)))
     }
 
     pub fn kill(&mut self, at: usize) {

@@ -13,9 +13,9 @@ use trilith_system::agreement::{RECOVERY_TIMEOUT, check};
 use trilith_system::cluster::{Cluster, Network};
 use trilith_system::cluster_load::{History, Load, LoadOptions};
 use trilith_system::namespaces::Namespaces;
-use trilith_system::proxy::Links;
 use trilith_system::{Result, block_on};
 use trilith_testkit::Rng;
+use trilith_testkit::links::Links;
 
 /// The kinds of faults.
 #[derive(Debug, Clone, Copy)]

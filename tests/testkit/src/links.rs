@@ -1,11 +1,12 @@
-//! A TCP proxy in front of each peer port. It can disconnect any two members from each other, or delay their messages.
+//! A TCP proxy in front of each peer port. It cuts, delays or resets the connections between members.
 //!
 //! Like a failed network, a cut is silent: connections stay open, and data waits until the cut ends. The header
-//! `X-Server-From` of a connection's first request identifies the sender. Connections without it are never cut.
+//! `X-Server-From` of a connection's first request identifies the sender. Without it, the connection counts as one
+//! from the receiver to itself.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,7 +14,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::Result;
+use crate::grpc::Result;
 
 /// The maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -29,7 +30,12 @@ struct Faults {
 
 /// The links between members. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub struct Links(Rc<watch::Sender<Faults>>);
+pub struct Links {
+    faults: Arc<watch::Sender<Faults>>,
+    /// Each id that is sent resets the connections from and to that member.
+    reset: Arc<watch::Sender<u64>>,
+    connections_reset: Arc<watch::Sender<usize>>,
+}
 
 fn pair(a: u64, b: u64) -> (u64, u64) {
     (a.min(b), a.max(b))
@@ -38,26 +44,36 @@ fn pair(a: u64, b: u64) -> (u64, u64) {
 impl Links {
     /// Blocks all data between two members.
     pub fn cut(&self, a: u64, b: u64) {
-        self.0.send_modify(|faults| {
+        self.faults.send_modify(|faults| {
             faults.cut.insert(pair(a, b));
         });
     }
 
     /// Delays each chunk of data between two members.
     pub fn slow_down(&self, a: u64, b: u64, delay: Duration) {
-        self.0.send_modify(|faults| {
+        self.faults.send_modify(|faults| {
             faults.slow.insert(pair(a, b), delay);
         });
     }
 
     /// Ends all faults, and delivers the data that has waited.
     pub fn heal(&self) {
-        self.0.send_modify(|faults| *faults = Faults::default());
+        self.faults.send_modify(|faults| *faults = Faults::default());
+    }
+
+    /// Closes the open connections from and to a member.
+    pub fn reset(&self, id: u64) {
+        self.reset.send_replace(id);
+    }
+
+    /// The number of connections that [`Links::reset`] has closed.
+    pub fn connections_reset(&self) -> usize {
+        *self.connections_reset.borrow()
     }
 
     async fn wait_for_link(&self, a: u64, b: u64) -> Result<()> {
-        self.0.subscribe().wait_for(|faults| !faults.cut.contains(&pair(a, b))).await?;
-        let delay = self.0.borrow().slow.get(&pair(a, b)).copied();
+        self.faults.subscribe().wait_for(|faults| !faults.cut.contains(&pair(a, b))).await?;
+        let delay = self.faults.borrow().slow.get(&pair(a, b)).copied();
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
         }
@@ -82,7 +98,15 @@ impl Links {
         to.set_nodelay(true)?;
         let (to_read, mut to_write) = to.into_split();
         to_write.write_all(&head).await?;
+
+        let mut reset = self.reset.subscribe();
+        let is_reset =
+            async { while reset.changed().await.is_ok() && ![sender, id].contains(&reset.borrow()) {} };
         tokio::select! {
+            () = is_reset => {
+                self.connections_reset.send_modify(|count| *count += 1);
+                Ok(())
+            }
             ended = self.forward(from_read, to_write, sender, id) => ended,
             ended = self.forward(to_read, from_write, sender, id) => ended,
         }

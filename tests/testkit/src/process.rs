@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// The values of `--trilith-io-threads` that tests take in turn: the defaults of small and of large machines.
 pub const IO_THREADS: [usize; 2] = [1, 4];
@@ -80,9 +80,14 @@ impl Process {
         self.wait_for("ready to serve client requests")
     }
 
-    /// Sends a signal.
+    /// Sends a signal. After SIGSTOP, it waits until all threads have stopped.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).expect("the process has not been waited for");
+        if signal == Signal::STOP {
+            // The other threads keep running until one thread has taken the signal, which is late on a busy machine.
+            let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped).expect("the process is a child");
+        }
     }
 
     /// Waits for the end. Returns the exit code as shells report it (128 plus the number of a fatal signal), and the

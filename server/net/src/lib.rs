@@ -2,6 +2,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
+//! | [`feed`] | shares watches on a cluster among the clients of a proxy |
 //! | [`http`](mod@http) | plain HTTP: pages, access rules, and the HTTP/1.1 client |
 //! | `json_gateway` | etcd's JSON gateway at `/v3/`, which turns HTTP requests into gRPC calls |
 //! | [`grpc`] | the gRPC server and client, their metrics and their traces |
@@ -13,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 mod cork;
+pub mod feed;
 pub mod grpc;
 pub mod http;
 mod json_gateway;

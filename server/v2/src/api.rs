@@ -28,7 +28,7 @@ use crate::response::{self, refuse_method, small};
 use crate::session::{Backend, Cluster, Session};
 use crate::stats::{self, Counters};
 use crate::timers::Timers;
-use crate::watch::{self, Hub};
+use crate::watch::{self, Feeds};
 use crate::write::{Queues, Write};
 
 const NO_AUTH_API: &str = "users and roles belong to the v3 API here, whose permissions also apply to v2 requests; \
@@ -59,7 +59,7 @@ struct Shared {
     members_serve_v2: AtomicBool,
     queues: Queues,
     timers: Timers,
-    hub: Hub,
+    feeds: Arc<Feeds>,
     counters: Counters,
 }
 
@@ -73,7 +73,7 @@ impl Api {
             members_serve_v2: true.into(),
             queues: Queues::default(),
             timers: Timers::default(),
-            hub: Hub::default(),
+            feeds: Feeds::new(),
             counters: Counters::default(),
         }))
     }
@@ -126,8 +126,8 @@ impl Shared {
             ("auth", _) => return response::message(StatusCode::NOT_IMPLEMENTED, NO_AUTH_API),
             _ => return response::plain_error(StatusCode::NOT_FOUND, "404 page not found"),
         };
-        if let Some(refusal) = refuse_method(&head.method, methods) {
-            return refusal;
+        if let Some(not_allowed) = refuse_method(&head.method, methods) {
+            return not_allowed;
         }
         if endpoint == "keys" {
             return Box::pin(self.keys(session, head, rest, body)).await;
@@ -143,7 +143,7 @@ impl Shared {
                 ("members", _) => return members::change(session, head, rest, body).await,
                 (_, "self") => stats::of_member(session).await?,
                 (_, "leader") => stats::of_leader(session).await?,
-                _ => self.counters.to_json(self.hub.waiters()),
+                _ => self.counters.to_json(self.feeds.waiters()),
             };
             Ok(response::json(StatusCode::OK, small(stats.to_string())))
         });
@@ -176,7 +176,7 @@ impl Shared {
 
         if request.wait {
             let waiting =
-                session.in_time(async |session| watch::wait(&self.hub, session, &request, memory).await);
+                session.in_time(async |session| watch::wait(&self.feeds, session, &request, memory).await);
             return waiting.await.unwrap_or_else(|error| response::of_error(&error, session));
         }
 

@@ -3,17 +3,19 @@
 //! The watch begins one revision before the first event. The cluster then refuses it unless it still has the previous
 //! nodes too.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
+use trilith_net::feed::{Feed, Limits};
 use trilith_net::grpc::client::{Sender, unavailable};
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status::{self, Status};
 
-use super::hub::{Handle, Notice};
 use super::revision::Revision;
+use super::topic::{Notice, Topic};
 use crate::error::is_unauthorized;
 use crate::event::Event;
 use crate::lookup::has_expired_ancestor;
@@ -25,14 +27,17 @@ use crate::txn::{self, Keys};
 /// A feed without clients stays open for one or two of these, so that the next request of a long poll finds it.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
+/// The memory of a feed's recent events.
+const RECENT_BYTES_MAX: usize = 512 << 10;
 
 /// Makes a transaction need the permission to read a subtree. Its failure branch is checked, but never runs.
 pub(super) fn with_permission(scope: &Path, txn: pb::TxnRequest) -> pb::TxnRequest {
     pb::TxnRequest { failure: vec![txn::read(Keys::subtree(scope).read(0))], ..txn }
 }
 
-/// Starts the task of a feed that begins at the index `next`.
-pub(super) fn start(session: Session, feed: Handle, next: i64) -> AbortHandle {
+/// Starts the task of a feed. It replays the history no faster than its clients take the events.
+pub(super) fn start(session: Session, feed: Arc<Feed<Topic>>) -> AbortHandle {
+    assert!(session.fingerprint() == feed.topic.fingerprint, "a feed has the credentials of its clients");
     let task = tokio::task::spawn_local(async move {
         let stopped = session.client.stop.wait_owned();
         let linger = async {
@@ -42,9 +47,9 @@ pub(super) fn start(session: Session, feed: Handle, next: i64) -> AbortHandle {
             }
         };
         tokio::select! {
-            () = Box::pin(Follower { session, feed: &feed, next }.run()) => {}
+            () = Box::pin(Follower { session, feed: &feed }.run()) => {}
             () = linger => {}
-            () = stopped => feed.fail(),
+            () = stopped => feed.close(None),
         }
     });
     task.abort_handle()
@@ -52,9 +57,7 @@ pub(super) fn start(session: Session, feed: Handle, next: i64) -> AbortHandle {
 
 struct Follower<'a> {
     session: Session,
-    feed: &'a Handle,
-    /// The first index that the hub has not got yet.
-    next: i64,
+    feed: &'a Feed<Topic>,
 }
 
 impl Follower<'_> {
@@ -62,8 +65,8 @@ impl Follower<'_> {
     async fn run(mut self) {
         loop {
             match self.follow().await {
-                Ok(next) => return self.feed.close(next),
-                Err(status) if is_unauthorized(&status) => return self.feed.fail(),
+                Ok(next) => return self.feed.close(Some(next)),
+                Err(status) if is_unauthorized(&status) => return self.feed.close(None),
                 Err(status) => {
                     log::debug!(error:% = status; "the watch of v2 clients has ended; opening another")
                 }
@@ -74,7 +77,7 @@ impl Follower<'_> {
     }
 
     async fn open(&mut self) -> Result<(Sender, Responses), Status> {
-        let (scope, start_revision) = (self.feed.scope(), self.next - 1);
+        let (scope, start_revision) = (&self.feed.topic.scope, self.feed.position() - 1);
         let opening = self.session.in_time(async |session| {
             // Renews a stale token, and tells a revoked permission from other failures.
             session.txn(&with_permission(scope, pb::TxnRequest::default())).await?;
@@ -92,7 +95,7 @@ impl Follower<'_> {
         let mut current: Option<Revision> = None;
         loop {
             self.session.holding.clear();
-            self.feed.wanted().await;
+            self.feed.demand().await;
             let response = match responses.next(&mut self.session.holding).await {
                 // No watch can pass a response that exceeds the limit.
                 Err(status) if status.code == status::Code::OutOfRange => return Ok(i64::MAX),
@@ -111,7 +114,7 @@ impl Follower<'_> {
                 if let Some(next) = self.publish(current.take_if(|current| current.number != number)).await? {
                     return Ok(next);
                 }
-                if number >= self.next {
+                if number >= self.feed.position() {
                     current.get_or_insert_with(|| Revision::new(number)).add(change);
                 }
             }
@@ -121,20 +124,20 @@ impl Follower<'_> {
             }
 
             if response.events.is_empty() && !response.created {
-                self.next = self.next.max(response.header.map_or(0, |header| header.revision) + 1);
-                self.feed.advance(self.next, None);
+                let next = response.header.map_or(0, |header| header.revision) + 1;
+                self.advance(next.max(self.feed.position()), None);
             }
         }
     }
 
-    /// Passes a complete revision to the hub. Returns an index if the feed must close, as [`Follower::follow`] does.
+    /// Passes a complete revision to the feed. Returns an index if the feed must close, as [`Follower::follow`] does.
     async fn publish(&mut self, revision: Option<Revision>) -> Result<Option<i64>, Status> {
         let Some(revision) = revision else { return Ok(None) };
         // Other requests must not wait for the memory of a feed that rests.
         if self.session.holding.is_overflowing() && self.feed.is_idle() {
-            return Ok(Some(self.next));
+            return Ok(Some(self.feed.position()));
         }
-        self.feed.wanted().await;
+        self.feed.demand().await;
 
         let after = revision.number + 1;
         if revision.is_compacted {
@@ -143,7 +146,7 @@ impl Follower<'_> {
         let mut event = revision.into_event();
         if let Some(Event { action: Action::Expire, node, index, .. }) = &event {
             // A node that has gone with its directory does not expire again.
-            let scope = self.feed.scope();
+            let scope = &self.feed.topic.scope;
             let check = self
                 .session
                 .in_time(async |session| has_expired_ancestor(session, scope, &node.path, *index).await);
@@ -155,16 +158,25 @@ impl Follower<'_> {
             }
         }
 
-        self.next = after;
-        self.feed.advance(after, event.map(|event| self.notice(event)));
+        self.advance(after, event);
         Ok(None)
     }
 
-    fn notice(&self, event: Event) -> Notice {
+    fn advance(&self, next: i64, event: Option<Event>) {
+        self.feed.publish(next, event.map(|event| self.notice(event)));
+        self.feed.close_if_caught_up(Some(next));
+    }
+
+    fn notice(&self, event: Event) -> (Notice, usize, Limits) {
         let removes_directory = event.action.removes() && event.node.is_directory();
         let (mut json, index) = (event.to_json(true), event.index);
         json.shrink_to_fit();
-        let notice = Notice { index, path: event.node.path, removes_directory, json, memory: None };
-        Notice { memory: self.session.client.memory.try_reserve_lasting(notice.bytes()), ..notice }
+        let path = event.node.path;
+        let bytes = size_of::<Notice>() + path.as_bytes().len() + json.capacity();
+
+        let memory = self.session.client.memory.try_reserve_lasting(bytes);
+        let read_bytes = if memory.is_some() { RECENT_BYTES_MAX } else { 0 };
+        let limits = Limits { read_bytes, unread_bytes: None };
+        (Notice { index, path, removes_directory, json, memory }, bytes, limits)
     }
 }

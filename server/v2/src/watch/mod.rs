@@ -1,17 +1,20 @@
 //! Serves `wait=true`.
 //!
-//! A waiting client asks the `hub` for one event at a time, from an index on. So a stream needs no queue, and a slow
-//! one misses nothing. The hub's `feed`s are the v3 watches, and `revision` turns their changes into events.
+//! A waiting client reads one event at a time from a `feed`, which is a v3 watch on its `topic`. So a stream needs no
+//! queue, and a slow one misses nothing. `revision` turns the changes of a watch into events.
 
 mod feed;
-mod hub;
 pub(crate) mod revision;
+mod topic;
 
+use std::future::poll_fn;
 use std::io;
+use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use prost::Message;
 use tokio::sync::mpsc;
+use trilith_net::feed::Registry;
 use trilith_net::http::client::Payload;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::pool::Reservation;
@@ -23,24 +26,27 @@ use crate::request::Request;
 use crate::response::{self, Chunks};
 use crate::session::Session;
 use crate::txn::{self, Keys};
-pub(crate) use hub::Hub;
-use hub::{Group, Interest, Outcome};
+use topic::{Interest, Topic};
+
+/// The feeds of a process.
+pub(crate) type Feeds = Registry<Topic>;
 
 /// The revision of the first write to any cluster.
 const FIRST_INDEX: i64 = 2;
 
 /// Checks the request, and returns the headers at once. The events follow in the body. `memory` lasts as long.
 pub(crate) async fn wait(
-    hub: &Hub,
+    feeds: &Arc<Feeds>,
     session: &mut Session,
     request: &Request,
     memory: Option<Reservation>,
 ) -> Result<Response<Payload>, Error> {
     let (scope, header) = check(session, request).await?;
+    assert!(scope.contains(&request.path), "the feed of a scope has all events of the path");
     let since = since(request).unwrap_or(header.revision + 1);
     let mut waiter = Waiter {
-        hub: hub.clone(),
-        group: Group { fingerprint: session.fingerprint(), scope },
+        feeds: Arc::clone(feeds),
+        topic: Arc::new(Topic { fingerprint: session.fingerprint(), scope }),
         interest: Interest { path: request.path.clone(), recursive: request.recursive, since },
         reached: header.revision,
         session: session.fork(),
@@ -111,8 +117,8 @@ async fn cleared(session: &mut Session, request: &Request, start_revision: i64) 
 
 /// A waiting client.
 struct Waiter {
-    hub: Hub,
-    group: Group,
+    feeds: Arc<Feeds>,
+    topic: Arc<Topic>,
     interest: Interest,
     /// A revision that the cluster is known to have reached.
     reached: i64,
@@ -124,18 +130,19 @@ impl Waiter {
     async fn send_events(&mut self, chunks: &Chunks, stream: bool) -> Option<()> {
         loop {
             // A new feed never begins in the future, so that later clients can join it.
-            let first = self.interest.since.min(self.reached + 1);
-            let start = |handle| feed::start(self.session.fork(), handle, first);
-            let next = match self.hub.next(&self.group, &self.interest, first, start).await? {
-                Outcome::Moved(next) => next,
-                Outcome::Event(notice) => {
-                    response::send(
-                        chunks,
-                        notice.json.as_bytes(),
-                        notice.memory.is_some(),
-                        &self.session.holding,
-                    )
-                    .await?;
+            let (since, first) = (self.interest.since, self.interest.since.min(self.reached + 1));
+            let start = |feed| feed::start(self.session.fork(), feed);
+            let mut reader = self.feeds.subscribe(&self.topic, self.interest.clone(), since, first, start);
+
+            let next = match poll_fn(|context| reader.peek(context.waker())).await {
+                Err(next) => next.filter(|next| since.max(reader.feed().position()) >= *next)?,
+                Ok(notice) => {
+                    // The feed must not wait for this client's connection.
+                    drop(reader);
+                    assert!(notice.index >= since, "a client gets no event twice");
+                    let is_reserved = notice.memory.is_some();
+                    response::send(chunks, notice.json.as_bytes(), is_reserved, &self.session.holding)
+                        .await?;
                     if !stream {
                         return Some(());
                     }

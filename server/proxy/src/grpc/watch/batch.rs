@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use prost::Message;
 use trilith_net::grpc::frame::HEADER_BYTES;
-use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet};
+use trilith_net::grpc::server::{CHUNK_BYTES_MAX, ResponseSender};
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_proto::mvccpb::{self, event::EventType};
@@ -136,7 +136,7 @@ pub(super) async fn send_events<'e>(
     mut head: WatchResponse,
     mut events: impl Iterator<Item = &'e Event> + Clone,
     format: Format,
-    outlet: &mut Outlet<'_>,
+    sender: &mut ResponseSender<'_>,
 ) -> Result<(), Status> {
     while let Some(first) = events.clone().next() {
         // Measure first: the frame's length precedes its events.
@@ -145,10 +145,10 @@ pub(super) async fn send_events<'e>(
             part.fold((0, 0), |(count, len), event| (count + 1, len + event.field(format).len()));
         head.fragment = events.clone().nth(count).is_some();
         let len = head.encoded_len() + len;
-        outlet.replies.count(len);
+        sender.replies.count(len);
 
         let mut unsent = HEADER_BYTES + len;
-        let mut chunk = new_chunk(unsent, outlet);
+        let mut chunk = new_chunk(unsent, sender);
         chunk.push(0);
         chunk.extend_from_slice(&(len as u32).to_be_bytes());
         head.encode_raw(&mut chunk);
@@ -160,20 +160,20 @@ pub(super) async fn send_events<'e>(
             {
                 chunk.extend_from_slice(fitting);
                 unsent -= chunk.len();
-                outlet.send_chunk(chunk.into()).await?;
-                (chunk, field) = (new_chunk(unsent, outlet), rest);
+                sender.send_chunk(chunk.into()).await?;
+                (chunk, field) = (new_chunk(unsent, sender), rest);
             }
             chunk.extend_from_slice(field);
         }
-        outlet.send_chunk(chunk.into()).await?;
+        sender.send_chunk(chunk.into()).await?;
     }
     Ok(())
 }
 
-fn new_chunk(unsent: usize, outlet: &Outlet<'_>) -> Vec<u8> {
+fn new_chunk(unsent: usize, sender: &ResponseSender<'_>) -> Vec<u8> {
     Vec::with_capacity(match unsent <= allowance::STALLED_BYTES_MIN {
         true => unsent,
-        false => unsent.min(allowance::stalled(&outlet.pool)).min(CHUNK_BYTES_MAX),
+        false => unsent.min(allowance::stalled(&sender.pool)).min(CHUNK_BYTES_MAX),
     })
 }
 

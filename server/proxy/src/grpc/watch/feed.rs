@@ -1,42 +1,39 @@
-//! Shared watches. A feed broadcasts the batches of one topic, and resumes its watch when the stream breaks.
+//! The tasks of the proxy's [feeds](trilith_net::feed). Each resumes its watch when the stream breaks.
 //!
-//! A feed runs while it has subscribers. If it fails, all of them learn why, and new subscribers get a new feed.
+//! A shared feed never waits for its readers. If it fails, all of them learn why, and new ones get a new feed.
+//! A catch-up is a feed that reads history for one group. It reads only as fast as the client does, so flow control
+//! leaves the backlog in the cluster's store.
 
-use std::collections::HashMap;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Notify, oneshot};
-use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Notify, broadcast};
+use tokio::time::{Instant, sleep, timeout};
+use trilith_net::feed::{self, Feed, Limits, Reader, Registry};
 use trilith_rpc::allowance;
 use trilith_rpc::status::Status;
 
 use super::batch::Batch;
-use super::queue::Queue;
 use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, Source, Topic, Update};
 
 /// The time between routine progress requests. They keep the position of a quiet range ahead of compactions.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The size of a queue while memory is plentiful.
-const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// The size of a log while memory is plentiful.
+const LOG_BYTES_MAX: usize = 4 << 20;
+/// A catch-up closes its watch, and so frees its window, when the client has not taken a batch for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+impl feed::Topic for Topic {
+    type Batch = Batch;
+    type Filter = ();
+    type State = Inbox;
+    type End = End;
 }
 
-/// The running feeds.
-#[derive(Debug)]
-pub(super) struct Feeds {
-    pub(super) context: Arc<Context>,
-    /// Locked before the state of a feed.
-    running: Mutex<HashMap<Arc<Topic>, Arc<Feed>>>,
-}
-
+/// What subscribers tell the task of a shared feed.
 #[derive(Debug, Default)]
-struct Feed {
+pub(super) struct Inbox {
     state: Mutex<State>,
     /// Signals a change of `unasked` or `wanted`.
     work: Notify,
@@ -44,182 +41,157 @@ struct Feed {
 
 #[derive(Debug, Default)]
 struct State {
-    task: Option<AbortHandle>,
-    queues: HashMap<u64, Arc<Queue>>,
-    last_subscriber: u64,
     watchers: usize,
-    /// The first revision of the next batch; 0 before the watch exists.
-    next: i64,
     /// The highest revision that a progress request waits for.
     wanted: i64,
-    /// Subscribers that wait for the admission request in flight.
-    asked: HashMap<u64, oneshot::Sender<Admission>>,
-    /// Subscribers that came after that request was sent, and need the next one.
-    unasked: HashMap<u64, oneshot::Sender<Admission>>,
-    end: Option<End>,
+    /// Reaches the subscribers that need the next admission request. If it is dropped, they ask again.
+    unasked: Option<broadcast::Sender<Admission>>,
 }
 
-impl Feeds {
-    pub(super) fn new(context: Context) -> Feeds {
-        Feeds { context: Arc::new(context), running: Mutex::default() }
-    }
-
-    pub(super) fn is_running(&self, topic: &Topic) -> bool {
-        lock(&self.running).contains_key(topic)
-    }
-
-    /// Adds a queue to the feed of its topic. Also returns the feed's position.
-    pub(super) fn subscribe(self: &Arc<Self>, queue: Arc<Queue>) -> (Subscription, i64) {
-        let topic = queue.topic.clone();
-        let mut running = lock(&self.running);
-
-        let feed = running.entry(topic.clone()).or_default();
-        if lock(&feed.state).end.is_some() {
-            *feed = Arc::default();
-        }
-
-        let mut state = lock(&feed.state);
-        state.task.get_or_insert_with(|| {
-            tokio::spawn(feed.clone().run(self.context.clone(), topic.clone())).abort_handle()
-        });
-
-        state.last_subscriber += 1;
-        let id = state.last_subscriber;
-        state.queues.insert(id, queue);
-        (Subscription { feeds: self.clone(), feed: feed.clone(), topic, id, watchers: 0 }, state.next)
-    }
+fn lock(feed: &Feed<Topic>) -> MutexGuard<'_, State> {
+    feed.state.state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Feed {
-    async fn run(self: Arc<Self>, context: Arc<Context>, topic: Arc<Topic>) {
-        let mut compacted = 0;
-        let end = loop {
-            let mut switches = context.upstream.switches();
-            let Err(end) = tokio::select! {
-                outcome = self.follow(&context, &topic, compacted) => outcome,
-                _ = switches.changed() => Err(End::Interrupted),
-            };
-
-            match end {
-                End::Interrupted => sleep(RETRY_DELAY).await,
-                // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
-                End::Compacted(_, revision) => compacted = revision,
-                End::Refused(_) | End::Failed(_) => break end,
-            }
-
-            // The admission request in flight was lost with the stream. Its subscribers need another one.
-            let state = &mut *lock(&self.state);
-            state.unasked.extend(state.asked.drain());
+/// Repeats `follow` until it ends for another reason than a broken stream or a switch to another endpoint.
+async fn resume<F: Future<Output = Result<(), End>>>(
+    context: &Context,
+    follow: impl Fn() -> F,
+) -> Result<(), End> {
+    loop {
+        let mut switches = context.upstream.switches();
+        let outcome = tokio::select! {
+            outcome = follow() => outcome,
+            _ = switches.changed() => Err(End::Interrupted),
         };
-
-        // Closing the channels and scheduling the queues makes every subscriber look at `end`.
-        let mut state = lock(&self.state);
-        state.end = Some(end);
-        state.asked.clear();
-        state.unasked.clear();
-        state.queues.values().for_each(|queue| queue.schedule());
-    }
-
-    /// Opens the watch and broadcasts its batches until it ends.
-    async fn follow(&self, context: &Context, topic: &Topic, compacted: i64) -> Result<Infallible, End> {
-        let next = lock(&self.state).next.max(compacted);
-        self.begin_admission();
-        // Overlap by one revision: a member reports no progress to a watcher that starts in its future.
-        let (mut source, position) = Source::open(context, topic, (next - 1).max(compacted), next).await?;
-        let admission = Admission { header: position.header, cancel_reason: None };
-        self.publish(context, position);
-        self.finish_admission(&admission);
-
-        let mut admitting = false;
-        let mut requested = 0;
-        let mut progress = pin!(sleep(PROGRESS_INTERVAL));
-        loop {
-            if !admitting && self.begin_admission() {
-                admitting = true;
-                source.request_admission().await?;
-            }
-
-            let wanted = self.wanted();
-            if progress.is_elapsed() || wanted.is_some_and(|wanted| wanted > requested) {
-                requested = wanted.unwrap_or(requested);
-                source.request_progress().await?;
-                let delay = if wanted.is_some() { PROGRESS_RETRY_DELAY } else { PROGRESS_INTERVAL };
-                progress.as_mut().reset(Instant::now() + delay);
-            }
-
-            tokio::select! {
-                update = source.next() => match update? {
-                    Update::Batch(batch) => self.publish(context, batch),
-                    Update::Admission(admission) => {
-                        admitting = false;
-                        self.finish_admission(&admission);
-                    }
-                },
-                () = self.work.notified() => {}
-                () = &mut progress => {}
-            }
-        }
-    }
-
-    fn wanted(&self) -> Option<i64> {
-        let state = lock(&self.state);
-        (state.wanted >= state.next).then_some(state.wanted)
-    }
-
-    /// Assigns the waiting subscribers to the next admission request. Returns whether there are any.
-    fn begin_admission(&self) -> bool {
-        let mut state = lock(&self.state);
-        state.asked = std::mem::take(&mut state.unasked);
-        !state.asked.is_empty()
-    }
-
-    fn finish_admission(&self, admission: &Admission) {
-        for (_, subscriber) in lock(&self.state).asked.drain() {
-            let _ = subscriber.send(admission.clone());
-        }
-    }
-
-    fn publish(&self, context: &Context, batch: Batch) {
-        let batch = Arc::new(batch);
-        let mut state = lock(&self.state);
-        state.next = batch.revisions.end;
-
-        context
-            .metrics
-            .events_coalescing
-            .inc_by((batch.events.len() * state.watchers.saturating_sub(1)) as u64);
-
-        let bytes_max = (2 * allowance::stalled(&context.budget.buffers)).min(QUEUE_BYTES_MAX);
-        state.queues.values().for_each(|queue| queue.push(batch.clone(), bytes_max));
+        let Err(End::Interrupted) = outcome else { return outcome };
+        sleep(RETRY_DELAY).await;
     }
 }
 
-/// Keeps a queue subscribed to a feed.
+async fn run_shared(context: Arc<Context>, feed: Arc<Feed<Topic>>) {
+    let mut compacted = 0;
+    while let Err(end) = resume(&context, || follow(&context, &feed, compacted)).await {
+        // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
+        let End::Compacted(_, revision) = end else {
+            feed.close(end);
+            break;
+        };
+        compacted = revision;
+    }
+    lock(&feed).unasked = None;
+}
+
+/// Opens the watch and publishes its batches until it fails.
+async fn follow(context: &Context, feed: &Feed<Topic>, compacted: i64) -> Result<(), End> {
+    let next = feed.position().max(compacted);
+    let mut asked = lock(feed).unasked.take();
+    // Overlap by one revision: a member reports no progress to a watcher that starts in its future.
+    let (mut source, position) = Source::open(context, &feed.topic, (next - 1).max(compacted), next).await?;
+    let admission = Admission { header: position.header, cancel_reason: None };
+    publish(context, feed, position);
+    let _ = asked.take().map(|asked| asked.send(admission));
+
+    let mut requested = 0;
+    let mut progress = pin!(sleep(PROGRESS_INTERVAL));
+    loop {
+        let unasked = lock(feed).unasked.take_if(|_| asked.is_none());
+        if unasked.is_some() {
+            asked = unasked;
+            source.request_admission().await?;
+        }
+
+        let wanted = Some(lock(feed).wanted).filter(|wanted| *wanted >= feed.position());
+        if progress.is_elapsed() || wanted.is_some_and(|wanted| wanted > requested) {
+            requested = wanted.unwrap_or(requested);
+            source.request_progress().await?;
+            let delay = if wanted.is_some() { PROGRESS_RETRY_DELAY } else { PROGRESS_INTERVAL };
+            progress.as_mut().reset(Instant::now() + delay);
+        }
+
+        tokio::select! {
+            update = source.next() => match update? {
+                Update::Batch(batch) => publish(context, feed, batch),
+                Update::Admission(admission) => drop(asked.take().map(|asked| asked.send(admission))),
+            },
+            () = feed.state.work.notified() => {}
+            () = &mut progress => {}
+        }
+    }
+}
+
+fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
+    let saved_deliveries = batch.events.len() * lock(feed).watchers.saturating_sub(1);
+    context.metrics.events_coalescing.inc_by(saved_deliveries as u64);
+
+    let unread_bytes = Some((2 * allowance::stalled(&context.budget.buffers)).min(LOG_BYTES_MAX));
+    let (end, bytes) = (batch.revisions.end, batch.bytes());
+    feed.publish(end, Some((batch, bytes, Limits { read_bytes: 0, unread_bytes })));
+}
+
+/// Starts a catch-up at a revision. It is not shared, because only a new watch proves that the history still exists.
+pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> Reader<Topic> {
+    let run = |feed: Arc<Feed<Topic>>| async move {
+        resume(&context, || read_history(&context, &feed)).await.unwrap_or_else(|end| feed.close(end));
+    };
+    Registry::new().subscribe(topic, (), next, next, |feed| tokio::spawn(run(feed)).abort_handle())
+}
+
+/// Reads until a batch is dropped. The group starts another catch-up where the relay of that batch ends.
+async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> {
+    // Open no watch while the group has not taken the last batch.
+    feed.demand().await;
+    let (mut source, _) = Source::open(context, &feed.topic, feed.position(), feed.position()).await?;
+    source.continues_after_drop = false;
+
+    loop {
+        timeout(STALL_TIMEOUT, feed.demand()).await.map_err(|_| End::Interrupted)?;
+        let Ok(update) = timeout(PROGRESS_RETRY_DELAY, source.next()).await else {
+            // Only a progress response shows that the history has no more events.
+            source.request_progress().await?;
+            continue;
+        };
+        if let Update::Batch(batch) = update? {
+            let is_dropped = batch.is_dropped;
+            publish(context, feed, batch);
+            if is_dropped {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// A group's reader of a shared feed.
 pub(super) struct Subscription {
-    feeds: Arc<Feeds>,
-    feed: Arc<Feed>,
-    topic: Arc<Topic>,
-    id: u64,
+    context: Arc<Context>,
+    pub(super) reader: Reader<Topic>,
     watchers: usize,
 }
 
 impl Subscription {
+    /// Joins the feed of a topic at its end. The position of a new feed is 0 until its watch exists.
+    pub(super) fn new(
+        context: Arc<Context>,
+        feeds: &Arc<Registry<Topic>>,
+        topic: &Arc<Topic>,
+    ) -> Subscription {
+        let spawn = |feed| tokio::spawn(run_shared(context.clone(), feed)).abort_handle();
+        Subscription { reader: feeds.subscribe(topic, (), i64::MAX, 0, spawn), context, watchers: 0 }
+    }
+
     /// Asks the member for its revision, and whether it would create a watcher. Concurrent callers share a request,
     /// which is sent after they call.
     pub(super) async fn admit(&self) -> Result<Admission, Status> {
+        let feed = self.reader.feed();
         loop {
-            let (sender, receiver) = oneshot::channel();
-            {
-                let mut state = lock(&self.feed.state);
-                match state.end.clone() {
-                    Some(End::Refused(admission)) => return Ok(admission),
-                    Some(end) => return Err(end.status()),
-                    None => state.unasked.insert(self.id, sender),
-                };
+            // Subscribe before the check: the task drops the sender after it has closed the feed.
+            let mut response =
+                lock(feed).unasked.get_or_insert_with(|| broadcast::Sender::new(1)).subscribe();
+            match feed.end() {
+                Some(End::Refused(admission)) => return Ok(admission),
+                Some(end) => return Err(end.status()),
+                None => feed.state.work.notify_one(),
             }
-
-            self.feed.work.notify_one();
-            if let Ok(admission) = receiver.await {
+            if let Ok(admission) = response.recv().await {
                 return Ok(admission);
             }
         }
@@ -227,46 +199,22 @@ impl Subscription {
 
     /// Makes the feed advance beyond a revision even if it has no events.
     pub(super) fn want(&self, revision: i64) {
-        let mut state = lock(&self.feed.state);
+        let mut state = lock(self.reader.feed());
         state.wanted = state.wanted.max(revision);
-        self.feed.work.notify_one();
-    }
-
-    /// Fails if the feed has ended.
-    pub(super) fn check(&self) -> Result<(), Status> {
-        lock(&self.feed.state).end.clone().map_or(Ok(()), |end| Err(end.status()))
+        self.reader.feed().state.work.notify_one();
     }
 
     /// Sets the number of the subscriber's watchers, for the metrics.
     pub(super) fn count(&mut self, watchers: usize) {
-        let mut state = lock(&self.feed.state);
+        let mut state = lock(self.reader.feed());
         let before = state.watchers;
         state.watchers = before + watchers - std::mem::replace(&mut self.watchers, watchers);
-        self.feeds
-            .context
-            .metrics
-            .watchers_coalescing
-            .add(state.watchers.max(1) as i64 - before.max(1) as i64);
+        self.context.metrics.watchers_coalescing.add(state.watchers.max(1) as i64 - before.max(1) as i64);
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.count(0);
-
-        let mut running = lock(&self.feeds.running);
-        let mut state = lock(&self.feed.state);
-        state.queues.remove(&self.id);
-        state.unasked.remove(&self.id);
-        if state.queues.is_empty()
-            && let Some(task) = state.task.take()
-        {
-            assert_eq!(state.watchers, 0, "a feed without subscribers has no watchers");
-            task.abort();
-            // A feed that has failed may have been replaced already.
-            if running.get(&self.topic).is_some_and(|feed| Arc::ptr_eq(feed, &self.feed)) {
-                running.remove(&self.topic);
-            }
-        }
     }
 }

@@ -4,22 +4,44 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Poll, Wake, Waker};
 
-use trilith_net::grpc::server::Outlet;
+use tokio::sync::mpsc::UnboundedSender;
+use trilith_net::feed::{Reader, Registry};
+use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
 use super::batch::{Batch, Format, head, send_events};
-use super::catch_up::CatchUp;
-use super::feed::{Feeds, Subscription};
-use super::queue::Queue;
+use super::feed::{Subscription, catch_up};
 use super::relay::Relay;
-use super::source::{Context, End};
+use super::source::{Context, End, Topic};
+
+/// After this many batches, a group yields to the requests and the other groups of its stream.
+const BATCHES_PER_RUN_MAX: usize = 64;
+
+/// Makes the client's stream run a group.
+pub(super) struct Schedule {
+    pub(super) topic: Arc<Topic>,
+    /// The groups of the stream that have work. Holds each group at most once.
+    ready: UnboundedSender<Arc<Topic>>,
+    is_ready: AtomicBool,
+}
+
+impl Wake for Schedule {
+    fn wake(self: Arc<Self>) {
+        if !self.is_ready.swap(true, Ordering::SeqCst) {
+            // Fails only if the client is gone.
+            let _ = self.ready.send(self.topic.clone());
+        }
+    }
+}
 
 /// The response side of a client's stream.
 pub(super) struct Output<'r> {
-    pub(super) outlet: Outlet<'r>,
+    pub(super) sender: ResponseSender<'r>,
     /// Events from this revision on are held back, because a progress response must precede them.
     pub(super) hold_from: i64,
     /// The revision of the last event that a relay has delivered. A relay cannot hold events back.
@@ -27,8 +49,8 @@ pub(super) struct Output<'r> {
 }
 
 impl Output<'_> {
-    pub(super) async fn send(&mut self, reply: Reply) -> Result<(), Status> {
-        self.outlet.send(reply).await
+    pub(super) async fn send(&mut self, reply: Response) -> Result<(), Status> {
+        self.sender.send(reply).await
     }
 }
 
@@ -51,29 +73,26 @@ impl Watcher {
 
 pub(super) struct Group {
     context: Arc<Context>,
-    pub(super) queue: Arc<Queue>,
+    pub(super) schedule: Arc<Schedule>,
     pub(super) subscription: Subscription,
     watchers: BTreeMap<i64, Watcher>,
     /// The first revision that the feed can still deliver.
     feed_next: i64,
-    /// A batch of the feed that is not yet delivered in full.
-    unfinished: Option<Arc<Batch>>,
-    catch_up: Option<CatchUp>,
+    /// The catch-up, and the first revision that it has still to deliver.
+    catch_up: Option<(Reader<Topic>, i64)>,
 }
 
 impl Group {
-    pub(super) fn new(feeds: &Arc<Feeds>, queue: Queue) -> Group {
-        let (context, queue) = (feeds.context.clone(), Arc::new(queue));
-        let (subscription, feed_next) = feeds.subscribe(queue.clone());
-        Group {
-            context,
-            queue,
-            subscription,
-            watchers: BTreeMap::new(),
-            feed_next,
-            unfinished: None,
-            catch_up: None,
-        }
+    pub(super) fn new(
+        context: Arc<Context>,
+        feeds: &Arc<Registry<Topic>>,
+        topic: &Arc<Topic>,
+        ready: UnboundedSender<Arc<Topic>>,
+    ) -> Group {
+        let schedule = Arc::new(Schedule { topic: topic.clone(), ready, is_ready: false.into() });
+        let subscription = Subscription::new(context.clone(), feeds, topic);
+        let feed_next = subscription.reader.feed().position();
+        Group { context, schedule, subscription, watchers: BTreeMap::new(), feed_next, catch_up: None }
     }
 
     /// Adds a watcher that was created at a revision.
@@ -87,8 +106,9 @@ impl Group {
             format: Format::of(request),
         };
 
-        if watcher.lags(self.feed_next) || self.unfinished.is_some() {
-            self.queue.schedule();
+        let waker = Waker::from(self.schedule.clone());
+        if watcher.lags(self.feed_next) || self.subscription.reader.peek(&waker).is_ready() {
+            waker.wake();
         }
         self.watchers.insert(id, watcher);
         self.subscription.count(self.watchers.len());
@@ -119,33 +139,40 @@ impl Group {
 
     /// Delivers the batches that have arrived.
     pub(super) async fn run(&mut self, output: &mut Output<'_>) -> Result<(), Status> {
-        let queued = self.queue.begin_run() + usize::from(self.unfinished.is_some());
+        self.schedule.is_ready.store(false, Ordering::SeqCst);
+        let waker = Waker::from(self.schedule.clone());
 
         // History comes first, so that a watcher can rejoin before the feed moves on.
-        self.deliver_history(output).await?;
+        self.deliver_history(&waker, output).await?;
 
-        for _ in 0..queued {
-            let Some(batch) = self.unfinished.take().or_else(|| self.queue.pop()) else { break };
+        for delivered in 0.. {
+            let Poll::Ready(Ok(batch)) = self.subscription.reader.peek(&waker) else { break };
+            if delivered == BATCHES_PER_RUN_MAX {
+                waker.wake_by_ref();
+                break;
+            }
+
             self.deliver(&batch, false, output).await?;
-            // Keep the queue for lagging watchers, or under steady writes the feed would always be ahead of them.
+            // Keep the batch for lagging watchers, or under steady writes the feed would always be ahead of them.
             let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
             if all_lag || batch.revisions.end > output.hold_from {
                 self.feed_next = batch.revisions.start;
-                self.unfinished = Some(batch);
                 break;
             }
             self.feed_next = batch.revisions.end;
+            self.subscription.reader.advance();
         }
 
         // Keep the catch-up unless it is already past the oldest missing revision.
         match self.oldest_missing() {
             None => self.catch_up = None,
-            Some(next) if self.catch_up.as_ref().is_some_and(|catch_up| catch_up.next <= next) => {}
+            Some(next) if self.catch_up.as_ref().is_some_and(|(_, position)| *position <= next) => {}
             Some(next) => {
-                self.catch_up = Some(CatchUp::start(self.context.clone(), self.queue.clone(), next))
+                self.catch_up = Some((catch_up(self.context.clone(), &self.schedule.topic, next), next));
+                waker.wake();
             }
         }
-        self.subscription.check()
+        self.subscription.reader.feed().end().map_or(Ok(()), |end| Err(end.status()))
     }
 
     fn oldest_missing(&self) -> Option<i64> {
@@ -156,30 +183,28 @@ impl Group {
             .min()
     }
 
-    async fn deliver_history(&mut self, output: &mut Output<'_>) -> Result<(), Status> {
-        let Some(mut catch_up) = self.catch_up.take() else { return Ok(()) };
-        match catch_up.take() {
-            None => {}
-            Some(Ok(batch)) => {
-                self.deliver(&batch, true, output).await?;
-                // A batch that was cut short for a progress response is delivered again afterwards.
-                if batch.revisions.end > output.hold_from {
-                    catch_up.unfinished = Some(batch);
-                } else if batch.is_dropped {
-                    self.queue.schedule();
-                    return Ok(());
-                } else {
-                    catch_up.next = batch.revisions.end;
-                    self.queue.schedule();
+    async fn deliver_history(&mut self, waker: &Waker, output: &mut Output<'_>) -> Result<(), Status> {
+        let Some((reader, position)) = &mut self.catch_up else { return Ok(()) };
+        match reader.peek(waker) {
+            Poll::Pending => Ok(()),
+            Poll::Ready(Ok(batch)) => {
+                // A batch that is cut short for a progress response is delivered again afterwards.
+                if batch.revisions.end <= output.hold_from {
+                    *position = batch.revisions.end;
+                    reader.advance();
+                    // Lets the catch-up read the next batch while this one is sent.
+                    let _ = reader.peek(waker);
+                    self.catch_up.take_if(|_| batch.is_dropped);
+                    waker.wake_by_ref();
                 }
+                self.deliver(&batch, true, output).await
             }
-            Some(Err(End::Compacted(header, revision))) => {
-                return self.cancel_compacted(header, revision, output).await;
+            Poll::Ready(Err(End::Compacted(header, revision))) => {
+                self.catch_up = None;
+                self.cancel_compacted(header, revision, output).await
             }
-            Some(Err(end)) => return Err(end.status()),
+            Poll::Ready(Err(end)) => Err(end.status()),
         }
-        self.catch_up = Some(catch_up);
-        Ok(())
     }
 
     async fn cancel_compacted(
@@ -205,7 +230,7 @@ impl Group {
             self.remove(id);
             let response =
                 WatchResponse { canceled: true, compact_revision, ..head(header, header.revision, id) };
-            output.send(Reply::of(&response)).await?;
+            output.send(Response::of(&response)).await?;
         }
         Ok(())
     }
@@ -233,8 +258,9 @@ impl Group {
 
             // The proxy could not hold these events, so the watcher gets them straight from the cluster.
             if batch.is_dropped && !revisions.is_empty() {
-                let mut relay = Relay::new(&self.context, &self.queue.topic, id, watcher.format, revisions);
-                match Box::pin(relay.run(&mut output.outlet)).await {
+                let mut relay =
+                    Relay::new(&self.context, &self.schedule.topic, id, watcher.format, revisions);
+                match Box::pin(relay.run(&mut output.sender)).await {
                     Ok(()) => watcher.next = relay.revisions.start,
                     Err(End::Compacted(_, revision)) => {
                         lost.push(id);
@@ -248,9 +274,9 @@ impl Group {
 
             let head = head(batch.header, revision, id);
             if notifies && watcher.progress_notify && watcher.start < end {
-                output.send(Reply::of(&head)).await?;
+                output.send(Response::of(&head)).await?;
             }
-            send_events(head, batch.select(revisions, watcher.format), watcher.format, &mut output.outlet)
+            send_events(head, batch.select(revisions, watcher.format), watcher.format, &mut output.sender)
                 .await?;
         }
         self.cancel(lost, batch.header, compaction, output).await

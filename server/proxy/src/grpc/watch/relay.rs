@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use prost::Message;
 use tokio::time::{sleep, timeout};
-use trilith_net::grpc::server::Outlet;
+use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchResponse};
 use trilith_rpc::allowance::STALLED_BYTES_MIN;
@@ -41,19 +41,19 @@ impl<'a> Relay<'a> {
     }
 
     /// Delivers the revisions.
-    pub(super) async fn run(&mut self, outlet: &mut Outlet<'_>) -> Result<(), End> {
+    pub(super) async fn run(&mut self, sender: &mut ResponseSender<'_>) -> Result<(), End> {
         loop {
-            match self.watch(outlet).await {
+            match self.watch(sender).await {
                 Err(End::Interrupted) if !self.is_partial => sleep(RETRY_DELAY).await,
                 outcome => return outcome,
             }
         }
     }
 
-    async fn watch(&mut self, outlet: &mut Outlet<'_>) -> Result<(), End> {
+    async fn watch(&mut self, sender: &mut ResponseSender<'_>) -> Result<(), End> {
         let Relay { context, topic, format, .. } = *self;
         let switches = context.upstream.switches();
-        let (mut sender, receiver) = context.upstream.open(WATCH, &topic.identity.metadata()).await?;
+        let (mut requests, receiver) = context.upstream.open(WATCH, &topic.identity.metadata()).await?;
 
         let create = WatchCreateRequest {
             key: topic.key.clone(),
@@ -65,7 +65,7 @@ impl<'a> Relay<'a> {
             fragment: format.fragment,
             progress_notify: false,
         };
-        send_request(&mut sender, RequestUnion::CreateRequest(create)).await?;
+        send_request(&mut requests, RequestUnion::CreateRequest(create)).await?;
 
         // The shared watch has checked `--max-recv-bytes` against the fragments.
         let mut messages = Messages::unlimited(receiver);
@@ -75,7 +75,7 @@ impl<'a> Relay<'a> {
                     return Err(End::Interrupted);
                 }
                 // Only a progress response shows that the watcher's filters leave no event.
-                send_request(&mut sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
+                send_request(&mut requests, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
                 continue;
             };
             let start = start?.ok_or(End::Interrupted)?;
@@ -85,9 +85,9 @@ impl<'a> Relay<'a> {
             let mut rewriter = Rewriter::new(&context.namespace, Shape::Watch, start.len);
             if start.len > STALLED_BYTES_MIN {
                 self.is_partial = true;
-                messages.relay(outlet, Some(&mut rewriter)).await?;
+                messages.relay(sender, Some(&mut rewriter)).await?;
             } else {
-                let mut reply = messages.whole(&outlet.pool).await?;
+                let mut reply = messages.whole(&sender.pool).await?;
                 let response = WatchResponse::decode(reply.message()).map_err(Status::internal)?;
                 if response.events.is_empty() {
                     self.handle_control(response)?;
@@ -95,7 +95,7 @@ impl<'a> Relay<'a> {
                 }
                 self.is_partial = true;
                 reply.0 = rewriter.rewrite(&reply.0)?;
-                outlet.send(reply).await?;
+                sender.send(reply).await?;
             }
 
             self.is_partial = rewriter.is_fragment;

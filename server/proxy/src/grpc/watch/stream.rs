@@ -6,25 +6,25 @@
 use std::collections::{HashMap, HashSet};
 use std::future::ready;
 use std::sync::Arc;
+use std::task::Wake;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use trilith_net::grpc::server::{Outlet, Replies, Requests};
+use trilith_net::feed::Registry;
+use trilith_net::grpc::server::{Requests, ResponseSender, Responses};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use trilith_rpc::pool::Reservation;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Format, head};
-use super::feed::Feeds;
 use super::group::{Group, Output};
-use super::queue::Queue;
-use super::source::{Admission, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
+use super::source::{Admission, Context, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::grpc::identity::Identity;
 
 /// The maximum number of pipelined requests that are answered together.
@@ -43,7 +43,8 @@ const REVISION_UNKNOWN: Status =
     Status::new(Code::Unavailable, "grpc-proxy: cannot read the cluster's revision; open a new stream");
 
 struct Stream<'r> {
-    feeds: Arc<Feeds>,
+    context: Arc<Context>,
+    feeds: Arc<Registry<Topic>>,
     identity: Identity,
     output: Output<'r>,
     groups: HashMap<Arc<Topic>, Group>,
@@ -61,21 +62,23 @@ struct Stream<'r> {
 
 /// Serves one stream until the client is gone. Events continue after a half-close.
 pub(super) async fn serve(
-    feeds: Arc<Feeds>,
+    context: Arc<Context>,
+    feeds: Arc<Registry<Topic>>,
     identity: Identity,
     requests: &mut Requests,
-    replies: &mut Replies,
+    replies: &mut Responses,
 ) -> Result<(), Status> {
     if replies.open().is_err() {
         return Ok(());
     }
 
     let (schedule, scheduled) = unbounded_channel();
-    let outlet = Outlet::new(replies, &feeds.context.budget.buffers);
+    let sender = ResponseSender::new(replies, &context.budget.buffers);
     let mut stream = Stream {
+        context,
         feeds,
         identity,
-        output: Output { outlet, hold_from: i64::MAX, relayed: 0 },
+        output: Output { sender, hold_from: i64::MAX, relayed: 0 },
         groups: HashMap::new(),
         ids: HashMap::new(),
         next_id: 0,
@@ -145,7 +148,7 @@ impl Stream<'_> {
     }
 
     fn topic(&self, request: &WatchCreateRequest) -> Topic {
-        let (key, range_end) = self.feeds.context.namespace.interval(&request.key, &request.range_end);
+        let (key, range_end) = self.context.namespace.interval(&request.key, &request.range_end);
         // The cluster sends progress notifications only to a quiet watcher, so it must know that watcher's filters.
         let filters = if request.progress_notify { Format::of(request).filters() } else { Vec::new() };
         Topic { identity: self.identity.clone(), key, range_end, filters }
@@ -154,17 +157,17 @@ impl Stream<'_> {
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {
         let topic = Arc::new(self.topic(request));
         let Some(memory) = self.reserve_watcher(&topic) else {
-            let revision = self.feeds.context.watermark.revision();
+            let revision = self.context.watermark.revision();
             let cancel_reason = status::TOO_MANY_REQUESTS.to_string();
             let head = head(self.header, revision, NO_WATCHER);
             let response = WatchResponse { created: true, canceled: true, cancel_reason, ..head };
-            return self.output.send(Reply::of(&response)).await;
+            return self.output.send(Response::of(&response)).await;
         };
 
-        // Subscribe first, so that the queue has all events after the revision of the admission.
-        let subscribe = || Group::new(&self.feeds, Queue::new(topic.clone(), self.schedule.clone()));
+        // Subscribe first, so that the group gets all events after the revision of the admission.
+        let subscribe = || Group::new(self.context.clone(), &self.feeds, &topic, self.schedule.clone());
         let mut group = self.groups.remove(&topic).unwrap_or_else(subscribe);
-        let topic = group.queue.topic.clone();
+        let topic = group.schedule.topic.clone();
         let admission = match self.admissions.get(&topic) {
             Some(admission) => admission.clone(),
             None => self.admit(&group).await?,
@@ -190,7 +193,7 @@ impl Stream<'_> {
         if group.watchers() > 0 {
             self.groups.insert(topic, group);
         }
-        self.output.send(Reply::of(&response)).await
+        self.output.send(Response::of(&response)).await
     }
 
     /// Reserves the memory of a watcher. The first watcher of a group or feed pays for that too. A stream may always
@@ -199,11 +202,11 @@ impl Stream<'_> {
         let keys = topic.key.len() + topic.range_end.len();
         let bytes = match self.groups.contains_key(topic) {
             true => WATCHER_BYTES,
-            false if self.feeds.is_running(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
+            false if self.feeds.has(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
             false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys,
         };
 
-        let pool = self.feeds.context.budget.watchers();
+        let pool = self.context.budget.watchers();
         if self.ids.is_empty() && keys <= GROUP_BYTES {
             Some(pool.charge(bytes))
         } else {
@@ -225,12 +228,12 @@ impl Stream<'_> {
     /// Asks the member whether it would create a watcher of this group. If it would, the admission's revision includes
     /// every write that a client of the proxy has seen.
     async fn admit(&self, group: &Group) -> Result<Admission, Status> {
-        let context = &self.feeds.context;
+        let context = &self.context;
         let seen_revision = context.watermark.revision();
         let mut admission = group.subscription.admit().await?;
         if admission.cancel_reason.is_none() && admission.header.revision < seen_revision {
             // The member lags, or the cluster was restored from a snapshot. A linearizable read is right either way.
-            let key = group.queue.topic.key.clone().max(Bytes::from_static(&[0]));
+            let key = group.schedule.topic.key.clone().max(Bytes::from_static(&[0]));
             let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
             let metadata = self.identity.metadata();
             let read = async {
@@ -258,9 +261,9 @@ impl Stream<'_> {
             }
         }
 
-        let revision = self.feeds.context.watermark.revision();
+        let revision = self.context.watermark.revision();
         self.output
-            .send(Reply::of(&WatchResponse { canceled: true, ..head(self.header, revision, id) }))
+            .send(Response::of(&WatchResponse { canceled: true, ..head(self.header, revision, id) }))
             .await
     }
 
@@ -268,7 +271,7 @@ impl Stream<'_> {
     /// no watcher, a compacted one, or one that starts in the future.
     async fn report_progress(&mut self) -> Result<(), Status> {
         let Some(group) = self.groups.values().next() else { return Ok(()) };
-        let seen_revision = self.feeds.context.watermark.revision();
+        let seen_revision = self.context.watermark.revision();
         let Admission { header, cancel_reason } = self.admit(group).await?;
         // This revision may precede events that the client has received, and without permission to read, the proxy
         // cannot get a current one.
@@ -304,10 +307,10 @@ impl Stream<'_> {
 
         // The groups deliver what was held back only after this function has sent its response.
         self.output.hold_from = i64::MAX;
-        self.groups.values().for_each(|group| group.queue.schedule());
+        self.groups.values().for_each(|group| group.schedule.wake_by_ref());
         let is_exact = behind.is_empty() && self.output.relayed <= revision;
         if is_exact && self.groups.values().map(Group::watchers).sum::<usize>() == self.ids.len() {
-            self.output.send(Reply::of(&head(header, revision, NO_WATCHER))).await?;
+            self.output.send(Response::of(&head(header, revision, NO_WATCHER))).await?;
         }
         Ok(())
     }

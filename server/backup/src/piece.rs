@@ -139,7 +139,7 @@ pub fn encode_segment<'a>(
         }
         // Failing before the last block keeps the object from appearing in the archive.
         if block.is_empty() && (next != name.last + 1 || !samples_fit(name, samples)) {
-            return Err(io::Error::other(format!("the entries or marks of {name} do not match its name")));
+            return Err(io::Error::other(format!("the entries or samples of {name} do not match its name")));
         }
         Ok(())
     })

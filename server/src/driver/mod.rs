@@ -5,6 +5,13 @@
 //!
 //! `dispatch` passes its output to the peers, and `backup` steps the backup's writer, on the same thread. `disk_space`
 //! watches the free space.
+//!
+//! # Invariants
+//!
+//! - At most one job of each kind runs. Until the shutdown, the core gets the result of each exactly once.
+//! - The core's time never goes back, and a step precedes each result that arrives before the shutdown.
+//! - The transport learns of a new membership before it gets the messages of the same step.
+//! - A shutdown finishes the running checkpoint before it begins the last one. It waits for no other job.
 
 pub(crate) mod backup;
 pub(crate) mod disk_space;
@@ -91,6 +98,7 @@ impl Jobs {
     }
 
     fn take(&mut self, kind: JobKind) -> Option<RunningJob> {
+        assert_eq!(JobKind::ALL[kind as usize], kind, "the slots are in the order of the kinds");
         self.0[kind as usize].take()
     }
 }

@@ -6,7 +6,9 @@
 //! - The directories of its *founders*, the members that began with a log of their own. Each directory has the random
 //!   id of its log's label. This separates two foundings, or two restores of one snapshot.
 //!
-//! Members learn these facts from each other. A fact has one source and never changes, so it needs no consensus.
+//! Members learn both from each other. Each value has one source and never changes, so it needs no consensus. A single
+//! agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two restores of it
+//! apart.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,6 +43,9 @@ impl Identity {
 
     /// Adds what a member of the same history knows. Returns whether any of it was new.
     pub(super) fn merge(&mut self, other: &Identity) -> bool {
+        let disagrees = self.founders.keys().any(|member| self.disagrees_on(other, *member));
+        assert!(!disagrees, "a member learns only from a peer that it has accepted");
+
         let before = (self.origin, self.founders.len());
         self.origin = self.origin.or(other.origin);
         for (member, directory) in &other.founders {

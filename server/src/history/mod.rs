@@ -6,6 +6,12 @@
 //! A member that refuses a peer keeps running, since only the operator knows which history counts. Without a quorum of
 //! its own history it serves nothing. The exception is a member that has just founded an empty cluster: it stops when
 //! it meets older data.
+//!
+//! # Invariants
+//!
+//! - The comparison is symmetric: from the same two greetings, both members decide alike.
+//! - A member learns only from a peer that it accepts, and what it knows of the origin or a founder never changes.
+//! - The last write of the file has the newest identity. A member that loses the file learns the identity again.
 
 mod file;
 mod identity;
@@ -142,7 +148,9 @@ impl History {
     }
 
     fn compare(&self, own: &Greeting, peer: &Greeting) -> Result<(), Conflict> {
-        let Err(conflict) = own.compare(peer) else { return Ok(()) };
+        let verdict = own.compare(peer);
+        assert_eq!(verdict, peer.compare(own), "both members decide alike");
+        let Err(conflict) = verdict else { return Ok(()) };
         if self.gives_way(own, peer) {
             self.met_older_data.notify_one();
         }

@@ -24,6 +24,7 @@ const FAILED: i64 = -2;
 const ROUND_MARGIN: Duration = Duration::from_millis(10);
 
 pub(super) fn encode(numbers: &[i64]) -> Bytes {
+    assert!(numbers.len() <= LEASES_MAX, "the other side accepts every batch");
     numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
 }
 

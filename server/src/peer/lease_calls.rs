@@ -19,7 +19,7 @@ use super::{PeerError, fetch};
 
 /// Time limit of one attempt: the handshakes, the request, and two rounds from the leader to its quorum.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// The delay before a failed call is retried, and the interval at which a running one looks for a new leader.
+/// The delay before a failed call is retried, and the interval at which a running one polls for a new leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]

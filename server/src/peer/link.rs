@@ -351,6 +351,9 @@ impl Peer {
     /// Queues a message on the first open route: the msgapp stream (appends only), the message stream, or the
     /// pipeline. Returns false if that queue is full.
     pub(super) fn send(&self, message: Message) -> bool {
+        assert_eq!(message.to(), self.id, "a message is queued for the member that it names");
+        assert_ne!(message.r#type(), MessageType::MsgSnap, "a snapshot travels only with its database");
+
         let appends = message.r#type() == MessageType::MsgApp;
         let mut message = Box::new(message);
         for kind in Kind::ALL {

@@ -16,6 +16,22 @@
 //!
 //! `transfer/` moves a whole store between two members. `snapshot/` uses it for raft's snapshots, and `repair/` for a
 //! member whose data directory is damaged.
+//!
+//! The transport and the core share only a bounded inbox and `Core::take_outgoing`, so a test can play the network.
+//! Time limits are stated for the default `--election-timeout`, and grow with a longer one: each second counts as one
+//! election timeout, up to five. `--raft-read-timeout` and `--raft-write-timeout` are raised to one election timeout.
+//!
+//! # Invariants
+//!
+//! - The core gets only messages that are addressed to this member, and whose sender is neither removed nor known to
+//!   have another history.
+//! - A message is queued only for the member that it names. It may be lost or overtaken. It may also be repeated,
+//!   unless it is a proposal.
+//! - A snapshot message travels only with its database. It never enters a queue, and the core installs one at a time.
+//! - A peer has at most one open queue for each kind of stream. The msgapp stream carries only appends.
+//! - Each other member has at most one pipeline. This member has none, and a stopped transport starts none.
+//!
+//! Whatever a peer sends is outside input, and at worst an error. Assertions cover only this process's own state.
 
 pub mod codec;
 mod dial;
@@ -27,6 +43,7 @@ mod lease_calls;
 mod lease_queue;
 mod link;
 mod local;
+mod no_data;
 mod pipeline;
 mod port;
 mod probe;
@@ -40,7 +57,6 @@ mod snapshot;
 mod stream;
 mod transfer;
 mod transport;
-mod vacant;
 pub mod versions;
 
 use std::future::Future;
@@ -65,11 +81,11 @@ use versions::Versions;
 
 pub(crate) use fetch::{ClusterInfo, fetch_cluster};
 pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
+pub(crate) use no_data::has_no_data;
 pub use port::Listener;
 pub(crate) use repair::StartupRepairClient;
 pub use transport::Transport;
 pub use trilith_net::http::client::RequestError as PeerError;
-pub(crate) use vacant::is_vacant;
 
 /// The id and addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -66,6 +66,8 @@ impl Registry {
     /// Starts the pipeline to a member.
     pub(super) fn run(&self, remote: Remote) -> Running {
         let options = &self.link.options;
+        assert_ne!(remote.id, options.member_id, "a member is not its own peer");
+
         let metrics = options.metrics.for_peer(options.member_id, remote.id);
         let peer = Arc::new(Peer::new(remote.id, remote.urls, metrics));
         let mut tasks = JoinSet::new();
@@ -77,6 +79,7 @@ impl Registry {
 
     /// Dials a member's streams, and probes it.
     pub(super) fn add_streams(&self, Running { peer, tasks }: &mut Running) {
+        assert_eq!(tasks.len(), pipeline::SENDERS.len(), "the streams of a peer are dialed only once");
         for kind in Kind::ALL {
             tasks.spawn_on(dial::run(self.link.clone(), peer.clone(), kind), &self.runtime);
         }

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
+use trilith_proto::raftpb::MessageType;
 
 use super::codec::{Encoder, Kind};
 use super::link::{Link, Peer, STREAM_QUEUE_MESSAGES};
@@ -63,7 +64,11 @@ impl StreamBody {
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         while self.batch.len() < BATCH_BYTES {
             match self.queue.poll_pop(LaneFilter::Any, context) {
-                Poll::Ready(Some(message)) => self.encoder.encode(&message, &mut self.batch),
+                Poll::Ready(Some(message)) => {
+                    let is_append = message.r#type() == MessageType::MsgApp;
+                    assert!(is_append || self.kind == Kind::Message, "a msgapp stream carries only appends");
+                    self.encoder.encode(&message, &mut self.batch);
+                }
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => break,
             }

@@ -87,6 +87,7 @@ impl Transport {
                 }
             }
         }
+        assert!(!known.peers.keys().any(|id| known.remotes.contains_key(id)), "a member has one pipeline");
     }
 
     /// Adds members that are not in the local membership yet, so that a joining member can send to them.

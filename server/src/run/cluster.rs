@@ -85,7 +85,7 @@ pub(super) async fn contact_peers(
     if let Some(options) = &config.join {
         let joined = tokio::select! {
             joined = Box::pin(join::enter(config, options, dialer, listener)) => joined?,
-            never = listener.serve_vacant() => match never {},
+            never = listener.refuse_all() => match never {},
         };
         config.member.existing = joined.is_some();
         return Ok(joined);
@@ -96,13 +96,13 @@ pub(super) async fn contact_peers(
     if config.member.existing {
         tokio::select! {
             joined = Box::pin(bootstrap::join(config, dialer)) => Ok(Some(joined?)),
-            never = listener.serve_vacant() => match never {},
+            never = listener.refuse_all() => match never {},
         }
     } else {
         // Members that start together would otherwise wait for each other until their requests time out.
         let checked = tokio::select! {
             checked = bootstrap::check_new(config, dialer) => checked,
-            never = listener.serve_vacant() => match never {},
+            never = listener.refuse_all() => match never {},
         };
         let Err(error) = checked else { return Ok(None) };
         let (disk, snap_dir) = (&*config.member.disk, config.member.snap_dir());

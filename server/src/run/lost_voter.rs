@@ -32,7 +32,7 @@ pub(super) async fn wait_until_safe(id: u64, members: &[Member], dialer: &Connec
         for read in join_all(reads).await {
             match read {
                 Ok(_) | Err(PeerError::Refused { code: UNKNOWN_PATH, .. }) => up_to_date += 1,
-                Err(error) => empty += usize::from(peer::is_vacant(&error)),
+                Err(error) => empty += usize::from(peer::has_no_data(&error)),
             }
         }
         if up_to_date > voters / 2 || empty + 1 == others.len() {

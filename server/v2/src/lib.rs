@@ -13,6 +13,19 @@
 //! | `watch` | waiting clients |
 //! | `members`, `stats` | the endpoints beside `/v2/keys` |
 //! | [`import`] | the transactions of `etcdctl copy-v2` |
+//!
+//! # Invariants
+//!
+//! - A request reads its path and its subtree at one revision. An expired directory hides its subtree.
+//! - A write takes effect in one transaction, whose comparisons repeat what its decision depended on. It builds on no
+//!   expired directory, and is never repeated if its outcome is unknown.
+//! - A lease holds one key, and a record has a lease exactly if its request has a TTL.
+//! - A revision has at most one event. A waiting client gets its events once and in order, or is disconnected.
+//! - Clients share tokens and watches only if their credentials are equal.
+//! - A request accounts for keys and values before it reads them. At most one request holds memory outside the pool.
+//!
+//! v3 clients can write any key, so stored nodes are outside input, like requests and the cluster's responses.
+//! Assertions cover only what this process has decided itself.
 #![forbid(unsafe_code)]
 
 mod api;

@@ -72,7 +72,7 @@ impl Holding {
 
     /// Records that responses of this length have been dropped. Their memory serves the next ones.
     pub(crate) fn remove(&mut self, len: usize) {
-        self.bytes -= len;
+        self.bytes = self.bytes.checked_sub(len).expect("a request drops only responses that it holds");
     }
 
     /// Returns all memory, because all responses have been dropped.

@@ -89,6 +89,9 @@ pub(crate) struct Plan {
 impl Attempt<'_> {
     /// `existing` is the result of [`check`].
     pub(crate) fn plan(&self, existing: Option<&Node>) -> Result<Plan, Error> {
+        assert!(self.lookup.expired.is_none(), "an expired directory is purged before a write on its path");
+        assert!(existing.is_some() || !self.request.action.removes(), "only an existing node is removed");
+
         let mut plan = match existing {
             Some(node) if self.request.action.removes() => self.remove(node),
             _ if self.request.is_post => self.post()?,
@@ -97,6 +100,8 @@ impl Attempt<'_> {
         for level in &self.lookup.ancestors {
             self.keep_directory(&mut plan, level, None);
         }
+
+        assert!(!plan.txn.compare.is_empty(), "every write depends on the state that it has read");
         Ok(plan)
     }
 

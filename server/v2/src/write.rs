@@ -139,11 +139,13 @@ impl<'a> Write<'a> {
         }
 
         let lease = self.lease(session, existing).await?;
+        assert!(request.action.removes() || lease.is_some() == request.ttl.is_some(), "a TTL is a lease");
         let (id, time) = lease.map_or_else(|| (0, now()), |lease| (lease.id, lease.time));
         let (conflicts, depth_min) = (self.conflicts, self.depth_min);
         let plan =
             Attempt { request, lookup: &lookup, lease: id, time, conflicts, depth_min }.plan(existing)?;
         let Some(response) = self.commit(session, &plan, lease).await? else { return Ok(None) };
+        assert!(lease.is_none() || self.spare.is_none(), "a lease that holds a key is not revoked as unused");
 
         let header = response.header.unwrap_or_default();
         let record = txn::results(response).next().and_then(|kvs| kvs.into_iter().next());

@@ -113,7 +113,7 @@ pub struct Writer {
     /// Until then, a poll may list only the newest segments.
     search_due: Duration,
     full_poll_due: Duration,
-    /// When a writer of encrypted pieces next looks for a member that writes unencrypted ones.
+    /// When a writer of encrypted pieces next polls for a member that writes unencrypted ones.
     unencrypted_search_due: Duration,
 
     /// Runs polls and segments, which both move the position.
@@ -536,8 +536,11 @@ impl Writer {
         let (upload, store) = BaseUpload::new(position.chain);
         self.upload = Some(upload);
         Some(job(&self.context, &mut self.bases, move |context| {
-            let marked =
-                if position.base.is_none() { orphans::mark(context, position.chain) } else { Ok(()) };
+            let marked = if position.base.is_none() {
+                orphans::write_markers(context, position.chain)
+            } else {
+                Ok(())
+            };
             Outcome::Base(marked.and_then(|()| store(context)))
         }))
     }

@@ -63,7 +63,7 @@ impl TopLevel {
 }
 
 /// Stores a marker for each chain that the chain `own` orphans.
-pub(super) fn mark(context: &Context, own: ChainId) -> io::Result<()> {
+pub(super) fn write_markers(context: &Context, own: ChainId) -> io::Result<()> {
     // An entry adds at most one revision, so a store with a higher revision began with data.
     let newest = context.feed.newest();
     if context.founding == Founding::WithData || newest.revision.unsigned_abs() > newest.index {

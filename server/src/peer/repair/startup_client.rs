@@ -54,7 +54,7 @@ struct Prefix {
     point: ResumePoint,
 }
 
-fn text(error: impl Display) -> String {
+fn describe(error: impl Display) -> String {
     error.to_string()
 }
 
@@ -75,7 +75,7 @@ impl StartupRepairClient<'_> {
         limit: Duration,
     ) -> Result<M, String> {
         let response = call(self.dialer, url, request, Bytes::new(), limit, MESSAGE_BYTES_MAX as usize).await;
-        M::decode(response.map_err(text)?.1).map_err(text)
+        M::decode(response.map_err(describe)?.1).map_err(describe)
     }
 
     /// Fetches a store, and resumes after interruptions for as long as that makes progress.
@@ -115,8 +115,8 @@ impl StartupRepairClient<'_> {
         let Some(position) = position_in(response.headers()) else {
             timeout(self.dialer.timeout(IO_TIMEOUT), read_response(url, response, 0))
                 .await
-                .map_err(text)?
-                .map_err(text)?;
+                .map_err(describe)?
+                .map_err(describe)?;
             return Err("the response has no store".to_owned());
         };
 
@@ -131,7 +131,7 @@ impl StartupRepairClient<'_> {
         }
 
         let index = position.index();
-        let writer = receiver.begin(index, SENDER_ID, offset).map_err(text)?;
+        let writer = receiver.begin(index, SENDER_ID, offset).map_err(describe)?;
         match receiver.save(writer, Bytes::new(), response.into_body()).await {
             Ok(_) => Ok(position),
             Err(SaveError::Interrupted(error)) => {
@@ -169,15 +169,15 @@ impl StartupRepairClient<'_> {
             self.dialer.timeout(IO_TIMEOUT),
         )
         .await
-        .map_err(text)?;
+        .map_err(describe)?;
         let response = timeout(limit, connection.send(head, Payload::of(Bytes::new()))).await;
-        Ok((connection, response.map_err(text)?.map_err(text)?))
+        Ok((connection, response.map_err(describe)?.map_err(describe)?))
     }
 }
 
 impl Peers for StartupRepairClient<'_> {
     async fn members(&self, url: &str) -> Result<(u64, Vec<Member>), String> {
-        fetch_members(self.dialer, &[url.to_owned()], self.dialer.timeout(IO_TIMEOUT)).await.map_err(text)
+        fetch_members(self.dialer, &[url.to_owned()], self.dialer.timeout(IO_TIMEOUT)).await.map_err(describe)
     }
 
     async fn barrier(&self, url: &str, ids: Join) -> Result<u64, String> {

@@ -30,15 +30,15 @@ pub(in crate::peer) fn log_request(
     path: &str,
     address: Option<SocketAddr>,
     from: Option<u64>,
-    refusal: Option<&ErrorResponse>,
+    error: Option<&ErrorResponse>,
 ) {
     let address = address.map_or_else(|| "unix socket".to_owned(), |address| address.to_string());
     let from = from.map(|id| format!("{id:x}")).unwrap_or_default();
-    match refusal {
+    match error {
         None => log::warn!(path, "remote-addr":% = address, "remote-peer-id":% = from;
             "serving data to a member that repairs its data directory"),
-        Some(refusal) => log::warn!(path, "remote-addr":% = address, "remote-peer-id":% = from,
-            error:% = refusal.text; "refused a request for the repair of a data directory"),
+        Some(error) => log::warn!(path, "remote-addr":% = address, "remote-peer-id":% = from,
+            error:% = error.text; "refused a request for the repair of a data directory"),
     }
 }
 

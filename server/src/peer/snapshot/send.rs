@@ -156,6 +156,8 @@ async fn post(
     message: &Message,
     (database, offset): (ResumableExport, u64),
 ) -> (Result<(), Failure>, Option<ResumableExport>) {
+    assert_eq!(database.position(), offset, "the body continues where the receiver's file ends");
+
     let mut head = BytesMut::with_capacity(8 + message.encoded_len());
     head.put_u64(message.encoded_len() as u64);
     head.extend_from_slice(&message.encode_to_vec());

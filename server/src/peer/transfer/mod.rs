@@ -5,6 +5,10 @@
 //!
 //! A resumed file never mixes two states. The sender keeps the root with which it began, and continues only if the
 //! receiver's [`ResumePoint`] matches the export of that root.
+//!
+//! The receiver keeps a partial file for two minutes, also across a restart, and a leader keeps its root for one. For
+//! a repair, the peer keeps its root for 90 seconds. That transfer starts again if either process restarts, or if the
+//! peer is an older build.
 
 mod export;
 mod receiver;

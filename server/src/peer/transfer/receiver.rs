@@ -276,7 +276,8 @@ impl FileWriter {
             (_, Ok(true)) => return Ok(self.partial.bytes),
             (Some(resumable), Ok(false)) if self.partial.bytes >= RESUMABLE_BYTES_MIN => {
                 self.partial.since = Instant::now();
-                **resumable = Some(self.partial);
+                let older = resumable.replace(self.partial);
+                assert!(older.is_none(), "a transfer has continued or removed the previous partial file");
             }
             // If this fails, the next start cleans up.
             _ => drop(disk.remove(&self.partial.path)),

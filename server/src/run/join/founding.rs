@@ -47,7 +47,7 @@ pub(super) async fn check(
                 }
                 is_expected = true;
             }
-            Err(error) if peer::is_vacant(&error) => {}
+            Err(error) if peer::has_no_data(&error) => {}
             Err(error) => return Err(format!("{name} may have the data of an existing one ({error})")),
         }
     }

@@ -29,18 +29,18 @@ const NO_DATA: &str = "this member has no data yet, and waits to join its cluste
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether a request has failed because it reached a member without data.
-pub(crate) fn is_vacant(error: &PeerError) -> bool {
+pub(crate) fn has_no_data(error: &PeerError) -> bool {
     matches!(error, PeerError::Refused { text, .. } if text.trim_end() == NO_DATA)
 }
 
 impl Listener {
-    /// Completes at the next raft request that [`Listener::serve_vacant`] refuses. Only a member with data sends one.
+    /// Completes at the next raft request that [`Listener::refuse_all`] receives. Only a member with data sends one.
     pub(crate) async fn dialed_by_a_member(&self) {
         self.dialed.notified().await;
     }
 
     /// Refuses requests until the future is dropped. The port stays bound.
-    pub(crate) async fn serve_vacant(&self) -> Infallible {
+    pub(crate) async fn refuse_all(&self) -> Infallible {
         let mut ports: Vec<_> = self
             .bound
             .iter()
@@ -63,8 +63,8 @@ async fn serve_one(
     loop {
         match bound.accept().await {
             Ok(socket) => {
-                let refusal = refuse(socket, acceptor.cloned(), Arc::clone(dialed));
-                connections.spawn(timeout(CONNECTION_TIMEOUT, refusal));
+                let connection = refuse(socket, acceptor.cloned(), Arc::clone(dialed));
+                connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
             }
             Err(_) => sleep_until(Instant::now() + ACCEPT_BACKOFF).await,
         }

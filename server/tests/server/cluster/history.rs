@@ -30,7 +30,7 @@ fn put_back(dir: &Path) {
     std::fs::rename(dir.join("copy"), dir.join("member")).unwrap();
 }
 
-fn predict(dir: &Path) -> Forecast {
+fn predict(dir: &Path) -> StartOutcome {
     dry_run::start(Arc::new(RealDisk), dir, &dir.join("member/wal"))
 }
 

@@ -144,8 +144,9 @@ impl Loaded<'_> {
     }
 
     fn set_suspended(&self, is_suspended: bool) {
-        self.running.member.signal(if is_suspended { Signal::STOP } else { Signal::CONT });
+        // The clock stops first, because the signal waits for the server to stop.
         self.load.set_suspended(is_suspended);
+        self.running.member.signal(if is_suspended { Signal::STOP } else { Signal::CONT });
     }
 
     async fn finish(self) -> Result<Side> {

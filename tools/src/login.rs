@@ -65,7 +65,7 @@ impl Login {
 ///
 /// # Errors
 /// The token contains characters that metadata cannot have.
-pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
+fn token_header(token: &str) -> Result<HeaderValue, String> {
     token.parse().map_err(|error| format!("the token cannot be sent: {error}"))
 }
 

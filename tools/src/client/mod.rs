@@ -1,28 +1,32 @@
-//! The client of a cluster. It fails over between endpoints, and its errors have etcd's messages.
+//! The client of a cluster: tonic's stubs over the [`Channel`] of `trilith_net`. Its errors have etcd's messages.
 
-mod connection;
-mod endpoints;
 mod retry;
 mod stubs;
 mod watcher;
 
 use std::future::Future;
 use std::io::Write;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::header::USER_AGENT;
+use http::{HeaderMap, HeaderValue};
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 use trilith_dns::Resolver;
 use trilith_gocompat::pflag::FlagSet;
+use trilith_net::grpc::client::{
+    Channel, ChannelOptions, Dialer, Endpoint, Keepalive, Settings, unavailable,
+};
+use trilith_proto::ETCD_VERSION;
 
 use crate::exit::Failure;
 use crate::login::Login;
 use crate::srv;
 use crate::terminal::print_err;
-use crate::transport::{DialTarget, KeepAlive, Tls};
+use crate::transport::Tls;
 
-use endpoints::Endpoints;
 use retry::{MAX_RESPONSE_BYTES, RETRY_PAUSE, Retry};
 use stubs::auth_client::AuthClient;
 use stubs::cluster_client::ClusterClient;
@@ -37,9 +41,8 @@ pub(crate) use watcher::{Watcher, cancel_text};
 /// etcd's error text for a request that exceeded its deadline.
 pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 
-/// The minimum time between two pings, regardless of `--keepalive-time`: servers close connections with more frequent
-/// pings.
-const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Limits the unread responses of one call, and so the bytes of a snapshot per round trip.
+const WINDOW_BYTES: u32 = 2 << 20;
 /// The maximum size of a request in bytes, unless `--max-request-bytes` is set.
 const DEFAULT_MAX_REQUEST_BYTES: usize = 2 << 20;
 /// Error messages of etcd that its client does not know. It shows the whole gRPC status for them.
@@ -66,7 +69,7 @@ pub(crate) struct Config {
     pub(crate) keepalive_timeout: Duration,
     /// The maximum size of a request in bytes; 0 for the default.
     pub(crate) max_request_bytes: usize,
-    /// The maximum size of an answer in bytes; 0 for the default.
+    /// The maximum size of a response in bytes; 0 for the default.
     pub(crate) max_response_bytes: usize,
 }
 
@@ -101,18 +104,19 @@ impl Config {
     /// # Errors
     /// Code 128: there is no valid endpoint.
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        self.targets()?;
-        for failure in self.endpoints.iter().filter_map(|endpoint| self.target(endpoint).err()) {
+        self.valid_endpoints()?;
+        for failure in self.endpoints.iter().filter_map(|endpoint| self.tls.endpoint(endpoint).err()) {
             print_err(format_args!("warning: cannot use {}", failure.text));
         }
         Ok(())
     }
 
     /// The valid endpoints. If there is none, the error is that of the first endpoint.
-    fn targets(&self) -> Result<Vec<DialTarget>, Failure> {
+    fn valid_endpoints(&self) -> Result<Vec<Endpoint>, Failure> {
         let first = self.endpoints.first().ok_or_else(|| Failure::bad_args("no endpoints given"))?;
-        let valid: Vec<_> = self.endpoints.iter().filter_map(|endpoint| self.target(endpoint).ok()).collect();
-        if valid.is_empty() { Ok(vec![self.target(first)?]) } else { Ok(valid) }
+        let valid: Vec<_> =
+            self.endpoints.iter().filter_map(|endpoint| self.tls.endpoint(endpoint).ok()).collect();
+        if valid.is_empty() { Ok(vec![self.tls.endpoint(first)?]) } else { Ok(valid) }
     }
 
     /// The same settings with a single endpoint.
@@ -120,9 +124,27 @@ impl Config {
         Config { endpoints: vec![endpoint.to_owned()], ..self.clone() }
     }
 
-    fn target(&self, endpoint: &str) -> Result<DialTarget, Failure> {
-        let interval = self.keepalive_time.max(MIN_PING_INTERVAL);
-        self.tls.target(endpoint, KeepAlive { interval, timeout: self.keepalive_timeout })
+    fn channel_options(&self) -> ChannelOptions {
+        let (interval, timeout) = (self.keepalive_time, self.keepalive_timeout);
+        let settings = Settings {
+            keepalive: Some(Keepalive { interval, timeout, without_calls: false }),
+            window_bytes: WINDOW_BYTES,
+            lost: unavailable("connection lost"),
+            ..Settings::default()
+        };
+        let mut options = ChannelOptions {
+            dialer: Dialer { connector: self.tls.connector.clone(), settings, ..Dialer::default() },
+            probe_timeout: if self.dial_timeout.is_zero() { Duration::MAX } else { self.dial_timeout },
+            metadata: HeaderMap::from_iter([(USER_AGENT, user_agent())]),
+            ..ChannelOptions::default()
+        };
+
+        match self.login.clone() {
+            Login::Anonymous => {}
+            Login::User { name, password } => options.user = Some((name, password)),
+            Login::Token(token) => drop(options.metadata.insert("token", token)),
+        }
+        options
     }
 
     /// The deadline of a command that starts now.
@@ -136,27 +158,35 @@ impl Config {
     /// Code 1 with [`DEADLINE_EXCEEDED`]: no endpoint was reachable. Code 2: the login failed. Code 128: no endpoint
     /// is valid.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Client, Failure> {
-        let targets = self.targets()?;
-        let dial_timeout = if self.dial_timeout.is_zero() { Duration::MAX } else { self.dial_timeout };
-        let endpoints = Arc::new(Endpoints::new(targets, self.login.clone(), dial_timeout));
+        let channel =
+            Channel::new(self.valid_endpoints()?, self.channel_options()).expect("there is a valid endpoint");
         let or = |size: usize, default: usize| if size == 0 { default } else { size };
         let client = Client {
-            service: Retry { endpoints: endpoints.clone(), max_outage: self.command_timeout },
+            service: Retry { channel, login: Arc::new(self.login.clone()), max_outage: self.command_timeout },
             deadline,
             max_request_bytes: or(self.max_request_bytes, DEFAULT_MAX_REQUEST_BYTES),
             max_response_bytes: or(self.max_response_bytes, MAX_RESPONSE_BYTES),
         };
         loop {
-            match tokio::time::timeout_at(deadline, endpoints.choose()).await {
+            match tokio::time::timeout_at(deadline, client.service.connect()).await {
                 Ok(Ok(_)) => break,
-                Ok(Err(status)) if endpoints.is_transient(&status) => tokio::time::sleep(RETRY_PAUSE).await,
+                Ok(Err(status)) if client.service.is_transient(&status) => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
                 Ok(Err(status)) => return Err(Failure::bad_connection(status_text(&status))),
                 Err(_) => return Err(Failure::error(client.timeout_text())),
             }
         }
-        endpoints.end_outage();
+        client.service.channel.end_outage();
         Ok(client)
     }
+}
+
+/// The program's name and version, by which a member shows this caller.
+fn user_agent() -> HeaderValue {
+    let program = std::env::args_os().next().unwrap_or_default();
+    let name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
+    HeaderValue::try_from(format!("{name}/{ETCD_VERSION}")).unwrap_or(HeaderValue::from_static("etcdctl"))
 }
 
 /// The endpoints that `--discovery-srv` finds, or those of `--endpoints` if it finds none.
@@ -223,19 +253,19 @@ impl Client {
     /// # Errors
     /// `status`, if a new stream would fail in the same way.
     pub(crate) async fn fail_over(&self, status: Status) -> Result<(), Status> {
-        let endpoints = &self.service.endpoints;
+        let service = &self.service;
         // A server that shuts down can end its streams with any of these codes.
         let is_broken = matches!(status.code(), Code::Internal | Code::Unknown | Code::Cancelled);
-        if !is_broken && !endpoints.is_transient(&status) && !endpoints.needs_login(status.message()) {
+        if !is_broken && !service.is_transient(&status) && !service.needs_login(status.message()) {
             return Err(status);
         }
-        endpoints.abandon_current(&status).await;
+        service.channel.abandon_current(status.message());
         tokio::time::sleep(RETRY_PAUSE).await;
         Ok(())
     }
 
     fn timeout_text(&self) -> String {
-        match self.service.endpoints.causes().as_str() {
+        match self.service.channel.causes().as_str() {
             "" => DEADLINE_EXCEEDED.to_owned(),
             causes => format!("{DEADLINE_EXCEEDED}: {causes}"),
         }
@@ -254,7 +284,7 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for the answer to a request until the command's deadline.
+    /// Waits for the response to a request until the command's deadline.
     ///
     /// # Errors
     /// The error text of etcd's tools.
@@ -263,7 +293,7 @@ impl Client {
         request: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, String> {
         match tokio::time::timeout_at(self.deadline, request).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(status_text(&status)),
             Err(_) => Err(self.timeout_text()),
         }
@@ -319,18 +349,23 @@ mod tests {
     fn the_scheme_of_an_endpoint_is_optional() {
         let config = parse(&["--endpoints=127.0.0.1:1,http://localhost:2,[::1]:3"]).unwrap();
         let uri = |config: &Config| -> Vec<_> {
-            config.endpoints.iter().map(|endpoint| config.target(endpoint).unwrap().uri()).collect()
+            config
+                .endpoints
+                .iter()
+                .map(|endpoint| config.tls.endpoint(endpoint).unwrap().url.to_string())
+                .collect()
         };
-        assert_eq!(uri(&config), ["http://127.0.0.1:1/", "http://localhost:2/", "http://[::1]:3/"]);
+        assert_eq!(uri(&config), ["http://127.0.0.1:1", "http://localhost:2", "http://[::1]:3"]);
+        assert_eq!(uri(&parse(&["--endpoints=a,https://b/c"]).unwrap()), ["http://a:80", "https://b:443"]);
         let endpoints = "--endpoints=a:1,http://b:2,https://[::1]:3,unix:///tmp/c,unix:d,unixs://e:1";
         let config = parse(&[endpoints]).unwrap();
-        let unix = ["http://localhost//tmp/c", "http://localhost/d", "https://localhost/e:1"];
-        assert_eq!(uri(&config)[..3], ["http://a:1/", "http://b:2/", "https://[::1]:3/"]);
+        let unix = ["unix:///tmp/c", "unix://d", "unixs://e:1"];
+        assert_eq!(uri(&config)[..3], ["http://a:1", "http://b:2", "https://[::1]:3"]);
         assert_eq!(uri(&config)[3..], unix);
         for flag in ["--insecure-transport=false", "--insecure-skip-tls-verify"] {
             let config = parse(&[endpoints, flag]).unwrap();
-            let unix = ["https://localhost//tmp/c", "https://localhost/d", "https://localhost/e:1"];
-            assert_eq!(uri(&config)[..3], ["https://a:1/", "http://b:2/", "https://[::1]:3/"]);
+            let unix = ["unixs:///tmp/c", "unixs://d", "unixs://e:1"];
+            assert_eq!(uri(&config)[..3], ["https://a:1", "http://b:2", "https://[::1]:3"]);
             assert_eq!(uri(&config)[3..], unix);
         }
     }

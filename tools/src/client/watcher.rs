@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::codegen::BoxFuture;
+use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_rpc::status::NO_LEADER;
 
-use super::connection::{NO_LEADER_ERROR, require_leader};
 use super::{Client, status_text};
 
 /// The watch id of a progress notification for all watches.
@@ -55,29 +56,29 @@ impl Watcher {
     }
 
     /// Waits without a time limit for events, progress or a cancellation. Also returns the numbers of the watches
-    /// that the answer is for. Dropping the future loses no answer.
+    /// that the response is for. Dropping the future loses no response.
     ///
     /// # Errors
     /// The server refused the stream, or still has no leader at the outage limit. All watches have ended.
     pub(crate) async fn next(&mut self) -> Result<(pb::WatchResponse, Vec<usize>), Status> {
         loop {
             let status = match self.stream().receive().await {
-                Ok(answer) if self.client.service.endpoints.needs_login(&answer.cancel_reason) => {
-                    Status::unavailable(answer.cancel_reason)
+                Ok(response) if self.client.service.needs_login(&response.cancel_reason) => {
+                    Status::unavailable(response.cancel_reason)
                 }
-                Ok(answer) => {
-                    self.client.service.endpoints.end_outage();
-                    let numbers = self.advance(&answer);
+                Ok(response) => {
+                    self.client.service.channel.end_outage();
+                    let numbers = self.advance(&response);
                     if numbers.is_empty() {
                         continue;
                     }
-                    return Ok((answer, numbers));
+                    return Ok((response, numbers));
                 }
                 Err(status) => status,
             };
 
             self.stream = None;
-            if status.message() == NO_LEADER_ERROR && self.client.service.is_exhausted() {
+            if status.message() == NO_LEADER.message && self.client.service.is_exhausted() {
                 self.watches.clear();
                 return Err(status);
             }
@@ -96,31 +97,31 @@ impl Watcher {
         })
     }
 
-    /// Records where the watches of an answer resume. Returns the numbers of those that receive it.
-    fn advance(&mut self, answer: &pb::WatchResponse) -> Vec<usize> {
-        let last = answer.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
-        let next = last.or(answer.header.map(|header| header.revision)).unwrap_or(0).saturating_add(1);
+    /// Records where the watches of a response resume. Returns the numbers of those that receive it.
+    fn advance(&mut self, response: &pb::WatchResponse) -> Vec<usize> {
+        let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+        let next = last.or(response.header.map(|header| header.revision)).unwrap_or(0).saturating_add(1);
 
         let mut numbers = Vec::new();
-        if answer.created {
+        if response.created {
             // The server confirms watches in the order of the requests.
             if let Some((number, watch)) = self.watches.iter_mut().find(|(_, watch)| watch.id.is_none()) {
-                watch.id = Some(answer.watch_id);
+                watch.id = Some(response.watch_id);
                 if watch.request.start_revision == 0 {
                     watch.request.start_revision = next;
                 }
-                numbers.extend(answer.canceled.then_some(*number));
+                numbers.extend(response.canceled.then_some(*number));
             }
         } else {
             for (number, watch) in &mut self.watches {
-                if watch.id.is_some_and(|id| [id, BROADCAST_ID].contains(&answer.watch_id)) {
+                if watch.id.is_some_and(|id| [id, BROADCAST_ID].contains(&response.watch_id)) {
                     watch.request.start_revision = watch.request.start_revision.max(next);
                     numbers.push(*number);
                 }
             }
         }
 
-        if answer.canceled {
+        if response.canceled {
             self.watches.retain(|number, _| !numbers.contains(number));
         }
         numbers
@@ -129,16 +130,16 @@ impl Watcher {
 
 struct Stream {
     requests: mpsc::UnboundedSender<pb::WatchRequest>,
-    /// Yields `answers`, but only after the first request: the server sends no headers before it.
+    /// Yields `responses`, but only after the first request: the server sends no headers before it.
     opening: BoxFuture<tonic::Response<Streaming<pb::WatchResponse>>, Status>,
-    answers: Option<Streaming<pb::WatchResponse>>,
+    responses: Option<Streaming<pb::WatchResponse>>,
 }
 
 impl Stream {
     fn new(client: &Client) -> Stream {
         let (requests, queue) = mpsc::unbounded_channel();
         let (mut service, request) = (client.watch(), require_leader(UnboundedReceiverStream::new(queue)));
-        Stream { requests, opening: Box::pin(async move { service.watch(request).await }), answers: None }
+        Stream { requests, opening: Box::pin(async move { service.watch(request).await }), responses: None }
     }
 
     fn send(&self, request: RequestUnion) {
@@ -148,22 +149,29 @@ impl Stream {
 
     /// After an error, the stream must be dropped.
     async fn receive(&mut self) -> Result<pb::WatchResponse, Status> {
-        let answers = match &mut self.answers {
-            Some(answers) => answers,
+        let responses = match &mut self.responses {
+            Some(responses) => responses,
             none => none.insert(self.opening.as_mut().await?.into_inner()),
         };
-        answers.message().await?.ok_or_else(|| Status::unavailable("the server ended the stream"))
+        responses.message().await?.ok_or_else(|| Status::unavailable("the server ended the stream"))
     }
 }
 
+/// A request that a member without a leader refuses. A stream ends when its member loses the leader.
+fn require_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
+}
+
 /// Why the server cancelled a watch, in the words of etcd's client.
-pub(crate) fn cancel_text(answer: &pb::WatchResponse) -> String {
-    if answer.compact_revision != 0 {
+pub(crate) fn cancel_text(response: &pb::WatchResponse) -> String {
+    if response.compact_revision != 0 {
         COMPACTED_ERROR.to_owned()
-    } else if answer.cancel_reason.is_empty() {
+    } else if response.cancel_reason.is_empty() {
         FUTURE_REVISION_ERROR.to_owned()
     } else {
-        status_text(&Status::failed_precondition(&answer.cancel_reason))
+        status_text(&Status::failed_precondition(&response.cancel_reason))
     }
 }
 
@@ -173,16 +181,19 @@ mod tests {
 
     #[test]
     fn a_canceled_watch_reports_the_reason() {
-        let answer = |compact_revision, reason: &str| pb::WatchResponse {
+        let response = |compact_revision, reason: &str| pb::WatchResponse {
             compact_revision,
             cancel_reason: reason.into(),
             canceled: true,
             ..Default::default()
         };
-        assert_eq!(cancel_text(&answer(5, "")), COMPACTED_ERROR);
-        assert_eq!(cancel_text(&answer(0, "")), FUTURE_REVISION_ERROR);
-        assert_eq!(cancel_text(&answer(0, "etcdserver: permission denied")), "etcdserver: permission denied");
+        assert_eq!(cancel_text(&response(5, "")), COMPACTED_ERROR);
+        assert_eq!(cancel_text(&response(0, "")), FUTURE_REVISION_ERROR);
+        assert_eq!(
+            cancel_text(&response(0, "etcdserver: permission denied")),
+            "etcdserver: permission denied"
+        );
         let text = "rpc error: code = FailedPrecondition desc = mvcc: watcher range is empty";
-        assert_eq!(cancel_text(&answer(0, "mvcc: watcher range is empty")), text);
+        assert_eq!(cancel_text(&response(0, "mvcc: watcher range is empty")), text);
     }
 }

@@ -6,15 +6,12 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Limited};
-use hyper_util::rt::TokioIo;
 use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::body::Body;
-use trilith_dns::Protocol;
 use trilith_gocompat::pflag::Kind::{Bool, Str};
 use trilith_gocompat::pflag::{Flag, FlagSet, flag};
 use trilith_gocompat::quote;
+use trilith_net::http::client::{Connection, Payload, read_response};
 use trilith_proto::etcdserverpb as pb;
 
 use crate::client::{Client, Config, DEADLINE_EXCEEDED};
@@ -23,7 +20,6 @@ use crate::key_range::prefix_range;
 use crate::load::{Load, Measurements, Pool, Recorder, Schedule, Turn, alongside, key_of, random};
 use crate::signals::Signals;
 use crate::terminal::{print_out, progress_bar};
-use crate::transport::{KeepAlive, connect_tcp};
 
 const PERF_SECONDS: u64 = 60;
 /// `check perf` needs more than this share of the workload's rate.
@@ -330,29 +326,11 @@ async fn resident_bytes(config: &Config, when: &str) -> Result<f64, Failure> {
 }
 
 async fn metrics(config: &Config) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let keep_alive = KeepAlive { interval: STEP_TIMEOUT, timeout: STEP_TIMEOUT };
-    let target = config.tls.target(&config.endpoints[0], keep_alive).map_err(|failure| failure.text)?;
-    let host = target.origin.host().unwrap_or_default();
-
-    let response = if target.origin.scheme_str() == Some("https") {
-        let url = format!("https://{host}:{}/metrics", target.origin.port_u16().unwrap_or(443));
-        target.connect().await?.send_request(http::Request::get(url).body(Body::empty())?).await?
-    } else if target.is_unix() {
-        return Err("the first endpoint is a Unix socket; give a TCP endpoint".into());
-    } else {
-        // Without TLS, etcd takes all of HTTP/2 for gRPC.
-        let (socket, proxy) = connect_tcp(&target.origin, Protocol::Http).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-        tokio::spawn(connection);
-        let address = format!("{host}:{}", target.origin.port_u16().unwrap_or(80));
-        let mut request = http::Request::get("/metrics").header("host", address).body(Body::empty())?;
-        if let Some(proxy) = proxy {
-            proxy.prepare(&mut request)?;
-        }
-        sender.send_request(request).await?
-    };
-
-    let body = Limited::new(response.into_body(), MAX_METRICS_BYTES).collect().await?.to_bytes();
+    let url = config.tls.endpoint(&config.endpoints[0]).map_err(|failure| failure.text)?.url.to_string();
+    let mut connection =
+        Connection::open(&config.tls.http_connector(), &url, STEP_TIMEOUT, STEP_TIMEOUT).await?;
+    let response = connection.send(http::Request::get("/metrics"), Payload::of(Bytes::new())).await?;
+    let (_, body) = read_response(&url, response, MAX_METRICS_BYTES).await?;
     Ok(String::from_utf8_lossy(&body).into_owned())
 }
 

@@ -83,6 +83,22 @@ fn a_learner_is_skipped_only_if_there_is_another_endpoint() {
 }
 
 #[test]
+fn learners_and_members_without_a_leader_are_the_last_resort() {
+    for refusal in [LEARNER, Step::Refuse(Code::Unavailable, "etcdserver: no leader")] {
+        let [unhealthy, healthy] = [1, 2].map(|value| {
+            Mock::start(&[answer(pb::RangeResponse { kvs: vec![kv(value)], ..Default::default() })])
+        });
+        unhealthy.always("Check", refusal);
+        let get = |others: &[String]| ctl(&[&unhealthy.endpoints[..1], others].concat(), "get k");
+
+        // Each further endpoint delays the last resort, so a busy machine does not change the choice.
+        assert_eq!(get(&vec![healthy.endpoints[0].clone(); 100]), (0, "k\n2\n".into()));
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert_eq!(get(&[silent.local_addr().unwrap().to_string()]), (0, "k\n1\n".into()));
+    }
+}
+
+#[test]
 fn silent_refusing_and_closing_endpoints_are_skipped() {
     let [silent, closing] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let bad = [silent.local_addr().unwrap(), free_address(), closing.local_addr().unwrap()];

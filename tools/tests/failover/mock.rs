@@ -102,8 +102,8 @@ async fn answer(
     let token = request.headers().get("token").map_or("", |token| token.to_str().unwrap()).to_owned();
     let message = request.body_mut().data().await?.ok()?.slice(5..);
     // The client's check for a leader is not part of the script.
-    let step = if method == "MemberList" {
-        Step::Answer(vec![Vec::new()])
+    let step = if method == "Check" {
+        state.lock().unwrap().always.get("Check").cloned().unwrap_or(Step::Answer(vec![Vec::new()]))
     } else {
         let mut state = state.lock().unwrap();
         let step = state.always.get(method.as_str()).cloned().or_else(|| state.script.pop_front());

@@ -262,6 +262,8 @@ pub struct Connector {
     state: Arc<ConnectorState>,
     /// The source address; `None` lets the system choose.
     from: Option<IpAddr>,
+    /// See [`Connector::with_server_name`].
+    server_name: Option<Arc<str>>,
     /// Zero unless the connector dials the peers of a member.
     election_timeout: Duration,
 }
@@ -291,13 +293,19 @@ impl Connector {
     /// Creates a connector. The certificate files are read on first use.
     pub fn new(settings: Settings, handshakes: Handshakes) -> Connector {
         let state = Arc::new(ConnectorState { settings, source: OnceLock::new(), handshakes });
-        Connector { state, from: None, election_timeout: Duration::ZERO }
+        Connector { state, from: None, server_name: None, election_timeout: Duration::ZERO }
     }
 
     /// Sets the source address.
     #[must_use]
     pub fn from_address(self, from: Option<IpAddr>) -> Connector {
         Connector { from, ..self }
+    }
+
+    /// Requires the certificates of all servers to match `name` instead of their host.
+    #[must_use]
+    pub fn with_server_name(self, name: Option<&str>) -> Connector {
+        Connector { server_name: name.map(Arc::from), ..self }
     }
 
     /// Makes the time limits of connecting follow --election-timeout.
@@ -344,6 +352,7 @@ impl Connector {
     /// # Errors
     /// The messages match those of Go's TLS library.
     pub async fn connect(&self, host: &str, socket: impl Into<Socket>) -> io::Result<Stream> {
+        let host = self.server_name.as_deref().unwrap_or(host);
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let name = ServerName::try_from(bare.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;

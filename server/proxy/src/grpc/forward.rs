@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
 use trilith_net::grpc::client::Receiver;
-use trilith_net::grpc::server::{Call, Outlet, Replies, Requests};
+use trilith_net::grpc::server::{Call, Requests, ResponseSender, Responses};
 use trilith_rpc::pool::Pool;
 use trilith_rpc::status::{self, Status};
 
@@ -29,7 +29,7 @@ pub(crate) fn forward(
     let (upstream, watermark, pool, path) =
         (upstream.clone(), watermark.clone(), Arc::clone(pool), path.to_owned());
     let metadata = take_metadata(&mut call);
-    call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+    call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
         let request = requests.single().await?;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
         sender.send_only(request)?;
@@ -37,7 +37,7 @@ pub(crate) fn forward(
         relay_responses(
             receiver,
             &watermark,
-            &mut Outlet::new(replies, &pool),
+            &mut ResponseSender::new(responses, &pool),
             change.map(|_| AuthChange(&watermark)),
         )
         .await
@@ -66,21 +66,21 @@ impl Drop for AuthChange<'_> {
 pub(super) async fn relay_responses(
     mut receiver: Receiver,
     watermark: &Watermark,
-    outlet: &mut Outlet<'_>,
+    client: &mut ResponseSender<'_>,
     change: Option<AuthChange<'_>>,
 ) -> Result<(), Status> {
     let headers = receiver.headers().await;
     // The cluster may have applied the change by now. The cache must know before the client does.
     drop(change);
     if let Some(headers) = headers {
-        outlet.replies.open_with(headers).map_err(|_| status::CANCELED)?;
+        client.replies.open_with(headers).map_err(|_| status::CANCELED)?;
     }
 
     let mut messages = Messages::new(receiver);
     let outcome =
-        relay_messages(&mut messages, watermark, outlet).await.inspect_err(|_| watermark.observe_error());
+        relay_messages(&mut messages, watermark, client).await.inspect_err(|_| watermark.observe_error());
     if let Some(trailers) = messages.receiver.take_trailers() {
-        outlet.replies.end_with(trailers);
+        client.replies.end_with(trailers);
     }
     outcome
 }
@@ -89,11 +89,11 @@ pub(super) async fn relay_responses(
 async fn relay_messages(
     messages: &mut Messages,
     watermark: &Watermark,
-    outlet: &mut Outlet<'_>,
+    client: &mut ResponseSender<'_>,
 ) -> Result<(), Status> {
     while let Some(start) = messages.start().await? {
         watermark.observe(start.header.revision);
-        messages.relay(outlet, None).await?;
+        messages.relay(client, None).await?;
     }
     Ok(())
 }

@@ -3,16 +3,17 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes};
 use h2::client::ResponseFuture;
-use h2::{RecvStream, SendStream};
+use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
+use hyper::body::{Body, Frame};
 use prost::Message;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 
 use super::unavailable;
@@ -29,18 +30,53 @@ pub(super) struct Calls {
     pub(super) open: AtomicUsize,
     /// Calls that were canceled before their response headers, since any call last received headers.
     pub(super) abandoned: AtomicUsize,
+    /// Whether a call has read data since the keepalive last checked.
+    pub(super) has_received: AtomicBool,
+    /// Whether the keepalive has closed the connection.
+    pub(super) has_timed_out: AtomicBool,
     pub(super) lost: Status,
     receive_limit: usize,
 }
 
 impl Calls {
     pub(super) fn new(receive_limit: usize, lost: Status) -> Calls {
-        Calls { open: AtomicUsize::new(0), abandoned: AtomicUsize::new(0), lost, receive_limit }
+        Calls {
+            open: AtomicUsize::new(0),
+            abandoned: AtomicUsize::new(0),
+            has_received: AtomicBool::new(false),
+            has_timed_out: AtomicBool::new(false),
+            lost,
+            receive_limit,
+        }
     }
 
     pub(super) fn interrupted(&self, error: &h2::Error) -> Status {
         log::debug!(error:% = error; "outgoing gRPC call was interrupted");
         self.lost.clone()
+    }
+
+    /// Like [`Calls::interrupted`], with the cause in the message.
+    fn interrupted_by(&self, error: &h2::Error) -> Status {
+        let cause = if self.has_timed_out.load(Relaxed) {
+            "operation timed out".to_owned()
+        } else {
+            error.to_string()
+        };
+        Status { code: self.lost.code, message: format!("{}: {cause}", self.lost).into() }
+    }
+
+    /// Reads a chunk of a response, and returns its bytes to the stream's window.
+    fn poll_data(
+        &self,
+        body: &mut RecvStream,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        body.poll_data(cx).map_ok(|chunk| {
+            self.has_received.store(true, Relaxed);
+            // Fails only on a closed stream, which the next read reports.
+            let _ = body.flow_control().release_capacity(chunk.len());
+            chunk
+        })
     }
 }
 
@@ -64,13 +100,13 @@ impl Sender {
     /// The message is too large, or the call has ended (`Unavailable`). The [`Receiver`] reports why it ended.
     pub async fn send(&mut self, message: &impl Message) -> Result<(), Status> {
         self.check_len(message.encoded_len())?;
-        self.send_frame(Reply::of(message).0).await
+        self.send_frame(Response::of(message).0).await
     }
 
     /// Like [`Sender::send`], for an encoded message.
     pub async fn send_bytes(&mut self, message: &[u8]) -> Result<(), Status> {
         self.check_len(message.len())?;
-        self.send_frame(Reply::build(message.len(), |frame| frame.put_slice(message)).0).await
+        self.send_frame(Response::build(message.len(), |frame| frame.put_slice(message)).0).await
     }
 
     /// Queues the only request of a call and half-closes it. Fails only if the message is too large.
@@ -91,7 +127,8 @@ impl Sender {
         let _ = self.stream.send_data(std::mem::take(&mut self.rest), true);
     }
 
-    async fn send_frame(&mut self, frame: Bytes) -> Result<(), Status> {
+    /// Like [`Sender::send`], for messages that already have their frame headers. Does not check their size.
+    pub async fn send_frame(&mut self, frame: Bytes) -> Result<(), Status> {
         self.flush().await?;
         self.rest = frame;
         self.flush().await
@@ -157,9 +194,9 @@ impl Receiver {
 
     /// Returns the response of a unary call.
     pub async fn single<M: Message + Default>(mut self) -> Result<M, Status> {
-        let reply = self.next_bytes().await?;
-        match (reply, self.next_bytes().await?) {
-            (Some(reply), None) => M::decode(reply).map_err(Status::internal),
+        let response = self.next_bytes().await?;
+        match (response, self.next_bytes().await?) {
+            (Some(response), None) => M::decode(response).map_err(Status::internal),
             _ => Err(Status::new(Code::Internal, "the server did not send exactly one reply")),
         }
     }
@@ -201,6 +238,19 @@ impl Receiver {
         trailers.take()
     }
 
+    /// Waits for the HTTP response, for a caller that interprets it with tonic. Reading must not have begun.
+    pub async fn into_response(
+        mut self,
+    ) -> Result<http::Response<impl Body<Data = Bytes, Error = Status>>, Status> {
+        let State::Head(response) = &mut self.state else {
+            return Err(Status::internal("the response is already being read"));
+        };
+        let (head, body) = response.await.map_err(|error| self.calls.interrupted_by(&error))?.into_parts();
+        self.calls.abandoned.store(0, Relaxed);
+        self.state = State::Body(body);
+        Ok(http::Response::from_parts(head, ResponseBody(self)))
+    }
+
     fn poll_headers(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>> {
         let State::Head(response) = &mut self.state else { return Poll::Ready(None) };
         let response = ready!(Pin::new(response).poll(cx));
@@ -227,12 +277,8 @@ impl Receiver {
             match &mut self.state {
                 State::Head(_) => drop(ready!(self.poll_headers(cx))),
                 State::Body(body) => {
-                    let trailers = match ready!(body.poll_data(cx)) {
-                        Some(Ok(chunk)) => {
-                            // Fails only on a closed stream, which the next read reports.
-                            let _ = body.flow_control().release_capacity(chunk.len());
-                            return Poll::Ready(Ok(Some(chunk)));
-                        }
+                    let trailers = match ready!(self.calls.poll_data(body, cx)) {
+                        Some(Ok(chunk)) => return Poll::Ready(Ok(Some(chunk))),
                         Some(Err(error)) => Err(error),
                         None => ready!(body.poll_trailers(cx)),
                     };
@@ -253,6 +299,29 @@ impl Drop for Receiver {
         if matches!(self.state, State::Head(_)) {
             self.calls.abandoned.fetch_add(1, Relaxed);
         }
+    }
+}
+
+/// The data and the trailers of a call, as the server sent them.
+struct ResponseBody(Receiver);
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Receiver { state: State::Body(body), calls, .. } = &mut self.get_mut().0 else {
+            return Poll::Ready(None);
+        };
+        let frame = match ready!(calls.poll_data(body, cx)) {
+            Some(chunk) => Some(chunk.map(Frame::data)),
+            None => ready!(body.poll_trailers(cx)).transpose().map(|trailers| trailers.map(Frame::trailers)),
+        };
+        Poll::Ready(match frame {
+            // A server that responds before the end of the request resets the stream in this way.
+            Some(Err(error)) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => None,
+            frame => frame.map(|frame| frame.map_err(|error| calls.interrupted_by(&error))),
+        })
     }
 }
 

@@ -1,16 +1,18 @@
 //! One HTTP/2 connection and its task. It closes when all its handles and calls are dropped.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::client::{Builder, SendRequest};
+use h2::client::{Builder, ResponseFuture, SendRequest};
 use h2::{Ping, PingPong};
 use http::header::{CONTENT_TYPE, TE};
 use http::uri::{Authority, Scheme};
 use http::{HeaderMap, HeaderValue, Method, Request, Uri};
+use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -66,7 +68,7 @@ impl Default for Settings {
 pub struct Keepalive {
     /// Time between pings.
     pub interval: Duration,
-    /// The connection fails if a ping is not acknowledged within this time.
+    /// The connection fails if a ping is not acknowledged within this time, and no data arrives either.
     pub timeout: Duration,
     /// Whether to ping while no call is open.
     pub without_calls: bool,
@@ -77,7 +79,7 @@ pub struct Keepalive {
 pub struct Connection {
     requests: SendRequest<Bytes>,
     scheme: Scheme,
-    authority: Authority,
+    pub(super) authority: Authority,
     send_limit: usize,
     calls: Arc<Calls>,
     task: AbortHandle,
@@ -129,6 +131,23 @@ impl Connection {
             Err(error) if self.is_usable() => Err(Status::internal(error)),
             Err(error) => Err(self.calls.interrupted(&error)),
         }
+    }
+
+    pub(super) async fn unary<R: Message + Default>(
+        &self,
+        path: &str,
+        metadata: HeaderMap,
+        request: &impl Message,
+    ) -> Result<R, Status> {
+        let (sender, receiver) = self.open(path, metadata)?;
+        sender.send_only(request.encode_to_vec().into())?;
+        receiver.single().await
+    }
+
+    /// Sends `OPTIONS /`, which has no effect. Dropping the result cancels it.
+    pub(super) fn request_options(&self) -> Option<ResponseFuture> {
+        let request = Request::options(format!("{}://{}/", self.scheme, self.authority)).body(()).ok()?;
+        Some(self.requests.clone().send_request(request, true).ok()?.0)
     }
 
     /// Whether the connection takes new calls. One that does not may still complete its open calls.
@@ -183,9 +202,20 @@ async fn drive(
 async fn ping_until_timeout(keepalive: Keepalive, mut pings: PingPong, calls: &Calls) {
     loop {
         sleep(keepalive.interval.max(PING_INTERVAL_MIN)).await;
-        let wanted = keepalive.without_calls || calls.open.load(Relaxed) > 0;
-        if wanted && timeout(keepalive.timeout, pings.ping(Ping::opaque())).await.is_err() {
-            return log::warn!("keepalive ping failed to receive ACK within timeout; closing the connection");
+        if !keepalive.without_calls && calls.open.load(Relaxed) == 0 {
+            continue;
+        }
+
+        // On a slow link the acknowledgement waits behind the responses, which also prove that the server is alive.
+        calls.has_received.store(false, Relaxed);
+        let mut ping = pin!(pings.ping(Ping::opaque()));
+        while timeout(keepalive.timeout, &mut ping).await.is_err() {
+            if !calls.has_received.swap(false, Relaxed) {
+                calls.has_timed_out.store(true, Relaxed);
+                return log::warn!(
+                    "keepalive ping failed to receive ACK within timeout; closing the connection"
+                );
+            }
         }
     }
 }

@@ -4,20 +4,26 @@ use trilith_rpc::url::Url;
 
 /// Parses a URL or `host:port`. The latter uses TLS if `secure` is set. An empty host means this machine.
 pub fn parse(endpoint: &str, secure: bool) -> Result<Url, String> {
-    let endpoint = endpoint.trim();
+    Url::parse(&split(endpoint.trim(), secure).to_string())
+}
+
+/// Like [`parse`], but validates neither the scheme nor the address.
+pub fn split(endpoint: &str, secure: bool) -> Url {
+    // Three slashes (`unix:///run/a`) make an absolute path. Paths also follow a single colon.
     let (scheme, rest) = match (endpoint.split_once("://"), endpoint.split_once(':')) {
         (Some(parts), _) | (None, Some(parts @ ("unix" | "unixs", _))) => parts,
         _ => (if secure { "https" } else { "http" }, endpoint),
     };
 
-    match scheme.to_ascii_lowercase().as_str() {
+    let scheme = scheme.to_ascii_lowercase();
+    match scheme.as_str() {
         // As in etcd's client, only `http` turns configured TLS off.
-        "unix" if secure => Url::parse(&format!("unixs://{rest}")),
-        "unix" | "unixs" => Url::parse(&format!("{scheme}://{rest}")),
+        "unix" if secure => Url { scheme: "unixs".to_owned(), address: rest.to_owned() },
+        "unix" | "unixs" => Url { scheme, address: rest.to_owned() },
         _ => {
             let address = rest.split(['/', '?', '#']).next().unwrap_or_default();
             let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
-            Url::parse(&format!("{scheme}://{host}{address}"))
+            Url { scheme, address: format!("{host}{address}") }
         }
     }
 }

@@ -1,18 +1,19 @@
-//! A client with several endpoints, one connection at a time, and a time limit for every step.
+//! A [`Channel`] with a time limit for every step, for discovery, joining and trace export.
 //!
 //! If a request fails on one endpoint, the client sends it to the next, so requests must be idempotent. Streams are
 //! not resumed: if one breaks, its reader must open another.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
 use prost::Message;
 use tokio::time::timeout;
-use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::status::{AUTH_NOT_ENABLED, Code, Status};
+use trilith_rpc::status::{Code, DEADLINE_EXCEEDED, Status};
 
-use super::{Keepalive, Receiver, Settings, endpoint, unavailable};
-use crate::outbound::proxy_for_grpc;
+use super::{
+    Channel, ChannelOptions, Dialer, Endpoint, Keepalive, Receiver, Settings, Subchannel, unavailable,
+};
 use crate::tls::{Connector, Handshakes};
 
 /// Largest message that the client accepts.
@@ -41,40 +42,44 @@ pub struct Options {
 /// The endpoints of a service, and the connection to one of them.
 pub struct Client {
     options: Options,
-    dialer: Connector,
-    connection: Option<Connection>,
-    /// The endpoint to try first.
-    next: usize,
-}
-
-struct Connection {
-    grpc: super::Connection,
-    /// The authentication token, if the client has credentials.
-    metadata: HeaderMap,
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.grpc.abort();
-    }
-}
-
-fn deadline_exceeded() -> Status {
-    Status::new(Code::DeadlineExceeded, "context deadline exceeded")
+    connector: Connector,
+    /// The error says why no endpoint is valid.
+    channel: Result<Arc<Channel>, Status>,
 }
 
 async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    timeout(limit, call).await.map_err(|_| deadline_exceeded())?
+    timeout(limit, call).await.map_err(|_| DEADLINE_EXCEEDED)?
 }
 
 impl Client {
     /// Creates a client. It connects with its first request.
     pub fn new(options: Options) -> Client {
-        let dialer = Connector::new(options.tls.clone(), Handshakes::default());
-        Client { options, dialer, connection: None, next: 0 }
+        let connector = Connector::new(options.tls.clone(), Handshakes::default());
+        let keepalive = Keepalive {
+            interval: options.keepalive_time,
+            timeout: options.keepalive_timeout,
+            without_calls: false,
+        };
+        let dialer = Dialer {
+            connector: connector.clone(),
+            settings: Settings {
+                keepalive: Some(keepalive),
+                receive_limit: RESPONSE_BYTES_MAX,
+                ..Settings::default()
+            },
+            socket_timeout: None,
+            write_timeout: Some(options.request_timeout),
+        };
+
+        let mut parsed = options.endpoints.iter().map(|name| Endpoint::parse(name, options.secure));
+        let (probe_timeout, user) = (options.dial_timeout, options.user.clone());
+        let channel_options = ChannelOptions { dialer, probe_timeout, user, ..Default::default() };
+        let channel = Channel::new(parsed.clone().flatten().collect(), channel_options)
+            .ok_or_else(|| unavailable(parsed.find_map(Result::err).as_deref().unwrap_or("no endpoint")));
+        Client { options, connector, channel }
     }
 
     /// Checks the TLS files and the credentials, so that errors in them are reported at once. Connects only if there
@@ -83,13 +88,13 @@ impl Client {
         if self.options.secure {
             let invalid =
                 |error: std::io::Error| Status { code: Code::Unknown, message: error.to_string().into() };
-            self.dialer.check().map_err(invalid)?;
+            self.connector.check().map_err(invalid)?;
         }
         if self.options.user.is_none() {
             return Ok(());
         }
         let limit = self.options.dial_timeout;
-        with_timeout(limit, self.connect_any()).await
+        with_timeout(limit, self.connect()).await.map(drop)
     }
 
     /// Sends a unary request to the endpoints in turn, until one answers.
@@ -101,7 +106,7 @@ impl Client {
         let limit = self.options.request_timeout;
         let response = with_timeout(limit, self.call_any(path, request)).await;
         if response.is_err() {
-            self.connection = None;
+            self.disconnect();
         }
         response
     }
@@ -113,17 +118,17 @@ impl Client {
     ) -> Result<R, Status> {
         let mut outcome = Err(unavailable("no endpoint"));
         for _ in 0..self.options.endpoints.len() {
-            outcome = match self.connect_any().await {
-                Ok(()) => match &self.connection {
-                    Some(connection) => connection.call(path, request).await,
-                    None => outcome,
-                },
-                Err(error) => return Err(error),
+            let subchannel = self.connect().await?;
+            let attempt = async {
+                let (sender, receiver) = subchannel.open(path, HeaderMap::new())?;
+                sender.send_only(request.encode_to_vec().into())?;
+                receiver.single().await
             };
+            outcome = attempt.await;
 
             match &outcome {
                 Err(error) if matches!(error.code, Code::Unavailable | Code::Unauthenticated) => {
-                    self.connection = None;
+                    self.disconnect();
                 }
                 _ => break,
             }
@@ -135,93 +140,25 @@ impl Client {
     pub async fn open(&mut self, path: &str, first: &impl Message) -> Result<Receiver, Status> {
         let limit = self.options.request_timeout;
         let opened = with_timeout(limit, async {
-            self.connect_any().await?;
-            match &self.connection {
-                Some(connection) => connection.open(path, first).await,
-                None => Err(unavailable("no endpoint")),
-            }
+            let (mut sender, mut receiver) = self.connect().await?.open(path, HeaderMap::new())?;
+            // Does not half-close the call, because a server may then end it.
+            sender.send(first).await?;
+            receiver.headers().await;
+            Ok(receiver)
         });
         opened.await
     }
 
     /// Closes the connection. The next request goes to another endpoint.
     pub fn disconnect(&mut self) {
-        self.connection = None;
-    }
-
-    /// Connects if there is no connection. Tries each endpoint once.
-    async fn connect_any(&mut self) -> Result<(), Status> {
-        if self.connection.is_some() {
-            return Ok(());
+        if let Ok(channel) = &self.channel
+            && let Some(connection) = channel.abandon_current("disconnected")
+        {
+            connection.abort();
         }
-
-        let mut last = unavailable("no endpoint");
-        for _ in 0..self.options.endpoints.len() {
-            let endpoint = &self.options.endpoints[self.next % self.options.endpoints.len()];
-            self.next += 1;
-            let Ok(connected) = timeout(self.options.dial_timeout, self.connect(endpoint)).await else {
-                last = deadline_exceeded();
-                continue;
-            };
-
-            match connected {
-                Ok(connection) => {
-                    self.connection = Some(connection);
-                    return Ok(());
-                }
-                // Wrong credentials are wrong at every endpoint.
-                Err(error) if error.code != Code::Unavailable => return Err(error),
-                Err(error) => last = error,
-            }
-        }
-        Err(last)
     }
 
-    async fn connect(&self, endpoint: &str) -> Result<Connection, Status> {
-        let url = endpoint::parse(endpoint, self.options.secure).map_err(unavailable)?;
-        let (limit, stall) = (self.options.dial_timeout, self.options.request_timeout);
-        let proxy = proxy_for_grpc(&url);
-        let stream = self.dialer.dial(&url, proxy.as_ref(), limit, stall).await.map_err(unavailable)?;
-
-        let keepalive = Keepalive {
-            interval: self.options.keepalive_time,
-            timeout: self.options.keepalive_timeout,
-            without_calls: false,
-        };
-        let settings =
-            Settings { keepalive: Some(keepalive), receive_limit: RESPONSE_BYTES_MAX, ..Settings::default() };
-        let grpc = super::Connection::start(stream, Some(&url), settings).await?;
-        let mut connection = Connection { grpc, metadata: HeaderMap::new() };
-
-        if let Some((name, password)) = &self.options.user {
-            let request = pb::AuthenticateRequest { name: name.clone(), password: password.clone() };
-            let response: Result<pb::AuthenticateResponse, Status> =
-                connection.call("/etcdserverpb.Auth/Authenticate", &request).await;
-            match response {
-                Ok(response) => {
-                    connection.metadata.insert("token", response.token.parse().map_err(unavailable)?);
-                }
-                // Without authentication, the server accepts all clients.
-                Err(error) if error == AUTH_NOT_ENABLED => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(connection)
-    }
-}
-
-impl Connection {
-    async fn call<R: Message + Default>(&self, path: &str, request: &impl Message) -> Result<R, Status> {
-        let (sender, receiver) = self.grpc.open(path, self.metadata.clone())?;
-        sender.send_only(request.encode_to_vec().into())?;
-        receiver.single().await
-    }
-
-    /// Does not half-close the call, because a server may then end it.
-    async fn open(&self, path: &str, first: &impl Message) -> Result<Receiver, Status> {
-        let (mut sender, mut receiver) = self.grpc.open(path, self.metadata.clone())?;
-        sender.send(first).await?;
-        receiver.headers().await;
-        Ok(receiver)
+    async fn connect(&self) -> Result<Arc<Subchannel>, Status> {
+        self.channel.clone()?.connect().await
     }
 }

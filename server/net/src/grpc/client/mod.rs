@@ -1,16 +1,25 @@
-//! The gRPC client of discovery, trace export, the JSON gateway and the proxy, built directly on h2.
+//! The gRPC client of the tools, the proxies, the v2 API, discovery, joining, trace export and the JSON gateway.
 //!
-//! A [`Connection`] carries calls, each with a [`Sender`] and a [`Receiver`]. A call that is not read blocks no other.
-//! The client never repeats a request: choosing endpoints and retrying is up to its users, or to
-//! [`failover`].
+//! A [`Channel`] chooses among the endpoints of a service, and its [`Dialer`] opens each [`Connection`]. A connection
+//! carries calls, each with a [`Sender`] and a [`Receiver`]. A call that is not read blocks no other.
+//!
+//! None of these repeats a request, because that rule differs: the proxies repeat nothing, the tools repeat reads, and
+//! [`failover`] serves callers whose requests are all idempotent.
+//!
+//! Connections use h2 directly, since tonic's transport costs a relay more CPU per request. The tools run tonic's
+//! stubs over them, with [`Receiver::into_response`].
 
 mod call;
+mod channel;
 mod connection;
+mod dial;
 pub mod endpoint;
 pub mod failover;
 
 pub use call::{Receiver, Sender};
+pub use channel::{Channel, ChannelOptions, Subchannel};
 pub use connection::{Connection, Keepalive, Settings};
+pub use dial::{Dialer, Endpoint};
 use trilith_rpc::status::{Code, Status};
 
 /// The status of a call that cannot reach its server.

@@ -3,7 +3,7 @@
 //! | subject | modules |
 //! | --- | --- |
 //! | requests | [`url`], [`credentials`], [`fields`], [`txn`] |
-//! | responses | [`status`], [`reply`] |
+//! | responses | [`status`], [`response`] |
 //! | the current call | [`scope`], [`activity`], [`slow_call`], [`text_format`] |
 //! | admission to memory and threads | [`pool`], [`allowance`], [`blocking`], [`runtime`] |
 #![forbid(unsafe_code)]
@@ -14,7 +14,7 @@ pub mod blocking;
 pub mod credentials;
 pub mod fields;
 pub mod pool;
-pub mod reply;
+pub mod response;
 pub mod runtime;
 pub mod scope;
 pub mod slow_call;
@@ -24,3 +24,6 @@ pub mod txn;
 pub mod url;
 
 pub use trilith_proto::status;
+
+/// The former name of [`response`].
+pub use response as reply;

@@ -10,7 +10,7 @@ use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::{DeleteRangeResponse, RangeResponse, RequestOp, TxnRequest, TxnResponse};
 use trilith_telemetry::log_value;
 
-use crate::reply::{Body, RangeSize};
+use crate::response::{Body, RangeSize};
 use crate::text_format;
 
 /// A finished unary call.
@@ -120,7 +120,7 @@ fn decode<M: Message + Default>(message: Bytes) -> M {
 /// Decodes a response, unless it is streamed.
 pub fn decode_body<M: Message + Default>(body: &Body) -> M {
     match body {
-        Body::Whole(reply) => decode(reply.message()),
+        Body::Whole(response) => decode(response.message()),
         Body::Parts(_) => M::default(),
     }
 }

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use trilith_engine::{Change, Root, StoreError, Value, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchResponse};
-use trilith_rpc::reply::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Reply, put_frame_header};
+use trilith_rpc::response::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Response, put_frame_header};
 
 use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
@@ -46,7 +46,7 @@ impl Prepared<'_> {
 
 impl Encoder {
     /// Encodes the response to a create request.
-    pub fn created(&self, outcome: Result<Created, Refused>) -> Reply {
+    pub fn created(&self, outcome: Result<Created, Refused>) -> Response {
         let response = match outcome {
             Ok(Created { watch_id, revision }) => {
                 WatchResponse { created: true, ..self.response(watch_id, revision) }
@@ -58,19 +58,19 @@ impl Encoder {
                 ..self.response(NO_WATCHER, revision)
             },
         };
-        Reply::of(&response)
+        Response::of(&response)
     }
 
     /// Encodes the response to a cancel request.
-    pub fn canceled(&self, watch_id: i64, revision: i64) -> Reply {
-        Reply::of(&WatchResponse { canceled: true, ..self.response(watch_id, revision) })
+    pub fn canceled(&self, watch_id: i64, revision: i64) -> Response {
+        Response::of(&WatchResponse { canceled: true, ..self.response(watch_id, revision) })
     }
 
     /// Encodes a delivery of any size as whole responses. Blocks while it reads the store.
-    pub fn delivery(&self, delivery: &Delivery, root: &Root) -> Result<Vec<Reply>, StoreError> {
+    pub fn delivery(&self, delivery: &Delivery, root: &Root) -> Result<Vec<Response>, StoreError> {
         let Payload::Stored { revision, span } = &delivery.payload else {
             let responses = self.delivery_within(delivery, root.view(), usize::MAX)?;
-            return Ok(responses.into_iter().flatten().map(Reply::from).collect());
+            return Ok(responses.into_iter().flatten().map(Response::from).collect());
         };
 
         let mut transfer = self.transfer(delivery, *revision, (**span).clone());
@@ -85,7 +85,7 @@ impl Encoder {
             }
             transfer = after;
         }
-        Ok(frames.into_iter().map(|frame| Reply(frame.into())).collect())
+        Ok(frames.into_iter().map(|frame| Response(frame.into())).collect())
     }
 
     /// Encodes a delivery as one response, or as several fragments. None if its events are in the store or exceed
@@ -123,7 +123,7 @@ impl Encoder {
                 }));
             }
         };
-        Ok(Some(vec![Reply::of(&response).into()]))
+        Ok(Some(vec![Response::of(&response).into()]))
     }
 
     /// Reads the previous pair of a change, unless it is large and another stream has it.
@@ -232,8 +232,8 @@ mod tests {
         Encoder { header, fragment_bytes, previous: Arc::default() }
     }
 
-    fn decode(reply: &Pieces) -> WatchResponse {
-        WatchResponse::decode(Reply::from(reply.clone()).message()).unwrap()
+    fn decode(response: &Pieces) -> WatchResponse {
+        WatchResponse::decode(Response::from(response.clone()).message()).unwrap()
     }
 
     #[test]
@@ -260,9 +260,9 @@ mod tests {
             ],
             ..head.clone()
         };
-        let reply = encode_response(&head, &events);
-        assert_eq!(decode(&reply), expected);
-        assert_eq!(Reply::from(reply).message(), expected.encode_to_vec());
+        let encoded = encode_response(&head, &events);
+        assert_eq!(decode(&encoded), expected);
+        assert_eq!(Response::from(encoded).message(), expected.encode_to_vec());
     }
 
     /// W16: a response is split into fragments below the limit.

@@ -3,8 +3,6 @@
 //! Stored pairs are copied as they are, without decoding them. For a delete, the revision is appended, because a
 //! tombstone stores only the key.
 
-use std::ops::Range;
-
 use prost::encoding::{encode_varint, encoded_len_varint};
 use trilith_engine::{ChangeRef, KeyMeta, KeyRange, StoreError, Value, View};
 
@@ -27,10 +25,6 @@ impl Event<'_> {
         bytes_field_len(body_len(change, prev_len))
     }
 
-    pub(super) fn len(&self) -> usize {
-        Event::field_len(self.change, self.prev_kv.as_deref().map(<[u8]>::len))
-    }
-
     /// Passes the bytes of the field to `put`, in pieces.
     pub(super) fn encode(&self, put: &mut impl FnMut(&[u8])) {
         let change = self.change;
@@ -47,16 +41,6 @@ impl Event<'_> {
             put_varint(EVENT_PREV_KV, prev.len() as u64, put);
             put(prev);
         }
-    }
-
-    /// Appends a part of the field's bytes.
-    pub(super) fn encode_part(&self, part: Range<usize>, out: &mut Vec<u8>) {
-        let mut position = 0;
-        self.encode(&mut |piece| {
-            let within = |at: usize| at.saturating_sub(position).min(piece.len());
-            out.extend_from_slice(&piece[within(part.start)..within(part.end)]);
-            position += piece.len();
-        });
     }
 }
 

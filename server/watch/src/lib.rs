@@ -35,7 +35,7 @@ use std::task::{Context, Poll};
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use trilith_rpc::pool::{Pool, Reservation};
-use trilith_rpc::reply::Pieces;
+use trilith_rpc::response::Pieces;
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::{activity, blocking};
 use trilith_state::cold::{self, Misses};
@@ -176,8 +176,8 @@ impl Hub {
         let (encoder, delivery, pool) = (encoder.clone(), delivery.clone(), Arc::clone(&self.pool));
         let encode =
             move |view: View<'_>| encoder.delivery_within(&delivery, view, allowance::stalled(&pool));
-        if let Some(replies) = cold::try_read(self.runtime, root, &encode).await {
-            return replies;
+        if let Some(responses) = cold::try_read(self.runtime, root, &encode).await {
+            return responses;
         }
 
         let root = root.clone();

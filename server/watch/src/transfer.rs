@@ -1,14 +1,14 @@
 //! Encodes responses that are too large for memory from the store, in steps.
 //!
-//! gRPC sends the length of a message before its first byte, so each message is read twice: once for its length, once
-//! for its bytes. A chunk can end anywhere, even within a value. Between steps, a transfer holds only its position.
+//! Each message is measured, which also decides where it ends, and then [`chunked`]. A chunk can end anywhere, even
+//! within a value, so it never exceeds the client's window. Between steps, a transfer holds only its position.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
-use trilith_engine::{Change, Revision, StoreError, View};
+use trilith_engine::{Change, ChangeRef, KeyMeta, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::WatchResponse;
-use trilith_rpc::reply::FRAME_HEADER_BYTES;
-use trilith_rpc::status::{Code, Status};
+use trilith_rpc::status::Status;
+use trilith_state::apply::chunked::{self, Extent, Outline};
 
 use super::delivery::Span;
 use super::event::{Event, previous};
@@ -21,8 +21,6 @@ const STEP_BYTES_MAX: usize = 4 << 20;
 const SHORT_ENTRIES_MAX: usize = 64;
 /// A message of this length takes no further revision.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
-/// The maximum length of a message, as in etcd.
-const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
 
 /// The responses for a [`Span`].
 #[derive(Debug, Clone)]
@@ -43,8 +41,8 @@ enum Phase {
     Search(Search),
     Measure(Measured),
     Send(Sending),
-    /// The next message has this length, which exceeds the maximum.
-    TooLarge(u64),
+    /// The next message exceeds the maximum length.
+    TooLarge(Status),
     Done,
 }
 
@@ -53,15 +51,14 @@ enum Phase {
 struct Measured {
     first: Revision,
     next: Revision,
-    events: usize,
-    events_len: u64,
+    events: Extent,
     /// The main revision of the last event.
     main: i64,
 }
 
 impl Measured {
     fn at(first: Revision) -> Measured {
-        Measured { first, next: first, events: 0, events_len: 0, main: first.main }
+        Measured { first, next: first, events: Extent::default(), main: first.main }
     }
 }
 
@@ -70,12 +67,7 @@ impl Measured {
 struct Sending {
     /// The length of the message and the number of its events, until the first chunk reports them.
     size: Option<(usize, usize)>,
-    /// The frame header and the fields before the events.
-    head: Bytes,
-    next: Revision,
-    /// The bytes of the event at `next` that were sent.
-    offset: usize,
-    events_len: usize,
+    frame: Outline<Revision>,
     /// The first change of the next message.
     following: Option<Revision>,
 }
@@ -122,11 +114,10 @@ impl Transfer {
     /// # Errors
     /// The next message exceeds gRPC's maximum length. The status is the one with which etcd ends the stream.
     pub fn has_more(&self) -> Result<bool, Status> {
-        match self.phase {
-            Phase::TooLarge(len) => {
-                let message =
-                    format!("trying to send message larger than max ({len} vs. {MESSAGE_BYTES_MAX})");
-                Err(Status { code: Code::ResourceExhausted, message: message.into() })
+        match &self.phase {
+            // For a stream, gRPC's message has no prefix.
+            Phase::TooLarge(Status { code, message }) => {
+                Err(Status { code: *code, message: message.trim_start_matches("grpc: ").to_owned().into() })
             }
             Phase::Done => Ok(false),
             _ => Ok(true),
@@ -136,7 +127,7 @@ impl Transfer {
     /// The unsent bytes of the current message. 0 if the next step yields no bytes.
     pub fn unsent(&self) -> usize {
         match &self.phase {
-            Phase::Send(sending) => sending.head.len() + sending.events_len,
+            Phase::Send(sending) => sending.frame.unsent() as usize,
             _ => 0,
         }
     }
@@ -186,6 +177,27 @@ impl Transfer {
         Ok(Phase::Measure(Measured::at(span.first)))
     }
 
+    /// Hands the watcher's changes from `next` on to `each`, with their previous pairs, until it returns false or the
+    /// step ends. Returns whether a change is left: `next` is then the one at which it stopped.
+    fn advance<'v>(
+        &self,
+        view: &View<'v>,
+        next: &mut Revision,
+        budget: &mut StepBudget,
+        mut each: impl FnMut(ChangeRef<'_>, Option<KeyMeta<'v>>) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        let mut goes_on = true;
+        view.scan_changes(*next, self.span.last, &mut |change| {
+            *next = change.revision;
+            goes_on = budget.spend(change.kv.len());
+            if goes_on && self.span.selector.selects(change) {
+                goes_on = each(change, if self.prev_kv { previous(view, change)? } else { None })?;
+            }
+            Ok(goes_on)
+        })?;
+        Ok(!goes_on)
+    }
+
     /// Adds events to the measured part of a message, until the message is complete or the step ends.
     fn measure(
         &self,
@@ -196,35 +208,29 @@ impl Transfer {
         let fragment_head = WatchResponse { fragment: true, ..self.head.clone() };
         let fragment_head_len = fragment_head.encoded_len() as u64;
         let mut pairs = view.pairs();
-        let mut stopped = None;
+        let mut head = None;
 
-        view.scan_changes(message.next, self.span.last, &mut |change| {
-            message.next = change.revision;
-            if !budget.spend(change.kv.len()) {
-                stopped = Some(Phase::Measure(message));
-                return Ok(false);
-            }
-            if !self.span.selector.selects(change) {
-                return Ok(true);
-            }
-
-            let before = if self.prev_kv { previous(view, change)? } else { None };
-            let len = Event::field_len(change, before.map(|meta| pairs.len_of(&meta)).transpose()?) as u64;
-            let with_event = fragment_head_len + message.events_len + len;
+        let has_more = self.advance(view, &mut message.next, budget, |change, before| {
+            let len = Event::field_len(change, before.map(|meta| pairs.len_of(&meta)).transpose()?);
+            let with_event = fragment_head_len + message.events.bytes + len as u64;
 
             // A message ends between revisions once it is long enough, and within one only as a fragment.
-            if change.revision.main != message.main && message.events_len >= BATCH_BYTES_MAX {
-                stopped = Some(begin_message(&self.head, message, Some(change.revision)));
-            } else if message.events > 0 && self.fragment_bytes.is_some_and(|limit| with_event >= limit) {
-                stopped = Some(begin_message(&fragment_head, message, Some(change.revision)));
+            if change.revision.main != message.main && message.events.bytes >= BATCH_BYTES_MAX {
+                head = Some(&self.head);
+            } else if message.events.items > 0 && self.fragment_bytes.is_some_and(|max| with_event >= max) {
+                head = Some(&fragment_head);
             } else {
-                message.events += 1;
-                message.events_len += len;
+                message.events.count(len);
                 message.main = change.revision.main;
             }
-            Ok(stopped.is_none())
+            Ok(head.is_none())
         })?;
-        Ok(stopped.unwrap_or_else(|| begin_message(&self.head, message, None)))
+
+        Ok(match head {
+            Some(head) => begin_message(head, message, Some(message.next)),
+            None if has_more => Phase::Measure(message),
+            None => begin_message(&self.head, message, None),
+        })
     }
 
     /// Encodes the next `chunk_bytes` of a measured message.
@@ -235,39 +241,18 @@ impl Transfer {
         chunk_bytes: usize,
         budget: &mut StepBudget,
     ) -> Result<(Phase, Chunk), StoreError> {
-        let chunk_bytes = chunk_bytes.min(self.unsent());
-        let mut out = Vec::with_capacity(chunk_bytes);
-        out.extend_from_slice(&rest.head.split_to(rest.head.len().min(chunk_bytes)));
-
         let mut pairs = view.pairs();
-        let mut stopped = false;
-        view.scan_changes(rest.next, self.span.last, &mut |change| {
-            rest.next = change.revision;
-            stopped = out.len() == chunk_bytes || !budget.spend(change.kv.len());
-            if stopped || !self.span.selector.selects(change) {
-                return Ok(!stopped);
-            }
-
-            let before = if self.prev_kv { previous(view, change)? } else { None };
-            let event = Event { change, prev_kv: before.map(|meta| pairs.get(&meta)).transpose()? };
-
-            let unsent = event.len().checked_sub(rest.offset).filter(|unsent| *unsent <= rest.events_len);
-            let unsent = unsent.ok_or_else(length_mismatch)?;
-            let taken = unsent.min(chunk_bytes - out.len());
-            event.encode_part(rest.offset..rest.offset + taken, &mut out);
-            rest.events_len -= taken;
-            rest.offset = if taken < unsent { rest.offset + taken } else { 0 };
-            stopped = taken < unsent || rest.events_len == 0;
-            Ok(!stopped)
+        let bytes = rest.frame.next_chunk(chunk_bytes, |next, chunk: &mut chunked::Chunk<'_>| {
+            self.advance(view, next, budget, |change, before| {
+                let event = Event { change, prev_kv: before.map(|meta| pairs.get(&meta)).transpose()? };
+                chunk.put_part(|mut put| event.encode(&mut put))
+            })
         })?;
-        if !stopped {
-            return Err(length_mismatch());
-        }
 
-        assert!(out.len() <= chunk_bytes, "a chunk fits into the memory that was charged for it");
-        let chunk = Chunk { bytes: out.into(), begins: rest.size.take() };
+        assert!(bytes.len() <= chunk_bytes, "a chunk fits into the memory that was charged for it");
+        let chunk = Chunk { bytes, begins: rest.size.take() };
         let phase = match rest.following {
-            _ if rest.events_len > 0 => Phase::Send(rest),
+            _ if rest.frame.unsent() > 0 => Phase::Send(rest),
             Some(next) => Phase::Measure(Measured::at(next)),
             None => Phase::Done,
         };
@@ -302,45 +287,31 @@ pub(super) fn first_changes(view: &View<'_>, span: &Span, count: usize) -> Resul
 
 /// The phase after a message has been measured.
 fn begin_message(head: &WatchResponse, message: Measured, following: Option<Revision>) -> Phase {
-    let len = head.encoded_len() as u64 + message.events_len;
-    if message.events == 0 {
+    if message.events.items == 0 {
         return Phase::Done;
     }
-    if len > MESSAGE_BYTES_MAX {
-        return Phase::TooLarge(len);
-    }
 
-    let mut start = BytesMut::with_capacity(FRAME_HEADER_BYTES + head.encoded_len());
-    start.put_u8(0);
-    start.put_u32(len as u32);
-    head.encode_raw(&mut start);
-    Phase::Send(Sending {
-        size: Some((len as usize, message.events)),
-        head: start.freeze(),
-        next: message.first,
-        offset: 0,
-        events_len: message.events_len as usize,
-        following,
-    })
-}
-
-/// History never changes, so both reads should find the same. This is an error and not an assertion, because the bytes
-/// come from a file that may be damaged.
-fn length_mismatch() -> StoreError {
-    StoreError::Inconsistent("two reads of the same changes returned different lengths".into())
+    let mut outline = Outline::new(|buf| head.encode_raw(buf));
+    outline.put_stored(message.first, message.events);
+    let size = Some((outline.unsent() as usize, message.events.items));
+    outline.framed().map_or_else(Phase::TooLarge, |frame| Phase::Send(Sending { size, frame, following }))
 }
 
 #[cfg(test)]
 mod tests {
+    use trilith_rpc::status::Code;
+
     use super::*;
+
+    const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
 
     #[test]
     fn a_message_beyond_two_gibibytes_gets_the_error_of_grpc() {
         let head = WatchResponse { watch_id: 1, ..WatchResponse::default() };
-        let phase = |events_len| {
+        let phase = |bytes| {
             begin_message(
                 &head,
-                Measured { events: 1, events_len, ..Measured::at(Revision::default()) },
+                Measured { events: Extent { items: 1, bytes }, ..Measured::at(Revision::default()) },
                 None,
             )
         };
@@ -352,7 +323,7 @@ mod tests {
             phase: phase(MESSAGE_BYTES_MAX - 1),
             ..Transfer::new(head.clone(), false, None, span)
         };
-        let text = "trying to send message larger than max (2147483648 vs. 2147483647)";
-        assert_eq!(transfer.has_more(), Err(Status::new(Code::ResourceExhausted, text)));
+        let message = "trying to send message larger than max (2147483648 vs. 2147483647)";
+        assert_eq!(transfer.has_more(), Err(Status::new(Code::ResourceExhausted, message)));
     }
 }

@@ -23,7 +23,7 @@ use super::phases::{Phase, Timeline};
 use super::slow::Breakdown;
 use super::top::{Counts, Traffic};
 use super::{Activity, clipped};
-use crate::reply::{Body, FRAME_HEADER_BYTES};
+use crate::response::{Body, FRAME_HEADER_BYTES};
 use crate::status::{self, Code, Status};
 
 /// A response up to this size is handed to the transport at once, so its call has no time of sending.

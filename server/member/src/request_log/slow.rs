@@ -6,7 +6,7 @@ use bytes::Bytes;
 use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::response_op::Response as OpResponse;
 use trilith_proto::etcdserverpb::{RangeRequest, TxnRequest, TxnResponse};
-use trilith_rpc::reply::Body;
+use trilith_rpc::response::Body;
 use trilith_rpc::slow_call::{decode_body, range_size};
 use trilith_rpc::status::Status;
 use trilith_rpc::text_format;
@@ -66,7 +66,7 @@ pub(crate) fn entry(metrics: &Metrics, took: Duration, expected: Duration, data:
     let request = command::decode(data).map(|request| entry_text::entry(&request)).unwrap_or_default();
     let response = match outcome {
         Applied::Done(body) | Applied::AfterCompaction(body) => {
-            body.as_ref().map(|reply| format!("size:{}", reply.message().len()))
+            body.as_ref().map(|whole| format!("size:{}", whole.message().len()))
         }
         Applied::Put(header) => Ok(format!("size:{}", prost::encoding::message::encoded_len(1, header))),
         Applied::OverQuota | Applied::Deferred(_) | Applied::Long(_) => Ok(String::new()),

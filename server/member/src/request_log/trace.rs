@@ -12,7 +12,7 @@ use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest};
 use trilith_rpc::activity::{self, Breakdown, TRACE_THRESHOLD as THRESHOLD};
-use trilith_rpc::reply::Body;
+use trilith_rpc::response::Body;
 use trilith_rpc::status::Status;
 use trilith_state::apply::command::{self, Command};
 use trilith_telemetry::log_value::{self, List};
@@ -62,8 +62,8 @@ pub(crate) fn range(steps: &[Step], request: &RangeRequest, body: &Result<Body, 
     }
     let detail = Detail::default().text("range_begin", &request.key).text("range_end", &request.range_end);
     let detail = match body {
-        Ok(Body::Whole(reply)) => {
-            let response = RangeResponse::decode(reply.message()).unwrap_or_default();
+        Ok(Body::Whole(whole)) => {
+            let response = RangeResponse::decode(whole.message()).unwrap_or_default();
             let revision = response.header.map_or(0, |header| header.revision);
             detail.field("response_count", response.kvs.len()).field("response_revision", revision)
         }

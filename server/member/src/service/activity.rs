@@ -9,7 +9,7 @@ use trilith_proto::trilithpb::{
     WatchersResponse,
 };
 use trilith_rpc::blocking;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_telemetry::metrics::Stopwatch;
 
@@ -23,25 +23,29 @@ const WATCHERS_MAX: usize = 10_000;
 const KEY_BYTES_MAX: usize = 256;
 
 /// Returns the busiest callers, prefixes and keys.
-pub async fn activity(handle: &Handle, _: ActivityRequest) -> Result<Reply, Status> {
+pub async fn activity(handle: &Handle, _: ActivityRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let (header, recent) = (header(handle), handle.activity().top.recent(Stopwatch::start()));
     blocking::run(handle.runtime(), move || {
-        Ok(Reply::of(&ActivityResponse { header, ..recent.into_response() }))
+        Ok(Response::of(&ActivityResponse { header, ..recent.into_response() }))
     })
     .await
 }
 
 /// Returns the recent slow requests, newest first.
-pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Reply, Status> {
+pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let slow = &handle.activity().slow;
     let threshold_micros = slow.threshold.as_micros() as u64;
-    Ok(Reply::of(&SlowRequestsResponse { header: header(handle), requests: slow.list(), threshold_micros }))
+    Ok(Response::of(&SlowRequestsResponse {
+        header: header(handle),
+        requests: slow.list(),
+        threshold_micros,
+    }))
 }
 
 /// Returns the watchers, the furthest behind first.
-pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Reply, Status> {
+pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let limit = if request.limit == 0 { WATCHERS_DEFAULT } else { WATCHERS_MAX.min(request.limit as usize) };
     let (header, (listed, count)) = (header(handle), handle.hub().list(limit));
@@ -56,7 +60,7 @@ pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Reply
             prev_kv: watcher.prev_kv,
             revisions_behind: watcher.revisions_behind,
         });
-        Ok(Reply::of(&WatchersResponse { header, watchers: watchers.collect(), count: count as u64 }))
+        Ok(Response::of(&WatchersResponse { header, watchers: watchers.collect(), count: count as u64 }))
     })
     .await
 }

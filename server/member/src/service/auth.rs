@@ -12,7 +12,7 @@ use trilith_proto::authpb::Permission;
 use trilith_proto::authpb::permission::Type;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::blocking;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::auth::{AuthStatus, ROOT, all, role, user};
 use trilith_state::apply::command::Command;
@@ -28,7 +28,7 @@ macro_rules! proposed {
             pub fn $name(
                 handle: &Handle,
                 request: pb::$request,
-            ) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
+            ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
                 handle.propose(&Command::$command(request))
             }
         )*
@@ -57,7 +57,7 @@ proposed! {
 }
 
 /// Adds a user. The caller's permission is checked first, because hashing a password is expensive.
-pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> Result<Reply, Status> {
+pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> Result<Response, Status> {
     handle.require_root()?;
     if !request.options.is_some_and(|options| options.no_password) {
         let password = std::mem::take(&mut request.password);
@@ -70,7 +70,7 @@ pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> R
 pub async fn user_change_password(
     handle: &Handle,
     mut request: pb::AuthUserChangePasswordRequest,
-) -> Result<Reply, Status> {
+) -> Result<Response, Status> {
     handle.require_root()?;
     if !request.password.is_empty() {
         let password = std::mem::take(&mut request.password);
@@ -81,7 +81,7 @@ pub async fn user_change_password(
 
 /// Logs a user in. The password is checked here, not through the log. If users or roles have changed by the time the
 /// login is applied, it is checked again.
-pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> Result<Reply, Status> {
+pub async fn authenticate(handle: &Handle, request: pb::AuthenticateRequest) -> Result<Response, Status> {
     handle.read_point().await?;
     loop {
         let revision = check_password(handle, &request).await?;
@@ -109,13 +109,13 @@ async fn add_signed_token(
     handle: &Handle,
     user: String,
     revision: u64,
-    response: Reply,
-) -> Result<Reply, Status> {
+    response: Response,
+) -> Result<Response, Status> {
     let Provider::Jwt(jwt) = &handle.logins().provider else { return Ok(response) };
     let jwt = Arc::clone(jwt);
     let token = blocking::run(handle.runtime(), move || jwt.sign(&user, revision)).await?;
     let response = pb::AuthenticateResponse::decode(response.message()).map_err(Status::internal)?;
-    Ok(Reply::of(&pb::AuthenticateResponse { token, ..response }))
+    Ok(Response::of(&pb::AuthenticateResponse { token, ..response }))
 }
 
 /// Checks a password. Returns the auth revision at which it was correct.
@@ -154,15 +154,15 @@ async fn linearizable_root(
 }
 
 /// Returns whether authentication is enabled. Needs no permission.
-pub async fn status(handle: &Handle, request: pb::AuthStatusRequest) -> Result<Reply, Status> {
+pub async fn status(handle: &Handle, request: pb::AuthStatusRequest) -> Result<Response, Status> {
     handle.identity()?;
     let (root, header) = linearizable_root(handle, Command::AuthStatus(request)).await?;
     let AuthStatus { enabled, revision } = AuthStatus::read(root.view())?;
-    Ok(Reply::of(&pb::AuthStatusResponse { header, enabled, auth_revision: revision }))
+    Ok(Response::of(&pb::AuthStatusResponse { header, enabled, auth_revision: revision }))
 }
 
 /// Returns the roles of a user. Without root, users can query only themselves.
-pub async fn user_get(handle: &Handle, request: pb::AuthUserGetRequest) -> Result<Reply, Status> {
+pub async fn user_get(handle: &Handle, request: pb::AuthUserGetRequest) -> Result<Response, Status> {
     let (root, header) = linearizable_root(handle, Command::AuthUserGet(request.clone())).await?;
     if let Err(refused) = handle.guard(&root)?.admin()
         && handle.identity()?.user != request.name
@@ -170,18 +170,18 @@ pub async fn user_get(handle: &Handle, request: pb::AuthUserGetRequest) -> Resul
         return Err(refused);
     }
     let user = user(root.view(), &request.name)?.ok_or(status::USER_NOT_FOUND)?;
-    Ok(Reply::of(&pb::AuthUserGetResponse { header, roles: user.roles }))
+    Ok(Response::of(&pb::AuthUserGetResponse { header, roles: user.roles }))
 }
 
 /// Lists all users.
-pub async fn user_list(handle: &Handle, request: pb::AuthUserListRequest) -> Result<Reply, Status> {
+pub async fn user_list(handle: &Handle, request: pb::AuthUserListRequest) -> Result<Response, Status> {
     let (root, header) = linearizable_root(handle, Command::AuthUserList(request)).await?;
     handle.guard(&root)?.admin()?;
-    Ok(Reply::of(&pb::AuthUserListResponse { header, users: all(root.view(), TreeId::AuthUsers)? }))
+    Ok(Response::of(&pb::AuthUserListResponse { header, users: all(root.view(), TreeId::AuthUsers)? }))
 }
 
 /// Returns the permissions of a role. Without root, users can query only their own roles.
-pub async fn role_get(handle: &Handle, request: pb::AuthRoleGetRequest) -> Result<Reply, Status> {
+pub async fn role_get(handle: &Handle, request: pb::AuthRoleGetRequest) -> Result<Response, Status> {
     let (root, header) = linearizable_root(handle, Command::AuthRoleGet(request.clone())).await?;
     if let Err(refused) = handle.guard(&root)?.admin() {
         let own = user(root.view(), &handle.identity()?.user)?;
@@ -192,12 +192,12 @@ pub async fn role_get(handle: &Handle, request: pb::AuthRoleGetRequest) -> Resul
     let role = role(root.view(), &request.role)?.ok_or(status::ROLE_NOT_FOUND)?;
     let everything = Permission { perm_type: Type::Readwrite as i32, key: "".into(), range_end: "\0".into() };
     let perm = if request.role == ROOT { vec![everything] } else { role.key_permission };
-    Ok(Reply::of(&pb::AuthRoleGetResponse { header, perm }))
+    Ok(Response::of(&pb::AuthRoleGetResponse { header, perm }))
 }
 
 /// Lists all roles.
-pub async fn role_list(handle: &Handle, request: pb::AuthRoleListRequest) -> Result<Reply, Status> {
+pub async fn role_list(handle: &Handle, request: pb::AuthRoleListRequest) -> Result<Response, Status> {
     let (root, header) = linearizable_root(handle, Command::AuthRoleList(request)).await?;
     handle.guard(&root)?.admin()?;
-    Ok(Reply::of(&pb::AuthRoleListResponse { header, roles: all(root.view(), TreeId::AuthRoles)? }))
+    Ok(Response::of(&pb::AuthRoleListResponse { header, roles: all(root.view(), TreeId::AuthRoles)? }))
 }

@@ -15,7 +15,7 @@ use prost::Message;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_proto::etcdserverpb::response_op::Response;
+use trilith_proto::etcdserverpb::response_op::Response as OpResponse;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest,
@@ -23,7 +23,7 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::blocking;
-use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::response::{Body, Response};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{Code, Status};
 use trilith_state::apply::command::Command;
@@ -72,17 +72,8 @@ pub(super) async fn first(handle: &Handle, name: &[u8]) -> Result<RangeResponse,
 /// Reads a range and decodes the response, which is expected to be small.
 async fn read(handle: &Handle, request: RangeRequest) -> Result<RangeResponse, Status> {
     match kv::range(handle, request).await? {
-        Body::Whole(reply) => decode(&reply),
-        Body::Parts(mut parts) => {
-            let whole = blocking::read(handle.runtime(), move || {
-                let mut whole = Vec::new();
-                while let Some(part) = parts.next().transpose()? {
-                    whole.extend_from_slice(&part);
-                }
-                Ok(Reply(whole.into()))
-            });
-            decode(&whole.await?)
-        }
+        Body::Whole(response) => decode(&response),
+        parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
     }
 }
 
@@ -94,7 +85,7 @@ pub(super) async fn txn_if_created_at(
     [success, failure]: [Vec<Op>; 2],
 ) -> Result<TxnResponse, Status> {
     match kv::txn(handle, if_created_at(key, revision, [success, failure])).await? {
-        Body::Whole(reply) => decode(&reply),
+        Body::Whole(response) => decode(&response),
         // The pairs are few, but may lie behind many deleted keys.
         parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
     }
@@ -119,8 +110,8 @@ fn hex(id: i64) -> String {
     format!("{sign}{:x}", id.unsigned_abs())
 }
 
-pub(super) fn decode<M: Message + Default>(reply: &Reply) -> Result<M, Status> {
-    M::decode(reply.message()).map_err(Status::internal)
+pub(super) fn decode<M: Message + Default>(response: &Response) -> Result<M, Status> {
+    M::decode(response.message()).map_err(Status::internal)
 }
 
 /// A key under a name that waits to be the oldest one.
@@ -162,7 +153,7 @@ impl Claim {
 
             // The last range of either branch is the count. Only the failure branch has another before it.
             let mut ranges = response.responses.into_iter().rev().filter_map(|inner| match inner.response {
-                Some(Response::ResponseRange(range)) => Some(range),
+                Some(OpResponse::ResponseRange(range)) => Some(range),
                 _ => None,
             });
             let count = ranges.next().map_or(0, |all| all.count);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
 use trilith_proto::{etcdserverpb as pb, ids};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Status};
 use trilith_rpc::url::Url;
@@ -36,13 +36,13 @@ pub trait Peers: Send + Sync + Debug {
 pub type Promoting = Pin<Box<dyn Future<Output = Option<Result<Vec<Member>, Status>>> + Send>>;
 
 /// Lists the members. As in etcd, the headers of this service have no revision.
-pub async fn member_list(handle: &Handle, request: pb::MemberListRequest) -> Result<Reply, Status> {
+pub async fn member_list(handle: &Handle, request: pb::MemberListRequest) -> Result<Response, Status> {
     if request.linearizable {
         handle.read_point().await?;
     }
     handle.require_user()?;
     let members = current_members(handle)?;
-    Ok(Reply::of(&pb::MemberListResponse { header: header(handle), members }))
+    Ok(Response::of(&pb::MemberListResponse { header: header(handle), members }))
 }
 
 /// Adds a voter or a learner. Its id is derived from its peer URLs and the current time.
@@ -50,7 +50,7 @@ pub async fn member_add(
     handle: &Handle,
     peers: &dyn Peers,
     request: pb::MemberAddRequest,
-) -> Result<Reply, Status> {
+) -> Result<Response, Status> {
     let peer_urls = checked_urls(&request.peer_ur_ls)?;
     handle.require_root()?;
 
@@ -66,7 +66,7 @@ pub async fn member_add(
     };
     propose(handle, kind, id, members::encode(&member)).await?;
     let member = Some(to_proto(member));
-    Ok(Reply::of(&pb::MemberAddResponse {
+    Ok(Response::of(&pb::MemberAddResponse {
         header: header(handle),
         member,
         members: current_members(handle)?,
@@ -78,18 +78,18 @@ pub async fn member_remove(
     handle: &Handle,
     peers: &dyn Peers,
     request: pb::MemberRemoveRequest,
-) -> Result<Reply, Status> {
+) -> Result<Response, Status> {
     handle.require_root()?;
     if handle.strict_reconfig_check() {
         ReconfigCheck::of(handle, peers)?.may_remove(request.id)?;
     }
     propose(handle, ConfChangeType::ConfChangeRemoveNode, request.id, Vec::new()).await?;
-    Ok(Reply::of(&pb::MemberRemoveResponse { header: header(handle), members: current_members(handle)? }))
+    Ok(Response::of(&pb::MemberRemoveResponse { header: header(handle), members: current_members(handle)? }))
 }
 
 /// Changes the peer URLs of a member. A learner stays a learner, and malformed URLs are rejected, because the other
 /// members could not connect to them. etcd's members all panic at such URLs.
-pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) -> Result<Reply, Status> {
+pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let peer_urls = match parsed_urls(&request.peer_ur_ls) {
         // etcd accepts any URLs, so this is the only error that it returns here.
@@ -101,7 +101,7 @@ pub async fn member_update(handle: &Handle, request: pb::MemberUpdateRequest) ->
 
     let member = Member { id: request.id, peer_urls, ..Member::default() };
     propose(handle, ConfChangeType::ConfChangeUpdateNode, request.id, members::encode(&member)).await?;
-    Ok(Reply::of(&pb::MemberUpdateResponse { header: header(handle), members: current_members(handle)? }))
+    Ok(Response::of(&pb::MemberUpdateResponse { header: header(handle), members: current_members(handle)? }))
 }
 
 /// Promotes a learner. Only the leader can decide that, so other members forward the request to it, and repeat it
@@ -110,7 +110,7 @@ pub async fn member_promote(
     handle: &Handle,
     peers: &dyn Peers,
     request: pb::MemberPromoteRequest,
-) -> Result<Reply, Status> {
+) -> Result<Response, Status> {
     let promoted =
         timeout(handle.runtime(), handle.request_timeout(), promote(handle, peers, request.id)).await;
     let members = promoted.unwrap_or(Err(status::TIMEOUT)).map_err(|error| match handle.facts().leader {
@@ -118,7 +118,7 @@ pub async fn member_promote(
         _ => error,
     })?;
     let members = members.into_iter().map(to_proto).collect();
-    Ok(Reply::of(&pb::MemberPromoteResponse { header: header(handle), members }))
+    Ok(Response::of(&pb::MemberPromoteResponse { header: header(handle), members }))
 }
 
 async fn promote(handle: &Handle, peers: &dyn Peers, id: u64) -> Result<Vec<Member>, Status> {

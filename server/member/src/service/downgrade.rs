@@ -6,7 +6,7 @@
 use trilith_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use trilith_proto::etcdserverpb::{DowngradeRequest, DowngradeResponse};
 use trilith_proto::membershippb::DowngradeInfoSetRequest;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
 use trilith_state::apply::{downgrade, members};
@@ -14,7 +14,7 @@ use trilith_state::apply::{downgrade, members};
 use crate::core::Handle;
 
 /// Validates, starts or cancels a downgrade. The response has the cluster version, `X.Y`.
-pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Reply, Status> {
+pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let Ok(action) = DowngradeAction::try_from(request.action) else {
         return Err(status::UNKNOWN_METHOD);
@@ -42,7 +42,7 @@ pub async fn downgrade(handle: &Handle, request: DowngradeRequest) -> Result<Rep
     let version = members::cluster_version(root.view())?.unwrap_or_default();
     let version = minor_of(&version).map_or_else(String::new, |(major, minor)| format!("{major}.{minor}"));
     let header = Some(handle.header(root.view().revision(), root.applied().1));
-    Ok(Reply::of(&DowngradeResponse { header, version }))
+    Ok(Response::of(&DowngradeResponse { header, version }))
 }
 
 /// Checks that the cluster can be downgraded to `target` now. Returns the target as `X.Y.0`.

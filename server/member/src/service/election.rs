@@ -14,7 +14,7 @@ use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_watch::{Delivery, Payload, Stream};
 
@@ -23,7 +23,7 @@ use super::watch;
 use crate::core::Handle;
 
 /// Enters an election. Responds once the candidate leads.
-pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply, Status> {
+pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Response, Status> {
     let CampaignRequest { name, lease, value } = request;
     let elected = async {
         let lease = claim::lease_or_new(handle, lease).await?;
@@ -35,18 +35,18 @@ pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Reply
             put_value(handle, &leader, value).await?;
         }
         claim.wait_until_first(status::ELECTION_NOT_LEADER).await?;
-        Ok(Reply::of(&CampaignResponse { header: claim.header, leader: Some(leader) }))
+        Ok(Response::of(&CampaignResponse { header: claim.header, leader: Some(leader) }))
     };
     elected.await.map_err(as_client_error)
 }
 
 /// Changes the value that the leader has proclaimed.
-pub async fn proclaim(handle: &Handle, request: ProclaimRequest) -> Result<Reply, Status> {
+pub async fn proclaim(handle: &Handle, request: ProclaimRequest) -> Result<Response, Status> {
     let mut leader = request.leader.ok_or(status::MISSING_LEADER_KEY)?;
     let proclaimed = async {
         leader.lease = claim::lease_or_new(handle, leader.lease).await?;
         let header = put_value(handle, &leader, request.value).await?;
-        Ok(Reply::of(&ProclaimResponse { header }))
+        Ok(Response::of(&ProclaimResponse { header }))
     };
     proclaimed.await.map_err(as_client_error)
 }
@@ -63,20 +63,20 @@ async fn put_value(
 }
 
 /// Gives up leadership by deleting the leader's key. If the key belongs to another leader by now, nothing happens.
-pub async fn resign(handle: &Handle, request: ResignRequest) -> Result<Reply, Status> {
+pub async fn resign(handle: &Handle, request: ResignRequest) -> Result<Response, Status> {
     let leader = request.leader.ok_or(status::MISSING_LEADER_KEY)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
     let branches = [vec![Op::RequestDeleteRange(delete)], vec![]];
     let response =
         txn_if_created_at(handle, &leader.key, leader.rev, branches).await.map_err(as_client_error)?;
-    Ok(Reply::of(&ResignResponse { header: response.header }))
+    Ok(Response::of(&ResignResponse { header: response.header }))
 }
 
 /// Returns the leader's key-value pair.
-pub async fn leader(handle: &Handle, request: LeaderRequest) -> Result<Reply, Status> {
+pub async fn leader(handle: &Handle, request: LeaderRequest) -> Result<Response, Status> {
     let first = claim::first(handle, &request.name).await.map_err(as_client_error)?;
     let kv = first.kvs.into_iter().next().ok_or(status::ELECTION_NO_LEADER)?;
-    Ok(Reply::of(&LeaderResponse { header: first.header, kv: Some(kv) }))
+    Ok(Response::of(&LeaderResponse { header: first.header, kv: Some(kv) }))
 }
 
 /// Follows an election: returns the leader's pair, then each value that it proclaims. After the leader's key is
@@ -106,11 +106,11 @@ impl Observer {
     }
 
     /// Waits for the next response. The future can be dropped and the method called again.
-    pub async fn next(&mut self) -> Result<Reply, Status> {
+    pub async fn next(&mut self) -> Result<Response, Status> {
         loop {
             match self.events.pop_front() {
                 Some(LeaderEvent::Proclaimed(revision, kv)) => {
-                    return Ok(self.reply(self.header(revision), kv));
+                    return Ok(self.response(self.header(revision), kv));
                 }
                 Some(LeaderEvent::Lost) => (self.watcher, self.events) = (None, VecDeque::new()),
                 None => {}
@@ -123,12 +123,12 @@ impl Observer {
 
             let (header, kv) = self.leader().await?;
             self.watcher = Some(self.watch(kv.key.clone(), Bytes::new(), header.revision + 1, vec![])?);
-            return Ok(self.reply(header, kv));
+            return Ok(self.response(header, kv));
         }
     }
 
-    fn reply(&self, header: ResponseHeader, kv: KeyValue) -> Reply {
-        Reply::of(&LeaderResponse { header: Some(header), kv: Some(kv) })
+    fn response(&self, header: ResponseHeader, kv: KeyValue) -> Response {
+        Response::of(&LeaderResponse { header: Some(header), kv: Some(kv) })
     }
 
     fn header(&self, revision: i64) -> ResponseHeader {

@@ -1,8 +1,11 @@
 //! The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact.
+//!
+//! A serializable read takes the published root. A linearizable read first joins a read-index round, and waits until
+//! that index is applied. A read that exceeds a small budget starts again on the blocking pool.
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use trilith_engine::{Root, View};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
@@ -10,14 +13,13 @@ use trilith_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
 use trilith_rpc::blocking;
-use trilith_rpc::reply::{Body, Reply, put_embedded};
+use trilith_rpc::response::{Body, Response, put_embedded};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::auth::permit;
 use trilith_state::apply::command::Command;
 use trilith_state::apply::deferred::{self, Deferred};
-use trilith_state::apply::range::sorted::Sorted;
-use trilith_state::apply::range::{self, Budget, ReadError};
+use trilith_state::apply::range::{self, Budget, Cursor, ReadError, Totals};
 use trilith_state::apply::txn::{self, Execution, Path, TxnError, TxnState};
 use trilith_state::apply::{list, quota};
 use trilith_state::cold;
@@ -30,7 +32,7 @@ use crate::request_log::{slow, trace};
 /// The step of a read trace in which the store is read.
 const READ_STORE: &str = "range keys from the store";
 /// Bytes reserved for a response that may hold a pair.
-const REPLY_BYTES: usize = 256;
+const RESPONSE_BYTES: usize = 256;
 /// Field number in RangeStreamResponse.
 const FIELD_RANGE_RESPONSE: u32 = 1;
 /// The number of keys in the first chunk of a stream, as in etcd.
@@ -66,7 +68,7 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
 
     let small = |view: View<'_>| {
         let mut budget = Budget::INLINE;
-        Reply::try_build(REPLY_BYTES, |buf| range::range(view, request, header, &mut budget, buf))
+        Response::try_build(RESPONSE_BYTES, |buf| range::range(view, request, header, &mut budget, buf))
     };
     match cold::try_read(handle.runtime(), &root, small).await {
         None | Some(Err(ReadError::OverBudget)) => {}
@@ -74,14 +76,14 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
     }
 
     let request = request.clone();
-    blocking::read(handle.runtime(), move || Ok(list::answer(root, request, header)?)).await
+    blocking::read(handle.runtime(), move || Ok(list::respond(root, request, header)?)).await
 }
 
 /// Validates a put and proposes it. The response waits until the put is applied.
 pub fn put(
     handle: &Handle,
     request: PutRequest,
-) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
+) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
     propose(handle, check_put(&request), Command::Put(request), Handle::propose)
 }
 
@@ -97,7 +99,7 @@ pub fn delete_range(
 pub fn compact(
     handle: &Handle,
     request: CompactionRequest,
-) -> impl Future<Output = Result<Reply, Status>> + Send + use<> {
+) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
     propose(handle, handle.require_root(), Command::Compaction(request), Handle::propose)
 }
 
@@ -168,18 +170,18 @@ fn read_txn(
     (request, path): (&TxnRequest, &Path),
     header: ResponseHeader,
     budget: Budget,
-) -> Result<Option<(Reply, Ops)>, TxnError> {
+) -> Result<Option<(Response, Ops)>, TxnError> {
     txn::check(view, request, path)?;
     let mut execution = Execution::new(budget, true);
-    let reply = Reply::try_build(REPLY_BYTES, |buf| {
+    let response = Response::try_build(RESPONSE_BYTES, |buf| {
         txn::execute(&mut TxnState::Read(view), request, path, header, &mut execution, buf)
     })?;
-    Ok((!execution.is_deferred).then_some((reply, execution.ops)))
+    Ok((!execution.is_deferred).then_some((response, execution.ops)))
 }
 
-fn count_ranges(metrics: &Metrics, (reply, ops): (Reply, Ops)) -> Body {
+fn count_ranges(metrics: &Metrics, (response, ops): (Response, Ops)) -> Body {
     metrics.count_ops(&ops);
-    reply.into()
+    response.into()
 }
 
 /// A write request after the checks that precede its proposal.
@@ -273,21 +275,12 @@ pub struct RangeStream {
     root: Root,
     request: RangeRequest,
     header: ResponseHeader,
-    revision: i64,
     chunk_bytes: usize,
     chunk_keys: usize,
-    sent: usize,
+    /// The pairs that the limit still allows. It caps the chunks only in key order.
+    pairs_left: usize,
     /// The position of the next chunk. None after the last message.
-    next: Option<Next>,
-}
-
-/// The position in a stream.
-#[derive(Debug)]
-enum Next {
-    /// In key order: the key at which the next chunk begins.
-    Key(Bytes),
-    /// In another order: the remaining pairs.
-    Sorted(Box<Sorted>),
+    next: Option<Cursor>,
 }
 
 /// Starts a range whose response is streamed in chunks.
@@ -307,16 +300,14 @@ pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<Rang
     permit::range(&handle.guard(&root)?, &request)?;
     handle.metrics().ranges_done.inc();
 
-    let header = header(handle, &root);
-    let revision = if request.revision > 0 { request.revision } else { header.revision };
+    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
     Ok(RangeStream {
         runtime: handle.runtime(),
-        header,
-        revision,
+        header: header(handle, &root),
         chunk_bytes: handle.max_request_bytes(),
         chunk_keys: FIRST_CHUNK_KEYS,
-        sent: 0,
-        next: Some(Next::Key(request.key.clone())),
+        pairs_left: limit.filter(|_| range::sorted_order(&request).is_none()).unwrap_or(usize::MAX),
+        next: Some(Cursor::default()),
         root,
         request,
     })
@@ -324,74 +315,31 @@ pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<Rang
 
 impl RangeStream {
     /// Returns the next message, and the stream to continue with. There is no message after the last one.
-    pub async fn next_chunk(mut self) -> Result<(Option<Reply>, RangeStream), Status> {
+    pub async fn next_chunk(mut self) -> Result<(Option<Response>, RangeStream), Status> {
         let Some(next) = self.next.take() else { return Ok((None, self)) };
         blocking::read(self.runtime, move || {
             trilith_failpoint::hit("beforeRangeStreamChunk");
-            let chunk = match next {
-                Next::Key(start) => self.chunk(&start)?,
-                Next::Sorted(sorted) => self.sorted_chunk(sorted)?,
-            };
-            Ok((Some(chunk), self))
+            Ok((Some(self.chunk(next)?), self))
         })
         .await
     }
 
-    /// Encodes the message that begins at the key `start`, and records where the next one begins.
-    fn chunk(&mut self, start: &[u8]) -> Result<Reply, ReadError> {
-        let view = self.root.view().scanning();
-        if self.request.count_only {
-            let count = range::count_from(view, &self.request, start, self.revision)?;
-            return Ok(stream_reply(&range::last_chunk(&self.header, &[], false, count)));
-        }
-        if range::sorted_order(&self.request).is_some() {
-            let sorted = Sorted::new(view, &self.request, &mut { Budget::UNLIMITED })?;
-            return self.sorted_chunk(Box::new(sorted));
-        }
-
-        let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let keys = self.chunk_keys.min(limit - self.sent);
+    /// Encodes the message that begins at `cursor`, and records where the next one begins. As in etcd's Range, a sort
+    /// target without an order sorts too.
+    fn chunk(&mut self, mut cursor: Cursor) -> Result<Response, ReadError> {
+        let (view, keys) = (self.root.view().scanning(), self.chunk_keys.min(self.pairs_left));
         // Bounds the memory held for a client when large values follow small ones.
-        let bytes_max = self.chunk_bytes.saturating_mul(2);
-        let mut kvs = BytesMut::with_capacity(REPLY_BYTES);
-        let (read, next) =
-            range::chunk(view, &self.request, start, self.revision, keys, bytes_max, &mut kvs)?;
-        self.sent += read;
-        assert!(self.sent <= limit, "a stream sends no more pairs than its limit");
+        let bytes_max = self.chunk_bytes.saturating_mul(2).max(1);
+        let mut kvs = BytesMut::with_capacity(RESPONSE_BYTES);
+        let (pairs, end) = cursor.put_pairs(view, &self.request, (keys, bytes_max), &mut kvs)?;
+        self.pairs_left = self.pairs_left.checked_sub(pairs).expect("a stream stays within its limit");
         self.chunk_keys = self.next_chunk_keys(keys, kvs.len());
 
-        let beyond = match next {
-            Some(next) if self.sent < limit => {
-                self.next = Some(Next::Key(next));
-                return Ok(stream_reply(&kvs));
-            }
-            Some(next) => range::count_from(view, &self.request, &next, self.revision)?,
-            None => 0,
-        };
-        let message = range::last_chunk(&self.header, &kvs, beyond > 0, self.sent + beyond);
-        Ok(stream_reply(&message))
-    }
-
-    /// Encodes the next pairs of a sorted stream. As in etcd's Range, a sort target without an order sorts too.
-    fn sorted_chunk(&mut self, mut sorted: Box<Sorted>) -> Result<Reply, ReadError> {
-        let (view, mut budget) = (self.root.view().scanning(), Budget::UNLIMITED);
-        let mut kvs = BytesMut::with_capacity(REPLY_BYTES);
-        let keys = self.chunk_keys;
-
-        for _ in 0..keys {
-            let Some(modified) = sorted.next(view, &self.request, &mut budget)? else { break };
-            range::put_sorted_pair(view, &self.request, modified, &mut kvs)?;
-            if kvs.len() >= self.chunk_bytes.saturating_mul(2) {
-                break;
-            }
+        match end {
+            Some(Totals { more, count }) => kvs = range::last_chunk(&self.header, &kvs, more, count),
+            None => self.next = Some(cursor),
         }
-
-        self.chunk_keys = self.next_chunk_keys(keys, kvs.len());
-        if sorted.left > 0 {
-            self.next = Some(Next::Sorted(sorted));
-            return Ok(stream_reply(&kvs));
-        }
-        Ok(stream_reply(&range::last_chunk(&self.header, &kvs, sorted.more, sorted.count)))
+        Ok(Response::build(kvs.len() + RESPONSE_BYTES, |buf| put_embedded(buf, FIELD_RANGE_RESPONSE, &kvs)))
     }
 
     /// The number of keys in the next chunk, given that `keys` keys took `bytes` bytes. Adapts as in etcd.
@@ -404,8 +352,4 @@ impl RangeStream {
             self.chunk_keys
         }
     }
-}
-
-fn stream_reply(message: &[u8]) -> Reply {
-    Reply::build(message.len() + REPLY_BYTES, |buf| put_embedded(buf, FIELD_RANGE_RESPONSE, message))
 }

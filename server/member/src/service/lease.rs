@@ -6,7 +6,7 @@ use trilith_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
-use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
 use trilith_state::apply::quota;
@@ -27,7 +27,7 @@ fn header(handle: &Handle) -> Option<ResponseHeader> {
 }
 
 /// Grants a lease. For id 0 the server chooses an id.
-pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Reply, Status> {
+pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Response, Status> {
     if let Some(refused) = handle.over_quota(quota::LEASE_BYTES) {
         return Err(refused.await);
     }
@@ -43,14 +43,14 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
 }
 
 /// Revokes a lease and deletes its keys, for which the caller needs write permission.
-pub async fn revoke(handle: &Handle, request: LeaseRevokeRequest) -> Result<Reply, Status> {
+pub async fn revoke(handle: &Handle, request: LeaseRevokeRequest) -> Result<Response, Status> {
     handle.require_user()?;
     handle.propose(&Command::LeaseRevoke(request)).await
 }
 
 /// Handles one message of a keep-alive stream. As in etcd, the response's header has the revision from before the
 /// renewal.
-pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Result<Reply, Status> {
+pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Result<Response, Status> {
     let header = header(handle);
     handle.require_user()?;
     if handle.auth_enabled() {
@@ -60,7 +60,7 @@ pub async fn keep_alive(handle: &Handle, request: LeaseKeepAliveRequest) -> Resu
     }
 
     let ttl = handle.keep_alive(request.id).await?;
-    Ok(Reply::of(&LeaseKeepAliveResponse { header, id: request.id, ttl }))
+    Ok(Response::of(&LeaseKeepAliveResponse { header, id: request.id, ttl }))
 }
 
 /// Returns the remaining TTL of a lease, -1 if it does not exist. A caller who asks for its keys must be permitted to
@@ -69,9 +69,11 @@ pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> R
     let id = request.id;
     handle.require_user()?;
     let missing = || LeaseTimeToLiveResponse { header: header(handle), id, ttl: -1, ..Default::default() };
-    let Some(left) = handle.time_to_live(id, false).await? else { return Ok(Reply::of(&missing()).into()) };
+    let Some(left) = handle.time_to_live(id, false).await? else {
+        return Ok(Response::of(&missing()).into());
+    };
     if !request.keys {
-        return Ok(Reply::of(&LeaseTimeToLiveResponse { header: header(handle), ..left }).into());
+        return Ok(Response::of(&LeaseTimeToLiveResponse { header: header(handle), ..left }).into());
     }
 
     // Only the leader knows the TTL, but every member has the keys.
@@ -83,14 +85,14 @@ pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> R
         Ok::<_, ReadError>(view.get(TreeId::Lease, &id.to_be_bytes())?.is_some())
     });
     if !exists.await? {
-        return Ok(Reply::of(&missing()).into());
+        return Ok(Response::of(&missing()).into());
     }
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     lease_keys::respond(handle.runtime(), root, LeaseTimeToLiveResponse { header, ..left }).await
 }
 
 /// Lists all leases. The caller must be permitted to read all keys attached to any of them.
-pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Reply, Status> {
+pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Response, Status> {
     // The response is built in one piece. Its sender accounts for it from then on.
     let (count, pool) = (handle.lease_count(), &handle.pools().responses);
     let _memory = match count {
@@ -110,5 +112,5 @@ pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Reply, Sta
         .await?;
     }
     let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
-    Ok(Reply::of(&LeaseLeasesResponse { header: header(handle), leases }))
+    Ok(Response::of(&LeaseLeasesResponse { header: header(handle), leases }))
 }

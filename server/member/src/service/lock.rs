@@ -2,7 +2,7 @@
 
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 
 use super::claim::{self, Claim, as_client_error, decode};
@@ -10,20 +10,20 @@ use super::kv;
 use crate::core::Handle;
 
 /// Acquires a lock. Responds once the caller owns it.
-pub async fn lock(handle: &Handle, request: LockRequest) -> Result<Reply, Status> {
+pub async fn lock(handle: &Handle, request: LockRequest) -> Result<Response, Status> {
     let locked = async {
         let lease = claim::lease_or_new(handle, request.lease).await?;
         let mut claim = Claim::new(handle, &request.name, lease, Default::default()).await?;
         let header = claim.wait_until_first(status::SESSION_EXPIRED).await?;
-        Ok(Reply::of(&LockResponse { header, key: claim.key.clone() }))
+        Ok(Response::of(&LockResponse { header, key: claim.key.clone() }))
     };
     locked.await.map_err(as_client_error)
 }
 
 /// Releases a lock by deleting its key. As in etcd, any client can do so.
-pub async fn unlock(handle: &Handle, request: UnlockRequest) -> Result<Reply, Status> {
+pub async fn unlock(handle: &Handle, request: UnlockRequest) -> Result<Response, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let deleted = kv::delete_range(handle, delete).await.map_err(as_client_error)?;
     let DeleteRangeResponse { header, .. } = decode(&deleted.into_whole()?)?;
-    Ok(Reply::of(&UnlockResponse { header }))
+    Ok(Response::of(&UnlockResponse { header }))
 }

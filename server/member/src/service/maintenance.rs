@@ -7,7 +7,7 @@ use trilith_proto::etcdserverpb::{
     HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
 use trilith_rpc::blocking;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::alarm::{self, Alarms};
 use trilith_state::apply::command::Command;
@@ -17,7 +17,7 @@ use trilith_telemetry::metrics::InFlight;
 use crate::core::Handle;
 
 /// Lists, activates or deactivates alarms, through the log. Every user may list them; the rest needs root.
-pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Reply, Status> {
+pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Response, Status> {
     match request.action == AlarmAction::Get as i32 {
         true => handle.require_user()?,
         false => handle.require_root()?,
@@ -26,7 +26,7 @@ pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Reply, Stat
 }
 
 /// Returns the member's version, raft state and sizes, and the conditions that an operator must know of.
-pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> {
+pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Response, Status> {
     handle.require_user()?;
     let facts = handle.facts();
     let root = handle.root();
@@ -40,7 +40,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
         DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target_version };
     let this = members::get(root.view(), facts.member_id)?;
 
-    Ok(Reply::of(&StatusResponse {
+    Ok(Response::of(&StatusResponse {
         header: Some(handle.header(root.view().revision(), root.applied().1)),
         version: ETCD_VERSION.into(),
         db_size: facts.db_size as i64,
@@ -58,42 +58,42 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Reply, Status> 
 }
 
 /// Defragments the store. Unlike in etcd, requests go on meanwhile. The response has no header, as in etcd.
-pub async fn defragment(handle: &Handle, _: DefragmentRequest) -> Result<Reply, Status> {
+pub async fn defragment(handle: &Handle, _: DefragmentRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let metrics = handle.metrics();
     let _in_flight = InFlight::begin(&metrics.defragmenting, &metrics.defragmentations);
     handle.defragment().await?;
-    Ok(Reply::of(&DefragmentResponse::default()))
+    Ok(Response::of(&DefragmentResponse::default()))
 }
 
 /// Transfers leadership to another member. The response has no header, as in etcd.
-pub async fn move_leader(handle: &Handle, request: MoveLeaderRequest) -> Result<Reply, Status> {
+pub async fn move_leader(handle: &Handle, request: MoveLeaderRequest) -> Result<Response, Status> {
     handle.require_root()?;
     handle.transfer_leader(request.target_id).await?;
-    Ok(Reply::of(&MoveLeaderResponse::default()))
+    Ok(Response::of(&MoveLeaderResponse::default()))
 }
 
 /// Returns the hash of the whole store.
-pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Reply, Status> {
+pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().hashes.start_timer();
     let hash = blocking::scan(handle.runtime(), move || Ok(root.view().scanning().hash()?)).await?;
-    Ok(Reply::of(&HashResponse { header, hash }))
+    Ok(Response::of(&HashResponse { header, hash }))
 }
 
 /// Returns the hash of the history up to a revision.
-pub async fn hash_kv(handle: &Handle, request: HashKvRequest) -> Result<Reply, Status> {
+pub async fn hash_kv(handle: &Handle, request: HashKvRequest) -> Result<Response, Status> {
     handle.require_root()?;
     handle.with_repair(|| hash_history(handle, request.revision)).await
 }
 
-async fn hash_history(handle: &Handle, revision: i64) -> Result<Reply, Status> {
+async fn hash_history(handle: &Handle, revision: i64) -> Result<Response, Status> {
     let root = handle.root();
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().revision_hashes.start_timer();
     let (hash, compact_revision, hash_revision) =
         blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
-    Ok(Reply::of(&HashKvResponse { header, hash, compact_revision, hash_revision }))
+    Ok(Response::of(&HashKvResponse { header, hash, compact_revision, hash_revision }))
 }

@@ -7,7 +7,7 @@ use prometheus::Histogram;
 use prometheus::core::Metric;
 use trilith_proto::etcdserverpb::{AlarmType, ResponseHeader};
 use trilith_proto::trilithpb::{MemberState, OverviewResponse, Sample, SyncTimes, TaskState};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_state::apply::alarm::Alarms;
 use trilith_state::apply::members::{self, Member};
@@ -29,7 +29,7 @@ pub(super) fn header(handle: &Handle) -> Option<ResponseHeader> {
 }
 
 /// Returns the overview. Like Status, it is open to every user.
-pub fn overview(handle: &Handle, disk_check: DiskCheck) -> Result<Reply, Status> {
+pub fn overview(handle: &Handle, disk_check: DiskCheck) -> Result<Response, Status> {
     handle.require_user()?;
     let (facts, root, progress) = (handle.facts(), handle.root(), handle.progress());
     let (members, alarms) = (members::list(root.view())?, Alarms::restore(root.view())?);
@@ -53,7 +53,7 @@ pub fn overview(handle: &Handle, disk_check: DiskCheck) -> Result<Reply, Status>
         counts: handle.stats().1.sync_times.counts.to_vec(),
     };
 
-    Ok(Reply::of(&OverviewResponse {
+    Ok(Response::of(&OverviewResponse {
         header: header(handle),
         leader: facts.leader,
         members: members.iter().map(state).collect(),

@@ -13,7 +13,7 @@ use trilith_engine::Root;
 use trilith_engine::bolt::{CHUNK_BYTES, Export, ExportHash};
 use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use trilith_rpc::blocking;
-use trilith_rpc::reply::{Pieces, embedded_len, put_frame_header};
+use trilith_rpc::response::{Pieces, embedded_len, put_frame_header};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::Status;
 use trilith_state::apply::members;

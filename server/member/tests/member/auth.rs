@@ -15,7 +15,7 @@ use trilith_proto::authpb::permission::Type;
 use trilith_proto::authpb::{Permission, UserAddOptions};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
 use trilith_state::auth::{Caller, Options};
@@ -113,10 +113,10 @@ fn revision(node: &mut TestNode) -> u64 {
 fn login(node: &mut TestNode, name: &str, password: &str) -> Result<String, Status> {
     let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
     call_as!(node, anonymous(), auth::authenticate, request)
-        .map(|reply| decode::<pb::AuthenticateResponse>(reply).token)
+        .map(|response| decode::<pb::AuthenticateResponse>(response).token)
 }
 
-async fn read(handle: &trilith_member::core::Handle, request: pb::RangeRequest) -> Result<Reply, Status> {
+async fn read(handle: &trilith_member::core::Handle, request: pb::RangeRequest) -> Result<Response, Status> {
     kv::range(handle, request).await.map(crate::messages::whole)
 }
 

@@ -12,7 +12,7 @@ use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_member::service::{kv, maintenance};
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::runtime::{Inline, PageLoad, Runtime, Task};
 use trilith_rpc::status;
 use trilith_testkit::{Rng, TempDir};
@@ -166,8 +166,9 @@ impl Member {
 
     fn assert_corrupt(&mut self) {
         self.step();
-        let reply = self.run(maintenance::alarm(&self.core.handle(), pb::AlarmRequest::default())).unwrap();
-        assert_eq!(decode::<pb::AlarmResponse>(reply).alarms[0].alarm(), pb::AlarmType::Corrupt);
+        let response =
+            self.run(maintenance::alarm(&self.core.handle(), pb::AlarmRequest::default())).unwrap();
+        assert_eq!(decode::<pb::AlarmResponse>(response).alarms[0].alarm(), pb::AlarmType::Corrupt);
     }
 }
 
@@ -230,10 +231,10 @@ fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
     let (encoder, root) = (stream.encoder(Default::default(), 0), handle.root());
     member.hold(pin!(hub.encode(&encoder, &deliveries[0], &root)));
     member.overtake(hub.load_previous(&deliveries, &root)).unwrap();
-    let Poll::Ready(replies) = poll(pin!(hub.encode(&encoder, &deliveries[0], &root))) else {
+    let Poll::Ready(responses) = poll(pin!(hub.encode(&encoder, &deliveries[0], &root))) else {
         panic!("the previous pair is not cached");
     };
-    let response: pb::WatchResponse = decode(Reply::from(replies.unwrap().unwrap().remove(0)));
+    let response: pb::WatchResponse = decode(Response::from(responses.unwrap().unwrap().remove(0)));
     assert_eq!(response.events[0].prev_kv.as_ref().unwrap().value, value(1000));
 }
 

@@ -13,7 +13,7 @@ use trilith_member::core::Core;
 use trilith_member::maintenance::JobKind;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_testkit::Rng;
 
@@ -21,7 +21,7 @@ use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, put, revision_of, text};
 
 type State = BTreeMap<String, String>;
-type Call = Pin<Box<dyn Future<Output = Result<Reply, Status>>>>;
+type Call = Pin<Box<dyn Future<Output = Result<Response, Status>>>>;
 
 /// The acknowledged revisions of a run, and the state at each revision.
 struct Run {
@@ -65,8 +65,8 @@ fn run(seed: u64, batches: usize) -> Run {
             history.insert(1 + history.len() as i64, state.clone());
         }
         for mut call in calls {
-            let reply = node.run(call.as_mut()).unwrap();
-            acknowledged.push((disk.op_count(), revision_of(&header_of(&reply))));
+            let response = node.run(call.as_mut()).unwrap();
+            acknowledged.push((disk.op_count(), revision_of(&header_of(&response))));
         }
         node.now += Duration::from_millis(20);
         if batch % 25 == 24 {
@@ -78,7 +78,7 @@ fn run(seed: u64, batches: usize) -> Run {
 }
 
 /// The header of a response. Also decodes a PutResponse, which has the header in the same field.
-fn header_of(reply: &Reply) -> Option<pb::ResponseHeader> {
+fn header_of(reply: &Response) -> Option<pb::ResponseHeader> {
     let response: pb::DeleteRangeResponse = prost::Message::decode(reply.message()).unwrap();
     response.header
 }

@@ -23,7 +23,7 @@ use trilith_member::config::Config;
 use trilith_member::error::Fatal;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
 use trilith_testkit::Rng;
 use trilith_watch::Payload;
@@ -110,14 +110,14 @@ struct Reader {
     responses: Responses,
 }
 
-fn reply_bytes(reply: Reply) -> Vec<u8> {
-    reply.message().to_vec()
+fn message_bytes(response: Response) -> Vec<u8> {
+    response.message().to_vec()
 }
 
 /// The whole message of a response, or the error that ended it.
 fn body_bytes(body: Body) -> Result<Vec<u8>, Status> {
     let mut parts = match body {
-        Body::Whole(reply) => return Ok(reply_bytes(reply)),
+        Body::Whole(response) => return Ok(message_bytes(response)),
         Body::Parts(parts) => parts,
     };
     let mut frame = Vec::new();
@@ -158,7 +158,7 @@ impl Reader {
             // At the revision of a compaction, the hash depends on whether this process ran the compaction.
             let revision = revision + i64::from(revision == revisions[0]);
             let call = async move {
-                service::maintenance::hash_kv(&handle, pb::HashKvRequest { revision }).await.map(reply_bytes)
+                service::maintenance::hash_kv(&handle, pb::HashKvRequest { revision }).await.map(message_bytes)
             };
             self.record(format!("hash {revision}"), call)?;
         }
@@ -171,7 +171,7 @@ impl Reader {
         let rest = &revisions[revisions.len() - 2..];
         let request = pb::CompactionRequest { revision: rest[0], physical: true };
         let handle = self.node.handle.clone();
-        let mut call = pin!(async move { service::kv::compact(&handle, request).await.map(reply_bytes) });
+        let mut call = pin!(async move { service::kv::compact(&handle, request).await.map(message_bytes) });
         let outcome = loop {
             if let Some(outcome) = self.node.poll(call.as_mut()) {
                 break outcome;
@@ -199,13 +199,13 @@ impl Reader {
     fn leases(&mut self) -> Result<(), Fatal> {
         let handle = self.node.handle.clone();
         self.record("leases".into(), async move {
-            service::lease::leases(&handle, pb::LeaseLeasesRequest {}).await.map(reply_bytes)
+            service::lease::leases(&handle, pb::LeaseLeasesRequest {}).await.map(message_bytes)
         })?;
         for id in [5, 6, 7] {
             let handle = self.node.handle.clone();
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
             let call = async move {
-                service::lease::time_to_live(&handle, request).await?.into_whole().map(reply_bytes)
+                service::lease::time_to_live(&handle, request).await?.into_whole().map(message_bytes)
             };
             self.record(format!("lease {id}"), call)?;
         }

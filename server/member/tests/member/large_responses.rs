@@ -1,12 +1,14 @@
 //! Responses that are built after their request, from a root, equal those that are built on the way.
 
 use trilith_disk::sim::SimDisk;
+use trilith_engine::StoreError;
 use trilith_member::config::Config;
 use trilith_member::service::{kv, lease};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_rpc::reply::Body;
+use trilith_rpc::response::Body;
+use trilith_state::apply::chunked::{Extent, Outline};
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
@@ -78,7 +80,7 @@ fn large_values_are_streamed_from_deletes_and_transactions() {
         let Body::Parts(mut parts) = body else { panic!("the response is held in one piece") };
         let chunks: Vec<_> = std::iter::from_fn(|| parts.next()).map(Result::unwrap).collect();
         assert!(chunks.iter().all(|chunk| chunk.len() < 700_000));
-        trilith_rpc::reply::Reply(chunks.concat().into())
+        trilith_rpc::response::Response(chunks.concat().into())
     };
 
     let list = || op(Op::RequestRange(get_range("k", "l")));
@@ -141,5 +143,45 @@ fn the_keys_of_a_large_lease_are_streamed() {
         assert_eq!(matches!(body, Body::Parts(_)), count >= 2048);
         let response: pb::LeaseTimeToLiveResponse = decode(body);
         assert!(response.keys == expected && response.granted_ttl == 100);
+    }
+}
+
+/// Encodes a message whose first read found three items of nine bytes in all, and whose second read finds `items`.
+fn second_read(items: &[&str], chunk_bytes: usize, cuts_items: bool) -> Result<Vec<u8>, StoreError> {
+    let mut outline = Outline::new(|buf| buf.extend_from_slice(b"head"));
+    outline.put_stored(0, Extent { items: 3, bytes: 9 });
+    let (mut frame, mut sent) = (outline.framed().unwrap(), Vec::new());
+
+    while frame.unsent() > 0 {
+        let bytes = frame.next_chunk::<StoreError>(chunk_bytes, |next: &mut usize, chunk| {
+            for item in items[*next..].iter().map(|item| item.as_bytes()) {
+                let is_taken = match cuts_items {
+                    true => chunk.put_part(|put| item.chunks(2).for_each(put))?,
+                    false => chunk.put::<StoreError>(item.len(), |buf| {
+                        buf.extend_from_slice(item);
+                        Ok(())
+                    })?,
+                };
+                if !is_taken {
+                    return Ok(true);
+                }
+                *next += 1;
+            }
+            Ok(false)
+        })?;
+        assert!(!bytes.is_empty() && (!cuts_items || bytes.len() <= chunk_bytes));
+        sent.extend(bytes);
+    }
+    Ok(sent)
+}
+
+#[test]
+fn a_chunked_message_is_completed_only_if_it_has_the_announced_length() {
+    for (chunk_bytes, cuts_items) in (1..20).flat_map(|bytes| [(bytes, false), (bytes, true)]) {
+        let read = |items: &str| second_read(&Vec::from_iter(items.split(' ')), chunk_bytes, cuts_items);
+        assert_eq!(read("a bcdef ghi").unwrap(), b"\0\0\0\0\x0dheadabcdefghi");
+        for changed in ["a bcdef gh", "a bcdef ghij", "a bcdef", "a bcdefghi j", "a b c defghi"] {
+            assert!(matches!(read(changed), Err(StoreError::Inconsistent(_))), "{changed}, {chunk_bytes}");
+        }
     }
 }

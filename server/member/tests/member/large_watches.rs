@@ -12,7 +12,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::Event;
 use trilith_proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse};
-use trilith_rpc::reply::Pieces;
+use trilith_rpc::response::Pieces;
 use trilith_watch::{Delivery, Encoder, Payload, Stream, Transfer};
 
 use crate::harness::{TestNode, config};
@@ -130,7 +130,7 @@ fn a_transfer_yields_the_bytes_of_the_encoder_at_any_chunk_size() {
         let mut transfer = stream.transfer(&encoder(&stream), delivery, Vec::new()).unwrap();
         let (output, _) = run(&mut node, &mut transfer, chunk_bytes, usize::MAX);
         assert!(
-            output == expected.into_iter().flat_map(|reply| reply.0).collect::<Vec<u8>>(),
+            output == expected.into_iter().flat_map(|response| response.0).collect::<Vec<u8>>(),
             "{chunk_bytes}"
         );
     }

@@ -6,7 +6,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
-use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::response::{Body, Response};
 use trilith_state::apply::range::{self, Budget, ReadError};
 use trilith_testkit::Rng;
 
@@ -81,7 +81,7 @@ fn chunks_concatenate_to_the_unchunked_response() {
         let header = node.handle.header(revision, root.applied().1);
         let mut budget = Budget::UNLIMITED;
         let expected =
-            Reply::try_build(0, |buf| range::range(root.view(), &request, header, &mut budget, buf));
+            Response::try_build(0, |buf| range::range(root.view(), &request, header, &mut budget, buf));
         let expected = expected.map_err(|error: ReadError| error.into());
         let (handle, sent) = (node.handle.clone(), request.clone());
         let response = node.run(async move { service::kv::range(&handle, sent).await });
@@ -99,7 +99,7 @@ fn chunks_concatenate_to_the_unchunked_response() {
                     bytes.extend_from_slice(&chunk);
                 }
                 assert!(chunks.next().is_none());
-                Ok(Reply(bytes.into()))
+                Ok(Response(bytes.into()))
             }
             other => other.map(whole),
         };
@@ -131,7 +131,7 @@ fn a_chunked_range_stays_at_its_initial_revision() {
         bytes.extend_from_slice(&chunk.unwrap());
     }
     assert_eq!(
-        crate::messages::decode::<trilith_proto::etcdserverpb::RangeResponse>(Reply(bytes.into())),
+        crate::messages::decode::<trilith_proto::etcdserverpb::RangeResponse>(Response(bytes.into())),
         before
     );
     assert_ne!(node.range(all).unwrap(), before);

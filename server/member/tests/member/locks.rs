@@ -10,13 +10,13 @@ use trilith_proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
 
 use crate::harness::TestNode;
 use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};
 
-type Outcome = Result<Reply, Status>;
+type Outcome = Result<Response, Status>;
 
 fn lock_call(handle: &Handle, name: &str, lease: i64) -> impl Future<Output = Outcome> + use<> {
     let (handle, request) = (handle.clone(), LockRequest { name: bytes(name), lease });

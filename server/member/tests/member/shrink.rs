@@ -8,7 +8,7 @@ use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
@@ -118,7 +118,7 @@ fn a_stalled_snapshot_pins_only_its_own_pages() {
     while !chunk.is_empty() {
         remaining = chunk
             .into_iter()
-            .map(Reply::from)
+            .map(Response::from)
             .map(decode::<pb::SnapshotResponse>)
             .last()
             .unwrap()

@@ -2,7 +2,7 @@
 
 use trilith_member::service::snapshot;
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 
 use crate::harness::TestNode;
 use crate::import::import_of;
@@ -19,7 +19,7 @@ fn messages(node: &mut TestNode) -> Vec<pb::SnapshotResponse> {
             if chunk.is_empty() {
                 return all;
             }
-            all.extend(chunk.into_iter().map(Reply::from).map(decode::<pb::SnapshotResponse>));
+            all.extend(chunk.into_iter().map(Response::from).map(decode::<pb::SnapshotResponse>));
         }
     })
 }

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use prost::Message;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
-use trilith_proto::etcdserverpb::response_op::Response;
-use trilith_rpc::reply::{Body, Reply};
+use trilith_proto::etcdserverpb::response_op::Response as OpResponse;
+use trilith_rpc::response::{Body, Response};
 
 /// Reads all of a response.
-pub(crate) fn whole(body: Body) -> Reply {
+pub(crate) fn whole(body: Body) -> Response {
     body.into_whole().unwrap()
 }
 
@@ -78,13 +78,13 @@ pub(crate) fn revision_of(header: &Option<pb::ResponseHeader>) -> i64 {
     header.as_ref().unwrap().revision
 }
 
-pub(crate) fn inner(response: &pb::TxnResponse, at: usize) -> &Response {
+pub(crate) fn inner(response: &pb::TxnResponse, at: usize) -> &OpResponse {
     response.responses[at].response.as_ref().unwrap()
 }
 
 pub(crate) fn inner_range(response: &pb::TxnResponse, at: usize) -> &pb::RangeResponse {
     match inner(response, at) {
-        Response::ResponseRange(range) => range,
+        OpResponse::ResponseRange(range) => range,
         other => panic!("a range, not {other:?}"),
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use tokio::sync::mpsc;
 use trilith_proto::etcdserverpb::SnapshotResponse;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response;
 use trilith_rpc::status;
 
 use super::memory::FREE_BYTES;
@@ -110,7 +110,7 @@ async fn snapshot_chunks(pool: &Arc<Pool>, wire: Bytes, code: &'static str) -> (
 }
 
 fn blob() -> Bytes {
-    Reply::of(&SnapshotResponse { blob: vec![0; 90_000].into(), ..Default::default() }).0
+    response::Response::of(&SnapshotResponse { blob: vec![0; 90_000].into(), ..Default::default() }).0
 }
 
 #[tokio::test]

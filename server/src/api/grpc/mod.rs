@@ -12,7 +12,8 @@ use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{
-    Call, Diversion, KeepAliveStreams, PlainHttp, Replies, Requests, Routes, no_such_method, requires_leader,
+    Call, Diversion, KeepAliveStreams, PlainHttp, Requests, Responses, Routes, no_such_method,
+    requires_leader,
 };
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
@@ -164,8 +165,8 @@ fn route_kv(_: &Api, core: Handle, path: &str, call: Call) {
         }
         "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
         "/etcdserverpb.KV/RangeStream" => {
-            call.server_streaming(async move |request, replies: &mut Replies| {
-                range_stream(&core, request, replies).await
+            call.server_streaming(async move |request, responses: &mut Responses| {
+                range_stream(&core, request, responses).await
             })
         }
         _ => call.refuse(no_such_method(path)),
@@ -177,8 +178,8 @@ fn route_watch(api: &Api, core: Handle, path: &str, call: Call) {
         "/etcdserverpb.Watch/Watch" => {
             let watches = api.watches.clone();
             let leader_required = requires_leader(call.headers());
-            call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                until_leader_lost(&core, leader_required, watches.serve(&core, requests, replies)).await
+            call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
+                until_leader_lost(&core, leader_required, watches.serve(&core, requests, responses)).await
             });
         }
         _ => call.refuse(no_such_method(path)),
@@ -196,8 +197,8 @@ fn route_lease(api: &Api, core: Handle, path: &str, call: Call) {
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
             let streams = api.keep_alives.clone();
             let leader_required = requires_leader(call.headers());
-            call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
-                until_leader_lost(&core, leader_required, keep_alive(&core, &streams, requests, replies))
+            call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
+                until_leader_lost(&core, leader_required, keep_alive(&core, &streams, requests, responses))
                     .await
             });
         }
@@ -259,8 +260,8 @@ fn route_maintenance(_: &Api, core: Handle, path: &str, call: Call) {
             call.unary(async move |request| maintenance::hash_kv(&core, request).await);
         }
         "/etcdserverpb.Maintenance/Snapshot" => {
-            call.server_streaming(async move |request, replies: &mut Replies| {
-                send_snapshot(&core, request, replies).await
+            call.server_streaming(async move |request, responses: &mut Responses| {
+                send_snapshot(&core, request, responses).await
             })
         }
         _ => call.refuse(no_such_method(path)),
@@ -338,8 +339,8 @@ fn route_election(_: &Api, core: Handle, path: &str, call: Call) {
         }
         "/v3electionpb.Election/Observe" => {
             let leader_required = requires_leader(call.headers());
-            call.server_streaming(async move |request, replies: &mut Replies| {
-                until_leader_lost(&core, leader_required, observe(&core, request, replies)).await
+            call.server_streaming(async move |request, responses: &mut Responses| {
+                until_leader_lost(&core, leader_required, observe(&core, request, responses)).await
             })
         }
         _ => call.refuse(no_such_method(path)),
@@ -410,16 +411,16 @@ async fn until_leader_lost(
 }
 
 /// Streams a range, reading the next chunk while one is sent.
-async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replies) -> Result<(), Status> {
+async fn range_stream(core: &Handle, request: RangeRequest, responses: &mut Responses) -> Result<(), Status> {
     // A chunk may have twice the size that the stream aims at.
     let chunk_bytes = 2 * core.max_request_bytes();
     let mut stream = kv::range_stream(core, request).await?;
     loop {
         activity::enter_phase(Phase::Send);
-        let memory = replies.reserve_chunk(chunk_bytes).await?;
+        let memory = responses.reserve_chunk(chunk_bytes).await?;
         activity::enter_phase(Phase::Apply);
-        let (Some(reply), rest) = stream.next_chunk().await? else { return Ok(()) };
-        if replies.send_chunk(vec![reply.into()], memory).is_err() {
+        let (Some(response), rest) = stream.next_chunk().await? else { return Ok(()) };
+        if responses.send_chunk(vec![response.into()], memory).is_err() {
             return Ok(());
         }
         stream = rest;
@@ -427,20 +428,24 @@ async fn range_stream(core: &Handle, request: RangeRequest, replies: &mut Replie
 }
 
 /// Streams the leaders of an election until the client disconnects.
-async fn observe(core: &Handle, request: LeaderRequest, replies: &mut Replies) -> Result<(), Status> {
+async fn observe(core: &Handle, request: LeaderRequest, responses: &mut Responses) -> Result<(), Status> {
     let mut observer = election::Observer::new(core, request);
     // Sending fails only if the client is gone, so the status does not matter.
-    while replies.send(observer.next().await?).await.is_ok() {}
+    while responses.send(observer.next().await?).await.is_ok() {}
     Ok(())
 }
 
 /// Streams a snapshot. Another thread reads the next part while one is sent.
-async fn send_snapshot(core: &Handle, request: SnapshotRequest, replies: &mut Replies) -> Result<(), Status> {
+async fn send_snapshot(
+    core: &Handle,
+    request: SnapshotRequest,
+    responses: &mut Responses,
+) -> Result<(), Status> {
     let mut snapshot = snapshot::begin(core, request)?;
     loop {
-        let memory = replies.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
+        let memory = responses.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
         let part = snapshot.next_part().await?;
-        if part.is_empty() || replies.send_chunk(part, memory).is_err() {
+        if part.is_empty() || responses.send_chunk(part, memory).is_err() {
             return Ok(());
         }
     }
@@ -451,7 +456,7 @@ async fn keep_alive(
     core: &Handle,
     streams: &KeepAliveStreams,
     requests: &mut Requests,
-    replies: &mut Replies,
+    responses: &mut Responses,
 ) -> Result<(), Status> {
     let renew = |request: Result<LeaseKeepAliveRequest, Status>| async move {
         let request =
@@ -465,5 +470,5 @@ async fn keep_alive(
         }
     };
     let may_overtake = |waited| core.is_in_long_entry() || waited >= core.peer_timeout(RENEWAL_ORDER_TIMEOUT);
-    streams.serve(requests, replies, renew, may_overtake).await
+    streams.serve(requests, responses, renew, may_overtake).await
 }

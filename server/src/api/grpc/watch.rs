@@ -1,4 +1,7 @@
 //! The Watch call: passes requests to a stream of the watch hub, and sends its events to the client.
+//!
+//! A stream passes all its queued events to the connection at once, up to about 4 MiB, and less when memory is short.
+//! It takes more when most of them are written.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -12,11 +15,11 @@ use trilith_engine::Root;
 use trilith_member::core::Handle;
 use trilith_member::service::watch::refusal;
 use trilith_net::grpc::frame::HEADER_BYTES;
-use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Outlet, Replies, Requests};
+use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Requests, ResponseSender, Responses};
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
-use trilith_rpc::reply::{Pieces, Reply};
+use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{activity, blocking};
 use trilith_telemetry::metrics::Stopwatch;
@@ -34,12 +37,12 @@ pub(super) struct Watches {
 
 impl Watches {
     fn encoder(&self, core: &Handle, stream: &Stream) -> Encoder {
-        let facts = core.facts();
+        let member = core.status();
         let header = ResponseHeader {
-            cluster_id: facts.cluster_id,
-            member_id: facts.member_id,
+            cluster_id: member.cluster_id,
+            member_id: member.member_id,
             revision: 0,
-            raft_term: facts.applied_term,
+            raft_term: member.applied_term,
         };
         stream.encoder(header, self.fragment_bytes)
     }
@@ -49,13 +52,13 @@ impl Watches {
         &self,
         core: &Handle,
         requests: &mut Requests,
-        replies: &mut Replies,
+        responses: &mut Responses,
     ) -> Result<(), Status> {
         // Sending fails only if the client is gone, so the status does not matter.
-        if replies.open().is_err() {
+        if responses.open().is_err() {
             return Ok(());
         }
-        match self.run(core, requests, &mut Outlet::new(replies, &core.pools().watches)).await {
+        match self.run(core, requests, &mut ResponseSender::new(responses, &core.pools().watches)).await {
             Err(status) if status == status::CANCELED => Ok(()),
             outcome => outcome,
         }
@@ -65,7 +68,7 @@ impl Watches {
         &self,
         core: &Handle,
         requests: &mut Requests,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let mut stream = self.hub.open();
         let jitter = RandomState::new().hash_one(0) % 1000;
@@ -85,8 +88,8 @@ impl Watches {
                     };
 
                     let mut stopwatch = Stopwatch::start();
-                    if let Some(reply) = self.handle_request(core, &mut stream, request) {
-                        send(outlet.send(reply), &mut stream, Vec::new()).await?;
+                    if let Some(response) = self.handle_request(core, &mut stream, request) {
+                        send(sender.send(response), &mut stream, Vec::new()).await?;
                     }
                     core.metrics().observe_watch_control(stopwatch.lap());
                 }
@@ -101,9 +104,9 @@ impl Watches {
                     };
 
                     damaged_since = None;
-                    self.deliver(core, &mut stream, deliveries, outlet).await?;
+                    self.deliver(core, &mut stream, deliveries, sender).await?;
                     let drained = async {
-                        outlet.drained().await;
+                        sender.drained().await;
                         Ok(())
                     };
                     send(drained, &mut stream, Vec::new()).await?;
@@ -121,19 +124,19 @@ impl Watches {
         core: &Handle,
         stream: &mut Stream,
         mut deliveries: Vec<Delivery>,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let encoder = self.encoder(core, stream);
         while !deliveries.is_empty() {
-            let (count, chunk) = self.encode_chunk(core, &encoder, &deliveries, outlet).await?;
+            let (count, chunk) = self.encode_chunk(core, &encoder, &deliveries, sender).await?;
             if count == 0 {
                 let first = deliveries.remove(0);
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
-                return Box::pin(self.send_transfer(core, transfer, outlet)).await;
+                return Box::pin(self.send_transfer(core, transfer, sender)).await;
             }
 
             deliveries.drain(..count);
-            deliveries = send(outlet.queue(chunk), stream, deliveries).await?;
+            deliveries = send(sender.queue(chunk), stream, deliveries).await?;
         }
         Ok(())
     }
@@ -144,29 +147,30 @@ impl Watches {
         core: &Handle,
         encoder: &Encoder,
         deliveries: &[Delivery],
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(usize, Vec<Pieces>), Status> {
         let root = core.root();
-        let mut limit = allowance::stalled(&outlet.pool);
+        let mut limit = allowance::stalled(&sender.pool);
         if limit < CHUNK_BYTES_MAX {
-            limit = limit.max(outlet.open_window().await);
+            limit = limit.max(sender.open_window().await);
         }
 
         let (mut count, mut bytes, mut frames) = (0, 0, Vec::new());
         for delivery in deliveries {
             let mut stopwatch = Stopwatch::start();
-            let replies = match encoder.delivery_within(delivery, root.view().nonblocking(), limit - bytes) {
-                Ok(replies) => replies,
+            let responses = match encoder.delivery_within(delivery, root.view().nonblocking(), limit - bytes)
+            {
+                Ok(responses) => responses,
                 // The responses that are already encoded go out first, instead of waiting for the disk.
                 Err(_) if count > 0 => None,
                 Err(_) => Box::pin(self.encode_cold(core, encoder, deliveries, &root)).await?,
             };
-            let Some(replies) = replies else { break };
+            let Some(responses) = responses else { break };
 
-            for reply in replies {
+            for response in responses {
                 blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
-                bytes += HEADER_BYTES + reply.message_len();
-                frames.push(reply);
+                bytes += HEADER_BYTES + response.message_len();
+                frames.push(response);
             }
 
             core.metrics().observe_watch_delivery(delivery.events(), stopwatch.lap());
@@ -197,15 +201,15 @@ impl Watches {
         &self,
         core: &Handle,
         mut transfer: Transfer,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let (mut stopwatch, mut events, mut damaged_since) = (Stopwatch::start(), 0, None);
         while transfer.has_more()? {
-            let window = outlet.window(transfer.unsent()).await?;
+            let window = sender.window(transfer.unsent()).await?;
             let chunk = match self.hub.step(&mut transfer, window).await {
                 Ok(chunk) => chunk,
                 Err(error) => {
-                    outlet.window(0).await?;
+                    sender.window(0).await?;
                     let since = *damaged_since.get_or_insert_with(|| core.now());
                     core.wait_for_repair(since, error.into()).await.map_err(read_failed)?;
                     continue;
@@ -215,10 +219,10 @@ impl Watches {
 
             if let Some((len, count)) = chunk.begins {
                 blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
-                outlet.replies.count(len);
+                sender.replies.count(len);
                 events += count;
             }
-            outlet.send_chunk(chunk.bytes).await?;
+            sender.send_chunk(chunk.bytes).await?;
             yield_now().await;
         }
         if events > 0 {
@@ -228,7 +232,7 @@ impl Watches {
     }
 
     /// Creates or cancels a watcher, or requests progress. Returns the response, if one is due at once.
-    fn handle_request(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Reply> {
+    fn handle_request(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Response> {
         match request.request_union? {
             RequestUnion::CreateRequest(create) => {
                 let created = match refusal(core, &create) {

@@ -1,19 +1,23 @@
 //! Builds the response to a delete or a transaction after it was executed, if it is too large for the writer to build.
 //!
 //! The history has every state that the transaction went through. So the request handler reads previous values and
-//! ranges from a root, at the position of each operation, and the writer never touches them.
+//! ranges from a root, at the position of each operation, and the writer never touches them. It gives up on a
+//! response above 1 MiB, and only counts what each operation deleted.
 
 use trilith_engine::{Revision, Root};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
-use trilith_rpc::reply::{Body, RangeSize, put_bool, put_int64, put_message};
+use trilith_rpc::response::{Body, RangeSize, put_bool, put_int64, put_message};
 
-use super::list::Outline;
+use super::chunked;
+use super::list::{self, StoredPairs};
 use super::range::FIELD_HEADER;
 use super::txn::{
     DELETE_DELETED, DELETE_PREV_KVS, OP_DELETE, OP_PUT, OP_RANGE, OP_TXN, PUT_PREV_KV, Path, TXN_RESPONSES,
     TXN_SUCCEEDED, TxnError, next_path,
 };
+
+type Outline = chunked::Outline<StoredPairs>;
 
 /// A request that was executed.
 #[derive(Debug)]
@@ -53,11 +57,11 @@ impl Deferred {
             Request::Txn(txn, path) => {
                 let fields = replay.branch(txn, path)?;
                 let mut outline = replay.begin(self.header);
-                outline.append(fields);
+                outline.append(fields)?;
                 outline
             }
         };
-        Ok(outline.into_body(RangeSize { pairs: 0, count: 0 })?)
+        Ok(outline.into_body(RangeSize::default())?)
     }
 }
 
@@ -77,36 +81,32 @@ impl Replay {
 
     /// Begins a response with the current revision in its header.
     fn begin(&self, header: ResponseHeader) -> Outline {
-        let mut outline = Outline::default();
-        outline.put(|buf| put_message(buf, FIELD_HEADER, &self.header(header)));
-        outline
+        Outline::new(|buf| put_message(buf, FIELD_HEADER, &self.header(header)))
     }
 
     /// The fields of a TxnResponse after its header.
     fn branch(&mut self, request: &TxnRequest, path: &Path) -> Result<Outline, TxnError> {
-        let (mut fields, mut nested) = (Outline::default(), path.nested());
-        fields.put(|buf| put_bool(buf, TXN_SUCCEEDED, path.succeeded));
+        let mut fields = Outline::new(|buf| put_bool(buf, TXN_SUCCEEDED, path.succeeded));
+        let mut nested = path.nested();
 
         for op in path.ops(request) {
             let (field, response) = match &op.request {
                 Some(Op::RequestRange(range)) => {
                     let (root, header) = (self.root.before(self.next), self.header(Default::default()));
-                    (OP_RANGE, Outline::of_range(root, range.clone(), header)?.0)
+                    (OP_RANGE, list::outline(root, range.clone(), header)?.0)
                 }
                 Some(Op::RequestPut(put)) => (OP_PUT, self.put(put)?),
                 Some(Op::RequestDeleteRange(delete)) => (OP_DELETE, self.delete(delete, Default::default())?),
                 Some(Op::RequestTxn(inner)) => {
-                    let mut response = Outline::default();
-                    response.put(|buf| put_message(buf, FIELD_HEADER, &ResponseHeader::default()));
-                    response.append(self.branch(inner, next_path(&mut nested)?)?);
+                    let mut response =
+                        Outline::new(|buf| put_message(buf, FIELD_HEADER, &ResponseHeader::default()));
+                    response.append(self.branch(inner, next_path(&mut nested)?)?)?;
                     (OP_TXN, response)
                 }
                 None => continue,
             };
 
-            let mut op = Outline::default();
-            op.embed(field, response)?;
-            fields.embed(TXN_RESPONSES, op)?;
+            fields.append(response.embedded(field)?.embedded(TXN_RESPONSES)?)?;
         }
         Ok(fields)
     }
@@ -119,7 +119,7 @@ impl Replay {
         let mut response = self.begin(ResponseHeader::default());
         if request.prev_kv {
             let range = RangeRequest { key: request.key.clone(), ..Default::default() };
-            response.put_pairs(self.root.before(before), range, PUT_PREV_KV)?;
+            list::put_pairs(&mut response, self.root.before(before), range, PUT_PREV_KV)?;
         }
         Ok(response)
     }
@@ -135,7 +135,7 @@ impl Replay {
         if request.prev_kv {
             let (key, range_end) = (request.key.clone(), request.range_end.clone());
             let range = RangeRequest { key, range_end, ..Default::default() };
-            response.put_pairs(self.root.before(before), range, DELETE_PREV_KVS)?;
+            list::put_pairs(&mut response, self.root.before(before), range, DELETE_PREV_KVS)?;
         }
         Ok(response)
     }

@@ -9,6 +9,7 @@
 
 pub mod alarm;
 pub mod auth;
+pub mod chunked;
 pub mod command;
 pub mod conf_change;
 pub mod deferred;
@@ -36,7 +37,7 @@ use bytes::BytesMut;
 use prost::Message;
 use trilith_engine::{Change, Store, StoreError, TreeId};
 use trilith_proto::{etcdserverpb as pb, leasepb, membershippb};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_telemetry::metrics::{Metrics, Ops};
 
@@ -52,10 +53,12 @@ use crate::auth::{Identity, Logins};
 use crate::lease::Lessor;
 
 /// Bytes reserved for a response without key-value pairs.
-const SMALL_REPLY_BYTES: usize = 64;
+const SMALL_RESPONSE_BYTES: usize = 64;
 
 /// The response to a client's request, or the error that it gets.
-pub type Answer = Result<Reply, Status>;
+pub type Outcome = Result<Response, Status>;
+/// The former name of [`Outcome`].
+pub type Answer = Outcome;
 
 /// An entry cannot be applied. The member must stop, since the others apply it.
 #[derive(Debug, thiserror::Error)]
@@ -151,11 +154,11 @@ pub struct Context<'c> {
 #[derive(Debug)]
 pub enum Applied {
     /// The response can be sent now.
-    Done(Answer),
+    Done(Outcome),
     /// A put has succeeded, and its response has only this header.
     Put(pb::ResponseHeader),
     /// The response must wait until the compaction has deleted the old revisions.
-    AfterCompaction(Answer),
+    AfterCompaction(Outcome),
     /// The request was carried out although it exceeds the quota. As in etcd, its client gets `NO_SPACE` once the
     /// alarm is active.
     OverQuota,
@@ -208,7 +211,7 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
     // The quota rejects nothing here, because the size of the store differs between members. It only decides the
     // response.
     let had_room = cx.quota.has_room(quota::db_size_in_use(store), quota::cost(&command));
-    let reply = match command {
+    let response = match command {
         Command::Put(request) => {
             return apply_put(store, &request, cx).map(|put| if had_room { put } else { Applied::OverQuota });
         }
@@ -226,30 +229,30 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
         Command::Alarm(request) => alarm(store, &request, cx)?,
         Command::ClusterVersionSet(request) => {
             set_cluster_version(store, &request)?;
-            empty_reply()
+            empty_response()
         }
         Command::ClusterMemberAttrSet(request) => {
             set_member_attributes(store, request)?;
-            empty_reply()
+            empty_response()
         }
         Command::DowngradeInfoSet(request) => {
             downgrade::set(store, &request)?;
-            empty_reply()
+            empty_response()
         }
         command => auth::manage(store, command, cx)?,
     };
-    Ok(if had_room { Applied::Done(Ok(reply)) } else { Applied::OverQuota })
+    Ok(if had_room { Applied::Done(Ok(response)) } else { Applied::OverQuota })
 }
 
 /// Lists, activates or deactivates alarms.
-fn alarm(store: &mut Store, request: &pb::AlarmRequest, cx: &mut Context<'_>) -> Result<Reply, Failure> {
+fn alarm(store: &mut Store, request: &pb::AlarmRequest, cx: &mut Context<'_>) -> Result<Response, Failure> {
     let alarms = cx.alarms.apply(store, request)?;
-    Ok(Reply::of(&pb::AlarmResponse { header: cx.header(store), alarms }))
+    Ok(Response::of(&pb::AlarmResponse { header: cx.header(store), alarms }))
 }
 
 /// The response to requests that only members make. It is never read.
-fn empty_reply() -> Reply {
-    Reply::of(&pb::EmptyResponse {})
+fn empty_response() -> Response {
+    Response::of(&pb::EmptyResponse {})
 }
 
 fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Applied, Failure> {
@@ -259,7 +262,7 @@ fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) 
     let mut execution = Execution::new(Budget::UNLIMITED, builds_response);
     let mut put = |buf: &mut _| txn::put(&mut txn, request, cx.header, &mut execution, buf);
     let applied = match builds_response {
-        true => Reply::try_build(SMALL_REPLY_BYTES, put).map(|reply| Applied::Done(Ok(reply))),
+        true => Response::try_build(SMALL_RESPONSE_BYTES, put).map(|response| Applied::Done(Ok(response))),
         false => put(&mut BytesMut::new())
             .map(|()| Applied::Put(pb::ResponseHeader { revision: txn.revision(), ..cx.header })),
     };
@@ -290,16 +293,18 @@ fn apply_write(
 }
 
 /// Reads a range. Members on which no client waits skip the read.
-fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
+fn apply_range(store: &Store, request: &pb::RangeRequest, cx: &Context<'_>) -> Result<Response, Failure> {
     cx.metrics.count_ops(&Ops { ranges: 1, ..Ops::default() });
     if !cx.needs_response {
-        return Ok(empty_reply());
+        return Ok(empty_response());
     }
 
     let view = store.view();
     let header = pb::ResponseHeader { revision: view.revision(), ..cx.header };
     let mut budget = Budget::UNLIMITED;
-    Ok(Reply::try_build(SMALL_REPLY_BYTES, |buf| range::range(view, request, header, &mut budget, buf))?)
+    Ok(Response::try_build(SMALL_RESPONSE_BYTES, |buf| {
+        range::range(view, request, header, &mut budget, buf)
+    })?)
 }
 
 fn apply_compaction(
@@ -316,22 +321,22 @@ fn apply_compaction(
 }
 
 /// Marks the history before `revision` as compacted. Old revisions are deleted later, in the background.
-fn compact(store: &mut Store, revision: i64, cx: &Context<'_>) -> Result<Reply, StoreError> {
+fn compact(store: &mut Store, revision: i64, cx: &Context<'_>) -> Result<Response, StoreError> {
     trilith_failpoint::plant!(
         "bugCompactElsewhere",
         store
             .compact(revision - i64::from(!cx.needs_response))
-            .map(|()| Reply::of(&pb::CompactionResponse { header: cx.header(store) }))
+            .map(|()| Response::of(&pb::CompactionResponse { header: cx.header(store) }))
     );
     store.compact(revision)?;
-    Ok(Reply::of(&pb::CompactionResponse { header: cx.header(store) }))
+    Ok(Response::of(&pb::CompactionResponse { header: cx.header(store) }))
 }
 
 fn lock(lessor: &Mutex<Lessor>) -> std::sync::MutexGuard<'_, Lessor> {
     lessor.lock().expect("no holder of this lock panics")
 }
 
-fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -> Result<Reply, Failure> {
+fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -> Result<Response, Failure> {
     let ttl = lock(cx.lessor).grant(request.id, request.ttl, cx.now)?;
     put_lease(store, &leasepb::Lease { id: request.id, ttl, remaining_ttl: 0 })?;
 
@@ -339,7 +344,7 @@ fn grant(store: &mut Store, request: &pb::LeaseGrantRequest, cx: &Context<'_>) -
     cx.metrics.lease_ttls.observe(ttl as f64);
     let response =
         pb::LeaseGrantResponse { header: cx.header(store), id: request.id, ttl, error: String::new() };
-    Ok(Reply::of(&response))
+    Ok(Response::of(&response))
 }
 
 fn put_lease(store: &mut Store, lease: &leasepb::Lease) -> Result<(), StoreError> {
@@ -352,7 +357,7 @@ fn checkpoint_leases(
     store: &mut Store,
     request: &pb::LeaseCheckpointRequest,
     cx: &Context<'_>,
-) -> Result<Reply, Failure> {
+) -> Result<Response, Failure> {
     let version = members::cluster_version(store.view())?;
     let version = version.as_deref().and_then(members::parse_version);
     let stored = cx.persist_lease_checkpoints || version >= Some(LEASE_CHECKPOINT_VERSION);
@@ -365,7 +370,7 @@ fn checkpoint_leases(
         }
         lock(cx.lessor).checkpoint(checkpoint.id, checkpoint.remaining_ttl, cx.now);
     }
-    Ok(Reply::of(&pb::LeaseCheckpointResponse { header: cx.header(store) }))
+    Ok(Response::of(&pb::LeaseCheckpointResponse { header: cx.header(store) }))
 }
 
 fn get_lease(store: &Store, id: i64) -> Result<Option<leasepb::Lease>, ApplyError> {

@@ -50,10 +50,13 @@ impl Fixture {
         }
     }
 
-    fn apply(&mut self, command: Command, needs_response: bool) -> Answer {
+    fn apply(&mut self, command: Command, needs_response: bool) -> Outcome {
         match self.try_apply(command, needs_response).unwrap() {
             Applied::Done(answer) | Applied::AfterCompaction(answer) => answer,
-            Applied::Put(header) => Ok(Reply::of(&pb::PutResponse { header: Some(header), prev_kv: None })),
+            Applied::Put(header) => Ok(trilith_rpc::response::Response::of(&pb::PutResponse {
+                header: Some(header),
+                prev_kv: None,
+            })),
             Applied::OverQuota => Err(status::NO_SPACE),
             Applied::Deferred(_) | Applied::Long(_) => unreachable!("the commands are small"),
         }
@@ -204,7 +207,7 @@ fn alarm(action: AlarmAction, member_id: u64, alarm: i32) -> Command {
 }
 
 /// Member and type of each alarm in the response.
-fn alarms_of(answer: Answer) -> Vec<(u64, i32)> {
+fn alarms_of(answer: Outcome) -> Vec<(u64, i32)> {
     let response = pb::AlarmResponse::decode(answer.unwrap().message()).unwrap();
     response.alarms.iter().map(|found| (found.member_id, found.alarm)).collect()
 }

@@ -11,7 +11,7 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
-use trilith_rpc::reply::{embedded_len, put_bool, put_embedded, put_int64, put_message};
+use trilith_rpc::response::{embedded_len, put_bool, put_embedded, put_int64, put_message};
 use trilith_rpc::status::{self, Status};
 use trilith_telemetry::metrics::Ops;
 

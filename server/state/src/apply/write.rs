@@ -11,14 +11,14 @@ use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, LeaseRevokeResponse, PutRequest, ResponseHeader, TxnRequest,
 };
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_telemetry::metrics::{Metrics, Ops};
 
 use super::deferred::{self, Deferred};
 use super::range::{Budget, ReadError, key_range};
 use super::txn::{self, Execution, Path, TxnError, TxnState};
-use super::{Applied, ApplyError, Failure, SMALL_REPLY_BYTES, lock};
+use super::{Applied, ApplyError, Failure, SMALL_RESPONSE_BYTES, lock};
 use crate::lease::Lessor;
 
 /// The work of a put besides its bytes, as a [`Budget`] counts it.
@@ -122,32 +122,32 @@ impl Write {
         let mut execution = Execution::new(response_budget, self.needs_response);
         let mut txn = store.txn();
 
-        let (reply, request) = match self.request {
+        let (response, request) = match self.request {
             Request::Revoke(id) => return revoke(store, id, header, changes),
             Request::Delete(delete) => {
                 let run = |buf: &mut _| txn::run_delete(&mut txn, &delete, header, &mut execution, buf);
-                (Reply::try_build(SMALL_REPLY_BYTES, run), deferred::Request::Delete(delete))
+                (Response::try_build(SMALL_RESPONSE_BYTES, run), deferred::Request::Delete(delete))
             }
             Request::Txn(request) => {
                 let state = &mut TxnState::Write(&mut txn);
                 let run = |buf: &mut _| txn::execute(state, &request, &path, header, &mut execution, buf);
-                (Reply::try_build(SMALL_REPLY_BYTES, run), deferred::Request::Txn(request, path))
+                (Response::try_build(SMALL_RESPONSE_BYTES, run), deferred::Request::Txn(request, path))
             }
         };
         changes.extend(txn.end());
 
-        let reply = reply?;
+        let response = response?;
         let added = store.view().revision() - header.revision;
         assert!(
             (0..=1).contains(&added),
             "a deferred response relies on a write adding at most one revision"
         );
-        let applied = match reply {
+        let applied = match response {
             _ if !self.had_room => Applied::OverQuota,
             _ if execution.is_deferred => {
                 Applied::Deferred(Box::new(Deferred { request, header, deleted: execution.deleted }))
             }
-            reply => Applied::Done(Ok(reply)),
+            response => Applied::Done(Ok(response)),
         };
         Ok(Written { applied, ops: execution.ops, revoked_lease: None })
     }
@@ -167,7 +167,7 @@ fn revoke(
     changes.extend(txn.end());
 
     store.remove(TreeId::Lease, &id.to_be_bytes())?;
-    let applied = Applied::Done(Ok(Reply::of(&LeaseRevokeResponse { header })));
+    let applied = Applied::Done(Ok(Response::of(&LeaseRevokeResponse { header })));
     Ok(Written { applied, ops: Ops { deletes, ..Ops::default() }, revoked_lease: Some(id) })
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use trilith_engine::{KeyMeta, Pairs, Revision, StoreError, View};
 use trilith_proto::trilithpb::{FindRequest, FindResponse, Match};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 use trilith_state::apply::auth::Interval;
 use trilith_state::apply::range::stored_value;
@@ -25,7 +25,7 @@ const VALUE_BYTES_MIN: usize = 4096;
 const EMPTY_TEXT: Status = Status::new(Code::InvalidArgument, "trilith: the text to find is empty");
 
 /// Searches from `start` on, until the step's work or response reaches its limit.
-pub async fn find(handle: &Handle, request: FindRequest) -> Result<Reply, Status> {
+pub async fn find(handle: &Handle, request: FindRequest) -> Result<Response, Status> {
     if request.text.is_empty() {
         return Err(EMPTY_TEXT);
     }

@@ -7,7 +7,7 @@ use prost::Message;
 use trilith_engine::{KeyRange, Revision, View};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::trilithpb::{Change, HistoryRequest, HistoryResponse};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_values::Decoded;
 
@@ -25,7 +25,7 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 const SECRETS_PREFIX: &[u8] = b"/registry/secrets/";
 
 /// Lists the changes of a key up to a revision.
-pub async fn history(handle: &Handle, request: HistoryRequest) -> Result<Reply, Status> {
+pub async fn history(handle: &Handle, request: HistoryRequest) -> Result<Response, Status> {
     if request.key.is_empty() {
         return Err(status::EMPTY_KEY);
     }

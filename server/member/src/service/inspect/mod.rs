@@ -18,7 +18,7 @@ pub use self::find::find;
 pub use self::history::history;
 pub use self::usage::usage;
 use trilith_rpc::blocking;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::Status;
 use trilith_state::apply::auth::Guard;
@@ -42,14 +42,14 @@ struct State<'a> {
 }
 
 /// Runs `answer` on the blocking pool, with a linearizable state if one can be had promptly.
-async fn serve<Request, Response>(
+async fn serve<Request, Output>(
     handle: &Handle,
     request: Request,
-    answer: fn(&State<'_>, &Request) -> Result<Response, Status>,
-) -> Result<Reply, Status>
+    respond: fn(&State<'_>, &Request) -> Result<Output, Status>,
+) -> Result<Response, Status>
 where
     Request: Clone + Send + 'static,
-    Response: prost::Message + 'static,
+    Output: prost::Message + 'static,
 {
     let local = handle.facts().leader == 0
         || handle.is_learner()
@@ -61,7 +61,7 @@ where
         let header = Some(handle.header(root.view().revision(), root.applied().1));
         blocking::inspect(handle.runtime(), move || {
             let state = State { view: root.view().scanning(), guard, header, local };
-            Ok(Reply::of(&answer(&state, &request)?))
+            Ok(Response::of(&respond(&state, &request)?))
         })
         .await
     };

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use trilith_engine::{self as engine, StoreError};
 use trilith_proto::trilithpb::{Usage, UsageRequest, UsageResponse};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 use trilith_state::apply::auth::Interval;
 
@@ -23,7 +23,7 @@ const LARGEST_BYTES: usize = RESPONSE_BYTES / 4;
 const TOO_DEEP: Status = Status::new(Code::InvalidArgument, "trilith: the depth must be at most 16");
 
 /// Sums the keys below a prefix, and lists its children and its largest keys.
-pub async fn usage(handle: &Handle, request: UsageRequest) -> Result<Reply, Status> {
+pub async fn usage(handle: &Handle, request: UsageRequest) -> Result<Response, Status> {
     if request.depth > DEPTH_MAX {
         return Err(TOO_DEEP);
     }

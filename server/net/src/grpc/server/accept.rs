@@ -46,7 +46,7 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// The bound address as text.
+    /// The bound address as a string.
     pub(super) fn address(&self) -> io::Result<String> {
         Ok(self.listener.local_addr()?.map_or_else(|| self.url.address.clone(), |own| own.to_string()))
     }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 use trilith_rpc::pool::{Pool, Pools, Reservation};
 
-use super::patience::Patience;
+use super::timeouts::MemoryQueue;
 
 /// The memory of a call beside its messages: its task, its stream in h2, and its proposal or read request.
 const CALL_BYTES: usize = 4 << 10;
@@ -53,7 +53,7 @@ pub(super) struct Account {
     pub(super) id: u64,
     pub(super) pools: &'static Pools,
     pub(super) intake: Cell<Intake>,
-    pub(super) patience: Patience,
+    pub(super) memory_queue: MemoryQueue,
     bytes: Cell<usize>,
     /// Covers the part of `bytes` that is not free.
     reserved: RefCell<Reservation>,
@@ -75,7 +75,7 @@ impl Account {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             pools,
             intake: Cell::new(Intake::Open),
-            patience: Patience::default(),
+            memory_queue: MemoryQueue::default(),
             bytes: Cell::new(0),
             reserved: RefCell::new(pools.calls.charge(0)),
             urgent_calls: Cell::new(0),
@@ -150,8 +150,11 @@ impl Account {
 
     /// The connection's share of the pool of responses.
     pub(super) fn own_responses(&self) -> &Arc<Pool> {
-        let most =
-            if self.patience.is_overloaded() { OVERLOAD_RESPONSE_BYTES_MAX } else { OWN_RESPONSE_BYTES_MAX };
+        let most = if self.memory_queue.is_overloaded() {
+            OVERLOAD_RESPONSE_BYTES_MAX
+        } else {
+            OWN_RESPONSE_BYTES_MAX
+        };
         resized(&self.own_responses, (self.pools.responses.limit() / 2).min(most))
     }
 
@@ -263,7 +266,7 @@ mod tests {
     #[tokio::test]
     async fn few_responses_begin_while_calls_wait_in_vain() {
         let account = Account::new(Box::leak(Box::new(Pools::new(4 << 30))));
-        let wait = || Box::pin(account.patience.wait(pending::<()>()));
+        let wait = || Box::pin(account.memory_queue.wait(pending::<()>()));
         let mut queued = wait();
         timeout(Duration::ZERO, &mut queued).await.unwrap_err();
         assert_eq!(account.own_responses().limit(), 64 << 20);

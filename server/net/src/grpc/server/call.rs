@@ -1,7 +1,7 @@
-//! One call: reads request messages from an h2 stream, writes replies and the status.
+//! One call: reads request messages from an h2 stream, writes responses and the status.
 //!
 //! A handler is dropped at its next wait when the client cancels, the connection dies or the deadline passes.
-//! Streaming replies wait for the client's window. A message that has begun is sent to its end before the status:
+//! Streaming responses wait for the client's window. A message that has begun is sent to its end before the status:
 //! without its end, the client would report an unexpected end of the stream instead of the status.
 
 use std::cell::RefCell;
@@ -26,7 +26,7 @@ use trilith_rpc::activity::{self, LastCaller, Observation, Observe, Origin};
 use trilith_rpc::blocking;
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::pool::Reservation;
-use trilith_rpc::reply::{Body, Parts, Pieces, Reply};
+use trilith_rpc::response::{Body, Parts, Pieces, Response};
 use trilith_rpc::scope::Scope;
 use trilith_rpc::slow_call;
 use trilith_rpc::status::{self, Code, Status};
@@ -35,9 +35,9 @@ use trilith_telemetry::metrics::Stopwatch;
 use super::account::Account;
 use super::call_log::CallLog;
 use super::class::Class;
-use super::delivery::{Delivery, EVICTED, Evicted};
 use super::handlers::NewHandlers;
-use super::inflow::Inflow;
+use super::large_response::{EVICTED, Evicted, LargeResponse};
+use super::receiver::RequestReceiver;
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::windows::{Credit, WIDE_BYTES, Windows};
 use super::wire::{self, InvalidCall};
@@ -48,7 +48,7 @@ use crate::grpc::metrics::{CallMetrics, CallRecorder, SendRecorder};
 use crate::grpc::tracing;
 use crate::rope::Rope;
 
-/// The memory to reserve for a part of a unary reply until its size is known, unless the part before was larger.
+/// The memory to reserve for a part of a unary response until its size is known, unless the part before was larger.
 const PART_BYTES: usize = 512 << 10;
 
 /// The client has canceled the call or disconnected.
@@ -111,7 +111,7 @@ pub struct Call {
 /// The request messages of a call.
 #[derive(Debug)]
 pub struct Requests {
-    inflow: Inflow,
+    receiver: RequestReceiver,
     connection: Rc<Connection>,
     /// The client's address, for the log.
     remote: Option<SocketAddr>,
@@ -126,7 +126,7 @@ impl Requests {
     }
 
     async fn receive(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
-        let message = self.inflow.next(may_refuse).await?;
+        let message = self.receiver.next(may_refuse).await?;
         Ok(message.inspect(|message| self.recorder.received(message.len())))
     }
 
@@ -180,12 +180,12 @@ struct Outgoing {
     /// Another server's trailers, which replace the status.
     trailers: Option<HeaderMap>,
     /// Set once the call sends in chunks.
-    delivery: Option<Rc<Delivery>>,
+    large: Option<Rc<LargeResponse>>,
 }
 
 impl Outgoing {
     fn new(respond: SendResponse<Rope>) -> Outgoing {
-        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None, delivery: None }
+        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None, large: None }
     }
 
     fn stream(&mut self) -> Result<&mut SendStream<Rope>, ClientGone> {
@@ -215,8 +215,8 @@ impl Outgoing {
 
     /// Hands over a chunk at once, together with its memory.
     fn send_chunk(&mut self, chunk: &[Bytes], memory: Reservation) -> Result<(), ClientGone> {
-        let delivery = self.delivery.clone().ok_or(ClientGone)?;
-        delivery.send(self.stream()?, chunk, Some(memory)).map_err(|_| ClientGone)
+        let large = self.large.clone().ok_or(ClientGone)?;
+        large.send(self.stream()?, chunk, Some(memory)).map_err(|_| ClientGone)
     }
 
     /// Sends the status. Errors are ignored: they mean that the client is gone.
@@ -243,44 +243,44 @@ impl Outgoing {
     }
 }
 
-/// The reply messages of a streaming call.
+/// The response messages of a streaming call.
 #[derive(Debug)]
-pub struct Replies {
+pub struct Responses {
     outgoing: Rc<RefCell<Outgoing>>,
     recorder: SendRecorder,
     account: Rc<Account>,
 }
 
-impl Replies {
-    /// Sends the response headers without waiting for the first reply.
+impl Responses {
+    /// Sends the response headers without waiting for the first response.
     pub fn open(&mut self) -> Result<(), ClientGone> {
         self.outgoing.borrow_mut().stream().map(|_| ())
     }
 
-    /// Hands a reply to h2 as the client's window allows; waits until all of it is handed over.
-    pub async fn send(&mut self, reply: Reply) -> Result<(), ClientGone> {
-        self.recorder.sent(reply.0.len() - HEADER_BYTES);
-        send(&self.outgoing, reply.0).await
+    /// Hands a response to h2 as the client's window allows; waits until all of it is handed over.
+    pub async fn send(&mut self, response: Response) -> Result<(), ClientGone> {
+        self.recorder.sent(response.0.len() - HEADER_BYTES);
+        send(&self.outgoing, response.0).await
     }
 
     /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
     /// if waiting does not help.
     pub async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
-        if self.outgoing.borrow().delivery.is_some() {
+        if self.outgoing.borrow().large.is_some() {
             return reserve_chunk(&self.outgoing, bytes).await;
         }
-        let (delivery, memory) = Delivery::begin(Rc::clone(&self.account), bytes, true).await?;
-        self.outgoing.borrow_mut().delivery = Some(Rc::new(delivery));
+        let (large, memory) = LargeResponse::begin(Rc::clone(&self.account), bytes, true).await?;
+        self.outgoing.borrow_mut().large = Some(Rc::new(large));
         Ok(memory)
     }
 
-    /// Hands the replies of a chunk to h2 at once.
+    /// Hands the responses of a chunk to h2 at once.
     pub fn send_chunk(&mut self, chunk: Vec<Pieces>, memory: Reservation) -> Result<(), ClientGone> {
-        chunk.iter().for_each(|reply| self.recorder.sent(reply.message_len()));
+        chunk.iter().for_each(|response| self.recorder.sent(response.message_len()));
         self.outgoing.borrow_mut().send_chunk(&Pieces::gather(chunk), memory)
     }
 
-    /// Like [`Replies::open`], with another server's headers.
+    /// Like [`Responses::open`], with another server's headers.
     pub fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
         let outgoing = &mut *self.outgoing.borrow_mut();
         let stream = outgoing.respond.send_response(wire::relayed(headers), false);
@@ -288,12 +288,12 @@ impl Replies {
         Ok(())
     }
 
-    /// Records a message that is sent with [`Replies::send_part`] in the metrics.
+    /// Records a message that is sent with [`Responses::send_part`] in the metrics.
     pub fn count(&self, message_bytes: usize) {
         self.recorder.sent(message_bytes);
     }
 
-    /// Like [`Replies::send`], for a part of a frame.
+    /// Like [`Responses::send`], for a part of a frame.
     pub async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
         send(&self.outgoing, part).await
     }
@@ -340,21 +340,21 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
     }
 
     outgoing.borrow_mut().finish(outcome);
-    let Some(delivery) = outgoing.borrow_mut().delivery.take() else { return };
+    let Some(large) = outgoing.borrow_mut().large.take() else { return };
     let Some(mut stream) = outgoing.borrow_mut().stream.take() else { return };
-    Box::pin(delivery.finish(&mut stream)).await;
+    Box::pin(large.finish(&mut stream)).await;
 }
 
 /// Waits for the memory of another chunk. Resets the stream if its client has stalled and others need the memory.
 async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Reservation, Status> {
-    let delivery = outgoing.borrow().delivery.clone().ok_or(status::CANCELED)?;
-    delivery.next_chunk(bytes).await.map_err(|Evicted| {
+    let large = outgoing.borrow().large.clone().ok_or(status::CANCELED)?;
+    large.next_chunk(bytes).await.map_err(|Evicted| {
         outgoing.borrow_mut().respond.send_reset(EVICTED);
         Status::new(Code::ResourceExhausted, "trilith: the client does not read its response")
     })
 }
 
-/// Sends a large unary reply in parts, encoding the next part while one is sent.
+/// Sends a large unary response in parts, encoding the next part while one is sent.
 ///
 /// The deadline applies until the first part is ready. As in gRPC's own servers, a client whose deadline passes later
 /// cancels the call, and the call counts as successful.
@@ -372,11 +372,11 @@ async fn send_parts(
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let first = pin!(async {
         let may_refuse = execution.may_refuse();
-        let (delivery, memory) = match execution.memory {
+        let (large, memory) = match execution.memory {
             Some(reserved) => *reserved,
-            None => Delivery::begin(Rc::clone(&account), LONG_READ_BYTES, may_refuse).await?,
+            None => LargeResponse::begin(Rc::clone(&account), LONG_READ_BYTES, may_refuse).await?,
         };
-        outgoing.borrow_mut().delivery = Some(Rc::new(delivery));
+        outgoing.borrow_mut().large = Some(Rc::new(large));
         Ok((next_part(&account, parts).await?, memory))
     });
     let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
@@ -554,7 +554,7 @@ impl Call {
         let shared = (Rc::clone(account), Rc::clone(windows));
         let frames = Frames::new(*receive_limit).allow_compressed(is_gzip);
         let requests = Requests {
-            inflow: Inflow::new(body, frames, shared, charge, class == Class::Lasting),
+            receiver: RequestReceiver::new(body, frames, shared, charge, class == Class::Lasting),
             connection: Rc::clone(connection),
             remote: connection.remote,
             recorder: CallRecorder::default(),
@@ -638,16 +638,16 @@ impl Call {
         let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
     }
 
-    /// Starts a call with one request and one reply.
+    /// Starts a call with one request and one response.
     pub fn unary<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
-        F: Future<Output = Result<Reply, Status>>,
+        F: Future<Output = Result<Response, Status>>,
     {
         self.start_unary(handler);
     }
 
-    /// Like [`Call::unary`], for a reply that may be sent in parts.
+    /// Like [`Call::unary`], for a response that may be sent in parts.
     pub fn unary_in_parts<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
@@ -683,8 +683,8 @@ impl Call {
                         handler(message).await
                     });
                     let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
-                    if let Body::Whole(reply) = &body {
-                        execution.check(&account, reply)?;
+                    if let Body::Whole(whole) = &body {
+                        execution.check(&account, whole)?;
                     }
                     Ok(body)
                 });
@@ -703,16 +703,16 @@ impl Call {
             requests.log_outcome(status_of(&outcome));
             let mut recorder = std::mem::take(&mut requests.recorder);
             // A client that reads slowly must not hold the memory of requests.
-            requests.inflow.release_message();
+            requests.receiver.release_message();
 
             match outcome {
                 Ok(Body::Parts(parts)) => {
                     Box::pin(send_parts(respond, parts, (account, execution), timer, recorder)).await;
                 }
-                Ok(Body::Whole(reply)) => {
-                    recorder.sent(reply.0.len() - HEADER_BYTES);
+                Ok(Body::Whole(whole)) => {
+                    recorder.sent(whole.0.len() - HEADER_BYTES);
                     recorder.end(&status::OK);
-                    if let Some(sending) = execution.send(&account, &mut respond, reply) {
+                    if let Some(sending) = execution.send(&account, &mut respond, whole) {
                         sending.await;
                     }
                 }
@@ -726,18 +726,18 @@ impl Call {
         connection.new_handlers.start(Box::pin(call));
     }
 
-    /// Starts a task for a call with one request and any number of replies.
+    /// Starts a task for a call with one request and any number of responses.
     pub fn server_streaming<M: Message + Default>(
         self,
-        handler: impl AsyncFnOnce(M, &mut Replies) -> Result<(), Status> + 'static,
+        handler: impl AsyncFnOnce(M, &mut Responses) -> Result<(), Status> + 'static,
     ) {
         let deadline = self.deadline;
-        self.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+        self.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
             let request = requests.single().await?;
             activity::note_start(&request, Stopwatch::start());
             let request = decode(request)?;
             check_deadline(deadline)?;
-            handler(request, replies).await
+            handler(request, responses).await
         });
     }
 
@@ -745,20 +745,20 @@ impl Call {
     /// the method is unary.
     pub fn streaming(
         self,
-        handler: impl AsyncFnOnce(&mut Requests, &mut Replies) -> Result<(), Status> + 'static,
+        handler: impl AsyncFnOnce(&mut Requests, &mut Responses) -> Result<(), Status> + 'static,
     ) {
         let Call { mut requests, respond, deadline, observation, .. } = self;
         tokio::task::spawn_local(observed(observation, move || async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
             let mut scope = Scope::new(account.id);
-            let mut replies =
-                Replies { outgoing: outgoing.clone(), recorder: requests.recorder.sending(), account };
+            let mut responses =
+                Responses { outgoing: outgoing.clone(), recorder: requests.recorder.sending(), account };
 
             let outcome = {
                 let is_unary = requests.recorder.is_unary();
                 let mut stopped = pin!(requests.connection.stop.wait_owned());
-                let mut work = pin!(handler(&mut requests, &mut replies));
+                let mut work = pin!(handler(&mut requests, &mut responses));
                 let work_or_stop = pin!(poll_fn(|cx| {
                     if let Poll::Ready(outcome) = scope.enter(|| work.as_mut().poll(cx)) {
                         return Poll::Ready(outcome);

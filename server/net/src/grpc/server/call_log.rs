@@ -1,4 +1,4 @@
-//! The log lines of one call. They omit metadata, messages and error texts, which may contain secrets.
+//! The log lines of one call. They omit metadata, messages and error details, which may contain secrets.
 
 use std::net::SocketAddr;
 

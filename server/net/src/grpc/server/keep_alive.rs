@@ -17,10 +17,10 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until};
 use trilith_proto::etcdserverpb::LeaseKeepAliveRequest;
 use trilith_rpc::pool::Pool;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
-use super::call::{Replies, Requests};
+use super::call::{Requests, Responses};
 
 /// The most requests of a stream that have no response yet. At 100 ms each, that allows 40,000 renewals per second.
 const PENDING_REQUESTS_MAX: usize = 4096;
@@ -31,7 +31,7 @@ const OVERTAKE_INTERVAL: Duration = Duration::from_millis(50);
 /// The most that slow renewals extend that wait.
 const LOAD_ALLOWANCE_MAX: Duration = Duration::from_secs(3);
 
-type Outcome = Result<Reply, Status>;
+type Outcome = Result<Response, Status>;
 
 /// The memory that all keep-alive streams of a server share. Clones share it too.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ impl KeepAliveStreams {
     pub async fn serve<F: Future<Output = Outcome>>(
         &self,
         requests: &mut Requests,
-        replies: &mut Replies,
+        responses: &mut Responses,
         renew: impl Fn(Result<LeaseKeepAliveRequest, Status>) -> F,
         may_overtake: impl Fn(Duration) -> bool,
     ) -> Result<(), Status> {
@@ -70,7 +70,7 @@ impl KeepAliveStreams {
         loop {
             while let Some(outcome) = finished.pop(&may_overtake) {
                 // Renewals finish even if the client does not read, which frees most of their memory.
-                let mut sending = pin!(replies.send(outcome?));
+                let mut sending = pin!(responses.send(outcome?));
                 let sent = loop {
                     tokio::select! {
                         biased;

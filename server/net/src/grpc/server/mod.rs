@@ -4,36 +4,39 @@
 //! HTTP/2, and [`conn`] drives one connection. [`Routes`] maps a path to a handler, which reads and writes messages
 //! through a [`Call`]. All other requests go to the port's [`PlainHttp`], if it has one.
 //!
-//! Streaming replies respect the client's flow-control window, so a slow reader uses bounded memory. Cancellation or
-//! an expired deadline drops the handler. A broken or hostile connection affects no other. The transport does not
+//! Each connection is one task, which also runs its unary calls. A streaming call has a task of its own. Cancellation
+//! or an expired deadline drops the handler. A broken or hostile connection affects no other. The transport does not
 //! interpret messages.
 //!
-//! All memory of calls is accounted for: [`account`] has the calls themselves, [`inflow`] their requests, and
-//! [`unary`] and [`delivery`] their responses. [`throttle`] and [`windows`] slow a client down, and [`patience`]
-//! decides when waiting does not help.
+//! All memory of calls is accounted for: [`account`] has the calls themselves, and [`receiver`] their requests. A
+//! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
+//! [`unary`] or other [`large_response`] waits for its pool. The [`sender`] of a long-lived stream never does, and
+//! takes smaller steps instead. [`throttle`] and [`windows`] slow a client down, and [`timeouts`] decides when waiting
+//! does not help.
 
 mod accept;
 mod account;
 mod authority;
+mod backlog;
 mod call;
 mod call_log;
 mod class;
 mod conn;
-mod delivery;
 mod diversion;
 mod frame_filter;
 mod gzip;
 mod handlers;
 mod idle;
-mod inflow;
 mod keep_alive;
+mod large_response;
 mod options;
-mod outlet;
-mod patience;
 mod pings;
+mod receiver;
+mod sender;
 mod stop;
 mod threads;
 mod throttle;
+mod timeouts;
 mod txn_size;
 mod unary;
 mod windows;
@@ -51,15 +54,18 @@ use trilith_rpc::status::{Code, Status};
 use super::metrics::is_known_service;
 use crate::tls::Stream;
 
-pub use call::{Call, ClientGone, PlainRequest, Replies, Requests};
+pub use call::{Call, ClientGone, PlainRequest, Requests, Responses};
 pub use conn::serve_local;
 pub use diversion::Diversion;
 pub use idle::IdleTimer;
 pub use keep_alive::KeepAliveStreams;
 pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
-pub use outlet::{CHUNK_BYTES_MAX, Outlet};
+pub use sender::{CHUNK_BYTES_MAX, ResponseSender};
 pub use stop::Stop;
 pub use threads::Server;
+
+// Former names.
+pub use {ResponseSender as Outlet, Responses as Replies};
 
 /// Maps calls to handlers. Each thread and connection gets a clone.
 pub trait Routes: Clone + Send + 'static {

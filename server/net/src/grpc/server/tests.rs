@@ -22,11 +22,11 @@ use tokio::task::LocalSet;
 use trilith_proto::healthpb::HealthCheckResponse;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::pool::Pool;
-use trilith_rpc::reply::{Body, Parts, RangeSize, Reply};
+use trilith_rpc::response::{Body, Parts, RangeSize, Response};
 use trilith_rpc::status::{Code, Status};
 use trilith_rpc::url::Url;
 
-use super::{Call, Options, Outlet, Replies, Requests, Routes, Server, Stop, serve_local};
+use super::{Call, Options, Requests, ResponseSender, Responses, Routes, Server, Stop, serve_local};
 use crate::http::{Page, Pages, Site};
 
 const LIMIT: usize = 100_000;
@@ -47,7 +47,7 @@ pub(super) fn options() -> Options {
     }
 }
 
-/// A test service that counts sent replies and dropped handlers.
+/// A test service that counts sent responses and dropped handlers.
 #[derive(Debug, Clone, Default)]
 struct TestRoutes {
     sent: Arc<AtomicUsize>,
@@ -63,7 +63,7 @@ impl Drop for Guard {
     }
 }
 
-/// A reply in parts of 5,000 bytes. With `fails`, the fourth part is an error.
+/// A response in parts of 5,000 bytes. With `fails`, the fourth part is an error.
 struct TestParts {
     frame_len: usize,
     rest: Bytes,
@@ -107,7 +107,7 @@ impl Routes for TestRoutes {
         let dropped = self.dropped.clone();
         let sent = self.sent.clone();
         match path {
-            "/t.T/Echo" => call.unary(async |message: KeyValue| Ok(Reply::of(&message))),
+            "/t.T/Echo" => call.unary(async |message: KeyValue| Ok(Response::of(&message))),
             "/t.T/Fail" => {
                 call.unary(async |_: KeyValue| Err(Status::new(Code::NotFound, "100% gone: \u{e9}")))
             }
@@ -119,39 +119,39 @@ impl Routes for TestRoutes {
                 });
             }
             "/t.T/Parts" => call.unary_in_parts(async move |message: KeyValue| {
-                let (rest, fails) = (Reply::of(&message).0, message.lease != 0);
+                let (rest, fails) = (Response::of(&message).0, message.lease != 0);
                 let frame_len = rest.len();
                 let parts = TestParts { frame_len, rest, fails, made: sent, _guard: Guard(dropped) };
                 Ok(Body::Parts(Box::new(parts)))
             }),
-            // Endless replies of 10,000 bytes.
+            // Endless responses of 10,000 bytes.
             "/t.T/Flood" => {
-                call.server_streaming(async move |_: KeyValue, replies: &mut Replies| {
+                call.server_streaming(async move |_: KeyValue, responses: &mut Responses| {
                     let _guard = Guard(dropped);
-                    while replies.send(Reply::of(&pair(10_000))).await.is_ok() {
+                    while responses.send(Response::of(&pair(10_000))).await.is_ok() {
                         sent.fetch_add(1, Ordering::SeqCst);
                     }
                     Ok(())
                 });
             }
-            // 300 replies of 10,000 bytes through an outlet, of whose pool a stalled stream may keep a ninth of 8 MiB.
-            "/t.T/Queue" => call.server_streaming(async move |_: KeyValue, replies: &mut Replies| {
-                let mut outlet = Outlet::new(replies, &Pool::new(16 << 20));
+            // 300 responses of 10,000 bytes. Of the pool, a stalled stream may keep a ninth of 8 MiB.
+            "/t.T/Queue" => call.server_streaming(async move |_: KeyValue, responses: &mut Responses| {
+                let mut sender = ResponseSender::new(responses, &Pool::new(16 << 20));
                 for number in 0..300 {
-                    outlet.queue(vec![Reply::of(&pair(10_000 + number)).into()]).await?;
+                    sender.queue(vec![Response::of(&pair(10_000 + number)).into()]).await?;
                     sent.fetch_add(1, Ordering::SeqCst);
                 }
                 Ok(())
             }),
-            "/t.T/Chat" => call.streaming(async |requests: &mut Requests, replies: &mut Replies| {
+            "/t.T/Chat" => call.streaming(async |requests: &mut Requests, responses: &mut Responses| {
                 while let Some(message) = requests.next::<KeyValue>().await? {
-                    let _ = replies.send(Reply::of(&message)).await;
+                    let _ = responses.send(Response::of(&message)).await;
                 }
                 Err(Status::new(Code::Aborted, "bye"))
             }),
             "/grpc.health.v1.Health/Watch" => {
-                call.server_streaming(async |_: KeyValue, replies: &mut Replies| {
-                    let _ = replies.send(Reply::of(&HealthCheckResponse { status: 1 })).await;
+                call.server_streaming(async |_: KeyValue, responses: &mut Responses| {
+                    let _ = responses.send(Response::of(&HealthCheckResponse { status: 1 })).await;
                     std::future::pending().await
                 })
             }
@@ -166,7 +166,7 @@ struct Outcome {
     http: u16,
     code: u16,
     message: String,
-    replies: Vec<Bytes>,
+    responses: Vec<Bytes>,
 }
 
 struct Client(SendRequest<Bytes>);
@@ -230,17 +230,17 @@ async fn finish(response: ResponseFuture) -> Outcome {
         headers.get(name).map_or(String::new(), |value| value.to_str().unwrap().to_owned())
     };
     assert_eq!(text(&head.headers, "content-type"), "application/grpc");
-    let mut replies = Vec::new();
+    let mut responses = Vec::new();
     while !bytes.is_empty() {
         let len = u32::from_be_bytes(bytes[1..5].try_into().unwrap()) as usize;
         // The last message may be truncated.
-        replies.push(bytes.split_to((5 + len).min(bytes.len())).freeze());
+        responses.push(bytes.split_to((5 + len).min(bytes.len())).freeze());
     }
     Outcome {
         http: head.status.as_u16(),
         code: text(&trailers, "grpc-status").parse().unwrap(),
         message: text(&trailers, "grpc-message"),
-        replies,
+        responses,
     }
 }
 
@@ -278,11 +278,11 @@ fn with_routes<F: Future<Output = ()>>(
 }
 
 fn message(value: usize) -> Bytes {
-    Reply::of(&pair(value)).0
+    Response::of(&pair(value)).0
 }
 
 fn refused(code: Code, message: &str) -> Outcome {
-    Outcome { http: 200, code: code as u16, message: message.to_owned(), replies: vec![] }
+    Outcome { http: 200, code: code as u16, message: message.to_owned(), responses: vec![] }
 }
 
 /// Yields to other tasks until the condition holds.
@@ -300,7 +300,7 @@ fn unary_calls_on_one_and_on_several_threads() {
                 let mut client = Client::connect(address).await;
                 for size in [0, 1, 20_000, 99_000] {
                     let outcome = client.call("/t.T/Echo", &[], message(size)).await;
-                    assert_eq!(outcome, Outcome { replies: vec![message(size)], ..refused(Code::Ok, "") });
+                    assert_eq!(outcome, Outcome { responses: vec![message(size)], ..refused(Code::Ok, "") });
                 }
                 let outcome = client.call("/t.T/Fail", &[], message(0)).await;
                 assert_eq!(outcome, refused(Code::NotFound, "100%25 gone: %C3%A9"));
@@ -317,47 +317,50 @@ fn calls_from_within_the_process_need_no_socket() {
         let serving = tokio::task::spawn_local(serve_local(far, routes, None, options(), stopped));
         let mut client = Client::over(near).await;
         let outcome = client.call("/t.T/Echo", &[], message(90_000)).await;
-        assert_eq!(outcome.replies, [message(90_000)]);
+        assert_eq!(outcome.responses, [message(90_000)]);
         drop(client);
         serving.await.unwrap();
     });
 }
 
 #[test]
-fn a_reply_in_parts_is_one_message() {
+fn a_response_in_parts_is_one_message() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
         let outcome = client.call("/t.T/Parts", &[], message(99_000)).await;
-        assert_eq!(outcome, Outcome { replies: vec![message(99_000)], ..refused(Code::Ok, "") });
+        assert_eq!(outcome, Outcome { responses: vec![message(99_000)], ..refused(Code::Ok, "") });
         assert_eq!(routes.sent.load(Ordering::SeqCst), 20);
     });
 }
 
 #[test]
-fn an_outlet_queues_its_allowance_without_waiting_for_the_window() {
+fn a_sender_queues_its_allowance_without_waiting_for_the_window() {
     with_server(1, async |address, routes, _| {
         let mut client = Client::connect(address).await;
         let (response, mut stream) = client.start("/t.T/Queue", &[]).await;
         send_all(&mut stream, message(0)).await.unwrap();
         let sent = || routes.sent.load(Ordering::SeqCst);
         until(|| sent() > 0).await;
-        // The client's window takes six replies.
-        assert!((85..100).contains(&sent()), "{} replies in one turn", sent());
+        // The client's window takes six responses.
+        assert!((85..100).contains(&sent()), "{} responses in one turn", sent());
 
         let expected: Vec<_> = (0..300).map(|number| message(10_000 + number)).collect();
-        assert!(finish(response).await.replies == expected);
+        assert!(finish(response).await.responses == expected);
     });
 }
 
 #[test]
-fn a_failed_part_ends_the_reply_with_an_error() {
+fn a_failed_part_ends_the_response_with_an_error() {
     with_server(1, async |address, _, _| {
         let mut client = Client::connect(address).await;
-        let fails = Reply::of(&KeyValue { lease: 1, ..pair(99_000) }).0;
+        let fails = Response::of(&KeyValue { lease: 1, ..pair(99_000) }).0;
         let outcome = client.call("/t.T/Parts", &[], fails.clone()).await;
         assert_eq!(
             outcome,
-            Outcome { replies: vec![fails.slice(..15_000)], ..refused(Code::DataLoss, "page 7 is damaged") }
+            Outcome {
+                responses: vec![fails.slice(..15_000)],
+                ..refused(Code::DataLoss, "page 7 is damaged")
+            }
         );
     });
 }
@@ -385,7 +388,7 @@ fn parts_follow_flow_control() {
                 // A message that has begun is sent to its end. A client whose deadline has passed cancels.
                 pass_deadline(&mut client).await;
                 let outcome = finish(response).await;
-                assert_eq!(outcome, Outcome { replies: vec![large], ..refused(Code::Ok, "") });
+                assert_eq!(outcome, Outcome { responses: vec![large], ..refused(Code::Ok, "") });
             }
             until(|| routes.dropped.load(Ordering::SeqCst) == dropped).await;
         }
@@ -406,12 +409,12 @@ fn a_stream_whose_deadline_passes_ends_after_a_whole_message() {
         let mut client = Client::connect(address).await;
         let (response, mut stream) = client.start("/t.T/Flood", &[DEADLINE]).await;
         send_all(&mut stream, message(0)).await.unwrap();
-        // The window is 65,535 bytes: the seventh reply is on its way.
+        // The window is 65,535 bytes: the seventh response is on its way.
         until(|| routes.sent.load(Ordering::SeqCst) == 6).await;
         pass_deadline(&mut client).await;
         let outcome = finish(response).await;
         let late = refused(Code::DeadlineExceeded, "context deadline exceeded");
-        assert_eq!(outcome, Outcome { replies: vec![message(10_000); 7], ..late });
+        assert_eq!(outcome, Outcome { responses: vec![message(10_000); 7], ..late });
     });
 }
 
@@ -450,7 +453,7 @@ fn invalid_calls_get_standard_grpc_errors() {
         let outcome = client.call("/t.T/Echo", &[], Bytes::from_static(&[0, 0, 0])).await;
         assert_eq!(outcome, refused(Code::Internal, "unexpected EOF"));
         // The connection still works.
-        assert_eq!(client.call("/t.T/Echo", &[], message(3)).await.replies, [message(3)]);
+        assert_eq!(client.call("/t.T/Echo", &[], message(3)).await.responses, [message(3)]);
     });
 }
 
@@ -491,8 +494,8 @@ fn bidirectional_stream_runs_until_half_close() {
         }
         stream.send_data(Bytes::new(), true).unwrap();
         let outcome = finish(response).await;
-        let replies = vec![message(1), message(2), message(30_000)];
-        assert_eq!(outcome, Outcome { replies, ..refused(Code::Aborted, "bye") });
+        let responses = vec![message(1), message(2), message(30_000)];
+        assert_eq!(outcome, Outcome { responses, ..refused(Code::Aborted, "bye") });
     });
 }
 
@@ -506,10 +509,10 @@ fn slow_reader_blocks_only_its_stream_with_bounded_memory() {
         // The client does not read, so the handler can send only one window of 64 KiB.
         let mut other = Client::connect(address).await;
         for _ in 0..50 {
-            assert_eq!(other.call("/t.T/Echo", &[], message(5)).await.replies, [message(5)]);
+            assert_eq!(other.call("/t.T/Echo", &[], message(5)).await.responses, [message(5)]);
         }
         let sent = routes.sent.load(Ordering::SeqCst);
-        assert!((1..=7).contains(&sent), "{sent} replies sent to a client that does not read");
+        assert!((1..=7).contains(&sent), "{sent} responses sent to a client that does not read");
         // The handler resumes when the client reads, and is dropped when it disconnects.
         let mut read = 0;
         while read < 1_000_000 {
@@ -545,18 +548,18 @@ fn hostile_bytes_end_their_own_connection_only() {
             bytes.extend_from_slice(frame);
             socket.write_all(&bytes).await.unwrap();
             // The server may send GOAWAY before it closes.
-            let mut answer = Vec::new();
-            let _ = socket.read_to_end(&mut answer).await;
-            assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
+            let mut received = Vec::new();
+            let _ = socket.read_to_end(&mut received).await;
+            assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.responses, [message(1)]);
         }
         for bytes in [&b"PRI * HTTP/1.0\r\n\r\n0123456789"[..], b"\x16\x03\x01\x02\x00", b"\0\0\0"] {
             let mut socket = TcpStream::connect(address).await.unwrap();
             socket.write_all(bytes).await.unwrap();
-            let mut answer = Vec::new();
-            let _ = socket.read_to_end(&mut answer).await;
-            assert!(!answer.starts_with(b"HTTP"), "{bytes:?}");
+            let mut received = Vec::new();
+            let _ = socket.read_to_end(&mut received).await;
+            assert!(!received.starts_with(b"HTTP"), "{bytes:?}");
         }
-        assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
+        assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.responses, [message(1)]);
     });
 }
 
@@ -566,10 +569,10 @@ fn grpc_only_port_closes_http1_connections() {
     with_server(1, async |address, _, _| {
         let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
+        let mut received = Vec::new();
         // The server closes with unread input, which may reset the connection.
-        let _ = socket.read_to_end(&mut answer).await;
-        assert_eq!(answer, b"");
+        let _ = socket.read_to_end(&mut received).await;
+        assert_eq!(received, b"");
     });
 }
 
@@ -580,7 +583,7 @@ fn a_stop_finishes_calls_and_ends_streams() {
         for _ in 0..2 {
             let mut client = Client::connect(address).await;
             let (response, mut stream) = client.start("/grpc.health.v1.Health/Watch", &[]).await;
-            send_all(&mut stream, Reply::of(&KeyValue::default()).0).await.unwrap();
+            send_all(&mut stream, Response::of(&KeyValue::default()).0).await.unwrap();
             let body = response.await.unwrap().into_body();
             watching.borrow_mut().push((client, body));
         }
@@ -605,11 +608,11 @@ fn keepalive_timeout_closes_the_connection() {
         let mut silent = TcpStream::connect(address).await.unwrap();
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         silent.write_all(preface).await.unwrap();
-        let mut answer = Vec::new();
-        silent.read_to_end(&mut answer).await.unwrap();
+        let mut received = Vec::new();
+        silent.read_to_end(&mut received).await.unwrap();
         // SETTINGS, then a PING of 8 bytes among what followed.
-        assert!(answer.windows(5).any(|head| head == [0, 0, 8, 6, 0]), "{answer:?}");
-        assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
+        assert!(received.windows(5).any(|head| head == [0, 0, 8, 6, 0]), "{received:?}");
+        assert_eq!(good.call("/t.T/Echo", &[], message(1)).await.responses, [message(1)]);
     });
 }
 
@@ -623,10 +626,10 @@ fn too_many_pings_close_the_connection() {
         let mut eager = TcpStream::connect(address).await.unwrap();
         eager.write_all(OPENING).await.unwrap();
         eager.write_all(&b"\0\0\x08\x06\0\0\0\0\0pingping".repeat(8)).await.unwrap();
-        let mut answer = Vec::new();
-        eager.read_to_end(&mut answer).await.unwrap();
+        let mut received = Vec::new();
+        eager.read_to_end(&mut received).await.unwrap();
         let why = b"\0\0\0\x0btoo_many_pings";
-        assert!(answer.ends_with(why), "{answer:?}");
+        assert!(received.ends_with(why), "{received:?}");
 
         // A client that receives data between its pings is not limited.
         let socket = TcpStream::connect(address).await.unwrap();
@@ -635,7 +638,7 @@ fn too_many_pings_close_the_connection() {
         tokio::task::spawn_local(async move { connection.await.unwrap() });
         let mut client = Client(send);
         for _ in 0..20 {
-            assert_eq!(client.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
+            assert_eq!(client.call("/t.T/Echo", &[], message(1)).await.responses, [message(1)]);
             pings.ping(h2::Ping::opaque()).await.unwrap();
         }
     });
@@ -645,18 +648,18 @@ fn too_many_pings_close_the_connection() {
 fn clients_beyond_the_connection_limit_wait() {
     with_options(Options { max_connections: 2, io_threads: 2, ..options() }, async |address, _, _| {
         let (mut first, mut second) = (Client::connect(address).await, Client::connect(address).await);
-        assert_eq!(second.call("/t.T/Echo", &[], message(1)).await.replies, [message(1)]);
+        assert_eq!(second.call("/t.T/Echo", &[], message(1)).await.responses, [message(1)]);
         let mut third = Client::connect(address).await;
         let mut waiting = std::pin::pin!(third.call("/t.T/Echo", &[], message(3)));
         for _ in 0..100 {
             tokio::select! {
                 biased;
                 outcome = &mut waiting => panic!("served beyond the limit: {outcome:?}"),
-                outcome = first.call("/t.T/Echo", &[], message(2)) => assert_eq!(outcome.replies, [message(2)]),
+                outcome = first.call("/t.T/Echo", &[], message(2)) => assert_eq!(outcome.responses, [message(2)]),
             }
         }
         drop(first);
-        assert_eq!(waiting.await.replies, [message(3)]);
+        assert_eq!(waiting.await.responses, [message(3)]);
     });
 }
 

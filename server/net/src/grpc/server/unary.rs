@@ -11,13 +11,13 @@ use std::task::Poll;
 use h2::SendStream;
 use h2::server::SendResponse;
 use trilith_rpc::pool::{Pool, Reservation};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::scope::Scope;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::account::{Account, Charge};
 use super::class::Class;
-use super::delivery::Delivery;
+use super::large_response::LargeResponse;
 use super::{txn_size, wire};
 use crate::rope::Rope;
 
@@ -56,7 +56,7 @@ pub(super) fn charge_decoding(
 pub(super) struct Execution {
     scope: Scope,
     /// The memory for the long read in progress, or for its response.
-    pub(super) memory: Option<Box<(Delivery, Reservation)>>,
+    pub(super) memory: Option<Box<(LargeResponse, Reservation)>>,
 }
 
 impl Execution {
@@ -99,7 +99,7 @@ impl Execution {
             match finished.await {
                 Some(outcome) => return outcome,
                 None if self.scope.is_in_long_read => {
-                    let begin = Delivery::begin(Rc::clone(account), LONG_READ_BYTES, self.may_refuse());
+                    let begin = LargeResponse::begin(Rc::clone(account), LONG_READ_BYTES, self.may_refuse());
                     self.memory = Some(Box::new(Box::pin(begin).await?));
                 }
                 None => Box::pin(account.drained()).await,
@@ -109,10 +109,10 @@ impl Execution {
 
     /// Fails if a response must be dropped. A write cannot wait for the memory of its response, since the size is not
     /// known before it is applied.
-    pub(super) fn check(&self, account: &Account, reply: &Reply) -> Result<(), Status> {
+    pub(super) fn check(&self, account: &Account, response: &Response) -> Result<(), Status> {
         let is_overdrawn = |pool: &Pool| pool.used() / 2 > pool.limit();
         let must_drop = self.scope.has_written
-            && reply.0.len() > KEPT_RESPONSE_BYTES_MAX
+            && response.0.len() > KEPT_RESPONSE_BYTES_MAX
             && account.is_backed_up()
             && (is_overdrawn(&account.pools.calls) || is_overdrawn(&account.pools.responses));
         if must_drop { Err(RESPONSE_DROPPED) } else { Ok(()) }
@@ -123,19 +123,19 @@ impl Execution {
         self,
         account: &Rc<Account>,
         respond: &mut SendResponse<Rope>,
-        reply: Reply,
+        response: Response,
     ) -> Option<Pin<Box<impl Future<Output = ()> + use<>>>> {
         // Sending fails only if the client is gone.
         let mut stream = respond.send_response(wire::head(), false).ok()?;
-        let len = reply.0.len();
+        let len = response.0.len();
         let Some(bytes) = (if len > SMALL_RESPONSE_BYTES_MAX { Some(len) } else { account.sample(len) })
         else {
             let _ = stream
-                .send_data(reply.0.into(), false)
+                .send_data(response.0.into(), false)
                 .and_then(|()| stream.send_trailers(wire::ok_trailers()));
             return None;
         };
-        Some(Box::pin(send_tracked(Rc::clone(account), stream, reply, bytes, self.memory)))
+        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, bytes, self.memory)))
     }
 }
 
@@ -143,27 +143,27 @@ impl Execution {
 async fn send_tracked(
     account: Rc<Account>,
     mut stream: SendStream<Rope>,
-    reply: Reply,
+    response: Response,
     bytes: usize,
-    reserved: Option<Box<(Delivery, Reservation)>>,
+    reserved: Option<Box<(LargeResponse, Reservation)>>,
 ) {
-    let is_small = reply.0.len() <= SMALL_RESPONSE_BYTES_MAX;
-    let (delivery, memory, _unsent) = match reserved.filter(|_| !is_small) {
+    let is_small = response.0.len() <= SMALL_RESPONSE_BYTES_MAX;
+    let (large, memory, _unsent) = match reserved.filter(|_| !is_small) {
         Some(reserved) => (reserved.0, Some(reserved.1), None),
         None => {
             let memory = (!is_small).then(|| account.pools.responses.charge(bytes));
-            (Delivery::of_built(&account), memory, Some(account.begin_unsent(bytes)))
+            (LargeResponse::of_built(&account), memory, Some(account.begin_unsent(bytes)))
         }
     };
 
-    let _ = delivery
-        .send(&mut stream, &[reply.0], memory)
+    let _ = large
+        .send(&mut stream, &[response.0], memory)
         .and_then(|()| stream.send_trailers(wire::ok_trailers()));
 
     if is_small {
         let _charge = account.charge(bytes);
-        delivery.sent().await;
+        large.sent().await;
     } else {
-        delivery.finish(&mut stream).await;
+        large.finish(&mut stream).await;
     }
 }

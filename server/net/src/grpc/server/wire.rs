@@ -26,14 +26,14 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>,
     };
 
     if parts.method != Method::POST {
-        let text =
+        let message =
             format!("Received a HEADERS frame with :method {:?} which should be POST", parts.method.as_str());
-        return refuse(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
+        return refuse(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, message);
     }
     if !is_grpc(&parts.headers) {
         let content = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-        let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content));
-        return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
+        let message = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content));
+        return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, message);
     }
 
     let is_gzip = match parts.headers.get(GRPC_ENCODING).map(HeaderValue::as_bytes) {
@@ -41,8 +41,8 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>,
         Some(b"gzip") => true,
         Some(other) => {
             let name = String::from_utf8_lossy(other);
-            let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
-            return refuse(StatusCode::OK, Code::Unimplemented, text);
+            let message = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
+            return refuse(StatusCode::OK, Code::Unimplemented, message);
         }
     };
 
@@ -51,8 +51,9 @@ pub(super) fn check_request(parts: &request::Parts) -> Result<(Option<Duration>,
         Some(value) => match parse_timeout(value.as_bytes()) {
             Some(timeout) => Ok((Some(timeout), is_gzip)),
             None => {
-                let text = format!("malformed grpc-timeout: {:?}", String::from_utf8_lossy(value.as_bytes()));
-                refuse(StatusCode::BAD_REQUEST, Code::Internal, text)
+                let message =
+                    format!("malformed grpc-timeout: {:?}", String::from_utf8_lossy(value.as_bytes()));
+                refuse(StatusCode::BAD_REQUEST, Code::Internal, message)
             }
         },
     }

@@ -6,7 +6,7 @@
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::authpb::{Permission, Role, User, UserAddOptions};
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 
 use super::records::{put_role, put_user, role, user};
@@ -23,7 +23,7 @@ pub(in crate::apply) fn manage(
     store: &mut Store,
     command: Command,
     cx: &mut Context<'_>,
-) -> Result<Reply, Failure> {
+) -> Result<Response, Failure> {
     let mut token = String::new();
     match command {
         Command::AuthEnable(_) => enable(store, cx.auth),
@@ -43,7 +43,7 @@ pub(in crate::apply) fn manage(
     }?;
 
     // All other responses consist of a header only, so this encoding fits them too.
-    Ok(Reply::of(&pb::AuthenticateResponse { header: cx.header(store), token }))
+    Ok(Response::of(&pb::AuthenticateResponse { header: cx.header(store), token }))
 }
 
 impl Auth {

@@ -3,6 +3,12 @@
 //! Pairs are copied from their stored bytes, which are already encoded. The same code serves the Range handler, which
 //! reads a published root, and transactions, which read the writer's own state. Callers have validated the request
 //! before.
+//!
+//! A [`Cursor`] finds the pairs for every use: to encode a response at once, to measure it, or to encode it in chunks.
+//! `count_only`, and `keys_only` in key order, never touch values.
+//!
+//! Each page of a list reports how many keys follow. At an old revision the index has no sum for that, so the store
+//! remembers the counts of the latest pages, and the next page subtracts its own keys.
 
 pub mod sorted;
 
@@ -13,7 +19,9 @@ use trilith_engine::{KeyMeta, KeyRange, Keys, Pairs, Revision, StoreError, View}
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
-use trilith_rpc::reply::{embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message};
+use trilith_rpc::response::{
+    embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message,
+};
 use trilith_rpc::status::Status;
 
 use self::sorted::Sorted;
@@ -141,7 +149,7 @@ pub struct Current {
 }
 
 /// The part of the request's interval that begins at `start`.
-pub(super) fn bounds_from<'k>(request: &'k RangeRequest, start: &'k [u8]) -> KeyRange<'k> {
+fn bounds_from<'k>(request: &'k RangeRequest, start: &'k [u8]) -> KeyRange<'k> {
     KeyRange { start, ..key_range(&request.key, &request.range_end) }
 }
 
@@ -194,30 +202,8 @@ pub fn range(
     buf: &mut BytesMut,
 ) -> Result<(), ReadError> {
     put_message(buf, FIELD_HEADER, &header);
-
-    let (more, count) = if request.count_only {
-        (false, count_all(view, key_range(&request.key, &request.range_end), request.revision, budget)?)
-    } else if sorted_order(request).is_some() {
-        let mut sorted = Sorted::new(view, request, budget)?;
-        while let Some(modified) = sorted.next(view, request, budget)? {
-            budget.spend(put_sorted_pair(view, request, modified, buf)?)?;
-        }
-        (sorted.more, sorted.count)
-    } else {
-        let mut pairs = view.pairs();
-        in_key_order(view, request, budget, &mut |meta, budget| {
-            put_pair(&mut pairs, (request, FIELD_KVS), meta, budget, buf)
-        })?
-    };
-
-    put_tail(buf, more, count);
+    scan(view, request, budget, |pair, budget| pair.put(request, FIELD_KVS, budget, buf))?.put(buf);
     Ok(())
-}
-
-/// Appends the fields after the pairs.
-pub(super) fn put_tail(buf: &mut BytesMut, more: bool, count: usize) {
-    put_bool(buf, FIELD_MORE, more);
-    put_int64(buf, FIELD_COUNT, count as i64);
 }
 
 /// The maximum number of pairs in the response.
@@ -254,94 +240,226 @@ pub fn sorted_order(request: &RangeRequest) -> Option<SortOrder> {
     }
 }
 
-fn count_all(
-    view: View<'_>,
-    bounds: KeyRange<'_>,
-    revision: i64,
-    budget: &mut Budget,
-) -> Result<usize, ReadError> {
-    count_rest(view.keys(bounds, revision)?, budget)
-}
-
 /// The number of keys left in an iterator. At the current revision the index knows it; otherwise the keys are counted.
 fn count_rest(keys: Keys<'_>, budget: &mut Budget) -> Result<usize, ReadError> {
     let count = budget.with_steps(|steps| keys.remaining_within(steps))?.ok_or(ReadError::OverBudget)?;
     Ok(count as usize)
 }
 
-/// Hands the pairs of the response to `each` in key order. Returns whether more pairs match than the limit allows, and
-/// the number of keys in the interval, which ignores limit and filters.
-pub(super) fn in_key_order<'v>(
+/// The fields of a RangeResponse after its pairs.
+#[derive(Debug, Clone, Copy)]
+pub struct Totals {
+    /// Whether more pairs match than the limit allows.
+    pub more: bool,
+    /// The number of keys in the interval, which ignores limit and filters.
+    pub count: usize,
+}
+
+impl Totals {
+    pub(super) fn put(self, buf: &mut BytesMut) {
+        put_bool(buf, FIELD_MORE, self.more);
+        put_int64(buf, FIELD_COUNT, self.count as i64);
+    }
+}
+
+/// Hands all pairs of a response to `each`, in their order.
+pub(super) fn scan<'v>(
     view: View<'v>,
     request: &RangeRequest,
     budget: &mut Budget,
-    each: &mut impl FnMut(&KeyMeta<'v>, &mut Budget) -> Result<(), ReadError>,
-) -> Result<(bool, usize), ReadError> {
-    let (limit, filtered) = (limit_of(request), has_filters(request));
-    let mut keys = view.keys(key_range(&request.key, &request.range_end), request.revision)?;
-
-    // The pairs of the response.
-    let (mut count, mut passed) = (0, 0);
-    while passed < limit {
-        let Some(meta) = budget.next(&mut keys)? else { return Ok((false, count)) };
-        count += 1;
-        if !filtered || passes_filters(request, &meta) {
-            each(&meta, budget)?;
-            passed += 1;
-        }
-    }
-
-    // Without filters every further key matches, so counting them is enough.
-    if !filtered {
-        let beyond = count_rest(keys, budget)?;
-        return Ok((beyond > 0, count + beyond));
-    }
-
-    // With filters, `more` needs a further key that passes them.
-    let mut more = false;
-    while !more {
-        let Some(meta) = budget.next(&mut keys)? else { return Ok((false, count)) };
-        count += 1;
-        more = passes_filters(request, &meta);
-    }
-    Ok((true, count + count_rest(keys, budget)?))
+    mut each: impl FnMut(Pair<'_, 'v>, &mut Budget) -> Result<(), ReadError>,
+) -> Result<Totals, ReadError> {
+    let mut cursor = Cursor::default();
+    let end = cursor.advance(view, request, budget, |pair, budget| each(pair, budget).map(|()| true))?;
+    Ok(end.expect("a cursor pauses only at a declined pair"))
 }
 
-pub(super) fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
+/// A position among the pairs of a response, by default the first. All calls must get the same root and request.
+#[derive(Debug, Default)]
+pub struct Cursor {
+    /// In key order: the key of the declined pair, and the numbers of keys and of matching pairs before it.
+    key: Option<Bytes>,
+    visited: usize,
+    taken: usize,
+    /// In another order: the declined pair, and those after it. Sorted on first use, since a transaction may sort many
+    /// ranges.
+    sorted: Option<Box<(Revision, Sorted)>>,
+    /// The number of pairs and the totals, if an earlier scan has found them.
+    known: Option<(usize, Totals)>,
+}
+
+impl Cursor {
+    /// Repeats a scan with this result, without visiting the keys after the last pair again.
+    pub(super) fn repeating(pairs: usize, totals: Totals) -> Cursor {
+        Cursor { known: Some((pairs, totals)), ..Cursor::default() }
+    }
+
+    /// Appends the next pairs to `kvs`, until there are `pairs_max` of them or it has reached `bytes_max`. Returns
+    /// their number, and the totals if they are the last.
+    pub fn put_pairs(
+        &mut self,
+        view: View<'_>,
+        request: &RangeRequest,
+        (pairs_max, bytes_max): (usize, usize),
+        kvs: &mut BytesMut,
+    ) -> Result<(usize, Option<Totals>), ReadError> {
+        let mut pairs = 0;
+        let end = self.advance(view, request, &mut { Budget::UNLIMITED }, |pair, budget| {
+            if pairs == pairs_max || kvs.len() >= bytes_max {
+                return Ok(false);
+            }
+            pairs += 1;
+            pair.put(request, FIELD_KVS, budget, kvs).map(|()| true)
+        })?;
+        Ok((pairs, end))
+    }
+
+    /// Hands pairs to `each` until it declines one by returning false. The next call begins with that one. Returns the
+    /// totals after the last pair, and must then not be called again.
+    pub(super) fn advance<'v>(
+        &mut self,
+        view: View<'v>,
+        request: &RangeRequest,
+        budget: &mut Budget,
+        mut each: impl FnMut(Pair<'_, 'v>, &mut Budget) -> Result<bool, ReadError>,
+    ) -> Result<Option<Totals>, ReadError> {
+        if request.count_only {
+            let keys = view.keys(bounds_from(request, &request.key), request.revision)?;
+            return Ok(Some(Totals { more: false, count: count_rest(keys, budget)? }));
+        }
+        if sorted_order(request).is_none() {
+            return self.advance_by_key(view, request, budget, each);
+        }
+
+        let (mut next, mut sorted) = match self.sorted.take() {
+            Some(paused) => (Some(paused.0), paused.1),
+            None => {
+                let mut sorted = Sorted::new(view, request, budget)?;
+                (sorted.next(view, request, budget)?, sorted)
+            }
+        };
+        while let Some(modified) = next {
+            if !each(Pair::Sorted(view, modified), budget)? {
+                self.sorted = Some(Box::new((modified, sorted)));
+                return Ok(None);
+            }
+            next = sorted.next(view, request, budget)?;
+        }
+        Ok(Some(Totals { more: sorted.more, count: sorted.count }))
+    }
+
+    fn advance_by_key<'v>(
+        &mut self,
+        view: View<'v>,
+        request: &RangeRequest,
+        budget: &mut Budget,
+        mut each: impl FnMut(Pair<'_, 'v>, &mut Budget) -> Result<bool, ReadError>,
+    ) -> Result<Option<Totals>, ReadError> {
+        let (limit, filtered) =
+            (self.known.map_or(limit_of(request), |(pairs, _)| pairs), has_filters(request));
+        let start = self.key.take();
+        let mut keys =
+            view.keys(bounds_from(request, start.as_ref().unwrap_or(&request.key)), request.revision)?;
+        let mut pairs = view.pairs();
+        let end = |more, count| Ok(Some(Totals { more, count }));
+
+        // The pairs of the response.
+        while self.taken < limit {
+            let Some(meta) = budget.next(&mut keys)? else { return end(false, self.visited) };
+            if !filtered || passes_filters(request, &meta) {
+                if !each(Pair::Indexed(&mut pairs, &meta), budget)? {
+                    self.key = Some(Bytes::copy_from_slice(&meta.key));
+                    return Ok(None);
+                }
+                self.taken += 1;
+            }
+            self.visited += 1;
+        }
+        if let Some((_, totals)) = self.known {
+            return Ok(Some(totals));
+        }
+
+        // Without filters every further key matches, so counting them is enough.
+        if !filtered {
+            let beyond = count_rest(keys, budget)?;
+            return end(beyond > 0, self.visited + beyond);
+        }
+
+        // With filters, `more` needs a further key that passes them.
+        while let Some(meta) = budget.next(&mut keys)? {
+            self.visited += 1;
+            if passes_filters(request, &meta) {
+                return end(true, self.visited + count_rest(keys, budget)?);
+            }
+        }
+        end(false, self.visited)
+    }
+}
+
+fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(meta.modified.main, request.min_mod_revision, request.max_mod_revision)
         && within(meta.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Appends a pair of a sorted response to `kvs`. Returns the number of bytes read from the store.
-pub fn put_sorted_pair(
-    view: View<'_>,
-    request: &RangeRequest,
-    modified: Revision,
-    buf: &mut BytesMut,
-) -> Result<usize, ReadError> {
-    let stored = view.kv(modified)?;
-    if request.keys_only {
-        let [front, back] = without_value(request, &stored)?;
-        put_embedded_parts(buf, FIELD_KVS, front, back);
-    } else {
-        put_embedded(buf, FIELD_KVS, &stored);
-    }
-    Ok(stored.len())
+/// A pair of a response that has not been read yet.
+pub(super) enum Pair<'p, 'v> {
+    /// In key order, its entry of the index is known.
+    Indexed(&'p mut Pairs<'v>, &'p KeyMeta<'v>),
+    /// In another order, only its revision is.
+    Sorted(View<'v>, Revision),
 }
 
-/// The number of bytes that `put_sorted_pair` appends.
-pub(super) fn sorted_pair_len(
-    view: View<'_>,
-    request: &RangeRequest,
-    modified: Revision,
-) -> Result<usize, ReadError> {
-    let len = if request.keys_only {
-        without_value(request, &view.kv(modified)?)?.map(<[u8]>::len).iter().sum()
-    } else {
-        view.kv_len(modified)?
-    };
-    Ok(embedded_len(FIELD_KVS, len))
+impl Pair<'_, '_> {
+    /// Appends the pair to a repeated field.
+    #[inline]
+    pub(super) fn put(
+        self,
+        request: &RangeRequest,
+        field: u32,
+        budget: &mut Budget,
+        buf: &mut BytesMut,
+    ) -> Result<(), ReadError> {
+        let stored = match self {
+            Pair::Indexed(_, meta) if request.keys_only => {
+                budget.spend(meta.key.len())?;
+                put_message(buf, field, &key_only(meta));
+                return Ok(());
+            }
+            Pair::Indexed(pairs, meta) => pairs.get(meta)?,
+            Pair::Sorted(view, modified) => view.kv(modified)?,
+        };
+
+        budget.spend(stored.len())?;
+        if request.keys_only {
+            let [front, back] = without_value(request, &stored)?;
+            put_embedded_parts(buf, field, front, back);
+        } else {
+            put_embedded(buf, field, &stored);
+        }
+        Ok(())
+    }
+
+    /// The number of bytes that [`Pair::put`] appends.
+    #[inline]
+    pub(super) fn field_len(self, request: &RangeRequest, field: u32) -> Result<usize, ReadError> {
+        let len = match self {
+            Pair::Indexed(_, meta) if request.keys_only => meta.key_only_len(),
+            Pair::Indexed(pairs, meta) => pairs.len_of(meta)?,
+            Pair::Sorted(view, modified) if request.keys_only => {
+                without_value(request, &view.kv(modified)?)?.map(<[u8]>::len).iter().sum()
+            }
+            Pair::Sorted(view, modified) => view.kv_len(modified)?,
+        };
+        Ok(embedded_len(field, len))
+    }
+
+    /// Like [`Pair::field_len`], if the index tells it.
+    #[inline]
+    pub(super) fn indexed_len(&self, request: &RangeRequest, field: u32) -> Option<usize> {
+        let Pair::Indexed(_, meta) = self else { return None };
+        Some(embedded_len(field, if request.keys_only { meta.key_only_len() } else { meta.pair_len()? }))
+    }
 }
 
 /// A stored pair without its value. As in etcd, the lease stays only if the sort looked at values.
@@ -349,36 +467,6 @@ fn without_value<'p>(request: &RangeRequest, stored: &'p [u8]) -> Result<[&'p [u
     let (field, _) = value_field(stored)?;
     let lease = if request.sort_target() == SortTarget::Value { &stored[field.end..] } else { &[] };
     Ok([&stored[..field.start], lease])
-}
-
-/// Appends a pair to a repeated field.
-pub(super) fn put_pair<'v>(
-    pairs: &mut Pairs<'v>,
-    (request, field): (&RangeRequest, u32),
-    meta: &KeyMeta<'v>,
-    budget: &mut Budget,
-    buf: &mut BytesMut,
-) -> Result<(), ReadError> {
-    if request.keys_only {
-        budget.spend(meta.key.len())?;
-        put_message(buf, field, &key_only(meta));
-        return Ok(());
-    }
-
-    let stored = pairs.get(meta)?;
-    budget.spend(stored.len())?;
-    put_embedded(buf, field, &stored);
-    Ok(())
-}
-
-/// The number of bytes that `put_pair` appends.
-pub(super) fn pair_len(
-    pairs: &mut Pairs<'_>,
-    request: &RangeRequest,
-    meta: &KeyMeta<'_>,
-) -> Result<usize, ReadError> {
-    let len = if request.keys_only { meta.key_only_len() } else { pairs.len_of(meta)? };
-    Ok(embedded_len(FIELD_KVS, len))
 }
 
 /// A pair for a `keys_only` request. It comes from the index alone and, as in etcd 3.7, has no lease.
@@ -393,8 +481,22 @@ fn key_only(meta: &KeyMeta<'_>) -> mvccpb::KeyValue {
     }
 }
 
+/// Appends a pair of a sorted response to `kvs`. Returns the number of bytes read from the store.
+#[deprecated(note = "use `Cursor::put_pairs`")]
+pub fn put_sorted_pair(
+    view: View<'_>,
+    request: &RangeRequest,
+    modified: Revision,
+    buf: &mut BytesMut,
+) -> Result<usize, ReadError> {
+    let mut budget = Budget::UNLIMITED;
+    Pair::Sorted(view, modified).put(request, FIELD_KVS, &mut budget, buf)?;
+    Ok(Budget::UNLIMITED.0 - budget.0)
+}
+
 /// Encodes a chunk of a streamed range: pairs from `start` on, until there are `limit` of them or `buf` has reached
 /// `bytes_max`. Returns the number of pairs and the key at which the next chunk begins, if there is one.
+#[deprecated(note = "use `Cursor::put_pairs`")]
 pub fn chunk(
     view: View<'_>,
     request: &RangeRequest,
@@ -404,29 +506,22 @@ pub fn chunk(
     bytes_max: usize,
     buf: &mut BytesMut,
 ) -> Result<(usize, Option<Bytes>), ReadError> {
-    let mut budget = Budget::UNLIMITED;
-    let (mut pairs, mut written) = (view.pairs(), 0);
-
-    for meta in view.keys(bounds_from(request, start), revision)? {
-        let meta = meta?;
-        if written == limit || buf.len() >= bytes_max {
-            return Ok((written, Some(Bytes::copy_from_slice(&meta.key))));
-        }
-        put_pair(&mut pairs, (request, FIELD_KVS), &meta, &mut budget, buf)?;
-        written += 1;
-    }
-    Ok((written, None))
+    let (key, range_end) = (Bytes::copy_from_slice(start), request.range_end.clone());
+    let request =
+        RangeRequest { key, range_end, revision, keys_only: request.keys_only, ..Default::default() };
+    let mut cursor = Cursor::default();
+    Ok((cursor.put_pairs(view, &request, (limit, bytes_max), buf)?.0, cursor.key))
 }
 
 /// The number of keys in the request's interval from `start` on.
+#[deprecated(note = "use `Cursor::put_pairs`")]
 pub fn count_from(
     view: View<'_>,
     request: &RangeRequest,
     start: &[u8],
     revision: i64,
 ) -> Result<usize, ReadError> {
-    let mut budget = Budget::UNLIMITED;
-    count_all(view, bounds_from(request, start), revision, &mut budget)
+    count_rest(view.keys(bounds_from(request, start), revision)?, &mut { Budget::UNLIMITED })
 }
 
 /// The last message of a stream. Besides the pairs of its chunk it has the header, `more` and `count`, which no other
@@ -435,6 +530,6 @@ pub fn last_chunk(header: &ResponseHeader, kvs: &[u8], more: bool, count: usize)
     let mut message = BytesMut::with_capacity(kvs.len() + header.encoded_len() + 32);
     put_message(&mut message, FIELD_HEADER, header);
     message.extend_from_slice(kvs);
-    put_tail(&mut message, more, count);
+    Totals { more, count }.put(&mut message);
     message
 }

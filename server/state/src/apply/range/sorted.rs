@@ -1,7 +1,7 @@
 //! Finds the pairs of a range in an order other than that of the keys.
 //!
-//! Each pass over the interval selects the next batch of pairs, so memory is bounded however many keys there are. With
-//! a usual memory budget, one pass suffices for millions of keys.
+//! Each pass over the interval selects the next batch of pairs, so memory is bounded however many keys there are. A
+//! batch takes a thirty-second of the memory budget. With a usual budget, one pass suffices for millions of keys.
 
 use std::cmp::Ordering;
 

@@ -27,7 +27,7 @@ fn compress(frame: &[u8]) -> Bytes {
 
 /// Messages that are small or large, before and after they are inflated.
 fn messages() -> Vec<Bytes> {
-    let random = |len| Reply::of(&KeyValue { value: Rng::new(1).bytes(len).into(), ..pair(0) }).0;
+    let random = |len| Response::of(&KeyValue { value: Rng::new(1).bytes(len).into(), ..pair(0) }).0;
     vec![message(1), message(90_000), random(2_000), random(60_000), message(2)]
 }
 
@@ -36,7 +36,7 @@ fn unary_and_streamed_messages_are_inflated() {
     with_server(1, async |address, _, _| {
         let mut client = Client::connect(address).await;
         for message in messages() {
-            assert_eq!(client.call("/t.T/Echo", GZIP, compress(&message)).await.replies, [message]);
+            assert_eq!(client.call("/t.T/Echo", GZIP, compress(&message)).await.responses, [message]);
         }
 
         // A client chooses for each message whether to compress it.
@@ -44,12 +44,12 @@ fn unary_and_streamed_messages_are_inflated() {
         let body: Vec<Bytes> = messages().into_iter().flat_map(|plain| [compress(&plain), plain]).collect();
         stream.send_data(body.concat().into(), true).unwrap();
         let twice: Vec<Bytes> = messages().into_iter().flat_map(|plain| [plain.clone(), plain]).collect();
-        assert!(finish(response).await.replies == twice);
+        assert!(finish(response).await.responses == twice);
 
         // The trailer has only the size of the last part.
         let whole = message(50_000);
         let parts = flagged(&[gzip(&whole[5..49_990]), gzip(&whole[49_990..])].concat());
-        assert_eq!(client.call("/t.T/Echo", GZIP, parts).await.replies, [whole]);
+        assert_eq!(client.call("/t.T/Echo", GZIP, parts).await.responses, [whole]);
     });
 }
 
@@ -59,7 +59,7 @@ fn inflating_stops_at_the_limit_and_at_damage() {
         let mut client = Client::connect(address).await;
         let overhead = message(LIMIT).len() - 5 - LIMIT;
         let largest = message(LIMIT - overhead);
-        assert_eq!(client.call("/t.T/Echo", GZIP, compress(&largest)).await.replies, [largest]);
+        assert_eq!(client.call("/t.T/Echo", GZIP, compress(&largest)).await.responses, [largest]);
 
         // The damaged end is never reached.
         let bomb = flagged(&[gzip(&[0; 1 << 20]).repeat(50), vec![7; 20]].concat());
@@ -94,12 +94,12 @@ fn a_message_is_inflated_only_when_the_result_has_memory() {
         }
         // A waiter makes the pool refuse even nothing. Small messages pass it.
         until(|| pools.requests.try_reserve(0).is_none()).await;
-        assert_eq!(client.call("/t.T/Echo", GZIP, compress(&message(1))).await.replies, [message(1)]);
+        assert_eq!(client.call("/t.T/Echo", GZIP, compress(&message(1))).await.responses, [message(1)]);
         assert_eq!(pools.requests.used(), held_bytes);
         assert!(!calls[0].is_finished() && routes.sent.load(Ordering::SeqCst) == 0);
 
         drop(held);
-        assert_eq!(calls.remove(0).await.unwrap().replies, std::slice::from_ref(&large));
+        assert_eq!(calls.remove(0).await.unwrap().responses, std::slice::from_ref(&large));
         until(|| routes.sent.load(Ordering::SeqCst) == 1).await;
         assert_eq!(pools.requests.used(), 2 * (large.len() - 5));
         calls.remove(0).abort();

@@ -41,20 +41,20 @@ impl Routes for Service {
             "/t.T/Hold" | "/v3lockpb.Lock/Lock" => call.unary(async move |request: KeyValue| {
                 start(&request);
                 release.acquire().await.unwrap().forget();
-                Ok(Reply::of(&pair(0)))
+                Ok(Response::of(&pair(0)))
             }),
             "/t.T/Get" => call.unary(async move |request: KeyValue| {
                 start(&request);
-                Ok(Reply::of(&pair(60_000)))
+                Ok(Response::of(&pair(60_000)))
             }),
             "/t.T/List" => call.unary(async move |request: KeyValue| {
                 blocking::read(&Tokio, move || {
                     start(&request);
-                    Ok(Reply::of(&pair(1_000_000)))
+                    Ok(Response::of(&pair(1_000_000)))
                 })
                 .await
             }),
-            "/etcdserverpb.KV/Txn" => call.unary(async |_: TxnRequest| Ok(Reply::of(&pair(0)))),
+            "/etcdserverpb.KV/Txn" => call.unary(async |_: TxnRequest| Ok(Response::of(&pair(0)))),
             STATUS => self.others.route("/t.T/Echo", call),
             _ => self.others.route(path, call),
         }
@@ -83,11 +83,11 @@ async fn connect(address: SocketAddr) -> Client {
 
 /// A round trip. Afterwards the server has seen everything that the client had sent before.
 async fn echo(client: &mut Client, path: &str) {
-    assert_eq!(client.call(path, &[], message(1)).await.replies, [message(1)]);
+    assert_eq!(client.call(path, &[], message(1)).await.responses, [message(1)]);
 }
 
 fn request(version: i64, value_bytes: usize) -> Bytes {
-    Reply::of(&KeyValue { version, ..pair(value_bytes) }).0
+    Response::of(&KeyValue { version, ..pair(value_bytes) }).0
 }
 
 /// Sends a request as its window allows. Nothing reads the response yet.
@@ -130,7 +130,7 @@ fn a_large_request_gets_its_whole_window_once_it_has_memory() {
         until(|| stream.capacity() > 0).await;
         assert_eq!(stream.capacity(), body.len());
         stream.send_data(body, true).unwrap();
-        assert_eq!(finish(response).await.replies, [message(LARGE)]);
+        assert_eq!(finish(response).await.responses, [message(LARGE)]);
     });
 }
 
@@ -160,8 +160,8 @@ fn streams_work_beyond_their_credit_and_messages_beyond_the_pool() {
         let sizes = [[10_000; 20].as_slice(), &[LARGE, 5], &[10_000; 150], &[3 * MIB, 5]].concat();
         let messages: Vec<_> = sizes.into_iter().map(message).collect();
         stream.send_data(messages.concat().into(), true).unwrap();
-        assert!(finish(response).await.replies == messages);
-        assert!(client.call("/t.T/Echo", &[], message(3 * MIB)).await.replies == [message(3 * MIB)]);
+        assert!(finish(response).await.responses == messages);
+        assert!(client.call("/t.T/Echo", &[], message(3 * MIB)).await.responses == [message(3 * MIB)]);
     });
 }
 
@@ -351,8 +351,9 @@ fn stalled_downloads_give_way() {
 fn a_transaction_that_would_fill_the_memory_is_not_decoded() {
     with_service(async |address, _| {
         let mut client = connect(address).await;
-        let txn =
-            |ops| Reply::of(&TxnRequest { success: vec![RequestOp::default(); ops], ..Default::default() }).0;
+        let txn = |ops| {
+            Response::of(&TxnRequest { success: vec![RequestOp::default(); ops], ..Default::default() }).0
+        };
         assert_eq!(client.call("/etcdserverpb.KV/Txn", &[], txn(5000)).await.code, 0);
         let outcome = client.call("/etcdserverpb.KV/Txn", &[], txn(50_000)).await;
         assert_eq!(outcome, refused(Code::InvalidArgument, "etcdserver: too many operations in txn request"));

@@ -9,17 +9,16 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Buf, Bytes};
 use h2::{Reason, SendStream};
-use tokio::sync::Notify;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::scope::Scope;
 use trilith_rpc::status::Status;
 
 use super::account::{Account, Transfer};
-use super::patience::{Progress, eviction};
+use super::backlog::Backlog;
+use super::timeouts::{Progress, eviction};
 use crate::rope::Rope;
 
 /// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
@@ -32,49 +31,22 @@ pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
 #[derive(Debug)]
 pub(super) struct Evicted;
 
-/// The bytes of a response that h2 holds.
-#[derive(Debug, Default)]
-struct Queued {
-    bytes: AtomicUsize,
-    shrunk: Notify,
-}
-
-impl Drop for Queued {
-    fn drop(&mut self) {
-        assert_eq!(*self.bytes.get_mut(), 0, "each piece leaves the queue with the bytes that it added");
-    }
-}
-
-/// Reports when h2 drops a piece of a response.
-struct Piece {
-    bytes: usize,
-    queued: Arc<Queued>,
-    _memory: Option<Reservation>,
-}
-
-impl Drop for Piece {
-    fn drop(&mut self) {
-        self.queued.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.queued.shrunk.notify_one();
-    }
-}
-
 /// One response on its way to the client.
 #[derive(Debug)]
-pub(super) struct Delivery {
+pub(super) struct LargeResponse {
     account: Rc<Account>,
     _share: Option<(Reservation, Transfer)>,
-    queued: Arc<Queued>,
+    backlog: Arc<Backlog>,
     total_bytes: Cell<usize>,
     last_chunk_bytes: Cell<usize>,
 }
 
-impl Delivery {
+impl LargeResponse {
     /// Begins a response that is already built.
-    pub(super) fn of_built(account: &Rc<Account>) -> Delivery {
+    pub(super) fn of_built(account: &Rc<Account>) -> LargeResponse {
         let (total_bytes, last_chunk_bytes) = Default::default();
         let account = Rc::clone(account);
-        Delivery { account, _share: None, queued: Arc::default(), total_bytes, last_chunk_bytes }
+        LargeResponse { account, _share: None, backlog: Arc::default(), total_bytes, last_chunk_bytes }
     }
 
     /// Waits until the connection may have another response that holds up to `bytes` at a time, and until there is
@@ -83,17 +55,18 @@ impl Delivery {
         account: Rc<Account>,
         bytes: usize,
         may_refuse: bool,
-    ) -> Result<(Delivery, Reservation), Status> {
+    ) -> Result<(LargeResponse, Reservation), Status> {
         let transfer = account.begin_transfer();
         let memory = async { (account.own_responses().reserve(bytes).await, reserve(&account, bytes).await) };
-        let (share, memory) = if may_refuse { account.patience.wait(memory).await? } else { memory.await };
-        Ok((Delivery { _share: Some((share, transfer)), ..Delivery::of_built(&account) }, memory))
+        let (share, memory) =
+            if may_refuse { account.memory_queue.wait(memory).await? } else { memory.await };
+        Ok((LargeResponse { _share: Some((share, transfer)), ..LargeResponse::of_built(&account) }, memory))
     }
 
     /// Waits until only the last chunk is left in h2, and until there is memory for another.
     pub(super) async fn next_chunk(&self, bytes: usize) -> Result<Reservation, Evicted> {
         self.unless_evicted(async {
-            self.shrunk_to(self.last_chunk_bytes.get()).await;
+            self.backlog.until(|held| held <= self.last_chunk_bytes.get()).await;
             reserve(&self.account, bytes).await
         })
         .await
@@ -122,34 +95,27 @@ impl Delivery {
         });
         for rope in Rope::join(pieces) {
             let bytes = rope.remaining();
-            self.queued.bytes.fetch_add(bytes, Ordering::Relaxed);
-            let _memory = memory.as_mut().map(|memory| memory.split(bytes));
-            stream.send_data(rope.guarded(Piece { bytes, queued: self.queued.clone(), _memory }), false)?;
+            let memory = memory.as_mut().map(|memory| memory.split(bytes));
+            stream.send_data(rope.guarded(self.backlog.add(bytes, memory)), false)?;
         }
         Ok(())
     }
 
     /// Waits until h2 has written or discarded everything.
     pub(super) async fn sent(&self) {
-        self.shrunk_to(0).await;
+        self.backlog.until(|held| held == 0).await;
     }
 
-    /// Like [`Delivery::sent`], but resets the stream if its client has stalled and others need the memory.
+    /// Like [`LargeResponse::sent`], but resets the stream if its client has stalled and others need the memory.
     pub(super) async fn finish(&self, stream: &mut SendStream<Rope>) {
         if self.unless_evicted(self.sent()).await.is_err() {
             stream.send_reset(EVICTED);
         }
     }
 
-    async fn shrunk_to(&self, bytes: usize) {
-        while self.queued.bytes.load(Ordering::Relaxed) > bytes {
-            self.queued.shrunk.notified().await;
-        }
-    }
-
     async fn unless_evicted<F: Future>(&self, wait: F) -> Result<F::Output, Evicted> {
         let progress = || {
-            let held_bytes = self.queued.bytes.load(Ordering::Relaxed);
+            let held_bytes = self.backlog.bytes();
             Progress { moved_bytes: self.total_bytes.get() - held_bytes, held_bytes }
         };
         tokio::select! {

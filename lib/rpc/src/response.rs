@@ -17,17 +17,20 @@ pub const PIECE_BYTES_MIN: usize = 4 << 10;
 
 /// One response message as an uncompressed gRPC frame. A call's whole response is a [`Body`].
 #[derive(Debug, Clone)]
-pub struct Reply(pub Bytes);
+pub struct Response(pub Bytes);
 
-impl Reply {
+/// The former name of [`Response`].
+pub use Response as Reply;
+
+impl Response {
     /// Encodes a message into a buffer of exactly its size.
-    pub fn of<M: prost::Message>(message: &M) -> Reply {
-        Reply::build(message.encoded_len(), |buf| message.encode_raw(buf))
+    pub fn of<M: prost::Message>(message: &M) -> Response {
+        Response::build(message.encoded_len(), |buf| message.encode_raw(buf))
     }
 
     /// Builds a message in place, which must not exceed the maximum length. Reserves `size_hint` bytes for it.
-    pub fn build(size_hint: usize, fill: impl FnOnce(&mut BytesMut)) -> Reply {
-        let filled = Reply::try_build(size_hint, |buf| {
+    pub fn build(size_hint: usize, fill: impl FnOnce(&mut BytesMut)) -> Response {
+        let filled = Response::try_build(size_hint, |buf| {
             fill(buf);
             Ok::<(), Status>(())
         });
@@ -38,14 +41,14 @@ impl Reply {
     pub fn try_build<E: From<Status>>(
         size_hint: usize,
         fill: impl FnOnce(&mut BytesMut) -> Result<(), E>,
-    ) -> Result<Reply, E> {
+    ) -> Result<Response, E> {
         let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES + size_hint);
         buf.put_bytes(0, FRAME_HEADER_BYTES);
         fill(&mut buf)?;
 
         let len = check_len((buf.len() - FRAME_HEADER_BYTES) as u64)?;
         buf[1..FRAME_HEADER_BYTES].copy_from_slice(&len.to_be_bytes());
-        Ok(Reply(buf.freeze()))
+        Ok(Response(buf.freeze()))
     }
 
     /// The message without its frame header.
@@ -72,15 +75,15 @@ impl Pieces {
     }
 }
 
-impl From<Reply> for Pieces {
-    fn from(reply: Reply) -> Pieces {
-        Pieces(vec![reply.0])
+impl From<Response> for Pieces {
+    fn from(response: Response) -> Pieces {
+        Pieces(vec![response.0])
     }
 }
 
-impl From<Pieces> for Reply {
-    fn from(pieces: Pieces) -> Reply {
-        Reply(pieces.0.concat().into())
+impl From<Pieces> for Response {
+    fn from(pieces: Pieces) -> Response {
+        Response(pieces.0.concat().into())
     }
 }
 
@@ -88,7 +91,7 @@ impl From<Pieces> for Reply {
 #[derive(Debug)]
 pub enum Body {
     /// A response that is encoded in one piece.
-    Whole(Reply),
+    Whole(Response),
     /// A response that is too large to be held in memory, and so is encoded in chunks.
     Parts(Box<dyn Parts>),
 }
@@ -97,31 +100,31 @@ impl Body {
     /// The length of the message without its frame header, in bytes.
     pub fn message_len(&self) -> u64 {
         match self {
-            Body::Whole(reply) => (reply.0.len() - FRAME_HEADER_BYTES) as u64,
+            Body::Whole(response) => (response.0.len() - FRAME_HEADER_BYTES) as u64,
             Body::Parts(parts) => parts.message_len(),
         }
     }
 
     /// The response in one piece, for a caller that knows it to be small. Blocks for as long as reading it takes.
-    pub fn into_whole(self) -> Result<Reply, Status> {
+    pub fn into_whole(self) -> Result<Response, Status> {
         match self {
-            Body::Whole(reply) => Ok(reply),
+            Body::Whole(response) => Ok(response),
             Body::Parts(mut parts) => {
                 let chunks: Result<Vec<_>, _> = std::iter::from_fn(|| parts.next()).collect();
-                Ok(Reply(chunks?.concat().into()))
+                Ok(Response(chunks?.concat().into()))
             }
         }
     }
 }
 
-impl From<Reply> for Body {
-    fn from(reply: Reply) -> Body {
-        Body::Whole(reply)
+impl From<Response> for Body {
+    fn from(response: Response) -> Body {
+        Body::Whole(response)
     }
 }
 
 /// The size of a range response.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct RangeSize {
     /// The number of pairs in the response.
     pub pairs: usize,
@@ -136,7 +139,7 @@ pub trait Parts: std::fmt::Debug + Send + 'static {
 
     /// The numbers of pairs and keys, if the message is a range response.
     fn range_size(&self) -> RangeSize {
-        RangeSize { pairs: 0, count: 0 }
+        RangeSize::default()
     }
 
     /// A sender should take chunks until it has this many bytes, or at least one.

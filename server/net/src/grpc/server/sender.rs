@@ -4,17 +4,16 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use bytes::{Buf, Bytes};
-use tokio::sync::Notify;
 use trilith_rpc::allowance;
-use trilith_rpc::pool::{Pool, Reservation};
-use trilith_rpc::reply::{Pieces, Reply};
+use trilith_rpc::pool::Pool;
+use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Status};
 
-use super::call::Replies;
+use super::backlog::{Backlog, Unwritten};
+use super::call::Responses;
 use crate::grpc::frame::HEADER_BYTES;
 use crate::rope::{Rope, guarded};
 
@@ -25,50 +24,24 @@ pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// The response side of a stream. Its methods fail only if the client is gone.
 #[derive(Debug)]
-pub struct Outlet<'r> {
+pub struct ResponseSender<'r> {
     /// The stream, for messages that the caller counts itself.
-    pub replies: &'r mut Replies,
+    pub replies: &'r mut Responses,
     /// The pool that unwritten chunks are charged to.
     pub pool: Arc<Pool>,
     backlog: Arc<Backlog>,
 }
 
-/// The chunks of a stream that are not written yet.
-#[derive(Debug, Default)]
-struct Backlog {
-    bytes: AtomicUsize,
-    shrunk: Notify,
-}
-
-impl Drop for Backlog {
-    fn drop(&mut self) {
-        assert_eq!(*self.bytes.get_mut(), 0, "each chunk leaves the backlog with the bytes that it added");
-    }
-}
-
-/// The memory of a chunk. h2 drops it once the chunk is written.
-struct Unwritten {
-    memory: Reservation,
-    backlog: Arc<Backlog>,
-}
-
-impl Drop for Unwritten {
-    fn drop(&mut self) {
-        self.backlog.bytes.fetch_sub(self.memory.bytes(), Ordering::SeqCst);
-        self.backlog.shrunk.notify_one();
-    }
-}
-
-impl<'r> Outlet<'r> {
-    /// Charges all that is sent through the outlet to `pool`.
-    pub fn new(replies: &'r mut Replies, pool: &Arc<Pool>) -> Outlet<'r> {
-        Outlet { replies, pool: Arc::clone(pool), backlog: Arc::default() }
+impl<'r> ResponseSender<'r> {
+    /// Charges all that is sent to `pool`.
+    pub fn new(replies: &'r mut Responses, pool: &Arc<Pool>) -> ResponseSender<'r> {
+        ResponseSender { replies, pool: Arc::clone(pool), backlog: Arc::default() }
     }
 
     /// Sends a whole response.
-    pub async fn send(&mut self, reply: Reply) -> Result<(), Status> {
-        self.replies.count(reply.0.len() - HEADER_BYTES);
-        self.send_chunk(reply.0).await
+    pub async fn send(&mut self, response: Response) -> Result<(), Status> {
+        self.replies.count(response.0.len() - HEADER_BYTES);
+        self.send_chunk(response.0).await
     }
 
     /// Sends any part of the stream. Then waits until the stream holds no more than a stalled one may.
@@ -82,7 +55,7 @@ impl<'r> Outlet<'r> {
         Ok(())
     }
 
-    /// Like [`Outlet::send_chunk`] for whole responses, but does not wait for the client's window.
+    /// Like [`ResponseSender::send_chunk`] for whole responses, but does not wait for the client's window.
     ///
     /// Each wait for the window takes a turn of the thread, in which all other connections may write. A stream that
     /// sent only one chunk in each turn would fall behind their writes.
@@ -99,26 +72,19 @@ impl<'r> Outlet<'r> {
     /// Waits until at most a chunk is unwritten. So the rest for a client that has stopped reading stays with the
     /// caller, which can show it and give it up.
     pub async fn drained(&self) {
-        while self.backlog.bytes.load(Ordering::SeqCst) > CHUNK_BYTES_MAX {
-            self.backlog.shrunk.notified().await;
-        }
+        self.backlog.until(|bytes| bytes <= CHUNK_BYTES_MAX).await;
     }
 
     /// Makes bytes count for the pool and the backlog until the result is dropped.
     fn charge(&self, bytes: usize) -> Unwritten {
         let memory = self.pool.charge(bytes + FRAME_OVERHEAD_BYTES);
-        self.backlog.bytes.fetch_add(memory.bytes(), Ordering::SeqCst);
-        Unwritten { memory, backlog: Arc::clone(&self.backlog) }
+        self.backlog.add(memory.bytes(), Some(memory))
     }
 
     async fn within_allowance(&self) {
-        loop {
-            let bytes = self.backlog.bytes.load(Ordering::SeqCst);
-            if bytes <= allowance::STALLED_BYTES_MIN || bytes <= allowance::stalled(&self.pool) {
-                return;
-            }
-            self.backlog.shrunk.notified().await;
-        }
+        let is_allowed =
+            |bytes| bytes <= allowance::STALLED_BYTES_MIN || bytes <= allowance::stalled(&self.pool);
+        self.backlog.until(is_allowed).await;
     }
 
     /// Waits until the client accepts data. Returns the size for the next chunk, which is at most `wanted`.

@@ -23,7 +23,7 @@ use trilith_rpc::status::{self, Code, Status};
 
 use super::account::{Account, Charge};
 use super::gzip;
-use super::patience::{Progress, eviction};
+use super::timeouts::{Progress, eviction};
 use super::windows::{Credit, NARROW_BYTES, WIDE_BYTES, Windows};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
 
@@ -40,7 +40,7 @@ async fn admit(account: &Account, len: usize, may_refuse: bool) -> Result<Admiss
         [account.own_requests().reserve(COPIES * len).await, pool.reserve(COPIES * len).await]
     });
     let reserve = poll_fn(|cx| Scope::new(account.id).enter(|| reserve.as_mut().poll(cx)));
-    if may_refuse { account.patience.wait(reserve).await } else { Ok(reserve.await) }
+    if may_refuse { account.memory_queue.wait(reserve).await } else { Ok(reserve.await) }
 }
 
 /// The receiving side of a stream.
@@ -203,7 +203,7 @@ struct Received {
 
 /// The request messages of a call.
 #[derive(Debug)]
-pub(super) struct Inflow {
+pub(super) struct RequestReceiver {
     /// None while `large` has it.
     source: Option<Source>,
     large: Option<LargeMessage>,
@@ -216,17 +216,24 @@ pub(super) struct Inflow {
     is_lasting: bool,
 }
 
-impl Inflow {
+impl RequestReceiver {
     pub(super) fn new(
         body: RecvStream,
         frames: Frames,
         (account, windows): (Rc<Account>, Rc<Windows>),
         charge: Charge,
         is_lasting: bool,
-    ) -> Inflow {
+    ) -> RequestReceiver {
         let credit = Credit::new();
         let source = Some(Source { body, frames, account, windows, credit, owed_bytes: 0 });
-        Inflow { source, large: None, last_large: None, call_bytes: charge.bytes(), charge, is_lasting }
+        RequestReceiver {
+            source,
+            large: None,
+            last_large: None,
+            call_bytes: charge.bytes(),
+            charge,
+            is_lasting,
+        }
     }
 
     /// Returns the next message, or `None` after the client's half-close. Its memory stays accounted for until the

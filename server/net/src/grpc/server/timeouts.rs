@@ -21,14 +21,14 @@ const PROGRESS_BYTES_MIN: usize = 32 << 10;
 
 /// The calls of one connection that wait for memory.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct MemoryQueue {
     waiters: Cell<usize>,
     /// A call has waited for [`OVERLOAD_WAIT_MAX`] without getting its memory, and the queue has not been empty since.
     is_overloaded: Cell<bool>,
 }
 
 struct Waiter<'a> {
-    patience: &'a Patience,
+    memory_queue: &'a MemoryQueue,
     /// None once the wait has succeeded.
     since: Option<Instant>,
 }
@@ -41,13 +41,13 @@ impl Waiter<'_> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let Patience { waiters, is_overloaded } = self.patience;
+        let MemoryQueue { waiters, is_overloaded } = self.memory_queue;
         waiters.update(|waiters| waiters - 1);
         is_overloaded.set(waiters.get() > 0 && (is_overloaded.get() || self.waited() >= OVERLOAD_WAIT_MAX));
     }
 }
 
-impl Patience {
+impl MemoryQueue {
     /// Whether the connection's calls arrive faster than they are served.
     pub(super) fn is_overloaded(&self) -> bool {
         self.is_overloaded.get()
@@ -56,7 +56,7 @@ impl Patience {
     /// Waits for memory on behalf of a call that has had no effect yet. Fails if waiting does not help.
     pub(super) async fn wait<F: Future>(&self, memory: F) -> Result<F::Output, Status> {
         self.waiters.update(|waiters| waiters + 1);
-        let mut waiter = Waiter { patience: self, since: Some(Instant::now()) };
+        let mut waiter = Waiter { memory_queue: self, since: Some(Instant::now()) };
         let mut memory = pin!(memory);
         loop {
             if let Ok(granted) = timeout(CHECK_INTERVAL, &mut memory).await {

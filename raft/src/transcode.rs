@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let mut generator = Generator(trilith_testkit::Rng::new(7));
+        let mut generator = Generator(trilith_testkit::Rng::new(trilith_testkit::seed(7)));
         for round in 0..2000 {
             let message = generator.message();
             let wire = raftpb::Message::decode(message.encode_to_vec().as_slice()).unwrap();

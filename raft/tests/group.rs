@@ -8,7 +8,7 @@ use bytes::Bytes;
 use sim::{Sim, config, peers};
 use trilith_proto::raftpb;
 use trilith_raft::{Body, Node, Output, RaftError};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 fn kinds(messages: &[raftpb::Message]) -> Vec<(raftpb::MessageType, u64)> {
     messages.iter().map(|message| (message.r#type(), message.to())).collect()
@@ -321,7 +321,7 @@ fn leadership_is_transferred() {
 #[test]
 fn members_that_lag_are_served_from_the_disk_and_by_snapshots() {
     let (mut fetches, mut installed) = (0, 0);
-    for seed in 0..60 {
+    for seed in seeds(0..60) {
         let mut sim = Sim::with_tail(3, seed, 300);
         for round in 0..6 {
             chaos(&mut sim, 100);
@@ -375,7 +375,7 @@ fn heal_and_check_agreement(sim: &mut Sim) {
 #[test]
 fn nothing_that_was_applied_anywhere_is_lost() {
     let (mut terms, mut entries) = (0, 0);
-    for seed in 0..60 {
+    for seed in seeds(0..60) {
         let mut sim = Sim::new(3, seed);
         chaos(&mut sim, 700);
         heal_and_check_agreement(&mut sim);

@@ -9,7 +9,7 @@ use prost::Message as _;
 use sim::{Sim, config, peers};
 use trilith_proto::raftpb::{self, MessageType};
 use trilith_raft::{Body, Node, Output, RaftError};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 fn message(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
     raftpb::Message {
@@ -222,7 +222,7 @@ fn random_message(rng: &mut Rng) -> raftpb::Message {
 #[test]
 fn no_message_causes_a_panic() {
     let mut ended = 0;
-    for seed in 0..400 {
+    for seed in seeds(0..400) {
         let mut rng = Rng::new(seed);
         let log = sim::SimLog::default();
         let mut node = Node::bootstrap(config(1, seed), log.clone(), &peers(1 + seed % 3)).unwrap();

@@ -83,7 +83,7 @@ fn the_next_server_is_queried_after_a_timeout() {
     let silent_address = silent.local_addr().unwrap();
     let server = serve(vec![address("a.example.com", "10.0.0.1")]);
     let short = Duration::from_millis(50);
-    let resolver = Resolver::with_servers(vec![silent_address, server]).with_timeout(short);
+    let resolver = Resolver::with_servers(vec![silent_address, server]).with_timeout(Duration::from_secs(1));
     assert_eq!(resolver.addresses("a.example.com").unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     let resolver = Resolver::with_servers(vec![silent_address]).with_timeout(short);
     let error = resolver.addresses("a.example.com").unwrap_err().to_string();

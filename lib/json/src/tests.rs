@@ -12,7 +12,7 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::mvccpb::{Event, KeyValue, event::EventType};
 use trilith_proto::trilithpb::{ActivityResponse, Rate};
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, fuzz, mutate};
 
 use super::*;
 use crate::schema::{self, Kind};
@@ -323,7 +323,7 @@ fn a_damaged_response_is_refused() {
 
 #[test]
 fn the_size_of_chunks_does_not_change_a_response() {
-    run("json in chunks", 1, u64::MAX, |rng| {
+    fuzz("json in chunks", 160, u64::MAX, |rng| {
         for index in 0..schema::get().messages.len() {
             let mut wire = random(index, 4, rng);
             if rng.one_in(4) {
@@ -438,7 +438,7 @@ fn random_text(rng: &mut Rng) -> String {
 
 #[test]
 fn random_messages_of_all_types_survive_a_round_trip() {
-    run("json round trip", 1, u64::MAX, |rng| {
+    fuzz("json round trip", 140, u64::MAX, |rng| {
         for index in 0..schema::get().messages.len() {
             let wire = random(index, 4, rng);
             let json = to_json(index, &wire, usize::MAX).expect("a message in order");
@@ -453,7 +453,7 @@ fn random_messages_of_all_types_survive_a_round_trip() {
 #[test]
 fn damaged_input_gives_an_error_or_a_message() {
     let methods: Vec<&Method> = schema::get().methods.values().collect();
-    run("damaged json", 1, u64::MAX, |rng| {
+    fuzz("damaged json", 20_000, u64::MAX, |rng| {
         let method = rng.pick(&methods);
         let wire = random(method.input, 4, rng);
         let mut json = to_json(method.input, &wire, usize::MAX).expect("a message in order");

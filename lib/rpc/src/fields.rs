@@ -68,7 +68,7 @@ pub(crate) fn number(message: &[u8], path: &[u32]) -> u64 {
 mod tests {
     use prost::Message;
     use trilith_proto::v3electionpb::{LeaderKey, ProclaimRequest};
-    use trilith_testkit::{mutate, run};
+    use trilith_testkit::{fuzz, mutate};
 
     use super::*;
 
@@ -83,7 +83,7 @@ mod tests {
         let seeds = [proclaim("a", 7), [proclaim("a", 7), unknown, proclaim("b", 0)].concat()];
         assert_eq!((bytes(&seeds[1], &[1, 2]), number(&seeds[1], &[1, 4])), (&b"b"[..], 7));
 
-        run("fields", 1, u64::MAX, |rng| {
+        fuzz("fields", 25_000, u64::MAX, |rng| {
             let mut message = rng.pick_ref(&seeds).clone();
             mutate(&mut message, 4, rng);
             let message = &message[..];

@@ -21,7 +21,6 @@ use crate::files::Authorities;
 use crate::{CertificateInfo, names, pem};
 
 const MEMORY_BYTES: u64 = 256 << 20;
-const SECONDS: u64 = 2;
 /// The size of the pieces that a mutation removes, copies or overwrites, in bytes.
 const MUTATION_BYTES: usize = 32;
 
@@ -32,7 +31,7 @@ fn as_pem(label: &str, der: &[u8]) -> String {
 /// Puts a damaged block between two intact ones.
 #[test]
 fn a_damaged_block_does_not_affect_its_neighbours() {
-    trilith_testkit::run("pem", SECONDS, MEMORY_BYTES, |rng| {
+    trilith_testkit::fuzz("pem", 24_000, MEMORY_BYTES, |rng| {
         let len = 1 + rng.below(300);
         let (first, last) = (rng.bytes(len), rng.bytes(1 + len / 2));
         let label = rng.pick(&["CERTIFICATE", "X509 CRL", "EC PRIVATE KEY", ""]);
@@ -102,7 +101,7 @@ fn changed_signed_content_is_refused() {
     let content =
         |der: &CertificateDer<'_>| parse(der).map(|parsed| parsed.tbs_certificate.as_ref().to_vec());
     let contents = intact.0.each_ref().map(|der| content(der).unwrap());
-    trilith_testkit::run("chain", SECONDS, MEMORY_BYTES, |rng| {
+    trilith_testkit::fuzz("chain", 7000, MEMORY_BYTES, |rng| {
         let mut changed = Chain(intact.0.clone());
         let which = rng.below(3);
         let mut der = changed.0[which].to_vec();
@@ -137,7 +136,7 @@ fn labels(name: &str) -> Vec<String> {
 
 #[test]
 fn name_constraints_match_a_simple_model() {
-    trilith_testkit::run("names", SECONDS, MEMORY_BYTES, |rng| {
+    trilith_testkit::fuzz("names", 30_000, MEMORY_BYTES, |rng| {
         let (rule, name) = (domain(rng), domain(rng));
         let (own, below) = (labels(&rule), labels(&name));
         let is_below = below.len() > own.len() && below.starts_with(&own);

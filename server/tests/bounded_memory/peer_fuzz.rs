@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use trilith_proto::raftpb::MessageType;
 use trilith_server::peer::Remote;
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, fuzz, mutate};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::peers::{Node, append, fetch, files, message};
@@ -71,7 +71,7 @@ fn no_request_stops_the_port() {
         node
     });
     let mut answered = 0;
-    let rounds = run("requests at the peer port", 3, 1 << 30, |rng| {
+    let rounds = fuzz("requests at the peer port", 5000, 1 << 30, |rng| {
         let mut bytes = request(rng);
         if !rng.one_in(8) {
             mutate(&mut bytes, 32, rng);

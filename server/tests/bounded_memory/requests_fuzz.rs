@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::encoding::encode_varint;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, fuzz, mutate, under_load};
 
 use crate::support::{Client, new_data_dir, start};
 
@@ -94,7 +94,7 @@ fn no_request_stops_a_member() {
     let local = tokio::task::LocalSet::new();
     let client = local.block_on(&runtime, Client::connect(member.address));
     let mut answered = 0;
-    let rounds = run("requests of clients", 3, 1 << 30, |rng| {
+    let rounds = fuzz("requests of clients", 1500, 1 << 30, |rng| {
         let (path, kind) = &methods[rng.below(methods.len())];
         let mut frames = Vec::new();
         for _ in 0..1 + rng.below(3) * rng.below(2) {
@@ -111,7 +111,9 @@ fn no_request_stops_a_member() {
         }
         local.block_on(&runtime, async {
             let call = client.status_of(path, Bytes::from(frames), &[]);
-            answered += u64::from(tokio::time::timeout(CALL_TIMEOUT, call).await.is_ok());
+            answered += u64::from(
+                tokio::time::timeout(under_load(CALL_TIMEOUT).min(10 * CALL_TIMEOUT), call).await.is_ok(),
+            );
         });
     });
     assert!(answered > rounds / 2, "{answered} of {rounds} were answered");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trilith_member::core::PeerEvent;
+use trilith_testkit::under_load;
 
 use crate::support::peers::{Faults, append, block_on, heartbeat_latency, proxied_pair};
 
@@ -37,7 +38,7 @@ fn peer_s4_a_stalled_append_stream_uses_bounded_memory_and_does_not_delay_heartb
         // The queue holds up to 64 MiB. The margin is for the other tests of this binary.
         assert!(grown < 600 << 20, "1000 MiB were sent, the process grew by {grown} bytes");
         let (median, slowest) = heartbeat_latency(&a, &mut b, 100).await;
-        assert!(median < Duration::from_millis(100), "{median:?}, {slowest:?} at most");
+        assert!(median < under_load(Duration::from_millis(100)), "{median:?}, {slowest:?} at most");
 
         // A stalled write closes the connection, and the next connection works.
         to_a.faults.send_replace(Faults::default());

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde_json::Value;
 use trilith_proto::mvccpb::{Event, KeyValue};
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, fuzz, mutate};
 
 use crate::event::list_json;
 use crate::list::Listing;
@@ -22,7 +22,7 @@ fn assert_json(json: &str) {
 fn fuzzed_forms_are_parsed_or_refused() {
     let put = http::Request::put("/").header("content-type", "application/x-www-form-urlencoded");
     let (head, ()) = put.body(()).unwrap().into_parts();
-    run("forms", 1, MEMORY_BYTES, |rng| {
+    fuzz("forms", 15_000, MEMORY_BYTES, |rng| {
         let mut form =
             b"value=a+%c3%a9&ttl=5&prevIndex=7&prevValue=%22&refresh=false&dir=0&prevExist=true".to_vec();
         mutate(&mut form, 8, rng);
@@ -59,7 +59,7 @@ fn pair(rng: &mut Rng) -> KeyValue {
 
 #[test]
 fn fuzzed_pairs_make_valid_lists_and_events() {
-    run("pairs", 1, MEMORY_BYTES, |rng| {
+    fuzz("pairs", 5500, MEMORY_BYTES, |rng| {
         let mut pairs: Vec<KeyValue> = (0..rng.below(12)).map(|_| pair(rng)).collect();
         pairs.sort_by(|one, other| one.key.cmp(&other.key));
         pairs.dedup_by(|one, other| one.key == other.key);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use trilith_engine::{Change, ChangeRef, Revision, StoreError};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_rpc::pool::Pool;
-use trilith_testkit::{Rng, fresh_seed};
+use trilith_testkit::{Rng, seed};
 
 use super::catchup::History;
 use super::delivery::{Delivery, Payload};
@@ -368,11 +368,7 @@ fn a_round_with_enough_memory_finds_several_responses() {
 
 #[test]
 fn every_watcher_gets_exactly_its_history() {
-    let seed = match std::env::var("TRILITH_SEED") {
-        Ok(seed) => seed.parse().expect("TRILITH_SEED is a number"),
-        Err(_) => fresh_seed(),
-    };
-    eprintln!("TRILITH_SEED={seed}");
+    let seed = seed(1);
     let (mut changes, mut ended) = (0, 0);
     for n in 0..40 {
         // Large values overflow the queues of the slow streams, small ones do not.

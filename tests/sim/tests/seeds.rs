@@ -1,12 +1,8 @@
 //! A short campaign: a few seeds with three and five members and all faults, and a test that seeds are reproducible.
-//! `TRILITH_SIM_SEEDS` and `TRILITH_SIM_FIRST` select other seeds.
+//! `TRILITH_SIM_SEEDS` sets the number of seeds, and `TRILITH_SEED` the first.
 #![allow(clippy::unwrap_used)]
 
 use trilith_sim::{Case, Report, script, try_run};
-
-fn env_number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap())
-}
 
 fn case(seed: u64, members: u64, seconds: u64) -> Case {
     Case { seed, members, seconds, steps: None }
@@ -21,8 +17,8 @@ fn run_or_panic(case: &Case) -> Report {
 /// I8: all members apply every entry with the same result.
 #[test]
 fn invariants_hold_under_random_faults() {
-    let first = env_number("TRILITH_SIM_FIRST", 1);
-    let seeds = env_number("TRILITH_SIM_SEEDS", 3);
+    let first = trilith_testkit::seed(1);
+    let seeds = std::env::var("TRILITH_SIM_SEEDS").map_or(3, |count| count.parse::<u64>().unwrap());
     let run = |seed: u64| run_or_panic(&case(seed, if seed.is_multiple_of(3) { 5 } else { 3 }, 40));
     let mut reports: Vec<Report> = (first..first + seeds).map(run).collect();
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();

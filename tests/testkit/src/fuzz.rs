@@ -1,4 +1,4 @@
-//! The fuzzing loop: a time limit, a seed for each round, and random changes to valid input.
+//! The fuzzing loop: a seed for each round, and random changes to valid input.
 //!
 //! A fuzzing test takes a valid file, changes it, reads it, and asserts what must hold for every input. `cargo test`
 //! runs the short form. The long form is the same test with more time:
@@ -8,30 +8,45 @@
 //! TRILITH_FUZZ_SEED=12345 cargo test -p trilith-wal --test fuzz     # repeats the round that a failure printed
 //! ```
 //!
-//! The short form always uses the same seeds, so a harmless change never fails. The long form uses new seeds each
-//! time.
+//! The short form has a fixed number of rounds with fixed seeds, so its result does not depend on the machine. The
+//! long form uses new seeds each time. In both, `TRILITH_SEED` sets the first seed.
 //!
 //! A round depends only on its seed, and the seed of a failed round is printed.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use crate::Rng;
+use crate::{Rng, fresh_seed, seed};
 
-/// Runs rounds for `seconds`, or for as long as the environment says, each with its own generator. Returns the number
-/// of rounds. Panics if the process grows beyond `memory_bytes`: no input may make a parser allocate without bound.
-pub fn run(name: &str, seconds: u64, memory_bytes: u64, mut round: impl FnMut(&mut Rng)) -> u64 {
+/// Runs `rounds` rounds, or for as long as the environment says, each with its own generator. Returns the number of
+/// rounds. Panics if the process grows beyond `memory_bytes`: no input may make a parser allocate without bound.
+pub fn fuzz(name: &str, rounds: u64, memory_bytes: u64, round: impl FnMut(&mut Rng)) -> u64 {
+    run_at_least(name, rounds, 0, memory_bytes, round)
+}
+
+/// Like [`fuzz`], with a time in place of the number of rounds.
+#[deprecated(note = "use `fuzz`, which runs the same rounds on every machine")]
+pub fn run(name: &str, seconds: u64, memory_bytes: u64, round: impl FnMut(&mut Rng)) -> u64 {
+    run_at_least(name, 1, seconds, memory_bytes, round)
+}
+
+fn run_at_least(
+    name: &str,
+    rounds_min: u64,
+    seconds: u64,
+    memory_bytes: u64,
+    mut round: impl FnMut(&mut Rng),
+) -> u64 {
     if let Some(seed) = number("TRILITH_FUZZ_SEED") {
         round(&mut Rng::new(seed));
         return 1;
     }
     let long = number("TRILITH_FUZZ_SECONDS");
     let time = Duration::from_secs(long.unwrap_or(seconds));
-    let epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     // The long form explores new inputs; the short form guards against regressions.
-    let first = if long.is_some() { epoch.as_nanos() as u64 } else { 0 };
+    let (first, rounds_min) = if long.is_some() { (seed(fresh_seed()), 1) } else { (seed(0), rounds_min) };
     let begin = Instant::now();
     let mut rounds = 0;
-    while rounds == 0 || begin.elapsed() < time {
+    while rounds < rounds_min || begin.elapsed() < time {
         let failed = Failed { name, seed: first.wrapping_add(rounds) };
         round(&mut Rng::new(failed.seed));
         let peak = peak_bytes();
@@ -135,8 +150,8 @@ mod tests {
 
     #[test]
     fn a_reader_that_takes_too_much_memory_is_found() {
-        let result = std::panic::catch_unwind(|| run("greedy", 0, 1, |_| ()));
+        let result = std::panic::catch_unwind(|| fuzz("greedy", 1, 1, |_| ()));
         assert!(result.is_err() || peak_bytes() == 0);
-        assert_eq!(run("modest", 0, u64::MAX, |_| ()), 1);
+        assert_eq!(fuzz("modest", 3, u64::MAX, |_| ()), 3);
     }
 }

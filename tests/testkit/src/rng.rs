@@ -75,7 +75,7 @@ impl Rng {
     }
 }
 
-/// A new seed from the clock, short enough to type. The caller prints it, so that the run can be repeated.
+/// A new seed from the clock, short enough to type. Tests call [`crate::seed()`], so that they can be replayed.
 pub fn fresh_seed() -> u64 {
     let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     since_epoch.as_nanos() as u64 % 1_000_000_007

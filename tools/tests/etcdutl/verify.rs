@@ -1,7 +1,7 @@
 //! `verify` on intact and damaged data directories.
 
 use trilith_engine::KeyRange;
-use trilith_testkit::{Rng, fresh_seed};
+use trilith_testkit::{Rng, seed};
 
 use super::fixture::{APPLIED, Fixture, LAST, flip, offsets, overwrite};
 use super::*;
@@ -19,9 +19,7 @@ fn assert_report(args: &[&str], code: i32, texts: &[&str]) -> String {
 }
 
 fn rng() -> Rng {
-    let seed = std::env::var("SEED").map_or_else(|_| fresh_seed(), |seed| seed.parse().unwrap());
-    println!("SEED={seed}");
-    Rng::new(seed)
+    Rng::new(seed(1))
 }
 
 /// The modification times of a directory and everything in it.

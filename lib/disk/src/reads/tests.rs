@@ -66,7 +66,7 @@ fn check(run: impl FnOnce(Vec<Request>, &dyn Fn() -> bool)) {
 }
 
 fn ring() -> Option<RingReader<Request>> {
-    RingReader::new(&THREADS).inspect_err(|error| eprintln!("skipping io_uring: {error}")).ok()
+    RingReader::new(&THREADS).inspect_err(|error| trilith_testkit::skip(format!("no io_uring: {error}"))).ok()
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use age::secrecy::ExposeSecret;
 use trilith_disk::sim::SimDisk;
 use trilith_objects::{BackupTarget, Folder};
-use trilith_testkit::{Rng, fresh_seed, mutate};
+use trilith_testkit::{Rng, mutate, seed};
 
 use super::*;
 
@@ -108,7 +108,7 @@ fn a_cut_changed_or_swapped_piece_is_refused() {
     );
     assert!(cause(NAME, &[&long[..], b"x"].concat()).contains("cut off or changed"));
 
-    let seed = fresh_seed();
+    let seed = seed(1);
     let mut rng = Rng::new(seed);
     for _ in 0..500 {
         let mut changed = piece.clone();

@@ -138,7 +138,7 @@ fn tokens_and_passwords_do_not_reach_the_archive() {
 fn fuzzed_pieces_give_the_right_state_or_an_error() {
     let (fixture, chain) = Fixture::of_puts();
     let names = [chain.bases[0].to_string(), chain.segments[0].to_string()];
-    trilith_testkit::run("archive", 2, 1 << 30, |rng| {
+    trilith_testkit::fuzz("archive", 700, 1 << 30, |rng| {
         let name = &names[usize::from(rng.chance(85))];
         let intact = fixture.read(name);
         let mut blocks = unpack(&intact);

@@ -5,14 +5,13 @@ use trilith_backup::*;
 use trilith_engine::TreeId;
 use trilith_proto::{etcdserverpb as pb, leasepb};
 use trilith_state::apply::command::Command;
-use trilith_testkit::{Rng, fresh_seed};
+use trilith_testkit::{Rng, seed};
 
 use crate::fixture::{CHAIN, Fixture, SETTINGS, assert_incomplete};
 
 #[test]
 fn every_revision_and_time_of_a_random_history_is_restored() {
-    let seed = fresh_seed();
-    println!("seed {seed}");
+    let seed = seed(1);
     let (mut rng, mut fixture, mut written) = (Rng::new(seed), Fixture::new(), 1);
     for index in 2..=120 {
         let (key, len) = (format!("key-{}", rng.below(6)), rng.pick(&[0, 10, 900, 20_000]));

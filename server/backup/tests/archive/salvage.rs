@@ -19,7 +19,7 @@ use trilith_proto::raftpb::{EntryType, HardState};
 use trilith_proto::{leasepb, walpb};
 use trilith_state::apply::command::{self, Command};
 use trilith_state::apply::range::key_range;
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
 
 const DAMAGE_BYTES: usize = 64 << 10;
@@ -301,10 +301,10 @@ impl Member {
 
 #[test]
 fn random_damage_gives_no_wrong_value_and_no_unreported_loss() {
-    let seeds = std::env::var("SALVAGE_SEEDS").unwrap_or("0..30".into());
-    let (first, end) = seeds.split_once("..").unwrap();
+    let range = std::env::var("SALVAGE_SEEDS").unwrap_or("0..30".into());
+    let (first, end) = range.split_once("..").unwrap();
     let mut totals = BTreeMap::<&str, usize>::new();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
+    for seed in seeds(first.parse().unwrap()..end.parse().unwrap()) {
         println!("seed {seed}");
         let mut member = Member::new(seed);
         let [.., previous, newest] = member.checkpoints[..] else { unreachable!() };

@@ -15,7 +15,7 @@ use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seed};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, put, revision_of, text};
@@ -120,8 +120,7 @@ fn check(run: &Run, cut: usize, survivors: Survivors) {
 /// I5: the store records the last applied entry together with its effects, so a restart neither loses nor repeats one.
 #[test]
 fn acknowledged_writes_survive_every_power_cut() {
-    let seed = 0x5eed_0001;
-    println!("seed {seed:#x}");
+    let seed = seed(0x5eed_0001);
     let run = run(seed, 60);
     let ops = run.disk.op_count();
     assert!(run.history.len() > 100 && ops > 150, "{} revisions, {ops} operations", run.history.len());

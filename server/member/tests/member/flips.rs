@@ -25,7 +25,7 @@ use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seed};
 use trilith_watch::Payload;
 
 use crate::harness::{TestNode, config};
@@ -158,7 +158,9 @@ impl Reader {
             // At the revision of a compaction, the hash depends on whether this process ran the compaction.
             let revision = revision + i64::from(revision == revisions[0]);
             let call = async move {
-                service::maintenance::hash_kv(&handle, pb::HashKvRequest { revision }).await.map(message_bytes)
+                service::maintenance::hash_kv(&handle, pb::HashKvRequest { revision })
+                    .await
+                    .map(message_bytes)
             };
             self.record(format!("hash {revision}"), call)?;
         }
@@ -398,9 +400,8 @@ fn damaged_field(error: &str, path: &Path, flip: &str) -> String {
 
 #[test]
 fn a_flipped_bit_gives_correct_responses_or_an_error_with_its_position() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse().ok());
-    let flips = number("TRILITH_FLIPS").unwrap_or(200) as usize;
-    let seed = number("TRILITH_SEED").unwrap_or(3);
+    let flips = std::env::var("TRILITH_FLIPS").map_or(200, |flips| flips.parse::<usize>().unwrap());
+    let seed = seed(3);
     println!("TRILITH_SEED={seed} TRILITH_FLIPS={flips}");
     let mut rng = Rng::new(seed);
     let mut campaign = Campaign::new(populated_disk(&mut rng));

@@ -16,7 +16,7 @@ use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_rpc::status;
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seeds};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, op, put, text, txn};
@@ -194,10 +194,10 @@ fn recover_twice(seed: u64) {
 
 #[test]
 fn the_runbook_recovers_from_random_fillings() {
-    let seeds = std::env::var("TRILITH_FILLINGS").unwrap_or_else(|_| "0..4".to_owned());
-    let (from, to) = seeds.split_once("..").unwrap();
+    let range = std::env::var("TRILITH_FILLINGS").unwrap_or_else(|_| "0..4".to_owned());
+    let (from, to) = range.split_once("..").unwrap();
     let fails = |seed: &u64| std::panic::catch_unwind(|| recover_twice(*seed)).is_err();
-    let failed: Vec<u64> = (from.parse().unwrap()..to.parse().unwrap()).filter(fails).collect();
+    let failed: Vec<u64> = seeds(from.parse().unwrap()..to.parse().unwrap()).filter(fails).collect();
     assert!(failed.is_empty(), "seeds {failed:?}");
 }
 

@@ -11,7 +11,7 @@ use trilith_proto::trilithpb::{
 };
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::status::{self, Status};
-use trilith_testkit::{Rng, fresh_seed};
+use trilith_testkit::{Rng, seed};
 
 use crate::harness::TestNode;
 use crate::messages::{bytes, decode, delete, op_put, text, txn};
@@ -58,8 +58,7 @@ fn word(len_max: usize, rng: &mut Rng) -> String {
 
 /// A member with random keys and authentication.
 fn random_store() -> (TestNode, Model, Rng) {
-    let seed = fresh_seed();
-    eprintln!("seed {seed}");
+    let seed = seed(1);
     let (mut node, mut model, mut rng) = (TestNode::new(), Model::new(), Rng::new(seed));
     for _ in 0..1500 {
         let (key, value) = (word(6, &mut rng), word(30, &mut rng));

@@ -9,7 +9,7 @@ use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_rpc::response::Body;
 use trilith_state::apply::chunked::{Extent, Outline};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seed};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get_range, inner_range, keys, op, op_put, op_txn, put, txn, whole};
@@ -48,9 +48,7 @@ fn random_op(rng: &mut Rng, depth: usize) -> pb::RequestOp {
 
 #[test]
 fn long_entries_give_the_same_responses_and_the_same_store() {
-    let seed = 7;
-    println!("seed {seed}");
-    let mut rng = Rng::new(seed);
+    let mut rng = Rng::new(seed(7));
     let mut usual = node(|config| config);
     let mut long = node(|config| Config { long_entry_bytes: 1, spill_bytes: 0, ..config });
     let mut streamed = 0;

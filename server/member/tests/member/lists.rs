@@ -8,7 +8,7 @@ use trilith_member::service;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_rpc::response::{Body, Response};
 use trilith_state::apply::range::{self, Budget, ReadError};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, seed};
 
 use crate::harness::TestNode;
 use crate::messages::{put, whole};
@@ -70,7 +70,7 @@ fn request(rng: &mut Rng, revision: i64) -> RangeRequest {
 
 #[test]
 fn chunks_concatenate_to_the_unchunked_response() {
-    let seed = 20_261_125;
+    let seed = seed(20_261_125);
     let mut rng = Rng::new(seed);
     let mut node = node(&mut rng);
     let revision = node.revision();

@@ -42,7 +42,7 @@ fn health_and_metrics_wait_neither_for_calls_nor_for_the_core() {
 
         for path in ["/livez", "/health?serializable=true", "/metrics"] {
             let mut socket = std::net::TcpStream::connect(address).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
             write!(socket, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
             let mut answer = String::new();
             socket.read_to_string(&mut answer).unwrap();

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use trilith_testkit::{Rng, TempDir, mutate, run};
+use trilith_testkit::{Rng, TempDir, fuzz, mutate};
 
 use super::*;
 use crate::config::{Config, DefaultHost, Setting};
@@ -370,7 +370,7 @@ fn json_is_read_as_well() {
 /// A damaged file is accepted or refused, but never panics. An error has the number of an existing line.
 #[test]
 fn damaged_files_never_panic() {
-    run("configuration file", 1, 1 << 30, |rng: &mut Rng| {
+    fuzz("configuration file", 1300, 1 << 30, |rng: &mut Rng| {
         let mut bytes = SAMPLE.as_bytes().to_vec();
         mutate(&mut bytes, 16, rng);
         let mut flags = Flags::default();

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use trilith_proto::raftpb::{Entry, Message, MessageType};
-use trilith_testkit::{Rng, mutate, run};
+use trilith_testkit::{Rng, fuzz, mutate};
 
 use super::{
     CodecError, Decoder, ENTRY_OVERHEAD_BYTES, Encoder, Frame, Kind, MESSAGE_BYTES_MAX, decode_message,
@@ -211,7 +211,7 @@ fn pieces<'b>(bytes: &'b [u8], rng: &mut Rng) -> Vec<&'b [u8]> {
 
 #[test]
 fn streams_survive_in_pieces_of_any_size() {
-    run("streams", 1, u64::MAX, |rng| {
+    fuzz("streams", 7000, u64::MAX, |rng| {
         let (kind, messages) = random_stream(rng);
         let bytes = encoded(kind, &messages);
         let frames: Vec<Frame> = messages.into_iter().map(Frame::Message).collect();
@@ -221,7 +221,7 @@ fn streams_survive_in_pieces_of_any_size() {
 
 #[test]
 fn corrupt_streams_decode_consistently_in_bounded_memory() {
-    run("noise in streams", 2, 1 << 30, |rng| {
+    fuzz("noise in streams", 12_000, 1 << 30, |rng| {
         let (kind, messages) = random_stream(rng);
         let mut bytes = encoded(kind, &messages);
         mutate(&mut bytes, 64, rng);

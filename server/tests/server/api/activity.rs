@@ -16,6 +16,7 @@ use trilith_testkit::grpc::path;
 use trilith_wal::disk_check::RESULT_FILE;
 
 use crate::support::cluster::{Cluster, until};
+use crate::support::peers::wait_for_a_proposal;
 use crate::support::{Client, Stream, block_on, new_data_dir, start};
 
 async fn inspect<R: Message + Default>(client: &Client, method: &str) -> R {
@@ -195,7 +196,7 @@ fn reads_of_a_cold_store_and_syncs_of_the_log_are_phases() {
 
 #[test]
 fn failures_show_in_the_overview_and_all_answers_need_no_quorum() {
-    let mut cluster = Cluster::start("activity-quorum", 3, &["--election-timeout=2000"]);
+    let mut cluster = Cluster::start("activity-quorum", 3, &["--election-timeout=3000"]);
     block_on(async {
         let leader = cluster.leader().await;
         let (address, others) = (cluster.client(leader), [(leader + 1) % 3, (leader + 2) % 3]);
@@ -221,7 +222,8 @@ fn failures_show_in_the_overview_and_all_answers_need_no_quorum() {
         let last = cluster.members[others[1]].as_ref().unwrap();
         last.signal(Signal::STOP);
         tokio::join!(client.put("paused", "value"), async {
-            tokio::time::sleep(Duration::from_millis(400)).await;
+            wait_for_a_proposal(address).await;
+            tokio::time::sleep(Duration::from_millis(600)).await;
             last.signal(Signal::CONT);
         });
         let found = slow(&client, "KV/Put", "paused").await;
@@ -230,7 +232,7 @@ fn failures_show_in_the_overview_and_all_answers_need_no_quorum() {
         cluster.kill(others[1]);
         tolerates(-1).await;
         let get = pb::RangeRequest { key: "lost".into(), ..Default::default() };
-        client.with("grpc-timeout", "300m").try_call::<_, ()>(path::RANGE, &get).await.unwrap_err();
+        client.with("grpc-timeout", "1S").try_call::<_, ()>(path::RANGE, &get).await.unwrap_err();
         let found = slow(&client, "KV/Range", "lost").await;
         assert!(found.quorum_micros > 0 && found.outcome != "OK", "{found:?}");
         assert!(inspect::<ActivityResponse>(&client, "Activity").await.total.is_some());

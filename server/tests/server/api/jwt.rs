@@ -11,7 +11,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use trilith_rpc::status;
 use trilith_server::auth;
 use trilith_state::auth::{Identity, Provider, SignedTokens};
-use trilith_testkit::TempDir;
+use trilith_testkit::{TempDir, skip};
+
+fn lacks_openssl() -> bool {
+    Command::new("openssl").arg("version").output().inspect_err(|_| skip("openssl is not installed")).is_err()
+}
 
 fn openssl(dir: &Path, line: &str) -> Output {
     let output = Command::new("openssl").args(line.split(' ')).current_dir(dir).output().unwrap();
@@ -79,6 +83,9 @@ fn make_keys(dir: &Path) {
 
 #[test]
 fn a7_every_method_signs_and_verifies() {
+    if lacks_openssl() {
+        return;
+    }
     let dir = &TempDir::new("jwt");
     make_keys(dir);
     let root = Identity { user: "root".into(), revision: 7 };
@@ -147,6 +154,9 @@ fn a7_shared_secrets_and_expiry() {
 
 #[test]
 fn a7_invalid_options_are_refused_at_startup() {
+    if lacks_openssl() {
+        return;
+    }
     let dir = &TempDir::new("jwt-refused");
     make_keys(dir);
     openssl(dir, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out other");

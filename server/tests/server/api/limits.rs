@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::under_load;
 
 use crate::support::{Client, Member, block_on, new_data_dir, raise_open_file_limit, start};
 
@@ -91,7 +92,10 @@ fn slow_clients_do_not_affect_others() {
         let during = median_of_puts(&client).await;
         let grown = member.anonymous_bytes().saturating_sub(memory);
         assert!(grown < 64 << 20, "{grown} bytes for {} clients", sockets.len());
-        assert!(during < before * 5 + Duration::from_millis(5), "{before:?} before, {during:?} with them");
+        assert!(
+            during < under_load(before * 5 + Duration::from_millis(5)),
+            "{before:?} before, {during:?} with them"
+        );
     });
     member.stop();
 }

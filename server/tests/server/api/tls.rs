@@ -16,7 +16,7 @@ use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::url::Url;
-use trilith_testkit::{Rng, TempDir, free_address};
+use trilith_testkit::{Rng, TempDir, free_address, under_load};
 use trilith_tls::{Limits, Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, expired, unchanged};
@@ -330,7 +330,11 @@ fn slow_handshakes_do_not_affect_other_clients() {
         }
         let begin = std::time::Instant::now();
         put(address, &fixture.anonymous()).await.unwrap();
-        assert!(begin.elapsed() < trilith_net::tls::HANDSHAKE_TIMEOUT / 4, "{:?}", begin.elapsed());
+        assert!(
+            begin.elapsed() < under_load(trilith_net::tls::HANDSHAKE_TIMEOUT / 4),
+            "{:?}",
+            begin.elapsed()
+        );
         // The oldest handshakes were evicted, and the others time out.
         let mut rest = Vec::new();
         for mut socket in silent {

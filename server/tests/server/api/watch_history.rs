@@ -6,7 +6,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::event::EventType;
 use trilith_proto::mvccpb::{Event, KeyValue};
-use trilith_testkit::{Rng, fresh_seed};
+use trilith_testkit::{Rng, seed};
 
 use crate::support::{Client, block_on, new_data_dir, start};
 
@@ -138,9 +138,7 @@ fn with_previous(history: &[Event]) -> Vec<(Event, Option<KeyValue>)> {
 fn every_watcher_gets_its_part_of_the_history_through_kills() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let rounds = number("TRILITH_WATCH_ROUNDS").unwrap_or(5);
-    let seed = number("TRILITH_SEED").unwrap_or_else(fresh_seed);
-    println!("TRILITH_SEED={seed}");
-    let mut rng = Rng::new(seed);
+    let mut rng = Rng::new(seed(1));
     let dir = new_data_dir("history");
     let mut watchers: Vec<Watcher> = (0..WATCHERS).map(|_| Watcher::new(&mut rng, 2)).collect();
     let mut acknowledged = 1;

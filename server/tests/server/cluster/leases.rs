@@ -1,5 +1,6 @@
 //! Lease calls between members that are far apart, and during a long entry.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,10 +10,10 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::free_address;
 use trilith_testkit::grpc::frame;
+use trilith_testkit::{free_address, under_load};
 
 use crate::proxy::support::ProxyProcess;
 use crate::support::cluster::{Cluster, MemberSpec, until};
@@ -21,6 +22,8 @@ use crate::support::{Client, Stream, block_on};
 const TTL: i64 = 600;
 /// A client that needs longer to renew all its leases cannot keep leases of this TTL.
 const SHORT_TTL: Duration = Duration::from_secs(10);
+/// The proxy lets a response overtake earlier ones after this time. A member waits longer.
+const ORDER_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The network between the members.
 #[derive(Clone, Copy)]
@@ -103,20 +106,23 @@ async fn assert_renews_in_order(address: SocketAddr, last: i64, place: &str) {
     let mut stream = open(address).await;
     let began = Instant::now();
     stream.send_bytes((0..=last).flat_map(|id| frame(&pb::LeaseKeepAliveRequest { id })).collect(), true);
-    let responses = async {
-        for id in 0..=last {
-            assert_eq!(response(&mut stream).await, Ok((id, if id == 0 { 0 } else { TTL })), "{place}");
-        }
-        assert_eq!(response(&mut stream).await, Err("0 ".into()));
-    };
-    assert!(timeout(SHORT_TTL, responses).await.is_ok(), "too slow at the {place}");
+
+    let mut pending = BTreeSet::from_iter(0..=last);
+    while let Some(&oldest) = pending.first() {
+        let (id, ttl) = response(&mut stream).await.unwrap();
+        assert!(pending.remove(&id) && ttl == if id == 0 { 0 } else { TTL }, "{place}: {id} has TTL {ttl}");
+        let may_overtake = place == "proxy" && began.elapsed() >= ORDER_TIMEOUT;
+        assert!(id == oldest || may_overtake, "{place}: {id} has overtaken {oldest}");
+    }
+    assert_eq!(response(&mut stream).await, Err("0 ".into()));
+    assert!(began.elapsed() < under_load(SHORT_TTL), "too slow at the {place}: {:?}", began.elapsed());
     println!("{last} renewals at the {place}: {:?}", began.elapsed());
 }
 
 #[test]
 fn one_stream_renews_ten_thousand_leases_at_a_round_trip_of_50_ms() {
     let network = Network { round_trip: Duration::from_millis(50), hides_batches: false };
-    let cluster = network.start_cluster("leases-many", &["--election-timeout=3000"]);
+    let cluster = network.start_cluster("leases-many", &["--election-timeout=5000"]);
     block_on(async {
         let at = cluster.leader().await;
         let (leader, follower) = (cluster.client(at), cluster.client((at + 1) % 3));

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use trilith_proto::{etcdserverpb as pb, ids};
 
+use super::failover::start_with_patient_followers;
 use crate::support::cluster::{
     Cluster, MemberSpec, TOKEN, call, get, hash, initial_cluster_of, member_list, put, until,
 };
@@ -126,7 +127,7 @@ fn m6_a_dead_leader_is_replaced_and_nothing_is_lost() {
 
 #[test]
 fn m6_without_a_majority_nothing_is_written() {
-    let mut cluster = Cluster::start("m6most", 3, &["--election-timeout=500", "--heartbeat-interval=50"]);
+    let mut cluster = Cluster::start("m6most", 3, &["--election-timeout=1500"]);
     block_on(async {
         put(cluster.client(0), "key", "1").await.unwrap();
         // A follower would notice at once that its leader is gone, and never propose the write.
@@ -151,8 +152,9 @@ fn m6_without_a_majority_nothing_is_written() {
 
 #[test]
 fn m7_a_stopping_leader_transfers_leadership() {
-    // Without a transfer, the next election would be at least five seconds away.
-    let mut cluster = Cluster::start("m7", 3, &["--heartbeat-interval=100", "--election-timeout=5000"]);
+    // Without a transfer, the next election would be at least 50 seconds away.
+    let specs = (0..3).map(|at| MemberSpec::new("m7", &format!("infra{at}"))).collect();
+    let mut cluster = start_with_patient_followers(specs);
     block_on(async {
         let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
@@ -162,7 +164,7 @@ fn m7_a_stopping_leader_transfers_leadership() {
         let (code, lines) = stopping.wait();
         assert_eq!(code, TERMINATED, "{lines:#?}");
         until(async || put(cluster.client(other), "key", "1").await.ok()).await;
-        assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
+        assert!(begin.elapsed() < Duration::from_secs(40), "{:?}", begin.elapsed());
     });
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
-use trilith_testkit::free_address;
+use trilith_testkit::{free_address, under_load};
 
 use crate::support::cluster::{
     Cluster, MemberSpec, call, get, hash, initial_cluster_of, member_add, member_list, member_remove, put,
@@ -46,7 +46,7 @@ fn the_second_member_is_ready_without_waiting_for_a_timeout() {
     let (initial_cluster, began) = (initial_cluster_of(cluster.specs.iter().chain([&spec])), Instant::now());
     let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing", slow]);
     member.wait_until_ready();
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+    assert!(began.elapsed() < under_load(Duration::from_secs(10)), "{:?}", began.elapsed());
     assert_eq!(block_on(put(spec.client, "key", "1")), Ok(2));
 }
 

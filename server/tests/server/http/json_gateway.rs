@@ -563,9 +563,9 @@ fn slow_readers_cost_little() {
     let member = start(&dir, &["--unsafe-no-fsync"]);
     block_on(async {
         let mut http = Http::connect(member.address).await;
+        let client = Client::connect(member.address).await;
         for number in 0..40 {
-            http.post("/v3/kv/put", json!({ "key": base64([number]), "value": base64(vec![1; 1 << 20]) }))
-                .await;
+            client.put(&number.to_string(), vec![1; 1 << 20]).await;
         }
         let before = member.anonymous_bytes();
         let mut clients = Vec::new();

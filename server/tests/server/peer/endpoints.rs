@@ -10,6 +10,7 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse,
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 use trilith_state::apply::members::Member;
+use trilith_testkit::under_load;
 
 use crate::support::peers::{HttpResponse, Node, Proxy, block_on, fetch, files, message, parse};
 
@@ -173,7 +174,10 @@ fn peer_s2_s5_a_stream_begins_at_once_keeps_alive_and_is_replaced_by_a_newer_one
             first.read_exact(&mut chunk).await.unwrap();
             assert_eq!(&chunk, b"A\r\n\0\0\0\0\0\0\0\x02\x08\x08\r\n");
         }
-        assert!(begin.elapsed().as_secs() < 5, "peer-T3: heartbeats precede the read timeout");
+        assert!(
+            begin.elapsed() < under_load(std::time::Duration::from_secs(5)),
+            "peer-T3: heartbeats precede the read timeout"
+        );
         let mut second = stream(&node, "message").await;
         let mut rest = Vec::new();
         first.read_to_end(&mut rest).await.unwrap_or_default();

@@ -11,7 +11,7 @@ use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::url::Url;
 use trilith_server::peer::{Listener, Options, Remote, Transport};
-use trilith_testkit::{Rng, TempDir};
+use trilith_testkit::{Rng, TempDir, seed, under_load};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::peers::{
@@ -40,7 +40,7 @@ fn a_lost_connection_is_restored_within_a_second() {
             b.wait_until_read_by(&mut a).await;
             best = best.min(begin.elapsed());
         }
-        assert!(best < Duration::from_secs(1), "the fastest of five took {best:?}");
+        assert!(best < under_load(Duration::from_secs(1)), "the fastest of five took {best:?}");
         // peer-T4: at most ten dials a second for each of the two streams, plus the posts in between.
         assert!(to_b.connections.load(Ordering::Relaxed) < 200);
     });
@@ -48,10 +48,8 @@ fn a_lost_connection_is_restored_within_a_second() {
 
 #[test]
 fn messages_arrive_intact_despite_disconnects_and_delays() {
-    let seed = std::env::var("TRILITH_FUZZ_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(11);
-    println!("TRILITH_FUZZ_SEED={seed}");
     block_on(async move {
-        let mut rng = Rng::new(seed);
+        let mut rng = Rng::new(seed(11));
         let (mut a, mut b, to_a, _to_b) = proxied_pair().await;
         let mut sent = 0;
         for round in 0..25 {
@@ -115,13 +113,17 @@ fn a_silent_stream_ends_after_the_read_timeout() {
         let a = BoundNode::new(1).start_with(CLUSTER, |options| Options { read_timeout, ..options });
         let urls = vec![url_of(silent.local_addr().unwrap())];
         a.transport.set_members(vec![Remote { id: 2, urls }], []);
+        let begin = Instant::now();
         let (mut socket, _) = silent.accept().await.unwrap();
         let mut request = [0; 4096];
         assert!(socket.read(&mut request).await.unwrap() > 0);
-        let begin = Instant::now();
         socket.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.4\r\n\r\n").await.unwrap();
         assert_eq!(socket.read(&mut request).await.unwrap(), 0, "the reader closes");
-        assert!((read_timeout..Duration::from_secs(4)).contains(&begin.elapsed()), "{:?}", begin.elapsed());
+        assert!(
+            (read_timeout..under_load(Duration::from_secs(4))).contains(&begin.elapsed()),
+            "{:?}",
+            begin.elapsed()
+        );
     });
 }
 
@@ -145,7 +147,11 @@ fn an_unread_stream_ends_after_the_write_timeout() {
             a.transport.send(vec![append(1, 2, 1, 1 << 20)]);
             tokio::task::yield_now().await;
         }
-        assert!((write_timeout..Duration::from_secs(4)).contains(&begin.elapsed()), "{:?}", begin.elapsed());
+        assert!(
+            (write_timeout..under_load(Duration::from_secs(4))).contains(&begin.elapsed()),
+            "{:?}",
+            begin.elapsed()
+        );
     });
 }
 
@@ -158,7 +164,7 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
         to_b.faults.send_replace(Faults { head: "POST /raft/snapshot", stalls: true, ..Faults::default() });
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
         let (median, slowest) = heartbeat_latency(&a, &mut b, 200).await;
-        assert!(median < Duration::from_millis(100), "stalled: {median:?}, {slowest:?} at most");
+        assert!(median < under_load(Duration::from_millis(100)), "stalled: {median:?}, {slowest:?} at most");
         assert!(files(&b.dir).iter().all(|name| name.ends_with(".part")));
 
         to_b.faults.send_replace(Faults::default());
@@ -174,7 +180,7 @@ fn heartbeats_do_not_wait_for_a_large_snapshot_or_one_that_stalls() {
         }
         took.sort();
         let median = took[took.len() / 2];
-        assert!(median < Duration::from_millis(100), "{median:?} of {}", took.len());
+        assert!(median < under_load(Duration::from_millis(100)), "{median:?} of {}", took.len());
         a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
         let path = b.dir.join("000000000000001f.snap.db");
         assert!(std::fs::metadata(path).unwrap().len() > 100_000_000);

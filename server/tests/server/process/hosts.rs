@@ -58,7 +58,7 @@ fn a_file_system_without_a_size_is_not_full() {
             .status()
             .is_ok_and(|status| status.success())
         {
-            eprintln!("skipping {kind}: this user cannot mount it");
+            trilith_testkit::skip(format!("this user cannot mount {kind}"));
             continue;
         }
         serve(&mounted, &dir.join("data"), None);

@@ -11,6 +11,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::{TempDir, free_address, real_etcd};
 
 use crate::support::cluster::{Cluster, alarms, call, put, until};
+use crate::support::peers::wait_for_a_proposal;
 use crate::support::{Member, TERMINATED, block_on, new_data_dir, spawn, spawn_command, start};
 
 fn json(line: &str) -> Value {
@@ -30,7 +31,9 @@ fn a_normal_start_logs_about_ten_lines_of_json() {
     let dir = new_data_dir("log-start");
     let member = spawn(&dir, &["--name=a"]);
     let lines = member.wait_until_ready();
-    assert!((5..=12).contains(&lines.len()), "{lines:#?}");
+    let usual =
+        lines.iter().filter(|line| !line.contains("slow fdatasync") && !line.contains("took too long"));
+    assert!((5..=12).contains(&usual.count()), "{lines:#?}");
     for line in &lines {
         let line = json(line);
         let keys: Vec<&str> = line.as_object().unwrap().keys().map(String::as_str).collect();
@@ -210,15 +213,19 @@ fn slow_requests_followers_and_leaders_get_a_line_each() {
     others.iter().for_each(|at| signal(*at, Signal::STOP));
     block_on(async {
         let request = tokio::task::spawn_local(async move { put(client, "slow", "value").await });
+        wait_for_a_proposal(client).await;
         // Only a request that takes longer than 100 ms is traced.
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        tokio::time::sleep(Duration::from_millis(600)).await;
         others.iter().for_each(|at| signal(*at, Signal::CONT));
         request.await.unwrap().unwrap();
     });
     let line = json(leader_process.wait_for("\"operation\":\"put\"").last().unwrap());
     let steps = line["steps"].as_array().unwrap();
     assert_eq!((&line["msg"], &line["step_count"]), (&"trace".into(), &steps.len().into()));
-    assert!(steps[0].as_str().unwrap().starts_with("'agreement among raft nodes'  (duration: "), "{steps:?}");
+    // On a busy machine, other steps are slow too.
+    let is_agreement =
+        |step: &Value| step.as_str().unwrap().starts_with("'agreement among raft nodes'  (duration: ");
+    assert!(steps.iter().any(is_agreement), "{steps:?}");
     assert!(line["detail"].as_str().unwrap().starts_with("{key:slow; req_size:"), "{line}");
     assert!(line["detail"].as_str().unwrap().contains("; caller:127."), "{line}");
 
@@ -248,7 +255,11 @@ fn slow_requests_followers_and_leaders_get_a_line_each() {
     let old = format!("{:x}", ids[leader].unwrap());
     for at in others {
         let member = cluster.members[at].as_ref().unwrap();
-        member.wait_for(&format!("lost leader {old}"));
-        member.wait_for("elected leader");
+        // A member that takes the whole election in one step logs one line.
+        let line = member.wait_for("raft.node: ").pop().unwrap();
+        if !line.contains(&format!("changed leader from {old}")) {
+            assert!(line.contains(&format!("lost leader {old}")), "{line}");
+            member.wait_for("elected leader");
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use tokio::sync::watch::{Receiver, Sender};
 use trilith_proto::etcdserverpb::{self as pb, WatchCreateRequest, WatchResponse};
 use trilith_proto::mvccpb::Event;
-use trilith_testkit::{Rng, fresh_seed, real_etcd};
+use trilith_testkit::{Rng, real_etcd, seed};
 
 use super::watch_support::{
     PROGRESS, WATCH, compact, connect, create, next, prefix, proxy_for, revisions, watch,
@@ -101,9 +101,7 @@ async fn read_history(member: SocketAddr, history: &mut Vec<Event>, last: i64) {
 }
 
 fn run(specs: Vec<MemberSpec>) {
-    let seed = std::env::var("TRILITH_SEED").map_or_else(|_| fresh_seed(), |seed| seed.parse().unwrap());
-    println!("TRILITH_SEED={seed}");
-    let mut rng = Rng::new(seed);
+    let mut rng = Rng::new(seed(1));
     let mut cluster = Cluster::start_with(specs, &[]);
     let proxy = proxy_for(&cluster, &[]);
     block_on(async {

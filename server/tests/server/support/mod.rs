@@ -25,6 +25,8 @@ pub use {
 pub const TERMINATED: Option<i32> = Some(143);
 /// The limit on any wait. Generous, because the machine may be busy.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit on a whole test, which only ends one that hangs. Some take half a minute of CPU time.
+const TEST_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// A temporary path that does not exist yet, so that the member creates the directory with its own permissions.
 pub fn new_data_dir(name: &str) -> TempDir {
@@ -127,5 +129,5 @@ pub fn raise_open_file_limit() {
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new()
-        .block_on(&runtime, async { tokio::time::timeout(WAIT_TIMEOUT, test).await.unwrap() })
+        .block_on(&runtime, async { tokio::time::timeout(TEST_TIMEOUT, test).await.expect("the test ends") })
 }

@@ -26,13 +26,14 @@ use trilith_server::peer::{BoxFuture, Listener, Options, Remote, Sink, Transport
 use trilith_state::apply::members::Member;
 use trilith_testkit::{Rng, TempDir};
 
-use super::WAIT_TIMEOUT;
+use super::cluster::until;
+use super::{TEST_TIMEOUT, WAIT_TIMEOUT};
 
 pub const CLUSTER: u64 = 0xc1;
 
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { timeout(4 * WAIT_TIMEOUT, test).await.expect("the test ends") })
+    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test ends") })
 }
 
 /// A fake core that records events and returns canned responses.
@@ -488,6 +489,12 @@ pub async fn proxied_pair() -> (Node, Node, Proxy, Proxy) {
 
 pub fn heartbeat(number: u64) -> Message {
     Message { commit: Some(number), ..message(MessageType::MsgHeartbeat, 1, 2) }
+}
+
+/// Waits until the member with this client address has proposed one request that is not applied yet.
+pub async fn wait_for_a_proposal(address: SocketAddr) {
+    let metrics = async || fetch(address, "GET", "/metrics", &[], b"").await.text();
+    until(async || metrics().await.contains("\netcd_server_proposals_pending 1\n").then_some(())).await;
 }
 
 /// Sends heartbeats one at a time. Returns their median and maximum latency.

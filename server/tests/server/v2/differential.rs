@@ -2,10 +2,10 @@
 //!
 //! An index is compared as the number of writes that precede it, and so is a name that POST has chosen. In requests,
 //! `#N#` stands for the index of write N, and `@N@` for its name. `TRILITH_V2_REQUESTS` sets the number of requests,
-//! and `TRILITH_V2_SEED` repeats a run.
+//! and `TRILITH_SEED` repeats a run.
 
 use serde_json::{Value, json};
-use trilith_testkit::{Launcher, Rng, free_address, fresh_seed};
+use trilith_testkit::{Launcher, Rng, free_address, seed};
 
 use super::support::{Reply, V2, start_v2, text};
 use crate::support::{new_data_dir, spawn_command};
@@ -290,8 +290,6 @@ fn setting(variable: &str) -> Option<u64> {
 #[test]
 #[ignore = "needs Debian's etcd 3.4"]
 fn random_requests_get_the_responses_of_etcd_3_4() {
-    let seed = setting("TRILITH_V2_SEED").unwrap_or_else(fresh_seed);
-    println!("TRILITH_V2_SEED={seed}");
     let (_member, ours, _dir) = start_v2("v2-differential", &[]);
     let (dir, address) = (new_data_dir("v2-differential-etcd"), free_address());
     let mut command = Launcher::new(ETCD_3_4, &dir, address).alone(free_address());
@@ -300,7 +298,7 @@ fn random_requests_get_the_responses_of_etcd_3_4() {
     etcd.wait_for("serving insecure client requests");
 
     let sides = [V2::new(address), ours].map(|v2| Side { v2, indexes: Vec::new(), names: Vec::new() });
-    let mut run = Run { sides, rng: Rng::new(seed), sent: 0, written: Vec::new(), waits: [0; 2] };
+    let mut run = Run { sides, rng: Rng::new(seed(1)), sent: 0, written: Vec::new(), waits: [0; 2] };
     run.force_write("/a", "");
     run.expire();
     while (run.sent as u64) < setting("TRILITH_V2_REQUESTS").unwrap_or(2000) {

@@ -316,7 +316,7 @@ fn a_follower_can_propose_conf_changes_back_to_back() {
 fn random_conf_changes_keep_members_consistent() {
     let seeds = std::env::var("TRILITH_CONF_SEEDS").map_or(4, |count| count.parse().unwrap());
     let mut counts = [0; 4];
-    for seed in 50..50 + seeds {
+    for seed in trilith_testkit::seeds(50..50 + seeds) {
         let mut sim = Sim::new(3, seed);
         let mut next = 4;
         for _ in 0..50 {

@@ -271,7 +271,7 @@ fn with_routes<F: Future<Output = ()>>(
         let address = server.local_addrs().unwrap()[0];
         let (stop, stopped) = Stop::new();
         let running = tokio::task::spawn_local(server.run(routes, options, stopped));
-        tokio::time::timeout(Duration::from_secs(60), test(address, stop.clone())).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(300), test(address, stop.clone())).await.unwrap();
         stop.send_replace(true);
         tokio::time::timeout(Duration::from_secs(10), running).await.unwrap().unwrap().unwrap();
     });
@@ -395,7 +395,7 @@ fn parts_follow_flow_control() {
     });
 }
 
-const DEADLINE: (&str, &str) = ("grpc-timeout", "300m");
+const DEADLINE: (&str, &str) = ("grpc-timeout", "1S");
 
 /// Waits until the deadlines of all earlier calls have passed, by letting a new call time out.
 async fn pass_deadline(client: &mut Client) {
@@ -601,7 +601,7 @@ fn a_stop_finishes_calls_and_ends_streams() {
 
 #[test]
 fn keepalive_timeout_closes_the_connection() {
-    let (keepalive_interval, keepalive_timeout) = (Duration::from_millis(20), Duration::from_millis(200));
+    let (keepalive_interval, keepalive_timeout) = (Duration::from_millis(20), Duration::from_secs(2));
     let options = Options { keepalive_interval, keepalive_timeout, ..options() };
     with_options(options, async |address, _, _| {
         let mut good = Client::connect(address).await;

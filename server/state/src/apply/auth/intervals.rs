@@ -119,7 +119,7 @@ impl Intervals {
 
 #[cfg(test)]
 mod tests {
-    use trilith_testkit::Rng;
+    use trilith_testkit::{Rng, seeds};
 
     use super::*;
 
@@ -165,7 +165,7 @@ mod tests {
     fn a13_coverage_matches_a_plain_list_of_ranges() {
         let (edges, keys) = (all_keys(2), all_keys(3));
         let mut covered = 0;
-        for seed in 0..20_000 {
+        for seed in seeds(0..20_000) {
             let mut rng = Rng::new(seed);
             let granted: Vec<_> = (0..rng.below(6)).map(|_| range(&mut rng, &edges)).collect();
             let granted: Vec<KeyRange<'_>> =

@@ -15,7 +15,7 @@ use trilith_member::core::{Core, Handle};
 use trilith_member::service;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Body;
+use trilith_rpc::response::Body;
 use trilith_rpc::status;
 use trilith_server::driver;
 use trilith_testkit::TempDir;

@@ -12,7 +12,7 @@ use trilith_member::config::{Config, Peer};
 use trilith_member::core::{Core, Handle, Membership, PeerEvent};
 use trilith_member::error::{Fatal, StartError};
 use trilith_member::maintenance::{Job, JobKind};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::runtime::Inline;
 use trilith_rpc::status::Status;
 
@@ -23,7 +23,7 @@ use crate::random::Random;
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A client's call that a member is serving.
-pub(crate) type PendingCall = Pin<Box<dyn Future<Output = Result<Reply, Status>>>>;
+pub(crate) type PendingCall = Pin<Box<dyn Future<Output = Result<Response, Status>>>>;
 
 /// A follower's lease request that the leader is serving.
 pub(crate) type PendingLeaseCall = Pin<Box<dyn Future<Output = ()>>>;
@@ -267,7 +267,7 @@ impl Process {
     }
 
     /// Removes and returns the calls that have been answered.
-    pub(crate) fn answers(&mut self) -> Vec<(usize, Result<Reply, Status>)> {
+    pub(crate) fn answers(&mut self) -> Vec<(usize, Result<Response, Status>)> {
         let mut answered = Vec::new();
         self.calls.retain_mut(|(call, pending)| match poll(pending.as_mut()) {
             Some(answer) => {
@@ -281,7 +281,7 @@ impl Process {
 }
 
 /// Decodes the response to a call.
-pub(crate) fn decode<M: prost::Message + Default>(reply: &Reply) -> M {
+pub(crate) fn decode<M: prost::Message + Default>(reply: &Response) -> M {
     M::decode(reply.message()).expect("the response has the expected type")
 }
 

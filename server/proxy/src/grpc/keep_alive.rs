@@ -11,10 +11,10 @@ use http::HeaderMap;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use trilith_net::grpc::client::{Receiver, Sender};
-use trilith_net::grpc::server::{Call, KeepAliveStreams, Replies, Requests};
+use trilith_net::grpc::server::{Call, KeepAliveStreams, Requests, Responses};
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use trilith_rpc::pool::Pool;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::identity::Identity;
@@ -34,7 +34,7 @@ const IDLE_STREAM_BYTES: usize = 6 << 10;
 /// Credentials and the id of a lease.
 type Key = (Identity, i64);
 /// The encoded response to a renewal.
-type Renewal = Result<Reply, Status>;
+type Renewal = Result<Response, Status>;
 
 /// The requests that wait for the next renewal of a lease.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ impl KeepAlives {
     /// Starts the handler of a LeaseKeepAlive call.
     pub(super) fn serve(&self, call: Call) {
         let (this, metadata) = (self.clone(), call.headers().clone());
-        call.streaming(async move |requests: &mut Requests, replies: &mut Replies| {
+        call.streaming(async move |requests: &mut Requests, replies: &mut Responses| {
             this.leader.guard(&metadata, this.serve_stream(&metadata, requests, replies)).await
         });
     }
@@ -80,7 +80,7 @@ impl KeepAlives {
         &self,
         metadata: &HeaderMap,
         requests: &mut Requests,
-        replies: &mut Replies,
+        replies: &mut Responses,
     ) -> Result<(), Status> {
         let identity = &Identity::of(metadata);
         let renew = |request: Result<LeaseKeepAliveRequest, Status>| async move {
@@ -156,7 +156,7 @@ impl KeepAlives {
             };
 
             ttl = outcome.as_ref().map_or(0, |response| response.ttl);
-            let encoded = outcome.map(|response| Reply::of(&response));
+            let encoded = outcome.map(|response| Response::of(&response));
             for request in requests {
                 let _ = request.send(encoded.clone());
             }

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use prost::Message;
 use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::frame::HEADER_BYTES;
-use trilith_net::grpc::server::Outlet;
+use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::allowance;
 use trilith_rpc::pool::{Pool, Reservation};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 
 use super::rewrite::Rewriter;
@@ -115,9 +115,9 @@ impl Messages {
     }
 
     /// Returns the current frame in one piece. The pool is charged while it arrives.
-    pub(super) async fn whole(&mut self, pool: &Arc<Pool>) -> Result<Reply, Status> {
+    pub(super) async fn whole(&mut self, pool: &Arc<Pool>) -> Result<Response, Status> {
         if self.collected.is_none() && self.pending.len() >= self.unread {
-            return Ok(Reply(self.pending.split_to(std::mem::take(&mut self.unread))));
+            return Ok(Response(self.pending.split_to(std::mem::take(&mut self.unread))));
         }
 
         let len = self.unread;
@@ -127,29 +127,29 @@ impl Messages {
                 frame.extend_from_slice(&part);
             }
         }
-        Ok(Reply(self.collected.take().map(|(frame, _)| frame).unwrap_or_default().into()))
+        Ok(Response(self.collected.take().map(|(frame, _)| frame).unwrap_or_default().into()))
     }
 
     /// Passes the current message to a client at its pace.
     pub(super) async fn relay(
         &mut self,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
         mut rewriter: Option<&mut Rewriter>,
     ) -> Result<(), Status> {
-        outlet.replies.count(self.unread - HEADER_BYTES);
+        sender.replies.count(self.unread - HEADER_BYTES);
         while let Some(mut part) = self.part().await? {
             if let Some(rewriter) = &mut rewriter {
                 part = rewriter.rewrite(&part)?;
             }
-            outlet.send_chunk(part).await?;
+            sender.send_chunk(part).await?;
         }
         Ok(())
     }
 }
 
 /// Whether a response of this length may be held in one piece.
-pub(super) fn fits(len: usize, outlet: &Outlet<'_>) -> bool {
-    len <= allowance::stalled(&outlet.pool).min(WHOLE_BYTES_MAX)
+pub(super) fn fits(len: usize, sender: &ResponseSender<'_>) -> bool {
+    len <= allowance::stalled(&sender.pool).min(WHOLE_BYTES_MAX)
 }
 
 /// Reads the response header from the start of a message. It is the first field, or, in a RangeStream, the first field

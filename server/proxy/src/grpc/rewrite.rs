@@ -210,9 +210,9 @@ fn put_varint(mut number: usize, width: usize, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use prost::Message;
-    use trilith_proto::etcdserverpb::{self as pb, response_op::Response};
+    use trilith_proto::etcdserverpb::{self as pb, response_op::Response as OpResponse};
     use trilith_proto::mvccpb::{Event, KeyValue};
-    use trilith_rpc::reply::Reply;
+    use trilith_rpc::response::Response;
 
     use super::*;
 
@@ -223,12 +223,12 @@ mod tests {
     ) -> Rewriter {
         let mut last = None;
         for prefix in ["", "n", "ns", "ns/", &"n".repeat(131)] {
-            let frame = Reply::of(&build(prefix)).0;
+            let frame = Response::of(&build(prefix)).0;
             for part_len in [1, 2, 7, frame.len()] {
                 let mut rewriter = Rewriter::new(&Namespace::new(prefix), shape, frame.len() - HEADER_BYTES);
                 let parts: Vec<_> =
                     frame.chunks(part_len).map(|part| rewriter.rewrite(part).unwrap()).collect();
-                let output = Reply(parts.concat().into());
+                let output = Response(parts.concat().into());
                 assert_eq!(output.0.len(), frame.len());
                 assert_eq!(M::decode(output.message()).unwrap(), build(""), "{prefix:?} {part_len}");
                 assert!(!output.0.windows(7).any(|bytes| bytes == b"foreign"));
@@ -250,7 +250,7 @@ mod tests {
             count: 2,
             ..Default::default()
         };
-        let txn = |results: Vec<Response>| pb::TxnResponse {
+        let txn = |results: Vec<OpResponse>| pb::TxnResponse {
             responses: results.into_iter().map(|result| pb::ResponseOp { response: Some(result) }).collect(),
             ..Default::default()
         };
@@ -258,8 +258,8 @@ mod tests {
         check(Shape::Txn, |prefix| {
             let put = pb::PutResponse { header: None, prev_kv: Some(pair(prefix, "p", 3)) };
             let delete = pb::DeleteRangeResponse { header: None, deleted: 2, prev_kvs: range(prefix).kvs };
-            let inner = txn(vec![Response::ResponsePut(put), Response::ResponseDeleteRange(delete)]);
-            txn(vec![Response::ResponseTxn(inner), Response::ResponseRange(range(prefix))])
+            let inner = txn(vec![OpResponse::ResponsePut(put), OpResponse::ResponseDeleteRange(delete)]);
+            txn(vec![OpResponse::ResponseTxn(inner), OpResponse::ResponseRange(range(prefix))])
         });
     }
 
@@ -272,10 +272,10 @@ mod tests {
             prev_kvs: vec![pair(prefix, "k", 1)],
         };
         let responses =
-            vec![pb::ResponseOp { response: Some(Response::ResponseDeleteRange(delete("n", header(8)))) }];
-        let frame = Reply::of(&pb::TxnResponse { header: header(9), succeeded: true, responses }).0;
+            vec![pb::ResponseOp { response: Some(OpResponse::ResponseDeleteRange(delete("n", header(8)))) }];
+        let frame = Response::of(&pb::TxnResponse { header: header(9), succeeded: true, responses }).0;
         let mut rewriter = Rewriter::new(&Namespace::new("n"), Shape::Guard, frame.len() - HEADER_BYTES);
-        let output = Reply(rewriter.rewrite(&frame).unwrap());
+        let output = Response(rewriter.rewrite(&frame).unwrap());
         assert_eq!(output.0.len(), frame.len());
         assert_eq!(pb::DeleteRangeResponse::decode(output.message()).unwrap(), delete("", header(9)));
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{Call, PlainHttp, Routes};
 use trilith_proto::etcdserverpb::MemberListRequest;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 
 use super::budget::Budget;
 use super::flags::Flags;
@@ -81,7 +81,7 @@ impl Routes for Proxy {
             ("/etcdserverpb.Lease/LeaseKeepAlive", _) => self.keep_alives.serve(call),
             ("/etcdserverpb.Cluster/MemberList", Some(registry)) => {
                 let registry = Arc::clone(registry);
-                call.unary(async move |_: MemberListRequest| Ok(Reply::of(&registry.member_list().await)));
+                call.unary(async move |_: MemberListRequest| Ok(Response::of(&registry.member_list().await)));
             }
             _ => self.kv.route(path, call),
         }

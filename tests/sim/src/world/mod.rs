@@ -19,7 +19,7 @@ use trilith_member::config::Config;
 use trilith_member::core::{LeaseCall, PeerEvent};
 use trilith_member::error::Fatal;
 use trilith_member::maintenance::{InstallResult, JobKind, JobResult, RepairCall};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_state::apply::members;
 
@@ -92,7 +92,7 @@ impl Ord for Scheduled {
 }
 
 /// The number of a call, and its answer.
-pub(crate) type Answered = (usize, Result<Reply, Status>);
+pub(crate) type Answered = (usize, Result<Response, Status>);
 
 /// A simulated cluster with its clients and its checker.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers, Promoting};
 use trilith_member::service::{kv, maintenance};
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_sim::{World as Sim, small_config};
 use trilith_state::apply::members::{self, Member};
@@ -246,7 +246,7 @@ fn move_leader() {
     let learner = add(&mut sim, leader, &all, 4, true).unwrap().member.unwrap().id;
     start(&mut sim, 4, learner);
     sim.agree();
-    let call = |sim: &mut Sim, through: u64, target_id: u64| -> Result<Reply, Status> {
+    let call = |sim: &mut Sim, through: u64, target_id: u64| -> Result<Response, Status> {
         let handle = sim.handle(through);
         sim.run(async move { maintenance::move_leader(&handle, pb::MoveLeaderRequest { target_id }).await })
     };

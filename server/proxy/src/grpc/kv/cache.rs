@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use prost::Message;
 use trilith_proto::etcdserverpb::RangeRequest;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 
 use crate::grpc::upstream::credentials;
 use crate::grpc::watermark::Watermark;
@@ -39,7 +39,7 @@ struct Entries {
 
 #[derive(Debug)]
 struct Entry {
-    reply: Reply,
+    reply: Response,
     revision: i64,
     requested: Instant,
     epoch: u64,
@@ -68,7 +68,7 @@ impl Cache {
         metadata: &HeaderMap,
         request: &RangeRequest,
         now: Instant,
-    ) -> Result<Reply, Miss> {
+    ) -> Result<Response, Miss> {
         // The key consists of the request, the leader requirement and the credentials.
         let mut key = request.encode_length_delimited_to_vec();
         let needs_leader = metadata.get("hasleader").is_some();
@@ -88,7 +88,7 @@ impl Cache {
     }
 
     /// Stores a response that the cluster gave at `revision`. Returns the number of entries.
-    pub(super) fn fill(&self, miss: Miss, reply: &Reply, revision: i64) -> usize {
+    pub(super) fn fill(&self, miss: Miss, reply: &Response, revision: i64) -> usize {
         let Miss { key, requested, epoch } = miss;
         let mut entries = self.entries();
         if reply.0.len() + key.len() <= RESPONSE_BYTES_MAX && revision >= self.watermark.revision() {
@@ -100,7 +100,7 @@ impl Cache {
 
             entries.bytes += bytes;
             // The response may share a larger buffer.
-            let reply = Reply(Bytes::copy_from_slice(&reply.0));
+            let reply = Response(Bytes::copy_from_slice(&reply.0));
             entries.by_request.insert(key, Entry { reply, revision, requested, epoch });
         }
         entries.by_request.len()
@@ -118,7 +118,7 @@ mod tests {
         let (watermark, start) = (Watermark::default(), Instant::now());
         let cache = Cache::new(watermark.clone(), BYTES_MAX);
         let get = |now| cache.get(&HeaderMap::new(), &RangeRequest::default(), now);
-        let reply = Reply::of(&());
+        let reply = Response::of(&());
         cache.fill(get(start).unwrap_err(), &reply, 5);
         watermark.observe(5);
         assert!(get(start).is_ok());
@@ -138,7 +138,7 @@ mod tests {
         let fill = |limit, bytes| {
             let request = RangeRequest { limit, ..RangeRequest::default() };
             let miss = cache.get(&HeaderMap::new(), &request, Instant::now()).unwrap_err();
-            cache.fill(miss, &Reply(vec![0; bytes].into()), 1)
+            cache.fill(miss, &Response(vec![0; bytes].into()), 1)
         };
         assert_eq!(fill(0, RESPONSE_BYTES_MAX + 1), 0);
         assert_eq!((0..200).map(|limit| fill(limit, BYTES_MAX / 64)).max(), Some(63));

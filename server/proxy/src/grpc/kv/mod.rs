@@ -15,12 +15,12 @@ use std::time::Instant;
 
 use http::HeaderMap;
 use prost::Message;
-use trilith_net::grpc::server::{Call, Outlet, Replies, no_such_method};
+use trilith_net::grpc::server::{Call, ResponseSender, Responses, no_such_method};
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{self as pb, RangeRequest};
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
 use trilith_rpc::pool::Pool;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 use trilith_rpc::txn::{is_read_only, is_serializable};
 
@@ -87,14 +87,14 @@ impl Kv {
         match (path, &self.leasing) {
             (RANGE, _) => {
                 let (kv, metadata) = (Arc::clone(self), take_metadata(&mut call));
-                call.server_streaming(async move |request, replies: &mut Replies| {
-                    kv.range(&metadata, request, &mut Outlet::new(replies, &kv.cluster.pool)).await
+                call.server_streaming(async move |request, replies: &mut Responses| {
+                    kv.range(&metadata, request, &mut ResponseSender::new(replies, &kv.cluster.pool)).await
                 });
             }
             (TXN, leasing) if leasing.is_some() || self.ordering.is_some() || !namespace.is_empty() => {
                 let (kv, metadata) = (Arc::clone(self), take_metadata(&mut call));
-                call.server_streaming(async move |request, replies: &mut Replies| {
-                    kv.txn(&metadata, request, &mut Outlet::new(replies, &kv.cluster.pool)).await
+                call.server_streaming(async move |request, replies: &mut Responses| {
+                    kv.txn(&metadata, request, &mut ResponseSender::new(replies, &kv.cluster.pool)).await
                 });
             }
             (PUT, Some(leasing)) => write(leasing, pool, call, Request::RequestPut),
@@ -144,9 +144,9 @@ impl Kv {
 
     fn unary<R: Keyed>(self: &Arc<Self>, path: &str, mut call: Call) {
         let (kv, path, metadata) = (Arc::clone(self), path.to_owned(), take_metadata(&mut call));
-        call.server_streaming(async move |request: R, replies: &mut Replies| {
+        call.server_streaming(async move |request: R, replies: &mut Responses| {
             let started = kv.cluster.start(&path, &metadata, request).await?;
-            kv.respond::<R>(started, None, &mut Outlet::new(replies, &kv.cluster.pool)).await
+            kv.respond::<R>(started, None, &mut ResponseSender::new(replies, &kv.cluster.pool)).await
         });
     }
 
@@ -159,22 +159,22 @@ impl Kv {
         keyed: fn(&mut A) -> Option<&mut R::Response>,
     ) {
         let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
-        call.server_streaming(async move |request: R, replies: &mut Replies| {
+        call.server_streaming(async move |request: R, replies: &mut Responses| {
             let Cluster { watermark, namespace, pool, .. } = &cluster;
-            let mut outlet = Outlet::new(replies, pool);
+            let mut sender = ResponseSender::new(replies, pool);
             let mut messages = Messages::new(cluster.open(&path, &metadata, request).await?);
             while let Some(start) = messages.start().await? {
                 watermark.observe(start.header.revision);
-                if !fits(start.len, &outlet) {
+                if !fits(start.len, &sender) {
                     messages
-                        .relay(&mut outlet, Some(&mut Rewriter::new(namespace, shape, start.len)))
+                        .relay(&mut sender, Some(&mut Rewriter::new(namespace, shape, start.len)))
                         .await?;
                     continue;
                 }
 
                 let strip = |response: &mut A| keyed(response).and_then(|part| R::strip(part, namespace));
                 let reply = edit(messages.whole(pool).await?, strip)?;
-                outlet.send(reply).await?;
+                sender.send(reply).await?;
             }
             Ok(())
         });
@@ -184,39 +184,39 @@ impl Kv {
         &self,
         metadata: &HeaderMap,
         request: pb::TxnRequest,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let started = match (&self.leasing, &self.ordering) {
             (Some(leasing), _) if !is_read_only(&request) => {
-                return leasing.write(metadata, Request::RequestTxn(request), outlet).await;
+                return leasing.write(metadata, Request::RequestTxn(request), sender).await;
             }
             (_, Some(ordering)) if is_serializable(&request) => {
                 ordering.read(&self.cluster, TXN, metadata, request, linearize_txn).await?
             }
             _ => self.cluster.start(TXN, metadata, request).await?,
         };
-        self.respond::<pb::TxnRequest>(started, None, outlet).await
+        self.respond::<pb::TxnRequest>(started, None, sender).await
     }
 
     async fn range(
         &self,
         metadata: &HeaderMap,
         request: RangeRequest,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         if let Some(leasing) = &self.leasing
             && let Some(response) = leasing.read(metadata, &request).await
         {
-            return outlet.send(Reply::of(&response)).await;
+            return sender.send(Response::of(&response)).await;
         }
 
         // Past revisions are not cached: a compaction removes them without a new revision.
         let cacheable = request.serializable && request.revision <= 0;
         let miss = match cacheable.then(|| self.cache.get(metadata, &request, Instant::now())) {
             // A stalled client keeps the response alive after the cache has dropped it.
-            Some(Ok(reply)) if fits(reply.0.len(), outlet) => {
+            Some(Ok(reply)) if fits(reply.0.len(), sender) => {
                 self.metrics.cache_hits.inc();
-                return outlet.send(reply).await;
+                return sender.send(reply).await;
             }
             Some(Err(miss)) => {
                 self.metrics.cache_misses.inc();
@@ -232,11 +232,11 @@ impl Kv {
             // Nothing to cache or to rewrite.
             _ if miss.is_none() && self.cluster.namespace.is_empty() => {
                 let receiver = self.cluster.open(RANGE, metadata, request).await?;
-                return forward::relay_responses(receiver, &self.cluster.watermark, outlet, None).await;
+                return forward::relay_responses(receiver, &self.cluster.watermark, sender, None).await;
             }
             _ => self.cluster.start(RANGE, metadata, request).await?,
         };
-        self.respond::<RangeRequest>(started, miss, outlet).await
+        self.respond::<RangeRequest>(started, miss, sender).await
     }
 
     /// Sends the response of a unary call to the client. A small one fills the cache after a miss.
@@ -244,12 +244,12 @@ impl Kv {
         &self,
         (mut messages, start): (Messages, MessageStart),
         miss: Option<Miss>,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let Cluster { namespace, pool, .. } = &self.cluster;
-        if let Some(shape) = R::SHAPE.filter(|_| !fits(start.len, outlet)) {
+        if let Some(shape) = R::SHAPE.filter(|_| !fits(start.len, sender)) {
             let mut rewriter = (!namespace.is_empty()).then(|| Rewriter::new(namespace, shape, start.len));
-            messages.relay(outlet, rewriter.as_mut()).await?;
+            messages.relay(sender, rewriter.as_mut()).await?;
             return messages.start().await.map(drop);
         }
 
@@ -263,20 +263,23 @@ impl Kv {
         if let Some(miss) = miss {
             self.metrics.cache_keys.set(self.cache.fill(miss, &reply, start.header.revision) as i64);
         }
-        outlet.send(reply).await
+        sender.send(reply).await
     }
 }
 
 /// Decodes a response, changes it and encodes it again.
-fn edit<M: Message + Default, T>(reply: Reply, change: impl FnOnce(&mut M) -> T) -> Result<Reply, Status> {
+fn edit<M: Message + Default, T>(
+    reply: Response,
+    change: impl FnOnce(&mut M) -> T,
+) -> Result<Response, Status> {
     let mut message = M::decode(reply.message()).map_err(Status::internal)?;
     change(&mut message);
-    Ok(Reply::of(&message))
+    Ok(Response::of(&message))
 }
 
 fn write<R: Keyed>(leasing: &Arc<Leasing>, pool: &Arc<Pool>, mut call: Call, op: fn(R) -> Request) {
     let (leasing, pool, metadata) = (Arc::clone(leasing), Arc::clone(pool), take_metadata(&mut call));
-    call.server_streaming(async move |request, replies: &mut Replies| {
-        leasing.write(&metadata, op(request), &mut Outlet::new(replies, &pool)).await
+    call.server_streaming(async move |request, replies: &mut Responses| {
+        leasing.write(&metadata, op(request), &mut ResponseSender::new(replies, &pool)).await
     });
 }

@@ -12,7 +12,7 @@ use trilith_member::service;
 use trilith_member::service::cluster::Peers;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
-use trilith_rpc::reply::{Body, Reply};
+use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Code, Status};
 
 use super::PlayEvent;
@@ -196,7 +196,7 @@ impl World {
         self.wake(member);
     }
 
-    fn send_response(&mut self, number: usize, answer: Result<Reply, Status>) {
+    fn send_response(&mut self, number: usize, answer: Result<Response, Status>) {
         let latency = Duration::from_micros(50 + self.play.random.below(400));
         self.schedule(self.now + latency, Event::Play(PlayEvent::Respond(number, Box::new(answer))));
     }
@@ -230,7 +230,7 @@ impl World {
     }
 
     /// Delivers an answer to the client.
-    pub(super) fn receive(&mut self, number: usize, answer: Result<Reply, Status>) {
+    pub(super) fn receive(&mut self, number: usize, answer: Result<Response, Status>) {
         if !self.play.calls.open.remove(&number) {
             return;
         }
@@ -318,7 +318,7 @@ impl World {
         }
     }
 
-    fn succeeded(&mut self, member: u64, kind: CallKind, started_at: (Duration, Duration), reply: &Reply) {
+    fn succeeded(&mut self, member: u64, kind: CallKind, started_at: (Duration, Duration), reply: &Response) {
         match kind {
             CallKind::Keys(number, request) => {
                 let (answer, header) = split_header(&request, reply);
@@ -463,7 +463,7 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
             service::cluster::member_remove(&handle, &connected, pb::MemberRemoveRequest { id }).await
         }),
         CallKind::Promote(id) => Box::pin(async move {
-            service::cluster::promote_here(&handle, id).await.map(|_| Reply::of(&pb::EmptyResponse {}))
+            service::cluster::promote_here(&handle, id).await.map(|_| Response::of(&pb::EmptyResponse {}))
         }),
         CallKind::Lock(lock, lease, step) => locks::serve(handle, lock, lease, step),
         CallKind::Disarm(member_id) => Box::pin(async move {
@@ -474,7 +474,7 @@ fn serve(handle: &Handle, kind: &CallKind, connected: Connected) -> PendingCall 
 }
 
 /// Splits an answer into its content and its header.
-fn split_header(request: &Request, reply: &Reply) -> (Answer, pb::ResponseHeader) {
+fn split_header(request: &Request, reply: &Response) -> (Answer, pb::ResponseHeader) {
     let (answer, header) = match request {
         Request::Put(_) => {
             let mut put: pb::PutResponse = decode(reply);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use trilith_member::core::Handle;
 use trilith_member::service;
 use trilith_proto::{v3electionpb as election, v3lockpb as lock};
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 
 use crate::member::{PendingCall, decode};
 use crate::world::World;
@@ -69,7 +69,7 @@ impl World {
     /// Records that a client holds a lock or leads an election. Panics if another client still does.
     ///
     /// Returns the holder's key and the revision that created it, unless the lease has ended.
-    pub(super) fn lock_acquired(&mut self, lock: Lock, lease: i64, reply: &Reply) -> Option<(Bytes, i64)> {
+    pub(super) fn lock_acquired(&mut self, lock: Lock, lease: i64, reply: &Response) -> Option<(Bytes, i64)> {
         let (key, revision) = if lock.is_election {
             let leader = decode::<election::CampaignResponse>(reply).leader.unwrap_or_default();
             (leader.key, leader.rev)

@@ -12,7 +12,7 @@ mod watchers;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
 use crate::random::Random;
@@ -34,7 +34,7 @@ pub(crate) enum PlayEvent {
     /// A call arrives at its member.
     Deliver(usize),
     /// The answer of a call arrives at its client.
-    Respond(usize, Box<Result<Reply, Status>>),
+    Respond(usize, Box<Result<Response, Status>>),
     /// A call reaches its client's timeout.
     Timeout(usize),
     /// A client renews a lease, or gives it up.

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use http::HeaderMap;
 use prost::Message;
-use trilith_net::grpc::server::Outlet;
+use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
-use trilith_proto::etcdserverpb::response_op::Response;
+use trilith_proto::etcdserverpb::response_op::Response as OpResponse;
 use trilith_proto::mvccpb::KeyValue;
-use trilith_rpc::reply::Reply;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
 use super::marker::{changed, created_at, txn};
@@ -33,7 +33,7 @@ impl Leasing {
         &self,
         metadata: &HeaderMap,
         op: Request,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let guarded = self.guard(op);
         let mut revoking = None;
@@ -41,7 +41,7 @@ impl Leasing {
             let (mut messages, start) = self.cluster.start(TXN, metadata, guarded.clone()).await?;
             if messages.has_succeeded() {
                 drop(revoking);
-                return self.respond(messages, start.len, outlet).await;
+                return self.respond(messages, start.len, sender).await;
             }
 
             let (failed, revision) = (self.decode(&mut messages).await?, start.header.revision);
@@ -50,7 +50,7 @@ impl Leasing {
                 revoking = Some(self.revoking.read().await);
             }
             for response in responses {
-                if let Response::ResponseRange(markers) = response {
+                if let OpResponse::ResponseRange(markers) = response {
                     self.revoke(metadata, &markers.kvs, revision).await?;
                 }
             }
@@ -62,18 +62,18 @@ impl Leasing {
         &self,
         mut messages: Messages,
         len: usize,
-        outlet: &mut Outlet<'_>,
+        sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
-        if !fits(len, outlet) {
+        if !fits(len, sender) {
             messages
-                .relay(outlet, Some(&mut Rewriter::new(&self.cluster.namespace, Shape::Guard, len)))
+                .relay(sender, Some(&mut Rewriter::new(&self.cluster.namespace, Shape::Guard, len)))
                 .await?;
             return messages.start().await.map(drop);
         }
 
         let pb::TxnResponse { header, responses, .. } = self.decode(&mut messages).await?;
         let reply = with_header(responses.into_iter().find_map(|op| op.response), header)?;
-        outlet.send(reply).await
+        sender.send(reply).await
     }
 
     async fn decode(&self, messages: &mut Messages) -> Result<pb::TxnResponse, Status> {
@@ -138,13 +138,13 @@ impl Leasing {
 }
 
 /// Turns the result of an operation in a transaction into a response of its own.
-fn with_header(response: Option<Response>, header: Option<pb::ResponseHeader>) -> Result<Reply, Status> {
+fn with_header(response: Option<OpResponse>, header: Option<pb::ResponseHeader>) -> Result<Response, Status> {
     match response {
-        Some(Response::ResponsePut(put)) => Ok(Reply::of(&pb::PutResponse { header, ..put })),
-        Some(Response::ResponseDeleteRange(delete)) => {
-            Ok(Reply::of(&pb::DeleteRangeResponse { header, ..delete }))
+        Some(OpResponse::ResponsePut(put)) => Ok(Response::of(&pb::PutResponse { header, ..put })),
+        Some(OpResponse::ResponseDeleteRange(delete)) => {
+            Ok(Response::of(&pb::DeleteRangeResponse { header, ..delete }))
         }
-        Some(Response::ResponseTxn(txn)) => Ok(Reply::of(&pb::TxnResponse { header, ..txn })),
+        Some(OpResponse::ResponseTxn(txn)) => Ok(Response::of(&pb::TxnResponse { header, ..txn })),
         _ => Err(Status::internal("the cluster's reply lacks the result of the write")),
     }
 }

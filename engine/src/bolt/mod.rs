@@ -6,6 +6,9 @@
 //! Memory is bounded, whatever the size of the file. A damaged or truncated file is refused with an error that names
 //! the place, and never causes a panic or an endless loop. Entries are copied as they are: this module does not know
 //! what a member or a lease is.
+//!
+//! Both directions run in stages that overlap, each of which hands one batch to the next. The SHA-256 needs page order
+//! and the other stages key order, so it has its own reader.
 
 mod buckets;
 mod build;

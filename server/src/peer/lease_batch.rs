@@ -2,6 +2,8 @@
 //!
 //! The request is a sequence of lease ids, as big-endian 64-bit integers. The response has one such integer for each:
 //! the TTL, 0 if the lease does not exist, [`UNFINISHED`] or [`FAILED`]. etcd and older builds respond with 404.
+//!
+//! An etcd follower forwards one renewal at a time. Each takes two round trips here, and one with an etcd leader.
 
 use std::future::pending;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! A stall is known by its symptoms, whatever causes them. The monitor has its own thread, since the core's may be
 //! blocked. It counts ticks instead of reading a clock, so a pause of the whole process is no stall.
+//!
+//! To tell idle from stuck, a member that applies nothing makes one linearizable read a second. A running long entry
+//! counts as progress, even if its own I/O hangs. etcd members can prove a linearizable read, but show no full disk.
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -1,6 +1,9 @@
 //! Loads the pages that commands will read when they are applied, so that the writer does not wait for the disk.
 //!
 //! This is only a prediction, and changes no result: the writer itself reads any page that is still missing.
+//!
+//! These reads still block the core: users, members and alarms; the keys after the first 512 of a delete that is not a
+//! long entry; old revisions in a write transaction; and the first cold write to a warm store.
 
 use trilith_engine::{KeyRange, Reader, StoreError, TreeId, View};
 use trilith_proto::etcdserverpb::compare::CompareTarget;

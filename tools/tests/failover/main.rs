@@ -9,9 +9,11 @@ mod snapshot;
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
 use prost::Message;
 use tonic::Code;
+use trilith_net::grpc::client::failover;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::mvccpb::{Event, KeyValue};
@@ -224,4 +226,25 @@ fn the_password_prompt_stays_out_of_a_snapshot() {
     let (code, text) = ctl(&mock.endpoints[..1], "--user=root snapshot save /dev/stdout");
     assert!(code == 0 && text.starts_with(&format!("{blob}Password: \n")), "{text}");
     assert_eq!(ctl(&mock.endpoints[..1], "--user=root put k v"), (0, "Password: \nOK\n".into()));
+}
+
+/// Discovery and joining use this client, which shares its search with `etcdctl`.
+#[test]
+fn a_short_request_timeout_does_not_hide_the_later_endpoints() {
+    let (silent, mock) = (TcpListener::bind("127.0.0.1:0").unwrap(), Mock::start(&[]));
+    mock.always("Range", answer(()));
+    let minute = Duration::from_secs(60);
+    let mut client = failover::Client::new(failover::Options {
+        endpoints: vec![silent.local_addr().unwrap().to_string(), mock.endpoints[0].clone()],
+        secure: false,
+        tls: Default::default(),
+        dial_timeout: minute,
+        request_timeout: Duration::from_millis(200),
+        keepalive_time: minute,
+        keepalive_timeout: minute,
+        user: None,
+    });
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    assert!((0..300).any(|_| runtime.block_on(client.call::<()>("/etcdserverpb.KV/Range", &())).is_ok()));
 }

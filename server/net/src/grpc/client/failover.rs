@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use prost::Message;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use trilith_rpc::status::{Code, DEADLINE_EXCEEDED, Status};
 
@@ -45,6 +46,8 @@ pub struct Client {
     connector: Connector,
     /// The error says why no endpoint is valid.
     channel: Result<Arc<Channel>, Status>,
+    /// The search in progress. It outlasts a request, whose time limit may be too short to reach a working endpoint.
+    search: JoinSet<Result<Arc<Subchannel>, Status>>,
 }
 
 async fn with_timeout<T>(
@@ -79,7 +82,7 @@ impl Client {
         let channel_options = ChannelOptions { dialer, probe_timeout, user, ..Default::default() };
         let channel = Channel::new(parsed.clone().flatten().collect(), channel_options)
             .ok_or_else(|| unavailable(parsed.find_map(Result::err).as_deref().unwrap_or("no endpoint")));
-        Client { options, connector, channel }
+        Client { options, connector, channel, search: JoinSet::new() }
     }
 
     /// Checks the TLS files and the credentials, so that errors in them are reported at once. Connects only if there
@@ -158,7 +161,12 @@ impl Client {
         }
     }
 
-    async fn connect(&self) -> Result<Arc<Subchannel>, Status> {
-        self.channel.clone()?.connect().await
+    async fn connect(&mut self) -> Result<Arc<Subchannel>, Status> {
+        // The result of a search that has ended since the last request may be out of date.
+        if self.search.try_join_next().is_some() || self.search.is_empty() {
+            let channel = self.channel.clone()?;
+            self.search.spawn(async move { channel.connect().await });
+        }
+        self.search.join_next().await.expect("a search is in progress").map_err(Status::internal)?
     }
 }

@@ -4,7 +4,11 @@
 //! and takes the first. Nothing outlasts the process, so it may be interrupted and repeated at any point, and a step
 //! whose outcome is unknown does no harm. The members may run Trilith or etcd.
 //!
-//! A member loses its vote only when its successor has one, or after [`SILENT_ELECTION_TIMEOUTS`] without contact.
+//! Invariants:
+//! - A member loses its vote only when its successor has one, or after [`SILENT_ELECTION_TIMEOUTS`] without contact.
+//! - Silence counts only while every round confirms it. Contact, missing evidence or a lost quorum restarts the wait.
+//! - Only a member of this cluster that knows a leader can report that another one is silent.
+//! - A new member begins as a learner, and is promoted only after it has published its name.
 #![forbid(unsafe_code)]
 
 mod client;

@@ -96,6 +96,13 @@ impl Planner {
             steps.push(Step::Remove(id));
             "it keeps its vote until the new member has one"
         };
+
+        let has_successor = new.is_some_and(|new| !new.is_learner && !new.name.is_empty());
+        let is_lost = contact.is_silent() && silence >= self.silence_limit;
+        assert!(
+            steps[0] != Step::Remove(id) || has_successor || is_lost,
+            "a member is removed only when it is lost or its successor votes"
+        );
         Plan { steps, reason: has_choice.then(|| format!("member {id:x} {contact}, so {consequence}")) }
     }
 

@@ -197,6 +197,12 @@ impl Client<'_> {
     /// Returns the cluster if it is complete. Otherwise waits until the directory may have changed.
     async fn complete(&mut self, state: &State) -> Result<Option<Members>, JoinError> {
         let (url, size, found) = (self.directory.url.as_str(), state.size, state.registered.len());
+        assert!(size > 0, "a cluster has a member");
+        assert!(
+            state.registered.is_sorted_by_key(|node| node.created_index),
+            "the oldest registrations come first"
+        );
+
         if found >= size {
             let values: Vec<&str> = state.registered[..size].iter().map(|node| node.value.as_str()).collect();
             let members = parse_members(&values)?;

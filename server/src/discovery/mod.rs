@@ -3,6 +3,14 @@
 //!
 //! All return what `--initial-cluster` would list. Only a first start uses them, since a member with a log knows its
 //! cluster. Data from the service or DNS is validated like the value of a flag.
+//!
+//! Invariants of `registry` and `directory`:
+//! - The cluster consists of the oldest `size` registrations. So all members compute the same one, whenever they read.
+//! - A member's key derives from its peer URLs and the token, and it never deletes the key. So a restart or a repeated
+//!   request keeps the member's position, and takes no second one.
+//! - A member that finds `size` older registrations fails. It never starts a cluster of its own.
+//! - No two members of the result have the same name or URL.
+//! - Failed reads and registrations are retried without limit. Invalid data is an error, and never a panic.
 
 pub(crate) mod directory;
 mod registry;

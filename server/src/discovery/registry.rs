@@ -121,6 +121,15 @@ impl Registrations {
 
     /// The cluster, which consists of the first `size` members.
     fn members(&self, size: usize) -> Result<Members, JoinError> {
+        assert!(
+            (1..=self.0.len()).contains(&size),
+            "a cluster forms only when all its members have registered"
+        );
+        assert!(
+            self.0.is_sorted_by_key(|entry| entry.create_revision),
+            "the oldest registrations come first"
+        );
+
         let mut values: Vec<&str> = self.0.iter().map(|entry| entry.value.as_str()).collect();
         values.truncate(size);
         parse_members(&values)
@@ -334,7 +343,7 @@ impl Registry<'_> {
         let create = pb::WatchCreateRequest {
             key,
             range_end,
-            start_revision: state.revision + 1,
+            start_revision: state.revision.saturating_add(1),
             ..Default::default()
         };
         let request =

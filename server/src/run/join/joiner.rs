@@ -97,6 +97,7 @@ impl Joiner {
 
     /// Under an id that has run before, this member could vote twice, or deny entries that it has acknowledged.
     async fn may_start_as(&self, cluster_id: u64, members: &[Member], added: &Member) -> Result<(), String> {
+        assert!(is_unstarted(added), "a joiner never takes the id of a member that has published its name");
         if !self.shares_url(added) {
             let (urls, id) = (added.peer_urls.join(","), added.id);
             return Err(format!(
@@ -158,7 +159,13 @@ impl Joiner {
                 },
             };
             let state = match self.cluster.plan(Some((old.id, contact)), None).steps[0] {
-                Step::Remove(_) => continue,
+                Step::Remove(id) => {
+                    assert!(
+                        id == old.id && contact.is_silent(),
+                        "a joiner removes only a silent predecessor"
+                    );
+                    continue;
+                }
                 Step::AwaitSilence(_, time) => {
                     format!("it will be removed if it stays silent for {}", format_duration(time))
                 }
@@ -200,6 +207,7 @@ impl Joiner {
         if members.iter().any(|member| self.is_predecessor(member)) {
             self.reach_cluster(cluster_id, &members).await?;
             let lost = self.lost_predecessors(cluster_id, &members).await?;
+            assert!(!lost.contains(&own_id), "a member is not its own predecessor");
             self.remove_lost(&lost).await?;
         }
 

@@ -1,7 +1,16 @@
 //! `--trilith-join`: a member without data adds itself to a running cluster as a learner, and then promotes itself.
 //!
 //! Each round reads the membership again. Nothing is remembered between starts, so the process may be killed at any
-//! point. The member only takes an id that has never run: a new one, or one that `member add` has reserved for it.
+//! point.
+//!
+//! Invariants:
+//! - The member only takes an id that has never run: a new one, or one that `member add` has reserved for it. Under
+//!   another id it could vote twice, or deny entries that it has acknowledged.
+//! - It adds itself only as a learner, so a join that fails never raises the quorum.
+//! - It adds itself, or removes another member, only after a quorum has listed the members and a peer has answered.
+//! - It removes only itself, or a member with its name or peer URL that has been silent for the whole waiting time.
+//! - It creates a cluster only with `--trilith-bootstrap`, and only if no founder knows an earlier start of it.
+//! - It deletes its log only if that held no entry at the start, and the cluster no longer lists its id.
 
 mod client;
 mod founding;

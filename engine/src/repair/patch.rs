@@ -173,10 +173,9 @@ impl Store {
             (Content::Nothing, _) if path.is_empty() => *root = TreeRoot::Empty,
             (Content::Subtree(node), _) if path.is_empty() => *root = TreeRoot::Memory(node),
             (content, item) => {
-                if let TreeRoot::Disk(link) = *root {
-                    *root = TreeRoot::Memory(edit.load_root(&link)?);
-                }
-                let TreeRoot::Memory(top) = root else { unreachable!("the tree contains the lost subtree") };
+                let Some(top) = edit.load_root(root)? else {
+                    unreachable!("the tree contains the lost subtree")
+                };
                 replace(&mut edit, top, &path, item, content)?;
             }
         }

@@ -37,10 +37,7 @@ impl Edit<'_> {
         work: &Group,
         target: ShrinkTarget,
     ) -> Result<usize, StoreError> {
-        if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
-        }
-        let TreeRoot::Memory(top) = root else { return Ok(1) };
+        let Some(top) = self.load_root(root)? else { return Ok(1) };
 
         let before = *self.dirty_bytes;
         let mut loaded = 1;

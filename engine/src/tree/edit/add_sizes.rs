@@ -11,10 +11,7 @@ impl Edit<'_> {
     /// Makes room for sizes in the cells on the path to an entry that has lengths. If a branch splits, the cell above
     /// it is left for the next call. Errors: Io, Corrupt; the batch must then be rolled back.
     pub(crate) fn add_sizes(&mut self, root: &mut TreeRoot, key: &[u8]) -> Result<(), StoreError> {
-        if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
-        }
-        if let TreeRoot::Memory(top) = root
+        if let Some(top) = self.load_root(root)?
             && let Some(split) = self.add_sizes_below(top, key)?
         {
             self.add_level(top, split);

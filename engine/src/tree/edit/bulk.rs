@@ -248,10 +248,7 @@ impl Edit<'_> {
         run: Range<usize>,
         work: &mut usize,
     ) -> Result<usize, StoreError> {
-        if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
-        }
-        let TreeRoot::Memory(top) = root else { return Ok(run.end) };
+        let Some(top) = self.load_root(root)? else { return Ok(run.end) };
 
         let mut removal = BulkRemoval::new(keys, successor, work);
         let listed = run.start..=run.end;

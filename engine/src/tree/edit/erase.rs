@@ -23,10 +23,7 @@ pub(crate) enum Erasure {
 impl Edit<'_> {
     /// Errors: Io, Corrupt; the batch must then be rolled back if it has stopped.
     pub(crate) fn erase(&mut self, root: &mut TreeRoot, erasure: &Erasure) -> Result<(), StoreError> {
-        if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
-        }
-        let TreeRoot::Memory(top) = root else { return Ok(()) };
+        let Some(top) = self.load_root(root)? else { return Ok(()) };
 
         match erasure {
             Erasure::Nodes { level, keys, extents } => self.load_nodes(top, *level, keys, extents)?,

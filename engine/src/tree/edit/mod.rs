@@ -135,10 +135,16 @@ impl<'s> Edit<'s> {
         own(node, self.batch, self.garbage)
     }
 
-    /// Loads a root page as a dirty node.
-    pub(crate) fn load_root(&mut self, link: &Link) -> Result<Arc<Node>, StoreError> {
-        let page = self.tree().root_page(link)?;
-        Ok(self.load_page(page, link))
+    /// The top node of a tree, which becomes dirty if it was on disk. None if the tree is empty.
+    pub(crate) fn load_root<'r>(
+        &mut self,
+        root: &'r mut TreeRoot,
+    ) -> Result<Option<&'r mut Arc<Node>>, StoreError> {
+        if let TreeRoot::Disk(link) = *root {
+            let page = self.tree().root_page(&link)?;
+            *root = TreeRoot::Memory(self.load_page(page, &link));
+        }
+        Ok(if let TreeRoot::Memory(top) = root { Some(top) } else { None })
     }
 
     /// Copies a clean page into a dirty node, and frees the page.
@@ -191,10 +197,7 @@ impl<'s> Edit<'s> {
 
     /// Inserts or replaces.
     pub(crate) fn insert(&mut self, root: &mut TreeRoot, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
-        }
-        let TreeRoot::Memory(top) = root else {
+        let Some(top) = self.load_root(root)? else {
             let mut leaf = self.new_node(0);
             self.count_entry(key, value);
             leaf.insert_entry(0, key, &Value::Page(value));
@@ -404,10 +407,7 @@ impl<'s> Edit<'s> {
 
     /// Removes a key. The caller has checked that it exists, so that a missing key copies no path.
     pub(crate) fn remove(&mut self, root: &mut TreeRoot, key: &[u8]) -> Result<(), StoreError> {
-        if let TreeRoot::Disk(link) = root {
-            *root = TreeRoot::Memory(self.load_root(&link.clone())?);
-        }
-        let TreeRoot::Memory(top) = root else { return Ok(()) };
+        let Some(top) = self.load_root(root)? else { return Ok(()) };
         self.remove_below(top, key)?;
         self.collapse_root(root);
         Ok(())

@@ -26,7 +26,7 @@ pub enum StartOutcome {
 
 /// Predicts a start with default flags. A database of etcd would be converted in memory, so the caller must not pass
 /// one.
-pub fn start(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> StartOutcome {
+pub fn predict(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> StartOutcome {
     let config = Config {
         wal_dir: Some(log_dir.to_owned()),
         ..Config::new(data_dir.to_owned(), Arc::new(Overlay::new(disk)), &Inline)

@@ -31,7 +31,7 @@ pub use trilith_watch as watch;
 /// The former path of [`dry_run`].
 #[doc(hidden)]
 pub mod forecast {
-    pub use crate::dry_run::{StartOutcome as Forecast, start as forecast};
+    pub use crate::dry_run::{StartOutcome as Forecast, predict as forecast};
 }
 
 /// The former path of [`repair`].

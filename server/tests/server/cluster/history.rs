@@ -31,7 +31,7 @@ fn put_back(dir: &Path) {
 }
 
 fn predict(dir: &Path) -> StartOutcome {
-    dry_run::start(Arc::new(RealDisk), dir, &dir.join("member/wal"))
+    dry_run::predict(Arc::new(RealDisk), dir, &dir.join("member/wal"))
 }
 
 /// Starts a member, which must repair itself in that one process.

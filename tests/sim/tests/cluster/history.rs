@@ -154,7 +154,7 @@ fn a_member_with_another_history_stops_and_keeps_its_data() {
         assert!(quarantine(&world, 2).is_none() && quarantine(&world, 3).is_none(), "{case}");
 
         let (disk, config) = (Arc::new(world.members[&1].disk.fork()), world.members[&1].config.clone());
-        let predicted = dry_run::start(disk.clone(), &config.data_dir, &config.data_dir.join("member/wal"));
+        let predicted = dry_run::predict(disk.clone(), &config.data_dir, &config.data_dir.join("member/wal"));
         assert!(matches!(predicted, StartOutcome::Refuses(_)), "{case}");
         let (_, handle) = Core::open(Config { disk, force_new_cluster: true, ..config }).unwrap();
         let hash =

@@ -25,7 +25,7 @@ impl Start {
         if kind_of(&RealDisk, &dir.db).is_ok_and(|kind| kind == Kind::Bolt) {
             return (Start::Converts, None);
         }
-        let (start, error) = match dry_run::start(disk(), &dir.path, &dir.wal) {
+        let (start, error) = match dry_run::predict(disk(), &dir.path, &dir.wal) {
             StartOutcome::Starts => return (Start::Starts, None),
             StartOutcome::Repairs(error) => (Start::Repairs, error),
             StartOutcome::RepairsWithFlags(error) => (Start::RepairsWithFlags, error),

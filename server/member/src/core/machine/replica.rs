@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use trilith_engine::{CheckpointDone, Store, StoreError};
 use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb::{
@@ -16,7 +17,7 @@ use trilith_rpc::status::{self, Status};
 use trilith_state::apply::alarm::Alarms;
 use trilith_state::apply::auth::{Auth, ROOT};
 use trilith_state::apply::command::{self, Command};
-use trilith_state::apply::{self, members};
+use trilith_state::apply::{self, Applied, members};
 use trilith_state::auth::Identity;
 use trilith_state::lease::Lessor;
 
@@ -29,6 +30,7 @@ use crate::core::version::ClusterVersion;
 use crate::error::Fatal;
 use crate::maintenance::checkpoints::CheckpointKind;
 use crate::maintenance::{Job, Maintenance};
+use crate::request_log::slow;
 use crate::start::{self, Opened};
 use crate::storage;
 
@@ -156,6 +158,15 @@ impl Replica {
 
         self.shared.metrics.installing.set(i64::from(self.maintenance.installer.is_replacing()));
         self.shared.metrics.snapshot_size.set(self.store.snapshot_bytes() as i64, self.config.quota.bytes());
+    }
+
+    /// Counts an applied entry, and logs it if it was slow.
+    pub(super) fn observe_entry(&self, kind: usize, data: &Bytes, took: Duration, outcome: &Applied) {
+        let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
+        self.shared.metrics.observe_apply(kind, !rejected, took);
+        if took > self.config.slow_apply {
+            slow::entry(&self.shared.metrics, took, self.config.slow_apply, data.clone(), outcome);
+        }
     }
 
     /// Adapts to a changed memory limit.

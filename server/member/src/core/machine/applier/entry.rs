@@ -25,7 +25,6 @@ use crate::core::latency::AppliedEntry;
 use crate::core::machine::proposer::Proposer;
 use crate::core::machine::replica::Replica;
 use crate::core::proposals::{Timing, Waiter};
-use crate::request_log::slow;
 
 /// How far [`Applier::apply_entry`] got with an entry.
 pub(super) enum EntryResult {
@@ -129,7 +128,7 @@ impl Applier {
 
         let took = self.latency.entry_applied();
         self.report_latency(replica, timing, (request.id, index), took, false);
-        observe_entry(replica, kind, data, took, &outcome);
+        replica.observe_entry(kind, data, took, &outcome);
 
         match (outcome, waiter) {
             (Applied::Deferred(deferred), Some(waiter)) => {
@@ -164,15 +163,6 @@ fn is_noop(replica: &Replica, data: &[u8]) -> bool {
         data.is_empty() || !replica.leadership.has_ever_seen_leader()
     );
     data.is_empty()
-}
-
-/// Counts an applied entry, and logs it if it was slow.
-pub(super) fn observe_entry(replica: &Replica, kind: usize, data: &Bytes, took: Duration, outcome: &Applied) {
-    let rejected = matches!(outcome, Applied::Done(Err(_)) | Applied::AfterCompaction(Err(_)));
-    replica.shared.metrics.observe_apply(kind, !rejected, took);
-    if took > replica.config.slow_apply {
-        slow::entry(&replica.shared.metrics, took, replica.config.slow_apply, data.clone(), outcome);
-    }
 }
 
 fn apply_conf_change(

@@ -16,7 +16,6 @@ use trilith_state::apply::ApplyError;
 use trilith_state::apply::write::Write;
 
 use super::Applier;
-use super::entry::observe_entry;
 use crate::core::machine::proposer::Proposer;
 use crate::core::machine::replica::Replica;
 use crate::core::proposals::{Timing, Waiter};
@@ -148,7 +147,7 @@ impl Applier {
         }
 
         if let Body::Normal(data) = &entry.body {
-            observe_entry(replica, request.kind, data, took, &outcome);
+            replica.observe_entry(request.kind, data, took, &outcome);
         }
         let (waiter, timing) = waiter.unzip();
         self.report_latency(replica, timing, (request.id, index), took, true);

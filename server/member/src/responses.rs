@@ -8,7 +8,6 @@ use std::task::Waker;
 
 use tokio::sync::oneshot;
 use trilith_engine::Root;
-use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 use trilith_state::apply::Outcome;
@@ -19,8 +18,6 @@ use trilith_state::apply::range::Budget;
 #[derive(Debug)]
 pub(crate) enum CoreResponse {
     Encoded(Response),
-    /// The response to a put that has only this header. The handler encodes it.
-    Put(ResponseHeader),
     /// The handler builds it from this root.
     Deferred(Box<Deferred>, Root),
 }
@@ -126,10 +123,6 @@ impl ResponseQueue {
     pub(crate) fn push(&mut self, responder: Responder, outcome: Outcome) {
         self.bytes_in_step += outcome.as_ref().map_or(0, |response| response.0.len());
         self.queue.push((responder, outcome.map(CoreResponse::Encoded)));
-    }
-
-    pub(crate) fn push_put(&mut self, responder: Responder, header: ResponseHeader) {
-        self.queue.push((responder, Ok(CoreResponse::Put(header))));
     }
 
     pub(crate) fn push_deferred(&mut self, responder: Responder, deferred: Box<Deferred>, root: Root) {

@@ -155,7 +155,7 @@ pub struct Context<'c> {
 pub enum Applied {
     /// The response can be sent now.
     Done(Outcome),
-    /// A put has succeeded, and its response has only this header.
+    /// A put has succeeded, and no response was needed. It would have had this header.
     Put(pb::ResponseHeader),
     /// The response must wait until the compaction has deleted the old revisions.
     AfterCompaction(Outcome),
@@ -256,12 +256,11 @@ fn empty_response() -> Response {
 }
 
 fn apply_put(store: &mut Store, request: &pb::PutRequest, cx: &mut Context<'_>) -> Result<Applied, Failure> {
-    // The response holds at most one pair, so it needs no budget. Without that pair, the handler encodes it.
-    let builds_response = cx.needs_response && request.prev_kv;
+    // The response holds at most one pair, so it needs no budget.
     let (earlier, mut txn) = (cx.changes.len(), store.txn_after(std::mem::take(cx.changes)));
-    let mut execution = Execution::new(Budget::UNLIMITED, builds_response);
+    let mut execution = Execution::new(Budget::UNLIMITED, cx.needs_response);
     let mut put = |buf: &mut _| txn::put(&mut txn, request, cx.header, &mut execution, buf);
-    let applied = match builds_response {
+    let applied = match cx.needs_response {
         true => Response::try_build(SMALL_RESPONSE_BYTES, put).map(|response| Applied::Done(Ok(response))),
         false => put(&mut BytesMut::new())
             .map(|()| Applied::Put(pb::ResponseHeader { revision: txn.revision(), ..cx.header })),

@@ -4,10 +4,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use trilith_proto::etcdserverpb::{AlarmType, PutResponse};
+use trilith_proto::etcdserverpb::AlarmType;
 use trilith_proto::raftpb;
 use trilith_rpc::activity::{self, Phase};
-use trilith_rpc::response::{Body, Response};
+use trilith_rpc::response::Body;
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{blocking, scope};
@@ -48,7 +48,6 @@ enum Submitted {
 fn encoded(response: CoreResponse) -> Outcome {
     match response {
         CoreResponse::Encoded(response) => Ok(response),
-        CoreResponse::Put(header) => Ok(Response::of(&PutResponse { header: Some(header), prev_kv: None })),
         CoreResponse::Deferred(deferred, root) => deferred.into_body(root)?.into_whole(),
     }
 }

@@ -128,7 +128,6 @@ impl Proposer {
             (Applied::Deferred(deferred), Waiter::Client(responder)) => {
                 self.responses.push_deferred(responder, deferred, replica.store.reader().root());
             }
-            (Applied::Put(header), Waiter::Client(responder)) => self.responses.push_put(responder, header),
             (Applied::Put(_), waiter) => self.complete(replica, waiter, Ok(Response::of(&EmptyResponse {}))),
             (Applied::Deferred(_), _) => unreachable!("only a client wants a response"),
             (Applied::Long(_), _) => unreachable!("a long entry has no outcome before its job"),

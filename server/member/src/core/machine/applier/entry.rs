@@ -79,7 +79,8 @@ impl Applier {
             now: replica.now,
             index,
             identity: request.identity,
-            needs_response: false,
+            // The response is built only if a client of this member still waits for it.
+            needs_response: waiter.as_ref().is_some_and(Waiter::wants_response),
             lessor: &replica.shared.lessor,
             alarms: &mut replica.alarms,
             auth: &mut replica.auth,
@@ -97,7 +98,7 @@ impl Applier {
         if compacts {
             trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
         }
-        let outcome = execute(&mut replica.store, command, waiter.as_ref(), &mut context);
+        let outcome = execute(&mut replica.store, command, waiter.is_some(), &mut context);
         self.work_in_step += replica.config.long_entry_bytes - context.work.left();
 
         // The reload may meet damage too, so it counts as a part of the entry.
@@ -195,17 +196,16 @@ fn change_for_raft<'c>(change: &'c ConfChange, outcome: &Result<(), Status>) -> 
     outcome.is_ok().then_some(change)
 }
 
-/// Executes a command. Its response is built only if a client of this member still waits for it.
 fn execute(
     store: &mut Store,
     command: Command,
-    waiter: Option<&Waiter>,
+    has_waiter: bool,
     context: &mut Context<'_>,
 ) -> Result<Applied, ApplyError> {
-    trilith_failpoint::plant!("bugApplyTwice", execute_twice_without_waiter(store, command, waiter, context));
-    // Asking the waiter reads memory of another thread, and a plain put has no response to build.
-    let is_plain_put = matches!(&command, Command::Put(put) if !put.prev_kv);
-    context.needs_response = !is_plain_put && waiter.is_some_and(Waiter::wants_response);
+    trilith_failpoint::plant!(
+        "bugApplyTwice",
+        execute_twice_without_waiter(store, command, has_waiter, context)
+    );
     apply::apply(store, command, context)
 }
 
@@ -213,12 +213,11 @@ fn execute(
 fn execute_twice_without_waiter(
     store: &mut Store,
     command: Command,
-    waiter: Option<&Waiter>,
+    has_waiter: bool,
     context: &mut Context<'_>,
 ) -> Result<Applied, ApplyError> {
-    context.needs_response = waiter.is_some_and(Waiter::wants_response);
     let outcome = apply::apply(store, command.clone(), context)?;
-    if waiter.is_none() {
+    if !has_waiter {
         apply::apply(store, command, context)?;
     }
     Ok(outcome)

@@ -6,36 +6,17 @@
 
 pub mod v2;
 
-use std::cell::RefCell;
-
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, encoded_len_varint};
 use trilith_proto::{etcdserverpb as pb, membershippb};
-use trilith_rpc::fields;
 
 use crate::auth::Identity;
 
 const FIELD_ID: u32 = 1;
 /// A request of the v2 API.
 const FIELD_V2: u32 = 2;
-const FIELD_PUT: u32 = 4;
-const FIELD_TXN: u32 = 6;
 const FIELD_HEADER: u32 = 100;
-
-/// Fields of PutRequest, TxnRequest and Compare.
-const PUT_KEY: u32 = 1;
-const TXN_COMPARE: u32 = 1;
-const COMPARE_KEY: u32 = 3;
-
-/// Entries up to this size share buffers of [`SHARED_BUFFER_BYTES`].
-const SMALL_ENTRY_BYTES_MAX: usize = 1 << 10;
-const SHARED_BUFFER_BYTES: usize = 16 << 10;
-
-thread_local! {
-    /// The small entries of a thread follow each other in memory, in the order in which the core reads and frees them.
-    static SHARED_BUFFER: RefCell<BytesMut> = RefCell::default();
-}
 
 /// The request of an entry. Variants have the names and numbers of the fields of InternalRaftRequest.
 #[allow(missing_docs)]
@@ -167,7 +148,8 @@ pub enum BadRequest {
 pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
     let header = pb::RequestHeader { id, username: identity.user, auth_revision: identity.revision };
     let header_len = header.encoded_len();
-    let mut buf = allocate(command.encoded_len() + encoded_len_varint(header_len as u64) + header_len + 2);
+    let len = command.encoded_len() + encoded_len_varint(header_len as u64) + header_len + 2;
+    let mut buf = BytesMut::with_capacity(len);
 
     let precedes_header = matches!(
         command,
@@ -193,36 +175,12 @@ pub fn encode(id: u64, identity: Identity, command: &Command) -> Bytes {
     buf.freeze()
 }
 
-/// An empty buffer with room for an entry of this length.
-fn allocate(len: usize) -> BytesMut {
-    if len > SMALL_ENTRY_BYTES_MAX {
-        return BytesMut::with_capacity(len);
-    }
-    SHARED_BUFFER.with_borrow_mut(|shared| {
-        if shared.capacity() < len {
-            *shared = BytesMut::with_capacity(SHARED_BUFFER_BYTES);
-        }
-        let rest = shared.split_off(len);
-        std::mem::replace(shared, rest)
-    })
-}
-
 /// Decodes an entry. Keys and values share its bytes. Logs written by etcd before 3.5 can also hold bare requests of
 /// the v2 API.
 pub fn decode(data: Bytes) -> Result<Request, BadRequest> {
     match decode_internal(data.clone()) {
         Err(BadRequest::Malformed(error)) => v2::decode(&data).ok_or(BadRequest::Malformed(error)),
         decoded => decoded,
-    }
-}
-
-/// The key that an entry probably writes, found without decoding the entry: that of a put, or the last one that a
-/// transaction compares.
-pub fn likely_key(data: &[u8]) -> Option<&[u8]> {
-    match fields::delimited(data).next()? {
-        (FIELD_PUT, put) => Some(fields::bytes(put, &[PUT_KEY])),
-        (FIELD_TXN, txn) => Some(fields::bytes(txn, &[TXN_COMPARE, COMPARE_KEY])),
-        _ => None,
     }
 }
 
@@ -304,20 +262,6 @@ mod tests {
     }
 
     #[test]
-    fn the_likely_key_is_that_of_a_put_or_a_comparison() {
-        let put = pb::PutRequest { key: "put".into(), value: "v".into(), ..Default::default() };
-        let compare = vec![pb::Compare { key: "compared".into(), ..Default::default() }];
-        for (command, key) in [
-            (Command::Put(put), Some(&b"put"[..])),
-            (Command::Txn(pb::TxnRequest { compare, ..Default::default() }), Some(b"compared")),
-            (Command::no_op(), None),
-        ] {
-            assert_eq!(likely_key(&encode(9, Identity::default(), &command)), key);
-        }
-        assert_eq!(likely_key(&[0x22, 0x7f]), None);
-    }
-
-    #[test]
     fn errors_list_unknown_fields() {
         let unknown = pb::InternalRaftRequest {
             downgrade_version_test: Some(Default::default()),
@@ -329,11 +273,10 @@ mod tests {
     }
 
     #[test]
-    fn small_entries_follow_each_other_in_memory_and_stay_intact() {
+    fn entries_of_many_lengths_decode_to_their_commands() {
         let put =
             |len| Command::Put(pb::PutRequest { value: vec![len as u8; len].into(), ..Default::default() });
         let entries: Vec<_> = (0..2000).map(|len| encode(1, Identity::default(), &put(len))).collect();
-        assert!(entries[..50].windows(2).all(|pair| pair[0].as_ptr_range().end == pair[1].as_ptr()));
         for (len, entry) in entries.into_iter().enumerate() {
             assert_eq!(decode(entry).unwrap().command, Some(put(len)));
         }

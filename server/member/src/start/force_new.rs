@@ -21,6 +21,7 @@ use trilith_state::apply::conf_change::promotion;
 use trilith_state::apply::members::{self, Member};
 use trilith_wal::{EntryRef, Replay, Wal};
 
+use super::old_members::conf_change_of;
 use crate::config::Config;
 use crate::error::Fatal;
 
@@ -77,8 +78,7 @@ fn cancel_own_removal(replay: &mut Replay, applied: u64, term: u64) -> Vec<Entry
     let (own_id, committed) = (replay.metadata.node_id, replay.hard_state.commit().max(applied));
     let removes_this_member = |entry: &Entry| {
         entry.index() > committed
-            && entry.r#type() == EntryType::EntryConfChange
-            && ConfChange::decode(entry.data()).is_ok_and(|change| {
+            && conf_change_of(entry).is_some_and(|change| {
                 change.r#type() == ConfChangeType::ConfChangeRemoveNode && change.node_id() == own_id
             })
     };
@@ -109,9 +109,8 @@ fn changes(
     };
 
     let state = members::conf_state(view)?;
-    let is_change = |entry: &&Entry| entry.r#type() == EntryType::EntryConfChange;
     // An undecodable entry is reported when it is applied.
-    let pending = entries.iter().filter(is_change).filter_map(|entry| ConfChange::decode(entry.data()).ok());
+    let pending = entries.iter().filter_map(conf_change_of);
     let mut others: BTreeSet<u64> = pending.map(|change| change.node_id()).collect();
     let may_lack_a_vote = !state.voters.contains(&own_id) || others.contains(&own_id);
     others.extend(state.voters.into_iter().chain(state.learners));

@@ -6,7 +6,6 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use prost::Message;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Store, StoreError, View};
@@ -155,12 +154,7 @@ pub(super) fn snapshot_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, Pa
     Ok(files.into_iter().rev().map(|((_, index), path)| (index, path)).collect())
 }
 
-/// The v2 store in a snapshot file.
-pub(super) fn read_v2_store(disk: &dyn Disk, path: &Path) -> Result<Bytes, Box<dyn Error>> {
-    Ok(read_snapshot_file(disk, path)?.data.unwrap_or_default())
-}
-
-fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<raftpb::Snapshot, Box<dyn Error>> {
+pub(super) fn read_snapshot_file(disk: &dyn Disk, path: &Path) -> Result<raftpb::Snapshot, Box<dyn Error>> {
     let file = disk.open(path, Open::ReadOnly)?;
     let mut bytes = vec![0; usize::try_from(file.len()?)?];
     file.read_exact_at(&mut bytes, 0)?;

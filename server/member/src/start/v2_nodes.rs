@@ -15,7 +15,7 @@ use trilith_state::apply::v2_store;
 use trilith_wal::inspect::Item;
 use trilith_wal::repair::survey;
 
-use super::old_members::{read_v2_store, snapshot_files};
+use super::old_members::{read_snapshot_file, snapshot_files};
 use crate::error::TakeoverError;
 
 /// The expiration of a node that has no TTL, or an unknown one.
@@ -38,10 +38,10 @@ impl V2Nodes {
     /// Reads the snapshot files in `snap_dir` and the log in `log_dir`.
     pub fn read(disk: &dyn Disk, snap_dir: &Path, log_dir: &Path) -> Result<V2Nodes, TakeoverError> {
         let mut files = snapshot_files(disk, snap_dir)?.into_iter();
-        let snapshot = files.find_map(|(index, path)| Some((index, read_v2_store(disk, &path).ok()?)));
-        let (after, document) = snapshot.unwrap_or_default();
-        let mut tree = Tree(v2_store::client_paths(&document).map(|path| (path, NEVER)).collect());
-        drop(document);
+        let snapshot = files.find_map(|(index, path)| Some((index, read_snapshot_file(disk, &path).ok()?)));
+        let (after, snapshot) = snapshot.unwrap_or_default();
+        let mut tree = Tree(v2_store::client_paths(snapshot.data()).map(|path| (path, NEVER)).collect());
+        drop(snapshot);
 
         let (mut requests, mut committed) = (Vec::<(u64, V2Request)>::new(), 0);
         survey(disk, log_dir, |item| match item {

@@ -110,7 +110,7 @@ impl History {
         let has_started = |member: &Member| (member.id, !member.client_urls.is_empty());
         Greeting {
             identity,
-            member: self.handle.facts().member_id,
+            member: self.handle.status().member_id,
             has_run: root.applied().1 > FIRST_TERM,
             started: members.map(|members| members.iter().map(has_started).collect()),
             revision: root.view().revision(),
@@ -179,7 +179,7 @@ impl History {
 
 /// What the store and the log alone tell about their history.
 fn first_identity(handle: &Handle, has_founded: bool) -> Identity {
-    let (root, status) = (handle.root(), handle.facts());
+    let (root, status) = (handle.root(), handle.status());
     let is_joining = status.last_index == 0;
     if is_joining {
         return Identity::default();

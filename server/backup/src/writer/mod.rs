@@ -151,7 +151,7 @@ impl Writer {
         recipients: Option<Recipients>,
         clock: Arc<dyn Clock>,
     ) -> Writer {
-        let (feed, member) = (core.tap(clock.clone()), Arc::new(core.handle()));
+        let (feed, member) = (core.entry_feed(clock.clone()), Arc::new(core.handle()));
         let settings = Settings {
             min_lease_ttl: config.min_lease_ttl(),
             persist_lease_checkpoints: config.lease_checkpoint_persist,
@@ -164,7 +164,7 @@ impl Writer {
                 feed,
                 member: Arc::downgrade(&member),
                 metrics: member.metrics().clone(),
-                cluster_id: member.facts().cluster_id,
+                cluster_id: member.status().cluster_id,
                 settings,
                 policy,
                 recipients,
@@ -210,7 +210,7 @@ impl Writer {
         assert!(now >= self.stepped_at, "the time of the steps never decreases");
         self.stepped_at = now;
 
-        let (status, is_ready) = (self.member.facts(), self.member.is_ready());
+        let (status, is_ready) = (self.member.status(), self.member.is_ready());
         let is_leader = is_ready && status.leader == status.member_id;
         if (is_leader || self.closing_at.is_none()) && self.role.observe_leadership(is_leader) {
             // The previous leader may have stored more since the last poll.
@@ -399,7 +399,7 @@ impl Writer {
         // Counting from the end leaves time for segments even if polls are slow.
         self.polled_at = self.polled_at.and(Some(now));
         if let Ok(members) = members::list(self.member.root().view()) {
-            let own_id = self.member.facts().member_id;
+            let own_id = self.member.status().member_id;
             self.role.observe_rank(members.iter().filter(|member| member.id < own_id).count(), members.len());
         }
 
@@ -432,7 +432,7 @@ impl Writer {
                 // After a linearizable read, a member that merely lagged has applied `last`.
                 let member = self.member.clone();
                 self.barrier = Some(Box::pin(async move {
-                    (member.read_point().await.is_ok() && member.facts().applied < last).then_some(chain)
+                    (member.read_point().await.is_ok() && member.status().applied < last).then_some(chain)
                 }));
                 self.changes.failed(now);
                 self.polled_at = None;
@@ -515,7 +515,7 @@ impl Writer {
     }
 
     fn begin_base(&mut self, now: Duration, position: Position) -> Option<Job> {
-        let (context, status) = (&self.context, self.member.facts());
+        let (context, status) = (&self.context, self.member.status());
         let max_replay_bytes = MIN_REPLAY_BYTES.max(status.db_size_in_use * REPLAY_BYTES_PER_STORE_BYTE);
         let is_outdated = position.base.is_some_and(|base| {
             // A base from a clock that was far ahead must not postpone the next one.

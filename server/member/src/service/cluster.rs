@@ -113,7 +113,7 @@ pub async fn member_promote(
 ) -> Result<Response, Status> {
     let promoted =
         timeout(handle.runtime(), handle.request_timeout(), promote(handle, peers, request.id)).await;
-    let members = promoted.unwrap_or(Err(status::TIMEOUT)).map_err(|error| match handle.facts().leader {
+    let members = promoted.unwrap_or(Err(status::TIMEOUT)).map_err(|error| match handle.status().leader {
         0 if error == status::TIMEOUT => status::NO_LEADER,
         _ => error,
     })?;
@@ -135,7 +135,7 @@ async fn promote(handle: &Handle, peers: &dyn Peers, id: u64) -> Result<Vec<Memb
             _ => {}
         }
 
-        let leader = members::get(handle.root().view(), handle.facts().leader)?;
+        let leader = members::get(handle.root().view(), handle.status().leader)?;
         if let Some(leader) = leader
             && let Some(outcome) = peers.promote(leader.peer_urls, id, token()).await
         {
@@ -150,8 +150,8 @@ async fn promote(handle: &Handle, peers: &dyn Peers, id: u64) -> Result<Vec<Memb
 /// `NOT_LEADER` if this member is not the leader.
 pub async fn promote_here(handle: &Handle, id: u64) -> Result<Vec<Member>, Status> {
     handle.require_root()?;
-    let facts = handle.facts();
-    if facts.leader != facts.member_id {
+    let status = handle.status();
+    if status.leader != status.member_id {
         return Err(status::NOT_LEADER);
     }
 
@@ -164,7 +164,7 @@ pub async fn promote_here(handle: &Handle, id: u64) -> Result<Vec<Member>, Statu
 }
 
 async fn promote_as_leader(handle: &Handle, id: u64) -> Result<Vec<Member>, Status> {
-    may_promote(&handle.progress(), handle.facts().member_id, id)?;
+    may_promote(&handle.progress(), handle.status().member_id, id)?;
     let present = members::list(handle.root().view())?;
     if handle.strict_reconfig_check() && !has_quorum_after_promotion(&present) {
         return Err(status::MEMBER_NOT_ENOUGH_STARTED);
@@ -254,7 +254,7 @@ struct ReconfigCheck<F> {
 impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
     fn of(handle: &Handle, peers: &'a dyn Peers) -> Result<Self, Status> {
         let members = members::list(handle.root().view())?;
-        let own = handle.facts().member_id;
+        let own = handle.status().member_id;
         Ok(ReconfigCheck { members, own, active_since: Box::new(|id| peers.active_since(id)) })
     }
 }

@@ -132,7 +132,7 @@ impl Observer {
     }
 
     fn header(&self, revision: i64) -> ResponseHeader {
-        self.handle.header(revision, self.handle.facts().applied_term)
+        self.handle.header(revision, self.handle.status().applied_term)
     }
 
     /// Returns the leader's pair. Without a leader, waits for the first key under the name.

@@ -28,28 +28,28 @@ pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Response, S
 /// Returns the member's version, raft state and sizes, and the conditions that an operator must know of.
 pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Response, Status> {
     handle.require_user()?;
-    let facts = handle.facts();
+    let member_status = handle.status();
     let root = handle.root();
 
-    let no_leader = (facts.leader == 0).then(|| status::NO_LEADER.message.into_owned());
+    let no_leader = (member_status.leader == 0).then(|| status::NO_LEADER.message.into_owned());
     let alarms: Vec<String> = Alarms::restore(root.view())?.list().map(|found| alarm::text(&found)).collect();
     let disk_full = handle.is_disk_full().then(|| "trilith: no space left on the disk".to_owned());
     let damaged = handle.is_damaged().then(|| "trilith: the database file is damaged".to_owned());
     let downgrade = downgrade::get(root.view())?;
     let downgrade_info =
         DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target_version };
-    let this = members::get(root.view(), facts.member_id)?;
+    let this = members::get(root.view(), member_status.member_id)?;
 
     Ok(Response::of(&StatusResponse {
         header: Some(handle.header(root.view().revision(), root.applied().1)),
         version: ETCD_VERSION.into(),
-        db_size: facts.db_size as i64,
-        leader: facts.leader,
-        raft_index: facts.commit,
-        raft_term: facts.term,
-        raft_applied_index: facts.applied,
+        db_size: member_status.db_size as i64,
+        leader: member_status.leader,
+        raft_index: member_status.commit,
+        raft_term: member_status.term,
+        raft_applied_index: member_status.applied,
         errors: no_leader.into_iter().chain(alarms).chain(disk_full).chain(damaged).collect(),
-        db_size_in_use: facts.db_size_in_use as i64,
+        db_size_in_use: member_status.db_size_in_use as i64,
         is_learner: this.is_some_and(|member| member.is_learner),
         storage_version: members::storage_version(root.view())?.unwrap_or_default(),
         db_size_quota: handle.quota().bytes(),

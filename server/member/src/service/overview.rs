@@ -31,20 +31,20 @@ pub(super) fn header(handle: &Handle) -> Option<ResponseHeader> {
 /// Returns the overview. Like Status, it is open to every user.
 pub fn overview(handle: &Handle, disk_check: DiskCheck) -> Result<Response, Status> {
     handle.require_user()?;
-    let (facts, root, progress) = (handle.facts(), handle.root(), handle.progress());
+    let (status, root, progress) = (handle.status(), handle.root(), handle.progress());
     let (members, alarms) = (members::list(root.view())?, Alarms::restore(root.view())?);
 
     let state = |member: &Member| {
         // Only the leader knows what the others have.
-        let matched = progress.iter().find(|(id, _)| *id == member.id && facts.leader == facts.member_id);
-        let behind = matched.map(|(_, matched)| facts.last_index.saturating_sub(*matched));
+        let matched = progress.iter().find(|(id, _)| *id == member.id && status.leader == status.member_id);
+        let behind = matched.map(|(_, matched)| status.last_index.saturating_sub(*matched));
         MemberState {
             id: member.id,
             name: member.name.clone(),
             client_urls: member.client_urls.clone(),
             learner: member.is_learner,
             reachable: handle.reaches(member.id),
-            entries_behind: if member.id == facts.leader { Some(0) } else { behind },
+            entries_behind: if member.id == status.leader { Some(0) } else { behind },
         }
     };
     let log_syncs = SyncTimes {
@@ -55,12 +55,12 @@ pub fn overview(handle: &Handle, disk_check: DiskCheck) -> Result<Response, Stat
 
     Ok(Response::of(&OverviewResponse {
         header: header(handle),
-        leader: facts.leader,
+        leader: status.leader,
         members: members.iter().map(state).collect(),
         alarms: alarms.list().collect(),
         failures_tolerated: failures_tolerated(handle, &members),
         backup: Some(backup_state(handle)),
-        repair: Some(repair_state(handle, alarms.is_raised_by(facts.member_id, AlarmType::Corrupt))),
+        repair: Some(repair_state(handle, alarms.is_raised_by(status.member_id, AlarmType::Corrupt))),
         samples: handle.activity().samples.list(),
         syncs: vec![log_syncs, store_syncs(&handle.metrics().store_syncs)],
         disk_check: disk_check_json(disk_check),
@@ -77,10 +77,10 @@ pub fn failures_tolerated(handle: &Handle, members: &[Member]) -> i32 {
 
 /// Records the load since the previous call, and the member's current size.
 pub fn take_sample(handle: &Handle, resident_bytes: u64) {
-    let (facts, activity) = (handle.facts(), handle.activity());
+    let (status, activity) = (handle.status(), handle.activity());
     let sizes = Sample {
-        db_bytes: facts.db_size,
-        db_bytes_in_use: facts.db_size_in_use,
+        db_bytes: status.db_size,
+        db_bytes_in_use: status.db_size_in_use,
         resident_bytes,
         ..Sample::default()
     };

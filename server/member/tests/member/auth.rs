@@ -248,7 +248,7 @@ fn a6_simple_tokens() {
     let token = login(&mut node, "u", "pw-u").unwrap();
     let (letters, index) = token.split_once('.').unwrap();
     assert!(letters.len() == 16 && letters.bytes().all(|letter| letter.is_ascii_alphabetic()), "{token}");
-    assert_eq!(index.parse(), Ok(node.handle.facts().applied - 1), "the index before the login entry");
+    assert_eq!(index.parse(), Ok(node.handle.status().applied - 1), "the index before the login entry");
     let caller = Caller::new(Some(&token), None);
     let use_token = |node: &mut TestNode| try_as!(node, caller, kv::put, put("k", "v"));
     assert_eq!(use_token(&mut node), Ok(()));

@@ -34,7 +34,7 @@ fn fill_and_delete(node: &mut TestNode) -> u64 {
         node.put(&format!("k{n:05}"), &value(n));
     }
     node.advance(Duration::from_secs(6));
-    assert!(node.handle.facts().db_size > (KEYS * VALUE_BYTES) as u64);
+    assert!(node.handle.status().db_size > (KEYS * VALUE_BYTES) as u64);
     let mut remaining = 0;
     for n in 0..KEYS {
         if n % 10 == 0 {
@@ -63,7 +63,7 @@ fn the_file_shrinks_automatically_within_two_minutes() {
     let remaining = fill_and_delete(&mut node);
     // A reader holds an old root for a while.
     let root = node.handle.root();
-    let before = node.handle.facts().db_size;
+    let before = node.handle.status().db_size;
     for n in 0..60 {
         node.put("busy", &n.to_string());
         node.advance(Duration::from_millis(500));
@@ -74,16 +74,16 @@ fn the_file_shrinks_automatically_within_two_minutes() {
         node.put("busy", &n.to_string());
         node.advance(Duration::from_secs(1));
     }
-    let facts = node.handle.facts();
-    println!("{before} bytes, now {} for {remaining}", facts.db_size);
+    let status = node.handle.status();
+    println!("{before} bytes, now {} for {remaining}", status.db_size);
     // The store tolerates two MiB of free space.
-    assert!(facts.db_size < remaining * 13 / 10 + (2 << 20), "{} bytes for {remaining}", facts.db_size);
-    assert!(facts.db_size_in_use <= facts.db_size);
+    assert!(status.db_size < remaining * 13 / 10 + (2 << 20), "{} bytes for {remaining}", status.db_size);
+    assert!(status.db_size_in_use <= status.db_size);
     assert_content(&mut node);
 
     // After a restart the free space is known at once.
     let mut node = node.restart();
-    assert!(node.handle.facts().db_size <= facts.db_size);
+    assert!(node.handle.status().db_size <= status.db_size);
     assert_content(&mut node);
 }
 
@@ -99,12 +99,12 @@ fn a_stalled_snapshot_pins_only_its_own_pages() {
             let revision = node.revision();
             node.compact(revision, true).unwrap();
             node.advance(Duration::from_secs(6));
-            node.handle.facts().db_size
+            node.handle.status().db_size
         });
         sizes.max().unwrap()
     };
     let baseline = rewrite(&mut node, 0..10);
-    let (handle, in_use) = (node.handle.clone(), node.handle.facts().db_size_in_use);
+    let (handle, in_use) = (node.handle.clone(), node.handle.status().db_size_in_use);
     let (mut stream, first) = node.run(async move {
         let mut stream = service::snapshot::begin(&handle, pb::SnapshotRequest {}).unwrap();
         let first = stream.next_part().await.unwrap();
@@ -139,19 +139,19 @@ fn a_start_defragments_only_above_the_threshold() {
     let mut node = member();
     let remaining = fill_and_delete(&mut node);
     let mut node = node.restart();
-    let (handle, before) = (node.handle.clone(), node.handle.facts());
+    let (handle, before) = (node.handle.clone(), node.handle.status());
     let free = before.db_size - before.db_size_in_use;
     assert!(free > 5 << 20, "{before:?}");
     node.run(handle.defragment_if_it_frees(free + 1));
-    assert_eq!(handle.facts().db_size, before.db_size);
+    assert_eq!(handle.status().db_size, before.db_size);
     let mut call = pin!(handle.defragment_if_it_frees(free));
     while node.poll(call.as_mut()).is_none() {
         node.advance(Duration::from_millis(1));
     }
     assert!(
-        handle.facts().db_size < remaining * 13 / 10 + (256 << 10),
+        handle.status().db_size < remaining * 13 / 10 + (256 << 10),
         "{} bytes for {remaining}",
-        handle.facts().db_size
+        handle.status().db_size
     );
     assert_content(&mut node);
 }
@@ -180,9 +180,9 @@ fn x13_defragment_shrinks_the_file_without_blocking_requests() {
         let response: pb::DefragmentResponse = decode(response.unwrap());
         assert_eq!(response.header, None, "H5");
     }
-    let facts = node.handle.facts();
+    let status = node.handle.status();
     // A quarter of a MiB allows for the puts made meanwhile.
-    assert!(facts.db_size < remaining * 13 / 10 + (256 << 10), "{} bytes for {remaining}", facts.db_size);
+    assert!(status.db_size < remaining * 13 / 10 + (256 << 10), "{} bytes for {remaining}", status.db_size);
     assert_content(&mut node);
 }
 

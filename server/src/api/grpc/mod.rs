@@ -389,7 +389,7 @@ fn admit(core: &Handle, path: &str, call: &Call) -> Result<(), Status> {
         return Err(status::INVALID_CLIENT_API_VERSION);
     }
     call.count_version();
-    if requires_leader(headers) && core.facts().leader == 0 {
+    if requires_leader(headers) && core.status().leader == 0 {
         return Err(status::NO_LEADER);
     }
     Ok(())

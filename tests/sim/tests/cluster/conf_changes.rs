@@ -29,7 +29,7 @@ fn member(number: u64, is_learner: bool) -> Member {
 }
 
 fn id_of(sim: &Sim, number: u64) -> u64 {
-    sim.handle(number).facts().member_id
+    sim.handle(number).status().member_id
 }
 
 /// Proposes a change through a member, and waits for the outcome there.
@@ -51,7 +51,7 @@ fn change_member(sim: &mut Sim, through: u64, kind: ConfChangeType, member: &Mem
 }
 
 fn start(sim: &mut Sim, number: u64, leader: u64) {
-    let cluster_id = sim.handle(leader).facts().cluster_id;
+    let cluster_id = sim.handle(leader).status().cluster_id;
     let join = Some(Join { cluster_id, member_id: member(number, false).id });
     sim.add(
         number,
@@ -122,7 +122,7 @@ fn a_learner_is_promoted_updated_and_removed() {
     change_member(&mut sim, proposer, AddLearner, &new).unwrap();
     start(&mut sim, 4, leader);
     agree(&mut sim);
-    assert!(sim.handle(4).facts().leader != 0);
+    assert!(sim.handle(4).status().leader != 0);
     let restart = |sim: &mut Sim| {
         let numbers: Vec<u64> = sim.members.keys().copied().collect();
         for number in numbers {
@@ -302,7 +302,7 @@ fn a_follower_can_propose_conf_changes_back_to_back() {
         let moved = Member { peer_urls: vec![format!("http://moved{number}:2380")], ..new.clone() };
         change_member(&mut sim, proposer, AddLearner, &new).unwrap();
         assert!(
-            sim.handle(proposer).facts().applied > sim.handle(leader).facts().applied,
+            sim.handle(proposer).status().applied > sim.handle(leader).status().applied,
             "the leader must lag behind the follower"
         );
         change_member(&mut sim, proposer, Update, &moved).unwrap();

@@ -51,7 +51,7 @@ where
     Request: Clone + Send + 'static,
     Output: prost::Message + 'static,
 {
-    let local = handle.facts().leader == 0
+    let local = handle.status().leader == 0
         || handle.is_learner()
         || timeout(handle.runtime(), READ_POINT_TIMEOUT, handle.read_point()).await != Some(Ok(()));
 

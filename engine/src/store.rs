@@ -57,8 +57,6 @@ use crate::tree_id::TreeId;
 const REVISION_MAX: u64 = 1 << 62;
 /// The cache of newest revisions takes at most the budget divided by this, in addition to the budget.
 const NEWEST_CACHE_DIVISOR: usize = 8;
-/// The share of a server CPU's last cache that the index can expect.
-const CPU_CACHE_BYTES: usize = 8 << 20;
 
 /// The single writer. Its changes become visible to readers with [`Store::publish`].
 #[derive(Debug)]
@@ -362,9 +360,10 @@ impl Store {
         self.dirty.total()
     }
 
-    /// Whether the writer's part of the index is too large for the CPU cache, so that [`View::warm_index`] pays off.
+    /// Always false.
+    #[deprecated(note = "warming the index gains nothing; remove the call")]
     pub fn index_needs_warming(&self) -> bool {
-        self.dirty.index() >= CPU_CACHE_BYTES
+        false
     }
 
     /// The memory of all nodes and their large keys and values: dirty ones, written ones that are not freed yet, and

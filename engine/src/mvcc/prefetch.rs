@@ -6,24 +6,10 @@ use crate::mvcc_state::Revision;
 use crate::root::View;
 use crate::tree_id::TreeId;
 
-/// Room for the probes of a usual group of keys.
-const PROBES_BYTES: usize = 2 << 10;
-
 impl View<'_> {
-    /// Brings the index nodes for puts of a few keys into the CPU cache. Never waits for the disk.
-    pub fn warm_index(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
-        // All probes share one buffer.
-        let (mut probes, mut probe) = (Vec::with_capacity(PROBES_BYTES), Vec::new());
-        let ranges = keys.map(|key| {
-            codec::index_key_after(&mut probe, key.as_ref());
-            probes.extend_from_slice(&probe);
-            probes.len() - probe.len()..probes.len()
-        });
-        let ranges: Vec<_> = ranges.collect();
-
-        let (tree, root) = self.nonblocking().tree(TreeId::Index);
-        tree.warm(root, ranges.into_iter().map(|range| &probes[range]));
-    }
+    /// Does nothing.
+    #[deprecated(note = "warming the index gains nothing; remove the call")]
+    pub fn warm_index(&self, _keys: impl Iterator<Item = impl AsRef<[u8]>>) {}
 
     /// Brings the pair of a put into the cache, without decompressing it. Errors: NotCached, Io, Corrupt.
     pub fn load_pair(&self, revision: Revision) -> Result<(), StoreError> {

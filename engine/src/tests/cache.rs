@@ -298,16 +298,6 @@ fn a_prepared_write_reads_nothing() {
 }
 
 #[test]
-fn warming_the_index_reads_nothing_from_the_file() {
-    let fixture = Fixture::new(MIB);
-    let mut store = fixture.cold_store(10_000);
-    for written in [0, 5000, 9999] {
-        assert_eq!(fixture.reads_of(|| store.view().warm_index((0..10_100).step_by(50).map(key))), 0);
-        store.txn().put(&key(written), b"new", 0).unwrap();
-    }
-}
-
-#[test]
 fn a_store_is_cold_only_while_reads_go_to_the_disk() {
     let mut fixture = Fixture::new(MIB);
     assert!(fixture.cold_store(100).view().may_be_cold());

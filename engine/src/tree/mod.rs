@@ -14,5 +14,4 @@ mod page_buffer;
 mod read_ahead;
 pub(crate) mod search;
 pub(crate) mod sums;
-mod warm;
 mod written_at;

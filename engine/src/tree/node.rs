@@ -18,7 +18,6 @@ use super::page_buffer::PageBuffer;
 use super::written_at::WrittenAt;
 use crate::error::PageHint;
 use crate::file::access::CleanPage;
-use crate::file::map::prefetch;
 use crate::file::memory::{Memory, Reservation};
 use crate::page::extent::{CellPart, Extent, LargeRef, add_usage};
 use crate::page::order::Order;
@@ -377,18 +376,6 @@ impl Node {
     /// The children in memory, in no order.
     pub(crate) fn children(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.children.0.iter().flat_map(|chunk| chunk.iter().flatten())
-    }
-
-    /// Prefetches the chunks of children, whose reference counts a copy of this branch updates.
-    pub(crate) fn prefetch_chunks(&self) {
-        self.children.0.iter().for_each(|chunk| prefetch(&**chunk));
-    }
-
-    /// Prefetches a child, and the start of the others in its chunk, next to their reference counts.
-    pub(crate) fn prefetch_child(&self, location: usize) {
-        let chunk = &self.children.0[location / CHILDREN_PER_CHUNK];
-        chunk.iter().flatten().for_each(|node| prefetch(&node.batch));
-        prefetch(&**self.child_at(location));
     }
 
     pub(crate) fn child_at_mut(&mut self, location: usize) -> &mut Arc<Node> {

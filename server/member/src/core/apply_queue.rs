@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use trilith_engine::{Store, View};
+use trilith_engine::View;
 use trilith_raft::{Body, Committed};
 use trilith_rpc::runtime::Task;
 use trilith_state::apply::command::{self, Command, Request};
@@ -21,8 +21,6 @@ use super::shared::Shared;
 
 /// The most commands in a window. Their pages fit into the smallest cache.
 const MAX_WINDOW_COMMANDS: usize = 256;
-/// The index is warmed for this many entries at once. Their nodes fit into the CPU's second cache.
-const WARM_ENTRIES: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct ApplyQueue {
@@ -34,8 +32,6 @@ pub(super) struct ApplyQueue {
     /// The leases that the entries up to `searched` revoke, each with its last such entry. Filled on demand.
     revocations: HashMap<i64, u64>,
     searched: u64,
-    /// The last entry for which the index was warmed.
-    warmed: u64,
 }
 
 /// The entries after the released ones, while their pages are being loaded.
@@ -136,20 +132,6 @@ impl ApplyQueue {
         self.bytes -= memory_bytes(&entry);
         assert_eq!(self.entries.is_empty(), self.bytes == 0, "each entry returns its bytes");
         Some(entry)
-    }
-
-    /// Brings the index nodes for the next entries into the CPU cache, once for each group of them.
-    pub(super) fn warm_next(&mut self, store: &Store) {
-        // A single entry has no other whose waits could overlap its own.
-        if self.released < 2 || self.entries[0].index <= self.warmed || !store.index_needs_warming() {
-            return;
-        }
-        let group = self.entries.range(..self.released.min(WARM_ENTRIES));
-        self.warmed = self.entries[group.len() - 1].index;
-        store.view().warm_index(group.filter_map(|entry| match &entry.body {
-            Body::Normal(data) => command::likely_key(data),
-            Body::ConfChange(_) => None,
-        }));
     }
 
     /// Releases all entries, whether or not their pages are cached.

@@ -191,7 +191,6 @@ impl Applier {
         // A rollback returns to the published root, and must undo nothing but entries.
         replica.store.publish();
         let was_cold = replica.store.view().may_be_cold();
-        self.queue.warm_next(&replica.store);
 
         while let Some(entry) = self.queue.pop() {
             // The snapshot of a repair may already contain entries of the queue.
@@ -221,7 +220,10 @@ impl Applier {
                 proposer.route_outcome(replica, Applied::Deferred(deferred), Some(waiter));
             }
 
-            self.prepare_next_entries(replica, proposer, was_cold);
+            // The entries were released while all pages were cached, so the look-ahead has not seen them.
+            if !was_cold && replica.store.view().may_be_cold() {
+                self.queue.hold_all();
+            }
             if self.has_done_enough(proposer) {
                 break;
             }
@@ -237,17 +239,6 @@ impl Applier {
     /// which raft cannot undo, and for the predecessor of an entry that has met damage and may fail again.
     fn must_publish_after(&self, entry: &Committed) -> bool {
         matches!(entry.body, Body::ConfChange(_)) || self.stall.is_at(entry.index + 1)
-    }
-
-    /// Keeps the next entries from waiting for the disk or for main memory. `was_cold` is as of the batch's start.
-    fn prepare_next_entries(&mut self, replica: &Replica, proposer: &Proposer, was_cold: bool) {
-        // The entries were released while all pages were cached, so the look-ahead has not seen them.
-        if !was_cold && replica.store.view().may_be_cold() {
-            self.queue.hold_all();
-        }
-        if !self.has_done_enough(proposer) {
-            self.queue.warm_next(&replica.store);
-        }
     }
 
     /// Makes all entries up to `index` visible to readers and watchers. Fails if the store has stopped. The member

@@ -42,14 +42,11 @@ pub fn page(raft_status: Value) -> String {
 
 /// The fields of Go's `runtime.MemStats` that have a meaning without a garbage collector.
 fn memory(status: &str) -> Value {
-    let bytes = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok()).map(|kib| kib << 10)
-    };
-    let (used, reserved) = (bytes("RssAnon"), bytes("VmData"));
+    let bytes = |name| crate::memory::size_field(status, name);
+    let (used, reserved) = (bytes("RssAnon:"), bytes("VmData:"));
     json!({
         "Alloc": used, "Sys": reserved, "HeapAlloc": used, "HeapSys": reserved, "HeapInuse": used,
-        "StackInuse": bytes("VmStk"), "PauseTotalNs": 0, "NumGC": 0, "GCCPUFraction": 0, "EnableGC": false,
+        "StackInuse": bytes("VmStk:"), "PauseTotalNs": 0, "NumGC": 0, "GCCPUFraction": 0, "EnableGC": false,
     })
 }
 

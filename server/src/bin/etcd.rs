@@ -97,13 +97,10 @@ fn main() -> ExitCode {
 
     // SAFETY: it may not be called while other threads allocate, and there are none yet.
     unsafe { mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
+    // Transparent huge pages add 15 to 35 MB to the resident set. A kernel that refuses this only costs memory.
     // SAFETY: the call takes only numbers.
-    let may_use_huge_pages =
-        unsafe { libc::prctl(libc::PR_GET_THP_DISABLE, UNUSED, UNUSED, UNUSED, UNUSED) } == 0;
-    set_huge_pages(false);
-    let purger = std::thread::Builder::new()
-        .name("memory".to_owned())
-        .spawn(move || manage_memory(may_use_huge_pages));
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, c_long::from(true), UNUSED, UNUSED, UNUSED) };
+    let purger = std::thread::Builder::new().name("memory".to_owned()).spawn(manage_memory);
     if let Err(error) = purger {
         eprintln!("failed to start a thread: {error}");
         return ExitCode::FAILURE;
@@ -114,8 +111,6 @@ fn main() -> ExitCode {
         End::Exit(code) => code,
         End::Signal(cause) => exit_by_signal(cause),
         End::Restart => {
-            // The new program inherits this setting.
-            set_huge_pages(may_use_huge_pages);
             let Err(error) = restart();
             eprintln!("etcd: cannot restart: {error}; start the member again, and it repairs itself");
             ExitCode::FAILURE
@@ -129,14 +124,13 @@ fn restart() -> io::Result<Infallible> {
     Err(Command::new(std::env::current_exe()?).arg0(args.next().unwrap_or_default()).args(args).exec())
 }
 
-/// Returns free memory to the system, follows the memory limit, and enables huge pages while they pay off.
-fn manage_memory(may_use_huge_pages: bool) {
+/// Returns free memory to the system, and follows the memory limit.
+fn manage_memory() {
     trilith_process::runtime::lower_thread_priority();
     loop {
         let limit = memory::limit();
         if let (Some(limit), Some(resident)) = (limit, memory::resident()) {
             IS_TIGHT.store(memory::is_tight(resident, limit), Ordering::Relaxed);
-            set_huge_pages(may_use_huge_pages && memory::wants_huge_pages(resident, limit));
         }
 
         let purges = if IS_TIGHT.load(Ordering::Relaxed) { TIGHT_PURGES } else { 1 };
@@ -150,12 +144,6 @@ fn manage_memory(may_use_huge_pages: bool) {
             unsafe { mi_collect(true) };
         }
     }
-}
-
-/// A kernel that refuses this only costs memory or speed.
-fn set_huge_pages(enabled: bool) {
-    // SAFETY: the call takes only numbers.
-    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, c_long::from(!enabled), UNUSED, UNUSED, UNUSED) };
 }
 
 /// Ends the process by a signal. The first process of a container ignores its own signals, so it exits instead.

@@ -13,10 +13,9 @@ use std::sync::{LazyLock, OnceLock};
 use tokio::sync::watch;
 use trilith_rpc::pool::Pools;
 
+pub(crate) use system::size_field;
 pub use system::{limit, resident};
 
-/// Huge pages add 15 to 35 MB to the resident set, which is too much for a smaller process.
-const HUGE_PAGES_RESIDENT_MIN: u64 = 128 << 20;
 /// The memory that a burst of large requests can add to the resident set of a small process within a second.
 const BURST_BYTES: u64 = 256 << 20;
 /// The largest limit that counts as tight. A larger process could exhaust `vm.max_map_count` if it mapped
@@ -101,9 +100,10 @@ fn fitting(limit: usize, inelastic: usize, elastic: impl Fn(usize) -> usize) -> 
     (STEPS_MIN..=STEPS).rev().map(size).find(|memory| elastic(*memory) <= room).unwrap_or(size(STEPS_MIN))
 }
 
-/// Whether a process of this size gains from transparent huge pages, and has room for what they waste.
-pub fn wants_huge_pages(resident: u64, limit: u64) -> bool {
-    (HUGE_PAGES_RESIDENT_MIN..=limit / 4).contains(&resident)
+/// Always false.
+#[deprecated(note = "the server does not use transparent huge pages")]
+pub fn wants_huge_pages(_resident: u64, _limit: u64) -> bool {
+    false
 }
 
 /// Whether a process of this size must not let the allocator trade memory for speed.
@@ -125,13 +125,6 @@ mod tests {
                 "{inelastic}"
             );
         }
-    }
-
-    #[test]
-    fn only_a_large_process_far_below_its_limit_gets_huge_pages() {
-        let wanted = [100, 200, 1024, 1025].map(|mib| wants_huge_pages(mib << 20, 4 << 30));
-        assert_eq!(wanted, [false, true, true, false]);
-        assert!(!wants_huge_pages(200 << 20, 512 << 20));
     }
 
     #[test]

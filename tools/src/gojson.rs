@@ -95,7 +95,7 @@ pub(crate) fn bytes(out: &mut String, value: &[u8]) {
     out.push('"');
 }
 
-fn string(out: &mut String, value: &str) {
+pub(crate) fn string(out: &mut String, value: &str) {
     Dialect::Standard.push_string(out, value.as_bytes());
 }
 

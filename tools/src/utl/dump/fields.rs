@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value};
 use trilith_gocompat::quote;
 
-use crate::gojson::{Object, array, bytes, object};
+use crate::gojson::{array, bytes, object, string};
 
 /// Strings and bytes are secret if their field's name contains one of these words.
 const SECRET_WORDS: [&str; 2] = ["password", "token"];
@@ -114,29 +114,16 @@ impl Field {
         }
     }
 
-    /// Writes a message, a number or bytes. Strings are written with their names, by `json_in`.
+    /// Writes the field's value as JSON.
     pub(super) fn json(&self, out: &mut String) {
         match self {
+            Field::Plain(value) => out.push_str(value),
+            Field::Word(value) | Field::Text(value) => string(out, value),
             Field::Bytes(value) => bytes(out, value),
+            Field::List(items) => array(out, items, |out, item| item.json(out)),
             Field::Message(fields) => {
-                object(out, |out| fields.iter().for_each(|(name, field)| field.json_in(out, name)))
+                object(out, |out| fields.iter().for_each(|(name, field)| field.json(out.name(name))))
             }
-            _ => out.push_str(&self.simple()),
-        }
-    }
-
-    fn json_in(&self, out: &mut Object<'_>, name: &str) {
-        let as_text = |field: &Field| match field {
-            Field::Word(text) | Field::Text(text) => Some(text.clone()),
-            _ => None,
-        };
-        match self {
-            Field::Word(text) | Field::Text(text) => out.text(name, text),
-            Field::List(items) => match items.iter().map(as_text).collect::<Option<Vec<_>>>() {
-                Some(texts) => out.texts_set(name, &texts),
-                None => array(out.name(name), items, |out, item| item.json(out)),
-            },
-            _ => self.json(out.name(name)),
         }
     }
 }

@@ -192,7 +192,14 @@ pub struct Socket {
 enum Kind {
     Tcp(TcpStream),
     Unix(UnixStream),
+    /// See [`Socket::detach`].
+    Detached,
 }
+
+/// Any kind of connection.
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Duplex for S {}
 
 /// A connection that is detached from its runtime, so that it can move to another.
 #[derive(Debug)]
@@ -233,6 +240,7 @@ impl Socket {
         let socket = match &self.kind {
             Kind::Tcp(socket) => socket.as_fd(),
             Kind::Unix(socket) => socket.as_fd(),
+            Kind::Detached => return,
         };
         // Fails only on a socket that is gone already.
         let _ = socket2::SockRef::from(&socket).shutdown(std::net::Shutdown::Both);
@@ -268,7 +276,7 @@ impl Socket {
     pub fn peer_addr(&self) -> io::Result<Option<SocketAddr>> {
         match &self.kind {
             Kind::Tcp(socket) => socket.peer_addr().map(canonical).map(Some),
-            Kind::Unix(_) => Ok(None),
+            Kind::Unix(_) | Kind::Detached => Ok(None),
         }
     }
 
@@ -276,15 +284,21 @@ impl Socket {
     pub fn local_addr(&self) -> io::Result<Option<SocketAddr>> {
         match &self.kind {
             Kind::Tcp(socket) => socket.local_addr().map(canonical).map(Some),
-            Kind::Unix(_) => Ok(None),
+            Kind::Unix(_) | Kind::Detached => Ok(None),
         }
     }
 
     /// Detaches the connection from its runtime.
-    pub fn park(self) -> io::Result<Parked> {
-        let kind = match self.kind {
+    pub fn park(mut self) -> io::Result<Parked> {
+        self.detach()
+    }
+
+    /// Like [`Socket::park`], for the socket under a TLS session. It has no connection until it is replaced.
+    pub(crate) fn detach(&mut self) -> io::Result<Parked> {
+        let kind = match std::mem::replace(&mut self.kind, Kind::Detached) {
             Kind::Tcp(socket) => ParkedKind::Tcp(socket.into_std()?),
             Kind::Unix(socket) => ParkedKind::Unix(socket.into_std()?),
+            Kind::Detached => return Err(io::ErrorKind::NotConnected.into()),
         };
         Ok(Parked { kind, write_timeout: self.write_timeout })
     }
@@ -300,6 +314,15 @@ impl Socket {
                 };
                 socket.async_io(Interest::READABLE, peek).await
             }
+            Kind::Detached => Err(io::ErrorKind::NotConnected.into()),
+        }
+    }
+
+    fn io(&mut self) -> io::Result<Pin<&mut dyn Duplex>> {
+        match &mut self.kind {
+            Kind::Tcp(socket) => Ok(Pin::new(socket)),
+            Kind::Unix(socket) => Ok(Pin::new(socket)),
+            Kind::Detached => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
@@ -333,20 +356,14 @@ impl Parked {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().kind {
-            Kind::Tcp(socket) => Pin::new(socket).poll_read(cx, buf),
-            Kind::Unix(socket) => Pin::new(socket).poll_read(cx, buf),
-        }
+        self.get_mut().io()?.poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let outcome = match &mut this.kind {
-            Kind::Tcp(socket) => Pin::new(socket).poll_write(cx, buf),
-            Kind::Unix(socket) => Pin::new(socket).poll_write(cx, buf),
-        };
+        let outcome = this.io()?.poll_write(cx, buf);
         this.limit(outcome, cx)
     }
 
@@ -356,10 +373,7 @@ impl AsyncWrite for Socket {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let outcome = match &mut this.kind {
-            Kind::Tcp(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
-            Kind::Unix(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
-        };
+        let outcome = this.io()?.poll_write_vectored(cx, bufs);
         this.limit(outcome, cx)
     }
 
@@ -368,17 +382,11 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().kind {
-            Kind::Tcp(socket) => Pin::new(socket).poll_flush(cx),
-            Kind::Unix(socket) => Pin::new(socket).poll_flush(cx),
-        }
+        self.get_mut().io()?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().kind {
-            Kind::Tcp(socket) => Pin::new(socket).poll_shutdown(cx),
-            Kind::Unix(socket) => Pin::new(socket).poll_shutdown(cx),
-        }
+        self.get_mut().io()?.poll_shutdown(cx)
     }
 }
 

@@ -9,7 +9,6 @@ use tokio_rustls::rustls::{HandshakeKind, ServerConnection};
 use tokio_rustls::server::TlsStream;
 use trilith_tls::{Configs, server_name};
 
-use super::stream::MovableSocket;
 use crate::socket::Socket;
 
 /// A record's header has its type, the protocol version and the length.
@@ -84,7 +83,7 @@ impl Hello {
         mut self,
         mut socket: Socket,
         configs: Configs,
-    ) -> io::Result<TlsStream<MovableSocket>> {
+    ) -> io::Result<TlsStream<Socket>> {
         let is_hidden = self.hide_invalid_name();
         let Some(config) = (if is_hidden { configs.server_for_hidden_name } else { configs.server }) else {
             unreachable!("a listener is opened with a certificate");
@@ -98,7 +97,7 @@ impl Hello {
             second.hide_invalid_name();
             second.respond(&mut connection, &mut socket).await?;
         }
-        TlsAcceptor::from(config).accept_with(MovableSocket::Live(socket), |new| *new = connection).await
+        TlsAcceptor::from(config).accept_with(socket, |new| *new = connection).await
     }
 
     fn hide_invalid_name(&mut self) -> bool {

@@ -32,7 +32,6 @@ use trilith_tls::{CertificateInfo, Settings, Source, error_text};
 use crate::outbound;
 use crate::socket::Socket;
 use hello::Hello;
-use stream::MovableSocket;
 
 pub use self_signed::self_signed;
 pub use stream::{Parked, Stream};
@@ -361,7 +360,7 @@ impl Connector {
         let (shared, limit) = (self.state.clone(), self.timeout(HANDSHAKE_TIMEOUT));
         let handshake = self.state.handshakes.spawn(async move {
             let connector = TlsConnector::from(shared.config()?);
-            let connecting = connector.connect(name, MovableSocket::Live(socket.adopt()?));
+            let connecting = connector.connect(name, socket.adopt()?);
             let tls = tokio::time::timeout(limit, connecting)
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?

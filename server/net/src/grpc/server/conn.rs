@@ -1,15 +1,15 @@
 //! Drives one HTTP/2 connection: dispatches its requests, sends keepalive pings and shuts down gracefully.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use h2::server::Builder;
 use h2::{Ping, PingPong};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, Sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::call::Connection;
 use super::diversion::asks_first;
@@ -144,7 +144,7 @@ async fn serve_calls<R: Routes>(
     let Some(ping) = connection.ping_pong() else {
         unreachable!("the handle of a new connection is taken once");
     };
-    let mut keepalive = Keepalive::new(ping, options);
+    let mut lost = pin!(ping_until_timeout(ping, options));
     let mut stopped = pin!(shared.stop.wait_owned());
     let mut stopping = false;
 
@@ -157,7 +157,7 @@ async fn serve_calls<R: Routes>(
                 connection.graceful_shutdown();
                 continue;
             }
-            () = keepalive.lost() => {
+            () = &mut lost => {
                 return log::debug!("client connection does not answer keepalive pings: closing it");
             }
         };
@@ -192,48 +192,15 @@ fn builder(options: &Options) -> Builder {
     builder
 }
 
-/// Pings the client periodically to detect a dead connection.
-struct Keepalive {
-    ping: PingPong,
-    timer: Pin<Box<Sleep>>,
-    waiting: bool,
-    interval: Duration,
-    timeout: Duration,
-}
-
-impl Keepalive {
-    fn new(ping: PingPong, options: &Options) -> Keepalive {
-        Keepalive {
-            ping,
-            timer: Box::pin(tokio::time::sleep(options.keepalive_interval)),
-            waiting: false,
-            interval: options.keepalive_interval,
-            timeout: options.keepalive_timeout,
-        }
-    }
-
-    /// Completes when a ping times out. Cancel safe.
-    async fn lost(&mut self) {
-        loop {
-            if self.waiting {
-                tokio::select! {
-                    biased;
-                    pong = poll_fn(|cx| self.ping.poll_pong(cx)) => match pong {
-                        Ok(_) => self.waiting = false,
-                        // The connection has closed; `drive` handles that.
-                        Err(_) => std::future::pending().await,
-                    },
-                    () = &mut self.timer => return,
-                }
-                self.timer.as_mut().reset(Instant::now() + self.interval);
-            } else {
-                self.timer.as_mut().await;
-                if self.ping.send_ping(Ping::opaque()).is_err() {
-                    std::future::pending().await
-                }
-                self.waiting = true;
-                self.timer.as_mut().reset(Instant::now() + self.timeout);
-            }
+/// Pings the client periodically to detect a dead connection. Completes when a ping times out.
+async fn ping_until_timeout(mut pings: PingPong, options: &Options) {
+    loop {
+        sleep(options.keepalive_interval).await;
+        match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
+            Ok(Ok(_)) => {}
+            // The connection has closed; `serve_calls` handles that.
+            Ok(Err(_)) => pending().await,
+            Err(_) => return,
         }
     }
 }

@@ -206,18 +206,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for FrameFilter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        if self.go_away.is_some() {
-            return Poll::Ready(Ok(bytes.len()));
-        }
-        if !is_only_pings(&[io::IoSlice::new(bytes)]) {
-            self.policy.on_data_sent();
-        }
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(

@@ -3,25 +3,24 @@
 //! Other members can then tell such a member from one that is slow or unreachable, which may have data.
 
 use std::convert::Infallible;
-use std::future::{poll_fn, ready};
+use std::future::{pending, ready};
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
-use trilith_net::socket::{self, Socket};
+use tokio::time::timeout;
+use trilith_net::socket::Socket;
 use trilith_net::tls::{Acceptor, Stream};
 
 use super::PeerError;
 use super::headers::SERVER_FROM;
-use super::port::{ACCEPT_BACKOFF, BUFFER_BYTES, Listener};
+use super::port::{BUFFER_BYTES, Listener, accept_all};
 use super::response::ErrorResponse;
 
 const NO_DATA: &str = "this member has no data yet, and waits to join its cluster";
@@ -41,34 +40,13 @@ impl Listener {
 
     /// Refuses requests until the future is dropped. The port stays bound.
     pub(crate) async fn refuse_all(&self) -> Infallible {
-        let mut ports: Vec<_> = self
-            .bound
-            .iter()
-            .map(|(bound, acceptor)| Box::pin(serve_one(bound, acceptor.as_ref(), &self.dialed)))
-            .collect();
-        poll_fn(|context| {
-            let mut polls = ports.iter_mut().map(|port| port.as_mut().poll(context));
-            polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
-        })
-        .await
-    }
-}
-
-async fn serve_one(
-    bound: &socket::Listener,
-    acceptor: Option<&Acceptor>,
-    dialed: &Arc<Notify>,
-) -> Infallible {
-    let mut connections = JoinSet::new();
-    loop {
-        match bound.accept().await {
-            Ok(socket) => {
-                let connection = refuse(socket, acceptor.cloned(), Arc::clone(dialed));
-                connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
-            }
-            Err(_) => sleep_until(Instant::now() + ACCEPT_BACKOFF).await,
-        }
-        while connections.try_join_next().is_some() {}
+        let ports = self.bound.iter().map(|(bound, acceptor)| {
+            let serve =
+                |socket| timeout(CONNECTION_TIMEOUT, refuse(socket, acceptor.clone(), self.dialed.clone()));
+            accept_all(bound, serve, drop)
+        });
+        join_all(ports).await;
+        pending().await
     }
 }
 

@@ -26,7 +26,7 @@ use super::{Options, route};
 /// Buffer size per connection, which also limits the request headers.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 /// Delay after a failed accept, for example when file descriptors run out.
-pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The pages that a probe may ask for. Any other request ends when its sender closes.
 const PROBE_PATHS: [&str; 3] = ["/version", "/members", "/raft/probing"];
 
@@ -69,20 +69,28 @@ impl Listener {
 pub(super) async fn serve(listener: Listener, registry: Arc<Registry>) {
     let mut ports = JoinSet::new();
     for (bound, acceptor) in listener.bound {
-        ports.spawn(serve_one(bound, acceptor, registry.clone()));
+        let registry = registry.clone();
+        let serve = move |socket| connection(socket, acceptor.clone(), registry.clone());
+        let report = |error: io::Error| log::warn!(error:%; "failed to accept a peer's connection");
+        ports.spawn(async move { accept_all(&bound, serve, report).await });
     }
     while ports.join_next().await.is_some() {}
 }
 
-async fn serve_one(bound: socket::Listener, acceptor: Option<Acceptor>, registry: Arc<Registry>) {
+/// Serves each connection in a task, until the future is dropped. `report` gets the error of a failed accept.
+pub(super) async fn accept_all<F>(
+    bound: &socket::Listener,
+    serve: impl Fn(Socket) -> F,
+    report: fn(io::Error),
+) where
+    F: Future<Output: Send> + Send + 'static,
+{
     let mut connections = JoinSet::new();
     loop {
         match bound.accept().await {
-            Ok(socket) => {
-                connections.spawn(connection(socket, acceptor.clone(), registry.clone()));
-            }
+            Ok(socket) => drop(connections.spawn(serve(socket))),
             Err(error) => {
-                log::warn!(error:% = error; "failed to accept a peer's connection");
+                report(error);
                 sleep_until(Instant::now() + ACCEPT_BACKOFF).await;
             }
         }

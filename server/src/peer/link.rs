@@ -4,11 +4,12 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue, Request};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_member::core::PeerEvent;
-use trilith_net::http::client::Pool;
+use trilith_net::http::client::{Pool, call};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::runtime::peer_timeout;
@@ -22,7 +23,7 @@ use super::headers::{
 use super::lease_queue::LeaseQueue;
 use super::queue::{PushError, Queue};
 use super::transfer::{StoreReceiver, StoreSender};
-use super::{Options, Sink};
+use super::{Options, PeerError, Sink};
 use crate::history::{self, Conflict, Greeting, History};
 
 /// Capacity of each lane of a stream's queue.
@@ -35,6 +36,8 @@ const OUTGOING_SNAPSHOTS_MAX: usize = 16;
 const BODY_BUDGET_BYTES: usize = 1 << 30;
 /// Each incoming snapshot occupies a blocking thread.
 const INCOMING_SNAPSHOTS_MAX: usize = 4;
+/// Limits a response that holds a few numbers or words.
+pub(super) const SHORT_RESPONSE_BYTES_MAX: usize = 1 << 10;
 /// Rate limit for logging rejected messages, which may arrive with every heartbeat.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -167,7 +170,7 @@ impl Link {
     }
 
     /// Starts a request with the rafthttp headers.
-    pub(super) fn request(&self, method: http::Method, path: &str) -> http::request::Builder {
+    pub(super) fn request(&self, method: Method, path: &str) -> http::request::Builder {
         let mut builder = Request::builder().method(method).uri(path);
         if let Some(headers) = builder.headers_mut() {
             *headers = self.headers.clone();
@@ -176,6 +179,18 @@ impl Link {
             Some(own) => builder.header(history::HEADER, own.greeting().to_header()),
             None => builder,
         }
+    }
+
+    /// Sends a request without a body on a new connection. `limit` is for the default election timeout.
+    pub(super) async fn ask(
+        &self,
+        url: &str,
+        method: Method,
+        path: &str,
+        limit: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let (head, limit) = (self.request(method, path), self.timeout(limit));
+        Ok(call(&self.options.dialer, url, head, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await?.1)
     }
 
     /// This member's history and the one that a peer names in its headers. None if either is missing.

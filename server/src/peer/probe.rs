@@ -8,10 +8,9 @@ use http::Request;
 use tokio::time::{Instant, sleep_until};
 use trilith_net::http::client::IO_TIMEOUT;
 
-use super::link::{Link, Peer};
+use super::link::{Link, Peer, SHORT_RESPONSE_BYTES_MAX};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-const RESPONSE_BYTES_MAX: usize = 1 << 10;
 
 /// Probes until the task is dropped. A failure is logged as in etcd and has no other effect.
 pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
@@ -20,18 +19,8 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
         sleep_until(Instant::now() + PROBE_INTERVAL).await;
         let (url, started) = (peer.url(), Instant::now());
         let request = || Request::get("/raft/probing");
-        let probed = link
-            .pool
-            .call(
-                &link.options.dialer,
-                &url,
-                request,
-                Bytes::new(),
-                link.timeout(IO_TIMEOUT),
-                RESPONSE_BYTES_MAX,
-            )
-            .await;
-        match probed {
+        let (dialer, limit) = (&link.options.dialer, link.timeout(IO_TIMEOUT));
+        match link.pool.call(dialer, &url, request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await {
             Ok(_) => {
                 round_trip = started.elapsed();
                 peer.metrics.round_trips.observe(round_trip.as_secs_f64());

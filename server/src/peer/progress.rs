@@ -3,10 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use trilith_member::core::Handle;
-use trilith_net::http::client::call;
 
 use super::PeerError;
 use super::link::Link;
@@ -17,7 +15,6 @@ use super::stream::ResponseBody;
 pub(super) const PATH: &str = "/raft/progress";
 /// etcd and older builds lack that path, but they respond here only after a linearizable read.
 const FALLBACK_PATH: &str = "/downgrade/enabled";
-const RESPONSE_BYTES_MAX: usize = 1024;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a peer, or a quorum of them, can serve clients.
@@ -46,10 +43,7 @@ pub(super) async fn respond(
 /// Asks a peer over new connections, because the thread that drives the pooled ones may be blocked.
 pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
     for url in urls {
-        let ask = |method, path| {
-            let (head, limit) = (link.request(method, path), link.timeout(RESPONSE_TIMEOUT));
-            call(&link.options.dialer, url, head, Bytes::new(), limit, RESPONSE_BYTES_MAX)
-        };
+        let ask = |method, path| link.ask(url, method, path, RESPONSE_TIMEOUT);
         let response = match ask(Method::POST, PATH).await {
             Err(PeerError::Refused { code: 404, .. }) => ask(Method::GET, FALLBACK_PATH).await,
             response => response,

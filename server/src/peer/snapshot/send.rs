@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use trilith_engine::{Root, StoreError};
 use trilith_member::core::PeerEvent;
-use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, read_response};
+use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, read_response};
 use trilith_process::worker;
 use trilith_proto::raftpb::Message;
 
@@ -223,11 +223,8 @@ fn feed(
 
 /// Asks whether the receiver accepts our images.
 async fn fetch_format(link: &Link, peer: &Peer) -> Format {
-    let request = link.request(Method::GET, IMAGE_VERSION_PATH);
-    let response =
-        call(&link.options.dialer, &peer.url(), request, Bytes::new(), link.timeout(IO_TIMEOUT), 1 << 10)
-            .await;
-    response.map_or(Format::Bolt, |(_, version)| Format::for_image_version(&version))
+    let response = link.ask(&peer.url(), Method::GET, IMAGE_VERSION_PATH, IO_TIMEOUT).await;
+    response.map_or(Format::Bolt, |version| Format::for_image_version(&version))
 }
 
 /// Asks for the resume point, retrying until the deadline. Returns `None` if the receiver has none or is etcd.
@@ -235,18 +232,8 @@ async fn fetch_resume_point(link: &Link, peer: &Peer, index: u64, deadline: Inst
     let path = format!("/raft/snapshot?index={index:x}");
     while Instant::now() < deadline {
         let url = peer.url();
-        let request = link.request(Method::GET, &path);
-        match call(
-            &link.options.dialer,
-            &url,
-            request,
-            Bytes::new(),
-            link.timeout(RESUME_POINT_TIMEOUT),
-            1 << 10,
-        )
-        .await
-        {
-            Ok((_, response)) => return serde_json::from_slice(&response).ok(),
+        match link.ask(&url, Method::GET, &path, RESUME_POINT_TIMEOUT).await {
+            Ok(response) => return serde_json::from_slice(&response).ok(),
             // The receiver has not noticed the broken connection yet.
             Err(PeerError::Refused { code: 503, .. }) => {}
             Err(PeerError::Refused { .. }) => return None,

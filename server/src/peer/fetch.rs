@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Builder;
 use http::{Method, Request, header};
-use prost::Message as _;
+use prost::Message;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_net::http::client::{Pool, call};
@@ -162,19 +162,8 @@ pub(super) async fn lease_keep_alive(
     id: i64,
     limit: Duration,
 ) -> Result<i64, PeerError> {
-    let body: Bytes = LeaseKeepAliveRequest { id }.encode_to_vec().into();
-    let (url, response) = forward(
-        link,
-        &link.leases.pool,
-        urls,
-        || post("/leases", "application/protobuf"),
-        body,
-        limit,
-        RESPONSE_BYTES_MAX,
-    )
-    .await?;
-    let response = LeaseKeepAliveResponse::decode(response)
-        .map_err(|error| invalid_response(&url, &error.to_string()))?;
+    let (url, response): (_, LeaseKeepAliveResponse) =
+        lease_call(link, urls, "/leases", LeaseKeepAliveRequest { id }, limit, RESPONSE_BYTES_MAX).await?;
     if response.id == id { Ok(response.ttl) } else { Err(invalid_response(&url, "lease id mismatch")) }
 }
 
@@ -202,18 +191,22 @@ pub(super) async fn lease_time_to_live(
 ) -> Result<LeaseInternalResponse, PeerError> {
     let request = LeaseTimeToLiveRequest { id, keys };
     let request = LeaseInternalRequest { lease_time_to_live_request: Some(request) };
-    let body = request.encode_to_vec().into();
-    let (url, response) = forward(
-        link,
-        &link.leases.pool,
-        urls,
-        || post("/leases/internal", "application/protobuf"),
-        body,
-        limit,
-        LEASE_KEYS_BYTES_MAX,
-    )
-    .await?;
-    LeaseInternalResponse::decode(response).map_err(|error| invalid_response(&url, &error.to_string()))
+    Ok(lease_call(link, urls, "/leases/internal", request, limit, LEASE_KEYS_BYTES_MAX).await?.1)
+}
+
+/// Forwards one of etcd's lease requests. Returns the URL that responded, and its response.
+async fn lease_call<R: Message + Default>(
+    link: &Link,
+    urls: &[String],
+    path: &str,
+    request: impl Message,
+    limit: Duration,
+    bytes_max: usize,
+) -> Result<(String, R), PeerError> {
+    let (head, body) = (|| post(path, "application/protobuf"), request.encode_to_vec().into());
+    let (url, response) = forward(link, &link.leases.pool, urls, head, body, limit, bytes_max).await?;
+    let response = R::decode(response).map_err(|error| invalid_response(&url, &error.to_string()))?;
+    Ok((url, response))
 }
 
 /// Promotes a learner on the leader. Returns the new member list.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::{Method, Response, StatusCode};
 use prost::Message;
-use tokio::task::spawn_local;
 use trilith_member::agreement::{self, Digest, Peers, Position};
 use trilith_member::core::Handle;
 use trilith_state::apply::members::Member;
@@ -53,17 +53,10 @@ async fn fetch(link: &Link, urls: &[String], body: Bytes, limit: Duration) -> Op
 
 impl Peers for Client {
     async fn digests(&self, members: &[Member], own: Position) -> Vec<Option<Digest>> {
-        let start = |member: &Member| {
-            let (link, urls, limit) = (self.link.clone(), member.peer_urls.clone(), self.limit);
-            spawn_local(async move { fetch(&link, &urls, own.encode_to_vec().into(), limit).await })
-        };
-
-        // Collecting starts all requests before the first is awaited.
-        let mut digests = Vec::new();
-        for request in members.iter().map(start).collect::<Vec<_>>() {
-            digests.push(request.await.ok().flatten());
-        }
-        digests
+        let body = Bytes::from(own.encode_to_vec());
+        let requests =
+            members.iter().map(|member| fetch(&self.link, &member.peer_urls, body.clone(), self.limit));
+        join_all(requests).await
     }
 
     async fn hash_kv(&self, member: &Member, revision: i64) -> Option<(u32, i64)> {

@@ -8,10 +8,12 @@
 //! GET; raft then sees a failure and starts again with a newer snapshot.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::maybe_done;
 use http::{Method, header};
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
@@ -171,37 +173,29 @@ async fn post(
     };
 
     let (to_send, parts) = mpsc::channel(1);
-    let mut feeding = worker::spawn(move || feed(database, head.freeze(), &to_send));
+    let mut feeding = pin!(maybe_done(worker::spawn(move || feed(database, head.freeze(), &to_send))));
     let request = link
         .request(Method::POST, "/raft/snapshot")
         .header(header::CONTENT_TYPE, "application/octet-stream")
         .header(OFFSET_HEADER, offset);
-    let outcome = {
-        let exchange = async {
-            let response = connection.send(request, Payload::Parts { parts, left }).await?;
-            read_response(url, response, 0).await
-        };
-        let mut exchange = std::pin::pin!(exchange);
-        tokio::select! {
-            outcome = &mut exchange => (outcome.map(|_| ()).map_err(Failure::from), None),
-            fed = &mut feeding => {
-                // An export error surfaces through the request body.
-                let timer = sleep_until(Instant::now() + INSTALL_TIMEOUT);
-                let outcome = tokio::select! {
-                    outcome = &mut exchange => outcome.map(|_| ()).map_err(Failure::from),
-                    () = timer => Err(Failure::InstallTimeout),
-                };
-                (outcome, Some(fed.ok()))
-            }
-        }
+    let exchange = async {
+        let response = connection.send(request, Payload::Parts { parts, left }).await?;
+        read_response(url, response, 0).await
+    };
+    let install_timeout = async {
+        // An export error surfaces through the request body.
+        (&mut feeding).await;
+        sleep_until(Instant::now() + INSTALL_TIMEOUT).await;
+    };
+    let outcome = tokio::select! {
+        outcome = exchange => outcome.map(drop).map_err(Failure::from),
+        () = install_timeout => Err(Failure::InstallTimeout),
     };
 
     // Closes the channel, which ends the export thread.
     drop(connection);
-    match outcome {
-        (outcome, Some(fed)) => (outcome, fed),
-        (outcome, None) => (outcome, feeding.await.ok()),
-    }
+    (&mut feeding).await;
+    (outcome, feeding.take_output().and_then(Result::ok))
 }
 
 /// Feeds the request body until the database ends or the body is dropped.

@@ -16,7 +16,7 @@ use trilith_net::http::client::{Connection, Payload, next_data, read_response};
 
 use super::PeerError;
 use super::codec::{CodecError, Decoder, Frame, Kind};
-use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, version_of};
+use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, has_id, version_of};
 use super::link::{Link, Peer};
 use crate::history::{Conflict, WAY_OUT};
 
@@ -128,7 +128,8 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
     let request = link.request(Method::GET, &path).header(RAFT_TO, format!("{:x}", peer.id));
     let exchange = async {
         let response = connection.send(request, Payload::of(Bytes::new())).await?;
-        if is_from_this_cluster(link, &response) {
+        // An unrelated server may have taken over the peer's address.
+        if has_id(response.headers(), CLUSTER_ID, link.options.cluster_id) {
             let foreign = |conflict| PeerError::Answer {
                 url: url.to_owned(),
                 what: format!("another history: {conflict}"),
@@ -160,13 +161,6 @@ fn read_headers(link: &Link, response: &Response<Incoming>) -> Result<(), Confli
         link.notify(PeerEvent::Removed);
     }
     Ok(())
-}
-
-/// An unrelated server may have taken over the peer's address.
-fn is_from_this_cluster(link: &Link, response: &Response<Incoming>) -> bool {
-    let cluster = format!("{:x}", link.options.cluster_id);
-    let named = response.headers().get(CLUSTER_ID);
-    named.is_some_and(|id| id.as_bytes() == cluster.as_bytes())
 }
 
 async fn refused(url: &str, response: Response<Incoming>) -> Result<Response<Incoming>, PeerError> {

@@ -15,7 +15,7 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse,
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_state::apply::members::Member;
 
-use super::headers::CLUSTER_ID;
+use super::headers::{CLUSTER_ID, id_in};
 use super::link::Link;
 use super::versions::Versions;
 use super::{PeerError, lease_batch};
@@ -111,8 +111,7 @@ pub(crate) async fn fetch_cluster(
 async fn members_at(dialer: &Connector, url: &str, limit: Duration) -> Result<ClusterInfo, PeerError> {
     let (head, body) = call(dialer, url, get("/members"), Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
     let members: Vec<Member> = json(url, &body)?;
-    let id = head.headers.get(CLUSTER_ID).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
-    match id {
+    match id_in(&head.headers, CLUSTER_ID) {
         Some(id) if !members.is_empty() => {
             Ok(ClusterInfo { id, members, greeting: Greeting::from_headers(&head.headers) })
         }

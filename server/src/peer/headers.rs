@@ -12,6 +12,16 @@ pub(super) const PEER_URLS: &str = "x-peerurls";
 /// The oldest cluster that this member understands.
 pub(super) const MIN_CLUSTER_VERSION: &str = "3.0.0";
 
+/// Reads a header with the id of a member or a cluster.
+pub(super) fn id_in(headers: &HeaderMap, name: &str) -> Option<u64> {
+    u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok()
+}
+
+/// Whether a header has this id. Like etcd, it compares the strings.
+pub(super) fn has_id(headers: &HeaderMap, name: &str, id: u64) -> bool {
+    headers.get(name).is_some_and(|value| *value == format!("{id:x}"))
+}
+
 /// Returns the major and minor version.
 pub(super) fn parse_version(text: &str) -> Option<(u32, u32)> {
     members::parse_version(text).map(|(major, minor, _)| (major, minor))

@@ -28,7 +28,7 @@ use trilith_telemetry::log_value;
 use super::codec::{Kind, MESSAGE_BYTES_MAX, decode_message};
 use super::headers::{
     CLUSTER_ID, MIN_CLUSTER_VERSION, MIN_CLUSTER_VERSION_HEADER, PEER_URLS, RAFT_TO, SERVER_FROM,
-    SERVER_VERSION_HEADER, parse_version, version_of,
+    SERVER_VERSION_HEADER, has_id, id_in, parse_version, version_of,
 };
 use super::link::Link;
 use super::registry::Registry;
@@ -117,8 +117,7 @@ fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorRe
     if !new_enough || minimum.is_none() || minimum > parse_version(ETCD_VERSION) {
         return precondition("incompatible version");
     }
-    let local_id = format!("{:x}", registry.link.options.cluster_id);
-    if headers.get(CLUSTER_ID).is_none_or(|id| id.as_bytes() != local_id.as_bytes()) {
+    if !has_id(headers, CLUSTER_ID, registry.link.options.cluster_id) {
         return precondition("cluster ID mismatch");
     }
     registry.link.check_history(headers).map_err(other_history)
@@ -137,9 +136,8 @@ fn is_older_build(headers: &HeaderMap) -> bool {
 
 /// Registers the sender's URLs, so that raft can respond to a member that it does not know yet.
 fn add_sender(registry: &Registry, headers: &HeaderMap) {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let id = text(SERVER_FROM).and_then(|id| u64::from_str_radix(id, 16).ok());
-    if let (Some(id), Some(urls)) = (id, text(PEER_URLS)) {
+    let urls = headers.get(PEER_URLS).and_then(|urls| urls.to_str().ok());
+    if let (Some(id), Some(urls)) = (id_in(headers, SERVER_FROM), urls) {
         let urls = urls.split(',').map(str::to_owned).collect();
         registry.add_sender(Remote { id, urls });
     }
@@ -206,18 +204,14 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
 
 /// POST receives a snapshot. GET, a Trilith extension, returns the resume point of an interrupted one.
 async fn snapshot(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
-    let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
     let requested = request.uri().query().and_then(|query| query.strip_prefix("index="));
     if let (&Method::GET, Some(index)) = (request.method(), requested) {
         check_cluster(registry, request.headers())?;
-        let number = |text: Option<&str>| {
-            let number = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-            number.ok_or_else(|| {
-                ErrorResponse::new(StatusCode::BAD_REQUEST, "invalid snapshot index or sender id")
-            })
-        };
-        let resume_point =
-            snapshot::resume_point(&registry.link, number(Some(index))?, number(text(SERVER_FROM))?).await?;
+        let ids = u64::from_str_radix(index, 16).ok().zip(id_in(request.headers(), SERVER_FROM));
+        let (index, from) = ids.ok_or_else(|| {
+            ErrorResponse::new(StatusCode::BAD_REQUEST, "invalid snapshot index or sender id")
+        })?;
+        let resume_point = snapshot::resume_point(&registry.link, index, from).await?;
         return Ok(with_type(
             JSON,
             serde_json::to_vec(&resume_point).expect("a struct of numbers always encodes"),
@@ -227,7 +221,7 @@ async fn snapshot(registry: &Arc<Registry>, request: Request<Incoming>) -> Outco
     require_method(&request, Method::POST)?;
     check_cluster(registry, request.headers())?;
     add_sender(registry, request.headers());
-    let offset = text(OFFSET_HEADER).and_then(|offset| offset.parse().ok());
+    let offset = repair::number_in(request.headers(), OFFSET_HEADER);
     snapshot::receive(&registry.link, request.into_body(), offset).await?;
     Ok(no_content())
 }
@@ -249,8 +243,7 @@ fn stream(registry: &Arc<Registry>, request: &Request<Incoming>, rest: &str) -> 
         add_sender(registry, request.headers());
         return Err(missing("error sender not found"));
     };
-    let local_id = format!("{:x}", registry.link.options.member_id);
-    if request.headers().get(RAFT_TO).is_none_or(|to| to.as_bytes() != local_id.as_bytes()) {
+    if !has_id(request.headers(), RAFT_TO, registry.link.options.member_id) {
         return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
 
@@ -258,10 +251,6 @@ fn stream(registry: &Arc<Registry>, request: &Request<Incoming>, rest: &str) -> 
     registry.link.sink.older_build(id, is_older_build(request.headers()));
     let body = StreamBody::attach(registry.link.clone(), peer, kind);
     Ok(Response::new(ResponseBody::Stream(Box::new(body))))
-}
-
-fn sender(headers: &HeaderMap) -> Option<u64> {
-    u64::from_str_radix(headers.get(SERVER_FROM)?.to_str().ok()?, 16).ok()
 }
 
 /// Checks that a POST comes from another member of this cluster. Returns the local member and the sender's id.
@@ -279,7 +268,7 @@ fn check_member<'a>(
     let members = link.sink.members().map_err(internal)?;
     let is_peer = |id: &u64| *id != link.options.member_id && members.iter().any(|member| member.id == *id);
     let not_a_member = || ErrorResponse::new(StatusCode::GONE, "the sender is not a member of this cluster");
-    Ok((handle, sender(request.headers()).filter(is_peer).ok_or_else(not_a_member)?))
+    Ok((handle, id_in(request.headers(), SERVER_FROM).filter(is_peer).ok_or_else(not_a_member)?))
 }
 
 /// Answers a member that repairs its data directory at startup. These requests give away all data, so each is logged.
@@ -300,7 +289,7 @@ async fn startup_repair(
     startup_server::log_request(
         request.uri().path(),
         address,
-        sender(request.headers()),
+        id_in(request.headers(), SERVER_FROM),
         admitted.as_ref().err(),
     );
     let (handle, peer) = admitted?;
@@ -327,7 +316,7 @@ async fn own_progress(registry: &Registry, request: &Request<Incoming>) -> Outco
 async fn running_repair(registry: &Registry, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::POST)?;
     check_cluster(registry, request.headers())?;
-    let peer = sender(request.headers()).and_then(|id| registry.peer(id));
+    let peer = id_in(request.headers(), SERVER_FROM).and_then(|id| registry.peer(id));
     let peer = peer.ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, "error sender not found"))?;
     let body = read_body(&registry.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
     let body = body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?;
@@ -433,9 +422,8 @@ fn is_zero_u32(number: &u32) -> bool {
 
 async fn hash_kv(registry: &Registry, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::GET)?;
-    let local_id = format!("{:x}", registry.link.options.cluster_id);
-    let requested = request.headers().get(CLUSTER_ID);
-    if requested.is_some_and(|id| !id.is_empty() && id.as_bytes() != local_id.as_bytes()) {
+    let names_cluster = request.headers().get(CLUSTER_ID).is_some_and(|id| !id.is_empty());
+    if names_cluster && !has_id(request.headers(), CLUSTER_ID, registry.link.options.cluster_id) {
         return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"));
     }
 

@@ -50,6 +50,6 @@ fn position_in(headers: &HeaderMap) -> Option<SnapshotMetadata> {
     SnapshotMetadata::decode(&*bytes).ok()
 }
 
-fn number_in<N: FromStr>(headers: &HeaderMap, name: &str) -> Option<N> {
+pub(super) fn number_in<N: FromStr>(headers: &HeaderMap, name: &str) -> Option<N> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }

@@ -14,7 +14,6 @@ use tokio::time::timeout;
 use trilith_engine::IMAGE_VERSION;
 use trilith_member::core::{Handle, PeerEvent};
 use trilith_member::maintenance::RepairCall;
-use trilith_net::http::client::next_data;
 use trilith_process::runtime::Tokio;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -149,14 +148,19 @@ enum BodyError {
     Broken,
 }
 
+impl From<BodyError> for ErrorResponse {
+    fn from(_: BodyError) -> ErrorResponse {
+        bad_request("error reading body")
+    }
+}
+
 /// Reads a body of at most `max` bytes, within the port's memory budget. The read timeout applies to each chunk.
 async fn read_body(link: &Link, mut body: Incoming, max: u64) -> Result<Bytes, BodyError> {
     let mut read = BytesMut::new();
     let mut body_budget: Option<SemaphorePermit<'_>> = None;
     loop {
-        let next =
-            timeout(link.options.read_timeout, next_data(&mut body)).await.map_err(|_| BodyError::Broken)?;
-        let Some(data) = next.map_err(|_| BodyError::Broken)? else { return Ok(read.freeze()) };
+        let next = link.receiver.next_chunk(&mut body).await.map_err(|_| BodyError::Broken)?;
+        let Some(data) = next else { return Ok(read.freeze()) };
         if (read.len() + data.len()) as u64 > max {
             return Err(BodyError::TooLong);
         }
@@ -175,12 +179,11 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
     check_cluster(registry, request.headers())?;
     add_sender(registry, request.headers());
 
-    let bad = |text| ErrorResponse::new(StatusCode::BAD_REQUEST, text);
     let (head, body) = request.into_parts();
     let body = read_body(&registry.link, body, MESSAGE_BYTES_MAX).await;
-    let body = body.map_err(|_| bad("error reading raft message"))?;
+    let body = body.map_err(|_| bad_request("error reading raft message"))?;
     let bytes = body.len() as u64;
-    let message = decode_message(body).map_err(|_| bad("error unmarshalling raft message"))?;
+    let message = decode_message(body).map_err(|_| bad_request("error unmarshalling raft message"))?;
     if let Some(peer) = registry.peer(message.from()) {
         peer.metrics.received_bytes.inc_by(bytes);
     }
@@ -208,14 +211,9 @@ async fn snapshot(registry: &Arc<Registry>, request: Request<Incoming>) -> Outco
     if let (&Method::GET, Some(index)) = (request.method(), requested) {
         check_cluster(registry, request.headers())?;
         let ids = u64::from_str_radix(index, 16).ok().zip(id_in(request.headers(), SERVER_FROM));
-        let (index, from) = ids.ok_or_else(|| {
-            ErrorResponse::new(StatusCode::BAD_REQUEST, "invalid snapshot index or sender id")
-        })?;
+        let (index, from) = ids.ok_or_else(|| bad_request("invalid snapshot index or sender id"))?;
         let resume_point = snapshot::resume_point(&registry.link, index, from).await?;
-        return Ok(with_type(
-            JSON,
-            serde_json::to_vec(&resume_point).expect("a struct of numbers always encodes"),
-        ));
+        return Ok(json(&resume_point));
     }
 
     require_method(&request, Method::POST)?;
@@ -298,12 +296,8 @@ async fn startup_repair(
 
 async fn key_digest(registry: &Registry, request: Request<Incoming>) -> Outcome {
     let (handle, _) = check_member(registry, &request)?;
-    let body = read_body(&registry.link, request.into_body(), digest::BODY_BYTES_MAX as u64).await;
-    digest::respond(
-        handle,
-        body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?,
-    )
-    .await
+    let body = read_body(&registry.link, request.into_body(), digest::BODY_BYTES_MAX as u64).await?;
+    digest::respond(handle, body).await
 }
 
 /// Answers a stalled member. A Trilith extension.
@@ -318,8 +312,7 @@ async fn running_repair(registry: &Registry, request: Request<Incoming>) -> Outc
     check_cluster(registry, request.headers())?;
     let peer = id_in(request.headers(), SERVER_FROM).and_then(|id| registry.peer(id));
     let peer = peer.ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, "error sender not found"))?;
-    let body = read_body(&registry.link, request.into_body(), RepairCall::MAX_BYTES as u64).await;
-    let body = body.map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"))?;
+    let body = read_body(&registry.link, request.into_body(), RepairCall::MAX_BYTES as u64).await?;
     match registry.link.sink.repair(peer.id, body).await {
         Ok(response) => Ok(with_type("application/octet-stream", response)),
         Err(error) if error.code == Code::InvalidArgument => Err(unmarshal_error()),
@@ -333,27 +326,26 @@ fn probing() -> Response<ResponseBody> {
     with_type("text/plain; charset=utf-8", format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n"))
 }
 
+fn bad_request(text: impl Into<String>) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::BAD_REQUEST, text)
+}
+
+fn json(value: &impl Serialize) -> Response<ResponseBody> {
+    with_type(JSON, serde_json::to_vec(value).expect("a struct of numbers and strings always encodes"))
+}
+
 fn internal(status: Status) -> ErrorResponse {
     ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)
 }
 
 fn versions(registry: &Registry, request: &Request<Incoming>) -> Outcome {
     require_method(request, Method::GET)?;
-    let versions = registry.link.sink.versions().map_err(internal)?;
-    let json = serde_json::to_vec(&versions).expect("a struct of strings always encodes");
-    Ok(with_type(JSON, json))
+    Ok(json(&registry.link.sink.versions().map_err(internal)?))
 }
 
 fn list(members: &[Member]) -> Vec<u8> {
-    let mut json = b"[".to_vec();
-    for (number, member) in members.iter().enumerate() {
-        if number > 0 {
-            json.push(b',');
-        }
-        json.extend_from_slice(&members::encode(member));
-    }
-    json.extend_from_slice(b"]\n");
-    json
+    let objects: Vec<_> = members.iter().map(members::encode).collect();
+    [&b"["[..], &objects.join(&b','), b"]\n"].concat()
 }
 
 fn member_list(registry: &Registry, request: &Request<Incoming>) -> Outcome {
@@ -404,7 +396,7 @@ struct HashHeader {
 #[derive(Debug, Serialize)]
 struct HashResponse {
     header: HashHeader,
-    #[serde(skip_serializing_if = "is_zero_u32")]
+    #[serde(skip_serializing_if = "is_zero")]
     hash: u32,
     #[serde(skip_serializing_if = "is_zero")]
     compact_revision: i64,
@@ -412,12 +404,8 @@ struct HashResponse {
     hash_revision: i64,
 }
 
-fn is_zero(number: &i64) -> bool {
-    *number == 0
-}
-
-fn is_zero_u32(number: &u32) -> bool {
-    *number == 0
+fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
+    *number == N::default()
 }
 
 async fn hash_kv(registry: &Registry, request: Request<Incoming>) -> Outcome {
@@ -427,15 +415,12 @@ async fn hash_kv(registry: &Registry, request: Request<Incoming>) -> Outcome {
         return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"));
     }
 
-    let bad = |text: &str| ErrorResponse::new(StatusCode::BAD_REQUEST, text);
-    let body = read_body(&registry.link, request.into_body(), SMALL_BODY_BYTES_MAX).await;
-    let body = body.map_err(|_| bad("error reading body"))?;
-    let request: HashRequest =
-        serde_json::from_slice(&body).map_err(|_| bad("error unmarshalling request"))?;
+    let body = read_body(&registry.link, request.into_body(), SMALL_BODY_BYTES_MAX).await?;
+    let request: HashRequest = serde_json::from_slice(&body).map_err(|_| unmarshal_error())?;
 
     let found = registry.link.sink.hash_kv(request.revision).await.map_err(|error| {
         // Between peers, etcd sends the store's errors without this prefix.
-        bad(error.message.strip_prefix("etcdserver: ").unwrap_or(&error.message))
+        bad_request(error.message.strip_prefix("etcdserver: ").unwrap_or(&error.message))
     })?;
     let response = HashResponse {
         header: HashHeader { revision: found.header.as_ref().map_or(0, |header| header.revision) },
@@ -443,7 +428,7 @@ async fn hash_kv(registry: &Registry, request: Request<Incoming>) -> Outcome {
         compact_revision: found.compact_revision,
         hash_revision: found.hash_revision,
     };
-    Ok(with_type(JSON, serde_json::to_vec(&response).expect("a struct of numbers always encodes")))
+    Ok(json(&response))
 }
 
 async fn lease_body(registry: &Registry, request: Request<Incoming>) -> Result<Bytes, ErrorResponse> {
@@ -452,12 +437,12 @@ async fn lease_body(registry: &Registry, request: Request<Incoming>) -> Result<B
     }
     read_body(&registry.link, request.into_body(), SMALL_BODY_BYTES_MAX).await.map_err(|error| match error {
         BodyError::TooLong => ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
-        BodyError::Broken => ErrorResponse::new(StatusCode::BAD_REQUEST, "error reading body"),
+        BodyError::Broken => error.into(),
     })
 }
 
 fn unmarshal_error() -> ErrorResponse {
-    ErrorResponse::new(StatusCode::BAD_REQUEST, "error unmarshalling request")
+    bad_request("error unmarshalling request")
 }
 
 async fn caught_up<T>(registry: &Registry, call: impl Future<Output = T>) -> Result<T, ErrorResponse> {
@@ -475,7 +460,7 @@ async fn renew(registry: &Registry, request: Request<Incoming>) -> Outcome {
             let response = LeaseKeepAliveResponse { header: None, id, ttl };
             Ok(with_type(PROTOBUF, response.encode_to_vec()))
         }
-        Err(error) => Err(ErrorResponse::new(StatusCode::BAD_REQUEST, error.message)),
+        Err(error) => Err(bad_request(error.message)),
     }
 }
 

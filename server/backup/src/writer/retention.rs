@@ -88,9 +88,7 @@ fn expired_predecessors(context: &Context, own: &BaseName) -> io::Result<Vec<Cha
     let may_expire = |id: ChainId| id < own.chain && markers.iter().all(|marker| marker.orphan != id);
     for pair in chains.windows(2).filter(|pair| may_expire(pair[0]) && is_old(pair[1].id)) {
         let chain = Chain::list_end(&*context.target, pair[0])?;
-        let points =
-            chain.bases.iter().map(|base| base.point).chain(chain.segments.iter().map(|name| name.point));
-        if points.max().is_some_and(|end| is_old(end.micros) && end.revision <= own.point.revision) {
+        if chain.points().max().is_some_and(|end| is_old(end.micros) && end.revision <= own.point.revision) {
             expired.push(chain);
         }
     }

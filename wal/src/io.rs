@@ -115,27 +115,54 @@ impl Notifier {
     }
 }
 
-/// Runs pwrite and fdatasync on a dedicated thread, one batch at a time.
+/// A thread that runs jobs in order, and signals each result. Dropping it waits for the submitted jobs.
 #[derive(Debug)]
-pub(crate) struct ThreadedIo {
-    jobs: Option<Sender<Batch>>,
-    done: Receiver<Completion>,
+pub(crate) struct JobThread<J, R> {
+    jobs: Option<Sender<J>>,
+    pub(crate) results: Receiver<R>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl ThreadedIo {
-    pub(crate) fn start(notifier: Notifier, fsync: bool) -> io::Result<ThreadedIo> {
-        let (jobs, inbox) = channel::<Batch>();
-        let (outbox, done) = channel();
-        let thread = std::thread::Builder::new().name("wal-sync".into()).spawn(move || {
-            for batch in inbox {
-                if outbox.send(write_and_sync(batch, fsync)).is_err() {
+impl<J: Send + 'static, R: Send + 'static> JobThread<J, R> {
+    pub(crate) fn spawn(
+        name: &str,
+        notifier: Notifier,
+        run: impl FnMut(J) -> Option<R> + Send + 'static,
+    ) -> io::Result<Self> {
+        let (jobs, inbox) = channel();
+        let (outbox, results) = channel();
+        let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
+            for result in inbox.into_iter().filter_map(run) {
+                if outbox.send(result).is_err() {
                     return;
                 }
                 notifier.notify();
             }
         })?;
-        Ok(ThreadedIo { jobs: Some(jobs), done, thread: Some(thread) })
+        Ok(JobThread { jobs: Some(jobs), results, thread: Some(thread) })
+    }
+
+    pub(crate) fn send(&self, job: J) -> Result<(), WalError> {
+        self.jobs.as_ref().and_then(|jobs| jobs.send(job).ok()).ok_or_else(thread_exited)
+    }
+}
+
+impl<J, R> Drop for JobThread<J, R> {
+    fn drop(&mut self) {
+        self.jobs = None;
+        if let Some(thread) = self.thread.take() {
+            // The panic hook has already reported any panic.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Runs pwrite and fdatasync on a dedicated thread, one batch at a time.
+pub(crate) type ThreadedIo = JobThread<Batch, Completion>;
+
+impl ThreadedIo {
+    pub(crate) fn start(notifier: Notifier, fsync: bool) -> io::Result<ThreadedIo> {
+        JobThread::spawn("wal-sync", notifier, move |batch| Some(write_and_sync(batch, fsync)))
     }
 }
 
@@ -167,27 +194,16 @@ impl BatchIo for ThreadedIo {
     }
 
     fn submit(&mut self, batch: Batch) -> Result<(), WalError> {
-        let jobs = self.jobs.as_ref().ok_or_else(thread_exited)?;
-        jobs.send(batch).map_err(|_| thread_exited())
+        self.send(batch)
     }
 
     fn reap(&mut self, done: &mut Vec<Completion>) -> Result<(), WalError> {
-        done.extend(self.done.try_iter());
+        done.extend(self.results.try_iter());
         Ok(())
     }
 
     fn name(&self) -> &'static str {
         "sync"
-    }
-}
-
-impl Drop for ThreadedIo {
-    fn drop(&mut self) {
-        self.jobs = None;
-        if let Some(thread) = self.thread.take() {
-            // The panic hook has already reported any panic.
-            let _ = thread.join();
-        }
     }
 }
 

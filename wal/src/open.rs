@@ -11,7 +11,7 @@ use crate::error::{WalError, io_error};
 use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
 use crate::names::{self, SegmentName};
 use crate::options::{IoChoice, Options};
-use crate::prepare::{Preparer, PreparerConfig, zeroing_step};
+use crate::prepare::{Preparer, zeroing_step};
 use crate::read_buffer::CHUNK_BYTES;
 use crate::record::{BLOCK_BYTES, Encoder, SECTOR_BYTES, encode_header};
 use crate::recover::{Reader, Verdict};
@@ -76,17 +76,10 @@ fn start(
     initial: InitialState,
 ) -> Result<Wal, WalError> {
     let IoPath { io, notifier, direct, simulated } = io_path;
-    let config = PreparerConfig {
-        disk: options.disk.clone(),
-        dir: options.dir.clone(),
-        segment_bytes: options.segment_bytes,
-        batch_bytes: batch_bytes(options.segment_bytes),
-        direct,
-        fsync: options.fsync,
-    };
+    let batch_bytes = batch_bytes(options.segment_bytes);
 
     let segment = Arc::new(segment);
-    let mut preparer = Preparer::start(config, notifier.clone(), !simulated)?;
+    let mut preparer = Preparer::start(&options, batch_bytes, direct, notifier.clone(), !simulated)?;
     if segment.frontier() != NO_FRONTIER {
         preparer.zero_remainder(segment.clone())?;
     }

@@ -12,14 +12,13 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
 
 use trilith_disk::{AlignedBuf, Disk, File, Open};
 
 use crate::error::{WalError, io_error};
-use crate::io::{Notifier, thread_exited};
+use crate::io::{JobThread, Notifier, thread_exited};
 use crate::names::SegmentName;
+use crate::options::Options;
 use crate::record::BLOCK_BYTES;
 use crate::segment::{NO_FRONTIER, Segment};
 use crate::zeroing_pace::{self, SharedProgress, ZeroingPace};
@@ -93,18 +92,6 @@ struct Worker {
     stop: Arc<AtomicBool>,
     status: Arc<WorkerStatus>,
     notifier: Notifier,
-}
-
-/// The worker's configuration.
-#[derive(Debug)]
-pub(crate) struct PreparerConfig {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) dir: PathBuf,
-    pub(crate) segment_bytes: u64,
-    /// The batch size limit. Only a single record can exceed it.
-    pub(crate) batch_bytes: u64,
-    pub(crate) direct: bool,
-    pub(crate) fsync: bool,
 }
 
 impl Worker {
@@ -284,16 +271,15 @@ impl Worker {
     /// physically written.
     fn preallocate(&self, path: &Path) -> Result<Segment, WalError> {
         let segment = Segment::open(&*self.disk, path, Open::OpenOrCreate, self.direct)?;
-        let set_len = |len: u64| segment.file().set_len(len).map_err(io_error("truncate", path));
-        let len = segment.file().len().map_err(io_error("stat", path))?;
+        let len = segment.len()?;
         if len > self.segment_bytes {
-            set_len(self.segment_bytes)?;
+            segment.truncate(self.segment_bytes)?;
         }
 
         match self.fill(&segment, len) {
             Err(e) if e.is_full() && len < self.segment_bytes => {
                 // Free the partial allocation: a smaller write may need the space.
-                set_len(len)?;
+                segment.truncate(len)?;
                 Err(e)
             }
             filled => filled.map(|()| segment),
@@ -378,7 +364,7 @@ impl Worker {
 
 #[derive(Debug)]
 enum Executor {
-    Thread { jobs: Option<Sender<Job>>, installed: Receiver<Installed>, thread: Option<JoinHandle<()>> },
+    Thread(JobThread<Job, Installed>),
     Inline { worker: Box<Worker>, installed: VecDeque<Installed> },
 }
 
@@ -386,7 +372,7 @@ enum Executor {
 #[derive(Debug)]
 pub(crate) struct Preparer {
     executor: Executor,
-    pace: ZeroingPace,
+    pub(crate) pace: ZeroingPace,
     /// The number of submitted jobs.
     submitted: u64,
     /// `submitted` as of the latest job that recycles a segment.
@@ -396,13 +382,15 @@ pub(crate) struct Preparer {
 }
 
 impl Preparer {
-    /// Starts the worker, on its own thread if `thread` is true.
+    /// Starts the worker, on its own thread if `thread` is true. Only a single record can exceed `batch_bytes`.
     pub(crate) fn start(
-        config: PreparerConfig,
+        options: &Options,
+        batch_bytes: u64,
+        direct: bool,
         notifier: Notifier,
         thread: bool,
     ) -> Result<Preparer, WalError> {
-        let PreparerConfig { disk, dir, segment_bytes, batch_bytes, direct, fsync } = config;
+        let Options { disk, dir, segment_bytes, fsync, .. } = options.clone();
         let (stop, status) = (Arc::new(AtomicBool::new(false)), Arc::new(WorkerStatus::default()));
         let progress = SharedProgress::new();
         let mut worker = Worker {
@@ -424,21 +412,8 @@ impl Preparer {
         worker.adopt_temporary_files()?;
 
         let executor = if thread {
-            let (jobs, inbox) = channel::<Job>();
-            let (outbox, installed) = channel();
-            let body = move || {
-                for job in inbox {
-                    if let Some(result) = worker.run(job) {
-                        if outbox.send(result).is_err() {
-                            return;
-                        }
-                        worker.notifier.notify();
-                    }
-                }
-            };
-            let thread = std::thread::Builder::new().name("wal-prepare".into()).spawn(body);
-            let thread = thread.map_err(io_error("start a thread for", &dir))?;
-            Executor::Thread { jobs: Some(jobs), installed, thread: Some(thread) }
+            let thread = JobThread::spawn("wal-prepare", worker.notifier.clone(), move |job| worker.run(job));
+            Executor::Thread(thread.map_err(io_error("start a thread for", &dir))?)
         } else {
             Executor::Inline { worker: Box::new(worker), installed: VecDeque::new() }
         };
@@ -450,15 +425,10 @@ impl Preparer {
     fn submit(&mut self, job: Job) -> Result<(), WalError> {
         self.submitted += 1;
         match &mut self.executor {
-            Executor::Thread { jobs, .. } => {
-                let jobs = jobs.as_ref().ok_or_else(thread_exited)?;
-                jobs.send(job).map_err(|_| thread_exited())
-            }
-            Executor::Inline { worker, installed } => {
-                installed.extend(worker.run(job));
-                Ok(())
-            }
+            Executor::Thread(thread) => thread.send(job)?,
+            Executor::Inline { worker, installed } => installed.extend(worker.run(job)),
         }
+        Ok(())
     }
 
     /// Whether a request is pending for lack of space.
@@ -469,21 +439,6 @@ impl Preparer {
     /// Whether all jobs have finished. Any request that is still pending then waits for space.
     pub(crate) fn is_idle(&self) -> bool {
         self.status.done.load(Ordering::Acquire) == self.submitted
-    }
-
-    /// Reports the offset that the writer has reached or is waiting to reach.
-    pub(crate) fn report_position(&mut self, bytes: u64) {
-        self.pace.report_position(bytes);
-    }
-
-    /// Reports the size of a submitted batch.
-    pub(crate) fn record_batch(&mut self, bytes: u64) {
-        self.pace.record_batch(bytes);
-    }
-
-    /// Whether batches are large enough to skip zeroing.
-    pub(crate) fn skips_zeroing(&self) -> bool {
-        self.pace.large()
     }
 
     /// Preallocates and zeroes the current segment from its frontier to its end.
@@ -531,7 +486,7 @@ impl Preparer {
     /// Returns the requested segment once it is installed.
     pub(crate) fn installed(&mut self) -> Option<Installed> {
         let installed = match &mut self.executor {
-            Executor::Thread { installed, .. } => installed.try_recv().ok(),
+            Executor::Thread(thread) => thread.results.try_recv().ok(),
             Executor::Inline { installed, .. } => installed.pop_front(),
         }?;
         self.pace.start_segment();
@@ -541,14 +496,8 @@ impl Preparer {
 
 impl Drop for Preparer {
     fn drop(&mut self) {
+        // Dropping the executor then waits for the worker.
         self.stop.store(true, Ordering::Relaxed);
         self.pace.hurry();
-        if let Executor::Thread { jobs, thread, .. } = &mut self.executor {
-            *jobs = None;
-            if let Some(thread) = thread.take() {
-                // The panic hook has already reported any panic.
-                let _ = thread.join();
-            }
-        }
     }
 }

@@ -455,8 +455,11 @@ impl Wal {
 
     /// Keeps a buffer for reuse. Large ones are kept only while batches are large.
     fn keep_buffer(&mut self, buf: AlignedBuf) {
-        let limit =
-            if self.preparer.skips_zeroing() { MAX_SPARE_BUFFER_BYTES } else { SMALL_SPARE_BUFFER_BYTES };
+        let limit = if self.preparer.pace.skips_zeroing() {
+            MAX_SPARE_BUFFER_BYTES
+        } else {
+            SMALL_SPARE_BUFFER_BYTES
+        };
         self.spare_buffers.push(buf);
         self.spare_buffers.retain(|buf| buf.capacity() <= limit);
         self.spare_buffers.truncate(MAX_SPARE_BUFFERS);
@@ -474,7 +477,7 @@ impl Wal {
             self.next_requested = false;
 
             let zeroed = self.segment.frontier();
-            if zeroed != NO_FRONTIER && self.preparer.skips_zeroing() {
+            if zeroed != NO_FRONTIER && self.preparer.pace.skips_zeroing() {
                 self.segment.set_frontier(NO_FRONTIER);
             } else if zeroed != NO_FRONTIER {
                 // Zeroing was skipped because batches were large, but they are small now.
@@ -531,7 +534,7 @@ impl Wal {
                         range.end.next_multiple_of(BLOCK_BYTES as u64),
                         "a write covers whole blocks"
                     );
-                    self.preparer.record_batch(new_bytes);
+                    self.preparer.pace.record_batch(new_bytes);
                     self.in_flight.submit(ticket);
                     self.batch_starts[ticket as usize % MAX_IN_FLIGHT] = range.start;
                     self.submitted_end = range.end;
@@ -543,7 +546,7 @@ impl Wal {
                 }
                 Some(waiting) => {
                     if let Queued::Batch { range, .. } = &waiting {
-                        self.preparer.report_position(range.end);
+                        self.preparer.pace.report_position(range.end);
                     }
                     self.queue.push_front(waiting);
                     break;
@@ -556,7 +559,7 @@ impl Wal {
     /// Requests the next segment once a quarter of the current one is used. That is early enough, and a mostly idle
     /// log never pays for a second segment.
     fn prepare_ahead(&mut self, offset: u64) -> Result<(), WalError> {
-        self.preparer.report_position(offset);
+        self.preparer.pace.report_position(offset);
         if !self.next_requested && offset > self.options.segment_bytes / 4 {
             self.next_requested = true;
             self.preparer.prepare()?;

@@ -110,8 +110,8 @@ impl ZeroingPace {
         }
     }
 
-    /// Whether batches are large.
-    pub(crate) fn large(&self) -> bool {
+    /// Whether batches are large enough to skip zeroing.
+    pub(crate) fn skips_zeroing(&self) -> bool {
         self.large
     }
 
@@ -179,13 +179,13 @@ mod tests {
         let waiting = progress.clone();
         let worker = std::thread::spawn(move || waiting.wait_for(SEGMENT));
         for _ in 0..AVERAGE_WINDOW_BYTES / LARGE_BATCH_BYTES {
-            assert!(!pace.large());
+            assert!(!pace.skips_zeroing());
             pace.record_batch(LARGE_BATCH_BYTES);
         }
-        assert!(worker.join().unwrap() && pace.large());
+        assert!(worker.join().unwrap() && pace.skips_zeroing());
         for _ in 0..AVERAGE_WINDOW_BYTES / 4096 {
             pace.record_batch(4096);
         }
-        assert!(!pace.large() && !progress.wait_for(0));
+        assert!(!pace.skips_zeroing() && !progress.wait_for(0));
     }
 }

@@ -92,8 +92,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/process/src/worker.rs", THREAD, "work that a recovery waits for"),
     ("tests/sim/src/bin/", CLOCK, "reports the simulator's speed"),
     ("wal/src/io.rs", CLOCK, "the histogram of sync times"),
-    ("wal/src/io.rs", THREAD, "writes and syncs without io_uring"),
-    ("wal/src/prepare.rs", THREAD, "prepares segments in the background"),
+    ("wal/src/io.rs", THREAD, "prepares segments, and writes and syncs without io_uring"),
     ("wal/src/uring.rs", CLOCK, "the histogram of sync times"),
 ];
 

@@ -144,6 +144,10 @@ pub(crate) fn classify(evidence: &Evidence) -> &'static Case {
 pub(crate) struct SegmentEnd {
     /// End of the last good record.
     pub(crate) at: usize,
+    /// Describes the invalid record at `at`.
+    pub(crate) what: &'static str,
+    /// The evidence in the segment. [`Reader::read`] adds that of the store.
+    pub(crate) evidence: Evidence,
     pub(crate) verdict: Verdict,
     /// Only zeros follow this offset.
     pub(crate) data_end: usize,
@@ -159,17 +163,6 @@ enum StopReason<'a> {
     Checksum(Record<'a>),
 }
 
-/// A [`SegmentEnd`] before the verdict.
-pub(crate) struct Scanned {
-    pub(crate) at: usize,
-    /// Describes the invalid record at `at`.
-    pub(crate) what: &'static str,
-    /// The evidence in the segment. The caller adds that of the store.
-    pub(crate) evidence: Evidence,
-    pub(crate) data_end: usize,
-    tail: Vec<u8>,
-}
-
 /// Calls `each` with every record from the offset `from` on, up to the first invalid one.
 pub(crate) fn scan<E: From<WalError>>(
     segment: &Segment,
@@ -177,7 +170,7 @@ pub(crate) fn scan<E: From<WalError>>(
     last: bool,
     checksums: &mut Checksums,
     mut each: impl FnMut(usize, &Record<'_>) -> Result<(), E>,
-) -> Result<Scanned, E> {
+) -> Result<SegmentEnd, E> {
     let mut buffer = ReadBuffer::new(segment)?.starting_at(from);
     let mut at = from;
     let mut count = if from == 0 { 0 } else { HEADER_TYPES.len() };
@@ -235,11 +228,12 @@ pub(crate) fn scan<E: From<WalError>>(
         beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
         store_is_ahead: false,
     };
-    Ok(Scanned { at, what, evidence, data_end, tail: buffer.into_vec(tail_start..at) })
+    let verdict = classify(&evidence).verdict;
+    Ok(SegmentEnd { at, what, evidence, verdict, data_end, tail: buffer.into_vec(tail_start..at) })
 }
 
 /// Replays consecutive segments.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Reader {
     /// The index of the caller's state, or of a snapshot that was installed later.
     after: u64,
@@ -260,18 +254,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(after: u64, first: &SegmentName) -> Reader {
-        Reader {
-            after,
-            history: History::default(),
-            checksums: Checksums::default(),
-            metadata: None,
-            hard_state: raftpb::HardState::default(),
-            entries: Vec::new(),
-            snapshots: Vec::new(),
-            last_index: first.index.saturating_sub(1),
-            snapshot_index: 0,
-            keeps_data: true,
-        }
+        Reader { after, last_index: first.index.saturating_sub(1), keeps_data: true, ..Reader::default() }
     }
 
     /// An encoder that continues after the replayed records.
@@ -312,12 +295,13 @@ impl Reader {
     ) -> Result<SegmentEnd, WalError> {
         self.last_index = self.last_index.max(name.index.saturating_sub(1));
         let mut checksums = std::mem::take(&mut self.checksums);
-        let Scanned { at, what, evidence, data_end, tail } =
+        let mut end =
             scan(segment, 0, last, &mut checksums, |at, record| self.replay_record(name, at, record))?;
         self.checksums = checksums;
 
-        let case = classify(&Evidence { store_is_ahead: self.after > self.last_index, ..evidence });
-        Ok(SegmentEnd { at, verdict: case.report(&name.path, at, what)?, data_end, tail })
+        end.evidence.store_is_ahead = self.after > self.last_index;
+        let verdict = classify(&end.evidence).report(&name.path, end.at, end.what)?;
+        Ok(SegmentEnd { verdict, ..end })
     }
 
     /// Replays a record with a valid checksum. The checksum does not cover the type, so the message is validated

@@ -14,7 +14,7 @@ use crate::inspect::{Item, decode};
 use crate::names::{self, SegmentName};
 use crate::open::find_history_start;
 use crate::record::{BLOCK_BYTES, Checksums, Encoder, encode_header};
-use crate::recover::{Reader, Verdict, classify, scan};
+use crate::recover::{Reader, Verdict, scan};
 use crate::segment::Segment;
 use crate::types::{EntryRef, Metadata};
 
@@ -35,7 +35,7 @@ pub fn survey(disk: &dyn Disk, dir: &Path, mut each: impl FnMut(Item)) -> Result
 
         is_damaged |= match end {
             Err(error) if error.is_unreadable() => true,
-            end => classify(&end?.evidence).verdict == Verdict::Reject,
+            end => end?.verdict == Verdict::Reject,
         };
     }
     Ok(is_damaged)

@@ -18,7 +18,7 @@ use trilith_proto::raftpb;
 use crate::error::WalError;
 use crate::names;
 use crate::read_buffer::ReadBuffer;
-use crate::record::{self, Checksums, Frame, fields};
+use crate::record::{self, Checksums, fields};
 use crate::segment::Segment;
 use crate::writer::Wal;
 
@@ -139,18 +139,8 @@ impl Scan<'_> {
         loop {
             self.buffer.load_frame(self.at, self.at)?;
             let (start, bytes) = self.buffer.contents();
-            let record = match record::parse(bytes, self.at - start) {
-                Frame::Record(record) => record,
-                Frame::End => return Ok(None),
-                Frame::Bad(error) => return Err(self.damaged(error.what)),
-            };
-
-            if !self.checksums.verify_crc(&record) {
-                return Err(self.damaged("a record's checksum is wrong"));
-            }
-            if let Err(error) = self.checksums.verify_types(&record) {
-                return Err(self.damaged(error.what));
-            }
+            let read = self.checksums.read(bytes, self.at - start);
+            let Some(record) = read.map_err(|what| self.damaged(what))? else { return Ok(None) };
 
             let entry = match record.kind {
                 record::ENTRY => Some(entry(record.data).ok_or_else(|| self.damaged("malformed entry"))?),

@@ -337,6 +337,16 @@ impl Checksums {
         Checksums { crc: Some(record.crc), types: 0, mid_batch: true }
     }
 
+    /// Parses and verifies the record at `at`. None at the end of the written part. The error describes the damage.
+    pub(crate) fn read<'a>(&mut self, file: &'a [u8], at: usize) -> Result<Option<Record<'a>>, &'static str> {
+        match parse(file, at) {
+            Frame::End => Ok(None),
+            Frame::Bad(error) => Err(error.what),
+            Frame::Record(record) if !self.verify_crc(&record) => Err("a record's checksum is wrong"),
+            Frame::Record(record) => self.verify_types(&record).map(|()| Some(record)).map_err(|e| e.what),
+        }
+    }
+
     /// Verifies a record's checksum, and advances the rolling checksum if it matches.
     pub(crate) fn verify_crc(&mut self, record: &Record<'_>) -> bool {
         let next = match (self.crc, record.kind) {

@@ -12,7 +12,7 @@ use trilith_disk::{Disk, File, Open};
 use crate::error::is_unreadable;
 use crate::names::SegmentName;
 use crate::read_buffer::nonzero_len;
-use crate::record::{self, BLOCK_BYTES, Checksums, Frame, frame_len};
+use crate::record::{BLOCK_BYTES, Checksums, frame_len};
 use crate::writer::Wal;
 
 /// How much one step reads, unless a single record is longer.
@@ -140,20 +140,12 @@ impl ScrubStep {
             if *at > start && frame_bytes(rest) > rest.len() {
                 return Ok(Outcome::Unfinished);
             }
-            let record = match record::parse(rest, 0) {
-                Frame::Record(record) => record,
-                Frame::End if self.durable_end.is_none() && *at > 0 => break,
-                Frame::End => return Ok(Outcome::Damaged("a record is missing")),
-                Frame::Bad(error) => return Ok(Outcome::Damaged(error.what)),
-            };
-
-            if !checksums.verify_crc(&record) {
-                return Ok(Outcome::Damaged("a record's checksum is wrong"));
+            match checksums.read(rest, 0) {
+                Ok(Some(record)) => *at += record.end,
+                Ok(None) if self.durable_end.is_none() && *at > 0 => break,
+                Ok(None) => return Ok(Outcome::Damaged("a record is missing")),
+                Err(what) => return Ok(Outcome::Damaged(what)),
             }
-            if let Err(error) = checksums.verify_types(&record) {
-                return Ok(Outcome::Damaged(error.what));
-            }
-            *at += record.end;
         }
 
         *part = if self.durable_end.is_some() { Part::Unwritten } else { Part::Zeros };

@@ -170,49 +170,29 @@ impl<'a> Scrubber<'a> {
         match root {
             TreeRoot::Empty => {}
             TreeRoot::Memory(node) => self.node(&NodeRef::Dirty(node), from),
-            TreeRoot::Disk(link) => self.subtree(Location::Disk(*link), None, from),
+            TreeRoot::Disk(link) => self.page(link, from),
         }
     }
 
-    /// Scrubs a subtree from the key `from` on. `parent` has the parent node and the subtree's index in it.
-    fn subtree(&mut self, location: Location<Link>, parent: Option<(&NodeRef<'a>, usize)>, from: &[u8]) {
-        match (location, parent) {
-            (Location::Disk(link), _) => {
-                let (source, tree) = (self.tree.source, self.tree.id as u8);
-                self.count(PAGE as u64);
-                let level = parent.map(|(parent, _)| parent.page().level() - 1);
-                match source.page_on_disk(&link, tree, level).map(NodeRef::Cached) {
-                    Ok(node) => {
-                        if let Some((parent, i)) = parent
-                            && let Err(error) =
-                                self.tree.fits(&node, parent, i, || Some(Bounds::of(&self.path)))
-                        {
-                            self.damaged(
-                                link.page,
-                                self.span(Some((parent, i))),
-                                &error,
-                                PageHint::Contradiction,
-                            );
-                        }
-                        self.below(&node, parent, from);
-                    }
-                    Err(error) => {
-                        let hint = parent.map_or(PageHint::ROOT, |(parent, i)| parent.page_hint(i));
-                        self.damaged(link.page, self.span(parent), &error, hint);
-                    }
+    /// Scrubs the page at the end of the path and its subtree, from the key `from` on.
+    fn page(&mut self, link: &Link, from: &[u8]) {
+        self.count(PAGE as u64);
+        let level = self.path.last().map(|(parent, _)| parent.page().level() - 1);
+
+        match self.tree.source.page_on_disk(link, self.tree.id as u8, level).map(NodeRef::Cached) {
+            Ok(node) => {
+                if let Some(((parent, i), above)) = self.path.split_last()
+                    && let Err(error) = self.tree.fits(&node, parent, *i, || Some(Bounds::of(above)))
+                {
+                    self.damaged(link.page, self.span(), &error, PageHint::Contradiction);
                 }
+                self.node(&node, from);
             }
-            (Location::Memory(location), Some((NodeRef::Dirty(node), _))) => {
-                self.below(&NodeRef::Dirty(node.child_at(location)), parent, from);
+            Err(error) => {
+                let hint = self.path.last().map_or(PageHint::ROOT, |(parent, i)| parent.page_hint(*i));
+                self.damaged(link.page, self.span(), &error, hint);
             }
-            (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
         }
-    }
-
-    fn below(&mut self, node: &NodeRef<'a>, parent: Option<(&NodeRef<'a>, usize)>, from: &[u8]) {
-        self.path.extend(parent.map(|(parent, i)| (parent.clone(), i)));
-        self.node(node, from);
-        self.path.truncate(self.path.len() - usize::from(parent.is_some()));
     }
 
     fn node(&mut self, node: &NodeRef<'a>, from: &[u8]) {
@@ -243,7 +223,16 @@ impl<'a> Scrubber<'a> {
                 self.next = Some(key.to_vec());
                 return;
             }
-            self.subtree(page.child(i), Some((node, i)), from);
+
+            self.path.push((node.clone(), i));
+            match (page.child(i), node) {
+                (Location::Disk(link), _) => self.page(&link, from),
+                (Location::Memory(at), NodeRef::Dirty(node)) => {
+                    self.node(&NodeRef::Dirty(node.child_at(at)), from)
+                }
+                (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
+            }
+            self.path.pop();
             if self.next.is_some() {
                 return;
             }
@@ -264,10 +253,9 @@ impl<'a> Scrubber<'a> {
         }
     }
 
-    /// The keys of the current node, or of one of its children. An unreadable bound counts as none.
-    fn span(&self, child: Option<(&NodeRef<'a>, usize)>) -> KeySpan {
-        let bounds =
-            child.into_iter().fold(Bounds::of(&self.path), |bounds, (node, i)| bounds.of_child(node, i));
+    /// The keys of the current node. An unreadable bound counts as none.
+    fn span(&self) -> KeySpan {
+        let bounds = Bounds::of(&self.path);
         let key = |(node, i)| self.tree.key(&node, i).ok().map(|key| key.to_vec());
         KeySpan { from: bounds.from.and_then(key), to: bounds.to.and_then(key) }
     }
@@ -276,7 +264,7 @@ impl<'a> Scrubber<'a> {
     fn span_of_cell(&self, node: &NodeRef<'a>, i: usize) -> KeySpan {
         match self.tree.key(node, i) {
             Ok(key) if node.page().is_leaf() => KeySpan::single(&key),
-            _ => self.span(None),
+            _ => self.span(),
         }
     }
 

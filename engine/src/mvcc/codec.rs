@@ -63,6 +63,11 @@ impl RevisionKey {
     }
 }
 
+/// Decodes a key of bucket `key`: the revision, and whether the entry is a tombstone.
+pub fn parse_revision_key(key: &[u8]) -> Option<(Revision, bool)> {
+    RevisionKey::parse(key)
+}
+
 impl std::ops::Deref for RevisionKey {
     type Target = [u8];
     fn deref(&self) -> &[u8] {

@@ -16,7 +16,6 @@
 pub(crate) mod codec;
 mod compact;
 mod hash;
-mod inspect;
 mod key_usage;
 mod migrate;
 mod obsolete;
@@ -29,8 +28,8 @@ mod scan;
 mod txn;
 mod usage;
 
+pub use codec::parse_revision_key;
 pub use hash::BUCKETS;
-pub use inspect::parse_revision_key;
 pub use migrate::MigrationScan;
 pub use obsolete::CompactionJob;
 pub use pairs::Pairs;
@@ -39,8 +38,8 @@ pub use scan::ChangeRef;
 pub use txn::Txn;
 pub use usage::Usage;
 
-pub(crate) use inspect::current_revisions;
 pub(crate) use rebuild::{Indexer, bump_revision, index_record, indexed};
+pub(crate) use reconstruct::current_revisions;
 
 use bytes::Bytes;
 

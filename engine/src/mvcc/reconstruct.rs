@@ -13,12 +13,15 @@ use super::read::parse_index_key;
 use super::rebuild::index_record;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
+use crate::file::source::Source;
 use crate::mvcc_state::{Chunks, Revision};
 use crate::page::Sums;
 use crate::page::order::Order;
 use crate::root::View;
 use crate::scrub::KeySpan;
+use crate::tree::cursor::Cursor;
 use crate::tree::lengths;
+use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::TreeId;
 
 /// A key and a value of a tree.
@@ -128,14 +131,15 @@ pub(crate) fn scan(view: View<'_>, tree: TreeId, parts: &mut [Reconstruction]) -
     }
 
     let (compacted, mut key) = (view.compact_revision(), Vec::new());
+    let index = || view.seek(TreeId::Index, b"");
     match tree {
-        TreeId::Key if view.finished_compaction()? < compacted => scan_index(view, |entry| {
+        TreeId::Key if view.finished_compaction()? < compacted => scan_index(index()?, |entry| {
             let revision = RevisionKey::new(entry.revision, entry.live.is_none());
             if let Some(part) = covering(parts, |part| &part.span, order, &revision) {
                 part.add_revision(&revision, &entry, compacted);
             }
         })?,
-        TreeId::LeaseKey => scan_index(view, |entry| {
+        TreeId::LeaseKey => scan_index(index()?, |entry| {
             let Some(live) = entry.live.filter(|live| live.lease != 0 && entry.next.is_none()) else {
                 return;
             };
@@ -185,8 +189,21 @@ impl Indexed<'_> {
     }
 }
 
-fn scan_index(view: View<'_>, mut each: impl FnMut(Indexed<'_>)) -> Result<(), StoreError> {
-    let mut cursor = view.seek(TreeId::Index, b"")?;
+/// Calls `each` with every live user key, and the key in tree `Key` of its current value. Reads only the index.
+pub(crate) fn current_revisions(
+    source: &Source,
+    index: &TreeRoot,
+    each: &mut impl FnMut(&[u8], &[u8]),
+) -> Result<(), StoreError> {
+    let tree = Tree::new(source, TreeId::Index).with_mode(ReadMode::SinglePass);
+    scan_index(Cursor::at_or_after(tree, index, b"")?, |entry| {
+        if entry.live.is_some() && entry.next.is_none() {
+            each(entry.key, &RevisionKey::new(entry.revision, false));
+        }
+    })
+}
+
+fn scan_index(mut cursor: Cursor<'_>, mut each: impl FnMut(Indexed<'_>)) -> Result<(), StoreError> {
     while let Some(entry) = cursor.key_value()? {
         let ((key, revision), live) = (parse_index_key(&entry)?, codec::index_value(&cursor)?);
         cursor.next()?;

@@ -22,7 +22,6 @@ use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, RemovalList};
 use crate::root::{State, View};
-use crate::tree::cursor::Cursor;
 use crate::tree::edit::bulk::{self, SortedKeys};
 use crate::tree_id::TreeId;
 
@@ -248,32 +247,20 @@ impl<'a> Scan<'a> {
         }
 
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        let mut cursor = self.view.seek(TreeId::Key, &start)?;
-        while self.is_covered(&cursor)? {
-            let pair = cursor.value()?;
-            let key =
-                pair.as_deref().and_then(|pair| Some(&pair[codec::key_of_pair(pair)?])).ok_or_else(|| {
-                    inconsistent(TreeId::Key, "malformed pair", cursor.key().unwrap_or_default())
-                })?;
-            bytes += key.len();
-            if bytes > self.limit.bytes {
-                return Ok(None);
-            }
-            keys.push(key.to_vec());
-            cursor.next()?;
+        let last = Revision { main: self.target, sub: i64::MAX };
+        self.view.scan_changes(Revision { main: finished, sub: 0 }, last, &mut |change| {
+            bytes += change.key.len();
+            let fits = bytes <= self.limit.bytes;
+            keys.extend(fits.then(|| change.key.to_vec()));
+            Ok(fits)
+        })?;
+        if bytes > self.limit.bytes {
+            return Ok(None);
         }
 
         keys.sort_unstable();
         keys.dedup();
         Ok(Some(keys))
-    }
-
-    /// Whether the cursor is at an entry of tree `Key` that the compaction covers.
-    fn is_covered(&self, cursor: &Cursor<'_>) -> Result<bool, StoreError> {
-        let Some(entry) = cursor.key() else { return Ok(false) };
-        let (revision, _) =
-            RevisionKey::parse(entry).ok_or_else(|| inconsistent(TreeId::Key, "malformed key", entry))?;
-        Ok(revision.main <= self.target)
     }
 
     /// Finds the obsolete revisions of one key.

@@ -244,18 +244,8 @@ impl<'f> Entries<'f> {
     /// Returns the next entry. Errors: Io, Damaged.
     #[allow(clippy::should_implement_trait)] // `Iterator` cannot lend from itself.
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, BoltError> {
-        let taken = match self.descend() {
-            Ok(()) => self.take(),
-            Err(error) => Err(error),
-        };
-        let element = match taken {
-            Ok(Some(element)) => element,
-            Ok(None) => return Ok(None),
-            Err(error) => {
-                self.path.clear();
-                return Err(error);
-            }
-        };
+        let taken = self.descend().and_then(|()| self.take());
+        let Some(element) = taken.inspect_err(|_| self.path.clear())? else { return Ok(None) };
 
         let Some((page, _)) = self.path.last() else { return Ok(None) };
         let at = element.key + element.key_len;

@@ -52,7 +52,6 @@ impl BoltFile {
         let len = file.len().map_err(io("read the length"))?;
         let damaged = |field, problem| BoltError::Damaged { path: path.to_owned(), page: 0, field, problem };
 
-        let mut newest: Option<Meta> = None;
         let first = read_meta(file.as_ref(), 0, len).map_err(io("read a meta page"))?;
         let offsets =
             first.map_or_else(|| (9..=16).map(|shift| 1 << shift).collect(), |meta| vec![meta.page_size]);
@@ -62,9 +61,7 @@ impl BoltFile {
             let meta = read_meta(file.as_ref(), offset, len).map_err(io("read a meta page"))?;
             found.push(meta.filter(|meta| meta.page_size == offset));
         }
-        for meta in found.into_iter().flatten() {
-            newest = Some(newest.filter(|newest| newest.txid >= meta.txid).unwrap_or(meta));
-        }
+        let newest = found.into_iter().flatten().min_by_key(|meta| std::cmp::Reverse(meta.txid));
 
         let meta = newest.ok_or_else(|| {
             damaged(

@@ -184,15 +184,6 @@ pub(crate) struct Released {
     pub(crate) blob_bytes: usize,
 }
 
-impl Released {
-    fn add(&mut self, node: &mut Node, location: Location<LargeRef>) {
-        match location {
-            Location::Disk(large) => self.extents.push(large.extent),
-            Location::Memory(location) => self.blob_bytes += node.take_blob(location).held_bytes(),
-        }
-    }
-}
-
 const POOLED_IS_UNSHARED: &str = "a pooled node is not shared";
 
 /// Mutable access to a node that was just taken from the pool.
@@ -392,27 +383,20 @@ impl Node {
     }
 
     pub(crate) fn remove_entry(&mut self, i: usize) -> Released {
-        let released = self.release_key(i);
-        let released = self.release_value(i, released);
+        let released = self.release(&[i]);
         self.edit().remove(i);
         released
     }
 
     /// Removes entries, given in ascending order.
     pub(crate) fn remove_entries(&mut self, cells: &[usize]) -> Released {
-        let mut released = Released::default();
-        for &i in cells {
-            let of_key = self.release_key(i);
-            released.extents.extend(of_key.extents);
-            released.blob_bytes += of_key.blob_bytes;
-            released = self.release_value(i, released);
-        }
+        let released = self.release(cells);
         self.edit().remove_many(cells);
         released
     }
 
     pub(crate) fn remove_child(&mut self, i: usize) -> (Child, Released) {
-        let released = self.release_key(i);
+        let released = self.release(&[i]);
         let child = match self.child(i) {
             Location::Disk(link) => Child::Disk(link),
             Location::Memory(location) => Child::Memory(self.children.take(location)),
@@ -423,23 +407,28 @@ impl Node {
 
     /// Removes the key from the first cell of a branch.
     pub(crate) fn blank_first_key(&mut self) -> Released {
-        let released = self.release_key(0);
+        let released = self.release(&[0]);
         self.edit().blank_key(0);
         released
     }
 
-    fn release_key(&mut self, i: usize) -> Released {
+    /// Gives up the large keys and values of cells that are about to lose them.
+    fn release(&mut self, cells: &[usize]) -> Released {
         let mut released = Released::default();
-        if self.page().key(i).1 {
-            let (location, _) = self.page().large_key(i);
-            released.add(self, location);
-        }
-        released
-    }
+        for &i in cells {
+            let page = self.page();
+            let key = page.key(i).1.then(|| page.large_key(i).0);
+            let value = match page.is_leaf().then(|| page.value(i)) {
+                Some(CellValue::Large(location, _)) => Some(location),
+                _ => None,
+            };
 
-    fn release_value(&mut self, i: usize, mut released: Released) -> Released {
-        if let CellValue::Large(location, _) = self.page().value(i) {
-            released.add(self, location);
+            for location in key.into_iter().chain(value) {
+                match location {
+                    Location::Disk(large) => released.extents.push(large.extent),
+                    Location::Memory(at) => released.blob_bytes += self.take_blob(at).held_bytes(),
+                }
+            }
         }
         released
     }

@@ -154,7 +154,7 @@ impl<'a> View<'a> {
     /// The length of a key's value, without reading a large one. Errors: Io, Corrupt.
     pub fn value_len(&self, tree: TreeId, key: &[u8]) -> Result<Option<usize>, StoreError> {
         let (tree, root) = self.tree(tree);
-        tree.value_len(root, key)
+        Ok(tree.find(root, key)?.map(|(leaf, i)| leaf.page().value_len(i)))
     }
 
     /// At the first entry with a key >= `key`. Errors: Io, Corrupt.

@@ -14,7 +14,8 @@ impl View<'_> {
     /// Brings the pair of a put into the cache, without decompressing it. Errors: NotCached, Io, Corrupt.
     pub fn load_pair(&self, revision: Revision) -> Result<(), StoreError> {
         let (tree, root) = self.tree(TreeId::Key);
-        tree.load_value(root, &RevisionKey::new(revision, false))
+        let found = tree.find(root, &RevisionKey::new(revision, false))?;
+        found.map_or(Ok(()), |(leaf, i)| tree.load_cell(&leaf, i))
     }
 
     /// Loads the pages that a put, delete or compare of one key will read. `lease` is the lease of a put, or 0.

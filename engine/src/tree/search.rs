@@ -354,18 +354,7 @@ impl<'a> Tree<'a> {
         }))
     }
 
-    /// The length of a key's value, without reading a large one.
-    pub(crate) fn value_len(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<usize>, StoreError> {
-        let found = self.find(root, key)?;
-        Ok(found.map(|(leaf, i)| leaf.page().value_len(i)))
-    }
-
-    /// Reads the value of a key as the file stores it, so that the cache has it.
-    pub(crate) fn load_value(&self, root: &'a TreeRoot, key: &[u8]) -> Result<(), StoreError> {
-        self.find(root, key)?.map_or(Ok(()), |(leaf, i)| self.load_cell(&leaf, i))
-    }
-
-    /// Like [`Tree::load_value`], for a leaf's cell.
+    /// Reads the value of a leaf's cell as the file stores it, so that the cache has it.
     pub(crate) fn load_cell(&self, leaf: &NodeRef<'a>, i: usize) -> Result<(), StoreError> {
         if let CellValue::Large(Location::Disk(large), _) = leaf.page().value(i) {
             self.record_damage(self.access().stored(&large), || leaf.page_hint(i))?;
@@ -375,7 +364,11 @@ impl<'a> Tree<'a> {
 
     /// The leaf and the cell that hold a key.
     #[inline]
-    fn find(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<(NodeRef<'a>, usize)>, StoreError> {
+    pub(crate) fn find(
+        &self,
+        root: &'a TreeRoot,
+        key: &[u8],
+    ) -> Result<Option<(NodeRef<'a>, usize)>, StoreError> {
         let Some(leaf) = self.leaf(root, key)? else { return Ok(None) };
         let (i, found) = self.lower_bound(&leaf, key)?;
         Ok(found.then_some((leaf, i)))

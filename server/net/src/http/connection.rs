@@ -23,7 +23,6 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::half_close::{HalfClosable, HalfClose};
-use super::short_reads::ShortReads;
 use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
@@ -35,6 +34,11 @@ use crate::tls::Stream;
 
 /// Buffer size per connection, which also limits the request headers.
 const BUFFER_BYTES: usize = 64 << 10;
+/// One byte less than hyper's initial buffer, which keeps the read buffer of an HTTP/1.1 connection small.
+///
+/// hyper doubles its buffer whenever a read fills it, and keeps that size while the connection is idle. Reads that
+/// never fill the initial buffer prevent that.
+const READ_BYTES_MAX: u64 = (8 << 10) - 1;
 /// Limits for draining an unused HTTP/2 request body. Beyond them the stream is reset.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,12 +95,13 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
         }
     });
 
+    stream.limit_reads(READ_BYTES_MAX);
     let serving = http1::Builder::new()
         .timer(idle)
         .header_read_timeout(options.idle_timeout)
         .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(HalfClosable(ShortReads(stream), Arc::clone(half_close))), service)
+        .serve_connection(TokioIo::new(HalfClosable(stream, Arc::clone(half_close))), service)
         .with_upgrades();
 
     let mut serving = pin!(serving);

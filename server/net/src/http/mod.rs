@@ -13,7 +13,6 @@ mod connection;
 pub mod half_close;
 pub mod health;
 pub mod metrics;
-mod short_reads;
 pub mod text;
 pub mod v2;
 

@@ -2,12 +2,12 @@
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
 use crate::socket::{self, Duplex, Socket};
@@ -19,6 +19,7 @@ pub struct Stream {
     common_name: Option<Arc<str>>,
     /// See [`Stream::put_back`].
     unread: Bytes,
+    read_bytes_max: u64,
 }
 
 #[derive(Debug)]
@@ -29,13 +30,13 @@ enum Io {
 
 impl From<Socket> for Stream {
     fn from(socket: Socket) -> Stream {
-        Stream { io: Io::Plain(socket), common_name: None, unread: Bytes::new() }
+        Stream { io: Io::Plain(socket), common_name: None, unread: Bytes::new(), read_bytes_max: u64::MAX }
     }
 }
 
 impl Stream {
     pub(super) fn tls(stream: TlsStream<Socket>, common_name: Option<Arc<str>>) -> Stream {
-        Stream { io: Io::Tls(Box::new(stream)), common_name, unread: Bytes::new() }
+        Stream { io: Io::Tls(Box::new(stream)), common_name, unread: Bytes::new(), read_bytes_max: u64::MAX }
     }
 
     /// Whether the connection uses TLS. A port may serve clients with and without it.
@@ -61,6 +62,11 @@ impl Stream {
     /// Makes the next reads return this input again. The caller must not peek or park afterwards.
     pub(crate) fn put_back(&mut self, input: Bytes) {
         self.unread = input;
+    }
+
+    /// Makes each read take at most this much from the connection.
+    pub(crate) fn limit_reads(&mut self, bytes: u64) {
+        self.read_bytes_max = bytes;
     }
 
     fn socket(&mut self) -> &mut Socket {
@@ -126,7 +132,8 @@ impl AsyncRead for Stream {
             buf.put_slice(&this.unread.split_to(this.unread.len().min(buf.remaining())));
             return Poll::Ready(Ok(()));
         }
-        this.io().poll_read(cx, buf)
+        let limit = this.read_bytes_max;
+        pin!(this.io().take(limit)).poll_read(cx, buf)
     }
 }
 
@@ -143,6 +150,7 @@ impl AsyncWrite for Stream {
         self.get_mut().io().poll_write_vectored(cx, bufs)
     }
 
+    /// Otherwise hyper would copy each response into a buffer that it keeps.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use trilith_rpc::allowance;
 
@@ -148,15 +148,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
         }
 
         let before = buffer.filled().len();
-        if is_short {
-            let mut short =
-                ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(SHORT_TURN_BYTES)));
-            ready!(Pin::new(&mut this.socket).poll_read(cx, &mut short))?;
-            let read = short.filled().len();
-            buffer.advance(read);
-        } else {
-            ready!(Pin::new(&mut this.socket).poll_read(cx, buffer))?;
-        }
+        let limit = if is_short { SHORT_TURN_BYTES } else { buffer.remaining() };
+        ready!(pin!((&mut this.socket).take(limit as u64)).poll_read(cx, buffer))?;
 
         let read = buffer.filled().len() - before;
         this.turn.update(|bytes| bytes + read);
@@ -200,7 +193,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use tokio::io::{AsyncReadExt, Repeat, repeat};
+    use tokio::io::{Repeat, repeat};
     use tokio::task::{unconstrained, yield_now};
     use trilith_rpc::pool::Pools;
 

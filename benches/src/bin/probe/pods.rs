@@ -9,11 +9,11 @@ use rustix::process::Signal;
 use trilith_benches::compaction::compact;
 use trilith_benches::kubernetes::PodLoad;
 use trilith_benches::stats::median;
+use trilith_benches::target::{Running, Target};
 use trilith_system::Result;
 use trilith_system::load::Measurement;
 
 use crate::rounds::{Rounds, describe, medians};
-use crate::target::{Running, Target};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(mut_arg("time", |arg| arg.default_value("20")))]
@@ -38,7 +38,6 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
         let mut sizes = Vec::new();
         for (index, &pods) in args.pods.iter().enumerate() {
             let dir = dir.join(format!("size-{index}"));
-            std::fs::create_dir_all(&dir)?;
             let running = target.start(&dir).await?;
             let load = PodLoad { pods, objects, seconds, compact_seconds: args.compact_seconds };
             load.report(&running.server(), "load")?;

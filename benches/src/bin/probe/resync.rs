@@ -7,18 +7,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
 use tokio::time::sleep;
+use trilith_benches::target::{Target, cluster_server, start_cluster};
 use trilith_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use trilith_system::Result;
 use trilith_system::cgroup::Cgroup;
 use trilith_system::client::{Client, path};
-use trilith_system::load::{self, Dataset, Server};
-use trilith_system::member::Member;
+use trilith_system::load::{self, Dataset};
 
-use crate::disk::Writer;
 use crate::stall;
-use crate::target::{Target, start_cluster};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often the new member is checked.
@@ -81,12 +78,11 @@ async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
     let mut cluster = start_cluster(target, dir).await?;
     let leader = cluster.leader().await?;
     let address = cluster.launches[leader].client;
-    let pids = cluster.members.iter().flatten().map(Member::pid).collect();
     let behind = (leader + 1) % cluster.members.len();
     if args.suspend {
         cluster.suspend(behind);
     }
-    load::fill(Server { addresses: vec![address], pids, dir }, data).await?;
+    load::fill(cluster_server(&cluster, &[leader]), data).await?;
     println!("\n{}: {} keys on three members", target.name, data.keys);
 
     // Membership changes are refused until all connections are five seconds old.
@@ -110,8 +106,8 @@ async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
     let started = Instant::now();
     cluster.resume(behind);
     cluster.start(behind)?;
-    let (new_member, (finish, finished)) = (cluster.launches[behind].client, oneshot::channel());
-    observe(args, "during", (address, data), dir, async move {
+    let (new_member, mut took) = (cluster.launches[behind].client, Duration::ZERO);
+    observe(args, "during", (address, data), dir, async {
         // The member refuses connections until it serves.
         while count(new_member).await.unwrap_or(0) < data.keys as i64 {
             if started.elapsed() > CATCH_UP_TIMEOUT {
@@ -119,10 +115,10 @@ async fn measure(args: &Args, target: &Target, dir: &Path) -> Result<Duration> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        finish.send(started.elapsed()).map_err(|_| "the measurement was cancelled".into())
+        took = started.elapsed();
+        Ok(())
     })
     .await?;
-    let took = finished.await?;
     println!("  back in sync after {:.2} s", took.as_secs_f64());
     if cluster.leader().await? != leader {
         println!("  the leader changed");
@@ -136,7 +132,7 @@ async fn observe(
     phase: &str,
     (address, data): (SocketAddr, Dataset),
     dir: &Path,
-    work: impl Future<Output = Result<()>> + Send + 'static,
+    work: impl Future<Output = Result<()>> + Send,
 ) -> Result<()> {
     if args.trickle {
         return tokio::select! {
@@ -144,9 +140,8 @@ async fn observe(
             failed = trickle(address) => failed,
         };
     }
-    let control = Writer::start(dir)?;
-    stall::print(phase, stall::measure_during(address, data, move || work)?);
-    stall::print_disk(phase, control)
+    stall::print(phase, stall::measure_during(address, data, dir, work)?);
+    Ok(())
 }
 
 /// Writes until it fails. In an idle cluster, a new etcd member never gets ready after a snapshot: it counts the

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use trilith_benches::stats::median;
+use trilith_benches::target::{MANY_CLIENTS, Running, Target};
 use trilith_system::load::{self, Dataset, Measurement, RequestKind};
 use trilith_system::{Result, host};
 
 use crate::rounds::{Rounds, describe, medians};
-use crate::target::{MANY_CLIENTS, Running, Target};
 
 const SYNCS_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_count";
 /// A checkpoint syncs its pages and then its meta page.
@@ -51,7 +51,6 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
         let mut sizes = Vec::new();
         for (index, &keys) in args.keys.iter().enumerate() {
             let dir = dir.join(format!("size-{index}"));
-            std::fs::create_dir_all(&dir)?;
             sizes.push(Size::load(target.start(&dir).await?, keys, args.rounds.time).await?);
         }
         for number in args.rounds.numbers() {

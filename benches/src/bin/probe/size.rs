@@ -3,12 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use trilith_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
+use trilith_benches::compaction::compact;
+use trilith_benches::target::{ONE_CLIENT, Target, delete};
 use trilith_system::Result;
-use trilith_system::client::path;
 use trilith_system::load::{self, Dataset, RequestKind};
-
-use crate::target::Target;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -38,10 +36,8 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
             false => |n| n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32 & 0xffff >= 6554,
         };
         let live = (0..data.keys).filter(|n| !chosen(*n)).count() as u64 * (8 + args.value_bytes as u64);
-        crate::target::delete(&running, data, chosen).await?;
-        let revision = running.status().await?.header.map_or(0, |header| header.revision);
-        let request = CompactionRequest { revision, physical: true };
-        running.client().await?.call::<_, CompactionResponse>(path::COMPACT, &request).await?;
+        delete(&running, data, chosen).await?;
+        compact(running.launch.client, true).await?;
         println!(
             "\n{}: dbSize {} MB; deleted and compacted, {} MB of keys and values are left",
             target.name,
@@ -52,9 +48,8 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
         while begin.elapsed() < Duration::from_secs(args.seconds) {
             // A light load, since a real server is rarely idle.
             let (warm, time) = (Duration::ZERO, Duration::from_secs(5));
-            let concurrency = load::Concurrency { connections: 1, in_flight: 1 };
             let trickle =
-                load::run(running.server(), RequestKind::Range, concurrency, data, warm, time).await?;
+                load::run(running.server(), RequestKind::Range, ONE_CLIENT, data, warm, time).await?;
             let status = running.status().await?;
             println!(
                 "  {:3.0} s: dbSize {:4} MB ({:.2} of the data), in use {:4} MB; read p99 {:.0} us",

@@ -8,11 +8,11 @@
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use trilith_benches::target::{Target, delete};
 use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::*;
 use trilith_system::client::{Client, path};
@@ -21,8 +21,7 @@ use trilith_system::load::{self, Dataset, RequestKind};
 use trilith_system::{Result, block_on};
 use trilith_testkit::Rng;
 
-use crate::disk::Writer;
-use crate::target::Target;
+use crate::disk;
 
 /// The number of clients of each kind.
 const CLIENTS_PER_KIND: usize = 4;
@@ -56,7 +55,7 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
     for target in targets {
         let running = target.start(dir).await?;
         load::fill(running.server(), data).await?;
-        crate::target::delete(&running, data, |n| n % 2 == 1).await?;
+        delete(&running, data, |n| n % 2 == 1).await?;
         let status = running.status().await?;
         println!(
             "\n{}: {} keys loaded, half of them deleted; dbSize {} MB",
@@ -66,19 +65,16 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
         );
         let address = running.launch.client;
         let time = Duration::from_secs(args.quiet);
-        let disk = Writer::start(dir)?;
-        let quiet = measure_during(address, data, move || async move {
+        let quiet = measure_during(address, data, dir, async move {
             tokio::time::sleep(time).await;
             Ok(())
         });
         print("baseline", quiet?);
-        print_disk("baseline", disk)?;
         for n in 0..args.storms {
-            let (begin, disk) = (Instant::now(), Writer::start(dir)?);
-            let latencies = measure_during(address, data, move || run_maintenance(address))?;
+            let begin = Instant::now();
+            let latencies = measure_during(address, data, dir, run_maintenance(address))?;
             println!("  maintenance {}, {:.1} s:", n + 1, begin.elapsed().as_secs_f64());
             print("during", latencies);
-            print_disk("during", disk)?;
         }
         let status = running.status().await?;
         let (size, used) = (status.db_size / 1_000_000, status.db_size_in_use / 1_000_000);
@@ -89,34 +85,35 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
 }
 
 pub(crate) fn print(phase: &str, latencies: Vec<Latencies>) {
-    for ((_, name), mut latencies) in KINDS.iter().zip(latencies) {
+    let names = KINDS.iter().map(|(_, name)| *name).chain(["direct disk write"]);
+    for (name, mut latencies) in names.zip(latencies) {
         println!("    {phase:9} {name:17} {}", latencies.describe());
     }
 }
 
-pub(crate) fn print_disk(phase: &str, disk: Writer) -> Result<()> {
-    println!("    {phase:9} {:17} {}", "direct disk write", disk.end()?.describe());
-    Ok(())
-}
-
-/// Runs clients until `work` is done on another thread. Returns the latencies of each kind of client.
-pub(crate) fn measure_during<W: Future<Output = Result<()>> + 'static>(
+/// Runs clients until `work` is done on another thread. Returns the latencies of each kind of client, and then those
+/// of direct writes in `dir`.
+pub(crate) fn measure_during(
     address: SocketAddr,
     data: Dataset,
-    work: impl FnOnce() -> W + Send + 'static,
+    dir: &Path,
+    work: impl Future<Output = Result<()>> + Send,
 ) -> Result<Vec<Latencies>> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let stopped = stop.clone();
-    let callers = std::thread::spawn(move || block_on(callers(address, data, stopped)));
-    let worker = std::thread::spawn(move || block_on(async move { work().await }));
-    let done = worker.join().map_err(|_| "the worker panicked")?;
-    stop.store(true, Ordering::Relaxed);
-    let latencies = callers.join().map_err(|_| "the callers panicked")?;
-    done?;
-    latencies
+    let (file, stop) = (disk::prepare(dir)?, AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| disk::write(&file, &stop));
+        let callers = scope.spawn(|| block_on(callers(address, data, &stop)));
+        let done = scope.spawn(|| block_on(work)).join();
+        stop.store(true, Ordering::Relaxed);
+
+        done.map_err(|_| "the worker panicked")??;
+        let mut latencies = callers.join().map_err(|_| "the callers panicked")??;
+        latencies.push(writer.join().map_err(|_| "the writer panicked")??);
+        Ok(latencies)
+    })
 }
 
-async fn callers(address: SocketAddr, data: Dataset, stop: Arc<AtomicBool>) -> Result<Vec<Latencies>> {
+async fn callers(address: SocketAddr, data: Dataset, stop: &AtomicBool) -> Result<Vec<Latencies>> {
     let latencies = RefCell::new(vec![Latencies::default(); KINDS.len()]);
     let value = Bytes::from(Rng::new(1).bytes(data.value_bytes));
     let call = async |client: &mut Client, turn: Turn| -> Result<()> {

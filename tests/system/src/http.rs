@@ -2,17 +2,14 @@
 //!
 //! It sends requests exactly as they are given, and adds only the headers `host` and `content-length`.
 
-use std::convert::Infallible;
-use std::future::poll_fn;
 use std::io::BufRead;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Request, Response, header};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
@@ -25,7 +22,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Http {
     address: SocketAddr,
-    requests: Option<SendRequest<Payload>>,
+    requests: Option<SendRequest<Full<Bytes>>>,
 }
 
 impl Http {
@@ -56,13 +53,13 @@ impl Http {
     pub async fn open(&mut self, request: Request<Bytes>) -> Result<Response<ResponseBody>> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(header::HOST, HeaderValue::from_str(&self.address.to_string())?);
-        let request = Request::from_parts(head, Payload(Some(body).filter(|body| !body.is_empty())));
+        let request = Request::from_parts(head, Full::new(body));
         let response = self.connection().await?.send_request(request);
         let response = tokio::time::timeout(READ_TIMEOUT, response).await??;
         Ok(response.map(|incoming| ResponseBody { incoming, unread: BytesMut::new() }))
     }
 
-    async fn connection(&mut self) -> Result<&mut SendRequest<Payload>> {
+    async fn connection(&mut self) -> Result<&mut SendRequest<Full<Bytes>>> {
         let open = match &mut self.requests {
             Some(requests) => requests.ready().await.is_ok(),
             None => false,
@@ -116,8 +113,7 @@ impl ResponseBody {
 
     /// Waits for more bytes. Returns false at the end of the body.
     async fn read(&mut self) -> Result<bool> {
-        let frame = poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context));
-        let frame = match tokio::time::timeout(READ_TIMEOUT, frame).await? {
+        let frame = match tokio::time::timeout(READ_TIMEOUT, self.incoming.frame()).await? {
             Some(frame) => frame?,
             None => return Ok(false),
         };
@@ -126,29 +122,5 @@ impl ResponseBody {
             self.unread.extend_from_slice(&data);
         }
         Ok(true)
-    }
-}
-
-/// The body of a request.
-#[derive(Debug)]
-struct Payload(Option<Bytes>);
-
-impl Body for Payload {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.0.take().map(|bytes| Ok(Frame::data(bytes))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_none()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.0.as_ref().map_or(0, |bytes| bytes.len() as u64))
     }
 }

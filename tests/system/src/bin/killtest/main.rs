@@ -20,7 +20,6 @@ mod owners;
 mod repair;
 mod writes;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -99,18 +98,14 @@ enum Mode {
 }
 
 impl Args {
-    fn launch(&self, temp_dir: &Path) -> Result<Launch> {
-        let server = self.server.clone().unwrap_or_else(trilith_binary);
-        Launch::new(&server, temp_dir.to_path_buf(), &[])
-    }
-
-    /// The flags of the start with this number.
-    fn flags(&self, start: usize) -> Vec<String> {
+    /// Starts the server with the next value of `--wal-io`. Does not wait for it.
+    fn spawn(&self, launch: &mut Launch) -> Result<Member> {
         let choices: Vec<&str> = self.wal_io.split(',').filter(|choice| !choice.is_empty()).collect();
-        match choices.len() {
+        launch.flags = match choices.len() {
             0 => Vec::new(),
-            n => vec![format!("--trilith-wal-io={}", choices[start % n])],
-        }
+            n => vec![format!("--trilith-wal-io={}", choices[launch.starts.get() % n])],
+        };
+        launch.spawn()
     }
 }
 
@@ -124,7 +119,7 @@ fn main() -> Result<ExitCode> {
         Some(Mode::Backup(mode)) => block_on(backup::run(mode, &server, &temp_dir, seed)),
         Some(Mode::Repair(mode)) => block_on(repair::run(mode, &server, &temp_dir, seed)),
         Some(Mode::Limits(mode)) => limits::run(mode, &server, &temp_dir),
-        None if args.million => block_on(million(&args, &temp_dir)),
+        None if args.million => block_on(million(&args, &server, &temp_dir)),
         None if args.members > 1 => cluster::run(&cluster::Plan {
             server: &server,
             dir: args.disks.as_deref().unwrap_or(&temp_dir),
@@ -137,7 +132,7 @@ fn main() -> Result<ExitCode> {
             rolling: args.rolling,
             steady: args.steady,
         }),
-        None => block_on(rounds(&args, seed, &temp_dir)),
+        None => block_on(rounds(&args, &server, seed, &temp_dir)),
     };
     let Err(error) = outcome else { return Ok(ExitCode::SUCCESS) };
     temp_dir.keep();
@@ -145,25 +140,27 @@ fn main() -> Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
+async fn rounds(args: &Args, server: &Path, seed: u64, temp_dir: &Path) -> Result<()> {
     let begin = Instant::now();
     let mut rng = Rng::new(seed);
-    let mut launch = args.launch(temp_dir)?;
+    let mut launch = Launch::new(server, temp_dir.to_owned(), &[])?;
     // Each value lasts for two starts, so that it meets both ways to write the log.
     launch.io_threads = IO_THREADS.iter().flat_map(|&threads| [threads; 2]).collect();
     let mut model = Model::new();
     let (mut acknowledged, mut found, mut lost) = (0, 0, 0);
     let mut slowest = Duration::ZERO;
-    let mut starts = 0;
-    let mut member = start(args, &mut launch, &mut starts).await?.0;
+    let mut member = start(args, &mut launch).await?.0;
     for round in 1..=args.rounds {
         let loaded = launch.describe_io_threads();
         let outcome = async {
-            let state = load_and_kill(args, member, launch.client, &model, &mut rng, round).await?;
+            let state = load_and_kill(args, member, &model, &mut rng, round).await?;
             if rng.chance(20) {
-                kill_while_starting(args, &mut launch, &mut starts, &mut rng).await?;
+                // This kill hits the server while it starts.
+                let starting = args.spawn(&mut launch)?;
+                tokio::time::sleep(Duration::from_micros(rng.below_u64(80_000))).await;
+                starting.kill()?;
             }
-            let (next, time) = start(args, &mut launch, &mut starts).await?;
+            let (next, time) = start(args, &mut launch).await?;
             let clients = load::connect(launch.client, 4).await?;
             let (writes, reads) = (state.writes.take(), state.reads.take());
             let tally = model.check(&clients, &writes, &reads, state.max_revision.get()).await?;
@@ -187,48 +184,33 @@ async fn rounds(args: &Args, seed: u64, temp_dir: &Path) -> Result<()> {
     }
     member.kill()?;
     println!(
-        "killtest: {} rounds, {starts} starts, {acknowledged} acknowledged writes verified; unanswered writes: \
+        "killtest: {} rounds, {} starts, {acknowledged} acknowledged writes verified; unanswered writes: \
          {found} applied, {lost} not applied; slowest start {:.0} ms; seed {seed}; {:.1} s",
         args.rounds,
+        launch.starts.get(),
         slowest.as_secs_f64() * 1e3,
         begin.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
-async fn start(args: &Args, launch: &mut Launch, starts: &mut usize) -> Result<(Member, Duration)> {
-    launch.flags = args.flags(*starts);
-    *starts += 1;
-    let mut member = launch.spawn()?;
+async fn start(args: &Args, launch: &mut Launch) -> Result<(Member, Duration)> {
+    let mut member = args.spawn(launch)?;
     let time = member.ready().await?;
     Ok((member, time))
-}
-
-async fn kill_while_starting(
-    args: &Args,
-    launch: &mut Launch,
-    starts: &mut usize,
-    rng: &mut Rng,
-) -> Result<()> {
-    launch.flags = args.flags(*starts);
-    *starts += 1;
-    let member = launch.spawn()?;
-    tokio::time::sleep(Duration::from_micros(rng.below_u64(80_000))).await;
-    member.kill()
 }
 
 /// Puts load on the server for a random time, then kills it.
 async fn load_and_kill(
     args: &Args,
     member: Member,
-    address: SocketAddr,
     model: &Model,
     rng: &mut Rng,
     number: usize,
 ) -> Result<Rc<Round>> {
     let round = Rc::new(Round::default());
     round.max_revision.set(model.revision);
-    let clients = load::connect(address, args.clients).await?;
+    let clients = load::connect(member.client, args.clients).await?;
     grant_lease(&mut clients[0].clone(), number).await?;
     let compaction = rng.chance(30).then(|| (clients[0].clone(), model.revision));
     let load = tokio::task::spawn_local(writes::run(clients, round.clone(), Rng::new(rng.next()), number));
@@ -265,10 +247,9 @@ async fn check_lease(client: &mut Client, newest: usize) -> Result<()> {
         .ok_or_else(|| format!("found leases {ids:?}, expected 1 to {newest}").into())
 }
 
-async fn million(args: &Args, temp_dir: &Path) -> Result<()> {
-    let mut launch = args.launch(temp_dir)?;
-    let mut starts = 0;
-    let (mut member, _) = start(args, &mut launch, &mut starts).await?;
+async fn million(args: &Args, server: &Path, temp_dir: &Path) -> Result<()> {
+    let mut launch = Launch::new(server, temp_dir.to_owned(), &[])?;
+    let (mut member, _) = start(args, &mut launch).await?;
     let server = load::Server::single(launch.client, member.pid(), &launch.dir);
     let loaded = load::fill(server, load::Dataset::small(MILLION)).await?;
     print_memory("loaded", member.pid())?;
@@ -279,7 +260,7 @@ async fn million(args: &Args, temp_dir: &Path) -> Result<()> {
     );
     for _ in 0..4 {
         member.kill()?;
-        let (next, time) = start(args, &mut launch, &mut starts).await?;
+        let (next, time) = start(args, &mut launch).await?;
         member = next;
         let flags = launch.flags.join(" ");
         println!(

@@ -3,33 +3,21 @@
 //!
 //! `cargo run --release -p trilith-engine --example mvcc_bench -- [KEYS] [VALUE_BYTES]`
 
-use std::sync::Arc;
+mod common;
+
 use std::time::Duration;
 
-use trilith_disk::RealDisk;
-use trilith_engine::{KeyRange, Options, Store, StoreError};
-use trilith_testkit::{Rng, TempDir};
+use trilith_engine::{KeyRange, Store, StoreError};
+use trilith_testkit::Rng;
 
-/// Changes per publish, as on a loaded server.
-const BATCH: usize = 100;
+use common::{BATCH, cpu_time, key, prepare};
+
 /// The work in one slice of a compaction: what a server settles on with the machine of the published figures.
 const SLICE: usize = 4096;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let keys = arguments.next().map_or(Ok(200_000), |word| word.parse())?;
-    let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;
-    let dir = TempDir::new("mvcc-bench");
-    let path = dir.join("db");
-    let store = Store::open(Options {
-        path,
-        disk: Arc::new(RealDisk),
-        cache_bytes: usize::MAX,
-        os_cache_bytes: u64::MAX,
-        dirty_bytes_max: usize::MAX,
-        compress: true,
-    })?;
-    Ok(Bench { store, keys, value: vec![b'v'; value_bytes], rng: Rng::new(1) }.run()?)
+    let (_dir, store, keys, value) = prepare("mvcc-bench", 200_000)?;
+    Ok(Bench { store, keys, value, rng: Rng::new(1) }.run()?)
 }
 
 struct Bench {
@@ -37,10 +25,6 @@ struct Bench {
     keys: usize,
     value: Vec<u8>,
     rng: Rng,
-}
-
-fn key(number: usize) -> [u8; 8] {
-    (number as u64).wrapping_mul(0x9e3779b97f4a7c15).to_be_bytes()
 }
 
 impl Bench {
@@ -58,7 +42,7 @@ impl Bench {
         self.compact()?;
         let start = cpu_time();
         let (hash, ..) = self.store.view().hash_kv(0)?;
-        report(&format!("hash_kv {hash:08x}, per key"), keys, start);
+        report(&format!("hash_kv {hash:08x}, per key"), keys, cpu_time() - start);
         Ok(())
     }
 
@@ -73,7 +57,7 @@ impl Bench {
             }
             self.store.publish();
         }
-        report(name, self.keys, start);
+        report(name, self.keys, cpu_time() - start);
         Ok(())
     }
 
@@ -89,7 +73,7 @@ impl Bench {
             }
         }
         std::hint::black_box(bytes);
-        report(name, self.keys, start);
+        report(name, self.keys, cpu_time() - start);
         Ok(())
     }
 
@@ -104,17 +88,17 @@ impl Bench {
                 count += 1;
             }
         }
-        report("list, per key", count, start);
+        report("list, per key", count, cpu_time() - start);
         let start = cpu_time();
         let all = root.view().keys(KeyRange { start: b"", end: Some(b"") }, 0)?.remaining()?;
-        report("count all, per key", all as usize, start);
+        report("count all, per key", all as usize, cpu_time() - start);
         Ok(())
     }
 
     fn checkpoint(&mut self) -> Result<(), StoreError> {
         let start = cpu_time();
         self.store.checkpoint()?;
-        report("checkpoint, per change", self.keys * 3, start);
+        report("checkpoint, per change", self.keys * 3, cpu_time() - start);
         Ok(())
     }
 
@@ -141,29 +125,14 @@ impl Bench {
                 longest = longest.max(took);
             }
         }
-        let each = |time: Duration| time.as_nanos() as f64 / entries.max(1) as f64;
-        println!(
-            "{:<40} {:>8.0} ns each ({entries})",
-            "compact, search, per removed revision",
-            each(searching)
-        );
-        println!(
-            "{:<40} {:>8.0} ns each ({entries})",
-            "compact, writer, per removed revision",
-            each(removing)
-        );
+        report("compact, search, per removed revision", entries, searching);
+        report("compact, writer, per removed revision", entries, removing);
         println!("{:<40} {:>8} us", "compact, longest slice", longest.as_micros());
         Ok(())
     }
 }
 
-/// CPU time used by this thread.
-fn cpu_time() -> Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or_default())
-}
-
-fn report(name: &str, count: usize, start: Duration) {
-    let each = (cpu_time() - start).as_nanos() as f64 / count.max(1) as f64;
+fn report(name: &str, count: usize, time: Duration) {
+    let each = time.as_nanos() as f64 / count.max(1) as f64;
     println!("{name:<40} {each:>8.0} ns each ({count})");
 }

@@ -3,32 +3,19 @@
 //!
 //! `cargo run --release -p trilith-engine --example sums_bench -- [KEYS] [VALUE_BYTES]`
 
-use std::sync::Arc;
+mod common;
+
 use std::time::Duration;
 
-use trilith_disk::RealDisk;
-use trilith_engine::{KeyRange, Maintenance, Options, Root, Store, StoreError, TreeId};
-use trilith_testkit::TempDir;
+use trilith_engine::{KeyRange, Maintenance, Root, Store, StoreError, TreeId};
 
-/// Changes per publish.
-const BATCH: usize = 100;
+use common::{BATCH, key, prepare};
+
 const ALL: KeyRange<'static> = KeyRange { start: b"", end: Some(b"") };
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let keys = arguments.next().map_or(Ok(1_000_000), |word| word.parse())?;
-    let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;
-    let dir = TempDir::new("sums-bench");
-    let path = dir.join("db");
-    let store = Store::open(Options {
-        path,
-        disk: Arc::new(RealDisk),
-        cache_bytes: usize::MAX,
-        os_cache_bytes: u64::MAX,
-        dirty_bytes_max: usize::MAX,
-        compress: true,
-    })?;
-    Ok(run(store, keys, &vec![b'v'; value_bytes])?)
+    let (_dir, store, keys, value) = prepare("sums-bench", 1_000_000)?;
+    Ok(run(store, keys, &value)?)
 }
 
 fn run(mut store: Store, keys: usize, value: &[u8]) -> Result<(), StoreError> {
@@ -57,9 +44,8 @@ fn run(mut store: Store, keys: usize, value: &[u8]) -> Result<(), StoreError> {
 
 fn puts(store: &mut Store, numbers: std::ops::Range<usize>, value: &[u8]) -> Result<(), StoreError> {
     for number in numbers {
-        let key = (number as u64).wrapping_mul(0x9e3779b97f4a7c15).to_be_bytes();
         let mut txn = store.txn();
-        txn.put(&key, value, 0)?;
+        txn.put(&key(number), value, 0)?;
         txn.end();
         if number % BATCH == BATCH - 1 {
             store.publish();
@@ -110,6 +96,5 @@ fn timed<R: std::fmt::Debug>(name: &str, work: impl Fn() -> Result<R, StoreError
 fn cpu_time() -> Duration {
     // The kernel updates the counter when the thread yields.
     std::thread::yield_now();
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or_default())
+    common::cpu_time()
 }

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use prost::Message;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{self as pb, WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::trilithpb::{
@@ -16,7 +14,7 @@ use trilith_testkit::grpc::path;
 use trilith_wal::disk_check::RESULT_FILE;
 
 use crate::support::cluster::{Cluster, until};
-use crate::support::peers::wait_for_a_proposal;
+use crate::support::peers::{exchange, wait_for_a_proposal};
 use crate::support::{Client, Stream, block_on, new_data_dir, start};
 
 async fn inspect<R: Message + Default>(client: &Client, method: &str) -> R {
@@ -25,11 +23,9 @@ async fn inspect<R: Message + Default>(client: &Client, method: &str) -> R {
 
 /// Sends one HTTP/1.1 request, and returns the whole response.
 pub(super) async fn http(address: SocketAddr, path: &str, headers: &str, body: &str) -> String {
-    let (mut socket, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
     let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}");
-    socket.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await.unwrap();
-    socket.read_to_string(&mut response).await.unwrap();
-    response
+    let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
+    String::from_utf8(exchange(address, &request).await).unwrap()
 }
 
 pub(super) async fn watch(client: &Client, key: &'static str, range_end: &'static str) -> Stream {

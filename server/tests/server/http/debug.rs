@@ -7,12 +7,11 @@ use std::process::Command;
 
 use flate2::read::GzDecoder;
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::profiles::Profile;
 
+use crate::support::peers::exchange;
 use crate::support::{Client, block_on, new_data_dir, start};
 
 /// An HTTP response. The head is in lower case.
@@ -38,11 +37,8 @@ impl HttpResponse {
 }
 
 async fn get(address: SocketAddr, path: &str) -> HttpResponse {
-    let mut socket = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut response = Vec::new();
-    socket.read_to_end(&mut response).await.unwrap();
+    let mut response = exchange(address, &request).await;
     let end = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
     let head = String::from_utf8(response[..end].to_vec()).unwrap().to_lowercase();
     HttpResponse { status: head[9..12].parse().unwrap(), head, body: response.split_off(end) }

@@ -12,6 +12,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, unchanged};
+use crate::support::peers::exchange;
 use crate::support::{Client, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, spawn, start};
 
 const ROWS: &str = include_str!("../../../../proto/reference/http.tsv");
@@ -39,15 +40,6 @@ impl HttpResponse {
     fn code(&self) -> &str {
         self.status.split(' ').nth(1).unwrap()
     }
-}
-
-/// Sends a raw request, and reads until the server closes.
-async fn exchange(address: SocketAddr, request: &str) -> Vec<u8> {
-    let mut socket = TcpStream::connect(address).await.unwrap();
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut response = Vec::new();
-    socket.read_to_end(&mut response).await.unwrap();
-    response
 }
 
 async fn fetch_with(address: SocketAddr, method: &str, path: &str, headers: &str) -> HttpResponse {

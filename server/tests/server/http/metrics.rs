@@ -6,13 +6,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::{TempDir, free_address};
 use trilith_wal::disk_check::RESULT_FILE;
 
 use crate::authority::{Authority, Files};
+use crate::support::peers::{exchange, fetch};
 use crate::support::{Client, block_on, frame, new_data_dir, spawn, start};
 
 const ROWS: &str = include_str!("../../../../proto/reference/metrics.tsv");
@@ -56,11 +55,8 @@ struct Scrape {
 
 impl Scrape {
     async fn fetch(address: SocketAddr) -> Scrape {
-        let mut socket = TcpStream::connect(address).await.unwrap();
         let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        socket.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        socket.read_to_string(&mut response).await.unwrap();
+        let response = String::from_utf8(exchange(address, &request).await).unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
         assert!(
@@ -307,10 +303,7 @@ fn every_metric_is_served_and_tracks_activity() {
             watching.next::<pb::WatchResponse>().await.unwrap();
         }
         for path in ["/health", "/livez", "/readyz"] {
-            let mut socket = TcpStream::connect(address).await.unwrap();
-            let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-            socket.write_all(request.as_bytes()).await.unwrap();
-            socket.read_to_end(&mut Vec::new()).await.unwrap();
+            fetch(address, "GET", path, &[], b"").await;
         }
         // The core reports WAL syncs and finished compactions with a delay.
         let fsyncs = "etcd_disk_wal_fsync_duration_seconds_count";

@@ -405,6 +405,15 @@ impl HttpResponse {
     }
 }
 
+/// Sends a raw request, and reads until the server closes.
+pub async fn exchange(address: SocketAddr, request: &str) -> Vec<u8> {
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).await.unwrap();
+    response
+}
+
 /// Sends one HTTP request on a new connection.
 pub async fn fetch(
     address: SocketAddr,

@@ -5,15 +5,19 @@
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
+/// A field's value on the wire.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Value<'m> {
+pub enum Value<'m> {
+    /// A varint.
     Number(u64),
+    /// A string, bytes or an embedded message.
     Bytes(&'m [u8]),
+    /// A number of fixed width, or a group.
     Other,
 }
 
 /// The fields of a message with their numbers. They end at the first malformed one.
-fn all(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
+pub fn all(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     std::iter::from_fn(move || {
         if message.is_empty() {
             return None;

@@ -1,21 +1,36 @@
 //! The JSON format: Go's encoding of etcd's messages, and of the structures that etcd's client wraps around some of
 //! them.
 
+use std::fmt::Write;
+use std::sync::LazyLock;
+
+use prost::Message;
+use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 use trilith_proto::etcdserverpb as pb;
-use trilith_proto::etcdserverpb::response_op::Response;
-use trilith_proto::mvccpb::{Event, KeyValue};
+use trilith_rpc::fields::{self, Value};
 
 use super::{Answer, Health};
-use crate::gojson::{Object, array, bytes, object};
+use crate::gojson::{Object, array, bytes, object, string};
+
+/// The descriptions of all messages.
+pub(crate) static MESSAGES: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(trilith_proto::DESCRIPTORS).expect("the build has checked them"));
 
 pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
     let mut text = String::new();
     let out = &mut text;
     match answer {
-        Answer::Get(answer) => range(out, answer),
-        Answer::Put(answer) => put(out, answer),
-        Answer::Delete(answer) => delete(out, answer),
-        Answer::Txn(answer) => txn(out, answer),
+        Answer::Get(answer) => message(out, "etcdserverpb.RangeResponse", *answer),
+        Answer::Put(answer) => message(out, "etcdserverpb.PutResponse", *answer),
+        Answer::Delete(answer) => message(out, "etcdserverpb.DeleteRangeResponse", *answer),
+        Answer::Txn(answer) => message(out, "etcdserverpb.TxnResponse", *answer),
+        Answer::Alarm(answer) => message(out, "etcdserverpb.AlarmResponse", *answer),
+        Answer::Downgrade { answer, .. } => message(out, "etcdserverpb.DowngradeResponse", *answer),
+        Answer::AuthStatus(answer) => message(out, "etcdserverpb.AuthStatusResponse", *answer),
+        Answer::UserGet(_, answer) => message(out, "etcdserverpb.AuthUserGetResponse", *answer),
+        Answer::UserList(answer) => message(out, "etcdserverpb.AuthUserListResponse", *answer),
+        Answer::RoleGet(_, answer) => message(out, "etcdserverpb.AuthRoleGetResponse", *answer),
+        Answer::RoleList(answer) => message(out, "etcdserverpb.AuthRoleListResponse", *answer),
         Answer::Watch(answer) => watch(out, answer),
         Answer::Grant(answer) => object(out, |o| {
             header_fields(o, &answer.header);
@@ -34,11 +49,6 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
             header_fields(o, &answer.header);
             array(o.name("leases"), &answer.leases, |out, lease| object(out, |o| o.plain("id", lease.id)));
         }),
-        Answer::Alarm(answer) => alarms(out, answer),
-        Answer::Downgrade { answer, .. } => object(out, |o| {
-            header_set(o, &answer.header);
-            o.text_set("version", &answer.version);
-        }),
         Answer::MemberAdd(answer) => {
             membership(out, &answer.header, answer.member.as_ref(), &answer.members, hex)
         }
@@ -50,26 +60,17 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
         }
         Answer::MoveLeader(_, _, answer) => object(out, |o| header_set(o, &answer.header)),
         Answer::Done(_, header) => object(out, |o| header_set(o, header)),
-        Answer::AuthStatus(answer) => object(out, |o| {
-            header_set(o, &answer.header);
-            o.plain_set("enabled", answer.enabled);
-            o.plain_set("authRevision", answer.auth_revision);
-        }),
-        Answer::UserGet(_, answer) => names(out, &answer.header, "roles", &answer.roles),
-        Answer::UserList(answer) => names(out, &answer.header, "users", &answer.users),
-        Answer::RoleList(answer) => names(out, &answer.header, "roles", &answer.roles),
-        Answer::RoleGet(_, answer) => role(out, answer),
         Answer::Health(endpoints) => array(out, *endpoints, health),
         Answer::Status(endpoints) => array(out, *endpoints, |out, (endpoint, answer)| {
             object(out, |o| {
                 o.text("Endpoint", endpoint);
-                status(o.name("Status"), answer);
+                message(o.name("Status"), "etcdserverpb.StatusResponse", answer);
             });
         }),
         Answer::HashKv(endpoints) => array(out, *endpoints, |out, (endpoint, answer)| {
             object(out, |o| {
                 o.text("Endpoint", endpoint);
-                hash_kv(o.name("HashKV"), answer);
+                message(o.name("HashKV"), "etcdserverpb.HashKVResponse", answer);
             });
         }),
     }
@@ -77,10 +78,42 @@ pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
     text
 }
 
-/// Writes an array of messages, unless it is empty.
-fn array_set<T>(o: &mut Object<'_>, name: &str, items: &[T], each: impl Fn(&mut String, &T)) {
-    if !items.is_empty() {
-        array(o.name(name), items, each);
+/// Writes a message that has this full name. Go omits the same fields as protobuf's encoding does.
+fn message(out: &mut String, name: &str, message: &impl Message) {
+    let descriptor = MESSAGES.get_message_by_name(name).expect("a known message");
+    encoded_message(out, &descriptor, &message.encode_to_vec());
+}
+
+fn encoded_message(out: &mut String, descriptor: &MessageDescriptor, encoded: &[u8]) {
+    let fields = Vec::from_iter(fields::all(encoded));
+    object(out, |o| {
+        for values in fields.chunk_by(|one, other| one.0 == other.0) {
+            let field = descriptor.get_field(values[0].0).expect("the message has this name");
+            let (out, kind) = (o.name(field.name()), field.kind());
+            match field.is_list() {
+                true => array(out, values, |out, (_, each)| value(out, &kind, *each)),
+                false => value(out, &kind, values[0].1),
+            }
+        }
+    });
+}
+
+fn value(out: &mut String, kind: &Kind, value: Value<'_>) {
+    match (kind, value) {
+        // Go wraps a oneof in a field of its own.
+        (Kind::Message(op), Value::Bytes(encoded)) if op.name() == "ResponseOp" => {
+            object(out, |o| match encoded {
+                [] => o.plain("Response", "null"),
+                _ => encoded_message(o.name("Response"), op, encoded),
+            })
+        }
+        (Kind::Message(descriptor), Value::Bytes(encoded)) => encoded_message(out, descriptor, encoded),
+        (Kind::String, Value::Bytes(text)) => string(out, &String::from_utf8_lossy(text)),
+        (_, Value::Bytes(value)) => bytes(out, value),
+        (Kind::Bool, Value::Number(number)) => _ = write!(out, "{}", number != 0),
+        (Kind::Uint64, Value::Number(number)) => _ = write!(out, "{number}"),
+        (_, Value::Number(number)) => _ = write!(out, "{}", number as i64),
+        (_, Value::Other) => unreachable!("etcd's responses have no numbers of fixed width"),
     }
 }
 
@@ -99,90 +132,18 @@ fn header_fields(o: &mut Object<'_>, header: &Option<pb::ResponseHeader>) {
     }
 }
 
-fn pair(out: &mut String, kv: &KeyValue) {
-    object(out, |o| {
-        o.bytes_set("key", &kv.key);
-        o.plain_set("create_revision", kv.create_revision);
-        o.plain_set("mod_revision", kv.mod_revision);
-        o.plain_set("version", kv.version);
-        o.bytes_set("value", &kv.value);
-        o.plain_set("lease", kv.lease);
-    });
-}
-
-fn range(out: &mut String, answer: &pb::RangeResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        array_set(o, "kvs", &answer.kvs, pair);
-        o.plain_set("more", answer.more);
-        o.plain_set("count", answer.count);
-    });
-}
-
-fn put(out: &mut String, answer: &pb::PutResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        if let Some(kv) = &answer.prev_kv {
-            pair(o.name("prev_kv"), kv);
-        }
-    });
-}
-
-fn delete(out: &mut String, answer: &pb::DeleteRangeResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        o.plain_set("deleted", answer.deleted);
-        array_set(o, "prev_kvs", &answer.prev_kvs, pair);
-    });
-}
-
-fn txn(out: &mut String, answer: &pb::TxnResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        o.plain_set("succeeded", answer.succeeded);
-        array_set(o, "responses", &answer.responses, |out, inner| {
-            object(out, |o| response(o.name("Response"), inner.response.as_ref()));
-        });
-    });
-}
-
-fn response(out: &mut String, response: Option<&Response>) {
-    let Some(response) = response else {
-        out.push_str("null");
-        return;
-    };
-    object(out, |o| match response {
-        Response::ResponseRange(answer) => range(o.name("response_range"), answer),
-        Response::ResponsePut(answer) => put(o.name("response_put"), answer),
-        Response::ResponseDeleteRange(answer) => delete(o.name("response_delete_range"), answer),
-        Response::ResponseTxn(answer) => txn(o.name("response_txn"), answer),
-    });
-}
-
 /// etcd's client has its own structure for watch responses. Its fields have capitalized names and are never omitted.
 fn watch(out: &mut String, answer: &pb::WatchResponse) {
     object(out, |o| {
         object(o.name("Header"), |o| header_fields(o, &answer.header));
         match answer.events.as_slice() {
             [] => o.plain("Events", "null"),
-            events => array(o.name("Events"), events, event),
+            events => array(o.name("Events"), events, |out, event| message(out, "mvccpb.Event", event)),
         }
         o.plain("CompactRevision", answer.compact_revision);
         o.plain("Canceled", answer.canceled);
         o.plain("Created", answer.created);
         o.text("CancelReason", &answer.cancel_reason);
-    });
-}
-
-fn event(out: &mut String, event: &Event) {
-    object(out, |o| {
-        o.plain_set("type", event.r#type);
-        if let Some(kv) = &event.kv {
-            pair(o.name("kv"), kv);
-        }
-        if let Some(kv) = &event.prev_kv {
-            pair(o.name("prev_kv"), kv);
-        }
     });
 }
 
@@ -197,39 +158,6 @@ fn time_to_live(out: &mut String, answer: &pb::LeaseTimeToLiveResponse) {
             [] => keys.push_str("null"),
             all => array(keys, all, |out, key| bytes(out, key)),
         }
-    });
-}
-
-fn alarms(out: &mut String, answer: &pb::AlarmResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        array_set(o, "alarms", &answer.alarms, |out, found| {
-            object(out, |o| {
-                o.plain_set("memberID", found.member_id);
-                o.plain_set("alarm", found.alarm);
-            });
-        });
-    });
-}
-
-/// Writes a list of users or roles.
-fn names(out: &mut String, header: &Option<pb::ResponseHeader>, member: &str, names: &[String]) {
-    object(out, |o| {
-        header_set(o, header);
-        o.texts_set(member, names);
-    });
-}
-
-fn role(out: &mut String, answer: &pb::AuthRoleGetResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        array_set(o, "perm", &answer.perm, |out, permission| {
-            object(out, |o| {
-                o.plain_set("permType", permission.perm_type);
-                o.bytes_set("key", &permission.key);
-                o.bytes_set("range_end", &permission.range_end);
-            });
-        });
     });
 }
 
@@ -268,7 +196,9 @@ fn membership(
         if let Some(added) = added {
             member(o.name("member"), added, hex);
         }
-        array_set(o, "members", members, |out, each| member(out, each, hex));
+        if !members.is_empty() {
+            array(o.name("members"), members, |out, each| member(out, each, hex));
+        }
     });
 }
 
@@ -278,37 +208,5 @@ fn health(out: &mut String, health: &Health) {
         o.plain("health", health.healthy());
         o.text("took", &health.took);
         o.text_set("error", &health.error);
-    });
-}
-
-fn status(out: &mut String, answer: &pb::StatusResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        o.text_set("version", &answer.version);
-        o.plain_set("dbSize", answer.db_size);
-        o.plain_set("leader", answer.leader);
-        o.plain_set("raftIndex", answer.raft_index);
-        o.plain_set("raftTerm", answer.raft_term);
-        o.plain_set("raftAppliedIndex", answer.raft_applied_index);
-        o.texts_set("errors", &answer.errors);
-        o.plain_set("dbSizeInUse", answer.db_size_in_use);
-        o.plain_set("isLearner", answer.is_learner);
-        o.text_set("storageVersion", &answer.storage_version);
-        o.plain_set("dbSizeQuota", answer.db_size_quota);
-        if let Some(downgrade) = &answer.downgrade_info {
-            object(o.name("downgradeInfo"), |o| {
-                o.plain_set("enabled", downgrade.enabled);
-                o.text_set("targetVersion", &downgrade.target_version);
-            });
-        }
-    });
-}
-
-fn hash_kv(out: &mut String, answer: &pb::HashKvResponse) {
-    object(out, |o| {
-        header_set(o, &answer.header);
-        o.plain_set("hash", answer.hash);
-        o.plain_set("compact_revision", answer.compact_revision);
-        o.plain_set("hash_revision", answer.hash_revision);
     });
 }

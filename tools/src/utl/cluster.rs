@@ -6,6 +6,7 @@ use std::net::ToSocketAddrs;
 
 use trilith_gocompat::quote;
 use trilith_proto::{ids, raftpb};
+use trilith_rpc::url::Url;
 use trilith_state::apply::members::Member;
 
 use crate::exit::Failure;
@@ -146,32 +147,8 @@ fn resolve(url: &str) -> Result<String, String> {
 
 /// Checks URLs and sorts them.
 fn urls<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<String>, Failure> {
-    let mut out = Vec::new();
-    for url in list.map(str::trim) {
-        // The scheme in lower case is part of the member's id.
-        let url = &match url.split_once("://") {
-            Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
-            None => url.to_owned(),
-        };
-        let rest = ["http://", "https://", "unix://", "unixs://"].iter().find_map(|s| url.strip_prefix(s));
-        let Some(rest) = rest else {
-            return Err(Failure::error(format_args!(
-                "URL scheme must be http, https, unix, or unixs: {url}"
-            )));
-        };
-        if !url.starts_with("unix") {
-            let (address, path) = rest.split_once('/').map_or((rest, None), |(a, p)| (a, Some(p)));
-            let port = address.rsplit_once(':').map(|(_, port)| port);
-            if port.is_none_or(|port| port.is_empty() || !port.bytes().all(|b| b.is_ascii_digit())) {
-                let text = format_args!("URL address does not have the form \"host:port\": {url}");
-                return Err(Failure::error(text));
-            }
-            if path.is_some() {
-                return Err(Failure::error(format_args!("URL must not contain a path: {url}")));
-            }
-        }
-        out.push(url.to_owned());
-    }
+    let parsed = list.map(|url| Url::parse(url).map(|url| url.to_string()).map_err(Failure::error));
+    let mut out = parsed.collect::<Result<Vec<_>, _>>()?;
     if out.is_empty() {
         return Err(Failure::error("no valid URLs given"));
     }

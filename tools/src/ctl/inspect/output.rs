@@ -1,16 +1,14 @@
 //! Prints the answers of Trilith's own commands: as JSON, as aligned columns, or as a table with lines.
 
-use std::sync::LazyLock;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage, Value};
+use prost_reflect::{DynamicMessage, ReflectMessage, Value};
 use serde_json::Value as Json;
 pub(crate) use trilith_gocompat::escape as printable;
 pub(crate) use trilith_telemetry::log_value::human_bytes as size;
 
 use crate::exit::Failure;
-use crate::print::{Format, Printer, draw};
+use crate::print::{Format, MESSAGES, Printer, draw};
 use crate::terminal::print_out;
 
 /// A longer cell is cut off in a table with lines, and not aligned in columns. It would widen every row.
@@ -42,10 +40,7 @@ impl Output {
     /// Converts a message with a full name such as `trilithpb.FindResponse`. As in the output of other commands,
     /// integers are numbers, bytes are base64, and empty strings are left out. Zeros and empty lists stay.
     pub(crate) fn json(name: &str, message: &impl prost::Message) -> Json {
-        static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-            DescriptorPool::decode(trilith_proto::DESCRIPTORS).expect("the build has checked them")
-        });
-        let mut dynamic = DynamicMessage::new(POOL.get_message_by_name(name).expect("a known message"));
+        let mut dynamic = DynamicMessage::new(MESSAGES.get_message_by_name(name).expect("a known message"));
         dynamic.transcode_from(message).expect("the message has this name");
         message_to_json(&dynamic)
     }

@@ -1,19 +1,16 @@
 //! Decodes protobuf messages into named fields without their secrets, and formats those as text or JSON.
 
 use std::fmt::Display;
-use std::sync::LazyLock;
 
 use bytes::Bytes;
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Value};
 use trilith_gocompat::quote;
 
 use crate::gojson::{array, bytes, object, string};
+use crate::print::MESSAGES;
 
 /// Strings and bytes are secret if their field's name contains one of these words.
 const SECRET_WORDS: [&str; 2] = ["password", "token"];
-
-static MESSAGES: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(trilith_proto::DESCRIPTORS).expect("the build has checked them"));
 
 pub(super) type Fields = Vec<(String, Field)>;
 

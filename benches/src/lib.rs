@@ -4,6 +4,7 @@
 pub mod compaction;
 pub mod kubernetes;
 pub mod stats;
+pub mod target;
 
 pub use trilith_system::{
     Error, Result, agreement, block_on, cgroup, client, cluster, cluster_load, eventually, host, http, idle,

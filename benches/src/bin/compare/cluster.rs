@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
+use trilith_benches::target::{MANY_CLIENTS, ONE_CLIENT, Target, cluster_server, prepare_cluster};
 use trilith_system::Result;
-use trilith_system::cluster::{Cluster, Network};
-use trilith_system::load::{Concurrency, Dataset, RequestKind, Server, fill};
-use trilith_system::member::{Member, cleared_path};
+use trilith_system::load::{Concurrency, Dataset, RequestKind, fill};
 
 use crate::args::Args;
-use crate::measure::{MANY_CLIENTS, ONE_CLIENT, Target, measure};
+use crate::measure::measure;
 use crate::table::Round;
 
 const LOADS: [(&str, RequestKind, Concurrency); 4] = [
@@ -20,16 +19,12 @@ const LOADS: [(&str, RequestKind, Concurrency); 4] = [
 
 /// Starts a cluster, measures it and ends it.
 pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &mut Round) -> Result<()> {
-    let dir = cleared_path(dir, "cluster")?;
-    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
-    let mut cluster = Cluster::new(&target.binary, &dir, args.members, &flags, Network::Loopback).await?;
+    let mut cluster = prepare_cluster(target, dir, args.members).await?;
     cluster.ready().await?;
     let leader = cluster.leader().await?;
-    let mut addresses: Vec<_> = cluster.launches.iter().map(|launch| launch.client).collect();
+    let mut server = cluster_server(&cluster, &Vec::from_iter(0..args.members));
     // A load with a single connection uses the first address.
-    addresses.swap(0, leader);
-    let pids = cluster.members.iter().flatten().map(Member::pid).collect();
-    let server = Server { addresses, pids, dir: &dir };
+    server.addresses.swap(0, leader);
     fill(server.clone(), Dataset::small(args.keys)).await?;
     measure(args, server, "", &LOADS, &mut round.cells).await?;
     if cluster.leader().await? != leader {

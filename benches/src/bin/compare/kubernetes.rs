@@ -4,13 +4,13 @@ use std::path::Path;
 
 use trilith_benches::compaction::compact;
 use trilith_benches::kubernetes::PodLoad;
+use trilith_benches::target::Target;
 use trilith_proto::etcdserverpb::*;
-use trilith_system::client::{Client, path};
-use trilith_system::load::Server;
+use trilith_system::client::path;
 use trilith_system::{Result, host};
 
 use crate::args::Args;
-use crate::measure::{Target, cell_of, launch};
+use crate::measure::cell_of;
 use crate::snapshots;
 use crate::table::{Figure, Round};
 
@@ -22,17 +22,15 @@ pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &
     if ![UPDATE, LIST, SNAPSHOTS].iter().any(|name| args.selects(name)) {
         return Ok(());
     }
-    let launch = launch(target, dir)?;
-    let member = launch.start().await?;
-    let server = Server::single(launch.client, member.pid(), &launch.dir);
+    let running = target.start(dir).await?;
     let Args { pods, seconds, compact_seconds, .. } = *args;
     let load = PodLoad { pods, objects: args.objects.as_deref(), seconds, compact_seconds };
     let measure = |phase| {
-        let (measured, events) = load.run(&server, phase)?;
-        Result::Ok((cell_of(&measured, host::usage(member.pid())?.rss_bytes), events))
+        let (measured, events) = load.run(&running.server(), phase)?;
+        Result::Ok((cell_of(&measured, host::usage(running.member.pid())?.rss_bytes), events))
     };
 
-    load.report(&server, "load")?;
+    load.report(&running.server(), "load")?;
     if args.selects(UPDATE) {
         let (cell, events) = measure("update")?;
         println!("  {}: {events}", target.name);
@@ -40,18 +38,17 @@ pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &
     }
 
     // Otherwise the lists would pay for the updates' compactions.
-    compact(launch.client, true).await?;
-    let mut client = Client::connect(launch.client).await?;
-    client.call::<_, DefragmentResponse>(path::DEFRAGMENT, &DefragmentRequest {}).await?;
+    compact(running.launch.client, true).await?;
+    running.client().await?.call::<_, DefragmentResponse>(path::DEFRAGMENT, &DefragmentRequest {}).await?;
     // Unlike the file's length, this omits the 16 MB that etcd allocates ahead.
-    let status: StatusResponse = client.call(path::STATUS, &StatusRequest {}).await?;
+    let status = running.status().await?;
     round.figures.push(Figure::megabytes("file after compaction and defragmentation", status.db_size as u64));
     if args.selects(LIST) {
         round.cells.push((LIST.into(), measure("list")?.0));
     }
 
     if args.selects(SNAPSHOTS) {
-        return snapshots::measure(target, &launch, member, &mut round.figures).await;
+        return snapshots::measure(running, &mut round.figures).await;
     }
-    member.kill()
+    running.member.kill()
 }

@@ -17,13 +17,14 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::Parser;
-use trilith_system::load::{self, Concurrency, Dataset, RequestKind, Server};
-use trilith_system::member::{Launch, Member, trilith_binary};
+use trilith_benches::target::{MANY_CLIENTS, ONE_CLIENT, Target};
+use trilith_system::load::{self, Concurrency, Dataset, RequestKind};
+use trilith_system::member::{Launch, trilith_binary};
 use trilith_system::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
 
 use args::Args;
-use measure::{MANY_CLIENTS, MILLISECONDS_PER_SECOND, ONE_CLIENT, ONE_CONNECTION, Target, launch, measure};
+use measure::{MILLISECONDS_PER_SECOND, measure};
 use table::{Memory, Results, Round};
 
 /// The size of a put of 8 + 256 bytes in etcd's log, with its entry and padding.
@@ -32,6 +33,7 @@ const LOG_RECORD_BYTES: usize = 320;
 /// A million keys with their history exceed the default quota of 2 GiB.
 const QUOTA: &str = "--quota-backend-bytes=8589934592";
 
+const ONE_CONNECTION: Concurrency = Concurrency { connections: 1, in_flight: 100 };
 const PUTS: [(&str, RequestKind, Concurrency); 3] = [
     ("put, 1 client", RequestKind::Put, ONE_CLIENT),
     ("put, 100 in flight on 1 connection", RequestKind::Put, ONE_CONNECTION),
@@ -68,12 +70,23 @@ fn targets(args: &Args) -> Result<Vec<Target>> {
         let name = if binaries.len() == 1 { "ours".into() } else { binary.display().to_string() };
         let plain = Target { name, binary: binary.clone(), flags: vec![QUOTA.into()] };
         for io in args.wal_io.split(',') {
-            let target = plain.with("wal-io", io, io);
-            let with_threads = |count| target.with("io-threads", count, &format!("I/O threads: {count}"));
+            let target = with_flag(&plain, "wal-io", io, io);
+            let with_threads =
+                |count| with_flag(&target, "io-threads", count, &format!("I/O threads: {count}"));
             targets.extend(args.io_threads.split(',').map(with_threads));
         }
     }
     Ok(targets)
+}
+
+/// Adds `--trilith-FLAG` and a label for it, unless the value is empty.
+fn with_flag(target: &Target, flag: &str, value: &str, label: &str) -> Target {
+    let mut target = target.clone();
+    if !value.is_empty() {
+        target.flags.push(format!("--trilith-{flag}={value}"));
+        target.name += &format!(", {label}");
+    }
+    target
 }
 
 async fn compare(args: &Args, dir: &Path) -> Result<()> {
@@ -111,26 +124,21 @@ async fn compare(args: &Args, dir: &Path) -> Result<()> {
 }
 
 async fn one_round(args: &Args, target: &Target, dir: &Path, round: &mut Round) -> Result<()> {
-    let launch = launch(target, dir)?;
-    let mut member = launch.start().await?;
-    measure(args, server(&launch, &member), "", &PUTS, &mut round.cells).await?;
+    let mut running = target.start(dir).await?;
+    measure(args, running.server(), "", &PUTS, &mut round.cells).await?;
     if RANGES.iter().any(|(name, ..)| args.selects(&format!("{AFTER_BURST}{name}"))) {
-        load::fill(server(&launch, &member), Dataset::small(args.keys)).await?;
-        member.kill()?;
-        member = launch.start().await?;
-        measure(args, server(&launch, &member), "", &RANGES, &mut round.cells).await?;
-        load::fill(server(&launch, &member), Dataset::small(args.keys)).await?;
-        measure(args, server(&launch, &member), AFTER_BURST, &RANGES, &mut round.cells).await?;
+        load::fill(running.server(), Dataset::small(args.keys)).await?;
+        running.member.kill()?;
+        running.member = running.launch.start().await?;
+        measure(args, running.server(), "", &RANGES, &mut round.cells).await?;
+        load::fill(running.server(), Dataset::small(args.keys)).await?;
+        measure(args, running.server(), AFTER_BURST, &RANGES, &mut round.cells).await?;
     }
-    let usage = host::usage(member.pid())?;
-    member.kill()?;
-    let path = wal_io_log_line(&launch);
+    let usage = host::usage(running.member.pid())?;
+    running.member.kill()?;
+    let path = wal_io_log_line(&running.launch);
     println!("  {}: {} MB resident at the end of the round{path}", target.name, usage.rss_bytes >> 20);
     Ok(())
-}
-
-fn server<'s>(launch: &'s Launch, member: &Member) -> Server<'s> {
-    Server::single(launch.client, member.pid(), &launch.dir)
 }
 
 /// The line of Trilith's log that names the I/O path of the write-ahead log.
@@ -142,15 +150,14 @@ fn wal_io_log_line(launch: &Launch) -> String {
 }
 
 async fn memory(args: &Args, target: &Target, dir: &Path) -> Result<Memory> {
-    let launch = launch(target, dir)?;
-    let member = launch.start().await?;
-    let loaded = load::fill(server(&launch, &member), Dataset::small(args.memory_keys)).await?;
-    let before = host::usage(member.pid())?;
-    member.kill()?;
+    let running = target.start(dir).await?;
+    let loaded = load::fill(running.server(), Dataset::small(args.memory_keys)).await?;
+    let before = host::usage(running.member.pid())?;
+    running.member.kill()?;
     let mut starts = Vec::new();
     let mut after = before;
     for _ in 0..3 {
-        let mut member = launch.spawn()?;
+        let mut member = running.launch.spawn()?;
         starts.push(member.ready().await?.as_secs_f64() * MILLISECONDS_PER_SECOND);
         after = host::usage(member.pid())?;
         member.kill()?;

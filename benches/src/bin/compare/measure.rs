@@ -1,48 +1,16 @@
 //! Runs a list of loads against a single server or a cluster.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::sleep;
 use trilith_benches::compaction::{compact, compact_regularly};
 use trilith_system::load::{Concurrency, Dataset, Load, Measurement, RequestKind, Server};
-use trilith_system::member::{Launch, cleared_path};
 use trilith_system::{Result, host};
 
 use crate::args::Args;
 use crate::table::Cell;
 
 pub(crate) const MILLISECONDS_PER_SECOND: f64 = 1000.0;
-
-pub(crate) const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
-pub(crate) const ONE_CONNECTION: Concurrency = Concurrency { connections: 1, in_flight: 100 };
-pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
-
-/// A server in the comparison.
-#[derive(Debug, Clone)]
-pub(crate) struct Target {
-    pub(crate) name: String,
-    pub(crate) binary: PathBuf,
-    pub(crate) flags: Vec<String>,
-}
-
-impl Target {
-    /// Adds `--trilith-FLAG` and a label for it, unless the value is empty.
-    pub(crate) fn with(&self, flag: &str, value: &str, label: &str) -> Target {
-        let mut target = self.clone();
-        if !value.is_empty() {
-            target.flags.push(format!("--trilith-{flag}={value}"));
-            target.name += &format!(", {label}");
-        }
-        target
-    }
-}
-
-/// Prepares a single server with an empty directory.
-pub(crate) fn launch(target: &Target, dir: &Path) -> Result<Launch> {
-    let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
-    Launch::new(&target.binary, cleared_path(dir, "server")?, &flags)
-}
 
 /// Runs the loads that `--only` selects, and appends their results to `measured`.
 pub(crate) async fn measure(

@@ -7,29 +7,24 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
+use trilith_benches::target::Running;
 use trilith_proto::etcdserverpb::{MemberAddRequest, MemberAddResponse};
 use trilith_system::client::{Client, path};
 use trilith_system::http::Http;
-use trilith_system::member::{Launch, Member, cleared_path};
+use trilith_system::member::{Launch, cleared_path};
 use trilith_system::{Result, eventually, run_tool};
 use trilith_testkit::free_address;
 
-use crate::measure::Target;
 use crate::table::Figure;
 
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 const PAGE_BYTES: usize = 4096;
 
 /// Replaces the running member by one that is restored from its snapshot, and ends that one too.
-pub(crate) async fn measure(
-    target: &Target,
-    launch: &Launch,
-    member: Member,
-    figures: &mut Vec<Figure>,
-) -> Result<()> {
+pub(crate) async fn measure(Running { launch, member }: Running, figures: &mut Vec<Figure>) -> Result<()> {
     let file = launch.dir.join("snapshot.db");
     let snapshot = |tool: &str, verb: &str, flags: &[String]| {
-        let mut command = Command::new(target.binary.with_file_name(tool));
+        let mut command = Command::new(launch.binary.with_file_name(tool));
         timed(|| run_tool(command.args(["snapshot", verb]).arg(&file).args(flags)).map(drop))
     };
     let save = snapshot("etcdctl", "save", &[format!("--endpoints={}", launch.client)])?;
@@ -45,7 +40,7 @@ pub(crate) async fn measure(
     let restore = snapshot("etcdutl", "restore", &flags)?;
     // The restored member has no old log entries, so a new member needs its snapshot.
     let restored = launch.start().await?;
-    let catch_up = catch_up(launch).await?;
+    let catch_up = catch_up(&launch).await?;
     restored.kill()?;
 
     let hash = timed(|| hash(&file, None))?;

@@ -12,12 +12,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::sleep;
 use trilith_benches::stats::{mean_and_error, median};
+use trilith_benches::target::{MANY_CLIENTS, Running, Target};
 use trilith_system::load::{self, Concurrency, Dataset, Load, Measurement, RequestKind};
 use trilith_system::{Result, eventually, host};
 use trilith_testkit::TempDir;
 
 use crate::rounds::Rounds;
-use crate::target::{MANY_CLIENTS, Running, Target};
 
 /// Writing these keys fills the backup's ring, so the turns show the steady state.
 const KEYS: u64 = 60_000;

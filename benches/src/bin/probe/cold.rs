@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use rustix::fs::{Advice, fadvise};
 use trilith_benches::stats::median;
+use trilith_benches::target::{ONE_CLIENT, Running, Target};
 use trilith_system::cgroup::Cgroup;
 use trilith_system::load::{self, Concurrency, Dataset, Measurement, RequestKind, Server};
 use trilith_system::member::Launch;
 use trilith_system::{Result, host, on_own_thread};
 
 use crate::rounds::{Rounds, describe, medians, parse_seconds};
-use crate::target::{ONE_CLIENT, Running, Target};
 
 const VALUE_BYTES: usize = 1024;
 const RANDOM_CLIENTS: Concurrency = Concurrency { connections: 10, in_flight: 50 };

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use trilith_benches::compaction::{compact, compact_regularly};
+use trilith_benches::target::{MANY_CLIENTS, Running, Target};
 use trilith_system::Result;
 use trilith_system::load::{self, Dataset, Measurement, RequestKind};
-
-use crate::target::{MANY_CLIENTS, Running, Target};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {

@@ -6,12 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
+use trilith_benches::target::{Target, start_cluster};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse};
 use trilith_system::Result;
 use trilith_system::client::{Client, path};
 use trilith_system::cluster::Cluster;
-
-use crate::target::{Target, start_cluster};
 
 /// The timeout of an attempt. A member without a leader answers much later.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);

@@ -8,13 +8,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{Request, StatusCode};
+use trilith_benches::target::{Running, Target};
 use trilith_load::{Schedule, Turn, drive};
 use trilith_system::http::Http;
 use trilith_system::load::{self, Concurrency, Dataset, RequestKind};
 use trilith_system::{Result, host};
 use trilith_testkit::Rng;
-
-use crate::target::{Running, Target};
 
 const WARM_UP: Duration = Duration::from_secs(2);
 const DATA: Dataset = Dataset::small(100_000);

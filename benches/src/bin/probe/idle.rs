@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use trilith_benches::target::{Running, Target};
 use trilith_system::idle::{Connections, Protocol};
 use trilith_system::{Result, host};
-
-use crate::target::{Running, Target};
 
 /// The time that a server gets to return free memory.
 const SETTLE_TIME: Duration = Duration::from_secs(2);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use trilith_benches::stats::median;
+use trilith_benches::target::{MANY_CLIENTS, Target, cluster_server, start_cluster};
 use trilith_load::{Schedule, drive};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use trilith_system::client::{Client, path};
@@ -19,7 +20,6 @@ use trilith_system::load::{self, Concurrency, Dataset, RequestKind};
 use trilith_system::{Result, on_own_thread};
 
 use crate::rounds::Rounds;
-use crate::target::{MANY_CLIENTS, Target, cluster_server, start_cluster};
 
 const DATA: Dataset = Dataset::small(100_000);
 const MARKER_KEY: &str = "marker";

@@ -5,13 +5,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use trilith_benches::target::{Running, Target};
 use trilith_load::{Schedule, drive};
 use trilith_proto::etcdserverpb::*;
 use trilith_system::client::{Client, Stream, path};
 use trilith_system::load::Concurrency;
 use trilith_system::{Error, Result};
-
-use crate::target::{Running, Target};
 
 const CONNECTIONS: usize = 20;
 /// The number of concurrent grants.
@@ -42,10 +41,10 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
     for target in targets {
         let running = target.start(dir).await?;
         if args.streams > 0 {
-            renew(args, target.name, &running).await?;
+            renew(args, &target.name, &running).await?;
         }
         if args.leases > 0 {
-            expire(args, target.name, &running).await?;
+            expire(args, &target.name, &running).await?;
         }
         running.member.kill()?;
     }

@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use trilith_benches::target::Target;
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_system::client::path;
 use trilith_system::load::{self, Dataset};
 use trilith_system::{Result, host};
-
-use crate::target::Target;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {

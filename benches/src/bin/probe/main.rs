@@ -23,18 +23,16 @@ mod size;
 mod slow_disk;
 mod space;
 mod stall;
-mod target;
 mod watch;
 mod written;
 
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
+use trilith_benches::target::Target;
 use trilith_system::member::trilith_binary;
 use trilith_system::{Result, block_on, host};
 use trilith_testkit::{TempDir, real_etcd};
-
-use target::Target;
 
 #[derive(Debug, Parser)]
 #[command(about = "Measures the cost of maintenance in Trilith and a real etcd")]
@@ -146,14 +144,14 @@ fn targets(args: &Args) -> Result<Vec<Target>> {
     let mut all = Vec::new();
     if wanted("etcd") {
         all.push(Target {
-            name: "etcd",
+            name: "etcd".into(),
             binary: args.etcd.clone().map_or_else(|| real_etcd("etcd"), Ok)?,
             flags: vec![quota.clone(), "--log-level=error".into()],
         });
     }
     if wanted("ours") {
         all.push(Target {
-            name: "ours",
+            name: "ours".into(),
             binary: args.ours.clone().unwrap_or_else(trilith_binary),
             flags: std::iter::once(quota).chain(args.flag.iter().cloned()).collect(),
         });

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
+use trilith_benches::target::{Running, Target};
 use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use trilith_system::client::{Client, frame, path};
@@ -21,7 +22,6 @@ use trilith_system::{Result, host, on_own_thread};
 use trilith_testkit::Rng;
 
 use crate::rounds::parse_seconds;
-use crate::target::{Running, Target};
 
 const PUTS_PER_SECOND: u32 = 100;
 const LIST_VALUE_BYTES: usize = 2000;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 use trilith_benches::stats::median;
+use trilith_benches::target::{MANY_CLIENTS, ONE_CLIENT, Running, Target};
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest};
 use trilith_system::client::{Client, path};
 use trilith_system::load::{self, Concurrency, Dataset, RequestKind, Server};
@@ -15,7 +16,6 @@ use trilith_system::member::Member;
 use trilith_system::{Result, host};
 
 use crate::rounds::{Rounds, describe, medians};
-use crate::target::{MANY_CLIENTS, ONE_CLIENT, Running, Target};
 use crate::watch::{Received, watch};
 
 const DATA: Dataset = Dataset::small(100_000);

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use http::{Method, Request};
+use trilith_benches::target::{ONE_CLIENT, Target, cluster_server, prepare_cluster};
 use trilith_system::Result;
 use trilith_system::cluster::Cluster;
 use trilith_system::http::Http;
@@ -14,7 +15,6 @@ use trilith_system::load::{self, Dataset, RequestKind};
 use trilith_testkit::free_address;
 
 use crate::rounds::{Rounds, describe, medians};
-use crate::target::{ONE_CLIENT, Target, cluster_server, prepare_cluster};
 
 const FAILPOINT: &str = "/walBeforeSync";
 const DATA: Dataset = Dataset::small(100_000);
@@ -31,7 +31,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
     for target in targets {
         let ours = target.name == "ours";
-        let mut cluster = prepare_cluster(target, dir).await?;
+        let mut cluster = prepare_cluster(target, dir, 3).await?;
         let controls: Vec<_> = cluster.launches.iter().map(|_| free_address()).collect();
         for (launch, control) in cluster.launches.iter_mut().zip(&controls) {
             launch.command_prefix = vec!["env".into(), format!("GOFAIL_HTTP={control}")];

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use trilith_benches::target::Target;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RequestOp, StatusRequest,
@@ -12,8 +13,6 @@ use trilith_proto::etcdserverpb::{
 use trilith_system::Result;
 use trilith_system::client::{Client, path};
 use trilith_testkit::Rng;
-
-use crate::target::Target;
 
 const ROUNDS: usize = 8;
 const TXN_OPS_MAX: usize = 1000;

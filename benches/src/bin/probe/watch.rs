@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::time::MissedTickBehavior;
+use trilith_benches::target::{MANY_CLIENTS, Running, Target};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_system::client::{Client, Stream, path};
 use trilith_system::load::{self, Dataset, RequestKind};
 use trilith_system::{Error, Result};
 use trilith_testkit::Rng;
-
-use crate::target::{MANY_CLIENTS, Running, Target};
 
 /// The number of connections, which streams and puts share.
 const CONNECTIONS: usize = 20;
@@ -48,10 +47,10 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
     for target in targets {
         let running = target.start(dir).await?;
         if args.watchers > 0 {
-            deliveries(args, target.name, &running).await?;
+            deliveries(args, &target.name, &running).await?;
         }
         if args.behind > 0 {
-            catch_up(args, target.name, &running).await?;
+            catch_up(args, &target.name, &running).await?;
         }
         running.member.kill()?;
     }

@@ -4,10 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use trilith_benches::target::{MANY_CLIENTS, Target};
 use trilith_system::Result;
 use trilith_system::load::{self, Dataset, RequestKind};
-
-use crate::target::{MANY_CLIENTS, Target};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Args {

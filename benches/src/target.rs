@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use trilith_load::{self, Schedule, Turn, drive};
+use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{
     DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
 };
@@ -13,57 +13,65 @@ use trilith_system::http::Http;
 use trilith_system::load::{self, Concurrency, Dataset, Server};
 use trilith_system::member::{Launch, Member, cleared_path};
 
-pub(crate) const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
-pub(crate) const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
+/// One request at a time.
+pub const ONE_CLIENT: Concurrency = Concurrency { connections: 1, in_flight: 1 };
+/// Enough requests to saturate a server.
+pub const MANY_CLIENTS: Concurrency = Concurrency { connections: 100, in_flight: 1000 };
 /// The number of deletions per transaction. etcd accepts at most 128.
 const DELETES_PER_TXN: usize = 100;
 const DELETES_IN_FLIGHT: usize = 16;
 
 /// A server in the comparison.
 #[derive(Debug, Clone)]
-pub(crate) struct Target {
-    pub(crate) name: &'static str,
-    pub(crate) binary: PathBuf,
-    pub(crate) flags: Vec<String>,
+pub struct Target {
+    /// The label of its results.
+    pub name: String,
+    /// The etcd binary.
+    pub binary: PathBuf,
+    /// Additional flags.
+    pub flags: Vec<String>,
 }
 
 /// A running server.
 #[derive(Debug)]
-pub(crate) struct Running {
-    pub(crate) launch: Launch,
-    pub(crate) member: Member,
+pub struct Running {
+    /// How it was started.
+    pub launch: Launch,
+    /// Its process.
+    pub member: Member,
 }
 
 impl Target {
     /// Prepares a single server with an empty directory.
-    pub(crate) fn launch(&self, dir: &Path) -> Result<Launch> {
+    pub fn launch(&self, dir: &Path) -> Result<Launch> {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
         Launch::new(&self.binary, cleared_path(dir, "server")?, &flags)
     }
 
-    pub(crate) async fn start(&self, dir: &Path) -> Result<Running> {
+    /// Starts a single server with an empty directory.
+    pub async fn start(&self, dir: &Path) -> Result<Running> {
         let launch = self.launch(dir)?;
         let member = launch.start().await?;
         Ok(Running { launch, member })
     }
 }
 
-/// Prepares a cluster of three with empty directories.
-pub(crate) async fn prepare_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
+/// Prepares a cluster with empty directories.
+pub async fn prepare_cluster(target: &Target, dir: &Path, members: usize) -> Result<Cluster> {
     let data = cleared_path(dir, "cluster")?;
     let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
-    Cluster::new(&target.binary, &data, 3, &flags, Network::Loopback).await
+    Cluster::new(&target.binary, &data, members, &flags, Network::Loopback).await
 }
 
 /// Starts a cluster of three with empty directories.
-pub(crate) async fn start_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
-    let mut cluster = prepare_cluster(target, dir).await?;
+pub async fn start_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
+    let mut cluster = prepare_cluster(target, dir, 3).await?;
     cluster.ready().await?;
     Ok(cluster)
 }
 
 /// A cluster as the target of a load that connects to the members with the numbers `via`.
-pub(crate) fn cluster_server<'c>(cluster: &'c Cluster, via: &[usize]) -> Server<'c> {
+pub fn cluster_server<'c>(cluster: &'c Cluster, via: &[usize]) -> Server<'c> {
     Server {
         addresses: via.iter().map(|index| cluster.launches[*index].client).collect(),
         pids: cluster.members.iter().flatten().map(Member::pid).collect(),
@@ -72,25 +80,29 @@ pub(crate) fn cluster_server<'c>(cluster: &'c Cluster, via: &[usize]) -> Server<
 }
 
 impl Running {
-    pub(crate) fn server(&self) -> Server<'_> {
+    /// The server as the target of a load.
+    pub fn server(&self) -> Server<'_> {
         Server::single(self.launch.client, self.member.pid(), &self.launch.dir)
     }
 
-    pub(crate) async fn client(&self) -> Result<Client> {
+    /// Opens a new connection.
+    pub async fn client(&self) -> Result<Client> {
         Client::connect(self.launch.client).await
     }
 
-    pub(crate) async fn metric(&self, name: &str) -> Result<f64> {
+    /// A metric, summed over its labels.
+    pub async fn metric(&self, name: &str) -> Result<f64> {
         Http::new(self.launch.client).metric(name).await
     }
 
-    pub(crate) async fn status(&self) -> Result<StatusResponse> {
+    /// The response to Maintenance.Status.
+    pub async fn status(&self) -> Result<StatusResponse> {
         self.client().await?.call(path::STATUS, &StatusRequest::default()).await
     }
 }
 
 /// Deletes the selected keys, with several transactions at once.
-pub(crate) async fn delete(running: &Running, data: Dataset, chosen: fn(u64) -> bool) -> Result<()> {
+pub async fn delete(running: &Running, data: Dataset, chosen: fn(u64) -> bool) -> Result<()> {
     let numbers = Vec::from_iter((0..data.keys).filter(|number| chosen(*number)));
     let batches = Vec::from_iter(numbers.chunks(DELETES_PER_TXN));
     let send = async |client: &mut Client, turn: Turn| {

@@ -16,6 +16,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::header::PROXY_AUTHORIZATION;
 use http::{HeaderValue, Request};
+use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use exceptions::{Exceptions, split_port};
@@ -221,7 +222,8 @@ impl ProxyUrl {
 
         let authorization = user.map(|user| {
             let (name, password) = user.split_once(':').unwrap_or((user, ""));
-            format!("Basic {}", STANDARD.encode(percent_decode(&format!("{name}:{password}"))))
+            let decoded: Vec<u8> = percent_decode_str(&format!("{name}:{password}")).collect();
+            format!("Basic {}", STANDARD.encode(decoded))
         });
         let (scheme, host) = (scheme.to_ascii_lowercase(), host.to_owned());
         Some(ProxyUrl { variable, scheme, host, port, authorization, logged: Once::new() })
@@ -241,18 +243,4 @@ impl ProxyUrl {
 
 fn join_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-/// Decodes escapes such as `%40`, and leaves invalid ones unchanged.
-fn percent_decode(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let digits = part.get(..2).filter(|digits| !digits.starts_with('+'));
-        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => bytes.extend([byte].iter().chain(&part.as_bytes()[2..])),
-            None => bytes.extend(b"%".iter().chain(part.as_bytes())),
-        }
-    }
-    bytes
 }

@@ -124,31 +124,26 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
+    /// The leaf and the index of the entry; None past an end.
+    #[inline]
+    fn cell(&self) -> Option<&(NodeRef<'a>, usize)> {
+        self.path.last().filter(|_| self.position == Position::At)
+    }
+
     /// Key of the entry; None past an end.
     pub fn key(&self) -> Option<&[u8]> {
-        if self.position != Position::At {
-            return None;
-        }
-        match (&self.large_key, self.path.last()) {
-            (Some(key), _) => Some(key),
-            (None, Some((leaf, i))) => Some(leaf.page().key(*i).0),
-            (None, None) => None,
-        }
+        let (leaf, i) = self.cell()?;
+        Some(self.large_key.as_deref().unwrap_or_else(|| leaf.page().key(*i).0))
     }
 
     /// Key of the entry, which stays valid when the cursor moves.
     pub fn key_value(&self) -> Result<Option<Value<'a>>, StoreError> {
-        match self.path.last() {
-            Some((leaf, i)) if self.position == Position::At => Ok(Some(self.tree.key(leaf, *i)?)),
-            _ => Ok(None),
-        }
+        self.cell().map(|(leaf, i)| self.tree.key(leaf, *i)).transpose()
     }
 
     /// Value of the entry; None past an end.
     pub fn value(&self) -> Result<Option<Value<'_>>, StoreError> {
-        let Some((leaf, i)) = self.path.last().filter(|_| self.position == Position::At) else {
-            return Ok(None);
-        };
+        let Some((leaf, i)) = self.cell() else { return Ok(None) };
         if let CellValue::Inline(range) = leaf.page().value(*i) {
             return Ok(Some(Value::Page(&leaf.page().0[range])));
         }
@@ -158,10 +153,7 @@ impl<'a> Cursor<'a> {
 
     /// The length of the entry's value, without reading it; None past an end.
     pub(crate) fn value_len(&self) -> Option<usize> {
-        match self.path.last() {
-            Some((leaf, i)) if self.position == Position::At => Some(leaf.page().value_len(*i)),
-            _ => None,
-        }
+        self.cell().map(|(leaf, i)| leaf.page().value_len(*i))
     }
 
     /// Moves to the next entry, or past the end.

@@ -77,7 +77,7 @@ impl Edit<'_> {
 
     fn load_extents(&mut self, node: &mut Node, target: ShrinkTarget) -> Result<(), StoreError> {
         let extents = extents_to_rewrite(node.page(), target);
-        if extents.is_empty() { Ok(()) } else { self.load_large(node, |extent| extents.contains(&extent)) }
+        if extents.is_empty() { Ok(()) } else { self.load_large(node, |_, extent| extents.contains(&extent)) }
     }
 
     /// Loads a child if it is at or after the target end, or has overflow extents that should be rewritten.
@@ -130,7 +130,7 @@ impl Edit<'_> {
                     }
                 }
                 // Keys of branches are moved one by one.
-                false => self.load_large(child, |_| true)?,
+                false => self.load_large(child, |_, _| true)?,
             }
         }
 

@@ -45,7 +45,7 @@ impl Edit<'_> {
     ) -> Result<(), StoreError> {
         let node = self.own(node);
         if node.page().level() <= level {
-            return self.load_large(node, |extent| extents.contains(&extent));
+            return self.load_large(node, |_, extent| extents.contains(&extent));
         }
 
         let first = self.tree().covering(&NodeRef::Dirty(node), keys.start())?;

@@ -25,15 +25,8 @@ const GATHERED_EXTENTS_MAX: usize = 4;
 impl Edit<'_> {
     /// Loads the large keys and values in the `wanted` extents into memory, and frees the extents. The node must
     /// belong to the current batch. Errors: Io, Corrupt.
+    /// `wanted` also gets the index of the cell. An extent stays while a cell refers to it.
     pub(crate) fn load_large(
-        &mut self,
-        node: &mut Node,
-        wanted: impl Fn(Extent) -> bool,
-    ) -> Result<(), StoreError> {
-        self.load_selected(node, |_, extent| wanted(extent))
-    }
-
-    fn load_selected(
         &mut self,
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
@@ -114,7 +107,7 @@ impl Edit<'_> {
         if usages.is_empty() {
             return;
         }
-        let wanted = |extent| usages.iter().any(|usage| usage.extent == extent);
+        let wanted = |_, extent| usages.iter().any(|usage| usage.extent == extent);
         if let Err(error) = self.load_large(node, wanted) {
             log::warn!("cannot read large values to compact them; they stay where they are: {error}");
         }
@@ -143,6 +136,6 @@ impl Edit<'_> {
         if left.is_empty() || right.is_empty() {
             return Ok(());
         }
-        self.load_selected(node, take)
+        self.load_large(node, take)
     }
 }

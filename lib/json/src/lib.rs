@@ -10,7 +10,6 @@
 //! Responses are transcoded as their bytes arrive.
 
 mod decode;
-mod descriptor;
 mod encode;
 mod lexer;
 mod openapi;

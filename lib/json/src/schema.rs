@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
-use prost::Message as _;
-
-use crate::descriptor::{self, DescriptorSet};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, MessageDescriptor, MethodDescriptor,
+};
 
 /// Everything that the transcoder knows of etcd's messages.
 #[derive(Debug, Default)]
@@ -108,152 +108,116 @@ impl Message {
 /// Returns the schema, building it on first use.
 pub(crate) fn get() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
-        let set =
-            DescriptorSet::decode(trilith_proto::DESCRIPTORS).expect("the build encoded the descriptors");
-        Builder::new(&set).build(&set)
+        let pool =
+            DescriptorPool::decode(trilith_proto::DESCRIPTORS).expect("the build encoded the descriptors");
+        let messages = pool.all_messages().map(|message| format!(".{}", message.full_name()));
+        let names = messages.chain(pool.all_enums().map(|each| format!(".{}", each.full_name()))).collect();
+
+        let mut builder = Builder { names, known: HashMap::new(), schema: Schema::default() };
+        for service in pool.services() {
+            service.methods().for_each(|method| builder.method(&method));
+        }
+        builder.schema
     });
     &SCHEMA
 }
 
-struct Builder<'d> {
-    /// All types by their full name, which begins with a dot.
-    types: HashMap<String, Type<'d>>,
-    /// The types already added to the schema.
-    known: HashMap<String, Kind>,
+struct Builder {
+    /// The full names of all types, each after a dot.
+    names: Vec<String>,
+    /// The positions of the types already added to the schema.
+    known: HashMap<String, usize>,
     schema: Schema,
 }
 
-enum Type<'d> {
-    Message(&'d descriptor::Message),
-    Enum(&'d descriptor::Enum),
-}
-
-impl<'d> Builder<'d> {
-    fn new(set: &'d DescriptorSet) -> Builder<'d> {
-        let mut types = HashMap::new();
-        for file in &set.file {
-            add_types(&format!(".{}", file.package), &file.message_type, &file.enum_type, &mut types);
-        }
-        Builder { types, known: HashMap::new(), schema: Schema::default() }
-    }
-
-    fn build(mut self, set: &DescriptorSet) -> Schema {
-        for file in &set.file {
-            for service in &file.service {
-                for method in &service.method {
-                    self.method(&format!("/{}.{}/{}", file.package, service.name, method.name), method);
-                }
-            }
-        }
-        self.schema
-    }
-
-    fn method(&mut self, path: &str, method: &descriptor::Method) {
-        let Some(http) = method.options.as_ref().and_then(|options| options.http.as_ref()) else { return };
+impl Builder {
+    fn method(&mut self, method: &MethodDescriptor) {
+        let options = method.options();
+        let http = options.extensions().find(|(option, _)| option.full_name() == "google.api.http");
+        let Some(paths) = http.and_then(|(_, rule)| http_paths(rule.as_message()?)) else { return };
         let found = Method {
-            path: path.to_owned(),
-            client_streams: method.client_streaming,
-            server_streams: method.server_streaming,
-            input: self.message(&method.input_type),
-            output: self.message(&method.output_type),
+            path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
+            client_streams: method.is_client_streaming(),
+            server_streams: method.is_server_streaming(),
+            input: self.message(&method.input()),
+            output: self.message(&method.output()),
             binding: 1,
         };
-        for (index, rule) in std::iter::once(http).chain(&http.additional_bindings).enumerate() {
-            self.schema.methods.insert(rule.post.clone(), Method { binding: index + 1, ..found.clone() });
+        for (index, path) in paths.into_iter().enumerate() {
+            self.schema.methods.insert(path, Method { binding: index + 1, ..found.clone() });
         }
     }
 
-    fn message(&mut self, name: &str) -> usize {
-        match self.type_of(name) {
-            Kind::Message(index) => index,
-            _ => unreachable!("{name} is the input or output of a method, so it is a message"),
+    /// Adds a message to the schema, and recursively the types of its fields.
+    fn message(&mut self, message: &MessageDescriptor) -> usize {
+        let (name, index) = (message.full_name(), self.schema.messages.len());
+        if let Some(known) = self.known.get(name) {
+            return *known;
         }
+
+        // Register the type before its fields: transactions are recursive.
+        self.known.insert(name.to_owned(), index);
+        self.schema.messages.push(Message::default());
+
+        let mut fields: Vec<Field> = message.fields().map(|field| self.field(&field)).collect();
+        fields.sort_by_key(|field| field.number);
+        assert!(fields.len() <= 64, "{name} has too many fields for a set of 64 bits");
+        let oneofs = message.oneofs().map(|oneof| oneof.full_name().to_owned()).collect();
+        self.schema.messages[index] = Message { definition: self.definition(name), fields, oneofs };
+        index
     }
 
-    /// Adds a type to the schema, and recursively the types of its fields.
-    fn type_of(&mut self, name: &str) -> Kind {
-        if let Some(kind) = self.known.get(name) {
-            return *kind;
-        }
-
-        let definition = self.definition(name);
-        match self.types[name] {
-            Type::Enum(found) => {
-                let values = found.value.iter().map(|value| (value.number, value.name.clone())).collect();
-                self.schema.enums.push(Enum { definition, values });
-                let kind = Kind::Enum(self.schema.enums.len() - 1);
-                self.known.insert(name.to_owned(), kind);
-                kind
-            }
-            Type::Message(found) => {
-                let index = self.schema.messages.len();
-                // Register the type before its fields: transactions are recursive.
-                self.known.insert(name.to_owned(), Kind::Message(index));
-                self.schema.messages.push(Message::default());
-
-                let mut fields: Vec<Field> = found.field.iter().map(|field| self.field(field)).collect();
-                fields.sort_by_key(|field| field.number);
-                assert!(fields.len() <= 64, "{name} has too many fields for a set of 64 bits");
-                let oneofs = found.oneof_decl.iter().map(|o| format!("{}.{}", &name[1..], o.name)).collect();
-                self.schema.messages[index] = Message { definition, fields, oneofs };
-                Kind::Message(index)
-            }
-        }
+    fn enumeration(&mut self, found: &EnumDescriptor) -> usize {
+        let definition = self.definition(found.full_name());
+        *self.known.entry(found.full_name().to_owned()).or_insert_with(|| {
+            let values = found.values().map(|value| (value.number(), value.name().to_owned())).collect();
+            self.schema.enums.push(Enum { definition, values });
+            self.schema.enums.len() - 1
+        })
     }
 
-    fn field(&mut self, field: &descriptor::Field) -> Field {
-        let kind = match field.r#type {
-            descriptor::INT64 => Kind::Int64,
-            descriptor::UINT64 => Kind::Uint64,
-            descriptor::INT32 => Kind::Int32,
-            descriptor::DOUBLE => Kind::Double,
-            descriptor::BOOL => Kind::Bool,
-            descriptor::STRING => Kind::String,
-            descriptor::BYTES => Kind::Bytes,
-            descriptor::UINT32 => Kind::Uint32,
-            descriptor::MESSAGE | descriptor::ENUM => self.type_of(&field.type_name),
-            other => panic!("the transcoder has no rules for type {other} of {}", field.name),
+    fn field(&mut self, field: &FieldDescriptor) -> Field {
+        use prost_reflect::Kind as Declared;
+        let kind = match field.kind() {
+            Declared::Int64 => Kind::Int64,
+            Declared::Uint64 => Kind::Uint64,
+            Declared::Int32 => Kind::Int32,
+            Declared::Double if !field.is_list() => Kind::Double,
+            Declared::Bool => Kind::Bool,
+            Declared::String => Kind::String,
+            Declared::Bytes => Kind::Bytes,
+            Declared::Uint32 => Kind::Uint32,
+            Declared::Message(message) if !field.is_map() => Kind::Message(self.message(&message)),
+            Declared::Enum(found) => Kind::Enum(self.enumeration(&found)),
+            _ => panic!("the transcoder has no rules for the type of {}", field.name()),
         };
-        assert!(
-            kind != Kind::Double || field.label != descriptor::REPEATED,
-            "{} is a list of doubles",
-            field.name
-        );
         Field {
-            number: field.number,
-            name: field.name.clone(),
-            json_name: field.json_name.clone(),
+            number: field.number(),
+            name: field.name().to_owned(),
+            json_name: field.json_name().to_owned(),
             kind,
-            repeated: field.label == descriptor::REPEATED,
-            oneof: field.oneof_index.map(|index| index as usize),
+            repeated: field.is_list(),
+            oneof: field.field_descriptor_proto().oneof_index.map(|index| index as usize),
         }
     }
 
     /// Returns a type's name in etcd's OpenAPI description: the shortest unique suffix of its full name, plus one more
     /// component.
     fn definition(&self, name: &str) -> String {
-        let parts: Vec<&str> = name[1..].split('.').collect();
+        let parts: Vec<&str> = name.split('.').collect();
         let begin = (0..parts.len()).rev().find(|begin| {
             let end = format!(".{}", parts[*begin..].join("."));
-            self.types.keys().filter(|other| other.ends_with(&end)).count() == 1
+            self.names.iter().filter(|other| other.ends_with(&end)).count() == 1
         });
         parts[begin.unwrap_or(0).saturating_sub(1)..].concat()
     }
 }
 
-/// Adds the types of a package or of a message.
-fn add_types<'d>(
-    scope: &str,
-    messages: &'d [descriptor::Message],
-    enums: &'d [descriptor::Enum],
-    types: &mut HashMap<String, Type<'d>>,
-) {
-    for found in enums {
-        types.insert(format!("{scope}.{}", found.name), Type::Enum(found));
+/// The paths of a `google.api.HttpRule`, beginning with its own.
+fn http_paths(rule: &DynamicMessage) -> Option<Vec<String>> {
+    let mut paths = vec![rule.get_field_by_name("post")?.as_str()?.to_owned()];
+    for other in rule.get_field_by_name("additional_bindings")?.as_list()? {
+        paths.extend(http_paths(other.as_message()?)?);
     }
-    for found in messages {
-        let name = format!("{scope}.{}", found.name);
-        add_types(&name, &found.nested_type, &found.enum_type, types);
-        types.insert(name, Type::Message(found));
-    }
+    Some(paths)
 }

@@ -1,4 +1,4 @@
-//! Routes gRPC calls to their handlers, with one function per service, after the checks that apply to every call.
+//! Routes gRPC calls to their handlers, after the checks that apply to every call.
 
 mod health;
 mod inspect;
@@ -33,25 +33,6 @@ const RENEWAL_BYTES: usize = 384;
 /// How long the response to a renewal waits for earlier ones, unless this member is applying a long entry. The leader
 /// may still be applying one.
 const RENEWAL_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Starts the handler for a method of one service.
-///
-/// Each handler is spawned as its own future type, so a put does not allocate the state of a larger, rarer call.
-type RouteFn = fn(&Api, Handle, &str, Call);
-
-/// The path prefix of each service. Searched in order, so KV comes first.
-const SERVICES: [(&str, RouteFn); 10] = [
-    ("/etcdserverpb.KV/", route_kv),
-    ("/etcdserverpb.Watch/", route_watch),
-    ("/etcdserverpb.Lease/", route_lease),
-    ("/etcdserverpb.Cluster/", route_cluster),
-    ("/etcdserverpb.Maintenance/", route_maintenance),
-    ("/etcdserverpb.Auth/", route_auth),
-    ("/v3lockpb.Lock/", route_lock),
-    ("/v3electionpb.Election/", route_election),
-    ("/grpc.health.v1.Health/", route_health),
-    (inspect::PREFIX, inspect::route),
-];
 
 /// All services of a member's client port. Clones share it.
 #[derive(Debug, Clone)]
@@ -117,10 +98,7 @@ impl Api {
         if let Err(status) = admit(&core, path, &call) {
             return call.refuse(status);
         }
-        match SERVICES.iter().find(|(prefix, _)| path.starts_with(prefix)) {
-            Some((_, route)) => route(self, core, path, call),
-            None => call.refuse(no_such_method(path)),
-        }
+        route_unary(self, core, path, call);
     }
 }
 
@@ -153,204 +131,104 @@ impl Routes for Api {
     }
 }
 
-fn route_kv(_: &Api, core: Handle, path: &str, call: Call) {
+/// Starts the handler of a method. Each has its own future type, so a put does not allocate the state of a larger,
+/// rarer call.
+fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
+    macro_rules! start {
+        ($kind:ident, $handler:path) => {
+            call.$kind(async move |request| $handler(&core, request).await)
+        };
+        ($kind:ident, $handler:path, $peers:expr) => {{
+            let peers = Arc::clone(&$peers);
+            call.$kind(async move |request| $handler(&core, &*peers, request).await)
+        }};
+    }
+
     match path {
         "/etcdserverpb.KV/Put" => call.unary(move |request| kv::put(&core, request)),
-        "/etcdserverpb.KV/Range" => {
-            call.unary_in_parts(async move |request| kv::range(&core, request).await);
-        }
-        "/etcdserverpb.KV/Txn" => call.unary_in_parts(async move |request| kv::txn(&core, request).await),
+        "/etcdserverpb.KV/Range" => start!(unary_in_parts, kv::range),
+        "/etcdserverpb.KV/Txn" => start!(unary_in_parts, kv::txn),
         "/etcdserverpb.KV/DeleteRange" => {
             call.unary_in_parts(move |request| kv::delete_range(&core, request))
         }
         "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
+        "/etcdserverpb.Lease/LeaseGrant" => start!(unary, lease::grant),
+        "/etcdserverpb.Lease/LeaseRevoke" => start!(unary, lease::revoke),
+        "/etcdserverpb.Lease/LeaseTimeToLive" => start!(unary_in_parts, lease::time_to_live),
+        "/etcdserverpb.Lease/LeaseLeases" => start!(unary, lease::leases),
+        "/etcdserverpb.Cluster/MemberList" => start!(unary, cluster::member_list),
+        "/etcdserverpb.Cluster/MemberAdd" => start!(unary, cluster::member_add, api.peers),
+        "/etcdserverpb.Cluster/MemberRemove" => start!(unary, cluster::member_remove, api.peers),
+        "/etcdserverpb.Cluster/MemberUpdate" => start!(unary, cluster::member_update),
+        "/etcdserverpb.Cluster/MemberPromote" => start!(unary, cluster::member_promote, api.peers),
+        "/etcdserverpb.Maintenance/MoveLeader" => start!(unary, maintenance::move_leader),
+        "/etcdserverpb.Maintenance/Alarm" => start!(unary, maintenance::alarm),
+        "/etcdserverpb.Maintenance/Status" => start!(unary, maintenance::status),
+        "/etcdserverpb.Maintenance/Hash" => start!(unary, maintenance::hash),
+        "/etcdserverpb.Maintenance/Defragment" => start!(unary, maintenance::defragment),
+        "/etcdserverpb.Maintenance/Downgrade" => start!(unary, downgrade::downgrade),
+        "/etcdserverpb.Maintenance/HashKV" => start!(unary, maintenance::hash_kv),
+        "/etcdserverpb.Auth/AuthEnable" => start!(unary, auth::enable),
+        "/etcdserverpb.Auth/AuthDisable" => start!(unary, auth::disable),
+        "/etcdserverpb.Auth/AuthStatus" => start!(unary, auth::status),
+        "/etcdserverpb.Auth/Authenticate" => start!(unary, auth::authenticate),
+        "/etcdserverpb.Auth/UserAdd" => start!(unary, auth::user_add),
+        "/etcdserverpb.Auth/UserGet" => start!(unary, auth::user_get),
+        "/etcdserverpb.Auth/UserList" => start!(unary, auth::user_list),
+        "/etcdserverpb.Auth/UserDelete" => start!(unary, auth::user_delete),
+        "/etcdserverpb.Auth/UserChangePassword" => start!(unary, auth::user_change_password),
+        "/etcdserverpb.Auth/UserGrantRole" => start!(unary, auth::user_grant_role),
+        "/etcdserverpb.Auth/UserRevokeRole" => start!(unary, auth::user_revoke_role),
+        "/etcdserverpb.Auth/RoleAdd" => start!(unary, auth::role_add),
+        "/etcdserverpb.Auth/RoleGet" => start!(unary, auth::role_get),
+        "/etcdserverpb.Auth/RoleList" => start!(unary, auth::role_list),
+        "/etcdserverpb.Auth/RoleDelete" => start!(unary, auth::role_delete),
+        "/etcdserverpb.Auth/RoleGrantPermission" => start!(unary, auth::role_grant_permission),
+        "/etcdserverpb.Auth/RoleRevokePermission" => start!(unary, auth::role_revoke_permission),
+        "/v3lockpb.Lock/Lock" => start!(unary, lock::lock),
+        "/v3lockpb.Lock/Unlock" => start!(unary, lock::unlock),
+        "/v3electionpb.Election/Campaign" => start!(unary, election::campaign),
+        "/v3electionpb.Election/Proclaim" => start!(unary, election::proclaim),
+        "/v3electionpb.Election/Leader" => start!(unary, election::leader),
+        "/v3electionpb.Election/Resign" => start!(unary, election::resign),
+        "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),
+        "/grpc.health.v1.Health/List" => call.unary(async |_: HealthListRequest| Ok(health::list())),
+        _ if path.starts_with(inspect::PREFIX) => inspect::route(api, core, path, call),
+        _ => route_stream(api, core, path, call),
+    }
+}
+
+fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
+    let leader_required = requires_leader(call.headers());
+    match path {
         "/etcdserverpb.KV/RangeStream" => {
             call.server_streaming(async move |request, responses: &mut Responses| {
                 range_stream(&core, request, responses).await
             })
         }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_watch(api: &Api, core: Handle, path: &str, call: Call) {
-    match path {
         "/etcdserverpb.Watch/Watch" => {
             let watches = api.watches.clone();
-            let leader_required = requires_leader(call.headers());
             call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
                 until_leader_lost(&core, leader_required, watches.serve(&core, requests, responses)).await
             });
         }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_lease(api: &Api, core: Handle, path: &str, call: Call) {
-    match path {
-        "/etcdserverpb.Lease/LeaseGrant" => {
-            call.unary(async move |request| lease::grant(&core, request).await)
-        }
-        "/etcdserverpb.Lease/LeaseRevoke" => {
-            call.unary(async move |request| lease::revoke(&core, request).await)
-        }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
             let streams = api.keep_alives.clone();
-            let leader_required = requires_leader(call.headers());
             call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
                 until_leader_lost(&core, leader_required, keep_alive(&core, &streams, requests, responses))
                     .await
             });
-        }
-        "/etcdserverpb.Lease/LeaseTimeToLive" => {
-            call.unary_in_parts(async move |request| lease::time_to_live(&core, request).await);
-        }
-        "/etcdserverpb.Lease/LeaseLeases" => {
-            call.unary(async move |request| lease::leases(&core, request).await)
-        }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_cluster(api: &Api, core: Handle, path: &str, call: Call) {
-    match path {
-        "/etcdserverpb.Cluster/MemberList" => {
-            call.unary(async move |request| cluster::member_list(&core, request).await);
-        }
-        "/etcdserverpb.Cluster/MemberAdd" => {
-            let peers = api.peers.clone();
-            call.unary(async move |request| cluster::member_add(&core, &*peers, request).await);
-        }
-        "/etcdserverpb.Cluster/MemberRemove" => {
-            let peers = api.peers.clone();
-            call.unary(async move |request| cluster::member_remove(&core, &*peers, request).await);
-        }
-        "/etcdserverpb.Cluster/MemberUpdate" => {
-            call.unary(async move |request| cluster::member_update(&core, request).await);
-        }
-        "/etcdserverpb.Cluster/MemberPromote" => {
-            let peers = api.peers.clone();
-            call.unary(async move |request| cluster::member_promote(&core, &*peers, request).await);
-        }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_maintenance(_: &Api, core: Handle, path: &str, call: Call) {
-    match path {
-        "/etcdserverpb.Maintenance/MoveLeader" => {
-            call.unary(async move |request| maintenance::move_leader(&core, request).await);
-        }
-        "/etcdserverpb.Maintenance/Alarm" => {
-            call.unary(async move |request| maintenance::alarm(&core, request).await);
-        }
-        "/etcdserverpb.Maintenance/Status" => {
-            call.unary(async move |request| maintenance::status(&core, request).await);
-        }
-        "/etcdserverpb.Maintenance/Hash" => {
-            call.unary(async move |request| maintenance::hash(&core, request).await);
-        }
-        "/etcdserverpb.Maintenance/Defragment" => {
-            call.unary(async move |request| maintenance::defragment(&core, request).await);
-        }
-        "/etcdserverpb.Maintenance/Downgrade" => {
-            call.unary(async move |request| downgrade::downgrade(&core, request).await);
-        }
-        "/etcdserverpb.Maintenance/HashKV" => {
-            call.unary(async move |request| maintenance::hash_kv(&core, request).await);
         }
         "/etcdserverpb.Maintenance/Snapshot" => {
             call.server_streaming(async move |request, responses: &mut Responses| {
                 send_snapshot(&core, request, responses).await
             })
         }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_auth(_: &Api, core: Handle, path: &str, call: Call) {
-    match path {
-        "/etcdserverpb.Auth/AuthEnable" => call.unary(move |request| auth::enable(&core, request)),
-        "/etcdserverpb.Auth/AuthDisable" => call.unary(move |request| auth::disable(&core, request)),
-        "/etcdserverpb.Auth/AuthStatus" => {
-            call.unary(async move |request| auth::status(&core, request).await);
-        }
-        "/etcdserverpb.Auth/Authenticate" => {
-            call.unary(async move |request| auth::authenticate(&core, request).await);
-        }
-        "/etcdserverpb.Auth/UserAdd" => {
-            call.unary(async move |request| auth::user_add(&core, request).await);
-        }
-        "/etcdserverpb.Auth/UserGet" => {
-            call.unary(async move |request| auth::user_get(&core, request).await);
-        }
-        "/etcdserverpb.Auth/UserList" => {
-            call.unary(async move |request| auth::user_list(&core, request).await);
-        }
-        "/etcdserverpb.Auth/UserDelete" => call.unary(move |request| auth::user_delete(&core, request)),
-        "/etcdserverpb.Auth/UserChangePassword" => {
-            call.unary(async move |request| auth::user_change_password(&core, request).await);
-        }
-        "/etcdserverpb.Auth/UserGrantRole" => {
-            call.unary(move |request| auth::user_grant_role(&core, request));
-        }
-        "/etcdserverpb.Auth/UserRevokeRole" => {
-            call.unary(move |request| auth::user_revoke_role(&core, request));
-        }
-        "/etcdserverpb.Auth/RoleAdd" => call.unary(move |request| auth::role_add(&core, request)),
-        "/etcdserverpb.Auth/RoleGet" => {
-            call.unary(async move |request| auth::role_get(&core, request).await);
-        }
-        "/etcdserverpb.Auth/RoleList" => {
-            call.unary(async move |request| auth::role_list(&core, request).await);
-        }
-        "/etcdserverpb.Auth/RoleDelete" => call.unary(move |request| auth::role_delete(&core, request)),
-        "/etcdserverpb.Auth/RoleGrantPermission" => {
-            call.unary(move |request| auth::role_grant_permission(&core, request));
-        }
-        "/etcdserverpb.Auth/RoleRevokePermission" => {
-            call.unary(move |request| auth::role_revoke_permission(&core, request));
-        }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_lock(_: &Api, core: Handle, path: &str, call: Call) {
-    match path {
-        "/v3lockpb.Lock/Lock" => call.unary(async move |request| lock::lock(&core, request).await),
-        "/v3lockpb.Lock/Unlock" => call.unary(async move |request| lock::unlock(&core, request).await),
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_election(_: &Api, core: Handle, path: &str, call: Call) {
-    match path {
-        "/v3electionpb.Election/Campaign" => {
-            call.unary(async move |request| election::campaign(&core, request).await);
-        }
-        "/v3electionpb.Election/Proclaim" => {
-            call.unary(async move |request| election::proclaim(&core, request).await);
-        }
-        "/v3electionpb.Election/Leader" => {
-            call.unary(async move |request| election::leader(&core, request).await);
-        }
-        "/v3electionpb.Election/Resign" => {
-            call.unary(async move |request| election::resign(&core, request).await);
-        }
         "/v3electionpb.Election/Observe" => {
-            let leader_required = requires_leader(call.headers());
             call.server_streaming(async move |request, responses: &mut Responses| {
                 until_leader_lost(&core, leader_required, observe(&core, request, responses)).await
             })
         }
-        _ => call.refuse(no_such_method(path)),
-    }
-}
-
-fn route_health(_: &Api, _: Handle, path: &str, call: Call) {
-    match path {
-        "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),
-        "/grpc.health.v1.Health/List" => call.unary(async |_: HealthListRequest| Ok(health::list())),
         "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
         _ => call.refuse(no_such_method(path)),
     }

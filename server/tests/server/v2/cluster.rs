@@ -21,7 +21,9 @@ fn start_proxy(spec: &MemberSpec, flags: &[&str]) -> (Member, V2) {
 
 #[test]
 fn a_follower_gets_its_writes_through_while_the_leader_is_busy_with_the_same_path() {
-    let cluster = Cluster::start("v2-contention", 2, &["--enable-v2", "--unsafe-no-fsync"]);
+    // A request may take 5 seconds and two election timeouts.
+    let flags = ["--enable-v2", "--unsafe-no-fsync", "--election-timeout=4000"];
+    let cluster = Cluster::start("v2-contention", 2, &flags);
     let leader = block_on(cluster.leader());
     let (leader, follower) = (V2::new(cluster.client(leader)), V2::new(cluster.client(1 - leader)));
     leader.put("/k", "value=0").ok();

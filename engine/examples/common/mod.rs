@@ -11,8 +11,10 @@ use trilith_testkit::TempDir;
 /// Changes per publish, as on a loaded server.
 pub(crate) const BATCH: usize = 100;
 
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
 /// Opens an empty store. Also returns the number of keys and the value that the command line selects.
-pub(crate) fn prepare(name: &str, keys: usize) -> Result<(TempDir, Store, usize, Vec<u8>), Box<dyn Error>> {
+pub(crate) fn prepare(name: &str, keys: usize) -> Outcome<(TempDir, Store, usize, Vec<u8>)> {
     let mut arguments = std::env::args().skip(1);
     let keys = arguments.next().map_or(Ok(keys), |word| word.parse())?;
     let value_bytes = arguments.next().map_or(Ok(256), |word| word.parse())?;

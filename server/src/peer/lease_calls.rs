@@ -59,7 +59,7 @@ impl Forwarder {
 
     /// Returns the leader's result for each lease. A leader without batches leaves them all unfinished.
     async fn renew_batch(&self, ids: &[i64]) -> Option<Vec<i64>> {
-        let (link, term) = (&self.registry.link, self.member.facts().term);
+        let (link, term) = (&self.registry.link, self.member.status().term);
         if link.leases.term_without_batches.load(Ordering::Relaxed) != term {
             let request = |urls: Vec<String>, limit| async move {
                 fetch::renew_batch(link, &urls, ids, limit).await.map(Some)
@@ -119,9 +119,9 @@ impl Forwarder {
         &self,
         request: impl FnOnce(Vec<String>, Duration) -> F,
     ) -> Option<T> {
-        let leader = self.member.facts().leader;
+        let leader = self.member.status().leader;
         let replaced = async {
-            while self.member.facts().leader == leader {
+            while self.member.status().leader == leader {
                 pause().await;
             }
         };

@@ -93,7 +93,7 @@ pub(super) fn promote(
             return;
         }
         while handle.is_learner() {
-            match Box::pin(joiner.promote(handle.facts().member_id)).await {
+            match Box::pin(joiner.promote(handle.status().member_id)).await {
                 Ok(()) => return,
                 // The member serves by now, so even wrong credentials do not end it.
                 Err(Obstacle::Final(reason) | Obstacle::Temporary(reason)) => {
@@ -106,7 +106,7 @@ pub(super) fn promote(
 
 /// Whether this member has an id, but has never received an entry. It then knows no peer, and can only be dialed.
 fn is_unreached(handle: &Handle) -> bool {
-    let status = handle.facts();
+    let status = handle.status();
     status.last_index == 0 && status.applied == 0 && status.leader == 0
 }
 
@@ -134,7 +134,7 @@ pub(super) fn warn_while_unreached(config: &Config, handle: Handle) -> impl Futu
 /// failure asks for a restart, in which the member joins again.
 pub(super) async fn resume(config: &Config, dialer: &Connector, handle: &Handle) -> Result<(), Failure> {
     let Some(options) = config.join.as_ref().filter(|_| is_unreached(handle)) else { return Ok(()) };
-    let own = Join { cluster_id: handle.facts().cluster_id, member_id: handle.facts().member_id };
+    let own = Join { cluster_id: handle.status().cluster_id, member_id: handle.facts().member_id };
     let mut joiner = Joiner::new(config, options, dialer.clone());
     let mut retry = Retry::new(config, "cannot compare this member's peer URLs with the cluster's list");
 

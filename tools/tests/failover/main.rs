@@ -233,18 +233,33 @@ fn the_password_prompt_stays_out_of_a_snapshot() {
 fn a_short_request_timeout_does_not_hide_the_later_endpoints() {
     let (silent, mock) = (TcpListener::bind("127.0.0.1:0").unwrap(), Mock::start(&[]));
     mock.always("Range", answer(()));
+    let endpoints = vec![silent.local_addr().unwrap().to_string(), mock.endpoints[0].clone()];
+    assert!(eventually_reads(endpoints, Duration::from_secs(60), None));
+}
+
+#[test]
+fn a_login_that_hangs_is_tried_again() {
+    let mut script = vec![answer(()); 100];
+    script[0] = Step::Hang;
+    let mock = Mock::start(&script);
+    mock.always("Range", answer(()));
+    let user = Some(("root".to_owned(), "secret".to_owned()));
+    assert!(eventually_reads(mock.endpoints[..1].to_vec(), Duration::from_secs(1), user));
+}
+
+fn eventually_reads(endpoints: Vec<String>, dial_timeout: Duration, user: Option<(String, String)>) -> bool {
     let minute = Duration::from_secs(60);
     let mut client = failover::Client::new(failover::Options {
-        endpoints: vec![silent.local_addr().unwrap().to_string(), mock.endpoints[0].clone()],
+        endpoints,
         secure: false,
         tls: Default::default(),
-        dial_timeout: minute,
+        dial_timeout,
         request_timeout: Duration::from_millis(200),
         keepalive_time: minute,
         keepalive_timeout: minute,
-        user: None,
+        user,
     });
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    assert!((0..300).any(|_| runtime.block_on(client.call::<()>("/etcdserverpb.KV/Range", &())).is_ok()));
+    (0..300).any(|_| runtime.block_on(client.call::<()>("/etcdserverpb.KV/Range", &())).is_ok())
 }

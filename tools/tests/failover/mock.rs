@@ -21,6 +21,8 @@ pub(crate) enum Step {
     Http(u16),
     Disconnect,
     Reset,
+    /// Keeps the call open without a response.
+    Hang,
     /// Sends headers, then an error in the trailers.
     FailLate,
 }
@@ -126,6 +128,7 @@ async fn answer(
         Step::Refuse(code, text) => drop(reply.send_response(Status::new(code, text).into_http(), true)),
         Step::Http(code) => drop(reply.send_response(Response::builder().status(code).body(()).ok()?, true)),
         Step::Reset => reply.send_reset(h2::Reason::INTERNAL_ERROR),
+        Step::Hang => {}
         Step::Disconnect => disconnect.notify_one(),
     }
     // Dropping the call would reset its stream.

@@ -45,6 +45,8 @@ pub struct ChannelOptions {
     pub metadata: HeaderMap,
     /// User name and password. If authentication is disabled, any are accepted.
     pub user: Option<(String, String)>,
+    /// Time limit for the login. Without one, the caller must be able to end a search.
+    pub login_timeout: Option<Duration>,
     /// Whether a task calls [`Channel::refresh`] regularly. A search then gives each endpoint the whole
     /// `probe_timeout`, so that the calls do not leave a member that is only busy. Switches are logged.
     pub is_monitored: bool,
@@ -312,11 +314,10 @@ impl Channel {
         let mut metadata = self.options.metadata.clone();
         if let (Some((name, password)), None) = (self.options.user.clone(), subchannel.metadata.get()) {
             let request = AuthenticateRequest { name, password };
-            match subchannel
-                .connection
-                .unary("/etcdserverpb.Auth/Authenticate", metadata.clone(), &request)
-                .await
-            {
+            let login =
+                subchannel.connection.unary("/etcdserverpb.Auth/Authenticate", metadata.clone(), &request);
+            let limit = self.options.login_timeout.unwrap_or(Duration::MAX);
+            match timeout(limit, login).await.map_err(|_| unavailable(NO_ANSWER))? {
                 Ok(AuthenticateResponse { token, .. }) => {
                     let token = HeaderValue::try_from(token).map_err(|error| Status {
                         code: Code::Unauthenticated,

@@ -79,7 +79,9 @@ impl Client {
 
         let mut parsed = options.endpoints.iter().map(|name| Endpoint::parse(name, options.secure));
         let (probe_timeout, user) = (options.dial_timeout, options.user.clone());
-        let channel_options = ChannelOptions { dialer, probe_timeout, user, ..Default::default() };
+        let login_timeout = Some(probe_timeout);
+        let channel_options =
+            ChannelOptions { dialer, probe_timeout, user, login_timeout, ..Default::default() };
         let channel = Channel::new(parsed.clone().flatten().collect(), channel_options)
             .ok_or_else(|| unavailable(parsed.find_map(Result::err).as_deref().unwrap_or("no endpoint")));
         Client { options, connector, channel, search: JoinSet::new() }

@@ -12,6 +12,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConnection, ProtocolVersion};
 use trilith_net::grpc::server::{Call, Options, Routes, Server, Stop};
+use trilith_net::tls::HANDSHAKE_TIMEOUT;
 use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::reply::Reply;
@@ -331,7 +332,7 @@ fn slow_handshakes_do_not_affect_other_clients() {
         let begin = std::time::Instant::now();
         put(address, &fixture.anonymous()).await.unwrap();
         assert!(
-            begin.elapsed() < under_load(trilith_net::tls::HANDSHAKE_TIMEOUT / 4),
+            begin.elapsed() < under_load(HANDSHAKE_TIMEOUT / 4).min(HANDSHAKE_TIMEOUT * 3 / 4),
             "{:?}",
             begin.elapsed()
         );

@@ -1,6 +1,6 @@
 //! Cluster bootstrap, member failures, leader changes and recovery from a lost quorum.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::process::Signal;
 use trilith_proto::{etcdserverpb as pb, ids};
@@ -152,19 +152,22 @@ fn m6_without_a_majority_nothing_is_written() {
 
 #[test]
 fn m7_a_stopping_leader_transfers_leadership() {
-    // Without a transfer, the next election would be at least 50 seconds away.
     let specs = (0..3).map(|at| MemberSpec::new("m7", &format!("infra{at}"))).collect();
     let mut cluster = start_with_patient_followers(specs);
     block_on(async {
         let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
         let stopping = cluster.members[leader].take().unwrap();
-        let begin = Instant::now();
         stopping.signal(Signal::TERM);
         let (code, lines) = stopping.wait();
         assert_eq!(code, TERMINATED, "{lines:#?}");
         until(async || put(cluster.client(other), "key", "1").await.ok()).await;
-        assert!(begin.elapsed() < Duration::from_secs(40), "{:?}", begin.elapsed());
+
+        // The followers would also replace a dead leader. After a transfer, the old one sees itself step down.
+        let mut after_transfer =
+            lines.iter().skip_while(|line| !line.contains("leadership transfer starting"));
+        let steps_down = |line: &String| line.contains("lost leader") || line.contains("changed leader");
+        assert!(after_transfer.any(steps_down), "{lines:#?}");
     });
 }
 

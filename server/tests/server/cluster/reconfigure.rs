@@ -46,7 +46,11 @@ fn the_second_member_is_ready_without_waiting_for_a_timeout() {
     let (initial_cluster, began) = (initial_cluster_of(cluster.specs.iter().chain([&spec])), Instant::now());
     let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing", slow]);
     member.wait_until_ready();
-    assert!(began.elapsed() < under_load(Duration::from_secs(10)), "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < under_load(Duration::from_secs(10)).min(Duration::from_secs(25)),
+        "{:?}",
+        began.elapsed()
+    );
     assert_eq!(block_on(put(spec.client, "key", "1")), Ok(2));
 }
 

@@ -10,7 +10,6 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse,
 use trilith_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use trilith_proto::raftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 use trilith_state::apply::members::Member;
-use trilith_testkit::under_load;
 
 use crate::support::peers::{HttpResponse, Node, Proxy, block_on, fetch, files, message, parse};
 
@@ -175,7 +174,7 @@ fn peer_s2_s5_a_stream_begins_at_once_keeps_alive_and_is_replaced_by_a_newer_one
             assert_eq!(&chunk, b"A\r\n\0\0\0\0\0\0\0\x02\x08\x08\r\n");
         }
         assert!(
-            begin.elapsed() < under_load(std::time::Duration::from_secs(5)),
+            begin.elapsed() < std::time::Duration::from_secs(5),
             "peer-T3: heartbeats precede the read timeout"
         );
         let mut second = stream(&node, "message").await;

@@ -119,11 +119,7 @@ fn a_silent_stream_ends_after_the_read_timeout() {
         assert!(socket.read(&mut request).await.unwrap() > 0);
         socket.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.4\r\n\r\n").await.unwrap();
         assert_eq!(socket.read(&mut request).await.unwrap(), 0, "the reader closes");
-        assert!(
-            (read_timeout..under_load(Duration::from_secs(4))).contains(&begin.elapsed()),
-            "{:?}",
-            begin.elapsed()
-        );
+        assert!((read_timeout..Duration::from_secs(4)).contains(&begin.elapsed()), "{:?}", begin.elapsed());
     });
 }
 
@@ -147,11 +143,7 @@ fn an_unread_stream_ends_after_the_write_timeout() {
             a.transport.send(vec![append(1, 2, 1, 1 << 20)]);
             tokio::task::yield_now().await;
         }
-        assert!(
-            (write_timeout..under_load(Duration::from_secs(4))).contains(&begin.elapsed()),
-            "{:?}",
-            begin.elapsed()
-        );
+        assert!((write_timeout..Duration::from_secs(4)).contains(&begin.elapsed()), "{:?}", begin.elapsed());
     });
 }
 

@@ -101,6 +101,16 @@ fn learners_and_members_without_a_leader_are_the_last_resort() {
 }
 
 #[test]
+fn a_nearby_learner_does_not_hide_a_distant_voter() {
+    let (learner, voter) = (Mock::start(&[]), Mock::start(&[answer(())]));
+    learner.always("Check", LEARNER);
+    learner.always("Put", LEARNER);
+    voter.always("Check", Step::Late(Duration::from_millis(1600)));
+    let endpoints = [learner.endpoints[0].clone(), voter.endpoints[0].clone()];
+    assert_eq!(ctl(&endpoints, "put k v"), (0, "OK\n".into()));
+}
+
+#[test]
 fn silent_refusing_and_closing_endpoints_are_skipped() {
     let [silent, closing] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let bad = [silent.local_addr().unwrap(), free_address(), closing.local_addr().unwrap()];

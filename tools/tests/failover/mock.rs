@@ -4,6 +4,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -23,6 +24,8 @@ pub(crate) enum Step {
     Reset,
     /// Keeps the call open without a response.
     Hang,
+    /// Sends an empty message after this time.
+    Late(Duration),
     /// Sends headers, then an error in the trailers.
     FailLate,
 }
@@ -129,6 +132,10 @@ async fn answer(
         Step::Http(code) => drop(reply.send_response(Response::builder().status(code).body(()).ok()?, true)),
         Step::Reset => reply.send_reset(h2::Reason::INTERNAL_ERROR),
         Step::Hang => {}
+        Step::Late(delay) => {
+            tokio::time::sleep(delay).await;
+            stream(vec![Vec::new()], Status::ok(""))?;
+        }
         Step::Disconnect => disconnect.notify_one(),
     }
     // Dropping the call would reset its stream.

@@ -21,7 +21,7 @@ use trilith_rpc::url::Url;
 
 /// Time between probes of the current endpoint, if there are others.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit for connecting to an endpoint and getting its response to a probe.
+/// Time limit for connecting to an endpoint, and again for its response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The default of [`Options::write_timeout`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -28,6 +28,8 @@ use super::unavailable;
 
 /// How long an endpoint may take before the next one is dialed in parallel. RFC 8305 recommends this value.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// A last resort that has already failed waits this many times as long, or it would always beat a distant voter.
+const FAILED_DELAY_FACTOR: u32 = 8;
 /// A channel opens no further connection while this many are full.
 const CONNECTIONS_MAX: usize = 256;
 const NO_ANSWER: &str = "no answer";
@@ -37,7 +39,7 @@ const NO_ANSWER: &str = "no answer";
 pub struct ChannelOptions {
     /// Opens the connections.
     pub dialer: Dialer,
-    /// Time limit for connecting to an endpoint and getting its response to a probe.
+    /// Time limit for connecting to an endpoint, and again for its response to a probe.
     pub probe_timeout: Duration,
     /// For this long, an endpoint that has failed is tried only after all others.
     pub failure_wait: Duration,
@@ -114,6 +116,10 @@ impl State {
             self.failures.get(&each.name).is_some_and(|(at, _)| at.elapsed() < failure_wait)
         });
         others
+    }
+
+    fn has_failed(&self, endpoint: &Endpoint) -> bool {
+        self.failures.get(&endpoint.name).is_some_and(|(_, cause)| cause != NO_ANSWER)
     }
 
     fn record_failure(&mut self, endpoint: &Endpoint, cause: &str) {
@@ -214,7 +220,10 @@ impl Channel {
     ) -> Result<Arc<Subchannel>, Status> {
         let count = order.len();
         let head_start = if self.options.is_monitored { Duration::MAX } else { HEAD_START };
-        let last_resort_delay = head_start.saturating_mul(count as u32 + 1);
+        let last_resort_delay = |index: usize| {
+            let factor = if self.state().has_failed(&order[index]) { FAILED_DELAY_FACTOR } else { 1 };
+            head_start.saturating_mul(count as u32 + 1).saturating_mul(factor)
+        };
         let mut queue: VecDeque<usize> = (0..count).collect();
         let mut last_resorts: VecDeque<(Instant, usize, Arc<Subchannel>)> = VecDeque::new();
         let (mut probed, mut failed) = (BTreeSet::new(), BTreeSet::new());
@@ -222,7 +231,8 @@ impl Channel {
 
         while failed.len() < count {
             let channel = Arc::clone(self);
-            let is_overdue = last_resorts.front().is_some_and(|(at, ..)| at.elapsed() >= last_resort_delay);
+            let is_overdue =
+                last_resorts.front().is_some_and(|(at, index, _)| at.elapsed() >= last_resort_delay(*index));
             if (probed.len() == count || is_overdue)
                 && let Some((_, index, subchannel)) = last_resorts.pop_front()
             {
@@ -275,20 +285,19 @@ impl Channel {
             self.state().failures.entry(endpoint.name.clone()).or_insert(pending);
         }
 
-        let probe = async {
-            let subchannel = match existing {
-                Some(subchannel) => subchannel,
-                None => {
-                    let connection = Box::pin(dialer.dial(&endpoint, is_sole)).await.map_err(unavailable)?;
-                    Arc::new(Subchannel { endpoint, connection, metadata: OnceLock::new() })
-                }
-            };
-            // Without a choice, a probe would only delay the call that waits for this search.
-            let is_healthy = (is_sole && !is_monitored) || self.probe(&subchannel.connection).await?;
-            Ok::<_, Status>((subchannel, is_healthy))
+        let no_answer = |_| unavailable(NO_ANSWER);
+        let subchannel = match existing {
+            Some(subchannel) => subchannel,
+            None => {
+                let dialed = timeout(*probe_timeout, Box::pin(dialer.dial(&endpoint, is_sole))).await;
+                let connection = dialed.map_err(no_answer)?.map_err(unavailable)?;
+                Arc::new(Subchannel { endpoint, connection, metadata: OnceLock::new() })
+            }
         };
-        let (subchannel, is_healthy) =
-            timeout(*probe_timeout, probe).await.map_err(|_| unavailable(NO_ANSWER))??;
+
+        // Without a choice, a probe would only delay the call that waits for this search.
+        let is_healthy = (is_sole && !is_monitored)
+            || timeout(*probe_timeout, self.probe(&subchannel.connection)).await.map_err(no_answer)??;
         if is_healthy { self.log_in(subchannel).await } else { Ok(Candidate::LastResort(subchannel)) }
     }
 

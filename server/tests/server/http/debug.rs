@@ -12,6 +12,7 @@ use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchRespons
 use trilith_proto::profiles::Profile;
 
 use crate::support::peers::exchange;
+use crate::support::cluster::until;
 use crate::support::{Client, block_on, new_data_dir, start};
 
 /// An HTTP response. The head is in lower case.
@@ -142,9 +143,10 @@ fn index_threads_symbols_and_errors() {
         let count = sum(&threads, 0, "thread ");
         assert!(count >= 3 && count == sum(&threads, 0, ""), "{count} threads");
         assert_eq!(sum(&threads, 0, "thread memory"), 1);
-        assert_eq!(sum(&threads, 0, "etcd::main::"), 1, "the memory thread is in its loop");
-        let text = page("/goroutine?debug=2").await;
-        assert!(text.text().contains(" \"memory\" [sleeping]:\n"), "{}", text.text());
+        assert_eq!(sum(&threads, 0, "etcd::manage_memory"), 1, "the memory thread is in its loop");
+        // The thread wakes regularly, and on a busy machine may then wait for a core.
+        let sleeping = " \"memory\" [sleeping]:\n";
+        until(async || page("/goroutine?debug=2").await.text().find(sleeping)).await;
         let text = page("/heap?debug=1").await;
         assert!(text.text().starts_with("heap profile: "), "{}", text.text());
 

@@ -11,8 +11,8 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::profiles::Profile;
 
-use crate::support::peers::exchange;
 use crate::support::cluster::until;
+use crate::support::peers::exchange;
 use crate::support::{Client, block_on, new_data_dir, start};
 
 /// An HTTP response. The head is in lower case.

@@ -11,7 +11,6 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::profiles::Profile;
 
-use crate::support::cluster::until;
 use crate::support::peers::exchange;
 use crate::support::{Client, block_on, new_data_dir, start};
 
@@ -146,7 +145,7 @@ fn index_threads_symbols_and_errors() {
         assert_eq!(sum(&threads, 0, "etcd::manage_memory"), 1, "the memory thread is in its loop");
         // The thread wakes regularly, and on a busy machine may then wait for a core.
         let sleeping = " \"memory\" [sleeping]:\n";
-        until(async || page("/goroutine?debug=2").await.text().find(sleeping)).await;
+        while !page("/goroutine?debug=2").await.text().contains(sleeping) {}
         let text = page("/heap?debug=1").await;
         assert!(text.text().starts_with("heap profile: "), "{}", text.text());
 

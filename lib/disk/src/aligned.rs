@@ -1,12 +1,9 @@
-//! Buffers aligned for direct I/O. This file contains unsafe code.
+//! Buffers aligned for direct I/O.
 //!
-//! Invariants: the address and the capacity are multiples of [`ALIGNMENT`], and all bytes up to the length are
-//! initialised.
-#![allow(unsafe_code)]
+//! Invariants: the address and the capacity are multiples of [`ALIGNMENT`]. The bytes move only when the buffer
+//! grows beyond its capacity.
 
-use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
-use std::ptr::NonNull;
 
 /// The alignment of addresses, offsets and lengths for direct I/O. 4 KiB satisfies every disk we know.
 pub const ALIGNMENT: usize = 4096;
@@ -14,34 +11,25 @@ pub const ALIGNMENT: usize = 4096;
 /// A growable byte buffer for direct I/O.
 #[derive(Debug)]
 pub struct AlignedBuf {
-    start: NonNull<u8>,
+    /// One block longer than the capacity, so that it has enough bytes after an aligned address.
+    bytes: Vec<u8>,
+    /// The offset of that address.
+    start: usize,
     len: usize,
-    capacity: usize,
 }
-
-// SAFETY: the buffer owns its bytes and has no interior mutability.
-unsafe impl Send for AlignedBuf {}
-// SAFETY: as above; a shared reference only reads.
-unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
     /// Creates an empty buffer. `capacity` is rounded up to a whole number of blocks, at least one.
     pub fn with_capacity(capacity: usize) -> AlignedBuf {
         let capacity = capacity.max(1).next_multiple_of(ALIGNMENT);
-        let layout = Self::layout(capacity);
-        // SAFETY: the layout has a size above zero.
-        let start = unsafe { alloc_zeroed(layout) };
-        let Some(start) = NonNull::new(start) else { handle_alloc_error(layout) };
-        AlignedBuf { start, len: 0, capacity }
-    }
-
-    fn layout(capacity: usize) -> Layout {
-        Layout::from_size_align(capacity, ALIGNMENT).expect("a buffer is far smaller than the address space")
+        let bytes = vec![0; capacity + ALIGNMENT];
+        let address = bytes.as_ptr().addr();
+        AlignedBuf { bytes, start: address.next_multiple_of(ALIGNMENT) - address, len: 0 }
     }
 
     /// The number of bytes the buffer can hold without reallocating.
     pub fn capacity(&self) -> usize {
-        self.capacity
+        self.bytes.len() - ALIGNMENT
     }
 
     /// Empties the buffer and keeps its allocation.
@@ -51,54 +39,37 @@ impl AlignedBuf {
 
     /// Appends bytes.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
-        let end = self.len + bytes.len();
-        self.reserve_to(end);
-        // SAFETY: reserve_to made room for `end` bytes, and a borrowed slice cannot lie inside our own memory.
-        unsafe {
-            std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.start.as_ptr().add(self.len), bytes.len())
-        };
-        self.len = end;
+        self.lengthen(bytes.len()).copy_from_slice(bytes);
     }
 
     /// Appends zero bytes until the length is `len`; does nothing if it is that long already.
     pub fn pad_to(&mut self, len: usize) {
-        if len > self.len {
-            self.reserve_to(len);
-            // SAFETY: reserve_to made room for `len` bytes.
-            unsafe { std::ptr::write_bytes(self.start.as_ptr().add(self.len), 0, len - self.len) };
-            self.len = len;
-        }
+        self.lengthen(len.saturating_sub(self.len)).fill(0);
     }
 
-    fn reserve_to(&mut self, len: usize) {
-        if len <= self.capacity {
-            return;
+    /// Adds `count` bytes of any value, and returns them.
+    fn lengthen(&mut self, count: usize) -> &mut [u8] {
+        let (old, new) = (self.len, self.len + count);
+        if new > self.capacity() {
+            let mut larger = AlignedBuf::with_capacity(new.max(self.capacity() * 2));
+            larger.extend_from_slice(self);
+            *self = larger;
         }
-        let mut larger = AlignedBuf::with_capacity(len.max(self.capacity * 2));
-        larger.extend_from_slice(self);
-        *self = larger;
+        self.len = new;
+        &mut self[old..]
     }
 }
 
 impl Deref for AlignedBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: `len` bytes from `start` are ours and initialised.
-        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
+        &self.bytes[self.start..][..self.len]
     }
 }
 
 impl DerefMut for AlignedBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`, and we hold the only reference.
-        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.len) }
-    }
-}
-
-impl Drop for AlignedBuf {
-    fn drop(&mut self) {
-        // SAFETY: allocated in with_capacity with the same layout.
-        unsafe { dealloc(self.start.as_ptr(), Self::layout(self.capacity)) }
+        &mut self.bytes[self.start..][..self.len]
     }
 }
 

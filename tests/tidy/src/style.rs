@@ -12,7 +12,6 @@ const UNSAFE_FILES: &[&str] = &[
     "benches/engine/src/lmdb.rs",
     "engine/src/file/map.rs",
     "engine/src/shrink/fast_cover.rs",
-    "lib/disk/src/aligned.rs",
     "lib/disk/src/reads/uring.rs",
     "lib/disk/src/seccomp.rs",
     "server/src/bin/etcd.rs",

@@ -19,6 +19,11 @@ pub trait Layer: fmt::Debug + Send + Sync + 'static {
     /// The layer's state for one open file.
     type FileState: fmt::Debug + Send + Sync + 'static;
 
+    /// The mode in which the underlying file is opened.
+    fn open_mode(how: Open) -> Open {
+        how
+    }
+
     /// Creates the state for a file that was just opened.
     fn opened(&self, path: &Path) -> Self::FileState;
 
@@ -56,7 +61,7 @@ struct LayeredFile<L: Layer> {
 
 impl<L: Layer> Disk for Layered<L> {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        let file = self.0.open(path, how)?;
+        let file = self.0.open(path, L::open_mode(how))?;
         Ok(Arc::new(LayeredFile::<L> { file, state: self.1.opened(path) }))
     }
 

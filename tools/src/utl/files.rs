@@ -1,13 +1,11 @@
 //! File access for the commands: stores, databases and locks.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::io::{Error, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use trilith_disk::{Disk, Entry, File, Layer, Layered, Open, RealDisk};
+use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
 use trilith_engine::{Options, Root, Store, StoreError};
 use trilith_state::apply::quota::Quota;
@@ -72,58 +70,20 @@ pub(super) fn open_store(path: &Path) -> Result<Store, Failure> {
 
 /// Opens a store for reading only. The file is not changed, and need not be writable.
 pub(super) fn read_store(path: &Path) -> Result<Store, Failure> {
-    open_on(Arc::new(Layered(Arc::new(ReadOnlyDisk), DiscardWrites)), path)
+    open_on(Arc::new(Layered(disk(), DiscardWrites)), path)
 }
 
-/// The operating system's disk in read-only mode.
-#[derive(Debug)]
-struct ReadOnlyDisk;
-
-impl Disk for ReadOnlyDisk {
-    fn open(&self, path: &Path, _: Open) -> Result<Arc<dyn File>, Error> {
-        UnnamedDisk.open(path, Open::ReadOnly)
-    }
-
-    fn rename(&self, from: &Path, _: &Path) -> Result<(), Error> {
-        self.remove(from)
-    }
-
-    fn remove(&self, _: &Path) -> Result<(), Error> {
-        Err(ErrorKind::ReadOnlyFilesystem.into())
-    }
-
-    fn list(&self, dir: &Path) -> Result<Vec<PathBuf>, Error> {
-        RealDisk.list(dir)
-    }
-
-    fn entries(&self, dir: &Path) -> Result<BTreeMap<OsString, Entry>, Error> {
-        RealDisk.entries(dir)
-    }
-
-    fn remove_dir(&self, dir: &Path) -> Result<(), Error> {
-        self.remove(dir)
-    }
-
-    fn create_dir_all(&self, dir: &Path) -> Result<(), Error> {
-        self.remove(dir)
-    }
-
-    fn sync_dir(&self, _: &Path) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn exists(&self, path: &Path) -> bool {
-        UnnamedDisk.exists(path)
-    }
-}
-
-/// Discards writes. `Store::open` only rewrites the newest meta page with the bytes that it has just read, so nothing
-/// is lost.
+/// Opens files for reading, and discards writes. `Store::open` only rewrites the newest meta page with the bytes that
+/// it has just read, so nothing is lost.
 #[derive(Debug)]
 struct DiscardWrites;
 
 impl Layer for DiscardWrites {
     type FileState = ();
+
+    fn open_mode(_: Open) -> Open {
+        Open::ReadOnly
+    }
 
     fn opened(&self, _: &Path) {}
 

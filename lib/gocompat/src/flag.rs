@@ -4,7 +4,6 @@
 //! The caller owns the table of flags, and checks the values.
 
 use std::ffi::{OsStr, OsString};
-use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 
 /// The next part of a command line.
@@ -17,30 +16,21 @@ pub enum Token<F> {
 }
 
 /// Why a command line cannot be split. It is displayed with Go's message.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The command line has `-h` or `-help`.
+    #[error("flag: help requested")]
     Help,
     /// This argument has three dashes or no name.
+    #[error("bad flag syntax: {0}")]
     BadSyntax(String),
     /// No flag has this name.
+    #[error("flag provided but not defined: -{0}")]
     Undefined(String),
     /// The command line ends before the value of the flag with this name.
+    #[error("flag needs an argument: -{0}")]
     MissingValue(String),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Help => f.write_str("flag: help requested"),
-            Error::BadSyntax(arg) => write!(f, "bad flag syntax: {arg}"),
-            Error::Undefined(name) => write!(f, "flag provided but not defined: -{name}"),
-            Error::MissingValue(name) => write!(f, "flag needs an argument: -{name}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// Takes the next flag and its value from `args`. `lookup` finds a flag by its name, and says whether it is boolean.
 pub fn next<F>(

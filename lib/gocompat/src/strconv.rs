@@ -1,11 +1,10 @@
 //! Parses and formats numbers and booleans like Go's package `strconv`.
 
-use std::fmt;
-
 use crate::quote::quote;
 
 /// Go's `strconv.NumError`: the reason why a number or a boolean is invalid. It is displayed with Go's message.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("strconv.{function}: parsing {}: {reason}", quote(input.as_bytes()))]
 pub struct NumError {
     /// The Go function that the message names.
     function: &'static str,
@@ -13,9 +12,11 @@ pub struct NumError {
     reason: Reason,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum Reason {
+    #[error("invalid syntax")]
     Syntax,
+    #[error("value out of range")]
     Range,
 }
 
@@ -24,18 +25,6 @@ impl NumError {
         NumError { function, input: input.to_owned(), reason }
     }
 }
-
-impl fmt::Display for NumError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reason = match self.reason {
-            Reason::Syntax => "invalid syntax",
-            Reason::Range => "value out of range",
-        };
-        write!(f, "strconv.{}: parsing {}: {reason}", self.function, quote(self.input.as_bytes()))
-    }
-}
-
-impl std::error::Error for NumError {}
 
 /// Parses one of Go's twelve spellings of true and false.
 pub fn parse_bool(input: &str) -> Result<bool, NumError> {

@@ -2,8 +2,6 @@
 //!
 //! Arguments are bytes, because keys and values need not be UTF-8.
 
-use std::fmt;
-
 use super::table::{Flag, Kind};
 use crate::flag::split_value;
 use crate::quote::quote;
@@ -18,24 +16,15 @@ pub struct Positional {
 }
 
 /// Why a command line is invalid. It is displayed with pflag's message.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The command has no flag with this long name.
+    #[error("unknown flag: --{0}")]
     UnknownFlag(String),
     /// Any other mistake, with its whole message.
+    #[error("{0}")]
     Invalid(String),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::UnknownFlag(name) => write!(f, "unknown flag: --{name}"),
-            Error::Invalid(message) => f.write_str(message),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// Calls `set` with each flag in `args` and its value, and returns the other arguments. The error of `set` says why
 /// the value is invalid.

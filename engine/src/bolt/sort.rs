@@ -1,7 +1,7 @@
 //! An external merge sort, for more records than fit into memory: sorted runs in temporary files, which are merged.
 //!
-//! Memory stays within the budget, plus one block per run, or one record if that is longer. The files are removed
-//! when the sorter is dropped. A checksum per run detects changed data.
+//! Memory stays within the budget, plus one block per run. The files are removed when the sorter is dropped. A block
+//! has whole records, and its checksum detects changed data.
 
 use std::cmp::Ordering;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::page::order::Order;
 
 /// Size in bytes of the two lengths before the key and value of a record.
 const LENGTHS_BYTES: usize = 8;
-/// Size in bytes of the reads and writes of a run.
+/// A block of a run ends with the record that makes it this long.
 const BLOCK_BYTES: usize = 256 << 10;
 
 /// A sorted run in a file.
@@ -23,8 +23,8 @@ const BLOCK_BYTES: usize = 256 << 10;
 struct Run {
     path: PathBuf,
     file: Arc<dyn File>,
-    len: u64,
-    crc: u32,
+    /// The offset, the length and the checksum of each block.
+    blocks: Vec<(u64, usize, u32)>,
 }
 
 /// Takes records in any order, and returns them sorted by key.
@@ -88,24 +88,22 @@ impl Sorter {
         };
         let file = self.disk.open(&path, Open::OpenOrCreate).map_err(io("open"))?;
         // Registered before anything is written, so that the file is removed in any case.
-        self.runs.push(Run { path: path.clone(), file: file.clone(), len: 0, crc: 0 });
+        self.runs.push(Run { path: path.clone(), file: file.clone(), blocks: Vec::new() });
+        let blocks = &mut self.runs.last_mut().expect("the run was just added").blocks;
         file.set_len(0).map_err(io("truncate"))?;
 
-        let (mut block, mut len, mut crc) = (Vec::with_capacity(BLOCK_BYTES), 0, 0);
+        let (mut block, mut len) = (Vec::with_capacity(BLOCK_BYTES), 0);
         for (i, offset) in self.offsets.iter().enumerate() {
             let (key, value) = record(&self.data[*offset..]);
             block.extend_from_slice(&self.data[*offset..*offset + LENGTHS_BYTES + key.len() + value.len()]);
             if block.len() >= BLOCK_BYTES || i + 1 == self.offsets.len() {
                 file.write_all_at(&block, len).map_err(io("write"))?;
-                crc = crc32c::crc32c_append(crc, &block);
+                blocks.push((len, block.len(), crc32c::crc32c(&block)));
                 len += block.len() as u64;
                 block.clear();
             }
         }
 
-        if let Some(run) = self.runs.last_mut() {
-            (run.len, run.crc) = (len, crc);
-        }
         self.data.clear();
         self.offsets.clear();
         Ok(())
@@ -131,8 +129,8 @@ impl Sorter {
         (self.data, self.offsets) = Default::default();
         let mut readers = Vec::with_capacity(self.runs.len());
         for run in &self.runs {
-            let mut reader = RunReader { run, at: 0, crc: 0, block: Vec::new(), begin: 0, len: 0 };
-            if reader.advance()? {
+            let mut reader = RunReader { run, blocks_read: 0, block: Vec::new(), begin: 0 };
+            if reader.read_block()? {
                 readers.push(reader);
             }
         }
@@ -165,13 +163,9 @@ impl Drop for Sorter {
 #[derive(Debug)]
 struct RunReader<'r> {
     run: &'r Run,
-    /// Offset in the file up to which it has been read.
-    at: u64,
-    crc: u32,
+    blocks_read: usize,
     block: Vec<u8>,
     begin: usize,
-    /// Length of the record in bytes.
-    len: usize,
 }
 
 impl RunReader<'_> {
@@ -181,45 +175,23 @@ impl RunReader<'_> {
 
     /// Moves to the next record. Returns false at the end.
     fn advance(&mut self) -> Result<bool, BoltError> {
-        self.begin += self.len;
-        self.len = 0;
-        if self.begin == self.block.len() && self.at == self.run.len {
-            if self.crc != self.run.crc {
-                let source = std::io::Error::other("the bytes are not those that were written");
-                return Err(BoltError::Io { path: self.run.path.clone(), action: "read", source });
-            }
-            return Ok(false);
-        }
-
-        self.fill(LENGTHS_BYTES)?;
-        let lengths = &self.block[self.begin..];
-        let len = LENGTHS_BYTES + get_u32(lengths, 0) as usize + get_u32(lengths, 4) as usize;
-        self.fill(len)?;
-        self.len = len;
-        Ok(true)
+        let (key, value) = self.record();
+        self.begin += LENGTHS_BYTES + key.len() + value.len();
+        Ok(self.begin < self.block.len() || self.read_block()?)
     }
 
-    /// Makes sure that the block has this many bytes from `begin` on.
-    fn fill(&mut self, bytes: usize) -> Result<(), BoltError> {
-        let buffered = self.block.len() - self.begin;
-        if buffered >= bytes {
-            return Ok(());
-        }
-
-        self.block.drain(..self.begin);
-        self.begin = 0;
-        let left = self.run.len - self.at;
-        let more = (BLOCK_BYTES.max(bytes - buffered) as u64).min(left);
-        self.block.resize(buffered + more as usize, 0);
+    /// Moves to the first record of the next block. Returns false at the end.
+    fn read_block(&mut self) -> Result<bool, BoltError> {
+        let Some(&(offset, len, crc)) = self.run.blocks.get(self.blocks_read) else { return Ok(false) };
+        (self.blocks_read, self.begin) = (self.blocks_read + 1, 0);
+        self.block = vec![0; len];
 
         let io = |source| BoltError::Io { path: self.run.path.clone(), action: "read", source };
-        self.run.file.read_exact_at(&mut self.block[buffered..], self.at).map_err(io)?;
-        self.crc = crc32c::crc32c_append(self.crc, &self.block[buffered..]);
-        self.at += more;
-        if self.block.len() < bytes {
-            return Err(io(std::io::ErrorKind::UnexpectedEof.into()));
+        self.run.file.read_exact_at(&mut self.block, offset).map_err(io)?;
+        if crc32c::crc32c(&self.block) != crc {
+            return Err(io(std::io::Error::other("the bytes are not those that were written")));
         }
-        Ok(())
+        Ok(true)
     }
 }
 

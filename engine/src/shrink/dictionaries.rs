@@ -7,8 +7,8 @@ use std::mem::take;
 use std::sync::Arc;
 
 use super::job::Task;
+use super::search::{Goal, Search};
 use super::training::{SAMPLE_BYTES, Trained};
-use super::usage_scan::UsageScan;
 use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::page::compress::Compressed;
@@ -32,7 +32,7 @@ enum Phase {
     /// A job is running.
     Running,
     /// The usage scan needs another piece.
-    Counting(UsageScan),
+    Counting(Search),
     /// The change waits for a checkpoint.
     Changed(DictionaryChange),
 }
@@ -196,14 +196,18 @@ impl DictionarySchedule {
             return None;
         }
         self.phase = Phase::Running;
-        Some(Task::UsageScan(state, UsageScan::new(retired)))
+        Some(Task::UsageScan(state, Search::new(Goal::Unused(retired))))
     }
 
-    pub(crate) fn finish_usage_scan(&mut self, result: Result<UsageScan, StoreError>) {
+    pub(crate) fn finish_usage_scan(&mut self, result: Result<Search, StoreError>) {
         self.phase = match result {
-            Ok(usage_scan) if !usage_scan.is_complete() => Phase::Counting(usage_scan),
-            Ok(usage_scan) if usage_scan.unused.is_empty() => Phase::Idle,
-            Ok(usage_scan) => Phase::Changed(DictionaryChange::Remove(usage_scan.unused)),
+            Ok(search) => match search.goal {
+                Goal::Unused(numbers) if numbers.is_empty() => Phase::Idle,
+                Goal::Unused(numbers) if search.is_complete() => {
+                    Phase::Changed(DictionaryChange::Remove(numbers))
+                }
+                _ => Phase::Counting(search),
+            },
             Err(error) => {
                 log::warn!("cannot look for unused compression dictionaries; trying again later: {error}");
                 Phase::Idle

@@ -6,16 +6,18 @@ use super::renewal::Survey;
 use super::scan::{PagePlan, PageScan};
 use super::search::Search;
 use super::training::{Trained, train};
-use super::usage_scan::UsageScan;
 use crate::error::StoreError;
 use crate::file::dictionaries::DictionaryChange;
 use crate::root::State;
+
+/// The most pages that one piece of a usage scan reads.
+const USAGE_SCAN_PAGES: usize = if cfg!(test) { 3 } else { 4096 };
 
 #[derive(Debug)]
 pub(crate) enum Task {
     Pages(PageScan),
     Training(Arc<State>),
-    UsageScan(Arc<State>, UsageScan),
+    UsageScan(Arc<State>, Search),
     /// With the most pages that its work may make dirty.
     Search(Arc<State>, Search, usize),
     Renewal(Arc<State>, Box<Survey>),
@@ -30,7 +32,7 @@ pub struct ShrinkScan(pub(crate) Task);
 pub(crate) enum Outcome {
     Pages(PagePlan),
     Training(Result<Trained, StoreError>),
-    UsageScan(Result<UsageScan, StoreError>),
+    UsageScan(Result<Search, StoreError>),
     Search(Result<Search, StoreError>),
     Renewal(Result<(u8, DictionaryChange), StoreError>),
 }
@@ -45,7 +47,7 @@ impl ShrinkScan {
         Ok(ShrinkPlan(match self.0 {
             Task::Pages(scan) => Outcome::Pages(scan.run()?),
             Task::Training(state) => Outcome::Training(train(state)),
-            Task::UsageScan(state, usage_scan) => Outcome::UsageScan(usage_scan.advance(&state)),
+            Task::UsageScan(state, search) => Outcome::UsageScan(search.advance(&state, USAGE_SCAN_PAGES)),
             Task::Search(state, search, pages) => Outcome::Search(search.advance(&state, pages)),
             Task::Renewal(state, survey) => Outcome::Renewal(survey.renew(&state)),
         }))

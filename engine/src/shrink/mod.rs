@@ -12,7 +12,7 @@
 //! 2. The next checkpoint stores the new dictionary, if it saves a tenth, and compresses with it.
 //! 3. A pass of shrinking recompresses the older values, if that saves a quarter or a store with one dictionary is
 //!    being defragmented. A restart ends it.
-//! 4. `usage_scan` finds the older dictionaries that no value uses, and a checkpoint frees them.
+//! 4. A usage scan in `search` finds the older dictionaries that no value uses, and a checkpoint frees them.
 //!
 //! A defragmentation also erases removed data: `search` finds it, and `renewal` replaces a dictionary.
 
@@ -27,4 +27,3 @@ pub(crate) mod schedule;
 pub(crate) mod search;
 mod select;
 pub(crate) mod training;
-mod usage_scan;

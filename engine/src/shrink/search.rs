@@ -1,5 +1,5 @@
-//! The searches of a defragmentation. They read every leaf, to find the bytes that removed entries have left in used
-//! pages, or the values of a dictionary.
+//! The searches that read every leaf. They find the bytes that removed entries have left in used pages, the values of
+//! a dictionary, or the dictionaries without values.
 //!
 //! A search runs in bounded pieces, each on the newest root. A cell never changes its key, so resuming by key misses
 //! nothing that existed from the first piece to the last.
@@ -29,6 +29,9 @@ pub(crate) enum Goal {
     Survey(Box<Survey>),
     /// The extents with values that use the dictionary with this number.
     Values(u8),
+    /// A usage scan: the numbers of the retired dictionaries for which no value has been found yet. They get no new
+    /// values, so a reference that still exists at the end existed when its key was visited.
+    Unused(Vec<u8>),
     /// Separators that are parts of removed keys. Those of the history are only revisions.
     Separators,
     /// Pages and extents with bytes that no cell refers to.
@@ -55,20 +58,21 @@ impl Search {
         self.from.tree == TREES && self.work.is_empty()
     }
 
-    /// Runs one piece, whose work makes about `pages_max` pages dirty. Blocks. Errors: Io, Corrupt.
+    /// Runs one piece, whose work makes about `pages_max` pages dirty. A usage scan reads that many instead. Blocks.
+    /// Errors: Io, Corrupt.
     pub(super) fn advance(mut self, state: &State, pages_max: usize) -> Result<Search, StoreError> {
         (self.pages_left, self.nodes_left) = (pages_max, NODES_MAX);
         while let Some(&id) = TreeId::ALL.get(self.from.tree) {
             let (tree, root) = state.view().with_mode(ReadMode::SinglePass).tree(id);
             let is_wanted = match self.goal {
-                Goal::Survey(_) | Goal::Values(_) => id == TreeId::Key,
+                Goal::Survey(_) | Goal::Values(_) | Goal::Unused(_) => id == TreeId::Key,
                 Goal::Separators => id != TreeId::Key,
                 Goal::Slack => true,
             };
 
             if is_wanted && let Some(top) = tree.top(root)? {
                 let from = std::mem::take(&mut self.from.key);
-                if let Some(key) = self.visit(tree, &top, b"", &from)? {
+                if let Some(key) = self.visit(state, tree, &top, b"", &from)? {
                     self.from = self.from.resume_at(state, id, key)?;
                     break;
                 }
@@ -81,13 +85,14 @@ impl Search {
     /// Visits the subtree after the separator `low`, from the key `from` on. Returns where it stopped, if it did.
     fn visit<'a>(
         &mut self,
+        state: &State,
         tree: Tree<'a>,
         node: &NodeRef<'a>,
         low: &[u8],
         from: &[u8],
     ) -> Result<Option<Vec<u8>>, StoreError> {
         self.nodes_left = self.nodes_left.saturating_sub(1);
-        if let Some(erasure) = self.inspect(tree, node, low)? {
+        if let Some(erasure) = self.inspect(state, tree, node, low)? {
             self.pages_left = self.pages_left.saturating_sub(1);
             self.work.push_back((tree.id, erasure));
         }
@@ -104,7 +109,8 @@ impl Search {
 
             tree.before_child(node, i);
             let found = self.work.len();
-            let rest = self.visit(tree, &tree.child(node, i)?, &low, if i == first { from } else { b"" })?;
+            let rest =
+                self.visit(state, tree, &tree.child(node, i)?, &low, if i == first { from } else { b"" })?;
             if rest.is_some() {
                 return Ok(rest);
             }
@@ -118,6 +124,7 @@ impl Search {
 
     fn inspect<'a>(
         &mut self,
+        state: &State,
         tree: Tree<'a>,
         node: &NodeRef<'a>,
         low: &[u8],
@@ -125,6 +132,11 @@ impl Search {
         let (page, order) = (node.page(), tree.order());
         let (extents, has_slack) = match &mut self.goal {
             Goal::Survey(survey) => return survey.add(tree, node).map(|()| None),
+            Goal::Unused(numbers) => {
+                numbers.retain(|number| !uses_dictionary(state, node, *number));
+                self.pages_left = if numbers.is_empty() { 0 } else { self.pages_left.saturating_sub(1) };
+                return Ok(None);
+            }
             // Each separator is the lower bound of exactly one leaf.
             Goal::Separators => {
                 let is_stale =
@@ -155,6 +167,14 @@ impl Search {
         };
         Ok(Some(Erasure::Nodes { level: page.level(), keys, extents }))
     }
+}
+
+/// Whether a value of the node uses a dictionary. A value that is being moved keeps its own, unless that is withdrawn.
+fn uses_dictionary(state: &State, node: &NodeRef<'_>, number: u8) -> bool {
+    let is_moving =
+        matches!(node, NodeRef::Dirty(node) if node.blobs().any(|blob| blob.dictionary() == number));
+    (is_moving && !state.dictionaries.is_withdrawn(number))
+        || node.page().large_refs().any(|(.., large)| large.dictionary == number)
 }
 
 /// Selects extents of a page. `is_wanted` gets the references to one, in the order of their offsets.

@@ -254,6 +254,7 @@ impl Defragmentation {
                 Stage::Searching(Search::new(Goal::Slack))
             }
             Goal::Slack => Stage::BeginShrinking,
+            Goal::Unused(_) => unreachable!("the schedule of the dictionaries runs usage scans"),
         }
     }
 

@@ -19,13 +19,14 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use crate::signature::{Hash, Method, TLS_SCHEMES, verify};
 
 /// The signature schemes of RSA keys that ring does not support, in order of preference. RSA-PSS with SHA-512 is
-/// missing because a key of 1024 bits is too short for it.
-const RSA_SCHEMES: [SignatureScheme; 5] = [
+/// last because a key of 1024 bits is too short for it.
+const RSA_SCHEMES: [SignatureScheme; 6] = [
     SignatureScheme::RSA_PSS_SHA256,
     SignatureScheme::RSA_PSS_SHA384,
     SignatureScheme::RSA_PKCS1_SHA256,
     SignatureScheme::RSA_PKCS1_SHA384,
     SignatureScheme::RSA_PKCS1_SHA512,
+    SignatureScheme::RSA_PSS_SHA512,
 ];
 
 /// Loads a private key in PKCS #8, PKCS #1 or SEC 1.
@@ -68,6 +69,11 @@ pub(crate) fn load(der: &[u8], provider: &dyn KeyProvider) -> Result<Arc<dyn Sig
                 .to_owned(),
         ),
     }
+}
+
+/// Loads a private key in PKCS #8, PKCS #1 or SEC 1, for one scheme. None if the key cannot sign with that.
+pub fn signer(der: &[u8], scheme: SignatureScheme) -> Option<Box<dyn Signer>> {
+    load(der, rustls::crypto::ring::default_provider().key_provider).ok()?.choose_scheme(&[scheme])
 }
 
 /// Whether a private key matches a public key: signs a message and verifies the signature.
@@ -133,6 +139,7 @@ impl Signer for KeyWithScheme {
             }
             (Key::Rsa(key), Some(Method::Pss(Hash::Sha256))) => key.pss_sign::<Sha256>(message),
             (Key::Rsa(key), Some(Method::Pss(Hash::Sha384))) => key.pss_sign::<Sha384>(message),
+            (Key::Rsa(key), Some(Method::Pss(Hash::Sha512))) => key.pss_sign::<Sha512>(message),
             (Key::Rsa(key), Some(Method::Pkcs1(Hash::Sha256))) => key.pkcs1v15_sign::<Sha256>(message),
             (Key::Rsa(key), Some(Method::Pkcs1(Hash::Sha384))) => key.pkcs1v15_sign::<Sha384>(message),
             (Key::Rsa(key), Some(Method::Pkcs1(Hash::Sha512))) => key.pkcs1v15_sign::<Sha512>(message),

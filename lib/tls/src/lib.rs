@@ -25,5 +25,7 @@ mod verify;
 pub use certificate::CertificateInfo;
 pub use error::Error;
 pub use error_text::error_text;
+pub use keys::signer;
 pub use limits::Limits;
+pub use signature::is_rsa_signature;
 pub use source::{Configs, Settings, Source};

@@ -9,6 +9,7 @@ use rsa::pkcs1::DecodeRsaPublicKey;
 use rsa::signature::hazmat::PrehashVerifier;
 use rustls::SignatureScheme;
 use sha2::{Sha256, Sha384, Sha512};
+use x509_parser::asn1_rs::FromDer;
 use x509_parser::der_parser::Oid;
 use x509_parser::oid_registry::{
     OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_NIST_EC_P521, OID_NIST_HASH_SHA256,
@@ -16,7 +17,7 @@ use x509_parser::oid_registry::{
     OID_PKCS1_SHA256WITHRSA, OID_PKCS1_SHA384WITHRSA, OID_PKCS1_SHA512WITHRSA, OID_SIG_ECDSA_WITH_SHA256,
     OID_SIG_ECDSA_WITH_SHA384, OID_SIG_ECDSA_WITH_SHA512, OID_SIG_ED25519,
 };
-use x509_parser::public_key::PublicKey;
+use x509_parser::public_key::RSAPublicKey;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
@@ -127,10 +128,10 @@ pub(crate) fn verify(
             verify_ecdsa(key, hash, message, signature)
         }
         Method::Ed25519 if *kind == OID_SIG_ED25519 => {
-            verify_ring(&ring_method::ED25519, key, message, signature)
+            verify_ring(&ring_method::ED25519, &key.subject_public_key.data, message, signature)
         }
         Method::Pkcs1(_) | Method::Pss(_) if *kind == OID_PKCS1_RSAENCRYPTION => {
-            verify_rsa(key, method, message, signature)
+            verify_rsa(&key.subject_public_key.data, method, message, signature)
         }
         _ => false,
     }
@@ -156,12 +157,11 @@ pub(crate) fn is_tls13_scheme(scheme: SignatureScheme, key: &SubjectPublicKeyInf
 
 fn verify_ring(
     algorithm: &'static dyn VerificationAlgorithm,
-    key: &SubjectPublicKeyInfo<'_>,
+    key: &[u8],
     message: &[u8],
     signature: &[u8],
 ) -> bool {
-    let key = UnparsedPublicKey::new(algorithm, &key.subject_public_key.data);
-    key.verify(message, signature).is_ok()
+    UnparsedPublicKey::new(algorithm, key).verify(message, signature).is_ok()
 }
 
 fn verify_ecdsa(key: &SubjectPublicKeyInfo<'_>, hash: Hash, message: &[u8], signature: &[u8]) -> bool {
@@ -175,7 +175,7 @@ fn verify_ecdsa(key: &SubjectPublicKeyInfo<'_>, hash: Hash, message: &[u8], sign
         _ => None,
     };
     if let Some(algorithm) = ring {
-        return verify_ring(algorithm, key, message, signature);
+        return verify_ring(algorithm, &key.subject_public_key.data, message, signature);
     }
 
     let (point, hash) = (&key.subject_public_key.data, hash.of(message));
@@ -198,8 +198,13 @@ fn verify_hash<K: PrehashVerifier<S>, S, E>(key: Result<K, E>, signature: Result
     key.is_ok_and(|key| signature.is_ok_and(|signature| key.verify_prehash(hash, &signature).is_ok()))
 }
 
-fn verify_rsa(key: &SubjectPublicKeyInfo<'_>, method: Method, message: &[u8], signature: &[u8]) -> bool {
-    let Ok(PublicKey::RSA(numbers)) = key.parsed() else { return false };
+/// Whether a signature of a message is valid for an RSA public key in PKCS #1.
+pub fn is_rsa_signature(key: &[u8], scheme: SignatureScheme, message: &[u8], signature: &[u8]) -> bool {
+    Method::from_scheme(scheme).is_some_and(|method| verify_rsa(key, method, message, signature))
+}
+
+fn verify_rsa(key: &[u8], method: Method, message: &[u8], signature: &[u8]) -> bool {
+    let Ok((_, numbers)) = RSAPublicKey::from_der(key) else { return false };
     if strip_leading_zeros(numbers.modulus).len() >= RING_RSA_BYTES_MIN {
         let algorithm = match method {
             Method::Pkcs1(Hash::Sha256) => &ring_method::RSA_PKCS1_2048_8192_SHA256,
@@ -214,7 +219,7 @@ fn verify_rsa(key: &SubjectPublicKeyInfo<'_>, method: Method, message: &[u8], si
     }
 
     // Refuses keys below 1024 bits, as Go's library does.
-    let Ok(key) = rsa::PublicKey::from_pkcs1_der(&key.subject_public_key.data) else { return false };
+    let Ok(key) = rsa::PublicKey::from_pkcs1_der(key) else { return false };
     let verified = match method {
         Method::Pkcs1(Hash::Sha256) => key.pkcs1v15_verify::<Sha256>(message, signature),
         Method::Pkcs1(Hash::Sha384) => key.pkcs1v15_verify::<Sha384>(message, signature),

@@ -28,7 +28,7 @@ const LENIENT: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(tru
 
 /// Signs and verifies tokens.
 pub(super) struct Jwt {
-    method: &'static str,
+    method: String,
     key: Key,
     ttl: Duration,
     cache: Mutex<HashMap<Box<str>, (Identity, u64)>>,
@@ -73,7 +73,7 @@ fn now() -> u64 {
 
 impl Jwt {
     /// Creates a signer whose tokens are valid for `ttl`.
-    pub(super) fn new(method: &'static str, key: Key, ttl: Duration) -> Arc<Jwt> {
+    pub(super) fn new(method: String, key: Key, ttl: Duration) -> Arc<Jwt> {
         Arc::new(Jwt { method, key, ttl, cache: Mutex::default() })
     }
 
@@ -85,7 +85,7 @@ impl Jwt {
         let claims = NewClaims { exp: now + self.ttl.as_secs(), revision, username: user };
         let json =
             |value: serde_json::Result<Vec<u8>>| BASE64.encode(value.expect("plain structs always encode"));
-        let header = json(serde_json::to_vec(&Header { alg: self.method, typ: "JWT" }));
+        let header = json(serde_json::to_vec(&Header { alg: &self.method, typ: "JWT" }));
         let mut token = format!("{header}.{}", json(serde_json::to_vec(&claims)));
 
         let signature = self.key.sign(token.as_bytes())?.ok_or(status::VERIFY_ONLY)?;

@@ -7,12 +7,10 @@ use std::path::PathBuf;
 
 use p521::ecdsa::signature::{Signer, Verifier};
 use ring::rand::SystemRandom;
-use ring::rsa::KeyPair as RsaKeyPair;
 use ring::signature::{self, KeyPair, UnparsedPublicKey, VerificationAlgorithm};
 use ring::{hmac, signature as scheme};
 use rsa::pkcs1::{DecodeRsaPrivateKey, DecodeRsaPublicKey, EncodeRsaPublicKey};
-use rsa::traits::PublicKeyParts;
-use sha2::{Sha256, Sha384, Sha512};
+use tokio_rustls::rustls::{self, SignatureScheme};
 use trilith_rpc::status::Status;
 use trilith_tls::pem;
 
@@ -25,11 +23,11 @@ pub(super) enum Key {
         private: Option<Private>,
         public: UnparsedPublicKey<Vec<u8>>,
     },
-    /// An RSA key that `ring` does not support, for example with 1024 bits.
+    /// An RSA key, which signs and verifies as in TLS. The public key is in PKCS #1.
     Rsa {
-        padding: Padding,
-        private: Option<Box<rsa::PrivateKey>>,
-        public: rsa::PublicKey,
+        scheme: SignatureScheme,
+        private: Option<Box<dyn rustls::sign::Signer>>,
+        public: Vec<u8>,
     },
     /// An elliptic-curve key on P-521, which `ring` does not support.
     P521 {
@@ -38,15 +36,7 @@ pub(super) enum Key {
     },
 }
 
-/// The two formats of RSA signatures, with the size of the hash in bits.
-#[derive(Clone, Copy)]
-pub(super) enum Padding {
-    Pkcs1(u16),
-    Pss(u16),
-}
-
 pub(super) enum Private {
-    Rsa(Box<RsaKeyPair>, &'static dyn signature::RsaEncoding),
     Ecdsa(signature::EcdsaKeyPair),
     Ed25519(signature::Ed25519KeyPair),
 }
@@ -59,8 +49,6 @@ pub(super) struct Files {
     pub(super) public: Vec<u8>,
 }
 
-/// The shortest modulus with which `ring` verifies signatures.
-const RING_RSA_BYTES_MIN: usize = 256;
 const MISSING: &str = "auth: missing key data";
 const MISMATCH: &str = "auth: public and private keys don't match";
 
@@ -100,37 +88,20 @@ impl Files {
         Ok(Key::Pair { private, public: UnparsedPublicKey::new(method, public) })
     }
 
-    /// Opens an RSA key of 1024 to 8192 bits. `ring` is faster, so it gets every key that it supports.
-    fn rsa(
-        &self,
-        encoding: &'static dyn signature::RsaEncoding,
-        method: &'static dyn VerificationAlgorithm,
-        padding: Padding,
-    ) -> Result<Key, String> {
+    /// Opens an RSA key of 1024 to 8192 bits.
+    fn rsa(&self, scheme: SignatureScheme) -> Result<Key, String> {
         let refused = |error: &dyn std::fmt::Display| format!("auth: the RSA key is refused: {error}");
         let (mut private, mut derived_public) = (None, None);
-        if let Some(key) = self.private()? {
-            let key = rsa::PrivateKey::from_pkcs1_der(&key).map_err(|error| refused(&error))?;
+        if let Some(der) = self.private()? {
+            let key = rsa::PrivateKey::from_pkcs1_der(&der).map_err(|error| refused(&error))?;
             let public = key.to_public_key().to_pkcs1_der().map_err(|error| refused(&error))?;
             derived_public = Some(public.into_vec());
-            private = Some(Box::new(key));
+            private = Some(trilith_tls::signer(&der, scheme).ok_or_else(|| refused(&"it is too short"))?);
         }
 
         let public = self.public(derived_public)?;
-        let public = rsa::PublicKey::from_pkcs1_der(&public).map_err(|error| refused(&error))?;
-        let is_short = public.size() < RING_RSA_BYTES_MIN;
-        let key = Key::Rsa { padding, private, public };
-        if is_short {
-            return Ok(key);
-        }
-
-        // `ring` refuses some private keys that are long enough. The slower library keeps those.
-        let ring_key = self.pair(method, |key| {
-            let pair = RsaKeyPair::from_der(key).map_err(|error| refused(&error))?;
-            let public = pair.public().as_ref().to_vec();
-            Ok((Private::Rsa(Box::new(pair), encoding), public))
-        });
-        Ok(ring_key.unwrap_or(key))
+        rsa::PublicKey::from_pkcs1_der(&public).map_err(|error| refused(&error))?;
+        Ok(Key::Rsa { scheme, private, public })
     }
 
     fn ecdsa(
@@ -176,90 +147,43 @@ impl Files {
 }
 
 impl Key {
-    /// Opens the key for a method. Also returns the method's name as a constant. None if the method is unknown.
-    pub(super) fn open(method: &str, files: &Files) -> Option<(&'static str, Result<Key, String>)> {
+    /// Opens the key for a method. None if the method is unknown.
+    pub(super) fn open(method: &str, files: &Files) -> Option<Result<Key, String>> {
         let secret = |kind| match files.private.is_empty() {
             true => Err(MISSING.to_owned()),
             false => Ok(Key::Secret(hmac::Key::new(kind, &files.private))),
         };
         Some(match method {
-            "HS256" => ("HS256", secret(hmac::HMAC_SHA256)),
-            "HS384" => ("HS384", secret(hmac::HMAC_SHA384)),
-            "HS512" => ("HS512", secret(hmac::HMAC_SHA512)),
-            "RS256" => (
-                "RS256",
-                files.rsa(
-                    &scheme::RSA_PKCS1_SHA256,
-                    &scheme::RSA_PKCS1_2048_8192_SHA256,
-                    Padding::Pkcs1(256),
-                ),
-            ),
-            "RS384" => (
-                "RS384",
-                files.rsa(
-                    &scheme::RSA_PKCS1_SHA384,
-                    &scheme::RSA_PKCS1_2048_8192_SHA384,
-                    Padding::Pkcs1(384),
-                ),
-            ),
-            "RS512" => (
-                "RS512",
-                files.rsa(
-                    &scheme::RSA_PKCS1_SHA512,
-                    &scheme::RSA_PKCS1_2048_8192_SHA512,
-                    Padding::Pkcs1(512),
-                ),
-            ),
-            "PS256" => (
-                "PS256",
-                files.rsa(&scheme::RSA_PSS_SHA256, &scheme::RSA_PSS_2048_8192_SHA256, Padding::Pss(256)),
-            ),
-            "PS384" => (
-                "PS384",
-                files.rsa(&scheme::RSA_PSS_SHA384, &scheme::RSA_PSS_2048_8192_SHA384, Padding::Pss(384)),
-            ),
-            "PS512" => (
-                "PS512",
-                files.rsa(&scheme::RSA_PSS_SHA512, &scheme::RSA_PSS_2048_8192_SHA512, Padding::Pss(512)),
-            ),
-            "ES256" => (
-                "ES256",
-                files.ecdsa(&scheme::ECDSA_P256_SHA256_FIXED_SIGNING, &scheme::ECDSA_P256_SHA256_FIXED),
-            ),
-            "ES384" => (
-                "ES384",
-                files.ecdsa(&scheme::ECDSA_P384_SHA384_FIXED_SIGNING, &scheme::ECDSA_P384_SHA384_FIXED),
-            ),
-            "ES512" => ("ES512", files.p521()),
-            "EdDSA" => ("EdDSA", files.ed25519()),
+            "HS256" => secret(hmac::HMAC_SHA256),
+            "HS384" => secret(hmac::HMAC_SHA384),
+            "HS512" => secret(hmac::HMAC_SHA512),
+            "RS256" => files.rsa(SignatureScheme::RSA_PKCS1_SHA256),
+            "RS384" => files.rsa(SignatureScheme::RSA_PKCS1_SHA384),
+            "RS512" => files.rsa(SignatureScheme::RSA_PKCS1_SHA512),
+            "PS256" => files.rsa(SignatureScheme::RSA_PSS_SHA256),
+            "PS384" => files.rsa(SignatureScheme::RSA_PSS_SHA384),
+            "PS512" => files.rsa(SignatureScheme::RSA_PSS_SHA512),
+            "ES256" => {
+                files.ecdsa(&scheme::ECDSA_P256_SHA256_FIXED_SIGNING, &scheme::ECDSA_P256_SHA256_FIXED)
+            }
+            "ES384" => {
+                files.ecdsa(&scheme::ECDSA_P384_SHA384_FIXED_SIGNING, &scheme::ECDSA_P384_SHA384_FIXED)
+            }
+            "ES512" => files.p521(),
+            "EdDSA" => files.ed25519(),
             _ => return None,
         })
     }
 
     /// Signs a message. None if there is no private key.
     pub(super) fn sign(&self, message: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        let failed = |_| Status::internal("failed to sign a token");
+        let failed = || Status::internal("failed to sign a token");
         let random = SystemRandom::new();
         Ok(match self {
             Key::Secret(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
-            Key::Pair { private: Some(Private::Rsa(pair, encoding)), .. } => {
-                let mut signature = vec![0; pair.public().modulus_len()];
-                pair.sign(*encoding, &random, message, &mut signature).map_err(failed)?;
-                Some(signature)
-            }
-            Key::Rsa { padding, private: Some(key), .. } => {
-                let signature = match padding {
-                    Padding::Pkcs1(256) => key.pkcs1v15_sign::<Sha256>(message),
-                    Padding::Pkcs1(384) => key.pkcs1v15_sign::<Sha384>(message),
-                    Padding::Pkcs1(_) => key.pkcs1v15_sign::<Sha512>(message),
-                    Padding::Pss(256) => key.pss_sign::<Sha256>(message),
-                    Padding::Pss(384) => key.pss_sign::<Sha384>(message),
-                    Padding::Pss(_) => key.pss_sign::<Sha512>(message),
-                };
-                Some(signature.map_err(|_| Status::internal("failed to sign a token"))?)
-            }
+            Key::Rsa { private: Some(key), .. } => Some(key.sign(message).map_err(|_| failed())?),
             Key::Pair { private: Some(Private::Ecdsa(pair)), .. } => {
-                Some(pair.sign(&random, message).map_err(failed)?.as_ref().to_vec())
+                Some(pair.sign(&random, message).map_err(|_| failed())?.as_ref().to_vec())
             }
             Key::Pair { private: Some(Private::Ed25519(pair)), .. } => {
                 Some(pair.sign(message).as_ref().to_vec())
@@ -279,15 +203,9 @@ impl Key {
         match self {
             Key::Secret(key) => hmac::verify(key, message, signature).is_ok(),
             Key::Pair { public, .. } => public.verify(message, signature).is_ok(),
-            Key::Rsa { padding, public, .. } => match padding {
-                Padding::Pkcs1(256) => public.pkcs1v15_verify::<Sha256>(message, signature),
-                Padding::Pkcs1(384) => public.pkcs1v15_verify::<Sha384>(message, signature),
-                Padding::Pkcs1(_) => public.pkcs1v15_verify::<Sha512>(message, signature),
-                Padding::Pss(256) => public.pss_verify::<Sha256>(message, signature),
-                Padding::Pss(384) => public.pss_verify::<Sha384>(message, signature),
-                Padding::Pss(_) => public.pss_verify::<Sha512>(message, signature),
+            Key::Rsa { scheme, public, .. } => {
+                trilith_tls::is_rsa_signature(public, *scheme, message, signature)
             }
-            .is_ok(),
             Key::P521 { public, .. } => {
                 let signature = p521::ecdsa::Signature::from_slice(signature);
                 signature.is_ok_and(|signature| public.verify(message, &signature).is_ok())

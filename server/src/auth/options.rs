@@ -69,7 +69,6 @@ fn open_jwt(options: &[(&str, &str)]) -> Result<std::sync::Arc<Jwt>, String> {
     let private_path = option("priv-key").unwrap_or_default().into();
     let files = Files { private: file("priv-key")?, private_path, public: file("pub-key")? };
     let method = option("sign-method").unwrap_or_default();
-    let (method, key) =
-        Key::open(method, &files).ok_or_else(|| format!("{INVALID}: sign-method: {method:?}"))?;
-    Ok(Jwt::new(method, key?, ttl))
+    let key = Key::open(method, &files).ok_or_else(|| format!("{INVALID}: sign-method: {method:?}"))?;
+    Ok(Jwt::new(method.to_owned(), key?, ttl))
 }

@@ -3,17 +3,17 @@
 
 use std::fmt::Arguments;
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
-use trilith_telemetry::log_value::Timestamp;
+use serde_json::{Value, json};
+use trilith_telemetry::log_value::{Timestamp, unix_time};
 
 use crate::exit::Failure;
-use crate::gojson::{Object, object};
+use crate::gojson::{encode, merge};
 
 /// Writes to standard output, and flushes it.
 ///
@@ -109,18 +109,15 @@ pub(crate) fn print_err(text: Arguments<'_>) {
 }
 
 /// Writes a JSON log line to standard error, like etcd's tools.
-pub(crate) fn info(caller: &str, message: &str, fill: impl FnOnce(&mut Object<'_>)) {
-    log("info", caller, message, fill);
+pub(crate) fn info(caller: &str, message: &str, fields: Value) {
+    log("info", caller, message, fields);
 }
 
 /// Writes a log line to standard error like `etcdutl`: in columns, with the fields as JSON in the last column.
-pub(crate) fn column_info(caller: &str, message: &str, fill: impl FnOnce(&mut Object<'_>)) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = Timestamp::utc(now).to_string();
+pub(crate) fn column_info(caller: &str, message: &str, fields: Value) {
+    let time = Timestamp::utc(unix_time()).to_string();
     let seconds = time.split('.').next().unwrap_or_default();
-    let mut fields = String::new();
-    object(&mut fields, fill);
-    print_err(format_args!("{seconds}Z\tinfo\t{caller}\t{message}\t{}", spaced(&fields)));
+    print_err(format_args!("{seconds}Z\tinfo\t{caller}\t{message}\t{}", spaced(&encode(&fields))));
 }
 
 /// Adds a space after each comma and colon outside of strings, like etcd's logger.
@@ -139,21 +136,14 @@ fn spaced(json: &str) -> String {
 }
 
 /// Like [`info`], with the level `warn`.
-pub(crate) fn warn(caller: &str, message: &str, fill: impl FnOnce(&mut Object<'_>)) {
-    log("warn", caller, message, fill);
+pub(crate) fn warn(caller: &str, message: &str, fields: Value) {
+    log("warn", caller, message, fields);
 }
 
-fn log(level: &str, caller: &str, message: &str, fill: impl FnOnce(&mut Object<'_>)) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut line = String::new();
-    object(&mut line, |line| {
-        line.text("level", level);
-        line.text("ts", &Timestamp::utc(now).to_string());
-        line.text("caller", caller);
-        line.text("msg", message);
-        fill(line);
-    });
-    print_err(format_args!("{line}"));
+fn log(level: &str, caller: &str, message: &str, fields: Value) {
+    let time = Timestamp::utc(unix_time()).to_string();
+    let head = json!({"level": level, "ts": time, "caller": caller, "msg": message});
+    print_err(format_args!("{}", encode(&merge(head, fields))));
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 use trilith_gocompat::parse_int;
@@ -110,9 +111,7 @@ pub(super) async fn keep_renewing(
         Ok(client) => client,
         Err(failure) if failure.code == 1 => {
             // etcd's tool reports an unreachable cluster as an expired lease.
-            warn("ctl/lease.rs", "cannot renew the lease", |line| {
-                line.text("error", &failure.text);
-            });
+            warn("ctl/lease.rs", "cannot renew the lease", json!({"error": failure.text}));
             return Ok(());
         }
         Err(failure) => return Err(failure),

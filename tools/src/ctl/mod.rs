@@ -29,6 +29,7 @@ mod watch;
 
 use std::io::IsTerminal;
 
+use serde_json::json;
 use tokio::time::Instant;
 use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_proto::{ETCD_VERSION, api_version};
@@ -251,9 +252,11 @@ fn read_environment(flags: &mut FlagSet, command: &Command) -> Result<(), Failur
         let is_legacy_api = name == "ETCDCTL_API" && value == "3";
         if !known(name) && !is_watch_variable && !is_legacy_api {
             // The value may be a secret under a misspelt name.
-            warn("flags/flag.go", "unrecognized environment variable", |line| {
-                line.text("environment-variable", &format!("{name}=***"));
-            });
+            warn(
+                "flags/flag.go",
+                "unrecognized environment variable",
+                json!({"environment-variable": format!("{name}=***")}),
+            );
         }
     }
 

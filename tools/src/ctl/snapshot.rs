@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{Advice, fadvise, fstatvfs};
+use serde_json::json;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 use trilith_backup::{Encrypter, Identities, Recipients};
@@ -261,43 +262,47 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
     let mut output = SnapshotOutput::open(name).await?;
     if !output.is_stream {
         let path = output.path.display().to_string();
-        info(CALLER, "created temporary db file", |line| line.text("path", &path));
+        info(CALLER, "created temporary db file", json!({"path": path}));
     }
 
     let interrupted = |failure: Failure| Failure::interrupted(failure.text);
     let client = session.config.connect(session.deadline()).await.map_err(interrupted)?;
     let started = tokio::time::Instant::now();
-    info(CALLER, "opened snapshot stream; downloading", |_| {});
+    info(CALLER, "opened snapshot stream; downloading", json!({}));
     let answer = client.maintenance().snapshot(pb::SnapshotRequest {}).await;
     let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
 
-    info(CALLER, "fetching snapshot", |line| line.text("endpoint", endpoint));
+    info(CALLER, "fetching snapshot", json!({"endpoint": endpoint}));
     let (size, version) = receive(&mut stream, encrypter, &mut output).await?;
-    info(CALLER, "completed snapshot read; closing", |_| {});
+    info(CALLER, "completed snapshot read; closing", json!({}));
 
     // A whole database is a multiple of the sector size, and its hash follows it.
     if size % SECTOR_BYTES != HASH_BYTES {
         return Err(Failure::interrupted(format_args!("sha256 checksum not found [bytes: {size}]")));
     }
-    info(CALLER, "fetched snapshot", |line| {
-        line.text("endpoint", endpoint);
-        line.text("size", &human_bytes(size));
-        line.text("took", &format_duration(started.elapsed()));
-        line.text("etcd-version", &version);
-    });
+    info(
+        CALLER,
+        "fetched snapshot",
+        json!({
+            "endpoint": endpoint,
+            "size": human_bytes(size),
+            "took": format_duration(started.elapsed()),
+            "etcd-version": version,
+        }),
+    );
 
     // The file gets its final name only after it has passed the verification.
     let verified =
         if session.flags.bool("verify") { Some(output.verify(name, identities).await?) } else { None };
     output.finish(name)?;
-    info(CALLER, "saved", |line| line.text("path", name));
+    info(CALLER, "saved", json!({"path": name}));
     Ok((version, verified))
 }
 
 /// Logs the error that ended the stream, and returns its text.
 fn report_broken(status: &Status) -> String {
     let text = rpc_error_text(status);
-    warn(CALLER, "failed to receive from snapshot stream; closing", |line| line.text("error", &text));
+    warn(CALLER, "failed to receive from snapshot stream; closing", json!({"error": text}));
     text
 }
 

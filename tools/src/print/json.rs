@@ -1,212 +1,196 @@
 //! The JSON format: Go's encoding of etcd's messages, and of the structures that etcd's client wraps around some of
 //! them.
 
-use std::fmt::Write;
 use std::sync::LazyLock;
 
 use prost::Message;
-use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
+use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, ReflectMessage, Value};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::{Value as Json, json};
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::fields::{self, Value};
+use trilith_rpc::fields::{self, Value as Wire};
 
 use super::{Answer, Health};
-use crate::gojson::{Object, array, bytes, object, string};
+use crate::gojson::{self, encode, merge, omit_empty};
 
 /// The descriptions of all messages.
 pub(crate) static MESSAGES: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(trilith_proto::DESCRIPTORS).expect("the build has checked them"));
 
 pub(super) fn render(answer: &Answer<'_>, hex: bool) -> String {
-    let mut text = String::new();
-    let out = &mut text;
-    match answer {
-        Answer::Get(answer) => message(out, "etcdserverpb.RangeResponse", *answer),
-        Answer::Put(answer) => message(out, "etcdserverpb.PutResponse", *answer),
-        Answer::Delete(answer) => message(out, "etcdserverpb.DeleteRangeResponse", *answer),
-        Answer::Txn(answer) => message(out, "etcdserverpb.TxnResponse", *answer),
-        Answer::Alarm(answer) => message(out, "etcdserverpb.AlarmResponse", *answer),
-        Answer::Downgrade { answer, .. } => message(out, "etcdserverpb.DowngradeResponse", *answer),
-        Answer::AuthStatus(answer) => message(out, "etcdserverpb.AuthStatusResponse", *answer),
-        Answer::UserGet(_, answer) => message(out, "etcdserverpb.AuthUserGetResponse", *answer),
-        Answer::UserList(answer) => message(out, "etcdserverpb.AuthUserListResponse", *answer),
-        Answer::RoleGet(_, answer) => message(out, "etcdserverpb.AuthRoleGetResponse", *answer),
-        Answer::RoleList(answer) => message(out, "etcdserverpb.AuthRoleListResponse", *answer),
-        Answer::Watch(answer) => watch(out, answer),
-        Answer::Grant(answer) => object(out, |o| {
-            header_fields(o, &answer.header);
-            o.plain("ID", answer.id);
-            o.plain("TTL", answer.ttl);
-            o.text("Error", &answer.error);
-        }),
-        Answer::Revoke(_, answer) => object(out, |o| header_set(o, &answer.header)),
-        Answer::KeepAlive(answer) => object(out, |o| {
-            header_fields(o, &answer.header);
-            o.plain("ID", answer.id);
-            o.plain("TTL", answer.ttl);
-        }),
-        Answer::TimeToLive { answer, .. } => time_to_live(out, answer),
-        Answer::Leases(answer) => object(out, |o| {
-            header_fields(o, &answer.header);
-            array(o.name("leases"), &answer.leases, |out, lease| object(out, |o| o.plain("id", lease.id)));
-        }),
-        Answer::MemberAdd(answer) => {
-            membership(out, &answer.header, answer.member.as_ref(), &answer.members, hex)
+    let json = match answer {
+        Answer::Get(answer) => return large_message("etcdserverpb.RangeResponse", *answer),
+        Answer::Delete(answer) => return large_message("etcdserverpb.DeleteRangeResponse", *answer),
+        Answer::Txn(answer) => return large_message("etcdserverpb.TxnResponse", *answer),
+        Answer::Put(answer) => message("etcdserverpb.PutResponse", *answer),
+        Answer::Alarm(answer) => message("etcdserverpb.AlarmResponse", *answer),
+        Answer::Downgrade { answer, .. } => message("etcdserverpb.DowngradeResponse", *answer),
+        Answer::AuthStatus(answer) => message("etcdserverpb.AuthStatusResponse", *answer),
+        Answer::UserGet(_, answer) => message("etcdserverpb.AuthUserGetResponse", *answer),
+        Answer::UserList(answer) => message("etcdserverpb.AuthUserListResponse", *answer),
+        Answer::RoleGet(_, answer) => message("etcdserverpb.AuthRoleGetResponse", *answer),
+        Answer::RoleList(answer) => message("etcdserverpb.AuthRoleListResponse", *answer),
+        Answer::Watch(answer) => watch(answer),
+        Answer::Grant(pb::LeaseGrantResponse { header, id, ttl, error }) => {
+            merge(header_of(header), json!({"ID": id, "TTL": ttl, "Error": error}))
         }
-        Answer::MemberList(pb::MemberListResponse { header, members })
-        | Answer::MemberRemove(_, pb::MemberRemoveResponse { header, members })
-        | Answer::MemberUpdate(_, pb::MemberUpdateResponse { header, members })
-        | Answer::MemberPromote(_, pb::MemberPromoteResponse { header, members }) => {
-            membership(out, header, None, members, hex)
+        Answer::KeepAlive(pb::LeaseKeepAliveResponse { header, id, ttl }) => {
+            merge(header_of(header), json!({"ID": id, "TTL": ttl}))
         }
-        Answer::MoveLeader(_, _, answer) => object(out, |o| header_set(o, &answer.header)),
-        Answer::Done(_, header) => object(out, |o| header_set(o, header)),
-        Answer::Health(endpoints) => array(out, *endpoints, health),
-        Answer::Status(endpoints) => array(out, *endpoints, |out, (endpoint, answer)| {
-            object(out, |o| {
-                o.text("Endpoint", endpoint);
-                message(o.name("Status"), "etcdserverpb.StatusResponse", answer);
-            });
-        }),
-        Answer::HashKv(endpoints) => array(out, *endpoints, |out, (endpoint, answer)| {
-            object(out, |o| {
-                o.text("Endpoint", endpoint);
-                message(o.name("HashKV"), "etcdserverpb.HashKVResponse", answer);
-            });
-        }),
-    }
-    text.push('\n');
-    text
+        Answer::TimeToLive { answer, .. } => {
+            let keys = slice(answer.keys.iter().map(gojson::bytes));
+            let lease =
+                json!({"id": answer.id, "ttl": answer.ttl, "granted-ttl": answer.granted_ttl, "keys": keys});
+            merge(header_of(&answer.header), lease)
+        }
+        Answer::Leases(answer) => {
+            let leases: Json = answer.leases.iter().map(|lease| json!({"id": lease.id})).collect();
+            merge(header_of(&answer.header), json!({"leases": leases}))
+        }
+        Answer::MemberAdd(answer) => membership("etcdserverpb.MemberAddResponse", *answer, hex),
+        Answer::MemberList(answer) => membership("etcdserverpb.MemberListResponse", *answer, hex),
+        Answer::MemberRemove(_, answer) => membership("etcdserverpb.MemberRemoveResponse", *answer, hex),
+        Answer::MemberUpdate(_, answer) => membership("etcdserverpb.MemberUpdateResponse", *answer, hex),
+        Answer::MemberPromote(_, answer) => membership("etcdserverpb.MemberPromoteResponse", *answer, hex),
+        Answer::Revoke(_, answer) => message("etcdserverpb.LeaseRevokeResponse", *answer),
+        Answer::MoveLeader(_, _, answer) => message("etcdserverpb.MoveLeaderResponse", *answer),
+        Answer::Done(_, header) => omit_empty(json!({"header": header_of(header)})),
+        Answer::Health(endpoints) => endpoints.iter().map(health).collect(),
+        Answer::Status(endpoints) => by_endpoint("Status", endpoints),
+        Answer::HashKv(endpoints) => by_endpoint("HashKV", endpoints),
+    };
+    encode(&json) + "\n"
 }
 
-/// Writes a message that has this full name. Go omits the same fields as protobuf's encoding does.
-fn message(out: &mut String, name: &str, message: &impl Message) {
+/// Converts a message that has this full name.
+fn message(name: &str, message: &impl Message) -> Json {
+    json!(Encoded(&MESSAGES.get_message_by_name(name).expect("a known message"), &message.encode_to_vec()))
+}
+
+/// Encodes a message as a line, without the tree of values, which would take many times its memory.
+fn large_message(name: &str, message: &impl Message) -> String {
     let descriptor = MESSAGES.get_message_by_name(name).expect("a known message");
-    encoded_message(out, &descriptor, &message.encode_to_vec());
+    encode(&Encoded(&descriptor, &message.encode_to_vec())) + "\n"
 }
 
-fn encoded_message(out: &mut String, descriptor: &MessageDescriptor, encoded: &[u8]) {
-    let fields = Vec::from_iter(fields::all(encoded));
-    object(out, |o| {
+/// An encoded message. Go omits the same fields as protobuf's encoding does.
+struct Encoded<'a>(&'a MessageDescriptor, &'a [u8]);
+
+impl Serialize for Encoded<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let (fields, mut object) = (Vec::from_iter(fields::all(self.1)), out.serialize_map(None)?);
         for values in fields.chunk_by(|one, other| one.0 == other.0) {
-            let field = descriptor.get_field(values[0].0).expect("the message has this name");
-            let (out, kind) = (o.name(field.name()), field.kind());
+            let field = self.0.get_field(values[0].0).expect("the message has this name");
+            let kind = field.kind();
+            let mut values = values.iter().map(|(_, value)| Field(&kind, *value));
             match field.is_list() {
-                true => array(out, values, |out, (_, each)| value(out, &kind, *each)),
-                false => value(out, &kind, values[0].1),
+                true => object.serialize_entry(field.name(), &Vec::from_iter(values))?,
+                false => object.serialize_entry(field.name(), &values.next())?,
             }
         }
-    });
+        object.end()
+    }
 }
 
-fn value(out: &mut String, kind: &Kind, value: Value<'_>) {
-    match (kind, value) {
-        // Go wraps a oneof in a field of its own.
-        (Kind::Message(op), Value::Bytes(encoded)) if op.name() == "ResponseOp" => {
-            object(out, |o| match encoded {
-                [] => o.plain("Response", "null"),
-                _ => encoded_message(o.name("Response"), op, encoded),
-            })
+/// One value of a field.
+struct Field<'a>(&'a Kind, Wire<'a>);
+
+impl Serialize for Field<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match (self.0, self.1) {
+            // Go wraps a oneof in a field of its own.
+            (Kind::Message(op), Wire::Bytes(encoded)) if op.name() == "ResponseOp" => {
+                out.collect_map([("Response", (!encoded.is_empty()).then_some(Encoded(op, encoded)))])
+            }
+            (Kind::Message(descriptor), Wire::Bytes(encoded)) => Encoded(descriptor, encoded).serialize(out),
+            (Kind::String, Wire::Bytes(text)) => out.serialize_str(&String::from_utf8_lossy(text)),
+            (_, Wire::Bytes(value)) => gojson::bytes(value).serialize(out),
+            (Kind::Bool, Wire::Number(number)) => out.serialize_bool(number != 0),
+            (Kind::Uint64, Wire::Number(number)) => out.serialize_u64(number),
+            (_, Wire::Number(number)) => out.serialize_i64(number as i64),
+            (_, Wire::Other) => unreachable!("etcd's responses have no numbers of fixed width"),
         }
-        (Kind::Message(descriptor), Value::Bytes(encoded)) => encoded_message(out, descriptor, encoded),
-        (Kind::String, Value::Bytes(text)) => string(out, &String::from_utf8_lossy(text)),
-        (_, Value::Bytes(value)) => bytes(out, value),
-        (Kind::Bool, Value::Number(number)) => _ = write!(out, "{}", number != 0),
-        (Kind::Uint64, Value::Number(number)) => _ = write!(out, "{number}"),
-        (_, Value::Number(number)) => _ = write!(out, "{}", number as i64),
-        (_, Value::Other) => unreachable!("etcd's responses have no numbers of fixed width"),
     }
 }
 
-fn header_set(o: &mut Object<'_>, header: &Option<pb::ResponseHeader>) {
-    if header.is_some() {
-        object(o.name("header"), |o| header_fields(o, header));
-    }
+fn header_of(header: &Option<pb::ResponseHeader>) -> Json {
+    header.map_or(Json::Null, |header| message("etcdserverpb.ResponseHeader", &header))
 }
 
-fn header_fields(o: &mut Object<'_>, header: &Option<pb::ResponseHeader>) {
-    if let Some(header) = header {
-        o.plain_set("cluster_id", header.cluster_id);
-        o.plain_set("member_id", header.member_id);
-        o.plain_set("revision", header.revision);
-        o.plain_set("raft_term", header.raft_term);
-    }
+/// A slice of Go, which is null without items.
+fn slice(items: impl ExactSizeIterator<Item = Json>) -> Json {
+    if items.len() == 0 { Json::Null } else { items.collect() }
 }
 
 /// etcd's client has its own structure for watch responses. Its fields have capitalized names and are never omitted.
-fn watch(out: &mut String, answer: &pb::WatchResponse) {
-    object(out, |o| {
-        object(o.name("Header"), |o| header_fields(o, &answer.header));
-        match answer.events.as_slice() {
-            [] => o.plain("Events", "null"),
-            events => array(o.name("Events"), events, |out, event| message(out, "mvccpb.Event", event)),
-        }
-        o.plain("CompactRevision", answer.compact_revision);
-        o.plain("Canceled", answer.canceled);
-        o.plain("Created", answer.created);
-        o.text("CancelReason", &answer.cancel_reason);
-    });
+fn watch(answer: &pb::WatchResponse) -> Json {
+    json!({
+        "Header": header_of(&Some(answer.header.unwrap_or_default())),
+        "Events": slice(answer.events.iter().map(|event| message("mvccpb.Event", event))),
+        "CompactRevision": answer.compact_revision,
+        "Canceled": answer.canceled,
+        "Created": answer.created,
+        "CancelReason": answer.cancel_reason,
+    })
 }
 
-fn time_to_live(out: &mut String, answer: &pb::LeaseTimeToLiveResponse) {
-    object(out, |o| {
-        header_fields(o, &answer.header);
-        o.plain("id", answer.id);
-        o.plain("ttl", answer.ttl);
-        o.plain("granted-ttl", answer.granted_ttl);
-        let keys = o.name("keys");
-        match answer.keys.as_slice() {
-            [] => keys.push_str("null"),
-            all => array(keys, all, |out, key| bytes(out, key)),
+/// Converts the answer to a `member` command. The JSON of all other answers ignores `--hex`.
+fn membership(name: &str, answer: &impl Message, hex: bool) -> Json {
+    let mut json = message(name, answer);
+    for (name, value) in json.as_object_mut().filter(|_| hex).into_iter().flatten() {
+        match value {
+            Json::Array(members) => members.iter_mut().for_each(|member| hex_ids(member, &["ID"])),
+            header if name == "header" => hex_ids(header, &["cluster_id", "member_id"]),
+            member => hex_ids(member, &["ID"]),
         }
-    });
+    }
+    json
 }
 
-fn member(out: &mut String, member: &pb::Member, hex: bool) {
-    object(out, |o| {
-        if hex {
-            o.text("ID", &format!("{:x}", member.id));
-        } else {
-            o.plain_set("ID", member.id);
-        }
-        o.text_set("name", &member.name);
-        o.texts_set("peerURLs", &member.peer_ur_ls);
-        o.texts_set("clientURLs", &member.client_ur_ls);
-        o.plain_set("isLearner", member.is_learner);
-    });
+/// Replaces the ids with which an object begins by hexadecimal strings. Those are not omitted for 0.
+fn hex_ids(object: &mut Json, names: &[&str]) {
+    *object = merge(names.iter().map(|name| (*name, 0)).collect(), object.take());
+    for name in names {
+        object[name] = format!("{:x}", object[name].as_u64().unwrap_or(0)).into();
+    }
 }
 
-/// Writes the answer to a `member` command. The JSON of all other answers ignores `--hex`.
-fn membership(
-    out: &mut String,
-    header: &Option<pb::ResponseHeader>,
-    added: Option<&pb::Member>,
-    members: &[pb::Member],
-    hex: bool,
-) {
-    object(out, |o| {
-        match header {
-            Some(header) if hex => object(o.name("header"), |o| {
-                o.text("cluster_id", &format!("{:x}", header.cluster_id));
-                o.text("member_id", &format!("{:x}", header.member_id));
-                o.plain_set("revision", header.revision);
-                o.plain_set("raft_term", header.raft_term);
-            }),
-            _ => header_set(o, header),
-        }
-        if let Some(added) = added {
-            member(o.name("member"), added, hex);
-        }
-        if !members.is_empty() {
-            array(o.name("members"), members, |out, each| member(out, each, hex));
-        }
-    });
+/// The responses of several endpoints to one method.
+fn by_endpoint(method: &str, answers: &[(String, impl Message)]) -> Json {
+    let name = format!("etcdserverpb.{method}Response");
+    answers
+        .iter()
+        .map(|(endpoint, answer)| json!({"Endpoint": endpoint, method: message(&name, answer)}))
+        .collect()
 }
 
-fn health(out: &mut String, health: &Health) {
-    object(out, |o| {
-        o.text("endpoint", &health.endpoint);
-        o.plain("health", health.healthy());
-        o.text("took", &health.took);
-        o.text_set("error", &health.error);
-    });
+fn health(health: &Health) -> Json {
+    let always = json!({"endpoint": health.endpoint, "health": health.healthy(), "took": health.took});
+    merge(always, omit_empty(json!({"error": health.error})))
+}
+
+/// Converts a message for the commands that etcd lacks. Unlike Go, it keeps zeros and empty lists.
+pub(crate) fn message_to_json(message: &DynamicMessage) -> Json {
+    let descriptor = message.descriptor();
+    let fields = descriptor.fields().filter(|field| !field.supports_presence() || message.has_field(field));
+    let members = fields.map(|field| (field.name().to_owned(), value_to_json(&message.get_field(&field))));
+    members.filter(|(_, value)| *value != "").collect()
+}
+
+pub(crate) fn value_to_json(value: &Value) -> Json {
+    match value {
+        Value::Message(message) => message_to_json(message),
+        Value::List(list) => list.iter().map(value_to_json).collect(),
+        Value::Bytes(bytes) => gojson::bytes(bytes),
+        Value::String(text) => text.as_str().into(),
+        Value::Bool(flag) => (*flag).into(),
+        Value::I32(number) | Value::EnumNumber(number) => (*number).into(),
+        Value::I64(number) => (*number).into(),
+        Value::U32(number) => (*number).into(),
+        Value::U64(number) => (*number).into(),
+        Value::F32(number) => (*number).into(),
+        Value::F64(number) => (*number).into(),
+        // No response has a map.
+        Value::Map(_) => Json::Null,
+    }
 }

@@ -7,7 +7,7 @@ mod json;
 mod simple;
 mod table;
 
-pub(crate) use json::MESSAGES;
+pub(crate) use json::{MESSAGES, message_to_json, value_to_json};
 pub(crate) use simple::event_type;
 pub(crate) use table::draw;
 

@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
+use serde_json::json;
 use trilith_engine::bolt::Kind;
 use trilith_engine::{Maintenance, RESERVE_BASE_BYTES, Store, TreeId};
 use trilith_gocompat::parse_int;
@@ -46,11 +47,15 @@ pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
     let mut store = open(&path).map_err(|failure| failed(&failure.text))?;
     let before = store.file_bytes();
     store.maintain(Maintenance::Defragment).map_err(|error| failed(&error))?;
-    info("etcdutl/defrag", "finished defragmenting directory", |line| {
-        line.text("path", &path.display().to_string());
-        line.plain("previous-db-size-bytes", before);
-        line.plain("current-db-size-bytes", store.file_bytes());
-    });
+    info(
+        "etcdutl/defrag",
+        "finished defragmenting directory",
+        json!({
+            "path": path.display().to_string(),
+            "previous-db-size-bytes": before,
+            "current-db-size-bytes": store.file_bytes(),
+        }),
+    );
     Ok(())
 }
 
@@ -65,7 +70,7 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
     let current = current.map(|version| String::from_utf8_lossy(&version).into_owned());
     let wanted = (minor >= FIRST_MINOR).then(|| format!("3.{minor}.0"));
     if current == wanted {
-        info("etcdutl/migrate", "storage version up-to-date", |line| line.text("storage-version", target));
+        info("etcdutl/migrate", "storage version up-to-date", json!({"storage-version": target}));
         return Ok(());
     }
 
@@ -83,11 +88,9 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
     .map_err(Failure::error)?;
 
     if minor > LAST_MINOR {
-        info("etcdutl/migrate", "forcefully set storage version", |line| {
-            line.text("storage-version", target)
-        });
+        info("etcdutl/migrate", "forcefully set storage version", json!({"storage-version": target}));
     } else {
-        info("etcdutl/migrate", "updated storage version", |line| line.text("new-storage-version", target));
+        info("etcdutl/migrate", "updated storage version", json!({"new-storage-version": target}));
     }
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! Prints results in the output formats of etcd's `etcdutl`, byte for byte.
 
+use serde_json::Value;
 use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
-use crate::gojson::object;
+use crate::gojson::encode;
 use crate::print::{Format, draw};
 use crate::terminal::print_out;
 
@@ -22,15 +23,15 @@ pub(super) struct Column {
     pub(super) title: &'static str,
     pub(super) field: &'static str,
     pub(super) json: &'static str,
-    /// None for a text.
-    pub(super) number: Option<i64>,
+    /// A number or a string.
+    pub(super) value: Value,
     /// The value as text, for the simple format and for tables.
     pub(super) shown: String,
 }
 
 impl Column {
     pub(super) fn number(title: &'static str, field: &'static str, json: &'static str, value: i64) -> Column {
-        Column { title, field, json, number: Some(value), shown: value.to_string() }
+        Column { title, field, json, value: value.into(), shown: value.to_string() }
     }
 
     pub(super) fn text(
@@ -39,7 +40,7 @@ impl Column {
         json: &'static str,
         shown: String,
     ) -> Column {
-        Column { title, field, json, number: None, shown }
+        Column { title, field, json, value: shown.as_str().into(), shown }
     }
 }
 
@@ -112,19 +113,12 @@ impl Printer {
                 }
             }
             Format::Json => {
-                object(&mut out, |line| {
-                    for column in columns {
-                        match column.number {
-                            Some(number) => line.plain(column.json, number),
-                            None => line.text(column.json, &column.shown),
-                        }
-                    }
-                });
-                out.push('\n');
+                let fields = columns.iter().map(|column| (column.json, column.value.clone()));
+                out = encode(&Value::from_iter(fields)) + "\n";
             }
             Format::Fields => {
                 for column in columns {
-                    match column.number {
+                    match column.value.as_i64() {
                         Some(number) => out += &format!("\"{}\" : {number}\n", column.field),
                         None => out += &format!("\"{}\" : {}\n", column.field, column.shown),
                     }

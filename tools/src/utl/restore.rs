@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use serde_json::json;
 use trilith_disk::Open;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError};
@@ -108,7 +109,7 @@ pub(super) fn restore(snapshot: &Path, flags: &FlagSet, bump: u64) -> Result<(),
     let revision = create_member(snapshot, flags, bump)?;
     let message = "if clients have seen a higher revision than the restored one, restart them, or restore again with \
                    --mark-compacted and a --bump-revision that exceeds the difference";
-    info(CALLER, message, |line| line.plain("revision", revision));
+    info(CALLER, message, json!({"revision": revision}));
     Ok(())
 }
 
@@ -118,13 +119,17 @@ pub(super) fn create_member(snapshot: &Path, flags: &FlagSet, bump: u64) -> Resu
     let snap_dir = destination.snap_dir();
     let Destination { cluster, data_dir, wal_dir } = destination;
     let log_step = |message| {
-        info(CALLER, message, |line| {
-            line.text("path", &snapshot.display().to_string());
-            line.text("wal-dir", &wal_dir.display().to_string());
-            line.text("data-dir", &data_dir.display().to_string());
-            line.text("snap-dir", &snap_dir.display().to_string());
-            line.plain("initial-memory-map-size", flags.int("initial-memory-map-size"));
-        });
+        info(
+            CALLER,
+            message,
+            json!({
+                "path": snapshot.display().to_string(),
+                "wal-dir": wal_dir.display().to_string(),
+                "data-dir": data_dir.display().to_string(),
+                "snap-dir": snap_dir.display().to_string(),
+                "initial-memory-map-size": flags.int("initial-memory-map-size"),
+            }),
+        );
     };
     log_step("restoring snapshot");
     disk().open(snapshot, Open::ReadOnly).map_err(|error| path_error("open", snapshot, &error))?;
@@ -156,13 +161,17 @@ pub(super) fn create_member(snapshot: &Path, flags: &FlagSet, bump: u64) -> Resu
 /// Logs the new members with etcd's message, which scripts wait for.
 fn log_members(cluster: &Cluster) {
     for member in &cluster.members {
-        info("membership/cluster.go", "added member", |line| {
-            line.text("cluster-id", &format!("{:x}", cluster.id));
-            line.text("local-member-id", "0");
-            line.text("added-peer-id", &format!("{:x}", member.id));
-            line.texts_set("added-peer-peer-urls", &member.peer_urls);
-            line.plain("added-peer-is-learner", false);
-        });
+        info(
+            "membership/cluster.go",
+            "added member",
+            json!({
+                "cluster-id": format!("{:x}", cluster.id),
+                "local-member-id": "0",
+                "added-peer-id": format!("{:x}", member.id),
+                "added-peer-peer-urls": member.peer_urls,
+                "added-peer-is-learner": false,
+            }),
+        );
     }
 }
 
@@ -234,7 +243,7 @@ pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64
         error => Failure::error(error),
     })?;
     for bucket in imported.skipped_buckets {
-        info(CALLER, "skipped an unknown bucket", |line| line.text("bucket", &bucket));
+        info(CALLER, "skipped an unknown bucket", json!({"bucket": bucket}));
     }
     Ok(())
 }

@@ -1,14 +1,12 @@
 //! Prints the answers of Trilith's own commands: as JSON, as aligned columns, or as a table with lines.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use prost_reflect::{DynamicMessage, ReflectMessage, Value};
+use prost_reflect::DynamicMessage;
 use serde_json::Value as Json;
 pub(crate) use trilith_gocompat::escape as printable;
 pub(crate) use trilith_telemetry::log_value::human_bytes as size;
 
 use crate::exit::Failure;
-use crate::print::{Format, MESSAGES, Printer, draw};
+use crate::print::{Format, MESSAGES, Printer, draw, message_to_json};
 use crate::terminal::print_out;
 
 /// A longer cell is cut off in a table with lines, and not aligned in columns. It would widen every row.
@@ -80,30 +78,5 @@ pub(super) fn shorten(text: &str, chars_max: usize) -> String {
     match text.chars().nth(chars_max) {
         Some(_) => text.chars().take(chars_max - 1).chain(['…']).collect(),
         None => text.to_owned(),
-    }
-}
-
-fn message_to_json(message: &DynamicMessage) -> Json {
-    let descriptor = message.descriptor();
-    let fields = descriptor.fields().filter(|field| !field.supports_presence() || message.has_field(field));
-    let members = fields.map(|field| (field.name().to_owned(), value_to_json(&message.get_field(&field))));
-    members.filter(|(_, value)| *value != "").collect()
-}
-
-fn value_to_json(value: &Value) -> Json {
-    match value {
-        Value::Message(message) => message_to_json(message),
-        Value::List(list) => list.iter().map(value_to_json).collect(),
-        Value::Bytes(bytes) => STANDARD.encode(bytes).into(),
-        Value::String(text) => text.as_str().into(),
-        Value::Bool(flag) => (*flag).into(),
-        Value::I32(number) | Value::EnumNumber(number) => (*number).into(),
-        Value::I64(number) => (*number).into(),
-        Value::U32(number) => (*number).into(),
-        Value::U64(number) => (*number).into(),
-        Value::F32(number) => (*number).into(),
-        Value::F64(number) => (*number).into(),
-        // No response has a map.
-        Value::Map(_) => Json::Null,
     }
 }

@@ -2,11 +2,12 @@
 
 use std::fmt;
 
+use serde_json::{Value, json};
 use trilith_gocompat::escape;
 use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
-use crate::gojson::{Object, object};
+use crate::gojson::{bytes, encode, omit_empty};
 use crate::terminal::print_out;
 
 pub(super) enum Outcome {
@@ -89,19 +90,14 @@ impl Report {
         *count += 1;
 
         let separator = if reason.is_empty() { "" } else { ": " };
-        self.print(format_args!("{action} {}{separator}{reason}", escape(key)), |line| {
-            line.text("action", action);
-            line.bytes_set("key", key);
-            line.text_set("reason", &reason);
-        })
+        self.print(
+            format_args!("{action} {}{separator}{reason}", escape(key)),
+            omit_empty(json!({"action": action, "key": bytes(key), "reason": reason})),
+        )
     }
 
-    fn print(&self, simple: fmt::Arguments<'_>, json: impl FnOnce(&mut Object<'_>)) -> Result<(), Failure> {
-        let mut line = String::new();
-        match self.is_json {
-            true => object(&mut line, json),
-            false => line = simple.to_string(),
-        }
+    fn print(&self, simple: fmt::Arguments<'_>, json: Value) -> Result<(), Failure> {
+        let line = if self.is_json { encode(&json) } else { simple.to_string() };
         print_out((line + "\n").as_bytes())
     }
 
@@ -133,14 +129,14 @@ impl Report {
         let counts = format!("created={created} overwritten={overwritten} skipped={skipped}");
         self.print(
             format_args!("{title} revision={revision} {counts} transactions={transactions}"),
-            |line| {
-                line.plain("dryRun", is_dry_run);
-                line.plain("revision", revision);
-                line.plain("created", created);
-                line.plain("overwritten", overwritten);
-                line.plain("skipped", skipped);
-                line.plain("transactions", transactions);
-            },
+            json!({
+                "dryRun": is_dry_run,
+                "revision": revision,
+                "created": created,
+                "overwritten": overwritten,
+                "skipped": skipped,
+                "transactions": transactions,
+            }),
         )?;
         match too_large {
             0 => Ok(()),

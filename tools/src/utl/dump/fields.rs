@@ -4,10 +4,11 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Value};
+use serde::{Serialize, Serializer};
 use trilith_gocompat::quote;
 
-use crate::gojson::{array, bytes, object, string};
-use crate::print::MESSAGES;
+use crate::gojson::bytes;
+use crate::print::{MESSAGES, value_to_json};
 
 /// Strings and bytes are secret if their field's name contains one of these words.
 const SECRET_WORDS: [&str; 2] = ["password", "token"];
@@ -17,7 +18,7 @@ pub(super) type Fields = Vec<(String, Field)>;
 #[derive(Debug)]
 pub(super) enum Field {
     /// A number or a boolean.
-    Plain(String),
+    Plain(serde_json::Value),
     /// A name that is not from a user, and needs no quotes in text.
     Word(String),
     Text(String),
@@ -26,8 +27,8 @@ pub(super) enum Field {
     Message(Fields),
 }
 
-pub(super) fn plain(name: &str, value: impl Display) -> (String, Field) {
-    (name.to_owned(), Field::Plain(value.to_string()))
+pub(super) fn plain(name: &str, value: impl Into<serde_json::Value>) -> (String, Field) {
+    (name.to_owned(), Field::Plain(value.into()))
 }
 
 pub(super) fn word(name: &str, value: impl Display) -> (String, Field) {
@@ -60,9 +61,9 @@ fn convert(field: &FieldDescriptor, value: &Value) -> Field {
         Value::List(items) => Field::List(items.iter().map(|item| convert(field, item)).collect()),
         Value::EnumNumber(number) => match field.kind().as_enum().and_then(|kind| kind.get_value(*number)) {
             Some(known) => Field::Word(known.name().to_owned()),
-            None => Field::Plain(number.to_string()),
+            None => Field::Plain(value_to_json(value)),
         },
-        number => Field::Plain(number.to_string()),
+        _ => Field::Plain(value_to_json(value)),
     }
 }
 
@@ -99,7 +100,8 @@ impl Field {
             _ => field.simple(),
         };
         match self {
-            Field::Plain(text) | Field::Word(text) => text.clone(),
+            Field::Plain(value) => value.to_string(),
+            Field::Word(text) => text.clone(),
             Field::Text(text) => quote(text.as_bytes()),
             Field::Bytes(bytes) => quote(bytes),
             Field::List(items) => items.iter().map(nested).collect::<Vec<_>>().join(" "),
@@ -110,17 +112,16 @@ impl Field {
                 .join(" "),
         }
     }
+}
 
-    /// Writes the field's value as JSON.
-    pub(super) fn json(&self, out: &mut String) {
+impl Serialize for Field {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self {
-            Field::Plain(value) => out.push_str(value),
-            Field::Word(value) | Field::Text(value) => string(out, value),
-            Field::Bytes(value) => bytes(out, value),
-            Field::List(items) => array(out, items, |out, item| item.json(out)),
-            Field::Message(fields) => {
-                object(out, |out| fields.iter().for_each(|(name, field)| field.json(out.name(name))))
-            }
+            Field::Plain(value) => value.serialize(out),
+            Field::Word(value) | Field::Text(value) => value.serialize(out),
+            Field::Bytes(value) => bytes(value).serialize(out),
+            Field::List(items) => items.serialize(out),
+            Field::Message(fields) => out.collect_map(fields.iter().map(|(name, field)| (name, field))),
         }
     }
 }

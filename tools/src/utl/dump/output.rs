@@ -7,6 +7,7 @@ use trilith_gocompat::pflag::FlagSet;
 
 use super::fields::{Field, Fields};
 use crate::exit::Failure;
+use crate::gojson::encode;
 use crate::utl::print::wants_json;
 
 pub(super) struct Output<'a> {
@@ -35,11 +36,7 @@ impl Output<'_> {
         if self.keys_only {
             record.remove_values();
         }
-        let mut line = String::new();
-        match self.json {
-            true => record.json(&mut line),
-            false => line = record.simple(),
-        }
+        let line = if self.json { encode(&record) } else { record.simple() };
         writeln!(self.out, "{line}").map_err(|error| Failure::output(&error))
     }
 

@@ -3,10 +3,11 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use serde_json::{Value, json};
 use trilith_gocompat::quote;
 
 use super::start::Start;
-use crate::gojson::{Object, array, bytes, object};
+use crate::gojson::{bytes, encode, merge};
 
 const FINDINGS_MAX: usize = 2000;
 
@@ -71,18 +72,17 @@ impl Finding {
         out
     }
 
-    fn json(&self, out: &mut Object<'_>) {
-        out.text("severity", self.severity.name());
-        out.text("file", &self.file);
+    fn json(&self) -> Value {
+        let mut json = json!({"severity": self.severity.name(), "file": self.file});
         if let Some((unit, position)) = self.place {
-            out.plain(unit, position);
+            json[unit] = position.into();
         }
-        out.text("problem", &self.problem);
-        out.text("affects", &self.affects);
+        json = merge(json, json!({"problem": self.problem, "affects": self.affects}));
         if self.lost_key_count > 0 {
-            out.plain("lostKeyCount", self.lost_key_count);
-            array(out.name("lostKeys"), &self.lost_keys, |out, key| bytes(out, key));
+            json["lostKeyCount"] = self.lost_key_count.into();
+            json["lostKeys"] = self.lost_keys.iter().map(bytes).collect();
         }
+        json
     }
 }
 
@@ -182,17 +182,14 @@ impl Report {
     }
 
     pub(super) fn json(&self) -> String {
-        let mut text = String::new();
-        object(&mut text, |out| {
-            out.text("verdict", self.verdict().name);
-            out.text("advice", self.verdict().advice);
-            out.text("nextStart", self.start.name());
-            object(out.name("checked"), |out| {
-                self.checked.iter().for_each(|(path, summary)| out.text(path, summary))
-            });
-            array(out.name("findings"), &self.findings, |out, finding| object(out, |out| finding.json(out)));
-            out.plain("unlistedFindings", self.unlisted);
+        let json = json!({
+            "verdict": self.verdict().name,
+            "advice": self.verdict().advice,
+            "nextStart": self.start.name(),
+            "checked": Value::from_iter(self.checked.iter().cloned()),
+            "findings": Value::from_iter(self.findings.iter().map(Finding::json)),
+            "unlistedFindings": self.unlisted,
         });
-        text + "\n"
+        encode(&json) + "\n"
     }
 }

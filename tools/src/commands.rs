@@ -1,12 +1,16 @@
 //! Finds the command of a command line, like Cobra, the library of etcd's tools: its words may be mixed with flags and
 //! abbreviated. For unknown commands, it suggests similar ones. Also renders usage texts in Cobra's layout.
 
-use trilith_gocompat::pflag::{Flag, describe, describe_with_help, first_positional};
+use trilith_gocompat::pflag::{Flag, HELP, describe, describe_with_help, first_positional};
 
 use crate::exit::Failure;
+use crate::terminal::print_err;
 
 /// The words of a command, such as `["snapshot", "save"]`.
-pub(crate) type Path = &'static [&'static str];
+pub(crate) type Path = Vec<&'static str>;
+
+/// The flag that every command has.
+pub(crate) static HELP_FLAG: &[Flag] = &[HELP];
 
 /// The minimum width of the names in a list of commands.
 const MIN_NAME_WIDTH: usize = 11;
@@ -14,6 +18,41 @@ const MIN_NAME_WIDTH: usize = 11;
 const MAX_EDIT_DISTANCE: usize = 2;
 /// Commands that must be typed in full, because they would make an abbreviation of etcd ambiguous.
 const UNABBREVIATED: [&str; 1] = ["salvage"];
+
+/// A row of a tool's table of commands. `A` is the tool's type for the function that runs one.
+pub(crate) struct Command<A> {
+    /// The words of the command, separated by spaces.
+    pub(crate) name: &'static str,
+    /// The name, followed by the arguments.
+    pub(crate) usage: &'static str,
+    /// A one-line description.
+    pub(crate) help: &'static str,
+    /// The command's flags, without the global ones.
+    pub(crate) flags: &'static [Flag],
+    /// The flags that must be given. Only `etcdutl` has any.
+    pub(crate) required: &'static [&'static str],
+    pub(crate) action: A,
+}
+
+impl<A> Command<A> {
+    /// The name is the part of `usage` before the first bracket.
+    pub(crate) const fn new(
+        usage: &'static str,
+        help: &'static str,
+        flags: &'static [Flag],
+        action: A,
+    ) -> Self {
+        let mut end = 0;
+        while end < usage.len() && !matches!(usage.as_bytes()[end], b'[' | b'<' | b'(') {
+            end += 1;
+        }
+        Command { name: usage.split_at(end).0.trim_ascii_end(), usage, help, flags, required: &[], action }
+    }
+
+    pub(crate) fn path(&self) -> Path {
+        self.name.split(' ').collect()
+    }
+}
 
 /// Finds one of the `known` commands in `args`. Returns its path, and the remaining arguments.
 ///
@@ -27,11 +66,11 @@ pub(crate) fn find(
     known: &[Path],
     tables: &[&[Flag]],
     args: &[Vec<u8>],
-) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {
+) -> Result<(Path, Vec<Vec<u8>>), Failure> {
     let mut path: Vec<&'static str> = Vec::new();
     let mut rest = args.to_vec();
     loop {
-        if known.contains(&path.as_slice()) {
+        if known.contains(&path) {
             return Ok((path, rest));
         }
         let Some(at) = first_positional(&rest, tables) else { return Ok((path, rest)) };
@@ -68,6 +107,12 @@ pub(crate) fn unknown_subcommand(tool: &str, known: &[Path], group: &[&str], wor
     Failure::error(format_args!(
         "unknown command {word:?} for \"{group}\"{suggestions}\nRun '{group} --help' for usage."
     ))
+}
+
+/// Reports that the words after `help` are no command.
+pub(crate) fn unknown_topic(words: &[Vec<u8>], usage: &str) {
+    let words: Vec<_> = words.iter().map(|word| format!("`{}`", String::from_utf8_lossy(word))).collect();
+    print_err(format_args!("Unknown help topic [{}]\n{}", words.join(" "), usage.trim_end()));
 }
 
 /// The usage text of a tool, a group of commands or a command. Empty parts are left out.

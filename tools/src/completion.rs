@@ -5,21 +5,11 @@
 
 use trilith_gocompat::pflag::{Flag, Kind};
 
+use crate::commands::Command;
 use crate::exit::Failure;
 
 /// The shells, in the order of the usage text.
 pub(crate) const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
-
-/// A command of the tool's table.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Entry {
-    /// The words of the command.
-    pub(crate) path: &'static [&'static str],
-    /// A one-line description.
-    pub(crate) help: &'static str,
-    /// The command's flags, without the global ones.
-    pub(crate) flags: &'static [Flag],
-}
 
 /// The possible completions after some words of a command, such as `lease`: the next words with their descriptions,
 /// and the flags.
@@ -33,13 +23,13 @@ struct Context {
 ///
 /// # Errors
 /// Code 1: the shell is unknown. Code 128: there is no script for this shell.
-pub(crate) fn script(
+pub(crate) fn script<'c, A: 'c>(
     tool: &str,
     shell: &[u8],
-    commands: &[Entry],
+    commands: impl IntoIterator<Item = &'c Command<A>>,
     globals: &'static [Flag],
 ) -> Result<String, Failure> {
-    let contexts = contexts(commands, globals);
+    let contexts = contexts(&Vec::from_iter(commands), globals);
     match shell {
         b"bash" => Ok(bash(tool, &contexts)),
         b"zsh" => Ok(zsh(tool, &contexts)),
@@ -54,11 +44,11 @@ pub(crate) fn script(
     }
 }
 
-fn contexts(commands: &[Entry], globals: &'static [Flag]) -> Vec<Context> {
+fn contexts<A>(commands: &[&Command<A>], globals: &'static [Flag]) -> Vec<Context> {
     let mut all: Vec<Vec<&'static str>> = vec![Vec::new()];
     for command in commands {
-        for depth in 1..=command.path.len() {
-            let words = command.path[..depth].to_vec();
+        for depth in 1..=command.path().len() {
+            let words = command.path()[..depth].to_vec();
             if !all.contains(&words) {
                 all.push(words);
             }
@@ -67,10 +57,10 @@ fn contexts(commands: &[Entry], globals: &'static [Flag]) -> Vec<Context> {
 
     let context = |words: Vec<&'static str>| {
         let mut next: Vec<(&str, &str)> = Vec::new();
-        for command in commands.iter().filter(|command| command.path.starts_with(&words)) {
-            let Some(word) = command.path.get(words.len()) else { continue };
-            let help = if command.path.len() == words.len() + 1 { command.help } else { "" };
-            if !next.iter().any(|(known, _)| known == word) {
+        for command in commands.iter().filter(|command| command.path().starts_with(&words)) {
+            let Some(word) = command.path().get(words.len()).copied() else { continue };
+            let help = if command.path().len() == words.len() + 1 { command.help } else { "" };
+            if !next.iter().any(|(known, _)| *known == word) {
                 next.push((word, help));
             }
         }
@@ -79,7 +69,7 @@ fn contexts(commands: &[Entry], globals: &'static [Flag]) -> Vec<Context> {
         }
 
         let own =
-            commands.iter().find(|command| command.path == words).map_or(&[][..], |command| command.flags);
+            commands.iter().find(|command| command.path() == words).map_or(&[][..], |command| command.flags);
         Context { words, next, flags: own.iter().chain(globals).collect() }
     };
     all.into_iter().map(context).collect()
@@ -281,11 +271,11 @@ mod tests {
         &[Flag { short: Some('w'), ..flag("write-out", Kind::Str, "", "the format's name") }];
     static FLAGS: &[Flag] = &[flag("prefix", Kind::Bool, "false", "keys: all with a prefix")];
 
-    fn commands() -> [Entry; 3] {
+    fn commands() -> [Command<()>; 3] {
         [
-            Entry { path: &["get"], help: "Gets a key", flags: FLAGS },
-            Entry { path: &["lease", "grant"], help: "Grants a lease", flags: &[] },
-            Entry { path: &["completion"], help: "Prints a script", flags: &[] },
+            Command::new("get", "Gets a key", FLAGS, ()),
+            Command::new("lease grant", "Grants a lease", &[], ()),
+            Command::new("completion", "Prints a script", &[], ()),
         ]
     }
 

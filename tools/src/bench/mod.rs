@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use trilith_gocompat::pflag::FlagSet;
 
-use crate::commands::{self, Usage};
-use crate::completion::{self, Entry};
+use crate::commands::{self, HELP_FLAG, Usage};
+use crate::completion;
 use crate::exit::Failure;
 use crate::load::{Load, Pool, Recorder, Schedule, Turn, alongside};
 use crate::terminal::print_out;
 
-use table::{COMMANDS, Command, GLOBAL_FLAGS, HELP_FLAG, PUT_FLAGS, Verb};
+use table::{COMMANDS, Command, GLOBAL_FLAGS, PUT_FLAGS};
 
 const TOOL: &str = "benchmark";
 /// etcd's exit code for an unknown command or flag.
@@ -36,8 +36,8 @@ const USAGE_EXIT_CODE: u8 = 255;
 /// requests are not an error of the tool: the report counts them.
 pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let (command, args) = find(&args)?;
-    let path = command.map_or(&[][..], |command| command.path);
-    if path == ["mvcc"] {
+    let name = command.map_or("", |command| command.name);
+    if name == "mvcc" {
         return Err(Failure::error(
             "mvcc is not available: it measures etcd's own storage engine in-process; \
              run `benchmark put` against a member instead",
@@ -48,45 +48,27 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let parsed = flags.parse(&args).map_err(|error| format!("{error}\n{}", usage(command)));
     let args = parsed.map_err(|text| Failure { code: USAGE_EXIT_CODE, text })?.args;
 
-    match (command.and_then(|command| command.verb), path, args.as_slice()) {
+    match (command.and_then(|command| command.action), name, args.as_slice()) {
         _ if flags.bool("help") => help(command),
-        (Some(verb), ..) => {
+        (Some(action), ..) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime =
                 runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
-            runtime.block_on(dispatch(verb, &flags, &args))
+            runtime.block_on(action(&flags, &args))
         }
-        (None, ["help"], topic) => help(find(topic)?.0),
-        (None, ["completion"], [shell]) => {
-            let entry =
-                |command: &Command| Entry { path: command.path, help: command.help, flags: command.flags };
-            let entries: Vec<_> = COMMANDS.iter().map(entry).collect();
-            print_out(completion::script(TOOL, shell, &entries, GLOBAL_FLAGS)?.as_bytes())
+        (None, "help", topic) => help(find(topic)?.0),
+        (None, "completion", [shell]) => {
+            print_out(completion::script(TOOL, shell, COMMANDS, GLOBAL_FLAGS)?.as_bytes())
         }
         _ => help(command),
     }
 }
 
-async fn dispatch(verb: Verb, flags: &FlagSet, args: &[Vec<u8>]) -> Result<(), Failure> {
-    match verb {
-        Verb::Kubernetes => Box::pin(kubernetes::kubernetes(flags)).await,
-        Verb::LeaseKeepalive => Box::pin(lease::keepalive(flags)).await,
-        Verb::Put => Box::pin(kv::put(flags)).await,
-        Verb::Range => Box::pin(kv::range(flags, args)).await,
-        Verb::Stm => Box::pin(stm::stm(flags)).await,
-        Verb::TxnMixed => Box::pin(kv::txn_mixed(flags)).await,
-        Verb::TxnPut => Box::pin(kv::txn_put(flags)).await,
-        Verb::Watch => Box::pin(watch::watch(flags)).await,
-        Verb::WatchGet => Box::pin(watch::get(flags)).await,
-        Verb::WatchLatency => Box::pin(watch::latency(flags)).await,
-    }
-}
-
 fn find(args: &[Vec<u8>]) -> Result<(Option<&'static Command>, Vec<Vec<u8>>), Failure> {
-    let paths: Vec<_> = COMMANDS.iter().map(|command| command.path).collect();
+    let paths: Vec<_> = COMMANDS.iter().map(Command::path).collect();
     let found = commands::find(TOOL, &paths, &[GLOBAL_FLAGS, HELP_FLAG], args);
     let (path, rest) = found.map_err(|failure| Failure { code: USAGE_EXIT_CODE, ..failure })?;
-    Ok((COMMANDS.iter().find(|command| command.path == path), rest))
+    Ok((COMMANDS.iter().find(|command| command.path() == path), rest))
 }
 
 fn help(command: Option<&Command>) -> Result<(), Failure> {
@@ -96,14 +78,13 @@ fn help(command: Option<&Command>) -> Result<(), Failure> {
 
 fn usage(command: Option<&Command>) -> String {
     let tool = Usage { tool: TOOL, ..Usage::default() };
-    let Some(Command { path, arguments, flags, .. }) = command else {
-        let rows: Vec<_> =
-            COMMANDS.iter().map(|command| (command.path[0], command.help.to_owned())).collect();
+    let Some(command) = command else {
+        let rows: Vec<_> = COMMANDS.iter().map(|command| (command.name, command.help.to_owned())).collect();
         let sections = vec![("Available Commands:", commands::listing(&rows))];
         return Usage { sections, flags: Some(GLOBAL_FLAGS.iter().collect()), ..tool }.render();
     };
-    let (synopsis, flags) = (format!("{}{arguments}", path[0]), Some(flags.iter().collect()));
-    Usage { path, synopsis: Some(&synopsis), flags, global_flags: GLOBAL_FLAGS, ..tool }.render()
+    let (path, flags) = (&[command.name], Some(command.flags.iter().collect()));
+    Usage { path, synopsis: Some(command.usage), flags, global_flags: GLOBAL_FLAGS, ..tool }.render()
 }
 
 /// Sends the load of `benchmark put --val-size=256` for `time`. Returns the puts per second.

@@ -1,59 +1,54 @@
 //! The commands of `benchmark` and their flags. Names and defaults are etcd's.
 
+use futures_util::future::LocalBoxFuture;
 use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, List, Str, Uint};
-use trilith_gocompat::pflag::{Flag, flag, short};
+use trilith_gocompat::pflag::{Flag, FlagSet, flag};
 
-use crate::commands::Path;
+use super::{kubernetes, kv, lease, stm, watch};
+use crate::commands;
+use crate::exit::Failure;
 
-/// Identifies the function of a command.
-#[derive(Clone, Copy)]
-pub(super) enum Verb {
-    Kubernetes,
-    LeaseKeepalive,
-    Put,
-    Range,
-    Stm,
-    TxnMixed,
-    TxnPut,
-    Watch,
-    WatchGet,
-    WatchLatency,
-}
+/// The function that sends a load. It takes the flags and the arguments.
+type Action = for<'a> fn(&'a FlagSet, &'a [Vec<u8>]) -> LocalBoxFuture<'a, Result<(), Failure>>;
 
-pub(super) struct Command {
-    pub(super) path: Path,
-    pub(super) arguments: &'static str,
-    pub(super) help: &'static str,
-    pub(super) flags: &'static [Flag],
-    /// None if the command sends no load.
-    pub(super) verb: Option<Verb>,
-}
+/// A command. It has no action if it sends no load.
+pub(super) type Command = commands::Command<Option<Action>>;
 
-const fn load(path: Path, verb: Verb, flags: &'static [Flag], help: &'static str) -> Command {
-    Command { path, arguments: "", help, flags, verb: Some(verb) }
-}
-
-const fn other(path: Path, arguments: &'static str, help: &'static str) -> Command {
-    Command { path, arguments, help, flags: &[], verb: None }
+const fn load(name: &'static str, help: &'static str, flags: &'static [Flag], action: Action) -> Command {
+    Command::new(name, help, flags, Some(action))
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    other(&["completion"], " <shell>", "Prints the completion script for a shell"),
-    other(&["help"], " [command]", "Shows the help for a command"),
-    load(&["kubernetes"], Verb::Kubernetes, KUBERNETES_FLAGS, "Measures the load of Kubernetes' API server"),
-    load(&["lease-keepalive"], Verb::LeaseKeepalive, &[RATE, TOTAL], "Measures lease renewals"),
-    other(&["mvcc"], "", "Not available: it measures etcd's own storage engine"),
-    load(&["put"], Verb::Put, PUT_FLAGS, "Measures puts"),
-    Command { arguments: " key [end-range]", ..load(&["range"], Verb::Range, RANGE_FLAGS, "Measures reads") },
-    load(&["stm"], Verb::Stm, STM_FLAGS, "Measures read-modify-write transactions"),
-    load(&["txn-mixed"], Verb::TxnMixed, TXN_MIXED_FLAGS, "Measures a mix of reads and writes"),
-    load(&["txn-put"], Verb::TxnPut, TXN_PUT_FLAGS, "Measures transactions of puts"),
-    load(&["watch"], Verb::Watch, WATCH_FLAGS, "Measures watch creation and event throughput"),
-    load(&["watch-get"], Verb::WatchGet, WATCH_GET_FLAGS, "Measures reads while watchers catch up"),
-    load(&["watch-latency"], Verb::WatchLatency, WATCH_LATENCY_FLAGS, "Measures the delay of events"),
+    Command::new("completion <shell>", "Prints the completion script for a shell", &[], None),
+    Command::new("help [command]", "Shows the help for a command", &[], None),
+    load("kubernetes", "Measures the load of Kubernetes' API server", KUBERNETES_FLAGS, |flags, _| {
+        Box::pin(kubernetes::kubernetes(flags))
+    }),
+    load("lease-keepalive", "Measures lease renewals", &[RATE, TOTAL], |flags, _| {
+        Box::pin(lease::keepalive(flags))
+    }),
+    Command::new("mvcc", "Not available: it measures etcd's own storage engine", &[], None),
+    load("put", "Measures puts", PUT_FLAGS, |flags, _| Box::pin(kv::put(flags))),
+    Command {
+        usage: "range key [end-range]",
+        ..load("range", "Measures reads", RANGE_FLAGS, |flags, args| Box::pin(kv::range(flags, args)))
+    },
+    load("stm", "Measures read-modify-write transactions", STM_FLAGS, |flags, _| Box::pin(stm::stm(flags))),
+    load("txn-mixed", "Measures a mix of reads and writes", TXN_MIXED_FLAGS, |flags, _| {
+        Box::pin(kv::txn_mixed(flags))
+    }),
+    load("txn-put", "Measures transactions of puts", TXN_PUT_FLAGS, |flags, _| Box::pin(kv::txn_put(flags))),
+    load("watch", "Measures watch creation and event throughput", WATCH_FLAGS, |flags, _| {
+        Box::pin(watch::watch(flags))
+    }),
+    load("watch-get", "Measures reads while watchers catch up", WATCH_GET_FLAGS, |flags, _| {
+        Box::pin(watch::get(flags))
+    }),
+    load("watch-latency", "Measures the delay of events", WATCH_LATENCY_FLAGS, |flags, _| {
+        Box::pin(watch::latency(flags))
+    }),
 ];
 
-pub(super) static HELP_FLAG: &[Flag] = &[short('h', flag("help", Bool, "false", "show this help"))];
 pub(super) static GLOBAL_FLAGS: &[Flag] = &[
     flag("auto-sync-interval", Duration, "0s", "time between updates of the endpoints from the member list"),
     flag("cacert", Str, "", "CA bundle for verifying server certificates"),

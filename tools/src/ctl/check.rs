@@ -14,6 +14,7 @@ use trilith_gocompat::quote;
 use trilith_net::http::client::{Connection, Payload, read_response};
 use trilith_proto::etcdserverpb as pb;
 
+use super::Session;
 use crate::client::{Client, Config, DEADLINE_EXCEEDED};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
@@ -59,7 +60,7 @@ fn workload(flags: &FlagSet) -> Result<Workload, Failure> {
     }
 }
 
-pub(super) async fn perf(flags: &FlagSet, config: &Config) -> Result<(), Failure> {
+pub(super) async fn perf(Session { flags, config, .. }: &Session) -> Result<(), Failure> {
     let Workload { clients, rate, .. } = workload(flags)?;
     let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("'").await?;
@@ -94,7 +95,7 @@ async fn perf_steps(check: &Check<'_>, load: &Load, rate: u32) -> Result<(), Fai
     if passed { Ok(()) } else { Err(Failure::silent(1)) }
 }
 
-pub(super) async fn datascale(flags: &FlagSet, config: &Config) -> Result<(), Failure> {
+pub(super) async fn datascale(Session { flags, config, .. }: &Session) -> Result<(), Failure> {
     let Workload { clients, keys, .. } = workload(flags)?;
     let check = Check::open(flags, config, clients).await?;
     check.require_unused_prefix("").await?;

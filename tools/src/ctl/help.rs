@@ -99,8 +99,8 @@ pub(super) fn usage(path: &[&str]) -> String {
 
 /// Prints the commands below `path` that resemble `word`, if there are any.
 pub(super) fn suggest(path: &[&str], word: &str) {
-    let below = COMMANDS.iter().filter(|command| command.path.starts_with(path));
-    let names: Vec<_> = below.filter_map(|command| command.path.get(path.len()).copied()).collect();
+    let below = COMMANDS.iter().filter(|command| command.path().starts_with(path));
+    let names: Vec<_> = below.filter_map(|command| command.path().get(path.len()).copied()).collect();
     let text = suggestions(&names, word);
     if !text.is_empty() {
         print_err(format_args!("\nUnknown command {word:?}.{}", text.trim_end()));
@@ -125,8 +125,8 @@ fn group_of(path: &[&str]) -> Option<&'static Group> {
 /// Lists the commands of a group, or all commands of the tool in sections.
 fn sections(path: &[&str]) -> Vec<(&'static str, String)> {
     if let [group] = path {
-        let below = COMMANDS.iter().chain(OWN_COMMANDS).filter(|command| command.path[0] == *group);
-        let mut lines: Vec<_> = below.map(|command| (command.path[1], command.help.to_owned())).collect();
+        let below = COMMANDS.iter().chain(OWN_COMMANDS).filter(|command| command.path()[0] == *group);
+        let mut lines: Vec<_> = below.map(|command| (command.path()[1], command.help.to_owned())).collect();
         lines.sort();
         return vec![("Available Commands:", listing(&lines))];
     }
@@ -151,10 +151,10 @@ mod tests {
     #[test]
     fn each_command_is_in_exactly_one_section() {
         for command in COMMANDS.iter().chain(OWN_COMMANDS) {
-            let sections = SECTIONS.iter().filter(|section| section.1.contains(&command.path[0]));
-            assert_eq!(sections.count(), 1, "{:?}", command.path);
-            assert_eq!(command.path.len() > 1, group_of(command.path).is_some(), "{:?}", command.path);
-            assert!(help(command.path).contains(&format!("  etcdctl {}", command.usage)));
+            let sections = SECTIONS.iter().filter(|section| section.1.contains(&command.path()[0]));
+            assert_eq!(sections.count(), 1, "{:?}", command.path());
+            assert_eq!(command.path().len() > 1, group_of(&command.path()).is_some(), "{:?}", command.path());
+            assert!(help(&command.path()).contains(&format!("  etcdctl {}", command.usage)));
         }
         assert!(help(&[]).contains("\n  del         Removes the specified key"));
         assert!(help(&["role"]).contains("\n  get               Gets detailed information of a role\n"));

@@ -4,7 +4,8 @@ use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use trilith_gocompat::pflag::FlagSet;
+use trilith_gocompat::pflag::Kind::{Bool, Int, Str};
+use trilith_gocompat::pflag::{Flag, FlagSet, flag};
 use trilith_gocompat::{parse_int, quote};
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -12,13 +13,57 @@ use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use super::{Session, inspect};
 use crate::exit::Failure;
 use crate::key_range::{ZERO_KEY, prefix_range};
-use crate::print::{Answer, Format};
+use crate::print::{Answer, Format, Printer};
 use crate::terminal::{print_err, print_out};
 
 /// The time for interrupting the deletion of a range, as in etcd's tool.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
-pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
+pub(super) static GET_FLAGS: &[Flag] = &[
+    flag("consistency", Str, "l", "Linearizable(l) or Serializable(s)"),
+    flag("count-only", Bool, "false", "Get only the count"),
+    // Only Trilith has this one.
+    flag("decode", Bool, "false", "Show values as text: JSON indented, and Kubernetes' objects by field"),
+    flag(
+        "from-key",
+        Bool,
+        "false",
+        "Get keys that are greater than or equal to the given key using byte \
+             compare",
+    ),
+    flag("keys-only", Bool, "false", "Get only the keys"),
+    flag("limit", Int, "0", "Maximum number of results"),
+    flag("max-create-rev", Int, "0", "Maximum create revision"),
+    flag("max-mod-rev", Int, "0", "Maximum modification revision"),
+    flag("min-create-rev", Int, "0", "Minimum create revision"),
+    flag("min-mod-rev", Int, "0", "Minimum modification revision"),
+    flag("order", Str, "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
+    flag("prefix", Bool, "false", "Get keys with matching prefix"),
+    flag("print-value-only", Bool, "false", "Only write values when using the \"simple\" output format"),
+    flag("rev", Int, "0", "Specify the kv revision"),
+    flag("sort-by", Str, "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
+    flag("stream", Bool, "false", "Use the RangeStream RPC"),
+];
+pub(super) static PUT_FLAGS: &[Flag] = &[
+    flag("ignore-lease", Bool, "false", "updates the key using its current lease"),
+    flag("ignore-value", Bool, "false", "updates the key using its current value"),
+    flag("lease", Str, "0", "lease ID (in hexadecimal) to attach to the key"),
+    flag("prev-kv", Bool, "false", "return the previous key-value pair before modification"),
+];
+pub(super) static DEL_FLAGS: &[Flag] = &[
+    flag(
+        "from-key",
+        Bool,
+        "false",
+        "delete keys that are greater than or equal to the given key using \
+             byte compare",
+    ),
+    flag("prefix", Bool, "false", "delete keys with matching prefix"),
+    flag("prev-kv", Bool, "false", "return deleted key-value pairs"),
+    flag("range", Bool, "false", "delete range of keys"),
+];
+
+pub(super) async fn get(session: &Session) -> Result<(), Failure> {
     let request = range_request(&session.flags, session.args())?;
     let client = session.connect().await?;
     let answer = if session.flags.bool("stream") {
@@ -31,17 +76,15 @@ pub(super) async fn get(mut session: Session) -> Result<(), Failure> {
     if session.flags.bool("count-only") && session.printer.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
-    if session.flags.bool("print-value-only") {
-        if session.printer.format != Format::Simple {
-            return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
-        }
-        session.printer.value_only = true;
+    let printer = Printer { value_only: session.flags.bool("print-value-only"), ..session.printer };
+    if printer.value_only && printer.format != Format::Simple {
+        return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
 
     if session.flags.bool("decode") {
-        return inspect::print_decoded(&session.printer, answer);
+        return inspect::print_decoded(&printer, answer);
     }
-    session.print(&Answer::Get(&answer))
+    printer.print(&Answer::Get(&answer))
 }
 
 /// Sends a streaming range request, and joins the parts of the answer.
@@ -228,7 +271,6 @@ mod tests {
     use trilith_gocompat::pflag::Flag;
 
     use super::*;
-    use crate::ctl::table::{DEL_FLAGS, GET_FLAGS, PUT_FLAGS};
 
     fn parse(table: &'static [Flag], line: &[&[u8]]) -> (FlagSet, Vec<Vec<u8>>) {
         let mut flags = FlagSet::new(&[table]);

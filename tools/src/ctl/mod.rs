@@ -35,15 +35,15 @@ use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_proto::{ETCD_VERSION, api_version};
 
 use crate::client::{Client, Config};
-use crate::commands;
-use crate::completion::{self, Entry};
+use crate::commands::{self, HELP_FLAG};
+use crate::completion;
 use crate::exit::Failure;
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
 use crate::terminal::{columns, print_err, print_out, warn};
 use crate::utl::for_etcdctl;
 
-use table::{COMMANDS, Command, OLD_COMMANDS, OWN_COMMANDS, Verb};
+use table::{Action, COMMANDS, Command, OLD_COMMANDS, OWN_COMMANDS};
 
 const ENV_PREFIX: &str = "ETCDCTL";
 
@@ -89,36 +89,26 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
     let (path, args) = find(&args)?;
     let command = table::lookup(&path);
     let own = command.map_or(help::group_flags(&path), |command| command.flags);
-    let mut flags = FlagSet::new(&[own, table::old_flags(&path), GLOBAL_FLAGS, table::HELP_FLAG]);
+    let mut flags = FlagSet::new(&[own, table::old_flags(&path), GLOBAL_FLAGS, HELP_FLAG]);
     let rest = flags.parse(&args).map_err(|error| with_usage(Failure::error(error), &path))?;
 
     let Some(command) = command.filter(|_| !flags.bool("help")) else {
         return print_help(&path, rest.args.first().filter(|_| !flags.bool("help")));
     };
 
-    // These commands connect to no member, and ignore the environment.
-    match command.verb {
-        Verb::SnapshotStatus => return for_etcdctl::snapshot_status(&flags, &rest),
-        Verb::SnapshotRestore => return for_etcdctl::snapshot_restore(&flags, &rest),
-        Verb::Defrag if !flags.string("data-dir").is_empty() => {
+    let action = match command.action {
+        Action::Offline(action) => return action(&flags, &rest),
+        _ if command.name == "defrag" && !flags.string("data-dir").is_empty() => {
             return for_etcdctl::defrag(flags.string("data-dir"));
         }
-        Verb::Version => {
-            return print_out(
-                format!("etcdctl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes(),
-            );
-        }
-        Verb::Options => return print_out(help::options().as_bytes()),
-        Verb::Help => return help_topic(&rest.args),
-        Verb::Completion => return completion(&rest).map_err(|failure| with_usage(failure, &path)),
-        _ => {}
-    }
+        Action::Online(action) => action,
+    };
 
     read_environment(&mut flags, command)?;
     let printer = Printer::new(flags.string("write-out"), flags.bool("hex"))?;
     let printer = Printer { columns: columns(), ..printer };
     // A password prompt must not become part of the snapshot.
-    let config = if matches!(command.verb, Verb::SnapshotSave) && snapshot::goes_to_stdout(&rest.args) {
+    let config = if command.name == "snapshot save" && snapshot::goes_to_stdout(&rest.args) {
         Config::from_flags(&flags, &mut std::io::stderr())?
     } else {
         Config::from_flags(&flags, &mut std::io::stdout())?
@@ -129,86 +119,16 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
         runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
     let outcome = runtime.block_on(async {
         let session = Session { flags, rest, config, printer, started: Instant::now() };
-        Box::pin(dispatch(command.verb, session)).await
+        action(&session).await
     });
     // Does not wait for the thread that may still read standard input.
     runtime.shutdown_background();
     outcome
 }
 
-async fn dispatch(verb: Verb, session: Session) -> Result<(), Failure> {
-    match verb {
-        Verb::Get => kv::get(session).await,
-        Verb::Put => kv::put(&session).await,
-        Verb::Del => kv::delete(&session).await,
-        Verb::CheckDatascale => check::datascale(&session.flags, &session.config).await,
-        Verb::CheckPerf => check::perf(&session.flags, &session.config).await,
-        Verb::Compaction => kv::compaction(&session).await,
-        Verb::Txn => txn::txn(&session).await,
-        Verb::Undo => undo::undo(&session).await,
-        Verb::Watch => watch::watch(&session).await,
-        Verb::Lock => concurrency::lock(&session).await,
-        Verb::Elect => concurrency::elect(&session).await,
-        Verb::LeaseGrant => lease::grant(&session).await,
-        Verb::LeaseRevoke => lease::revoke(&session).await,
-        Verb::LeaseTimeToLive => lease::time_to_live(&session).await,
-        Verb::LeaseList => lease::list(&session).await,
-        Verb::LeaseKeepAlive => lease::keep_alive(&session).await,
-        Verb::EndpointStatus => endpoint::status(&session).await,
-        Verb::EndpointHealth => endpoint::health(&session).await,
-        Verb::Defrag => defrag::defrag(&session).await,
-        Verb::DowngradeCancel => downgrade::cancel(&session).await,
-        Verb::DowngradeEnable => downgrade::enable(&session).await,
-        Verb::DowngradeValidate => downgrade::validate(&session).await,
-        Verb::EndpointHashKv => endpoint::hash_kv(&session).await,
-        Verb::AlarmDisarm => alarm::disarm(&session).await,
-        Verb::AlarmList => alarm::list(&session).await,
-        Verb::MakeMirror => mirror::make_mirror(&session).await,
-        Verb::MemberAdd => member::add(&session).await,
-        Verb::MemberPromote => member::promote(&session).await,
-        Verb::MemberRemove => member::remove(&session).await,
-        Verb::MemberReplace => replace::replace(&session).await,
-        Verb::MemberUpdate => member::update(&session).await,
-        Verb::MoveLeader => member::move_leader(&session).await,
-        Verb::MemberList => member::list(&session).await,
-        Verb::SnapshotSave => snapshot::save(&session).await,
-        Verb::AuthDisable => auth::disable(&session).await,
-        Verb::AuthEnable => auth::enable(&session).await,
-        Verb::AuthStatus => auth::status(&session).await,
-        Verb::UserAdd => auth::user_add(&session).await,
-        Verb::UserDelete => auth::user_delete(&session).await,
-        Verb::UserGet => auth::user_get(&session).await,
-        Verb::UserGrantRole => auth::user_grant_role(&session).await,
-        Verb::UserList => auth::user_list(&session).await,
-        Verb::UserPasswd => auth::user_passwd(&session).await,
-        Verb::UserRevokeRole => auth::user_revoke_role(&session).await,
-        Verb::RoleAdd => auth::role_add(&session).await,
-        Verb::RoleDelete => auth::role_delete(&session).await,
-        Verb::RoleGet => auth::role_get(&session).await,
-        Verb::RoleGrantPermission => auth::role_grant_permission(&session).await,
-        Verb::RoleList => auth::role_list(&session).await,
-        Verb::RoleRevokePermission => auth::role_revoke_permission(&session).await,
-        Verb::Console => console::console(&session).await,
-        Verb::CopyV2 => copy_v2::copy(&session).await,
-        Verb::Du => inspect::du(&session).await,
-        Verb::Find => inspect::find(&session).await,
-        Verb::History => inspect::history(&session).await,
-        Verb::Slow => activity::slow(&session).await,
-        Verb::Top => activity::top(&session).await,
-        Verb::Watchers => activity::watchers(&session).await,
-        // These need no session, and have run already.
-        Verb::Completion
-        | Verb::Version
-        | Verb::Options
-        | Verb::Help
-        | Verb::SnapshotRestore
-        | Verb::SnapshotStatus => Ok(()),
-    }
-}
-
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {
     let paths = all_paths();
-    let tables = [GLOBAL_FLAGS, table::HELP_FLAG, table::ENDPOINT_FLAGS];
+    let tables = [GLOBAL_FLAGS, HELP_FLAG, table::ENDPOINT_FLAGS];
     let among_first = |count: usize| commands::find("etcdctl", &paths[..count], &tables, args);
     // Tries the commands of etcd 3.7 first, then its old ones, then ours. So no abbreviation becomes ambiguous.
     let mut found = among_first(COMMANDS.len());
@@ -221,7 +141,7 @@ fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> 
 }
 
 fn all_paths() -> Vec<commands::Path> {
-    COMMANDS.iter().chain(OLD_COMMANDS).chain(OWN_COMMANDS).map(|command| command.path).collect()
+    COMMANDS.iter().chain(OLD_COMMANDS).chain(OWN_COMMANDS).map(Command::path).collect()
 }
 
 /// Prints the help for `path`. `unknown` is a word after it that is no command.
@@ -248,7 +168,7 @@ fn read_environment(flags: &mut FlagSet, command: &Command) -> Result<(), Failur
     for (name, value) in std::env::vars_os() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("ETCDCTL_")) else { continue };
         let is_watch_variable =
-            command.verb == Verb::Watch && ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"].contains(&name);
+            command.name == "watch" && ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"].contains(&name);
         let is_legacy_api = name == "ETCDCTL_API" && value == "3";
         if !known(name) && !is_watch_variable && !is_legacy_api {
             // The value may be a secret under a misspelt name.
@@ -279,33 +199,29 @@ fn without_secret(name: &str, value: &str) -> String {
     }
 }
 
-fn completion(rest: &Positional) -> Result<(), Failure> {
-    let entry = |command: &Command| Entry { path: command.path, help: command.help, flags: command.flags };
-    let entries: Vec<Entry> = COMMANDS.iter().chain(OWN_COMMANDS).map(entry).collect();
-    match rest.args.as_slice() {
-        [shell] => {
-            let script = completion::script("etcdctl", shell, &entries, GLOBAL_FLAGS)?;
-            print_out(script.as_bytes())
-        }
+fn version(_: &FlagSet, _: &Positional) -> Result<(), Failure> {
+    print_out(format!("etcdctl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes())
+}
+
+fn options(_: &FlagSet, _: &Positional) -> Result<(), Failure> {
+    print_out(help::options().as_bytes())
+}
+
+fn completion(_: &FlagSet, rest: &Positional) -> Result<(), Failure> {
+    let script = match rest.args.as_slice() {
+        [shell] => completion::script("etcdctl", shell, COMMANDS.iter().chain(OWN_COMMANDS), GLOBAL_FLAGS),
         args => Err(Failure::error(format_args!("accepts 1 arg(s), received {}", args.len()))),
-    }
+    };
+    print_out(script.map_err(|failure| with_usage(failure, &["completion"]))?.as_bytes())
 }
 
 /// Runs `help` and `help COMMAND`.
-fn help_topic(words: &[Vec<u8>]) -> Result<(), Failure> {
-    match find(words) {
-        Ok((path, _)) => print_out(help::help(&path).as_bytes()),
-        Err(_) => {
-            let words: Vec<_> =
-                words.iter().map(|word| format!("`{}`", String::from_utf8_lossy(word))).collect();
-            print_err(format_args!(
-                "Unknown help topic [{}]\n{}",
-                words.join(" "),
-                help::usage(&[]).trim_end()
-            ));
-            Ok(())
-        }
+fn help_topic(_: &FlagSet, rest: &Positional) -> Result<(), Failure> {
+    match find(&rest.args) {
+        Ok((path, _)) => print_out(help::help(&path).as_bytes())?,
+        Err(_) => commands::unknown_topic(&rest.args, &help::usage(&[])),
     }
+    Ok(())
 }
 
 /// Adds the usage of the command to the error of a wrong command line.
@@ -362,7 +278,7 @@ mod tests {
 
     #[test]
     fn every_row_of_the_reference_is_covered() {
-        let globals: Vec<_> = GLOBAL_FLAGS.iter().chain(table::HELP_FLAG).map(notation).collect();
+        let globals: Vec<_> = GLOBAL_FLAGS.iter().chain(HELP_FLAG).map(notation).collect();
         let mut commands = 0;
         for line in include_str!("../../../proto/reference/etcdctl.tsv").lines().skip(1) {
             let row: Vec<_> = line.split('\t').collect();
@@ -372,10 +288,10 @@ mod tests {
                 "global-flag" => assert!(globals.contains(&flags), "{line}"),
                 "group" => assert!(help::help(&path).contains("Available Commands:"), "{line}"),
                 "command" => {
-                    let command = COMMANDS.iter().find(|command| command.path == path).expect(line);
+                    let command = COMMANDS.iter().find(|command| command.path() == path).expect(line);
                     let mut own: Vec<_> = command.flags.iter().map(notation).collect();
                     own.sort();
-                    if command.verb == Verb::SnapshotSave {
+                    if command.name == "snapshot save" {
                         assert_eq!(
                             std::mem::take(&mut own),
                             [
@@ -385,7 +301,7 @@ mod tests {
                             ]
                         );
                     }
-                    own.retain(|flag| command.verb != Verb::Get || !flag.starts_with("--decode:"));
+                    own.retain(|flag| command.name != "get" || !flag.starts_with("--decode:"));
                     assert_eq!(own.join(" "), flags, "{line}");
                     assert_eq!(command.usage, format!("{} {}", path.join(" "), row[2]).trim_end());
                     commands += 1;
@@ -400,9 +316,9 @@ mod tests {
     #[test]
     fn every_command_has_valid_default_flags() {
         for command in COMMANDS.iter().chain(OWN_COMMANDS) {
-            let flags = FlagSet::new(&[command.flags, GLOBAL_FLAGS, table::HELP_FLAG]);
+            let flags = FlagSet::new(&[command.flags, GLOBAL_FLAGS, HELP_FLAG]);
             assert!(!flags.bool("help") && !flags.changed("help"));
-            assert!(command.usage.starts_with(&command.path.join(" ")), "{:?}", command.path);
+            assert!(command.usage.starts_with(&command.path().join(" ")), "{:?}", command.path());
         }
     }
 }

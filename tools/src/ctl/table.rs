@@ -1,144 +1,35 @@
 //! The tables of `etcdctl`'s commands and their flags. The descriptions are etcd's.
 
+use futures_util::future::LocalBoxFuture;
 use trilith_gocompat::pflag::Kind::{Bool, Int, List, Str};
-use trilith_gocompat::pflag::{Flag, flag, short};
+use trilith_gocompat::pflag::{Flag, FlagSet, Positional, flag, short};
 
+use self::Action::Offline;
+use super::{
+    Session, activity, alarm, auth, check, concurrency, console, copy_v2, defrag, downgrade, endpoint,
+    inspect, kv, lease, member, mirror, replace, snapshot, txn, undo, watch,
+};
+use crate::commands;
+use crate::exit::Failure;
 use crate::utl::encrypted::IDENTITY_FLAG;
+use crate::utl::for_etcdctl;
 
-/// Identifies the function of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verb {
-    Get,
-    Put,
-    Del,
-    Txn,
-    Undo,
-    Watch,
-    CheckDatascale,
-    CheckPerf,
-    Compaction,
-    CopyV2,
-    Elect,
-    Lock,
-    LeaseGrant,
-    LeaseRevoke,
-    LeaseTimeToLive,
-    LeaseList,
-    LeaseKeepAlive,
-    Defrag,
-    DowngradeCancel,
-    DowngradeEnable,
-    DowngradeValidate,
-    EndpointStatus,
-    EndpointHealth,
-    EndpointHashKv,
-    MakeMirror,
-    MemberAdd,
-    MemberList,
-    MemberPromote,
-    MemberRemove,
-    MemberReplace,
-    MemberUpdate,
-    MoveLeader,
-    SnapshotRestore,
-    SnapshotSave,
-    SnapshotStatus,
-    AlarmDisarm,
-    AlarmList,
-    AuthDisable,
-    AuthEnable,
-    AuthStatus,
-    UserAdd,
-    UserDelete,
-    UserGet,
-    UserGrantRole,
-    UserList,
-    UserPasswd,
-    UserRevokeRole,
-    RoleAdd,
-    RoleDelete,
-    RoleGet,
-    RoleGrantPermission,
-    RoleList,
-    RoleRevokePermission,
-    Console,
-    Du,
-    Find,
-    History,
-    Slow,
-    Top,
-    Watchers,
-    Completion,
-    Version,
-    Options,
-    Help,
+/// The function of a command.
+#[derive(Clone, Copy)]
+pub(super) enum Action {
+    Online(fn(&Session) -> LocalBoxFuture<'_, Result<(), Failure>>),
+    /// The command connects to no member, and ignores the environment.
+    Offline(fn(&FlagSet, &Positional) -> Result<(), Failure>),
 }
 
-/// A command.
-#[derive(Debug)]
-pub(super) struct Command {
-    pub(super) path: &'static [&'static str],
-    pub(super) usage: &'static str,
-    pub(super) help: &'static str,
-    pub(super) flags: &'static [Flag],
-    pub(super) verb: Verb,
+/// The action for an async function that takes the session.
+macro_rules! online {
+    ($function:path) => {
+        Action::Online(|session| Box::pin($function(session)))
+    };
 }
 
-pub(super) static HELP_FLAG: &[Flag] = &[short('h', flag("help", Bool, "false", "show this help"))];
-
-pub(super) static GET_FLAGS: &[Flag] = &[
-    flag("consistency", Str, "l", "Linearizable(l) or Serializable(s)"),
-    flag("count-only", Bool, "false", "Get only the count"),
-    // Only Trilith has this one.
-    flag("decode", Bool, "false", "Show values as text: JSON indented, and Kubernetes' objects by field"),
-    flag(
-        "from-key",
-        Bool,
-        "false",
-        "Get keys that are greater than or equal to the given key using byte \
-             compare",
-    ),
-    flag("keys-only", Bool, "false", "Get only the keys"),
-    flag("limit", Int, "0", "Maximum number of results"),
-    flag("max-create-rev", Int, "0", "Maximum create revision"),
-    flag("max-mod-rev", Int, "0", "Maximum modification revision"),
-    flag("min-create-rev", Int, "0", "Minimum create revision"),
-    flag("min-mod-rev", Int, "0", "Minimum modification revision"),
-    flag("order", Str, "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
-    flag("prefix", Bool, "false", "Get keys with matching prefix"),
-    flag("print-value-only", Bool, "false", "Only write values when using the \"simple\" output format"),
-    flag("rev", Int, "0", "Specify the kv revision"),
-    flag("sort-by", Str, "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
-    flag("stream", Bool, "false", "Use the RangeStream RPC"),
-];
-
-pub(super) static PUT_FLAGS: &[Flag] = &[
-    flag("ignore-lease", Bool, "false", "updates the key using its current lease"),
-    flag("ignore-value", Bool, "false", "updates the key using its current value"),
-    flag("lease", Str, "0", "lease ID (in hexadecimal) to attach to the key"),
-    flag("prev-kv", Bool, "false", "return the previous key-value pair before modification"),
-];
-
-pub(super) static DEL_FLAGS: &[Flag] = &[
-    flag(
-        "from-key",
-        Bool,
-        "false",
-        "delete keys that are greater than or equal to the given key using \
-             byte compare",
-    ),
-    flag("prefix", Bool, "false", "delete keys with matching prefix"),
-    flag("prev-kv", Bool, "false", "return deleted key-value pairs"),
-    flag("range", Bool, "false", "delete range of keys"),
-];
-
-pub(super) static WATCH_FLAGS: &[Flag] = &[
-    short('i', flag("interactive", Bool, "false", "Interactive mode")),
-    flag("prefix", Bool, "false", "Watch on a prefix if prefix is set"),
-    flag("prev-kv", Bool, "false", "get the previous key-value pair before the event happens"),
-    flag("progress-notify", Bool, "false", "get periodic watch progress notification from server"),
-    flag("rev", Int, "0", "Revision to start watching"),
-];
+pub(super) type Command = commands::Command<Action>;
 
 /// Only Trilith has these.
 static SAVE_FLAGS: &[Flag] = &[
@@ -158,8 +49,7 @@ static COMPACTION_FLAGS: &[Flag] = &[flag(
 static TIME_TO_LIVE_FLAGS: &[Flag] = &[flag("keys", Bool, "false", "Get keys attached to this lease")];
 static KEEP_ALIVE_FLAGS: &[Flag] =
     &[flag("once", Bool, "false", "Resets the keep-alive time to its original value and exits immediately")];
-pub(super) static ENDPOINT_FLAGS: &[Flag] =
-    &[flag("cluster", Bool, "false", "use all endpoints from the cluster member list")];
+pub(super) static ENDPOINT_FLAGS: &[Flag] = &[ENDPOINT_CLUSTER];
 static ELECT_FLAGS: &[Flag] = &[short('l', flag("listen", Bool, "false", "observation mode"))];
 static LOCK_FLAGS: &[Flag] = &[flag("ttl", Int, "10", "timeout for session")];
 static HASH_KV_FLAGS: &[Flag] =
@@ -211,108 +101,84 @@ static REVOKE_FLAGS: &[Flag] = &[
     ),
     flag("prefix", Bool, "false", "revoke a prefix permission"),
 ];
-/// For commands without flags.
-static NO_FLAGS: &[Flag] = &[];
-
-const fn command(
-    path: &'static [&'static str],
-    usage: &'static str,
-    help: &'static str,
-    flags: &'static [Flag],
-    verb: Verb,
-) -> Command {
-    Command { path, usage, help, flags, verb }
-}
 
 /// The commands that etcd's tool lacks.
 pub(super) static OWN_COMMANDS: &[Command] = &[
-    command(
-        &["console"],
+    Command::new(
         "console [options]",
         "Serves the web console on this machine, with this tool's credentials",
-        super::console::CONSOLE_FLAGS,
-        Verb::Console,
+        console::CONSOLE_FLAGS,
+        online!(console::console),
     ),
-    command(
-        &["copy-v2"],
+    Command::new(
         "copy-v2 [options] <source URL> [hidden path]...",
         "Copies the keys of a running v2 server into the cluster",
-        super::copy_v2::FLAGS,
-        Verb::CopyV2,
+        copy_v2::FLAGS,
+        online!(copy_v2::copy),
     ),
-    command(
-        &["du"],
+    Command::new(
         "du [options] [prefix]",
         "Shows what takes the space below a prefix, and the largest keys",
-        super::inspect::DU_FLAGS,
-        Verb::Du,
+        inspect::DU_FLAGS,
+        online!(inspect::du),
     ),
-    command(
-        &["find"],
+    Command::new(
         "find [options] <text>",
         "Finds the keys that contain a text, or whose values do",
-        super::inspect::FIND_FLAGS,
-        Verb::Find,
+        inspect::FIND_FLAGS,
+        online!(inspect::find),
     ),
-    command(
-        &["history"],
+    Command::new(
         "history [options] <key>",
         "Lists the revisions of a key",
-        super::inspect::HISTORY_FLAGS,
-        Verb::History,
+        inspect::HISTORY_FLAGS,
+        online!(inspect::history),
     ),
-    command(
-        &["slow"],
+    Command::new(
         "slow [options]",
         "Lists recent slow requests, and where their time went",
-        super::activity::SLOW_FLAGS,
-        Verb::Slow,
+        activity::SLOW_FLAGS,
+        online!(activity::slow),
     ),
-    command(
-        &["top"],
+    Command::new(
         "top [options]",
         "Shows the busiest callers, prefixes or keys",
-        super::activity::TOP_FLAGS,
-        Verb::Top,
+        activity::TOP_FLAGS,
+        online!(activity::top),
     ),
-    command(
-        &["undo"],
+    Command::new(
         "undo [options] <key or pattern>...",
         "Copies keys back from an earlier revision, a backup or a snapshot",
-        super::undo::FLAGS,
-        Verb::Undo,
+        undo::FLAGS,
+        online!(undo::undo),
     ),
-    command(
-        &["watchers"],
+    Command::new(
         "watchers [options]",
         "Lists who watches which keys, and how far behind",
-        super::activity::WATCHERS_FLAGS,
-        Verb::Watchers,
+        activity::WATCHERS_FLAGS,
+        online!(activity::watchers),
     ),
-    command(
-        &["member", "replace"],
+    Command::new(
         "member replace <memberName or memberID> [options]",
         "Replaces a member by a new one, in a safe order of steps",
         MEMBER_REPLACE_FLAGS,
-        Verb::MemberReplace,
+        online!(replace::replace),
     ),
 ];
 
 /// Commands of etcd 3.5 that later releases lack. Lists of commands omit them, so that those equal etcd 3.7's.
 pub(super) static OLD_COMMANDS: &[Command] = &[
-    command(
-        &["snapshot", "restore"],
+    Command::new(
         "snapshot restore <filename> [options]",
         "Restores a snapshot to a data directory, like 'etcdutl snapshot restore'",
-        crate::utl::for_etcdctl::RESTORE_FLAGS,
-        Verb::SnapshotRestore,
+        for_etcdctl::RESTORE_FLAGS,
+        Offline(for_etcdctl::snapshot_restore),
     ),
-    command(
-        &["snapshot", "status"],
+    Command::new(
         "snapshot status <filename>",
         "Checks a snapshot and prints its hash, revision, keys and size, like 'etcdutl snapshot status'",
-        NO_FLAGS,
-        Verb::SnapshotStatus,
+        &[],
+        Offline(for_etcdctl::snapshot_status),
     ),
 ];
 
@@ -323,282 +189,236 @@ pub(super) fn old_flags(path: &[&str]) -> &'static [Flag] {
     match path {
         ["defrag"] => DEFRAG,
         ["snapshot", "restore" | "status"] => &[IDENTITY_FLAG],
-        _ => NO_FLAGS,
+        _ => &[],
     }
 }
 
 pub(super) fn lookup(path: &[&str]) -> Option<&'static Command> {
-    COMMANDS.iter().chain(OLD_COMMANDS).chain(OWN_COMMANDS).find(|command| command.path == path)
+    COMMANDS.iter().chain(OLD_COMMANDS).chain(OWN_COMMANDS).find(|command| command.path() == path)
 }
 
 /// The commands of etcd 3.7, in the order of the help texts. The commands of a group are adjacent.
 pub(super) static COMMANDS: &[Command] = &[
-    command(&["alarm", "disarm"], "alarm disarm", "Disarms all alarms", NO_FLAGS, Verb::AlarmDisarm),
-    command(&["alarm", "list"], "alarm list", "Lists all alarms", NO_FLAGS, Verb::AlarmList),
-    command(&["auth", "disable"], "auth disable", "Disables authentication", NO_FLAGS, Verb::AuthDisable),
-    command(&["auth", "enable"], "auth enable", "Enables authentication", NO_FLAGS, Verb::AuthEnable),
-    command(&["auth", "status"], "auth status", "Returns authentication status", NO_FLAGS, Verb::AuthStatus),
-    command(
-        &["check", "datascale"],
+    Command::new("alarm disarm", "Disarms all alarms", &[], online!(alarm::disarm)),
+    Command::new("alarm list", "Lists all alarms", &[], online!(alarm::list)),
+    Command::new("auth disable", "Disables authentication", &[], online!(auth::disable)),
+    Command::new("auth enable", "Enables authentication", &[], online!(auth::enable)),
+    Command::new("auth status", "Returns authentication status", &[], online!(auth::status)),
+    Command::new(
         "check datascale [options]",
         "Measures the memory that the first endpoint needs for a workload",
-        super::check::DATASCALE_FLAGS,
-        Verb::CheckDatascale,
+        check::DATASCALE_FLAGS,
+        online!(check::datascale),
     ),
-    command(
-        &["check", "perf"],
+    Command::new(
         "check perf [options]",
         "Checks the write performance of the cluster",
-        super::check::PERF_FLAGS,
-        Verb::CheckPerf,
+        check::PERF_FLAGS,
+        online!(check::perf),
     ),
-    command(
-        &["compaction"],
+    Command::new(
         "compaction [options] <revision>",
         "Compacts the event history in etcd",
         COMPACTION_FLAGS,
-        Verb::Compaction,
+        online!(kv::compaction),
     ),
-    Command {
-        path: &["completion"],
-        usage: "completion [bash|zsh|fish|powershell]",
-        help: "Generate completion script",
-        flags: NO_FLAGS,
-        verb: Verb::Completion,
-    },
-    command(
-        &["defrag"],
+    Command::new(
+        "completion [bash|zsh|fish|powershell]",
+        "Generate completion script",
+        &[],
+        Offline(super::completion),
+    ),
+    Command::new(
         "defrag",
         "Defragments the storage of the etcd members with given endpoints",
         ENDPOINT_FLAGS,
-        Verb::Defrag,
+        online!(defrag::defrag),
     ),
-    command(
-        &["del"],
+    Command::new(
         "del [options] <key> [range_end]",
         "Removes the specified key or range of keys [key, range_end)",
-        DEL_FLAGS,
-        Verb::Del,
+        kv::DEL_FLAGS,
+        online!(kv::delete),
     ),
-    command(
-        &["downgrade", "cancel"],
+    Command::new(
         "downgrade cancel",
         "Cancel the ongoing downgrade action to cluster",
         &[],
-        Verb::DowngradeCancel,
+        online!(downgrade::cancel),
     ),
-    command(
-        &["downgrade", "enable"],
+    Command::new(
         "downgrade enable <TARGET_VERSION>",
         "Start a downgrade action to cluster",
         &[],
-        Verb::DowngradeEnable,
+        online!(downgrade::enable),
     ),
-    command(
-        &["downgrade", "validate"],
+    Command::new(
         "downgrade validate <TARGET_VERSION>",
         "Validate downgrade capability before starting downgrade",
         &[],
-        Verb::DowngradeValidate,
+        online!(downgrade::validate),
     ),
-    command(
-        &["elect"],
+    Command::new(
         "elect <election-name> [proposal]",
         "Observes and participates in leader election",
         ELECT_FLAGS,
-        Verb::Elect,
+        online!(concurrency::elect),
     ),
-    command(
-        &["endpoint", "hashkv"],
+    Command::new(
         "endpoint hashkv",
         "Prints the KV history hash for each endpoint in --endpoints",
         HASH_KV_FLAGS,
-        Verb::EndpointHashKv,
+        online!(endpoint::hash_kv),
     ),
-    command(
-        &["endpoint", "health"],
+    Command::new(
         "endpoint health",
         "Checks the healthiness of endpoints specified in `--endpoints` flag",
         ENDPOINT_FLAGS,
-        Verb::EndpointHealth,
+        online!(endpoint::health),
     ),
-    command(
-        &["endpoint", "status"],
+    Command::new(
         "endpoint status",
         "Prints out the status of endpoints specified in `--endpoints` flag",
         ENDPOINT_FLAGS,
-        Verb::EndpointStatus,
+        online!(endpoint::status),
     ),
-    command(
-        &["get"],
+    Command::new(
         "get [options] <key> [range_end]",
         "Gets the key or a range of keys",
-        GET_FLAGS,
-        Verb::Get,
+        kv::GET_FLAGS,
+        online!(kv::get),
     ),
-    command(&["help"], "help [command]", "Help about any command", NO_FLAGS, Verb::Help),
-    command(&["lease", "grant"], "lease grant <ttl>", "Creates leases", NO_FLAGS, Verb::LeaseGrant),
-    command(
-        &["lease", "keep-alive"],
+    Command::new("help [command]", "Help about any command", &[], Offline(super::help_topic)),
+    Command::new("lease grant <ttl>", "Creates leases", &[], online!(lease::grant)),
+    Command::new(
         "lease keep-alive [options] <leaseID>",
         "Keeps leases alive (renew)",
         KEEP_ALIVE_FLAGS,
-        Verb::LeaseKeepAlive,
+        online!(lease::keep_alive),
     ),
-    command(&["lease", "list"], "lease list", "List all active leases", NO_FLAGS, Verb::LeaseList),
-    command(&["lease", "revoke"], "lease revoke <leaseID>", "Revokes leases", NO_FLAGS, Verb::LeaseRevoke),
-    command(
-        &["lease", "timetolive"],
+    Command::new("lease list", "List all active leases", &[], online!(lease::list)),
+    Command::new("lease revoke <leaseID>", "Revokes leases", &[], online!(lease::revoke)),
+    Command::new(
         "lease timetolive <leaseID> [options]",
         "Get lease information",
         TIME_TO_LIVE_FLAGS,
-        Verb::LeaseTimeToLive,
+        online!(lease::time_to_live),
     ),
-    command(
-        &["lock"],
+    Command::new(
         "lock <lockname> [exec-command arg1 arg2 ...]",
         "Acquires a named lock",
         LOCK_FLAGS,
-        Verb::Lock,
+        online!(concurrency::lock),
     ),
-    command(
-        &["make-mirror"],
+    Command::new(
         "make-mirror [options] <destination>",
         "Makes a mirror at the destination etcd cluster",
-        super::mirror::FLAGS,
-        Verb::MakeMirror,
+        mirror::FLAGS,
+        online!(mirror::make_mirror),
     ),
-    command(
-        &["member", "add"],
+    Command::new(
         "member add <memberName> [options]",
         "Adds a member into the cluster",
         MEMBER_ADD_FLAGS,
-        Verb::MemberAdd,
+        online!(member::add),
     ),
-    command(
-        &["member", "list"],
-        "member list",
-        "Lists all members in the cluster",
-        MEMBER_LIST_FLAGS,
-        Verb::MemberList,
-    ),
-    command(
-        &["member", "promote"],
+    Command::new("member list", "Lists all members in the cluster", MEMBER_LIST_FLAGS, online!(member::list)),
+    Command::new(
         "member promote <memberID>",
         "Promotes a non-voting member in the cluster",
-        NO_FLAGS,
-        Verb::MemberPromote,
+        &[],
+        online!(member::promote),
     ),
-    command(
-        &["member", "remove"],
+    Command::new(
         "member remove <memberID>",
         "Removes a member from the cluster",
-        NO_FLAGS,
-        Verb::MemberRemove,
+        &[],
+        online!(member::remove),
     ),
-    command(
-        &["member", "update"],
+    Command::new(
         "member update <memberID> [options]",
         "Updates a member in the cluster",
         MEMBER_UPDATE_FLAGS,
-        Verb::MemberUpdate,
+        online!(member::update),
     ),
-    command(
-        &["move-leader"],
+    Command::new(
         "move-leader <transferee-member-id>",
         "Transfers leadership to another etcd cluster member.",
-        NO_FLAGS,
-        Verb::MoveLeader,
+        &[],
+        online!(member::move_leader),
     ),
-    command(&["options"], "options", "Show the global command-line flags", NO_FLAGS, Verb::Options),
-    command(
-        &["put"],
+    Command::new("options", "Show the global command-line flags", &[], Offline(super::options)),
+    Command::new(
         "put [options] <key> <value> (<value> can also be given from stdin)",
         "Puts the given key into the store",
-        PUT_FLAGS,
-        Verb::Put,
+        kv::PUT_FLAGS,
+        online!(kv::put),
     ),
-    command(&["role", "add"], "role add <role name>", "Adds a new role", NO_FLAGS, Verb::RoleAdd),
-    command(&["role", "delete"], "role delete <role name>", "Deletes a role", NO_FLAGS, Verb::RoleDelete),
-    command(
-        &["role", "get"],
-        "role get <role name>",
-        "Gets detailed information of a role",
-        NO_FLAGS,
-        Verb::RoleGet,
-    ),
-    command(
-        &["role", "grant-permission"],
+    Command::new("role add <role name>", "Adds a new role", &[], online!(auth::role_add)),
+    Command::new("role delete <role name>", "Deletes a role", &[], online!(auth::role_delete)),
+    Command::new("role get <role name>", "Gets detailed information of a role", &[], online!(auth::role_get)),
+    Command::new(
         "role grant-permission [options] <role name> <permission type> <key> [endkey]",
         "Grants a key to a role",
         GRANT_FLAGS,
-        Verb::RoleGrantPermission,
+        online!(auth::role_grant_permission),
     ),
-    command(&["role", "list"], "role list", "Lists all roles", NO_FLAGS, Verb::RoleList),
-    command(
-        &["role", "revoke-permission"],
+    Command::new("role list", "Lists all roles", &[], online!(auth::role_list)),
+    Command::new(
         "role revoke-permission <role name> <key> [endkey]",
         "Revokes a key from a role",
         REVOKE_FLAGS,
-        Verb::RoleRevokePermission,
+        online!(auth::role_revoke_permission),
     ),
-    command(
-        &["snapshot", "save"],
+    Command::new(
         "snapshot save <filename>",
         "Stores an etcd node backend snapshot to a given file",
         SAVE_FLAGS,
-        Verb::SnapshotSave,
+        online!(snapshot::save),
     ),
-    command(
-        &["txn"],
+    Command::new(
         "txn [options]",
         "Txn processes all the requests in one transaction",
         TXN_FLAGS,
-        Verb::Txn,
+        online!(txn::txn),
     ),
-    command(
-        &["user", "add"],
+    Command::new(
         "user add <user name or user:password> [options]",
         "Adds a new user",
         USER_ADD_FLAGS,
-        Verb::UserAdd,
+        online!(auth::user_add),
     ),
-    command(&["user", "delete"], "user delete <user name>", "Deletes a user", NO_FLAGS, Verb::UserDelete),
-    command(
-        &["user", "get"],
+    Command::new("user delete <user name>", "Deletes a user", &[], online!(auth::user_delete)),
+    Command::new(
         "user get <user name> [options]",
         "Gets detailed information of a user",
         USER_GET_FLAGS,
-        Verb::UserGet,
+        online!(auth::user_get),
     ),
-    command(
-        &["user", "grant-role"],
+    Command::new(
         "user grant-role <user name> <role name>",
         "Grants a role to a user",
-        NO_FLAGS,
-        Verb::UserGrantRole,
+        &[],
+        online!(auth::user_grant_role),
     ),
-    command(&["user", "list"], "user list", "Lists all users", NO_FLAGS, Verb::UserList),
-    command(
-        &["user", "passwd"],
+    Command::new("user list", "Lists all users", &[], online!(auth::user_list)),
+    Command::new(
         "user passwd <user name> [options]",
         "Changes password of user",
         USER_PASSWD_FLAGS,
-        Verb::UserPasswd,
+        online!(auth::user_passwd),
     ),
-    command(
-        &["user", "revoke-role"],
+    Command::new(
         "user revoke-role <user name> <role name>",
         "Revokes a role from a user",
-        NO_FLAGS,
-        Verb::UserRevokeRole,
+        &[],
+        online!(auth::user_revoke_role),
     ),
-    command(&["version"], "version", "Prints the version of etcdctl", NO_FLAGS, Verb::Version),
-    command(
-        &["watch"],
+    Command::new("version", "Prints the version of etcdctl", &[], Offline(super::version)),
+    Command::new(
         "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
         "Watches events stream on keys or prefixes",
-        WATCH_FLAGS,
-        Verb::Watch,
+        watch::WATCH_FLAGS,
+        online!(watch::watch),
     ),
 ];

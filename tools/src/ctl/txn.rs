@@ -9,7 +9,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request;
 
-use super::{Session, kv, table};
+use super::{Session, kv};
 use crate::exit::Failure;
 use crate::print::Answer;
 use crate::terminal::print_out;
@@ -142,16 +142,16 @@ fn operation(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     };
     let request = match verb.as_slice() {
         b"get" => {
-            let (flags, args) = parse(table::GET_FLAGS)?;
+            let (flags, args) = parse(kv::GET_FLAGS)?;
             Request::RequestRange(kv::range_request(&flags, &args)?)
         }
         b"put" => {
-            let (flags, args) = parse(table::PUT_FLAGS)?;
+            let (flags, args) = parse(kv::PUT_FLAGS)?;
             // Standard input has the transaction, so it cannot provide the value.
             Request::RequestPut(kv::put_request(&flags, &args, Vec::new)?)
         }
         b"del" => {
-            let (flags, args) = parse(table::DEL_FLAGS)?;
+            let (flags, args) = parse(kv::DEL_FLAGS)?;
             Request::RequestDeleteRange(kv::delete_request(&flags, &args)?)
         }
         _ => return Err(invalid()),

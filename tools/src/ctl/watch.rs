@@ -6,17 +6,26 @@ use std::os::unix::ffi::OsStrExt;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;
-use trilith_gocompat::pflag::{FlagSet, Positional};
+use trilith_gocompat::pflag::Kind::{Bool, Int};
+use trilith_gocompat::pflag::{Flag, FlagSet, Positional, flag, short};
 use trilith_gocompat::quote;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::mvccpb::Event;
 
-use super::{Session, exec, table, txn};
+use super::{Session, exec, txn};
 use crate::client::{Watcher, cancel_text, status_text};
 use crate::exit::Failure;
 use crate::key_range::prefix_range;
 use crate::print::{Answer, event_type};
 use crate::terminal::{print_err, print_out};
+
+pub(super) static WATCH_FLAGS: &[Flag] = &[
+    short('i', flag("interactive", Bool, "false", "Interactive mode")),
+    flag("prefix", Bool, "false", "Watch on a prefix if prefix is set"),
+    flag("prev-kv", Bool, "false", "get the previous key-value pair before the event happens"),
+    flag("progress-notify", Bool, "false", "get periodic watch progress notification from server"),
+    flag("rev", Int, "0", "Revision to start watching"),
+];
 
 /// What to watch, and the command to run for each event.
 #[derive(Clone, Debug, PartialEq)]
@@ -182,7 +191,7 @@ impl<'a> Watches<'a> {
                 print_err(format_args!("Invalid command {shown} (command type or key is not provided)"));
             }
             Some(b"watch") => {
-                let mut flags = FlagSet::new(&[table::WATCH_FLAGS]);
+                let mut flags = FlagSet::new(&[WATCH_FLAGS]);
                 let rest = flags.parse(&words[1..]).map_err(Failure::bad_args)?;
                 match plan(&flags, &rest, &self.environment) {
                     Ok(plan) => self.add(plan).await?,
@@ -272,7 +281,7 @@ mod tests {
     use super::*;
 
     fn planned(line: &str, environment: &Environment) -> Result<Plan, &'static str> {
-        let mut flags = FlagSet::new(&[table::WATCH_FLAGS]);
+        let mut flags = FlagSet::new(&[WATCH_FLAGS]);
         let rest = flags.parse(&txn::split(line.as_bytes()).unwrap()).unwrap();
         plan(&flags, &rest, environment)
     }

@@ -6,7 +6,7 @@ use crate::exit::Failure;
 
 /// The help text for a command, for a group of commands, or (with an empty path) for the tool.
 pub(super) fn help(path: &[&str]) -> String {
-    let command = COMMANDS.iter().find(|command| command.path == path);
+    let command = COMMANDS.iter().find(|command| command.path() == path);
     let (flags, global_flags) = match path {
         [] => (GLOBAL_FLAGS, &[][..]),
         _ => (command.map_or(&[][..], |command| command.flags), GLOBAL_FLAGS),
@@ -28,8 +28,8 @@ pub(super) fn help(path: &[&str]) -> String {
 /// Lists the commands and groups below `path`.
 fn commands(path: &[&str]) -> String {
     let mut lines: Vec<(&str, String)> = Vec::new();
-    for command in COMMANDS.iter().filter(|command| command.path.starts_with(path)) {
-        let name = command.path[path.len()];
+    for command in COMMANDS.iter().filter(|command| command.path().starts_with(path)) {
+        let name = command.path()[path.len()];
         let group = GROUPS.iter().find(|group| path.is_empty() && group.0 == name);
         if lines.last().is_none_or(|last| last.0 != name) {
             lines.push((name, group.map_or(command.help, |group| group.1).to_owned()));
@@ -52,10 +52,10 @@ mod tests {
     #[test]
     fn every_command_has_a_help() {
         for command in COMMANDS {
-            assert!(command.usage.starts_with(&command.path.join(" ")), "{:?}", command.path);
-            assert!(help(command.path).starts_with(&format!("Usage:\n  etcdutl {}", command.usage)));
-            let in_group = GROUPS.iter().any(|group| group.0 == command.path[0]);
-            assert_eq!(command.path.len() > 1, in_group, "{:?}", command.path);
+            assert!(command.usage.starts_with(&command.path().join(" ")), "{:?}", command.path());
+            assert!(help(&command.path()).starts_with(&format!("Usage:\n  etcdutl {}", command.usage)));
+            let in_group = GROUPS.iter().any(|group| group.0 == command.path()[0]);
+            assert_eq!(command.path().len() > 1, in_group, "{:?}", command.path());
         }
         assert!(help(&["snapshot"]).contains("\n  restore     Restores an etcd member snapshot"));
         assert!(help(&[]).contains("\n  snapshot    Manages etcd node snapshots\n"));

@@ -31,14 +31,14 @@ mod wal;
 use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_proto::{ETCD_VERSION, api_version};
 
-use crate::commands;
-use crate::completion::{self, Entry};
+use crate::commands::{self, HELP_FLAG};
+use crate::completion;
 use crate::exit::Failure;
-use crate::terminal::{print_err, print_out};
+use crate::terminal::print_out;
 use files::lock;
 use help::{help, with_usage};
 use print::Printer;
-use table::{COMMANDS, Command, GLOBAL_FLAGS, HELP_FLAG, Verb};
+use table::{COMMANDS, Command, GLOBAL_FLAGS};
 
 /// Runs `etcdutl`. `args` does not include the program's name.
 ///
@@ -49,7 +49,7 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
         code,
         text: format!("{text}\nRun 'etcdutl --help' for usage.\nError: {text}"),
     })?;
-    let command = COMMANDS.iter().find(|command| command.path == path.as_slice());
+    let command = COMMANDS.iter().find(|command| command.path() == path);
     let mut flags = FlagSet::new(&[command.map_or(&[], |command| command.flags), GLOBAL_FLAGS, HELP_FLAG]);
 
     if path == ["backup"] && args.iter().any(|arg| arg.starts_with(b"--backup-dir")) {
@@ -68,7 +68,7 @@ pub fn run(args: &[Vec<u8>]) -> Result<(), Failure> {
     };
 
     check_command_line(command, &flags, &rest).map_err(|failure| with_usage(failure, &path))?;
-    dispatch(command.verb, &flags, &rest)
+    (command.action)(&rest, &flags)
 }
 
 /// etcd's tool prints the help and succeeds instead, so a script may rely on a backup that was never checked.
@@ -76,14 +76,14 @@ fn unknown_subcommand(group: &[&str], word: &[u8]) -> Failure {
     if group == ["snapshot"] && word == b"save" {
         return Failure::bad_args("etcdutl does not connect to members; use 'etcdctl snapshot save'");
     }
-    let paths: Vec<_> = COMMANDS.iter().map(|command| command.path).collect();
+    let paths: Vec<_> = COMMANDS.iter().map(Command::path).collect();
     commands::unknown_subcommand("etcdutl", &paths, group, word)
 }
 
 /// Checks the number of arguments and the required flags.
 fn check_command_line(command: &Command, flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
     let count = rest.args.len();
-    if count != 1 && [Verb::Completion, Verb::HashKv].contains(&command.verb) {
+    if count != 1 && ["completion", "hashkv"].contains(&command.name) {
         return Err(Failure::error(format_args!("accepts 1 arg(s), received {count}")));
     }
     let missing: Vec<String> = command
@@ -98,62 +98,47 @@ fn check_command_line(command: &Command, flags: &FlagSet, rest: &Positional) -> 
     }
 }
 
-fn dispatch(verb: Verb, flags: &FlagSet, rest: &Positional) -> Result<(), Failure> {
-    // As in etcd's tool, commands that open a database wait until no other process has it locked.
-    match verb {
-        Verb::Defrag | Verb::Migrate | Verb::Export => {
-            // The command reports a lock that remains, in its own words.
-            let _ = lock(&maintenance::store_file(flags.string("data-dir")), flags.duration("timeout"));
-        }
-        Verb::HashKv => drop(lock(&one_argument(rest, "")?, flags.duration("timeout"))?),
-        _ => {}
+/// Returns `--data-dir`. As in etcd's tool, commands that open a database wait until no other process has it locked.
+fn await_data_dir(flags: &FlagSet) -> &str {
+    // The command reports a lock that remains, in its own words.
+    let _ = lock(&maintenance::store_file(flags.string("data-dir")), flags.duration("timeout"));
+    flags.string("data-dir")
+}
+
+fn version(_: &Positional, _: &FlagSet) -> Result<(), Failure> {
+    print_out(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes())
+}
+
+fn defrag(_: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    maintenance::defrag(await_data_dir(flags))
+}
+
+fn migrate(_: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    maintenance::migrate(await_data_dir(flags), flags.string("target-version"), flags.bool("force"))
+}
+
+fn export(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    await_data_dir(flags);
+    match flags.bool("in-place") {
+        false => export::export(Some(&one_argument(rest, "export requires exactly one argument")?), flags),
+        true if rest.args.is_empty() => export::export(None, flags),
+        true => Err(Failure::bad_args("export --in-place takes no file")),
     }
-    match verb {
-        Verb::Version => {
-            print_out(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version()).as_bytes())
-        }
-        Verb::Help => help_topic(&rest.args),
-        Verb::Completion => completion(&rest.args[0]).map_err(|failure| with_usage(failure, &["completion"])),
-        Verb::BackupHistory => backup::history(rest, flags),
-        Verb::BackupList => backup::list(rest, flags),
-        Verb::BackupRestore => backup::restore(rest, flags),
-        Verb::BackupVerify => backup::verify(rest, flags),
-        Verb::Defrag => maintenance::defrag(flags.string("data-dir")),
-        Verb::Migrate => maintenance::migrate(
-            flags.string("data-dir"),
-            flags.string("target-version"),
-            flags.bool("force"),
-        ),
-        Verb::DiskCheck => {
-            disk::check(&one_argument(rest, "disk check requires exactly one directory")?, flags)
-        }
-        Verb::Status => {
-            let file = snapshot_argument(rest, flags, "snapshot status requires exactly one argument")?;
-            status::status(&file, flags.string("write-out"))
-        }
-        Verb::HashKv => {
-            let file = snapshot_argument(rest, flags, "")?;
-            status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
-        }
-        Verb::Verify => verify::verify(&one_argument(rest, "verify requires one data directory")?, flags),
-        Verb::Salvage => salvage::salvage(&one_argument(rest, "salvage requires one data directory")?, flags),
-        Verb::WalDump => dump::wal::dump(&one_argument(rest, "wal dump requires one data directory")?, flags),
-        Verb::DbDump => dump::db::dump(
-            &snapshot_argument(rest, flags, "db dump requires one file or data directory")?,
-            flags,
-        ),
-        Verb::Restore => restore_snapshot(rest, flags),
-        Verb::Export => {
-            if !flags.bool("in-place") {
-                let file = one_argument(rest, "export requires exactly one argument")?;
-                return export::export(Some(&file), flags);
-            }
-            match rest.args.is_empty() {
-                true => export::export(None, flags),
-                false => Err(Failure::bad_args("export --in-place takes no file")),
-            }
-        }
-    }
+}
+
+fn snapshot_status(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let file = snapshot_argument(rest, flags, "snapshot status requires exactly one argument")?;
+    status::status(&file, flags.string("write-out"))
+}
+
+fn hash_kv(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    drop(lock(&one_argument(rest, "")?, flags.duration("timeout"))?);
+    let file = snapshot_argument(rest, flags, "")?;
+    status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
+}
+
+fn db_dump(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    dump::db::dump(&snapshot_argument(rest, flags, "db dump requires one file or data directory")?, flags)
 }
 
 /// Runs `snapshot restore`.
@@ -175,24 +160,19 @@ fn restore_snapshot(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
 }
 
 /// Runs `help` and `help COMMAND`.
-fn help_topic(words: &[Vec<u8>]) -> Result<(), Failure> {
-    match find(words) {
-        Ok((path, _)) => print_out(help(&path).as_bytes()),
-        Err(_) => {
-            let topic: Vec<_> =
-                words.iter().map(|word| format!("`{}`", String::from_utf8_lossy(word))).collect();
-            let usage: String =
-                help(&[]).split_inclusive('\n').filter(|line| !line.starts_with("  -h, --help")).collect();
-            print_err(format_args!("Unknown help topic [{}]\n{}", topic.join(" "), usage.trim_end()));
-            Ok(())
-        }
+fn help_topic(rest: &Positional, _: &FlagSet) -> Result<(), Failure> {
+    if let Ok((path, _)) = find(&rest.args) {
+        return print_out(help(&path).as_bytes());
     }
+    let usage: String =
+        help(&[]).split_inclusive('\n').filter(|line| !line.starts_with("  -h, --help")).collect();
+    commands::unknown_topic(&rest.args, &usage);
+    Ok(())
 }
 
-fn completion(shell: &[u8]) -> Result<(), Failure> {
-    let entry = |command: &Command| Entry { path: command.path, help: command.help, flags: command.flags };
-    let entries: Vec<Entry> = COMMANDS.iter().map(entry).collect();
-    print_out(completion::script("etcdutl", shell, &entries, GLOBAL_FLAGS)?.as_bytes())
+fn completion(rest: &Positional, _: &FlagSet) -> Result<(), Failure> {
+    let script = completion::script("etcdutl", &rest.args[0], COMMANDS, GLOBAL_FLAGS);
+    print_out(script.map_err(|failure| with_usage(failure, &["completion"]))?.as_bytes())
 }
 
 fn one_argument(rest: &Positional, usage: &str) -> Result<std::path::PathBuf, Failure> {
@@ -211,7 +191,7 @@ fn snapshot_argument(rest: &Positional, flags: &FlagSet, usage: &str) -> Result<
 }
 
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {
-    let paths: Vec<_> = COMMANDS.iter().map(|command| command.path).collect();
+    let paths: Vec<_> = COMMANDS.iter().map(Command::path).collect();
     commands::find("etcdutl", &paths, &[GLOBAL_FLAGS, HELP_FLAG], args)
 }
 
@@ -253,7 +233,7 @@ mod tests {
             let flags: Vec<_> = match columns[1] {
                 "global-flag" => GLOBAL_FLAGS.iter().chain(HELP_FLAG).collect(),
                 "command" => {
-                    COMMANDS.iter().find(|command| command.path == path).expect(row).flags.iter().collect()
+                    COMMANDS.iter().find(|command| command.path() == path).expect(row).flags.iter().collect()
                 }
                 _ => continue,
             };

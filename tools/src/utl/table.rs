@@ -1,44 +1,16 @@
 //! The tables of `etcdutl`'s commands and their flags. Commands that etcd has use its descriptions.
 
 use trilith_gocompat::pflag::Kind::{Bool, Duration, Int, Str, Uint};
-use trilith_gocompat::pflag::{Flag, flag};
+use trilith_gocompat::pflag::{Flag, FlagSet, Positional, flag};
 
 use super::encrypted::IDENTITY_FLAG;
+use super::{backup, disk, dump, one_argument, salvage, verify};
+use crate::commands;
+use crate::exit::Failure;
 use crate::key_pattern::PREFIX_FLAG;
 
-/// Identifies the function of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verb {
-    Status,
-    Restore,
-    HashKv,
-    Export,
-    Defrag,
-    DiskCheck,
-    Migrate,
-    Completion,
-    Version,
-    Help,
-    Verify,
-    Salvage,
-    WalDump,
-    DbDump,
-    BackupHistory,
-    BackupList,
-    BackupRestore,
-    BackupVerify,
-}
-
-#[derive(Debug)]
-pub(super) struct Command {
-    pub(super) path: &'static [&'static str],
-    pub(super) usage: &'static str,
-    pub(super) help: &'static str,
-    pub(super) flags: &'static [Flag],
-    /// The flags that must be given.
-    pub(super) required: &'static [&'static str],
-    pub(super) verb: Verb,
-}
+/// A command, with the function that runs it.
+pub(super) type Command = commands::Command<fn(&Positional, &FlagSet) -> Result<(), Failure>>;
 
 /// The groups of commands, each with its description.
 pub(super) static GROUPS: &[(&str, &str)] = &[
@@ -62,9 +34,6 @@ pub(super) static GLOBAL_FLAGS: &[Flag] = &[
         ..flag("write-out", Str, "simple", "set the output format (fields, json, protobuf, simple, table)")
     },
 ];
-
-pub(super) static HELP_FLAG: &[Flag] =
-    &[Flag { short: Some('h'), ..flag("help", Bool, "false", "show this help") }];
 
 const BUMP_REVISION: Flag =
     flag("bump-revision", Uint, "0", "How much to increase the latest revision after restore");
@@ -199,128 +168,125 @@ static DB_DUMP_FLAGS: &[Flag] = &[
     flag("start-rev", Uint, "0", "Print only changes from this revision on"),
 ];
 
-const fn command(path: &'static [&'static str], help: &'static str, verb: Verb) -> Command {
-    Command { path, usage: path[0], help, flags: &[], required: &[], verb }
-}
-
 pub(super) static COMMANDS: &[Command] = &[
-    Command {
-        usage: "backup history <url> <key or pattern>...",
-        flags: &[
+    Command::new(
+        "backup history <url> <key or pattern>...",
+        "Lists the changes of keys, with revisions and times",
+        &[
             CHAIN,
             PREFIX_FLAG,
             flag("since", Str, "", "Begin at the last base before this time, such as '1h ago'"),
         ],
-        ..command(
-            &["backup", "history"],
-            "Lists the changes of keys, with revisions and times",
-            Verb::BackupHistory,
-        )
-    },
+        backup::history,
+    ),
+    Command::new(
+        "backup list <url>",
+        "Lists the revisions and times that a backup covers",
+        &[CHAIN],
+        backup::list,
+    ),
+    Command::new(
+        "backup restore <url> (--data-dir {output dir} | --snapshot {file}) [options]",
+        "Restores a revision or a time from a backup",
+        BACKUP_RESTORE_FLAGS,
+        backup::restore,
+    ),
+    Command::new(
+        "backup verify <url>",
+        "Checks every piece and recorded hash of a backup",
+        &[CHAIN, TO_REVISION, TO_TIME],
+        backup::verify,
+    ),
+    Command::new(
+        "completion [bash|zsh|fish|powershell]",
+        "Generate completion script",
+        &[],
+        super::completion,
+    ),
+    Command::new(
+        "db dump (<filename> | <data dir>)",
+        "Prints the decoded entries of a store, database or snapshot",
+        DB_DUMP_FLAGS,
+        super::db_dump,
+    ),
     Command {
-        usage: "backup list <url>",
-        flags: &[CHAIN],
-        ..command(&["backup", "list"], "Lists the revisions and times that a backup covers", Verb::BackupList)
-    },
-    Command {
-        usage: "backup restore <url> (--data-dir {output dir} | --snapshot {file}) [options]",
-        flags: BACKUP_RESTORE_FLAGS,
-        ..command(&["backup", "restore"], "Restores a revision or a time from a backup", Verb::BackupRestore)
-    },
-    Command {
-        usage: "backup verify <url>",
-        flags: &[CHAIN, TO_REVISION, TO_TIME],
-        ..command(
-            &["backup", "verify"],
-            "Checks every piece and recorded hash of a backup",
-            Verb::BackupVerify,
-        )
-    },
-    Command {
-        usage: "completion [bash|zsh|fish|powershell]",
-        ..command(&["completion"], "Generate completion script", Verb::Completion)
-    },
-    Command {
-        usage: "db dump (<filename> | <data dir>)",
-        flags: DB_DUMP_FLAGS,
-        ..command(
-            &["db", "dump"],
-            "Prints the decoded entries of a store, database or snapshot",
-            Verb::DbDump,
-        )
-    },
-    Command {
-        flags: DEFRAG_FLAGS,
         required: &["data-dir"],
-        ..command(&["defrag"], "Defragments the storage of the etcd", Verb::Defrag)
+        ..Command::new("defrag", "Defragments the storage of the etcd", DEFRAG_FLAGS, super::defrag)
     },
+    Command::new(
+        "disk check <directory>",
+        "Checks whether a disk is fast enough for a member",
+        disk::FLAGS,
+        |rest, flags| disk::check(&one_argument(rest, "disk check requires exactly one directory")?, flags),
+    ),
     Command {
-        usage: "disk check <directory>",
-        flags: super::disk::FLAGS,
-        ..command(&["disk", "check"], "Checks whether a disk is fast enough for a member", Verb::DiskCheck)
-    },
-    Command {
-        usage: "export (<filename> | --in-place) --data-dir {data dir}",
-        flags: EXPORT_FLAGS,
         required: &["data-dir"],
-        ..command(
-            &["export"],
+        ..Command::new(
+            "export (<filename> | --in-place) --data-dir {data dir}",
             "Exports a data directory for etcd: as a snapshot file, or by converting it in place",
-            Verb::Export,
+            EXPORT_FLAGS,
+            super::export,
         )
     },
+    Command::new(
+        "hashkv <filename>",
+        "Prints the KV history hash of a given file",
+        HASHKV_FLAGS,
+        super::hash_kv,
+    ),
+    Command::new("help [command]", "Help about any command", &[], super::help_topic),
     Command {
-        usage: "hashkv <filename>",
-        flags: HASHKV_FLAGS,
-        ..command(&["hashkv"], "Prints the KV history hash of a given file", Verb::HashKv)
-    },
-    Command { usage: "help [command]", ..command(&["help"], "Help about any command", Verb::Help) },
-    Command {
-        flags: MIGRATE_FLAGS,
         required: &["data-dir", "target-version"],
-        ..command(
-            &["migrate"],
+        ..Command::new(
+            "migrate",
             "Migrates schema of etcd data dir files to make them compatible with different etcd version",
-            Verb::Migrate,
+            MIGRATE_FLAGS,
+            super::migrate,
         )
     },
     Command {
-        usage: "salvage <data dir> --output <filename>",
-        flags: &[
-            flag(
-                "disable-auth",
-                Bool,
-                "false",
-                "Turn authentication off in the snapshot, if its users are lost",
-            ),
-            flag("output", Str, "", "Required. Path of the new snapshot file"),
-            WAL_DIR,
-        ],
         required: &["output"],
-        ..command(&["salvage"], "Saves all intact data of a damaged member as a snapshot", Verb::Salvage)
-    },
-    Command {
-        usage: "snapshot restore <filename> --data-dir {output dir} [options]",
-        flags: RESTORE_FLAGS,
-        ..command(
-            &["snapshot", "restore"],
-            "Restores an etcd member snapshot to an etcd directory",
-            Verb::Restore,
+        ..Command::new(
+            "salvage <data dir> --output <filename>",
+            "Saves all intact data of a damaged member as a snapshot",
+            &[
+                flag(
+                    "disable-auth",
+                    Bool,
+                    "false",
+                    "Turn authentication off in the snapshot, if its users are lost",
+                ),
+                flag("output", Str, "", "Required. Path of the new snapshot file"),
+                WAL_DIR,
+            ],
+            |rest, flags| {
+                salvage::salvage(&one_argument(rest, "salvage requires one data directory")?, flags)
+            },
         )
     },
-    Command {
-        usage: "snapshot status <filename>",
-        ..command(&["snapshot", "status"], "Gets backend snapshot status of a given file", Verb::Status)
-    },
-    Command {
-        usage: "verify <data dir>",
-        flags: &[WAL_DIR],
-        ..command(&["verify"], "Checks every page and log record of a stopped member", Verb::Verify)
-    },
-    command(&["version"], "Prints the version of etcdutl", Verb::Version),
-    Command {
-        usage: "wal dump <data dir>",
-        flags: WAL_DUMP_FLAGS,
-        ..command(&["wal", "dump"], "Prints the decoded log records of a stopped member", Verb::WalDump)
-    },
+    Command::new(
+        "snapshot restore <filename> --data-dir {output dir} [options]",
+        "Restores an etcd member snapshot to an etcd directory",
+        RESTORE_FLAGS,
+        super::restore_snapshot,
+    ),
+    Command::new(
+        "snapshot status <filename>",
+        "Gets backend snapshot status of a given file",
+        &[],
+        super::snapshot_status,
+    ),
+    Command::new(
+        "verify <data dir>",
+        "Checks every page and log record of a stopped member",
+        &[WAL_DIR],
+        |rest, flags| verify::verify(&one_argument(rest, "verify requires one data directory")?, flags),
+    ),
+    Command::new("version", "Prints the version of etcdutl", &[], super::version),
+    Command::new(
+        "wal dump <data dir>",
+        "Prints the decoded log records of a stopped member",
+        WAL_DUMP_FLAGS,
+        |rest, flags| dump::wal::dump(&one_argument(rest, "wal dump requires one data directory")?, flags),
+    ),
 ];

@@ -1,4 +1,5 @@
-//! Catches signals, so that a command can clean up. A caught signal never again ends the process by itself.
+//! Runs a command, and catches signals so that it can clean up. A caught signal never again ends the process by
+//! itself.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -41,4 +42,14 @@ impl Signals {
         })
         .await
     }
+}
+
+/// Runs a command on a new runtime. Does not wait for blocking threads, which may still read standard input.
+pub(crate) fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime =
+        runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
+    let outcome = runtime.block_on(command);
+    runtime.shutdown_background();
+    outcome
 }

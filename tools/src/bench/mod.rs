@@ -21,6 +21,7 @@ use crate::commands::{self, HELP_FLAG, Usage};
 use crate::completion;
 use crate::exit::Failure;
 use crate::load::{Load, Pool, Recorder, Schedule, Turn, alongside};
+use crate::signals::block_on;
 use crate::terminal::print_out;
 
 use table::{COMMANDS, Command, GLOBAL_FLAGS, PUT_FLAGS};
@@ -50,12 +51,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
 
     match (command.and_then(|command| command.action), name, args.as_slice()) {
         _ if flags.bool("help") => help(command),
-        (Some(action), ..) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime =
-                runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
-            runtime.block_on(action(&flags, &args))
-        }
+        (Some(action), ..) => block_on(action(&flags, &args)),
         (None, "help", topic) => help(find(topic)?.0),
         (None, "completion", [shell]) => {
             print_out(completion::script(TOOL, shell, COMMANDS, GLOBAL_FLAGS)?.as_bytes())

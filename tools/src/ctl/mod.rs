@@ -40,6 +40,7 @@ use crate::completion;
 use crate::exit::Failure;
 use crate::global_flags::GLOBAL_FLAGS;
 use crate::print::{Answer, Printer};
+use crate::signals::block_on;
 use crate::terminal::{columns, print_err, print_out, warn};
 use crate::utl::for_etcdctl;
 
@@ -114,16 +115,7 @@ pub fn run(args: Vec<Vec<u8>>) -> Result<(), Failure> {
         Config::from_flags(&flags, &mut std::io::stdout())?
     };
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| Failure::error(format_args!("cannot start the runtime: {error}")))?;
-    let outcome = runtime.block_on(async {
-        let session = Session { flags, rest, config, printer, started: Instant::now() };
-        action(&session).await
-    });
-    // Does not wait for the thread that may still read standard input.
-    runtime.shutdown_background();
-    outcome
+    block_on(action(&Session { flags, rest, config, printer, started: Instant::now() }))
 }
 
 fn find(args: &[Vec<u8>]) -> Result<(Vec<&'static str>, Vec<Vec<u8>>), Failure> {

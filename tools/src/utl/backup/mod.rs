@@ -27,7 +27,7 @@ use super::trial::Verified;
 use super::unnamed::ScratchDir;
 use crate::exit::Failure;
 use crate::key_pattern::KeyPatterns;
-use crate::signals::Signals;
+use crate::signals::{Signals, block_on};
 
 /// The exit code of `verify` for an archive whose only problems are past gaps.
 const EXIT_ONLY_GAPS: u8 = 2;
@@ -165,9 +165,7 @@ fn open(args: &[Vec<u8>], flags: &FlagSet) -> Result<Archive, Failure> {
 
 /// Runs `work` with the path of a temporary store. A signal ends it with an error.
 fn with_scratch(work: impl FnOnce(&Path) -> Result<(), Failure> + Send + 'static) -> Result<(), Failure> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::error)?;
-    let outcome = runtime.block_on(async {
+    block_on(async {
         let mut signals = Signals::new()?.with_hangup()?;
         let scratch = ScratchDir::new()?;
         let path = scratch.path("db");
@@ -175,7 +173,5 @@ fn with_scratch(work: impl FnOnce(&Path) -> Result<(), Failure> + Send + 'static
             outcome = tokio::task::spawn_blocking(move || work(&path)) => outcome.map_err(Failure::error)?,
             _ = signals.recv() => Err(Failure::interrupted("interrupted by a signal")),
         }
-    });
-    runtime.shutdown_background();
-    outcome
+    })
 }

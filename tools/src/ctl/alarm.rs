@@ -9,7 +9,7 @@ use crate::exit::Failure;
 use crate::print::Answer;
 
 pub(super) async fn list(session: &Session) -> Result<(), Failure> {
-    no_arguments(session, "list")?;
+    let [] = session.exactly("alarm list command accepts no arguments")?;
     let client = session.connect().await?;
     let answer = call(&client, pb::AlarmRequest::default()).await?;
     session.print(&Answer::Alarm(&answer))
@@ -17,7 +17,7 @@ pub(super) async fn list(session: &Session) -> Result<(), Failure> {
 
 /// Disarms all alarms, one by one. As in etcd's tool, the printed answer has no header.
 pub(super) async fn disarm(session: &Session) -> Result<(), Failure> {
-    no_arguments(session, "disarm")?;
+    let [] = session.exactly("alarm disarm command accepts no arguments")?;
     let client = session.connect().await?;
     let mut disarmed = pb::AlarmResponse::default();
     for pb::AlarmMember { member_id, alarm } in call(&client, pb::AlarmRequest::default()).await?.alarms {
@@ -29,11 +29,4 @@ pub(super) async fn disarm(session: &Session) -> Result<(), Failure> {
 
 async fn call(client: &Client, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Failure> {
     client.call(client.maintenance().alarm(request)).await.map_err(Failure::error)
-}
-
-fn no_arguments(session: &Session, name: &str) -> Result<(), Failure> {
-    if session.args().is_empty() {
-        return Ok(());
-    }
-    Err(Failure::bad_args(format_args!("alarm {name} command accepts no arguments")))
 }

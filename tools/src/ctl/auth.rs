@@ -13,15 +13,6 @@ use crate::terminal::{print_out, prompt_password, read_line};
 
 const ROOT: &str = "root";
 
-/// Returns the arguments, of which there must be exactly `N`. Otherwise, `usage` is the error.
-fn names<const N: usize>(session: &Session, usage: &str) -> Result<[String; N], Failure> {
-    if session.args().len() == N {
-        Ok(std::array::from_fn(|at| session.text(at)))
-    } else {
-        Err(Failure::bad_args(usage))
-    }
-}
-
 /// Sends a request, and prints a success message.
 macro_rules! call_and_report {
     ($session:expr, $method:ident, $request:expr, $($text:tt)*) => {{
@@ -34,7 +25,7 @@ macro_rules! call_and_report {
 /// Enables authentication. As in etcd's tool, it first creates the role root and grants it to the user root if
 /// necessary.
 pub(super) async fn enable(session: &Session) -> Result<(), Failure> {
-    let [] = names(session, "auth enable command does not accept any arguments")?;
+    let [] = session.exactly("auth enable command does not accept any arguments")?;
     let client = session.connect().await?;
     let mut enabled = client.call(client.auth().auth_enable(pb::AuthEnableRequest {})).await;
     if enabled.as_ref().is_err_and(|error| error == "etcdserver: root user does not have root role") {
@@ -49,21 +40,21 @@ pub(super) async fn enable(session: &Session) -> Result<(), Failure> {
 }
 
 pub(super) async fn disable(session: &Session) -> Result<(), Failure> {
-    let [] = names(session, "auth disable command does not accept any arguments")?;
+    let [] = session.exactly("auth disable command does not accept any arguments")?;
     let client = session.connect().await?;
     client.call(client.auth().auth_disable(pb::AuthDisableRequest {})).await.map_err(Failure::error)?;
     print_out(b"Authentication Disabled\n")
 }
 
 pub(super) async fn status(session: &Session) -> Result<(), Failure> {
-    let [] = names(session, "auth status command does not accept any arguments")?;
+    let [] = session.exactly("auth status command does not accept any arguments")?;
     let client = session.connect().await?;
     let answer = client.call(client.auth().auth_status(pb::AuthStatusRequest {})).await;
     session.print(&Answer::AuthStatus(&answer.map_err(Failure::error)?))
 }
 
 pub(super) async fn user_add(session: &Session) -> Result<(), Failure> {
-    let [given] = names(session, "user add command requires user name as its argument")?;
+    let [given] = session.exactly("user add command requires user name as its argument")?;
     let flags = &session.flags;
     let (name, password) = match given.split_once(':') {
         _ if flags.bool("no-password") => (given, String::new()),
@@ -83,7 +74,7 @@ pub(super) async fn user_add(session: &Session) -> Result<(), Failure> {
 }
 
 pub(super) async fn user_passwd(session: &Session) -> Result<(), Failure> {
-    let [name] = names(session, "user passwd command requires user name as its argument")?;
+    let [name] = session.exactly("user passwd command requires user name as its argument")?;
     let password = new_password(session, &name)?;
     let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     call_and_report!(session, user_change_password, request, "Password updated")
@@ -110,7 +101,7 @@ fn new_password(session: &Session, name: &str) -> Result<String, Failure> {
 }
 
 pub(super) async fn user_delete(session: &Session) -> Result<(), Failure> {
-    let [name] = names(session, "user delete command requires user name as its argument")?;
+    let [name] = session.exactly("user delete command requires user name as its argument")?;
     call_and_report!(
         session,
         user_delete,
@@ -120,7 +111,7 @@ pub(super) async fn user_delete(session: &Session) -> Result<(), Failure> {
 }
 
 pub(super) async fn user_get(session: &Session) -> Result<(), Failure> {
-    let [name] = names(session, "user get command requires user name as its argument")?;
+    let [name] = session.exactly("user get command requires user name as its argument")?;
     let client = session.connect().await?;
     let answer = client.call(client.auth().user_get(pb::AuthUserGetRequest { name: name.clone() })).await;
     let answer = answer.map_err(Failure::error)?;
@@ -137,31 +128,33 @@ pub(super) async fn user_get(session: &Session) -> Result<(), Failure> {
 }
 
 pub(super) async fn user_list(session: &Session) -> Result<(), Failure> {
-    let [] = names(session, "user list command requires no arguments")?;
+    let [] = session.exactly("user list command requires no arguments")?;
     let client = session.connect().await?;
     let answer = client.call(client.auth().user_list(pb::AuthUserListRequest {})).await;
     session.print(&Answer::UserList(&answer.map_err(Failure::error)?))
 }
 
 pub(super) async fn user_grant_role(session: &Session) -> Result<(), Failure> {
-    let [user, role] = names(session, "user grant command requires user name and role name as its argument")?;
+    let [user, role] =
+        session.exactly("user grant command requires user name and role name as its argument")?;
     let text = format!("Role {role} is granted to user {user}");
     call_and_report!(session, user_grant_role, pb::AuthUserGrantRoleRequest { user, role }, "{text}")
 }
 
 pub(super) async fn user_revoke_role(session: &Session) -> Result<(), Failure> {
-    let [name, role] = names(session, "user revoke-role requires user name and role name as its argument")?;
+    let [name, role] =
+        session.exactly("user revoke-role requires user name and role name as its argument")?;
     let text = format!("Role {role} is revoked from user {name}");
     call_and_report!(session, user_revoke_role, pb::AuthUserRevokeRoleRequest { name, role }, "{text}")
 }
 
 pub(super) async fn role_add(session: &Session) -> Result<(), Failure> {
-    let [name] = names(session, "role add command requires role name as its argument")?;
+    let [name] = session.exactly("role add command requires role name as its argument")?;
     call_and_report!(session, role_add, pb::AuthRoleAddRequest { name: name.clone() }, "Role {name} created")
 }
 
 pub(super) async fn role_delete(session: &Session) -> Result<(), Failure> {
-    let [role] = names(session, "role delete command requires role name as its argument")?;
+    let [role] = session.exactly("role delete command requires role name as its argument")?;
     call_and_report!(
         session,
         role_delete,
@@ -171,14 +164,14 @@ pub(super) async fn role_delete(session: &Session) -> Result<(), Failure> {
 }
 
 pub(super) async fn role_get(session: &Session) -> Result<(), Failure> {
-    let [role] = names(session, "role get command requires role name as its argument")?;
+    let [role] = session.exactly("role get command requires role name as its argument")?;
     let client = session.connect().await?;
     let answer = client.call(client.auth().role_get(pb::AuthRoleGetRequest { role: role.clone() })).await;
     session.print(&Answer::RoleGet(&role, &answer.map_err(Failure::error)?))
 }
 
 pub(super) async fn role_list(session: &Session) -> Result<(), Failure> {
-    let [] = names(session, "role list command requires no arguments")?;
+    let [] = session.exactly("role list command requires no arguments")?;
     let client = session.connect().await?;
     let answer = client.call(client.auth().role_list(pb::AuthRoleListRequest {})).await;
     session.print(&Answer::RoleList(&answer.map_err(Failure::error)?))

@@ -132,10 +132,8 @@ pub(super) async fn delete(session: &Session) -> Result<(), Failure> {
 }
 
 pub(super) async fn compaction(session: &Session) -> Result<(), Failure> {
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args("compaction command needs 1 argument"));
-    }
-    let revision = parse_int(&session.text(0), 10).map_err(Failure::error)?;
+    let [revision] = session.exactly("compaction command needs 1 argument")?;
+    let revision = parse_int(&revision, 10).map_err(Failure::error)?;
     let client = session.connect().await?;
     let request = pb::CompactionRequest { revision, physical: session.flags.bool("physical") };
     client.call(client.kv().compact(request)).await.map_err(Failure::error)?;

@@ -18,11 +18,9 @@ use crate::terminal::{print_out, warn};
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn grant(session: &Session) -> Result<(), Failure> {
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args("lease grant command needs TTL argument"));
-    }
+    let [ttl] = session.exactly("lease grant command needs TTL argument")?;
     let bad_ttl = |reason| Failure::bad_args(format_args!("bad TTL ({reason})"));
-    let ttl = parse_int(&session.text(0), 10).map_err(bad_ttl)?;
+    let ttl = parse_int(&ttl, 10).map_err(bad_ttl)?;
     let client = session.connect().await?;
     let answer = client.call(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await;
     let answer = answer.map_err(|text| Failure::error(format_args!("failed to grant lease ({text})")))?;
@@ -178,9 +176,7 @@ fn renewal(id: i64) -> pb::LeaseKeepAliveRequest {
 }
 
 fn lease_id(session: &Session, usage: &str) -> Result<i64, Failure> {
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args(usage));
-    }
+    let [id] = session.exactly(usage)?;
     let bad = |reason| Failure::bad_args(format_args!("bad lease ID arg ({reason}), expecting ID in Hex"));
-    parse_int(&session.text(0), 16).map_err(bad)
+    parse_int(&id, 16).map_err(bad)
 }

@@ -96,10 +96,8 @@ pub(super) async fn promote(session: &Session) -> Result<(), Failure> {
 /// Sends the request to the leader, because only the leader can transfer its role. Asks each endpoint whether it
 /// leads.
 pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args("move-leader command needs 1 argument"));
-    }
-    let target = parse_uint(&session.text(0), 16).map_err(Failure::bad_args)?;
+    let [target] = session.exactly("move-leader command needs 1 argument")?;
+    let target = parse_uint(&target, 16).map_err(Failure::bad_args)?;
 
     let endpoints = &session.config.endpoints;
     for endpoint in endpoints {
@@ -118,11 +116,9 @@ pub(super) async fn move_leader(session: &Session) -> Result<(), Failure> {
 }
 
 fn member_id(session: &Session) -> Result<u64, Failure> {
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args("member ID is not provided"));
-    }
+    let [id] = session.exactly("member ID is not provided")?;
     let bad = |reason| Failure::bad_args(format_args!("bad member ID arg ({reason}), expecting ID in Hex"));
-    parse_uint(&session.text(0), 16).map_err(bad)
+    parse_uint(&id, 16).map_err(bad)
 }
 
 pub(super) fn peer_urls(session: &Session) -> Result<Vec<String>, Failure> {

@@ -42,9 +42,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
     let flags = &session.flags;
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args("make-mirror takes one destination argument"));
-    }
+    let [endpoint] = session.exactly("make-mirror takes one destination argument")?;
     let destination_prefix = match (flags.string("dest-prefix"), flags.bool("no-dest-prefix")) {
         ("", false) => flags.string("prefix"),
         ("", true) => "",
@@ -56,7 +54,7 @@ pub(super) async fn make_mirror(session: &Session) -> Result<(), Failure> {
     };
 
     let destination = Config {
-        endpoints: vec![session.text(0)],
+        endpoints: vec![endpoint],
         tls: Tls::from_prefixed_flags(flags, "dest-")?,
         login: Login::user(
             flags.string("dest-user"),

@@ -68,6 +68,14 @@ impl Session {
         self.args().get(at).map(|arg| String::from_utf8_lossy(arg).into_owned()).unwrap_or_default()
     }
 
+    /// The arguments as text, of which there must be exactly `N`. Otherwise, `usage` is the error.
+    fn exactly<const N: usize>(&self, usage: &str) -> Result<[String; N], Failure> {
+        if self.args().len() != N {
+            return Err(Failure::bad_args(usage));
+        }
+        Ok(std::array::from_fn(|at| self.text(at)))
+    }
+
     fn deadline(&self) -> Instant {
         self.started + self.config.command_timeout
     }

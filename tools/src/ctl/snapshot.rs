@@ -44,10 +44,7 @@ const WRITE_BYTES: usize = 1 << 20;
 const CALLER: &str = "snapshot/v3_snapshot.go";
 
 pub(super) async fn save(session: &Session) -> Result<(), Failure> {
-    if session.args().len() != 1 {
-        return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
-    }
-    let name = session.text(0);
+    let [name] = session.exactly("snapshot save expects one argument <filename>")?;
     if session.flags.bool("verify") && is_stream(Path::new(&name)) {
         return Err(Failure::bad_args(format_args!(
             "--verify cannot read {name} back; save the snapshot to a regular file"

@@ -15,9 +15,7 @@ use crate::print::Answer;
 use crate::terminal::print_out;
 
 pub(super) async fn txn(session: &Session) -> Result<(), Failure> {
-    if !session.args().is_empty() {
-        return Err(Failure::bad_args("txn command does not accept argument"));
-    }
+    let [] = session.exactly("txn command does not accept argument")?;
     let interactive = session.flags.bool("interactive");
     let prompt = |text: &str| if interactive { print_out(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let request = read_request(&mut std::io::stdin().lock(), std::io::stdin().is_terminal(), prompt)?;

@@ -43,9 +43,7 @@ struct Answers<T> {
 
 impl<'s> Members<'s> {
     async fn of(session: &'s Session, command: &'static str) -> Result<Members<'s>, Failure> {
-        if !session.args().is_empty() {
-            return Err(Failure::bad_args(format_args!("{command} command takes no arguments")));
-        }
+        let [] = session.exactly(&format!("{command} command takes no arguments"))?;
 
         let mut endpoints = session.config.endpoints.clone();
         if session.flags.bool("cluster") {

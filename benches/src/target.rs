@@ -57,15 +57,15 @@ impl Target {
 }
 
 /// Prepares a cluster with empty directories.
-pub async fn prepare_cluster(target: &Target, dir: &Path, members: usize) -> Result<Cluster> {
+pub fn prepare_cluster(target: &Target, dir: &Path, members: usize) -> Result<Cluster> {
     let data = cleared_path(dir, "cluster")?;
     let flags: Vec<&str> = target.flags.iter().map(String::as_str).collect();
-    Cluster::new(&target.binary, &data, members, &flags, Network::Loopback).await
+    Cluster::new(&target.binary, &data, members, &flags, Network::Loopback)
 }
 
 /// Starts a cluster of three with empty directories.
 pub async fn start_cluster(target: &Target, dir: &Path) -> Result<Cluster> {
-    let mut cluster = prepare_cluster(target, dir, 3).await?;
+    let mut cluster = prepare_cluster(target, dir, 3)?;
     cluster.ready().await?;
     Ok(cluster)
 }

@@ -20,7 +20,7 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_testkit::{free_address, under_load};
 
-use crate::support::cluster::{Cluster, MemberSpec};
+use crate::support::cluster::{Cluster, new_launches};
 use crate::support::{Client, Member, block_on, io_threads, new_data_dir, spawn_command, spawn_with};
 
 const PAUSE: Duration = Duration::from_millis(400);
@@ -318,8 +318,8 @@ fn lease_failpoints_delay_only_their_own_call() {
 
 /// Starts a member of a cluster. It makes a snapshot every few entries.
 fn launch(cluster: &Cluster, at: usize, terms: &str) -> (Member, Failpoints) {
-    let (mut command, address) = (cluster.specs[at].command(), free_address());
-    command.args(["--initial-cluster", &cluster.initial_cluster, &io_threads::flag()]);
+    let (mut command, address) = (cluster.launches[at].command(), free_address());
+    command.args(["--initial-cluster", cluster.initial_cluster(), &io_threads::flag()]);
     command.args(["--snapshot-count=10", "--snapshot-catchup-entries=1"]);
     command.env("GOFAIL_HTTP", address.to_string()).env("GOFAIL_FAILPOINTS", terms);
     (spawn_command(command, cluster.client(at)), Failpoints(address))
@@ -328,7 +328,7 @@ fn launch(cluster: &Cluster, at: usize, terms: &str) -> (Member, Failpoints) {
 /// Followers forward lease calls to the leader, which hits the failpoints of its peer port.
 #[test]
 fn forwarded_lease_calls_hit_failpoints_on_the_leader() {
-    let cluster = Cluster::new(MemberSpec::numbered("forwarded", 3));
+    let cluster = Cluster::new(new_launches("forwarded", 3));
     let members = [0, 1, 2].map(|n| launch(&cluster, n, ""));
     for (member, _) in &members {
         member.wait_until_ready();
@@ -370,7 +370,7 @@ fn a_member_recovers_from_a_crash_during_snapshot_installation() {
         ("applyBeforeOpenSnapshot", "panic"),
         ("applyAfterOpenSnapshot", "panic"),
     ] {
-        let cluster = Cluster::new(MemberSpec::numbered(name, 3));
+        let cluster = Cluster::new(new_launches(name, 3));
         let members = [launch(&cluster, 0, ""), launch(&cluster, 1, "")];
         members.iter().for_each(|(member, _)| drop(member.wait_until_ready()));
         block_on(async {

@@ -1,5 +1,5 @@
-//! Shared code of the harnesses, which test and measure servers from outside: servers as child
-//! processes, load generators, and process statistics.
+//! Shared code of the harnesses, which test and measure servers from outside: load generators, checks and process
+//! statistics. The testkit starts the servers.
 //!
 //! A harness treats a real etcd and Trilith alike. It knows only the protocol and the process, so this crate uses no
 //! other crate of the server than the generated messages.
@@ -7,29 +7,19 @@
 
 pub mod agreement;
 pub mod cgroup;
-pub mod cluster;
 pub mod cluster_load;
 pub mod host;
-pub mod http;
 pub mod idle;
 pub mod latency;
 pub mod load;
-pub mod member;
-pub mod namespaces;
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-pub use trilith_testkit::grpc as client;
+pub use trilith_testkit::grpc::{self as client, Error, Result};
+pub use trilith_testkit::{cluster, http, member, namespaces, run_tool};
 
 /// How long [`eventually`] waits.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// An error that ends a harness. It is printed.
-pub type Error = Box<dyn std::error::Error + Send + Sync>;
-
-/// The result of a step of a harness.
-pub type Result<T> = std::result::Result<T, Error>;
 
 /// Runs a harness on a single thread, so that the client takes little CPU from the server that it measures.
 pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -42,15 +32,6 @@ pub async fn on_own_thread<T: Send + 'static>(
     work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(move || block_on(work())).await?
-}
-
-/// Runs a tool, and returns what it prints.
-pub fn run_tool(command: &mut Command) -> Result<String> {
-    let output = command.output().map_err(|error| format!("cannot run {command:?}: {error}"))?;
-    if !output.status.success() {
-        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Waits until a condition holds, with a timeout.

@@ -90,6 +90,7 @@ impl Links {
     }
 
     async fn connection(&self, from: TcpStream, target: SocketAddr, id: u64) -> Result<()> {
+        from.set_nodelay(true)?;
         let (mut from_read, from_write) = from.into_split();
         let head = read_head(&mut from_read).await?;
         let sender = sender_of(&head).unwrap_or(id);

@@ -1,11 +1,12 @@
 //! Child processes whose log lines a test can wait for.
 
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
@@ -60,13 +61,38 @@ impl Process {
         self.child.id()
     }
 
+    /// The process's resident anonymous memory, in bytes.
+    pub fn anonymous_bytes(&self) -> u64 {
+        self.memory("RssAnon:")
+    }
+
+    /// A line about memory from `/proc/PID/status`, in bytes.
+    pub fn memory(&self, name: &str) -> u64 {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.id())).expect("the process exists");
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok()).expect("a size in kB")
+            << 10
+    }
+
+    /// The CPU time that the process has used, in clock ticks.
+    pub fn cpu_ticks(&self) -> u64 {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).expect("the process exists");
+        // The command name may contain spaces.
+        let fields = stat.rsplit_once(") ").expect("a command name").1.split(' ');
+        fields.skip(11).take(2).flat_map(str::parse::<u64>).sum()
+    }
+
     /// Waits for a line of standard error that contains `text`. Returns the lines since the last call, that one
     /// included.
     pub fn wait_for(&self, text: &str) -> Vec<String> {
         let mut seen = Vec::new();
         loop {
             let line = self.lines.recv_timeout(LINE_TIMEOUT);
-            let line = line.unwrap_or_else(|_| panic!("no line with {text:?} after {seen:#?}"));
+            let line = line.unwrap_or_else(|why| match why {
+                RecvTimeoutError::Timeout => panic!("no line with {text:?} after {seen:#?}"),
+                RecvTimeoutError::Disconnected => panic!("the process ended before {text:?}: {seen:#?}"),
+            });
             let found = line.contains(text);
             seen.push(line);
             if found {
@@ -105,6 +131,15 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Runs a tool, and returns what it prints.
+pub fn run_tool(command: &mut Command) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let output = command.output().map_err(|error| format!("cannot run {command:?}: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

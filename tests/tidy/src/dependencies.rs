@@ -9,11 +9,11 @@ use crate::tree::{SOURCES, assert_none, paths, read};
 /// also use `testkit`.
 const CRATES: &[(&str, &[&str])] = &[
     ("tests/tidy", &[]),
-    ("tests/testkit", &[]),
     ("lib/gocompat", &[]),
     ("lib/failpoint", &["gocompat"]),
     ("lib/values", &["gocompat"]),
     ("proto", &[]),
+    ("tests/testkit", &["proto"]),
     ("lib/json", &["gocompat", "proto"]),
     ("lib/load", &[]),
     ("lib/console", &[]),

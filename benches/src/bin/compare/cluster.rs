@@ -19,7 +19,7 @@ const LOADS: [(&str, RequestKind, Concurrency); 4] = [
 
 /// Starts a cluster, measures it and ends it.
 pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &mut Round) -> Result<()> {
-    let mut cluster = prepare_cluster(target, dir, args.members).await?;
+    let mut cluster = prepare_cluster(target, dir, args.members)?;
     cluster.ready().await?;
     let leader = cluster.leader().await?;
     let mut server = cluster_server(&cluster, &Vec::from_iter(0..args.members));

@@ -74,7 +74,7 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
         let Some(running) = load_keys(args, target, dir).await? else { continue };
         println!("{}: no limit", target.name);
         let warm = measure_phase(args, &running).await?;
-        running.member.stop().await?;
+        running.member.terminate().await?;
         for_each_file(&running.launch.dir, evict)?;
         println!("{}: restarting with the limit", target.name);
         let phase = async |running: &Running| measure_phase(args, running).await;

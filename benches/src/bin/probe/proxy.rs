@@ -95,7 +95,7 @@ async fn deliver(args: &Args, proxy: &Member, running: &Running) -> Result<Deliv
     let mut listeners = JoinSet::new();
     for first in 0..args.streams.get() {
         let numbers = (first..args.watchers.get()).step_by(args.streams.get() as usize);
-        let mut client = Client::connect(proxy.client).await?;
+        let mut client = Client::connect(proxy.address).await?;
         let stream = watch(&mut client, numbers.map(|_| prefix.clone()).collect()).await?;
         listeners.spawn_local(received.clone().listen(stream));
     }
@@ -135,7 +135,7 @@ async fn compare_puts(
 ) -> Result<()> {
     println!("puts, {} in flight; CPU of the process that the client calls:", concurrency.in_flight);
     let measure = async |process: &Member| {
-        let server = Server::single(process.client, process.pid(), &running.launch.dir);
+        let server = Server::single(process.address, process.pid(), &running.launch.dir);
         load::run(server, RequestKind::Put, concurrency, DATA, rounds.warm_up(), rounds.time).await
     };
     let (mut direct, mut proxied) = (Vec::new(), vec![Vec::new(); targets.len()]);

@@ -31,7 +31,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<()> {
     for target in targets {
         let ours = target.name == "ours";
-        let mut cluster = prepare_cluster(target, dir, 3).await?;
+        let mut cluster = prepare_cluster(target, dir, 3)?;
         let controls: Vec<_> = cluster.launches.iter().map(|_| free_address()).collect();
         for (launch, control) in cluster.launches.iter_mut().zip(&controls) {
             launch.command_prefix = vec!["env".into(), format!("GOFAIL_HTTP={control}")];

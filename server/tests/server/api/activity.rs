@@ -212,7 +212,10 @@ fn failures_show_in_the_overview_and_all_answers_need_no_quorum() {
         client.put("key", "value").await;
         let members = tolerates(0).await.members;
         let lost = members.iter().find(|member| !member.reachable).unwrap();
-        assert!(lost.name == cluster.specs[others[0]].name && lost.entries_behind > Some(0), "{members:?}");
+        assert!(
+            lost.name == cluster.launches[others[0]].name && lost.entries_behind > Some(0),
+            "{members:?}"
+        );
 
         // The pause of the last follower is what makes the put slow.
         let last = cluster.members[others[1]].as_ref().unwrap();

@@ -1,21 +1,12 @@
 //! The initial, periodic and compaction hash checks each detect a member whose data has diverged.
 
-use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
 
+use crate::support::block_on;
 use crate::support::cluster::{Cluster, alarms, alter_value, call, put, until};
-use crate::support::{TERMINATED, block_on};
 
 const PERIODIC: &str = "--corrupt-check-time=200ms";
 const COMPACTIONS: [&str; 2] = ["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=200ms"];
-
-/// Stops a member gracefully, so that its store contains all applied entries.
-fn stop(cluster: &mut Cluster, at: usize) {
-    let member = cluster.members[at].take().unwrap();
-    member.signal(Signal::TERM);
-    let (code, lines) = member.wait();
-    assert_eq!(code, TERMINATED, "{lines:#?}");
-}
 
 /// Waits for a CORRUPT alarm for exactly this member, and until all members refuse writes.
 async fn wait_for_corrupt_alarm(cluster: &Cluster, member_id: u64) {
@@ -53,16 +44,16 @@ async fn run_workload(cluster: &Cluster) -> i64 {
 fn a_diverged_member_fails_the_initial_check() {
     let mut cluster = Cluster::start("corrupt-start", 3, &[]);
     block_on(run_workload(&cluster));
-    stop(&mut cluster, 2);
+    cluster.stop(2);
     let gate = "--feature-gates=InitialCorruptCheck=true";
-    let member = cluster.specs[2].spawn(&cluster.initial_cluster, &[gate]);
+    let member = cluster.spawn(2, &[gate]);
     member.wait_for("initial corruption checking passed; no corruption");
     member.wait_until_ready();
     cluster.members[2] = Some(member);
 
-    stop(&mut cluster, 2);
-    alter_value(&cluster.specs[2].dir, "k3");
-    let (code, lines) = cluster.specs[2].spawn(&cluster.initial_cluster, &[gate]).wait();
+    cluster.stop(2);
+    alter_value(&cluster.launches[2].data_dir(), "k3");
+    let (code, lines) = cluster.spawn(2, &[gate]).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     assert!(lines.last().unwrap().contains("found data inconsistency with peers"), "{lines:#?}");
     block_on(async {
@@ -88,10 +79,10 @@ fn the_periodic_check_finds_a_diverged_member() {
     let altered = (leader + 1) % 3;
     let id = block_on(async {
         assert!(alarms(cluster.client(leader)).await.is_empty());
-        cluster.ids().await[altered].unwrap()
+        cluster.ids[altered]
     });
-    stop(&mut cluster, altered);
-    alter_value(&cluster.specs[altered].dir, "k3");
+    cluster.stop(altered);
+    alter_value(&cluster.launches[altered].data_dir(), "k3");
     cluster.restart(altered, &[PERIODIC]);
     block_on(wait_for_corrupt_alarm(&cluster, id));
     let lines = cluster.members[leader].as_ref().unwrap().wait_for("found hash mismatch");
@@ -104,14 +95,14 @@ fn a_cluster_that_starts_with_an_altered_member_finds_it() {
     let mut cluster = Cluster::start("corrupt-all", 3, &[]);
     let id = block_on(async {
         run_workload(&cluster).await;
-        cluster.ids().await[1].unwrap()
+        cluster.ids[1]
     });
     for at in [1, 0, 2] {
-        stop(&mut cluster, at);
+        cluster.stop(at);
     }
-    alter_value(&cluster.specs[1].dir, "k3");
+    alter_value(&cluster.launches[1].data_dir(), "k3");
     for at in 0..3 {
-        cluster.members[at] = Some(cluster.specs[at].spawn(&cluster.initial_cluster, &[PERIODIC]));
+        cluster.members[at] = Some(cluster.spawn(at, &[PERIODIC]));
     }
     for member in cluster.members.iter().flatten() {
         member.wait_until_ready();
@@ -130,10 +121,10 @@ fn the_compaction_hash_check_finds_a_diverged_member() {
     let altered = (leader + 1) % 3;
     let id = block_on(async {
         assert!(alarms(cluster.client(leader)).await.is_empty());
-        cluster.ids().await[altered].unwrap()
+        cluster.ids[altered]
     });
-    stop(&mut cluster, altered);
-    alter_value(&cluster.specs[altered].dir, "k3");
+    cluster.stop(altered);
+    alter_value(&cluster.launches[altered].data_dir(), "k3");
     cluster.restart(altered, &COMPACTIONS);
     block_on(async {
         let revision = put(cluster.client(0), "one", "more").await.unwrap();

@@ -4,7 +4,7 @@ use trilith_proto::ids;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, unchanged};
-use crate::support::cluster::{MemberSpec, get, member_list, put};
+use crate::support::cluster::{Launch, get, member_list, new_launches, put};
 use crate::support::{Member, block_on, new_data_dir, start};
 
 const TOKEN: &str = "6c007a14875d53d9bf0ef5a6fc0257c817f0fb83";
@@ -40,42 +40,42 @@ fn three_members_find_each_other_through_another_cluster() {
             file("discovery-cacert", "ca.pem"),
         ]
     };
-    let spawn = |spec: &MemberSpec, flags: &[String]| {
-        spec.spawn_with(&flags.iter().map(String::as_str).collect::<Vec<_>>())
+    let spawn = |launch: &Launch, flags: &[String]| {
+        launch.spawn_with(&flags.iter().map(String::as_str).collect::<Vec<_>>())
     };
 
     // This token has no cluster size.
-    let specs = MemberSpec::numbered("r4", 3);
-    let (code, lines) = spawn(&specs[0], &flags("unknown")).wait();
+    let launches = new_launches("r4", 3);
+    let (code, lines) = spawn(&launches[0], &flags("unknown")).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     let has = |lines: &[String], text: &str| lines.iter().any(|line| line.contains(text));
     assert!(has(&lines, "discovery: size key not found"), "{lines:#?}");
     // Without the CA, the service's certificate is not trusted.
     let without_ca = &flags(TOKEN)[..2];
-    let wrong = spawn(&specs[0], without_ca);
+    let wrong = spawn(&launches[0], without_ca);
     wrong.wait_for("certificate signed by unknown authority");
     drop(wrong);
 
     let size = format!("/_etcd/registry/{TOKEN}/_config/size");
     block_on(async { put(plain, &size, "3").await.unwrap() });
-    let mut members: Vec<Member> = specs.iter().map(|spec| spawn(spec, &flags(TOKEN))).collect();
+    let mut members: Vec<Member> = launches.iter().map(|launch| spawn(launch, &flags(TOKEN))).collect();
     for member in &members {
         member.wait_until_ready();
     }
     block_on(async {
         let mut expected: Vec<_> =
-            specs.iter().map(|spec| ids::member_id(&[spec.peer_url()], TOKEN, None)).collect();
+            launches.iter().map(|launch| ids::member_id(&[launch.peer_url()], TOKEN, None)).collect();
         expected.sort_unstable();
-        let found = member_list(specs[0].client).await;
+        let found = member_list(launches[0].client).await;
         assert_eq!(found.iter().map(|member| member.id).collect::<Vec<_>>(), expected);
-        put(specs[1].client, "key", "1").await.unwrap();
-        assert_eq!(get(specs[2].client, "key").await.unwrap().as_deref(), Some("1"));
+        put(launches[1].client, "key", "1").await.unwrap();
+        assert_eq!(get(launches[2].client, "key").await.unwrap().as_deref(), Some("1"));
     });
 
     // A member with data does not need the discovery service.
     service.stop();
     drop(members.pop());
-    let again = spawn(&specs[2], &flags(TOKEN));
+    let again = spawn(&launches[2], &flags(TOKEN));
     let lines = again.wait_until_ready();
     assert!(has(&lines, "discovery token is ignored since cluster already initialized"), "{lines:#?}");
 }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, get, put};
+use crate::support::cluster::{Cluster, get, new_launches, put};
 use crate::support::peers::wait_for_a_proposal;
 
 /// Starts a cluster that its first member leads. The others have an election timeout of 50 seconds.
-pub(super) fn start_with_patient_followers(specs: Vec<MemberSpec>) -> Cluster {
-    Cluster::start_each(specs, |at| {
+pub(super) fn start_with_patient_followers(cluster: Cluster) -> Cluster {
+    cluster.start_each(|at| {
         let timeout = if at == 0 { "--election-timeout=3000" } else { "--election-timeout=50000" };
         vec![timeout.to_owned(), format!("--initial-election-tick-advance={}", at == 0)]
     })
@@ -18,8 +18,7 @@ pub(super) fn start_with_patient_followers(specs: Vec<MemberSpec>) -> Cluster {
 
 #[test]
 fn requests_resume_long_before_an_election_timeout() {
-    let specs = MemberSpec::numbered("failover", 3);
-    let mut cluster = start_with_patient_followers(specs);
+    let mut cluster = start_with_patient_followers(Cluster::new(new_launches("failover", 3)));
     let (one, other) = (cluster.client(1), cluster.client(2));
     block_on(async {
         assert_eq!(put(one, "key", "before").await, Ok(2));

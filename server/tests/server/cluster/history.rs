@@ -18,7 +18,7 @@ fn write(cluster: &Cluster, at: usize, value: &str) -> i64 {
 }
 
 fn stop(cluster: &mut Cluster, at: usize) {
-    cluster.members[at].take().unwrap().stop();
+    cluster.stop(at);
 }
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -36,7 +36,7 @@ fn predict(dir: &Path) -> StartOutcome {
 
 /// Starts a member, which must repair itself in that one process.
 fn assert_repairs(cluster: &mut Cluster, at: usize) {
-    let member = cluster.specs[at].spawn(&cluster.initial_cluster, &[]);
+    let member = cluster.spawn(at, &[]);
     member.wait_for("repaired the data directory from a peer");
     member.wait_for(READY);
     cluster.members[at] = Some(member);
@@ -45,25 +45,25 @@ fn assert_repairs(cluster: &mut Cluster, at: usize) {
         assert_eq!(get(cluster.client(other), "key").await.unwrap().unwrap(), "after");
         assert_eq!(hash(cluster.client(at), revision).await, hash(cluster.client(other), revision).await);
     });
-    assert!(!cluster.specs[at].dir.join("member/snap/db.incomplete").exists());
+    assert!(!cluster.launches[at].data_dir().join("member/snap/db.incomplete").exists());
 }
 
 /// Starts a member, which must exit with this reason, now and at the next start.
 fn assert_diverges(cluster: &Cluster, at: usize, reason: &str) {
     for _ in 0..2 {
-        let member = cluster.specs[at].spawn(&cluster.initial_cluster, &[]);
+        let member = cluster.spawn(at, &[]);
         let line = member.wait_for("etcd stopped because of an error").pop().unwrap();
         assert!(line.contains("this member's data differs") && line.contains(reason), "{line}");
         assert_eq!(member.wait().0, Some(1));
     }
-    assert!(matches!(predict(&cluster.specs[at].dir), StartOutcome::Refuses(_)));
+    assert!(matches!(predict(&cluster.launches[at].data_dir()), StartOutcome::Refuses(_)));
 }
 
 #[test]
 fn a_follower_that_lost_acknowledged_entries_repairs_itself() {
     let mut cluster = Cluster::start("history-lost", 3, &[]);
     let at = (block_on(cluster.leader()) + 1) % 3;
-    let dir = cluster.specs[at].dir.to_path_buf();
+    let dir = cluster.launches[at].data_dir();
 
     // An older copy of the directory.
     stop(&mut cluster, at);
@@ -107,7 +107,7 @@ fn the_member_with_the_only_copy_of_a_write_stops_and_keeps_it() {
     stop(&mut cluster, 2);
     write(&cluster, 1, "old");
     stop(&mut cluster, 1);
-    let dir = cluster.specs[1].dir.to_path_buf();
+    let dir = cluster.launches[1].data_dir();
     copy_dir(&dir.join("member"), &dir.join("copy"));
     cluster.restart(1, &[]);
     (0..10).for_each(|_| _ = write(&cluster, 0, "only copy"));
@@ -115,7 +115,7 @@ fn the_member_with_the_only_copy_of_a_write_stops_and_keeps_it() {
     stop(&mut cluster, 0);
     put_back(&dir);
 
-    cluster.members[2] = Some(cluster.specs[2].spawn(&cluster.initial_cluster, &[]));
+    cluster.members[2] = Some(cluster.spawn(2, &[]));
     cluster.restart(1, &[]);
     write(&cluster, 1, "other history");
     assert_eq!(block_on(until(async || get(cluster.client(2), "key").await.ok())).unwrap(), "other history");
@@ -137,14 +137,14 @@ fn a_member_with_an_altered_value_stops_without_an_alarm() {
         block_on(until(async || get(cluster.client(at), "key").await.ok()));
     }
     stop(&mut cluster, 0);
-    alter_value(&cluster.specs[0].dir, "key");
+    alter_value(&cluster.launches[0].data_dir(), "key");
 
     // Its peers are down when it starts, so only a later comparison can find the difference.
     (1..3).for_each(|at| stop(&mut cluster, at));
-    let altered = cluster.specs[0].spawn(&cluster.initial_cluster, &[]);
+    let altered = cluster.spawn(0, &[]);
     altered.wait_for("opened the data directory");
     for at in 1..3 {
-        cluster.members[at] = Some(cluster.specs[at].spawn(&cluster.initial_cluster, &[]));
+        cluster.members[at] = Some(cluster.spawn(at, &[]));
     }
     altered.wait_for("its keys differ from those of the majority");
     assert_eq!(altered.wait().0, Some(1));

@@ -12,32 +12,33 @@ use trilith_testkit::{free_address, real_etcd};
 
 use crate::authority::{Authority, Files, unchanged};
 use crate::support::cluster::{
-    Cluster, MemberSpec, call, get, initial_cluster_of, member_add, member_list, member_remove, put, until,
+    Cluster, Launch, call, get, initial_cluster_of, member_add, member_list, member_remove, new_launch,
+    new_launches, put, until,
 };
-use crate::support::{Client, Member, block_on, new_data_dir};
+use crate::support::{Client, Member, block_on, etcd_binary, new_data_dir};
 
 /// With these flags, a member counts as silent after [`SILENCE`].
 const FAST: [&str; 2] = ["--heartbeat-interval=25", "--election-timeout=125"];
 const SILENCE: Duration = Duration::from_millis(30 * 125);
 const PROMOTED: &str = "promoted this member to a voter";
 
-pub(super) fn join_flag<'a>(specs: impl IntoIterator<Item = &'a MemberSpec>) -> String {
-    let urls: Vec<_> = specs.into_iter().map(|spec| format!("http://{}", spec.client)).collect();
+pub(super) fn join_flag<'a>(launches: impl IntoIterator<Item = &'a Launch>) -> String {
+    let urls: Vec<_> = launches.into_iter().map(|launch| format!("http://{}", launch.client)).collect();
     format!("--trilith-join={}", urls.join(","))
 }
 
-fn spawn_joiner(spec: &MemberSpec, cluster: &Cluster, flags: &[&str]) -> Member {
-    spec.spawn_with(&[&FAST[..], &[&join_flag(&cluster.specs)], flags].concat())
+fn spawn_joiner(launch: &Launch, cluster: &Cluster, flags: &[&str]) -> Member {
+    launch.spawn_with(&[&FAST[..], &[&join_flag(&cluster.launches)], flags].concat())
 }
 
 /// Starts a member with the flags of the StatefulSet.
 fn spawn_founder(cluster: &mut Cluster, at: usize) {
-    let flags = ["--trilith-bootstrap", "--initial-cluster", &cluster.initial_cluster];
-    cluster.members[at] = Some(spawn_joiner(&cluster.specs[at], cluster, &flags));
+    let flags = ["--trilith-bootstrap", "--initial-cluster", cluster.initial_cluster()];
+    cluster.members[at] = Some(spawn_joiner(&cluster.launches[at], cluster, &flags));
 }
 
 fn found(test: &str) -> Cluster {
-    let mut cluster = Cluster::new(MemberSpec::numbered(test, 3));
+    let mut cluster = Cluster::new(new_launches(test, 3));
     (0..3).for_each(|at| spawn_founder(&mut cluster, at));
     cluster.members.iter().flatten().for_each(|member| drop(member.wait_until_ready()));
     cluster
@@ -45,7 +46,7 @@ fn found(test: &str) -> Cluster {
 
 fn wipe(cluster: &mut Cluster, at: usize) {
     cluster.kill(at);
-    std::fs::remove_dir_all(&*cluster.specs[at].dir).unwrap();
+    std::fs::remove_dir_all(cluster.launches[at].data_dir()).unwrap();
 }
 
 fn running(cluster: &Cluster, at: usize) -> &Member {
@@ -148,10 +149,10 @@ fn two_wiped_members_of_three_wait_until_the_survivor_has_a_quorum() {
     cluster.kill(0);
     for at in 1..3 {
         running(&cluster, at).wait_for("infra0 may have the data of an existing one");
-        assert!(!cluster.specs[at].dir.join("member").exists());
+        assert!(!cluster.launches[at].data_dir().join("member").exists());
     }
 
-    let survivor = spawn_joiner(&cluster.specs[0], &cluster, &["--force-new-cluster"]);
+    let survivor = spawn_joiner(&cluster.launches[0], &cluster, &["--force-new-cluster"]);
     survivor.wait_until_ready();
     voters(cluster.client(0), &NAMES);
     (1..3).for_each(|at| assert_kept(cluster.client(at)));
@@ -159,17 +160,17 @@ fn two_wiped_members_of_three_wait_until_the_survivor_has_a_quorum() {
 
 #[test]
 fn a_joiner_never_creates_a_cluster_without_being_told() {
-    let spec = MemberSpec::new("join-alone", "infra0");
+    let launch = new_launch("join-alone", "infra0");
     let join = format!("--trilith-join={}", free_address());
-    spec.spawn(&initial_cluster_of([&spec]), &[&join]).wait_for("waiting to join the cluster");
-    assert!(!spec.dir.join("member").exists());
+    launch.spawn_in(&initial_cluster_of([&launch]), &[&join]).wait_for("waiting to join the cluster");
+    assert!(!launch.data_dir().join("member").exists());
 
     for (flags, error) in [
         (&[&join, "--force-new-cluster"][..], "--force-new-cluster needs a member with data"),
         (&[&join, "--trilith-bootstrap"], "--trilith-bootstrap needs"),
         (&["--trilith-join=m1"], "--trilith-join takes client URLs"),
     ] {
-        let (code, lines) = spec.spawn_with(flags).wait();
+        let (code, lines) = launch.spawn_with(flags).wait();
         assert!(code == Some(1) && lines.concat().contains(error), "{lines:#?}");
     }
 }
@@ -177,7 +178,7 @@ fn a_joiner_never_creates_a_cluster_without_being_told() {
 #[test]
 fn one_of_two_joiners_with_the_same_name_wins() {
     let cluster = Cluster::start("join-twins", 1, &FAST);
-    let twins = ["a", "b", "late"].map(|test| MemberSpec::new(&format!("join-twins-{test}"), "twin"));
+    let twins = ["a", "b", "late"].map(|test| new_launch(&format!("join-twins-{test}"), "twin"));
     let _running = [&twins[0], &twins[1]].map(|twin| spawn_joiner(twin, &cluster, &[]));
     let ids = voters(cluster.client(0), &["infra0", "twin"]);
 
@@ -192,12 +193,13 @@ fn one_of_two_joiners_with_the_same_name_wins() {
 fn of_two_learners_with_the_same_name_one_leaves() {
     let flags = [FAST[0], FAST[1], "--max-learners=2"];
     let cluster = Cluster::start("join-learners", 1, &flags);
-    let twins = ["a", "b"].map(|test| MemberSpec::new(&format!("join-learners-{test}"), "twin"));
-    let add = |twin: &MemberSpec| block_on(member_add(cluster.client(0), &twin.peer_url(), true)).unwrap();
+    let twins = ["a", "b"].map(|test| new_launch(&format!("join-learners-{test}"), "twin"));
+    let add = |twin: &Launch| block_on(member_add(cluster.client(0), &twin.peer_url(), true)).unwrap();
     let ids = twins.each_ref().map(|twin| add(twin).member.unwrap().id);
     for (twin, other) in [(&twins[0], &twins[1]), (&twins[1], &twins[0])] {
-        let members = format!("{},other={}", initial_cluster_of([&cluster.specs[0], twin]), other.peer_url());
-        twin.spawn(&members, &[&flags[..], &["--initial-cluster-state=existing"]].concat())
+        let members =
+            format!("{},other={}", initial_cluster_of([&cluster.launches[0], twin]), other.peer_url());
+        twin.spawn_in(&members, &[&flags[..], &["--initial-cluster-state=existing"]].concat())
             .wait_until_ready();
     }
 
@@ -216,9 +218,9 @@ fn a_joiner_is_killed_at_each_step() {
     for step in ["removed a silent member", "joined the cluster as a learner", "opened the data directory"] {
         let before = voters(cluster.client(0), &NAMES);
         wipe(&mut cluster, 2);
-        spawn_joiner(&cluster.specs[2], &cluster, &[]).wait_for(step);
+        spawn_joiner(&cluster.launches[2], &cluster, &[]).wait_for(step);
 
-        cluster.members[2] = Some(spawn_joiner(&cluster.specs[2], &cluster, &[]));
+        cluster.members[2] = Some(spawn_joiner(&cluster.launches[2], &cluster, &[]));
         running(&cluster, 2).wait_until_ready();
         let after = voters(cluster.client(2), &NAMES);
         assert!(after[..2] == before[..2] && after[2] != before[2], "{step}: {before:?}, {after:?}");
@@ -228,90 +230,90 @@ fn a_joiner_is_killed_at_each_step() {
 
 const STARTS_AS_ADDED: &str = "starting as the member that was added with this peer URL";
 
-fn add(cluster: &Cluster, spec: &MemberSpec, is_learner: bool) -> u64 {
+fn add(cluster: &Cluster, launch: &Launch, is_learner: bool) -> u64 {
     let added =
-        block_on(until(async || member_add(cluster.client(0), &spec.peer_url(), is_learner).await.ok()));
+        block_on(until(async || member_add(cluster.client(0), &launch.peer_url(), is_learner).await.ok()));
     added.member.unwrap().id
 }
 
 /// The quorum needs the second member. The third is a learner.
-fn start_as_added_members(test: &str, first: MemberSpec) {
+fn start_as_added_members(test: &str, first: Launch) {
     let cluster = Cluster::start_with(vec![first], &[FAST[0], FAST[1], "--strict-reconfig-check=false"]);
     write(cluster.client(0));
-    let specs = [1, 2].map(|at| MemberSpec::new(test, NAMES[at]));
+    let launches = [1, 2].map(|at| new_launch(test, NAMES[at]));
     let mut joiners = Vec::new();
-    for (spec, at) in specs.iter().zip(1..) {
-        let id = add(&cluster, spec, at == 2);
-        joiners.push(spawn_joiner(spec, &cluster, &[]));
+    for (launch, at) in launches.iter().zip(1..) {
+        let id = add(&cluster, launch, at == 2);
+        joiners.push(spawn_joiner(launch, &cluster, &[]));
         assert_eq!(voters(cluster.client(0), &NAMES[..=at])[at], id);
-        assert_kept(spec.client);
+        assert_kept(launch.client);
     }
 }
 
 #[test]
 fn a_joiner_starts_as_the_member_that_was_added() {
-    start_as_added_members("join-added", MemberSpec::new("join-added", NAMES[0]));
+    start_as_added_members("join-added", new_launch("join-added", NAMES[0]));
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_joiner_starts_as_the_member_that_etcd_added() {
-    let (test, program) = ("join-added-etcd", real_etcd("etcd").unwrap());
-    start_as_added_members(test, MemberSpec { program, ..MemberSpec::new(test, NAMES[0]) });
+    let (test, binary) = ("join-added-etcd", real_etcd("etcd").unwrap());
+    start_as_added_members(test, Launch { binary, ..new_launch(test, NAMES[0]) });
 }
 
 #[test]
 fn an_added_member_starts_although_no_client_port_answers_but_only_once() {
     let mut cluster = Cluster::start("join-once", 1, &FAST);
-    let spec = MemberSpec::new("join-once", NAMES[1]);
-    let id = add(&cluster, &spec, false);
-    cluster.members[0].take().unwrap().stop();
-    let _first = cluster.specs[0].spawn(&cluster.initial_cluster, &FAST);
+    let launch = new_launch("join-once", NAMES[1]);
+    let id = add(&cluster, &launch, false);
+    cluster.stop(0);
+    let _first = cluster.spawn(0, &FAST);
 
-    let members = initial_cluster_of([&cluster.specs[0], &spec]);
+    let members = initial_cluster_of([&cluster.launches[0], &launch]);
     let flags =
         ["--initial-cluster", &members, "--initial-cluster-state=existing", "--discovery-request-timeout=1s"];
-    let second = spawn_joiner(&spec, &cluster, &flags);
+    let second = spawn_joiner(&launch, &cluster, &flags);
     assert_eq!(voters(cluster.client(0), &NAMES[..2])[1], id);
 
     drop(second);
-    std::fs::remove_dir_all(&*spec.dir).unwrap();
-    spawn_joiner(&spec, &cluster, &flags).wait_for("no member at --trilith-join answers with a quorum");
-    assert!(!spec.dir.join("member").exists());
+    std::fs::remove_dir_all(launch.data_dir()).unwrap();
+    spawn_joiner(&launch, &cluster, &flags).wait_for("no member at --trilith-join answers with a quorum");
+    assert!(!launch.data_dir().join("member").exists());
 }
 
 /// The first member was down while the two others committed a write, so it still lists the third as unstarted.
 #[test]
 fn an_outdated_list_does_not_give_a_joiner_an_id_that_has_run() {
     let mut cluster = Cluster::start("join-stale", 2, &[FAST[0], FAST[1], "--strict-reconfig-check=false"]);
-    let spec = MemberSpec::new("join-stale", NAMES[2]);
-    let id = add(&cluster, &spec, false);
+    let launch = new_launch("join-stale", NAMES[2]);
+    let id = add(&cluster, &launch, false);
     block_on(until(async || put(cluster.client(1), "key", "outdated").await.ok()));
-    cluster.members[0].take().unwrap().stop();
+    cluster.stop(0);
 
-    let members = initial_cluster_of(cluster.specs.iter().chain([&spec]));
-    let third = spec.spawn(&members, &[FAST[0], FAST[1], "--initial-cluster-state=existing"]);
+    let members = initial_cluster_of(cluster.launches.iter().chain([&launch]));
+    let third = launch.spawn_in(&members, &[FAST[0], FAST[1], "--initial-cluster-state=existing"]);
     third.wait_until_ready();
     write(cluster.client(1));
     cluster.kill(1);
     drop(third);
-    std::fs::remove_dir_all(&*spec.dir).unwrap();
+    std::fs::remove_dir_all(launch.data_dir()).unwrap();
 
-    let _first = cluster.specs[0].spawn(&cluster.initial_cluster, &FAST);
+    let _first = cluster.spawn(0, &FAST);
     let third =
-        spawn_joiner(&spec, &cluster, &["--initial-cluster", &members, "--discovery-request-timeout=1s"]);
+        spawn_joiner(&launch, &cluster, &["--initial-cluster", &members, "--discovery-request-timeout=1s"]);
     third.wait_for("it may have run with members that do not answer");
     cluster.restart(1, &FAST);
     assert!(!third.wait_for(PROMOTED).concat().contains(STARTS_AS_ADDED));
-    assert_ne!(voters(spec.client, &NAMES)[2], id);
-    assert_kept(spec.client);
+    assert_ne!(voters(launch.client, &NAMES)[2], id);
+    assert_kept(launch.client);
 }
 
 /// The test plays a member that loses its volume after its first response, before it has published its name.
 #[test]
 fn a_joiner_does_not_start_as_an_added_member_that_has_responded() {
-    let (cluster, spec) = (Cluster::start("join-heard", 1, &FAST), MemberSpec::new("join-heard", NAMES[1]));
-    let id = add(&cluster, &spec, true);
+    let (cluster, launch) = (Cluster::start("join-heard", 1, &FAST), new_launch("join-heard", NAMES[1]));
+    let id = add(&cluster, &launch, true);
     write(cluster.client(0));
     let header = block_on(cluster.status(0)).header.unwrap();
     let response = raftpb::Message {
@@ -327,12 +329,12 @@ fn a_joiner_does_not_start_as_an_added_member_that_has_responded() {
         header.cluster_id,
         response.encoded_len()
     );
-    let (mut peer, mut status) = (TcpStream::connect(cluster.specs[0].peer).unwrap(), [0; 12]);
+    let (mut peer, mut status) = (TcpStream::connect(cluster.launches[0].peer).unwrap(), [0; 12]);
     peer.write_all(&[head.into_bytes(), response.encode_to_vec()].concat()).unwrap();
     peer.read_exact(&mut status).unwrap();
     assert_eq!(&status, b"HTTP/1.1 204");
 
-    let joiner = spawn_joiner(&spec, &cluster, &[]);
+    let joiner = spawn_joiner(&launch, &cluster, &[]);
     joiner.wait_for("that has run before");
     assert_ne!(voters(cluster.client(0), &NAMES[..2])[1], id);
 }
@@ -340,22 +342,22 @@ fn a_joiner_does_not_start_as_an_added_member_that_has_responded() {
 /// No member can tell whether a founder has voted before it published its client URLs.
 #[test]
 fn a_joiner_does_not_start_as_a_founder_that_has_never_served() {
-    let specs = NAMES.map(|name| MemberSpec::new("join-founder", name));
-    let _running = [0, 1].map(|at| specs[at].spawn(&initial_cluster_of(&specs), &FAST));
-    let before = voters(specs[0].client, &NAMES);
-    let joiner = specs[2].spawn_with(&[FAST[0], FAST[1], &join_flag(&specs)]);
+    let launches = NAMES.map(|name| new_launch("join-founder", name));
+    let _running = [0, 1].map(|at| launches[at].spawn_in(&initial_cluster_of(&launches), &FAST));
+    let before = voters(launches[0].client, &NAMES);
+    let joiner = launches[2].spawn_with(&[FAST[0], FAST[1], &join_flag(&launches)]);
     joiner.wait_for(PROMOTED);
-    assert_ne!(voters(specs[0].client, &NAMES)[2], before[2]);
+    assert_ne!(voters(launches[0].client, &NAMES)[2], before[2]);
 }
 
 #[test]
 fn a_joiner_with_a_wrong_peer_url_says_so_and_joins_with_the_right_one() {
     for is_removed_by_hand in [false, true] {
         let test = format!("join-unreached-{is_removed_by_hand}");
-        let (cluster, spec) = (Cluster::start(&test, 1, &FAST), MemberSpec::new(&test, NAMES[1]));
+        let (cluster, launch) = (Cluster::start(&test, 1, &FAST), new_launch(&test, NAMES[1]));
         write(cluster.client(0));
         let wrong = format!("http://{}", free_address());
-        spawn_joiner(&spec, &cluster, &["--initial-advertise-peer-urls", &wrong])
+        spawn_joiner(&launch, &cluster, &["--initial-advertise-peer-urls", &wrong])
             .wait_for(&format!("its peers cannot reach it at {wrong}"));
         if is_removed_by_hand {
             let members = block_on(member_list(cluster.client(0)));
@@ -363,9 +365,9 @@ fn a_joiner_with_a_wrong_peer_url_says_so_and_joins_with_the_right_one() {
             block_on(member_remove(cluster.client(0), learner.id)).unwrap();
         }
 
-        let _joiner = spawn_joiner(&spec, &cluster, &[]);
+        let _joiner = spawn_joiner(&launch, &cluster, &[]);
         voters(cluster.client(0), &NAMES[..2]);
-        assert_kept(spec.client);
+        assert_kept(launch.client);
     }
 }
 
@@ -374,7 +376,8 @@ fn the_advice_works_for_a_replaced_member_whose_volume_returns() {
     let mut cluster = found("join-returns");
     let temporary = new_data_dir("join-returns-temporary");
     cluster.kill(2);
-    let successor = spawn_joiner(&cluster.specs[2], &cluster, &["--data-dir", temporary.to_str().unwrap()]);
+    let successor =
+        spawn_joiner(&cluster.launches[2], &cluster, &["--data-dir", temporary.to_str().unwrap()]);
     successor.wait_for(PROMOTED);
     write(cluster.client(2));
     let before = voters(cluster.client(0), &NAMES);
@@ -402,7 +405,7 @@ async fn enable_auth(address: SocketAddr) {
     client.call::<_, ()>(path::AUTH_ENABLE, &pb::AuthEnableRequest {}).await;
 }
 
-fn join_with_tls_and_a_password(first: MemberSpec) {
+fn join_with_tls_and_a_password(first: Launch) {
     let (files, authority) = (Files::new(&format!("join-{}", first.name)), Authority::new("the authority"));
     files.put("ca.pem", authority.pem());
     files.pair("member", &authority.pair("member", &["127.0.0.1"], 10, unchanged));
@@ -415,12 +418,12 @@ fn join_with_tls_and_a_password(first: MemberSpec) {
         &file("trusted-ca-file", "ca.pem"),
         "--bcrypt-cost=4",
     ];
-    let spec = MemberSpec::new(&format!("join-{}", first.name), "joiner");
+    let launch = new_launch(&format!("join-{}", first.name), "joiner");
     let cluster = Cluster::start_with(vec![first], &flags);
     block_on(enable_auth(cluster.client(0)));
 
     let spawn = |password: &str| {
-        spec.spawn_with(&[
+        launch.spawn_with(&[
             &format!("--trilith-join={secure}"),
             &file("discovery-cacert", "ca.pem"),
             &file("discovery-cert", "member.crt"),
@@ -436,28 +439,27 @@ fn join_with_tls_and_a_password(first: MemberSpec) {
 
 #[test]
 fn a_member_joins_with_tls_and_a_password() {
-    join_with_tls_and_a_password(MemberSpec::new("join-tls", "trilith"));
+    join_with_tls_and_a_password(new_launch("join-tls", "trilith"));
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_member_joins_etcd_with_tls_and_a_password() {
-    let program = real_etcd("etcd").unwrap();
-    join_with_tls_and_a_password(MemberSpec { program, ..MemberSpec::new("join-tls", "etcd") });
+    let binary = real_etcd("etcd").unwrap();
+    join_with_tls_and_a_password(Launch { binary, ..new_launch("join-tls", "etcd") });
 }
 
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_member_takes_the_place_of_a_wiped_etcd_member() {
-    let spec =
-        |name| MemberSpec { program: real_etcd("etcd").unwrap(), ..MemberSpec::new("join-etcd", name) };
-    let mut cluster = Cluster::start_with(NAMES.map(spec).into(), &FAST);
+    let launch = |name| Launch { binary: real_etcd("etcd").unwrap(), ..new_launch("join-etcd", name) };
+    let mut cluster = Cluster::start_with(NAMES.map(launch).into(), &FAST);
     write(cluster.client(0));
     let before = voters(cluster.client(0), &NAMES);
 
     wipe(&mut cluster, 0);
-    cluster.specs[0].program = env!("CARGO_BIN_EXE_etcd").into();
-    cluster.restart(0, &[FAST[0], FAST[1], &join_flag(&cluster.specs)]);
+    cluster.launches[0].binary = etcd_binary();
+    cluster.restart(0, &[FAST[0], FAST[1], &join_flag(&cluster.launches)]);
     assert_ne!(voters(cluster.client(1), &NAMES)[0], before[0]);
     assert_kept(cluster.client(0));
 }

@@ -17,7 +17,7 @@ fn gets_snapshot(test: &str, flags: &[&str]) -> bool {
         }
         lagging
     });
-    let member = cluster.specs[lagging].spawn(&cluster.initial_cluster, flags);
+    let member = cluster.spawn(lagging, flags);
     let mut lines = member.wait_until_ready();
     let found = block_on(until(async || get(cluster.client(lagging), "key").await.ok()));
     assert_eq!(found.as_deref(), Some("299"));

@@ -13,10 +13,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::grpc::frame;
-use trilith_testkit::{free_address, under_load};
+use trilith_testkit::under_load;
 
 use crate::proxy::support::ProxyProcess;
-use crate::support::cluster::{Cluster, MemberSpec, until};
+use crate::support::cluster::{Cluster, new_launches, until};
 use crate::support::{Client, Stream, block_on};
 
 const TTL: i64 = 600;
@@ -35,19 +35,14 @@ struct Network {
 
 impl Network {
     fn start_cluster(self, test: &str, flags: &[&str]) -> Cluster {
-        let specs = (0..3).map(|at| {
-            let (listener, target) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), free_address());
-            let peer = listener.local_addr().unwrap();
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            std::thread::spawn(move || runtime.block_on(self.relay(listener, target)));
-            MemberSpec { peer, peer_listener: Some(target), ..MemberSpec::new(test, &format!("infra{at}")) }
-        });
-        Cluster::start_with(specs.collect(), flags)
+        let mut launches = new_launches(test, 3);
+        for launch in &mut launches {
+            launch.proxy_peer_port(async move |port, to| self.relay(port, to.peer).await).unwrap();
+        }
+        Cluster::start_with(launches, flags)
     }
 
-    async fn relay(self, listener: std::net::TcpListener, target: SocketAddr) {
-        listener.set_nonblocking(true).unwrap();
-        let listener = TcpListener::from_std(listener).unwrap();
+    async fn relay(self, listener: TcpListener, target: SocketAddr) {
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect(target).await else { continue };
             let ((near_read, near_write), (far_read, far_write)) = (near.into_split(), far.into_split());

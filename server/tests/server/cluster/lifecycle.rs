@@ -7,7 +7,8 @@ use trilith_proto::{etcdserverpb as pb, ids};
 
 use super::failover::start_with_patient_followers;
 use crate::support::cluster::{
-    Cluster, MemberSpec, TOKEN, call, get, hash, initial_cluster_of, member_list, put, until,
+    Cluster, Launch, TOKEN, call, get, hash, initial_cluster_of, member_list, new_launch, new_launches, put,
+    until,
 };
 use crate::support::{Client, TERMINATED, block_on, frame};
 
@@ -44,15 +45,15 @@ fn a_killed_member_catches_up_after_a_restart() {
 fn static_bootstrap_gives_etcds_ids() {
     let cluster = Cluster::start("r2", 3, &[]);
     block_on(async {
-        let id = |spec: &MemberSpec| ids::member_id(&[spec.peer_url()], TOKEN, None);
-        let mut expected: Vec<u64> = cluster.specs.iter().map(id).collect();
+        let id = |launch: &Launch| ids::member_id(&[launch.peer_url()], TOKEN, None);
+        let mut expected: Vec<u64> = cluster.launches.iter().map(id).collect();
         expected.sort_unstable();
         for at in 0..3 {
             let members = member_list(cluster.client(at)).await;
             assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), expected, "M1, M13");
             let header = cluster.status(at).await.header.unwrap();
             assert_eq!(header.cluster_id, ids::cluster_id(&expected), "M2");
-            assert_eq!(header.member_id, id(&cluster.specs[at]));
+            assert_eq!(header.member_id, id(&cluster.launches[at]));
         }
         let version = cluster.status(0).await.storage_version;
         assert_eq!(version, "3.7.0");
@@ -61,8 +62,8 @@ fn static_bootstrap_gives_etcds_ids() {
 
 #[test]
 fn an_inconsistent_initial_cluster_fails_startup() {
-    let spec = MemberSpec::new("r3", "infra0");
-    let url = spec.peer_url();
+    let launch = new_launch("r3", "infra0");
+    let url = launch.peer_url();
     for (initial_cluster, expected) in [
         (
             format!("other={url}"),
@@ -74,7 +75,7 @@ fn an_inconsistent_initial_cluster_fails_startup() {
         ),
         (format!("infra0={url},b={url}"), "has duplicate url"),
     ] {
-        let (code, lines) = spec.spawn(&initial_cluster, &[]).wait();
+        let (code, lines) = launch.spawn_in(&initial_cluster, &[]).wait();
         assert_eq!(code, Some(1), "{initial_cluster}: {lines:#?}");
         assert!(lines.iter().any(|line| line.contains(expected)), "{initial_cluster}: {lines:#?}");
     }
@@ -82,10 +83,10 @@ fn an_inconsistent_initial_cluster_fails_startup() {
 
 #[test]
 fn members_of_another_cluster_are_refused() {
-    let specs = [MemberSpec::new("r3id", "a"), MemberSpec::new("r3id", "b")];
-    let initial_cluster = initial_cluster_of(&specs);
-    let _first = specs[0].spawn(&initial_cluster, &[]);
-    let second = specs[1].spawn(&initial_cluster, &["--initial-cluster-token", "another"]);
+    let launches = [new_launch("r3id", "a"), new_launch("r3id", "b")];
+    let initial_cluster = initial_cluster_of(&launches);
+    let _first = launches[0].spawn_in(&initial_cluster, &[]);
+    let second = launches[1].spawn_in(&initial_cluster, &["--initial-cluster-token", "another"]);
     second.wait_for("cluster ID mismatch");
 }
 
@@ -152,8 +153,7 @@ fn m6_without_a_majority_nothing_is_written() {
 
 #[test]
 fn m7_a_stopping_leader_transfers_leadership() {
-    let specs = (0..3).map(|at| MemberSpec::new("m7", &format!("infra{at}"))).collect();
-    let mut cluster = start_with_patient_followers(specs);
+    let mut cluster = start_with_patient_followers(Cluster::new(new_launches("m7", 3)));
     block_on(async {
         let leader = cluster.leader().await;
         let other = (leader + 1) % 3;
@@ -189,7 +189,7 @@ fn peer_j10_a_survivor_forces_a_new_cluster() {
         cluster.restart(0, &[]);
         assert_eq!(get(cluster.client(0), "key").await.unwrap().as_deref(), Some("alone"));
         // The other members were removed, and learn this when they restart.
-        let other = cluster.specs[1].spawn(&cluster.initial_cluster, &[]);
+        let other = cluster.spawn(1, &[]);
         other.wait_for("removed from the cluster");
         let (code, lines) = other.wait();
         assert_eq!(code, Some(0), "{lines:#?}");

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, Value};
 
 use super::addresses::{Server, start};
+use crate::support::Member;
 use crate::support::cluster::Cluster;
-use crate::support::{Member, block_on};
 
 /// A line's level, message and specific keys, and the value of the first key if it is fixed.
 type Line = (&'static str, &'static str, &'static [&'static str], Option<&'static str>);
@@ -67,7 +67,7 @@ fn wait_for_all(member: &Member, lines: &[Line], peer: &str) {
 
 fn kill_and_restart_a_peer(servers: [Server; 3]) {
     let mut cluster = start("log-lines", servers);
-    let peer = format!("{:x}", block_on(cluster.ids())[2].unwrap());
+    let peer = format!("{:x}", cluster.ids[2]);
     let others_log = |cluster: &Cluster, lines| {
         cluster.members[..2].iter().for_each(|member| wait_for_all(member.as_ref().unwrap(), lines, &peer));
     };

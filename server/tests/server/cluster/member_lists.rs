@@ -4,15 +4,15 @@ use trilith_engine::{Store, TreeId};
 use trilith_state::apply::members::{self, Member};
 
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, member_list, put, store_options, until};
+use crate::support::cluster::{Cluster, member_list, new_launch, put, store_options, until};
 
 /// The counter that earlier builds do not set.
 const VERIFIED: usize = 4;
 
 /// Stops the first member, and changes its store as an earlier build could have.
 fn change_store(cluster: &mut Cluster, change: impl FnOnce(&mut Store)) {
-    cluster.members[0].take().unwrap().stop();
-    let mut store = Store::open(store_options(&cluster.specs[0].dir)).unwrap();
+    cluster.stop(0);
+    let mut store = Store::open(store_options(&cluster.launches[0].data_dir())).unwrap();
     change(&mut store);
     store.set_counter(VERIFIED, 0);
     store.checkpoint().unwrap();
@@ -46,11 +46,11 @@ fn false_learners_and_former_members_are_corrected_at_startup() {
 #[test]
 fn a_rejected_addition_is_repeated_from_the_log() {
     let mut cluster = Cluster::start("rejected-addition", 1, &[]);
-    let spec = MemberSpec::new("rejected-addition", "joiner");
-    let joiner = spec.spawn_with(&[&format!("--trilith-join=http://{}", cluster.client(0))]);
+    let launch = new_launch("rejected-addition", "joiner");
+    let joiner = launch.spawn_with(&[&format!("--trilith-join=http://{}", cluster.client(0))]);
     joiner.wait_until_ready();
     // A learner refuses writes.
-    block_on(until(async || put(spec.client, "key", "value").await.ok()));
+    block_on(until(async || put(launch.client, "key", "value").await.ok()));
     let before = block_on(member_list(cluster.client(0)));
     change_store(&mut cluster, |store| {
         forget(store, before.iter().find(|member| member.name == "joiner").unwrap().id);
@@ -67,12 +67,12 @@ fn a_rejected_addition_is_repeated_from_the_log() {
 #[test]
 fn a_member_stops_if_only_its_peers_know_a_running_member() {
     let mut cluster = Cluster::start("missed-member", 3, &[]);
-    let ids = block_on(cluster.ids());
     block_on(member_list(cluster.client(0)));
-    change_store(&mut cluster, |store| forget(store, ids[2].unwrap()));
+    let id = cluster.ids[2];
+    change_store(&mut cluster, |store| forget(store, id));
 
-    let (code, lines) = cluster.specs[0].spawn(&cluster.initial_cluster, &[]).wait();
-    let reason = format!("its member list lacks member {:x}", ids[2].unwrap());
+    let (code, lines) = cluster.spawn(0, &[]).wait();
+    let reason = format!("its member list lacks member {id:x}");
     assert!(code != Some(0) && lines.iter().any(|line| line.contains(&reason)), "{lines:?}");
     block_on(until(async || put(cluster.client(1), "key", "value").await.ok()));
 }
@@ -86,7 +86,7 @@ fn a_voter_without_a_record_refuses_the_start_unless_it_is_forced() {
         members::put_conf_state(store, &raft).unwrap();
     });
 
-    let (code, lines) = cluster.specs[0].spawn(&cluster.initial_cluster, &[]).wait();
+    let (code, lines) = cluster.spawn(0, &[]).wait();
     assert!(code != Some(0) && lines.iter().any(|line| line.contains("lacks member 7")), "{lines:?}");
     cluster.restart(0, &["--force-new-cluster"]);
     assert_eq!(block_on(member_list(cluster.client(0))).len(), 1);

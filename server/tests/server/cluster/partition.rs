@@ -1,46 +1,32 @@
 //! Network partitions and reset connections, simulated by a proxy in front of each peer port.
 
-use std::net::TcpListener;
 use std::time::Duration;
 
-use tokio::task::LocalSet;
-use trilith_proto::{etcdserverpb as pb, ids};
-use trilith_testkit::free_address;
+use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::cluster::{self, Network};
 use trilith_testkit::links::Links;
 
 use super::failover::start_with_patient_followers;
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, TOKEN, call, get, hash, put, until};
+use crate::support::cluster::{Cluster, call, get, hash, new_launches, put, until};
 
-/// Puts a proxy at each member's advertised peer address, and moves the member's listener elsewhere.
-fn links_between(specs: &mut [MemberSpec]) -> Links {
+/// Prepares three members, and returns the links between them too.
+fn linked(test: &str) -> (Cluster, Links) {
     let links = Links::default();
-    for spec in specs {
-        let (listener, target) = (TcpListener::bind("127.0.0.1:0").unwrap(), free_address());
-        listener.set_nonblocking(true).unwrap();
-        (spec.peer, spec.peer_listener) = (listener.local_addr().unwrap(), Some(target));
-        let (links, id) = (links.clone(), ids::member_id(&[spec.peer_url()], TOKEN, None));
-        std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let relay = async { links.relay(listener.try_into().unwrap(), target, id).await };
-            LocalSet::new().block_on(&runtime, relay);
-        });
-    }
-    links
+    (Cluster(cluster::Cluster::of(new_launches(test, 3), Network::Proxies(links.clone())).unwrap()), links)
 }
 
 #[test]
 fn m6_only_the_majoritys_side_of_a_partition_writes() {
-    let mut specs = MemberSpec::numbered("m6cut", 3);
-    let network = links_between(&mut specs);
-    let flags = ["--election-timeout=1500"];
-    let cluster = Cluster::start_with(specs, &flags);
+    let (cluster, network) = linked("m6cut");
+    let cluster = cluster.start_each(|_| vec!["--election-timeout=1500".into()]);
     block_on(async {
         let leader = cluster.leader().await;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
         put(cluster.client(leader), "key", "1").await.unwrap();
-        let ids = cluster.ids().await;
-        ids.iter().flatten().for_each(|id| network.cut(ids[leader].unwrap(), *id));
+        cluster.isolate(leader).unwrap();
+        // Requests that do not name their sender count as those of the receiver.
+        network.cut(cluster.ids[leader], cluster.ids[leader]);
         let (lost, kept) = tokio::join!(
             put(cluster.client(leader), "key", "lost"),
             until(async || put(cluster.client(other), "key", "2").await.ok()),
@@ -70,10 +56,9 @@ fn m6_only_the_majoritys_side_of_a_partition_writes() {
 #[test]
 fn resetting_a_followers_connections_causes_no_election_and_repeats_no_write() {
     let resets = std::env::var("TRILITH_RESETS").map_or(1000, |text| text.parse().unwrap());
-    let mut specs = MemberSpec::numbered("resets", 3);
-    let network = links_between(&mut specs);
-    let cluster = start_with_patient_followers(specs);
-    let (follower, before) = block_on(async { (cluster.ids().await[1].unwrap(), cluster.status(0).await) });
+    let (cluster, network) = linked("resets");
+    let cluster = start_with_patient_followers(cluster);
+    let (follower, before) = (cluster.ids[1], block_on(cluster.status(0)));
 
     for round in (0..).take_while(|_| network.connections_reset() < resets) {
         assert!(round < 10 * resets, "the follower does not reconnect");

@@ -7,7 +7,7 @@ use std::{fs, thread};
 use trilith_testkit::free_address;
 
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, put, until};
+use crate::support::cluster::{Cluster, new_launches, put, until};
 
 /// Forwards connections, but only the first two megabytes of what each one sends.
 fn stall_large_requests(from: SocketAddr, to: SocketAddr) {
@@ -37,12 +37,12 @@ fn threads(pid: u32) -> Vec<(String, [String; 2])> {
 
 #[test]
 fn sender_and_receiver_of_a_snapshot_keep_their_priority() {
-    let mut specs = MemberSpec::numbered("priority", 3);
-    let listener = free_address();
-    specs[2].peer_listener = Some(listener);
-    stall_large_requests(specs[2].peer, listener);
+    let mut launches = new_launches("priority", 3);
+    let proxy = free_address();
+    launches[2].custom_peer_url = Some(format!("http://{proxy}"));
+    stall_large_requests(proxy, launches[2].peer);
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=2", "--trilith-compress-values=false"];
-    let mut cluster = Cluster::start_with(specs, &flags);
+    let mut cluster = Cluster::start_with(launches, &flags);
     cluster.kill(2);
 
     block_on(async {
@@ -51,7 +51,7 @@ fn sender_and_receiver_of_a_snapshot_keep_their_priority() {
         for n in 0..40 {
             put(cluster.client(leader), "key", if n < 16 { &value } else { "" }).await.unwrap();
         }
-        let receiver = cluster.specs[2].spawn(&cluster.initial_cluster, &flags);
+        let receiver = cluster.spawn(2, &flags);
         receiver.wait_for("receiving database snapshot");
 
         for pid in [receiver.id(), cluster.members[leader].as_ref().unwrap().id()] {

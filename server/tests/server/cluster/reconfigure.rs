@@ -1,7 +1,6 @@
 //! Membership changes: adding, removing, updating and promoting members.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -9,19 +8,20 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::{free_address, under_load};
 
 use crate::support::cluster::{
-    Cluster, MemberSpec, call, get, hash, initial_cluster_of, member_add, member_list, member_remove, put,
-    until,
+    Cluster, Launch, call, get, hash, initial_cluster_of, member_add, member_list, member_remove, new_launch,
+    put, until,
 };
+use crate::support::peers::fetch;
 use crate::support::{Client, TERMINATED, block_on, frame};
 
 /// Adds a member, retrying until the peer connections have been up for the required five seconds.
 async fn add_when_healthy(
     cluster: &Cluster,
     at: usize,
-    spec: &MemberSpec,
+    launch: &Launch,
     learner: bool,
 ) -> pb::MemberAddResponse {
-    until(async || match member_add(cluster.client(at), &spec.peer_url(), learner).await {
+    until(async || match member_add(cluster.client(at), &launch.peer_url(), learner).await {
         Ok(response) => Some(response),
         Err(refused) if refused == "14 etcdserver: unhealthy cluster" => None,
         Err(other) => panic!("{other}"),
@@ -40,18 +40,19 @@ async fn promote(address: SocketAddr, id: u64) -> Result<pb::MemberPromoteRespon
 fn the_second_member_is_ready_without_waiting_for_a_timeout() {
     let slow = "--election-timeout=30000";
     let cluster = Cluster::start("second", 1, &[slow]);
-    let spec = MemberSpec::new("second", "infra1");
-    block_on(add_when_healthy(&cluster, 0, &spec, false));
+    let launch = new_launch("second", "infra1");
+    block_on(add_when_healthy(&cluster, 0, &launch, false));
 
-    let (initial_cluster, began) = (initial_cluster_of(cluster.specs.iter().chain([&spec])), Instant::now());
-    let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing", slow]);
+    let (initial_cluster, began) =
+        (initial_cluster_of(cluster.launches.iter().chain([&launch])), Instant::now());
+    let member = launch.spawn_in(&initial_cluster, &["--initial-cluster-state=existing", slow]);
     member.wait_until_ready();
     assert!(
         began.elapsed() < under_load(Duration::from_secs(10)).min(Duration::from_secs(25)),
         "{:?}",
         began.elapsed()
     );
-    assert_eq!(block_on(put(spec.client, "key", "1")), Ok(2));
+    assert_eq!(block_on(put(launch.client, "key", "1")), Ok(2));
 }
 
 #[test]
@@ -63,8 +64,8 @@ fn a_member_is_added_and_another_removed() {
         for at in 0..20 {
             put(cluster.client(0), &format!("key{at}"), "1").await.unwrap();
         }
-        let spec = MemberSpec::new("r6", "infra3");
-        let added = add_when_healthy(&cluster, 0, &spec, true).await;
+        let launch = new_launch("r6", "infra3");
+        let added = add_when_healthy(&cluster, 0, &launch, true).await;
         assert_eq!(added.members.len(), 4, "M14");
         let id = added.member.unwrap().id;
         let unstarted =
@@ -75,19 +76,19 @@ fn a_member_is_added_and_another_removed() {
         assert_eq!(promote(endpoint, id).await.unwrap_err(), not_ready);
         assert_eq!(promote(endpoint, 1).await.unwrap_err(), "5 etcdserver: member not found");
 
-        let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&spec]));
-        let member = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing"]);
+        let initial_cluster = initial_cluster_of(cluster.launches.iter().chain([&launch]));
+        let member = launch.spawn_in(&initial_cluster, &["--initial-cluster-state=existing"]);
         member.wait_until_ready();
         let promoted = until(async || promote(endpoint, id).await.ok()).await;
         assert!(promoted.members.iter().all(|member| !member.is_learner));
         let again = promote(endpoint, id).await.unwrap_err();
         assert_eq!(again, "9 etcdserver: can only promote a learner member");
-        until(async || get(spec.client, "key1").await.ok().flatten()).await;
-        let revision = put(spec.client, "key", "2").await.unwrap();
+        until(async || get(launch.client, "key1").await.ok().flatten()).await;
+        let revision = put(launch.client, "key", "2").await.unwrap();
         assert_eq!(get(cluster.client(2), "key").await.unwrap().as_deref(), Some("2"));
-        assert_eq!(hash(spec.client, revision).await, hash(cluster.client(2), revision).await);
+        assert_eq!(hash(launch.client, revision).await, hash(cluster.client(2), revision).await);
 
-        let removed_id = cluster.ids().await[removed].unwrap();
+        let removed_id = cluster.ids[removed];
         let other = (removed + 1) % 3;
         let left = until(async || match member_remove(cluster.client(other), removed_id).await {
             Ok(response) => Some(response.members.len()),
@@ -109,7 +110,7 @@ fn a_member_is_added_and_another_removed() {
 
         // A removed member exits again after a restart. It finds the removal in its store or, if it had not applied
         // the removal yet, learns of it from its peers.
-        let (code, lines) = cluster.specs[removed].spawn(&cluster.initial_cluster, &[]).wait();
+        let (code, lines) = cluster.spawn(removed, &[]).wait();
         let started = lines.iter().any(|line| line.contains("opened the data directory"));
         assert_eq!(code, Some(if started { 0 } else { 1 }), "{lines:#?}");
         assert_eq!(removal_lines(&lines), 1, "{lines:#?}");
@@ -121,10 +122,10 @@ fn a_member_moves_to_another_address() {
     let mut cluster = Cluster::start("r6move", 3, &[]);
     block_on(async {
         let moving = (cluster.leader().await + 1) % 3;
-        let id = cluster.ids().await[moving].unwrap();
+        let id = cluster.ids[moving];
         cluster.kill(moving);
-        let old = std::mem::replace(&mut cluster.specs[moving].peer, free_address());
-        let url = cluster.specs[moving].peer_url();
+        let old = std::mem::replace(&mut cluster.launches[moving].peer, free_address());
+        let url = cluster.launches[moving].peer_url();
         let endpoint = cluster.client((moving + 1) % 3);
         let path = "/etcdserverpb.Cluster/MemberUpdate";
         let bad = pb::MemberUpdateRequest { id, peer_ur_ls: vec!["nonsense".into()] };
@@ -144,16 +145,16 @@ fn a_member_moves_to_another_address() {
 #[test]
 fn joining_with_a_mismatched_initial_cluster_fails() {
     let cluster = Cluster::start("r7", 1, &[]);
-    let spec = MemberSpec::new("r7", "new");
-    let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&spec]));
+    let launch = new_launch("r7", "new");
+    let initial_cluster = initial_cluster_of(cluster.launches.iter().chain([&launch]));
     let join = |initial_cluster: &str, expected: &str| {
-        let (code, lines) = spec.spawn(initial_cluster, &["--initial-cluster-state=existing"]).wait();
+        let (code, lines) = launch.spawn_in(initial_cluster, &["--initial-cluster-state=existing"]).wait();
         assert_eq!(code, Some(1), "{lines:#?}");
         assert!(lines.iter().any(|line| line.contains(expected)), "{expected}: {lines:#?}");
     };
     join(&initial_cluster, "member count is unequal");
-    join(&initial_cluster_of([&spec]), "cannot fetch cluster info from peer urls");
-    let elsewhere = MemberSpec::new("r7", "elsewhere");
+    join(&initial_cluster_of([&launch]), "cannot fetch cluster info from peer urls");
+    let elsewhere = new_launch("r7", "elsewhere");
     block_on(async { member_add(cluster.client(0), &elsewhere.peer_url(), true).await.unwrap() });
     join(&initial_cluster, "PeerURLs: no match found for existing member");
 }
@@ -164,34 +165,33 @@ fn strict_reconfiguration_protects_the_quorum() {
     block_on(async {
         let leader = cluster.leader().await;
         let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let ids = cluster.ids().await;
-        let spec = MemberSpec::new("r8", "new");
+        let launch = new_launch("r8", "new");
         cluster.kill(dead);
         until(async || {
-            let refused = member_add(cluster.client(leader), &spec.peer_url(), false).await.unwrap_err();
+            let refused = member_add(cluster.client(leader), &launch.peer_url(), false).await.unwrap_err();
             (refused == "14 etcdserver: unhealthy cluster").then_some(())
         })
         .await;
-        let refused = member_remove(cluster.client(leader), ids[other].unwrap()).await.unwrap_err();
+        let refused = member_remove(cluster.client(leader), cluster.ids[other]).await.unwrap_err();
         assert_eq!(refused, "14 etcdserver: unhealthy cluster");
         // Removing the dead member does not endanger the quorum.
-        let left = until(async || member_remove(cluster.client(leader), ids[dead].unwrap()).await.ok()).await;
+        let left = until(async || member_remove(cluster.client(leader), cluster.ids[dead]).await.ok()).await;
         assert_eq!(left.members.len(), 2);
     });
     let cluster = Cluster::start("r8lone", 1, &[]);
     block_on(async {
-        let [first, second] = [MemberSpec::new("r8lone", "a"), MemberSpec::new("r8lone", "b")];
+        let [first, second] = [new_launch("r8lone", "a"), new_launch("r8lone", "b")];
         member_add(cluster.client(0), &first.peer_url(), true).await.unwrap();
         let refused = member_add(cluster.client(0), &second.peer_url(), true).await.unwrap_err();
         assert_eq!(refused, "9 etcdserver: too many learner members in cluster");
-        let id = cluster.ids().await[0].unwrap();
+        let id = cluster.ids[0];
         let refused = member_remove(cluster.client(0), id).await.unwrap_err();
         assert_eq!(refused, "2 etcdserver: re-configuration failed due to not enough started members");
     });
 }
 
 /// Asserts that a learner refuses every method except Range, Status and Snapshot.
-async fn assert_learner_refuses_methods(learner: &MemberSpec) {
+async fn assert_learner_refuses_methods(learner: &Launch) {
     let client = Client::connect(learner.client).await;
     let mut refused = 0;
     for row in include_str!("../../../../proto/reference/rpcs.tsv").lines().skip(1) {
@@ -208,13 +208,11 @@ async fn assert_learner_refuses_methods(learner: &MemberSpec) {
 }
 
 /// A learner fails the readiness check, so that load balancers send it no clients.
-fn assert_not_ready(learner: &MemberSpec) {
-    let mut socket = TcpStream::connect(learner.client).unwrap();
-    socket.write_all(b"GET /readyz HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
-    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
-    assert!(response.ends_with("[-]non_learner failed: not supported for learner\n\n"), "{response}");
+async fn assert_not_ready(learner: &Launch) {
+    let response = fetch(learner.client, "GET", "/readyz", &[], b"").await;
+    let text = response.text();
+    assert_eq!(response.code, 503, "{text}");
+    assert!(text.ends_with("[-]non_learner failed: not supported for learner\n\n"), "{text}");
 }
 
 #[test]
@@ -224,8 +222,8 @@ fn m9_a_learner_catches_up_and_is_promoted() {
         for at in 0..20 {
             put(cluster.client(0), &format!("key{at}"), "1").await.unwrap();
         }
-        let spec = MemberSpec::new("m9", "learner");
-        let added = member_add(cluster.client(0), &spec.peer_url(), true).await.unwrap();
+        let launch = new_launch("m9", "learner");
+        let added = member_add(cluster.client(0), &launch.peer_url(), true).await.unwrap();
         let id = added.member.unwrap().id;
         let path = "/etcdserverpb.Cluster/MemberPromote";
         let request = pb::MemberPromoteRequest { id };
@@ -233,18 +231,18 @@ fn m9_a_learner_catches_up_and_is_promoted() {
         let not_ready = "9 etcdserver: can only promote a learner member which is in sync with leader";
         assert_eq!(refused.unwrap_err(), not_ready);
 
-        let initial_cluster = initial_cluster_of(cluster.specs.iter().chain([&spec]));
-        let learner = spec.spawn(&initial_cluster, &["--initial-cluster-state=existing"]);
+        let initial_cluster = initial_cluster_of(cluster.launches.iter().chain([&launch]));
+        let learner = launch.spawn_in(&initial_cluster, &["--initial-cluster-state=existing"]);
         learner.wait_until_ready();
-        let refused = get(spec.client, "key1").await.unwrap_err();
+        let refused = get(launch.client, "key1").await.unwrap_err();
         assert_eq!(refused, "9 etcdserver: rpc not supported for learner", "R14");
-        assert!(put(spec.client, "key1", "2").await.unwrap_err().contains("not supported for learner"));
-        assert_learner_refuses_methods(&spec).await;
-        assert_not_ready(&spec);
+        assert!(put(launch.client, "key1", "2").await.unwrap_err().contains("not supported for learner"));
+        assert_learner_refuses_methods(&launch).await;
+        assert_not_ready(&launch).await;
         let local = pb::RangeRequest { key: "key1".into(), serializable: true, ..Default::default() };
         until(async || {
             let response: pb::RangeResponse =
-                call(spec.client, "/etcdserverpb.KV/Range", &local).await.unwrap();
+                call(launch.client, "/etcdserverpb.KV/Range", &local).await.unwrap();
             (response.count == 1).then_some(())
         })
         .await;
@@ -254,7 +252,7 @@ fn m9_a_learner_catches_up_and_is_promoted() {
         assert!(promoted.members.iter().all(|member| !member.is_learner), "{promoted:?}");
         let refused = call::<_, pb::MemberPromoteResponse>(cluster.client(0), path, &request).await;
         assert_eq!(refused.unwrap_err(), "9 etcdserver: can only promote a learner member");
-        until(async || put(spec.client, "key1", "2").await.ok()).await;
+        until(async || put(launch.client, "key1", "2").await.ok()).await;
         assert_eq!(get(cluster.client(0), "key1").await.unwrap().as_deref(), Some("2"));
         learner.signal(Signal::TERM);
         assert_eq!(learner.wait().0, TERMINATED);

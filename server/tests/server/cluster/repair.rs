@@ -21,8 +21,8 @@ fn a_watcher_of_a_damaged_member_gets_every_event() {
             client.put(&format!("k{}", n % 50), value(n)).await;
         }
     });
-    cluster.members[2].take().unwrap().stop();
-    let path = cluster.specs[2].dir.join("member/snap/db");
+    cluster.stop(2);
+    let path = cluster.launches[2].data_dir().join("member/snap/db");
     let mut bytes = std::fs::read(&path).unwrap();
     for at in 0..bytes.len() {
         if bytes[at..].starts_with(b"value-") {

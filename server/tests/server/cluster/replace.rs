@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use trilith_testkit::{Process, free_address, real_etcd};
 
 use super::join::{NAMES, join_flag, voters};
-use crate::support::cluster::{Cluster, MemberSpec, get, put, until};
-use crate::support::{Member, block_on, spawn_command};
+use crate::support::cluster::{Cluster, Launch, get, new_launch, put, until};
+use crate::support::{Member, block_on, etcd_binary, spawn_command};
 
-fn replace(cluster: &Cluster, endpoint: usize, old: &str, new: &MemberSpec) -> Command {
-    let mut command = Command::new(Path::new(env!("CARGO_BIN_EXE_etcd")).with_file_name("etcdctl"));
+fn replace(cluster: &Cluster, endpoint: usize, old: &str, new: &Launch) -> Command {
+    let mut command = Command::new(etcd_binary().with_file_name("etcdctl"));
     command.env_clear().arg(format!("--endpoints={}", cluster.client(endpoint)));
     command.args(["member", "replace", old, "--peer-urls", &new.peer_url()]);
     command
@@ -27,7 +27,7 @@ fn run(command: &mut Command, code: i32) -> String {
 }
 
 /// Runs the command until it has printed the new member's settings, kills it, and starts that member with them.
-fn start_as_printed(mut command: Command, new: &MemberSpec) -> Member {
+fn start_as_printed(mut command: Command, new: &Launch) -> Member {
     let mut tool = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let lines: Vec<_> =
         BufReader::new(tool.stdout.take().unwrap()).lines().take(4).map(Result::unwrap).collect();
@@ -50,7 +50,7 @@ fn a_running_leader_is_moved_although_the_tool_is_killed_at_each_step() {
     block_on(put(cluster.client(0), "key", "kept")).unwrap();
     let leader = block_on(cluster.leader());
     let (before, other) = (voters(cluster.client(0), &NAMES), (leader + 1) % 3);
-    let new = MemberSpec::new("replace-moved", "unused");
+    let new = new_launch("replace-moved", "unused");
     let command = |endpoint| replace(&cluster, endpoint, NAMES[leader], &new);
 
     let plan = run(command(leader).arg("--dry-run"), 0);
@@ -58,8 +58,8 @@ fn a_running_leader_is_moved_although_the_tool_is_killed_at_each_step() {
     assert_eq!(verbs, ["Add", "Wait", "Promote", "Move", "Remove"], "{plan}");
     for (old, urls, error) in [
         ("infra9", &new, "no member has the name or ID \"infra9\""),
-        (NAMES[leader], &cluster.specs[other], "has these peer URLs"),
-        (&format!("{:x}", before[leader]), &cluster.specs[leader], "is running at these peer URLs"),
+        (NAMES[leader], &cluster.launches[other], "has these peer URLs"),
+        (&format!("{:x}", before[leader]), &cluster.launches[leader], "is running at these peer URLs"),
     ] {
         let text = run(&mut replace(&cluster, other, old, urls), 1);
         assert!(text.contains(error), "{text}");
@@ -84,9 +84,9 @@ fn a_lost_member_is_removed_first_and_replaced_at_its_own_url() {
     let mut cluster = Cluster::start("replace-lost", 3, &[]);
     let before = voters(cluster.client(0), &NAMES);
     cluster.kill(2);
-    std::fs::remove_dir_all(&*cluster.specs[2].dir).unwrap();
+    std::fs::remove_dir_all(cluster.launches[2].data_dir()).unwrap();
     voters(cluster.client(0), &NAMES);
-    let command = || replace(&cluster, 0, NAMES[2], &cluster.specs[2]);
+    let command = || replace(&cluster, 0, NAMES[2], &cluster.launches[2]);
 
     let (began, tool) = (Instant::now(), Process::spawn(command()));
     let lines = tool.wait_for(&format!("Remove member {:x}", before[2]));
@@ -98,7 +98,7 @@ fn a_lost_member_is_removed_first_and_replaced_at_its_own_url() {
     assert!(!lines.concat().contains("Add the new member"), "{lines:?}");
     tool.wait_for("Add the new member");
     drop(tool);
-    let _new = start_as_printed(command(), &cluster.specs[2]);
+    let _new = start_as_printed(command(), &cluster.launches[2]);
     assert!(run(&mut command(), 0).contains("Done: member"));
 
     let after = voters(cluster.client(2), &NAMES);
@@ -108,13 +108,13 @@ fn a_lost_member_is_removed_first_and_replaced_at_its_own_url() {
 }
 
 /// The tool reaches only the leader, as through a port forward. The old member restarts while the tool runs.
-fn replace_a_member_that_only_the_cluster_reaches(test: &str, program: &Path) {
-    let spec = |name| MemberSpec { program: program.to_owned(), ..MemberSpec::new(test, name) };
+fn replace_a_member_that_only_the_cluster_reaches(test: &str, binary: &Path) {
+    let launch = |name| Launch { binary: binary.to_owned(), ..new_launch(test, name) };
     let unreachable = format!("--advertise-client-urls=http://{}", free_address());
-    let mut cluster = Cluster::start_with(NAMES.map(spec).into(), &[&unreachable]);
+    let mut cluster = Cluster::start_with(NAMES.map(launch).into(), &[&unreachable]);
     let leader = block_on(cluster.leader());
     let (before, old) = (voters(cluster.client(0), &NAMES), (leader + 1) % 3);
-    let new = MemberSpec::new(&format!("{test}-new"), NAMES[old]);
+    let new = new_launch(&format!("{test}-new"), NAMES[old]);
 
     let plan = run(replace(&cluster, leader, NAMES[old], &new).arg("--dry-run"), 0);
     let reason =
@@ -129,7 +129,7 @@ fn replace_a_member_that_only_the_cluster_reaches(test: &str, program: &Path) {
     assert!(lines.contains(&reason) && !lines.contains("Remove"), "{lines}");
 
     // The new member has the old one's name, and its usual flags.
-    let _new = new.spawn_with(&[&join_flag(&cluster.specs)]);
+    let _new = new.spawn_with(&[&join_flag(&cluster.launches)]);
     let (code, lines) = tool.wait();
     assert_eq!(code, Some(0), "{lines:#?}");
     let after = voters(new.client, &NAMES);
@@ -138,7 +138,7 @@ fn replace_a_member_that_only_the_cluster_reaches(test: &str, program: &Path) {
 
 #[test]
 fn a_member_keeps_its_vote_although_it_restarts_and_the_tool_cannot_reach_it() {
-    replace_a_member_that_only_the_cluster_reaches("replace-view", Path::new(env!("CARGO_BIN_EXE_etcd")));
+    replace_a_member_that_only_the_cluster_reaches("replace-view", &etcd_binary());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn an_etcd_member_keeps_its_vote_although_it_restarts_and_the_tool_cannot_reach_
 #[test]
 fn a_sole_member_is_moved_through_its_own_endpoint() {
     let cluster = Cluster::start("replace-sole", 1, &[]);
-    let (before, new) = (voters(cluster.client(0), &NAMES[..1]), MemberSpec::new("replace-sole", "unused"));
+    let (before, new) = (voters(cluster.client(0), &NAMES[..1]), new_launch("replace-sole", "unused"));
     let _new = start_as_printed(replace(&cluster, 0, NAMES[0], &new), &new);
     Process::spawn(replace(&cluster, 0, NAMES[0], &new)).wait_for("Done: member");
     assert_ne!(voters(new.client, &NAMES[..1]), before);

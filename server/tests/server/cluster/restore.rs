@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use trilith_testkit::{TempDir, free_address};
 
 use super::join::{NAMES, voters};
-use crate::support::cluster::{Cluster, MemberSpec, TOKEN, get, put, until};
+use crate::support::cluster::{Cluster, TOKEN, get, new_launch, put, until};
 use crate::support::{Member, block_on};
 
 const REFUSAL: &str = "refusing a peer that has another history";
@@ -57,7 +57,7 @@ impl Site {
     }
 
     fn member_dir(&self, at: usize) -> PathBuf {
-        self.cluster.specs[at].dir.join("member")
+        self.cluster.launches[at].data_dir().join("member")
     }
 
     fn write(&self, at: usize, value: &str) {
@@ -70,13 +70,14 @@ impl Site {
 
     fn spawn(&mut self, at: usize, flags: &[&str]) -> &Member {
         self.cluster.kill(at);
-        let member = self.cluster.specs[at].spawn(&self.cluster.initial_cluster, flags);
+        let member = self.cluster.spawn(at, flags);
         self.cluster.members[at].insert(member)
     }
 
     /// Starts a member with the flags of the StatefulSet.
     fn spawn_pod(&mut self, at: usize, flags: &[&str]) -> &Member {
-        let urls: Vec<_> = self.cluster.specs.iter().map(|spec| format!("http://{}", spec.client)).collect();
+        let urls: Vec<_> =
+            self.cluster.launches.iter().map(|launch| format!("http://{}", launch.client)).collect();
         self.spawn(at, &[&["--trilith-bootstrap", "--trilith-join", &urls.join(",")], flags].concat())
     }
 
@@ -90,10 +91,11 @@ impl Site {
     }
 
     fn restore(&self, at: usize, flags: &[&str]) {
-        let (spec, snapshot) = (&self.cluster.specs[at], self.snapshot());
-        let member = ["--name", &spec.name, "--initial-advertise-peer-urls", &spec.peer_url()];
-        let cluster = ["--initial-cluster", &self.cluster.initial_cluster, "--initial-cluster-token", TOKEN];
-        let command = ["snapshot", "restore", &snapshot, "--data-dir", spec.dir.to_str().unwrap()];
+        let (launch, snapshot) = (&self.cluster.launches[at], self.snapshot());
+        let member = ["--name", &launch.name, "--initial-advertise-peer-urls", &launch.peer_url()];
+        let cluster = ["--initial-cluster", self.cluster.initial_cluster(), "--initial-cluster-token", TOKEN];
+        let dir = launch.data_dir();
+        let command = ["snapshot", "restore", &snapshot, "--data-dir", dir.to_str().unwrap()];
         run("etcdutl", &[&command[..], &member, &cluster, flags].concat());
     }
 
@@ -190,10 +192,10 @@ fn an_empty_cluster_gives_way_when_the_volumes_return() {
 fn a_sole_founder_that_lost_its_volume_does_not_found_again() {
     let mut site = Site::new("restore-sole", 1);
     let join = format!("--trilith-join={}", site.cluster.client(0));
-    let spec = MemberSpec::new("restore-sole", NAMES[1]);
-    let second = spec.spawn_with(&[&join]);
+    let launch = new_launch("restore-sole", NAMES[1]);
+    let second = launch.spawn_with(&[&join]);
     second.wait_until_ready();
-    site.cluster.specs.push(spec);
+    site.cluster.launches.push(launch);
     voters(site.cluster.client(0), &NAMES[..2]);
 
     // The other member cannot reach it, but answers at its join URL.
@@ -203,7 +205,7 @@ fn a_sole_founder_that_lost_its_volume_does_not_found_again() {
 
     // The other member has restarted, and serves no client without a quorum.
     drop(second);
-    let second = site.cluster.specs[1].spawn_with(&[&join]);
+    let second = site.cluster.launches[1].spawn_with(&[&join]);
     second.wait_for("opened the data directory");
     assert_says(site.spawn_pod(0, &[]), "dials this member");
 
@@ -214,7 +216,7 @@ fn a_sole_founder_that_lost_its_volume_does_not_found_again() {
 #[test]
 fn an_emptied_voter_does_not_elect_a_lagging_one() {
     let mut site = Site::new("restore-voter", 3);
-    site.cluster.members[1].take().unwrap().stop();
+    site.cluster.stop(1);
     site.write(0, "only copy");
     site.stop_all();
     site.wipe(2);
@@ -234,7 +236,7 @@ fn a_member_stops_when_its_files_are_removed() {
         ["", "wal", "snap/db", "wal/0000000000000000-0000000000000000.wal"].iter().enumerate()
     {
         let mut cluster = Cluster::start(&format!("restore-removed-{number}"), 1, &[]);
-        let dir = &cluster.specs[0].dir;
+        let dir = cluster.launches[0].data_dir();
         std::fs::rename(dir.join("member").join(path), dir.join("gone")).unwrap();
         let member = cluster.members[0].take().unwrap();
         assert_says(&member, "was removed or replaced");

@@ -3,12 +3,14 @@
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use trilith_testkit::{Rng, free_address};
+use tokio::sync::watch;
+use trilith_testkit::Rng;
 
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, alarms, get, hash, put, until};
-use crate::support::peers::{Faults, Proxy};
+use crate::support::cluster::{Cluster, alarms, get, hash, new_launches, put, until};
+use crate::support::peers::{Faults, relay_all};
 
 fn flip(path: &Path, offset: u64) {
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
@@ -18,7 +20,7 @@ fn flip(path: &Path, offset: u64) {
 }
 
 fn segment(cluster: &Cluster, seq: u64) -> PathBuf {
-    cluster.specs[0].dir.join(format!("member/wal/{seq:016x}-0000000000000000.wal"))
+    cluster.launches[0].data_dir().join(format!("member/wal/{seq:016x}-0000000000000000.wal"))
 }
 
 /// Flips a bit of the log entry that has this value.
@@ -34,7 +36,7 @@ fn write(cluster: &Cluster, at: usize, value: &str) -> i64 {
 /// Returns the lines that the member has logged up to the end of its repair.
 fn assert_repaired(cluster: &mut Cluster, source: &str) -> Vec<String> {
     let revision = write(cluster, 1, source);
-    let member = cluster.specs[0].spawn(&cluster.initial_cluster, &[]);
+    let member = cluster.spawn(0, &[]);
     let lines = member.wait_for("repaired the data directory from a peer");
     let line = lines.last().unwrap();
     assert!(line.contains(&format!(r#""source":"{source}""#)), "{line}");
@@ -52,14 +54,14 @@ fn assert_repaired(cluster: &mut Cluster, source: &str) -> Vec<String> {
 fn a_damaged_log_and_a_damaged_store_are_repaired_at_startup() {
     let mut cluster = Cluster::start("rescue", 3, &[]);
     write(&cluster, 0, "precious");
-    cluster.members[0].take().unwrap().stop();
+    cluster.stop(0);
     damage_entry(&segment(&cluster, 0), "precious");
     assert_repaired(&mut cluster, "entries");
     assert!(segment(&cluster, 0).with_extension("wal.broken").exists());
 
     // Both meta pages, and the log's only copy of the ids.
     cluster.kill(0);
-    let store = cluster.specs[0].dir.join("member/snap/db");
+    let store = cluster.launches[0].data_dir().join("member/snap/db");
     (100..40_000).step_by(1000).for_each(|offset| flip(&store, offset));
     flip(&segment(&cluster, 1), 40);
     assert_repaired(&mut cluster, "store");
@@ -67,32 +69,21 @@ fn a_damaged_log_and_a_damaged_store_are_repaired_at_startup() {
     assert!(!segment(&cluster, 0).with_extension("wal.broken").exists());
 }
 
-/// Puts a proxy with these faults in front of a member's peer port. It runs until the returned sender is dropped.
-fn proxy_peer_port(spec: &mut MemberSpec, faults: Faults) -> tokio::sync::oneshot::Sender<()> {
-    let listener = free_address();
-    let (started, address) = std::sync::mpsc::channel();
-    let (running, stopped) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let proxy = Proxy::new(listener).await;
-            proxy.faults.send_replace(faults);
-            started.send(proxy.address).unwrap();
-            let _ = stopped.await;
-        });
-    });
-    (spec.peer, spec.peer_listener) = (address.recv().unwrap(), Some(listener));
-    running
-}
-
 /// No connection carries the whole store, so only a transfer that resumes can complete.
 #[test]
 fn an_interrupted_transfer_of_a_store_resumes() {
     const CUT_BYTES: usize = 2 << 20;
     let faults = Faults { head: "POST /raft/rescue/store", cut_after: Some(CUT_BYTES), ..Faults::default() };
-    let mut specs = Vec::from_iter((0..3).map(|at| MemberSpec::new("repair-resumes", &format!("infra{at}"))));
-    let _proxies = Vec::from_iter(specs[1..].iter_mut().map(|spec| proxy_peer_port(spec, faults.clone())));
-    let mut cluster = Cluster::start_with(specs, &[]);
+    let mut launches = new_launches("repair-resumes", 3);
+    for launch in &mut launches[1..] {
+        let faults = watch::Sender::new(faults.clone());
+        launch
+            .proxy_peer_port(async move |port, to| {
+                relay_all(port, to.peer, faults.subscribe(), Arc::default()).await
+            })
+            .unwrap();
+    }
+    let mut cluster = Cluster::start_with(launches, &[]);
 
     // At least 7 MB after compression.
     let mut rng = Rng::new(1);
@@ -100,8 +91,8 @@ fn an_interrupted_transfer_of_a_store_resumes() {
         let value = String::from_iter(rng.bytes(512 << 10).iter().map(|byte| char::from(b'a' + byte % 26)));
         write(&cluster, 0, &value);
     }
-    cluster.members[0].take().unwrap().stop();
-    let snap_dir = cluster.specs[0].dir.join("member/snap");
+    cluster.stop(0);
+    let snap_dir = cluster.launches[0].data_dir().join("member/snap");
     (100..40_000).step_by(1000).for_each(|offset| flip(&snap_dir.join("db"), offset));
     let lines = assert_repaired(&mut cluster, "store");
 
@@ -122,7 +113,7 @@ fn a_peer_resumes_only_the_store_whose_prefix_the_member_has() {
     let stopped = block_on(cluster.status(1)).header.unwrap();
     cluster.kill(1);
     let fetch = |headers: &str| {
-        let mut stream = std::net::TcpStream::connect(cluster.specs[0].peer).unwrap();
+        let mut stream = std::net::TcpStream::connect(cluster.launches[0].peer).unwrap();
         let request = format!(
             "POST /raft/rescue/store HTTP/1.1\r\nHost: peer\r\nConnection: close\r\nX-Server-Version: 3.7.0\r\n\
              X-Etcd-Cluster-Id: {:x}\r\nX-Server-From: {:x}\r\n{headers}\r\n",
@@ -162,14 +153,15 @@ fn a_peer_resumes_only_the_store_whose_prefix_the_member_has() {
 fn without_peers_the_member_exits_and_leaves_its_log_unchanged() {
     let mut cluster = Cluster::start("rescue-alone", 3, &[]);
     write(&cluster, 0, "precious");
-    cluster.members[0].take().unwrap().stop();
+    cluster.stop(0);
     (1..3).for_each(|at| cluster.kill(at));
     damage_entry(&segment(&cluster, 0), "precious");
     let before = std::fs::read(segment(&cluster, 0)).unwrap();
     let flags = ["--heartbeat-interval=5", "--election-timeout=25"];
-    let (code, lines) = cluster.specs[0].spawn(&cluster.initial_cluster, &flags).wait();
+    let (code, lines) = cluster.spawn(0, &flags).wait();
     assert_eq!(code, Some(1));
-    for part in ["is damaged at offset", "No peer could repair this member", &cluster.specs[2].peer_url()] {
+    for part in ["is damaged at offset", "No peer could repair this member", &cluster.launches[2].peer_url()]
+    {
         assert!(lines.last().unwrap().contains(part), "{part}: {lines:#?}");
     }
     assert!(std::fs::read(segment(&cluster, 0)).unwrap() == before);
@@ -179,7 +171,7 @@ fn without_peers_the_member_exits_and_leaves_its_log_unchanged() {
 fn only_stopped_members_of_the_cluster_are_served() {
     let mut cluster = Cluster::start("rescue-strangers", 2, &[]);
     let [own, other] = [0, 1].map(|at| block_on(cluster.status(at)).header.unwrap());
-    let (server, address) = (cluster.members[0].take().unwrap(), cluster.specs[0].peer);
+    let (server, address) = (cluster.members[0].take().unwrap(), cluster.launches[0].peer);
     let status = |what: &str, cluster_id: u64, from: u64| {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         let request = format!(

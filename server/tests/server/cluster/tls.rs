@@ -8,18 +8,21 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
-use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_proto::etcdserverpb as pb;
 use trilith_tls::{Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, unchanged};
-use crate::support::cluster::{Cluster, MemberSpec, TOKEN, alarms, alter_value, get, put, until};
+use crate::support::cluster::{Cluster, Launch, alarms, alter_value, get, new_launches, put, strs, until};
 use crate::support::{Client, block_on, new_data_dir, spawn};
 
 /// Prepares three members with custom peer URLs.
-fn prepare(name: &str, url: impl Fn(&MemberSpec) -> String) -> Cluster {
-    let mut specs = MemberSpec::numbered(name, 3);
-    specs.iter_mut().for_each(|spec| spec.custom_peer_url = Some(url(spec)));
-    Cluster::new(specs)
+fn prepare(name: &str, url: impl Fn(&Launch) -> String) -> Cluster {
+    let mut launches = new_launches(name, 3);
+    for launch in &mut launches {
+        launch.custom_peer_url = Some(url(launch));
+        launch.flags = vec![format!("--listen-peer-urls={}", url(launch))];
+    }
+    Cluster::new(launches)
 }
 
 /// Asserts that a write through any member is visible on all.
@@ -27,8 +30,8 @@ async fn assert_replicates(cluster: &Cluster) {
     let key = "key";
     for writer in 0..3 {
         let value = writer.to_string();
-        put(cluster.specs[writer].client, key, &value).await.unwrap();
-        for reader in &cluster.specs {
+        put(cluster.launches[writer].client, key, &value).await.unwrap();
+        for reader in &cluster.launches {
             assert_eq!(get(reader.client, key).await.unwrap().as_ref(), Some(&value));
         }
     }
@@ -81,7 +84,7 @@ impl Certificates {
 
 #[test]
 fn members_verify_each_other_and_reload_certificates() {
-    let cluster = prepare("peer-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("peer-tls", |launch| format!("https://{}", launch.peer));
     let files = Certificates::new("peer-tls");
     let mut members = cluster.run_all(|at| files.flags(at));
     block_on(assert_replicates(&cluster));
@@ -89,13 +92,13 @@ fn members_verify_each_other_and_reload_certificates() {
     // A wrong common name is refused in both directions.
     drop(members.pop());
     files.files.pair("infra2", &files.pair("mallory", 20));
-    let mallory = cluster.spawn(2, &files.flags(2));
+    let mallory = cluster.spawn(2, &strs(&files.flags(2)));
     for member in &members {
         let lines = member.wait_for("rejected connection on peer endpoint");
         assert!(lines.last().unwrap().contains("client certificate authentication failed"), "{lines:#?}");
     }
     block_on(async {
-        until(async || put(cluster.specs[0].client, "without", "1").await.ok()).await;
+        until(async || put(cluster.launches[0].client, "without", "1").await.ok()).await;
     });
     // With a valid certificate the member rejoins, without any restart.
     files.files.pair("infra2", &files.pair("peer", 21));
@@ -107,14 +110,14 @@ fn members_verify_each_other_and_reload_certificates() {
     files.files.put("crl.pem", files.authority.revoke(&[21]).0);
     block_on(async {
         // The files are reloaded at most once a second.
-        for spec in &cluster.specs[..2] {
-            while members_at(spec.peer, &files.dialing(2)).await.is_ok() {}
+        for launch in &cluster.launches[..2] {
+            while members_at(launch.peer, &files.dialing(2)).await.is_ok() {}
         }
     });
     for member in &members {
         member.wait_for("transport: certificate revoked");
     }
-    let revoked = cluster.spawn(2, &files.flags(2));
+    let revoked = cluster.spawn(2, &strs(&files.flags(2)));
     for member in &members {
         member.wait_for("transport: certificate revoked");
     }
@@ -126,44 +129,42 @@ fn members_verify_each_other_and_reload_certificates() {
 /// Hash requests use the same TLS settings as other peer traffic.
 #[test]
 fn corruption_checks_work_over_tls() {
-    let cluster = prepare("corrupt-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("corrupt-tls", |launch| format!("https://{}", launch.peer));
     let files = Certificates::new("corrupt-tls");
     let flags = |at| [files.flags(at), vec!["--corrupt-check-time=200ms".to_owned()]].concat();
     let mut members = cluster.run_all(flags);
     block_on(assert_replicates(&cluster));
     let last = members.pop().unwrap();
     last.stop();
-    alter_value(&cluster.specs[2].dir, "key");
+    alter_value(&cluster.launches[2].data_dir(), "key");
 
     // The initial check makes the diverged member exit.
     let gate = "--feature-gates=InitialCorruptCheck=true".to_owned();
-    let (code, lines) = cluster.spawn(2, &[flags(2), vec![gate]].concat()).wait();
+    let (code, lines) = cluster.spawn(2, &strs(&[flags(2), vec![gate]].concat())).wait();
     assert_eq!(code, Some(1), "{lines:#?}");
     assert!(lines.last().unwrap().contains("found data inconsistency with peers"), "{lines:#?}");
 
-    let _altered = cluster.spawn(2, &flags(2));
+    let _altered = cluster.spawn(2, &strs(&flags(2)));
     block_on(async {
-        let raised =
-            until(async || Some(alarms(cluster.specs[0].client).await).filter(|raised| !raised.is_empty()));
-        let corrupt = pb::AlarmMember {
-            member_id: ids::member_id(&[cluster.specs[2].peer_url()], TOKEN, None),
-            alarm: pb::AlarmType::Corrupt as i32,
-        };
+        let raised = until(async || {
+            Some(alarms(cluster.launches[0].client).await).filter(|raised| !raised.is_empty())
+        });
+        let corrupt = pb::AlarmMember { member_id: cluster.ids[2], alarm: pb::AlarmType::Corrupt as i32 };
         assert_eq!(raised.await, [corrupt]);
     });
 }
 
 #[test]
 fn repairs_work_over_tls() {
-    let cluster = prepare("repair-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("repair-tls", |launch| format!("https://{}", launch.peer));
     let files = Certificates::new("repair-tls");
     let mut members = cluster.run_all(|at| files.flags(at));
-    block_on(put(cluster.specs[2].client, "damaged", "precious")).unwrap();
+    block_on(put(cluster.launches[2].client, "damaged", "precious")).unwrap();
     // The damaged page must not be a root: the member would open its previous checkpoint instead.
     for _ in 0..30 {
-        block_on(put(cluster.specs[2].client, "filler", &"x".repeat(300))).unwrap();
+        block_on(put(cluster.launches[2].client, "filler", &"x".repeat(300))).unwrap();
     }
-    let store = cluster.specs[2].dir.join("member/snap/db");
+    let store = cluster.launches[2].data_dir().join("member/snap/db");
     // A page is fetched while the member runs. Without its meta pages, the whole store is fetched at startup.
     for (whole, done) in [(false, "the database file is intact again"), (true, "repaired the data directory")]
     {
@@ -175,9 +176,9 @@ fn repairs_work_over_tls() {
             }
         }
         std::fs::write(&store, bytes).unwrap();
-        members.push(cluster.spawn(2, &files.flags(2)));
+        members.push(cluster.spawn(2, &strs(&files.flags(2))));
         members[2].wait_for(done);
-        let value = block_on(until(async || get(cluster.specs[2].client, "damaged").await.ok()));
+        let value = block_on(until(async || get(cluster.launches[2].client, "damaged").await.ok()));
         assert_eq!(value.unwrap(), "precious");
     }
 }
@@ -196,7 +197,7 @@ async fn members_at(peer: SocketAddr, settings: &Settings) -> std::io::Result<Ve
 
 #[test]
 fn the_peer_port_refuses_clients_without_a_certificate() {
-    let cluster = prepare("peer-tls-stranger", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("peer-tls-stranger", |launch| format!("https://{}", launch.peer));
     let files = Certificates::new("peer-tls-stranger");
     let skip = |at| (at == 1).then(|| "--peer-skip-client-san-verification".to_owned());
     let members = cluster.run_all(|at| files.flags(at).into_iter().chain(skip(at)).collect());
@@ -205,40 +206,40 @@ fn the_peer_port_refuses_clients_without_a_certificate() {
     let elsewhere = Settings { cert_file, key_file, ..files.dialing(0) };
     let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
     block_on(async {
-        members_at(cluster.specs[0].peer, &anonymous).await.unwrap_err();
-        let response = members_at(cluster.specs[0].peer, &files.dialing(0)).await.unwrap();
+        members_at(cluster.launches[0].peer, &anonymous).await.unwrap_err();
+        let response = members_at(cluster.launches[0].peer, &files.dialing(0)).await.unwrap();
         assert!(response.starts_with(b"HTTP/1.1 200 OK"), "{:?}", String::from_utf8_lossy(&response));
     });
     let lines = members[0].wait_for("rejected connection on peer endpoint");
     assert!(lines.last().unwrap().contains("tls: client didn't provide a certificate"), "{lines:#?}");
     // A certificate for another address is refused too, unless SAN verification is off.
     block_on(async {
-        members_at(cluster.specs[0].peer, &elsewhere).await.unwrap_err();
-        members_at(cluster.specs[1].peer, &elsewhere).await.unwrap();
+        members_at(cluster.launches[0].peer, &elsewhere).await.unwrap_err();
+        members_at(cluster.launches[1].peer, &elsewhere).await.unwrap();
     });
     members[0].wait_for("x509: certificate is valid for 10.9.9.9, not 127.0.0.1");
 }
 
 /// A put over TLS at a client port.
-async fn put_over_tls(spec: &MemberSpec, settings: &Settings) -> Result<(), String> {
+async fn put_over_tls(launch: &Launch, settings: &Settings) -> Result<(), String> {
     let source = Source::open(Settings { alpn: vec![b"h2".to_vec()], ..settings.clone() }).unwrap();
     let connector = TlsConnector::from(source.current(Instant::now()).client);
-    let name = spec.client.ip().to_string().try_into().unwrap();
-    let socket = TcpStream::connect(spec.client).await.unwrap();
+    let name = launch.client.ip().to_string().try_into().unwrap();
+    let socket = TcpStream::connect(launch.client).await.unwrap();
     let tls = connector.connect(name, socket).await.map_err(|error| error.to_string())?;
     let client = Client::over(tls).await.map_err(|error| error.to_string())?;
     client.try_put("key").await.map_err(|error| error.to_string())
 }
 
 /// Flags for a client port with TLS.
-fn secure_clients(spec: &MemberSpec) -> Vec<String> {
-    let url = format!("https://{}", spec.client);
+fn secure_clients(launch: &Launch) -> Vec<String> {
+    let url = format!("https://{}", launch.client);
     vec![format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}")]
 }
 
 #[test]
 fn clients_and_peers_use_mutual_tls() {
-    let cluster = prepare("r2-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("r2-tls", |launch| format!("https://{}", launch.peer));
     let files = Certificates::new("r2-tls");
     let _members = cluster.run_all(|at| {
         let file = |flag: &str, name: &str| format!("--{flag}={}", files.files.path(name).display());
@@ -248,30 +249,30 @@ fn clients_and_peers_use_mutual_tls() {
             file("trusted-ca-file", "ca.pem"),
             "--client-cert-auth".to_owned(),
         ];
-        [files.flags(at), secure_clients(&cluster.specs[at]), own].concat()
+        [files.flags(at), secure_clients(&cluster.launches[at]), own].concat()
     });
     let anonymous = Settings { trusted_ca_file: files.files.path("ca.pem"), ..Settings::default() };
     block_on(async {
-        for spec in &cluster.specs {
-            put_over_tls(spec, &files.dialing(0)).await.unwrap();
-            put_over_tls(spec, &anonymous).await.unwrap_err();
+        for launch in &cluster.launches {
+            put_over_tls(launch, &files.dialing(0)).await.unwrap();
+            put_over_tls(launch, &anonymous).await.unwrap_err();
         }
     });
 }
 
 #[test]
 fn clients_and_peers_use_self_signed_certificates() {
-    let cluster = prepare("r2-auto-tls", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("r2-auto-tls", |launch| format!("https://{}", launch.peer));
     let _members = cluster.run_all(|at| {
         let own = ["--auto-tls", "--peer-auto-tls"].map(str::to_owned);
-        [secure_clients(&cluster.specs[at]), own.to_vec()].concat()
+        [secure_clients(&cluster.launches[at]), own.to_vec()].concat()
     });
     let unverified = Settings { insecure_skip_verify: true, ..Settings::default() };
     block_on(async {
-        for spec in &cluster.specs {
-            put_over_tls(spec, &unverified).await.unwrap();
+        for launch in &cluster.launches {
+            put_over_tls(launch, &unverified).await.unwrap();
             for port in ["client", "peer"] {
-                assert!(spec.dir.join(format!("fixtures/{port}/cert.pem")).exists());
+                assert!(launch.data_dir().join(format!("fixtures/{port}/cert.pem")).exists());
             }
         }
     });
@@ -279,7 +280,7 @@ fn clients_and_peers_use_self_signed_certificates() {
 
 #[test]
 fn an_https_peer_port_needs_a_certificate() {
-    let cluster = prepare("peer-tls-none", |spec| format!("https://{}", spec.peer));
+    let cluster = prepare("peer-tls-none", |launch| format!("https://{}", launch.peer));
     let (code, lines) = cluster.spawn(0, &[]).wait();
     assert_eq!(code, Some(1));
     let expected = "KeyFile and CertFile are not presented";
@@ -290,14 +291,14 @@ fn an_https_peer_port_needs_a_certificate() {
 fn peers_connect_over_unix_sockets() {
     let sockets = Files::new("peer-unix");
     for scheme in ["unix", "unixs"] {
-        let url = |spec: &MemberSpec| format!("{scheme}://{}", sockets.path(&spec.name).display());
+        let url = |launch: &Launch| format!("{scheme}://{}", sockets.path(&launch.name).display());
         let cluster = prepare(&format!("peer-{scheme}"), url);
         let members = cluster.run_all(|_| match scheme {
             "unixs" => vec!["--peer-auto-tls".to_owned()],
             _ => Vec::new(),
         });
         block_on(assert_replicates(&cluster));
-        let path = sockets.path(&cluster.specs[0].name);
+        let path = sockets.path(&cluster.launches[0].name);
         assert!(path.exists());
         for member in members {
             member.stop();

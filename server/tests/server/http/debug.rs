@@ -11,6 +11,7 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::profiles::Profile;
 
+use crate::support::cluster::{Launch, new_launch};
 use crate::support::peers::exchange;
 use crate::support::{Client, block_on, new_data_dir, start};
 
@@ -208,8 +209,13 @@ fn variables_are_served_by_default_and_profiles_are_not() {
 fn go_reads_the_profiles() {
     // Go compiles the tool at its first use, which can take longer than the waits below.
     assert!(Command::new("go").args(["tool", "-n", "pprof"]).output().unwrap().status.success());
-    let dir = new_data_dir("debug-go");
-    let member = start(&dir, &["--enable-pprof"]);
+    // A release build has no function names.
+    let launch = Launch {
+        binary: env!("CARGO_BIN_EXE_etcd").into(),
+        flags: vec!["--enable-pprof".into()],
+        ..new_launch("debug-go", "a")
+    };
+    let member = block_on(launch.start()).unwrap();
     for (name, function) in
         [("profile?seconds=2", "trilith_server::"), ("heap", "trilith_"), ("goroutine", "thread memory")]
     {

@@ -12,8 +12,9 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::free_address;
 
 use crate::authority::{Authority, Files, unchanged};
+use crate::support::cluster::{Cluster, new_launches};
 use crate::support::peers::exchange;
-use crate::support::{Client, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, spawn, start};
+use crate::support::{Client, WAIT_TIMEOUT, block_on, new_data_dir, raise_open_file_limit, start};
 
 const ROWS: &str = include_str!("../../../../proto/reference/http.tsv");
 
@@ -181,20 +182,9 @@ fn health_endpoints_report_alarms() {
 /// With two of three members missing, clients are not served, but the metrics port responds.
 #[test]
 fn health_endpoints_report_a_missing_leader() {
-    let dir = new_data_dir("http-leaderless");
-    let (own, monitoring) = (free_address(), free_address());
-    let (one, other) = (free_address(), free_address());
-    let member = spawn(
-        &dir,
-        &[
-            &format!("--listen-metrics-urls=http://{monitoring}"),
-            &format!("--listen-peer-urls=http://{own}"),
-            &format!("--initial-advertise-peer-urls=http://{own}"),
-            &format!("--initial-cluster=default=http://{own},one=http://{one},other=http://{other}"),
-            "--heartbeat-interval=10",
-            "--election-timeout=50",
-        ],
-    );
+    let (cluster, monitoring) = (Cluster::new(new_launches("http-leaderless", 3)), free_address());
+    let urls = format!("--listen-metrics-urls=http://{monitoring}");
+    let member = cluster.spawn(0, &[&urls, "--heartbeat-interval=10", "--election-timeout=50"]);
     member.wait_for("serving metrics");
     block_on(async {
         let health = fetch(monitoring, "GET", "/health").await;

@@ -11,6 +11,7 @@ use trilith_testkit::{TempDir, free_address};
 use trilith_wal::disk_check::RESULT_FILE;
 
 use crate::authority::{Authority, Files};
+use crate::support::cluster::Cluster;
 use crate::support::peers::{exchange, fetch};
 use crate::support::{Client, block_on, frame, new_data_dir, spawn, start};
 
@@ -389,45 +390,18 @@ async fn calls_without_a_leader_count(client: &Client, address: SocketAddr) {
 
 #[test]
 fn peer_and_snapshot_metrics_are_served() {
-    let dirs = ["one", "two", "three"].map(|name| new_data_dir(&format!("metrics-{name}")));
-    let peers = dirs.each_ref().map(|_| free_address());
-    let cluster =
-        ["one", "two", "three"].iter().zip(&peers).map(|(name, peer)| format!("{name}=http://{peer}"));
-    let cluster = format!("--initial-cluster={}", cluster.collect::<Vec<_>>().join(","));
-    let launch = |n: usize| {
-        let (name, peer) = (["one", "two", "three"][n], peers[n]);
-        let flags = [
-            format!("--name={name}"),
-            format!("--listen-peer-urls=http://{peer}"),
-            format!("--initial-advertise-peer-urls=http://{peer}"),
-            cluster.clone(),
-            "--snapshot-count=10".to_owned(),
-            "--snapshot-catchup-entries=1".to_owned(),
-        ];
-        spawn(&dirs[n], &flags.each_ref().map(String::as_str))
-    };
-    let mut members = [0, 1, 2].map(|n| Some(launch(n)));
-    for member in members.iter().flatten() {
-        member.wait_until_ready();
-    }
+    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
+    let mut cluster = Cluster::start("metrics-peers", 3, &flags);
     block_on(async {
-        let addresses = members.each_ref().map(|member| member.as_ref().unwrap().address);
-        let mut leader = usize::MAX;
-        while leader == usize::MAX {
-            for (n, address) in addresses.iter().enumerate() {
-                if Scrape::fetch(*address).await.value("etcd_server_is_leader") == 1.0 {
-                    leader = n;
-                }
-            }
-        }
+        let (addresses, leader) = (cluster.addresses(), cluster.leader().await);
+        assert_eq!(Scrape::fetch(addresses[leader]).await.value("etcd_server_is_leader"), 1.0);
         let lagging = (leader + 1) % 3;
-        let left = members[lagging].take().unwrap();
-        tokio::task::spawn_blocking(move || left.stop()).await.unwrap();
+        cluster.stop(lagging);
         let client = Client::connect(addresses[leader]).await;
         for n in 0..100 {
             client.put("key", n.to_string()).await;
         }
-        members[lagging] = Some(launch(lagging));
+        cluster.restart(lagging, &flags);
         let sum = |scrape: &Scrape, name: &str| {
             let family = scrape.samples.iter().filter(|(sample, _)| sample.split('{').next() == Some(name));
             family.map(|(_, value)| value).sum::<f64>()
@@ -448,7 +422,7 @@ fn peer_and_snapshot_metrics_are_served() {
         assert!(sum(&scrape, "etcd_network_disconnected_peers_total") >= 1.0);
         assert!(sum(&scrape, "etcd_network_peer_sent_bytes_total") > 0.0);
         assert!(sum(&scrape, "etcd_network_peer_received_bytes_total") > 0.0);
-        let receiver = Scrape::fetch(members[lagging].as_ref().unwrap().address).await;
+        let receiver = Scrape::fetch(addresses[lagging]).await;
         assert!(sum(&receiver, "etcd_network_snapshot_receive_success") >= 1.0);
         assert!(receiver.value("etcd_snap_db_save_total_duration_seconds_count") >= 1.0);
         for row in rows().filter(|row| needs_peers(row[0])) {
@@ -460,7 +434,7 @@ fn peer_and_snapshot_metrics_are_served() {
         // The member publishes its attributes again if the snapshot covers the first attempt.
         assert!([1.0, 2.0].contains(&receiver.value(published)));
         for n in (0..3).filter(|n| *n != leader) {
-            members[n] = None;
+            cluster.kill(n);
         }
         while Scrape::fetch(addresses[leader]).await.value("etcd_server_has_leader") == 1.0 {
             pause().await;

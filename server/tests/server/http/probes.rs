@@ -30,7 +30,7 @@ fn probe(address: SocketAddr, path: &str) -> (u16, String) {
 fn a_probe_that_closes_its_sending_side_is_answered() {
     let monitoring = free_address();
     let cluster = Cluster::start("half-close", 1, &[&format!("--listen-metrics-urls=http://{monitoring}")]);
-    let (client, peer) = (cluster.client(0), cluster.specs[0].peer);
+    let (client, peer) = (cluster.client(0), cluster.launches[0].peer);
     for _ in 0..10 {
         for path in ["/health", "/readyz", "/metrics"] {
             assert_eq!([client, monitoring].map(|address| probe(address, path).0), [200, 200], "{path}");
@@ -93,11 +93,11 @@ fn probes_are_answered_during_a_repair() {
     let mut cluster = Cluster::start("probes-repair", 2, &[]);
     block_on(put(cluster.client(0), "key", "value")).unwrap();
     (0..2).for_each(|at| cluster.kill(at));
-    std::fs::write(cluster.specs[0].dir.join("member/snap/db"), [7; 1 << 16]).unwrap();
+    std::fs::write(cluster.launches[0].data_dir().join("member/snap/db"), [7; 1 << 16]).unwrap();
 
-    let (monitoring, socket) = (free_address(), cluster.specs[0].dir.join("socket"));
+    let (monitoring, socket) = (free_address(), cluster.launches[0].data_dir().join("socket"));
     let urls = format!("--listen-metrics-urls=http://{monitoring},unix://{}", socket.display());
-    let member = cluster.specs[0].spawn(&cluster.initial_cluster, &[&urls, "--election-timeout=5000"]);
+    let member = cluster.spawn(0, &[&urls, "--election-timeout=5000"]);
     member.wait_for("no peer can repair the data directory yet");
     assert_alive_but_not_ready(monitoring, "repairing the data directory from a peer");
     assert!(socket.exists());

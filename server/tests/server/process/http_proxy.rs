@@ -4,14 +4,14 @@ use std::process::Command;
 
 use trilith_testkit::{MockHttpProxy, free_address};
 
-use crate::support::cluster::{MemberSpec, get, put, until};
+use crate::support::cluster::{Launch, get, new_launch, put, until};
 use crate::support::{Client, Member, block_on, new_data_dir, spawn_command, start};
 
 /// Replicates a key between two members. Returns the proxy's requests, and a member's peer address.
 fn replicate(scheme: &str, variable: &str) -> (Vec<String>, String) {
     let proxy = MockHttpProxy::start();
-    let specs = ["a", "b"].map(|name| MemberSpec::new(&format!("{scheme}-proxy"), name));
-    let address = |spec: &MemberSpec| format!("{}.test:{}", spec.name, spec.peer.port());
+    let specs = ["a", "b"].map(|name| new_launch(&format!("{scheme}-proxy"), name));
+    let address = |spec: &Launch| format!("{}.test:{}", spec.name, spec.peer.port());
     let cluster =
         specs.each_ref().map(|spec| format!("{}={scheme}://{}", spec.name, address(spec))).join(",");
     let members: [Member; 2] = specs.each_ref().map(|spec| {
@@ -61,7 +61,7 @@ fn the_grpc_proxy_and_discovery_use_tunnels_of_https_proxy() {
     grpc_proxy.wait_for("started gRPC proxy");
     block_on(async { Client::connect(listen).await.put("/_etcd/registry/t/_config/size", "1").await });
 
-    let spec = MemberSpec::new("tunneled-discovery", "a");
+    let spec = new_launch("tunneled-discovery", "a");
     let mut command = spec.command();
     command.env("HTTPS_PROXY", proxy.url());
     command.args(["--discovery-token=t", &format!("--discovery-endpoints=http://discovery.test:{port}")]);

@@ -204,7 +204,7 @@ fn alarms_are_logged_when_they_are_raised_and_disarmed() {
 #[test]
 fn slow_requests_followers_and_leaders_get_a_line_each() {
     let mut cluster = Cluster::start("log-events", 3, &["--election-timeout=3000"]);
-    let (leader, ids) = block_on(async { (cluster.leader().await, cluster.ids().await) });
+    let leader = block_on(cluster.leader());
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let signal = |at: usize, signal| cluster.members[at].as_ref().unwrap().signal(signal);
     let (leader_process, client) = (cluster.members[leader].as_ref().unwrap(), cluster.client(leader));
@@ -245,14 +245,14 @@ fn slow_requests_followers_and_leaders_get_a_line_each() {
         });
         let lines = leader_process.wait_for("has fallen more than 3 seconds behind");
         done.store(true, Ordering::Relaxed);
-        assert_eq!(json(lines.last().unwrap())["peer-id"], format!("{:x}", ids[lagging].unwrap()));
+        assert_eq!(json(lines.last().unwrap())["peer-id"], format!("{:x}", cluster.ids[lagging]));
     });
     signal(lagging, Signal::CONT);
     let until_then = leader_process.wait_for("follower has caught up");
     assert!(!until_then.iter().any(|line| line.contains("has fallen")), "logged once: {until_then:#?}");
 
     cluster.kill(leader);
-    let old = format!("{:x}", ids[leader].unwrap());
+    let old = format!("{:x}", cluster.ids[leader]);
     for at in others {
         let member = cluster.members[at].as_ref().unwrap();
         // A member that takes the whole election in one step logs one line.

@@ -8,14 +8,14 @@ use std::process::Command;
 use trilith_testkit::free_address;
 
 use crate::support::peers::{HttpResponse, parse};
-use crate::support::{Member, WAIT_TIMEOUT, spawn_command};
+use crate::support::{Member, WAIT_TIMEOUT, etcd_binary, spawn_command};
 
 /// A running proxy. Dropping it kills the process.
 pub(crate) struct ProxyProcess(Member);
 
 /// The command of a proxy that listens at `address` and advertises it.
 pub(super) fn command(address: SocketAddr, endpoints: &[String], flags: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
+    let mut command = Command::new(etcd_binary());
     command.env_clear().args(["grpc-proxy", "start", "--endpoints", &endpoints.join(",")]);
     command.arg(format!("--listen-addr={address}")).arg(format!("--advertise-client-url={address}"));
     command.args(flags);

@@ -16,7 +16,7 @@ use super::watch_support::{
     PROGRESS, WATCH, compact, connect, create, next, prefix, proxy_for, revisions, watch,
 };
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, MemberSpec, call, until};
+use crate::support::cluster::{Cluster, Launch, call, new_launch, until};
 
 const ROUNDS: usize = 8;
 /// Each stream has a watcher for each of these prefixes. Its id is the index.
@@ -100,7 +100,7 @@ async fn read_history(member: SocketAddr, history: &mut Vec<Event>, last: i64) {
     }
 }
 
-fn run(specs: Vec<MemberSpec>) {
+fn run(specs: Vec<Launch>) {
     let mut rng = Rng::new(seed(1));
     let mut cluster = Cluster::start_with(specs, &[]);
     let proxy = proxy_for(&cluster, &[]);
@@ -129,8 +129,7 @@ fn run(specs: Vec<MemberSpec>) {
                     // Each member has its turn, so the one that the proxy uses is among them.
                     cluster.kill(*killed.insert(round / 2 % 3));
                 } else if step == 7 {
-                    let request =
-                        pb::MoveLeaderRequest { target_id: cluster.ids().await[rng.below(3)].unwrap() };
+                    let request = pb::MoveLeaderRequest { target_id: cluster.ids[rng.below(3)] };
                     let leader = cluster.client(cluster.leader().await);
                     // Fails if the leader has just changed anyway.
                     let _ = call::<_, ()>(leader, "/etcdserverpb.Maintenance/MoveLeader", &request).await;
@@ -170,15 +169,13 @@ fn run(specs: Vec<MemberSpec>) {
 
 #[test]
 fn watchers_receive_the_history_through_faults() {
-    run(["a", "b", "c"].map(|name| MemberSpec::new("proxy-watch-history", name)).into());
+    run(["a", "b", "c"].map(|name| new_launch("proxy-watch-history", name)).into());
 }
 
 #[test]
 #[ignore = "needs etcd 3.7"]
 fn watchers_receive_the_history_of_real_etcd_through_faults() {
-    let spec = |name| MemberSpec {
-        program: real_etcd("etcd").unwrap(),
-        ..MemberSpec::new("proxy-watch-history-real", name)
-    };
+    let spec =
+        |name| Launch { binary: real_etcd("etcd").unwrap(), ..new_launch("proxy-watch-history-real", name) };
     run(["a", "b", "c"].map(spec).into());
 }

@@ -14,7 +14,7 @@ pub(super) const PROGRESS: WatchRequest =
     WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) };
 
 pub(super) fn proxy_for(cluster: &Cluster, flags: &[&str]) -> ProxyProcess {
-    let endpoints: Vec<_> = cluster.specs.iter().map(|spec| spec.client.to_string()).collect();
+    let endpoints: Vec<_> = cluster.launches.iter().map(|spec| spec.client.to_string()).collect();
     ProxyProcess::start(&endpoints, flags)
 }
 

@@ -1,8 +1,8 @@
-//! A cluster of member processes, and one-shot gRPC calls to them.
+//! Shorthands around the testkit's cluster, and one-shot gRPC calls to its members.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::ops::{Deref, DerefMut};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,164 +11,104 @@ use prost::Message;
 use trilith_disk::RealDisk;
 use trilith_engine::{Options, Store, TreeId};
 use trilith_proto::{etcdserverpb as pb, mvccpb};
-use trilith_testkit::{Launcher, TempDir, free_address};
+use trilith_testkit::TempDir;
+use trilith_testkit::cluster::{self, Network};
+#[allow(unused_imports, reason = "some test binaries do not name them")]
+pub use trilith_testkit::member::{Launch, TOKEN, initial_cluster_of};
 
-use crate::support::{Client, Member, WAIT_TIMEOUT, io_threads, new_data_dir, spawn_command};
+use crate::support::{Client, Member, WAIT_TIMEOUT, etcd_binary, io_threads};
 
-pub const TOKEN: &str = "group";
-
-/// A member's name, data directory and addresses, which outlive its processes.
-pub struct MemberSpec {
-    pub name: String,
-    pub dir: TempDir,
-    pub client: SocketAddr,
-    pub peer: SocketAddr,
-    /// The real peer listener, if a proxy occupies `peer`.
-    pub peer_listener: Option<SocketAddr>,
-    /// Replaces the plain HTTP URL of `peer`.
-    pub custom_peer_url: Option<String>,
-    /// The server binary.
-    pub program: PathBuf,
+/// Prepares a member of this crate's binary, in a temporary directory.
+pub fn new_launch(test: &str, name: &str) -> Launch {
+    let dir = TempDir::new(&format!("{test}-{name}"));
+    let launch = Launch::new(&etcd_binary(), dir.to_owned(), &[]).unwrap();
+    Launch { name: name.into(), temp_dir: Some(dir.into()), io_threads: vec![io_threads::count()], ..launch }
 }
 
-impl MemberSpec {
-    pub fn new(test: &str, name: &str) -> MemberSpec {
-        MemberSpec {
-            name: name.to_owned(),
-            dir: new_data_dir(&format!("{test}-{name}")),
-            client: free_address(),
-            peer: free_address(),
-            peer_listener: None,
-            custom_peer_url: None,
-            program: env!("CARGO_BIN_EXE_etcd").into(),
-        }
-    }
-
-    /// The members `infra0`, `infra1` and so on.
-    pub fn numbered(test: &str, count: usize) -> Vec<MemberSpec> {
-        (0..count).map(|at| MemberSpec::new(test, &format!("infra{at}"))).collect()
-    }
-
-    pub fn peer_url(&self) -> String {
-        self.custom_peer_url.clone().unwrap_or_else(|| format!("http://{}", self.peer))
-    }
-
-    /// The member's command, without the flags that say how it finds its cluster.
-    pub fn command(&self) -> Command {
-        Launcher::new(&self.program, &self.dir, self.client).in_cluster(&self.name, self.peer)
-    }
-
-    /// Starts the member with a static `--initial-cluster`.
-    pub fn spawn(&self, initial_cluster: &str, flags: &[&str]) -> Member {
-        let bootstrap = ["--initial-cluster", initial_cluster, "--initial-cluster-token", TOKEN];
-        self.spawn_with(&[&bootstrap, flags].concat())
-    }
-
-    /// Starts the member with only these bootstrap flags.
-    pub fn spawn_with(&self, flags: &[&str]) -> Member {
-        let mut command = self.command();
-        if self.program == Path::new(env!("CARGO_BIN_EXE_etcd")) {
-            command.arg(io_threads::flag());
-        }
-        // The last occurrence of a flag wins.
-        if let Some(url) = &self.custom_peer_url {
-            command.args(["--listen-peer-urls", url, "--initial-advertise-peer-urls", url]);
-        }
-        command
-            .args(self.peer_listener.map(|address| format!("--listen-peer-urls=http://{address}")))
-            .args(flags);
-        spawn_command(command, self.client)
-    }
+/// The members `infra0`, `infra1` and so on.
+pub fn new_launches(test: &str, count: usize) -> Vec<Launch> {
+    (0..count).map(|at| new_launch(test, &format!("infra{at}"))).collect()
 }
 
-/// The value of `--initial-cluster` for these members.
-pub fn initial_cluster_of<'a>(specs: impl IntoIterator<Item = &'a MemberSpec>) -> String {
-    let parts = specs.into_iter().map(|spec| format!("{}={}", spec.name, spec.peer_url()));
-    parts.collect::<Vec<_>>().join(",")
-}
-
-/// Members that were bootstrapped together. A member that is down is `None`.
-pub struct Cluster {
-    pub specs: Vec<MemberSpec>,
-    pub members: Vec<Option<Member>>,
-    pub initial_cluster: String,
-}
+/// The testkit's cluster. These methods panic on errors, and their flags hold for one start.
+pub struct Cluster(pub cluster::Cluster);
 
 impl Cluster {
     /// Prepares a cluster whose members are all down.
-    pub fn new(specs: Vec<MemberSpec>) -> Cluster {
-        let (members, initial_cluster) = (specs.iter().map(|_| None).collect(), initial_cluster_of(&specs));
-        Cluster { specs, members, initial_cluster }
+    pub fn new(launches: Vec<Launch>) -> Cluster {
+        Cluster(cluster::Cluster::of(launches, Network::Loopback).unwrap())
     }
 
     /// Starts `count` members and waits until all serve.
     pub fn start(test: &str, count: usize, flags: &[&str]) -> Cluster {
-        Cluster::start_with(MemberSpec::numbered(test, count), flags)
+        Cluster::start_with(new_launches(test, count), flags)
     }
 
     /// Starts the given members and waits until all serve.
-    pub fn start_with(specs: Vec<MemberSpec>, flags: &[&str]) -> Cluster {
-        Cluster::start_each(specs, |_| flags.iter().map(|flag| flag.to_string()).collect())
+    pub fn start_with(launches: Vec<Launch>, flags: &[&str]) -> Cluster {
+        Cluster::new(launches).start_each(|_| flags.iter().map(|flag| flag.to_string()).collect())
     }
 
-    /// Like [`Cluster::start_with`], with flags that depend on the member's index.
-    pub fn start_each(specs: Vec<MemberSpec>, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
-        let cluster = Cluster::new(specs);
-        Cluster { members: cluster.run_all(flags).into_iter().map(Some).collect(), ..cluster }
+    /// Starts all members, with flags that depend on their index, and waits until they serve.
+    pub fn start_each(mut self, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
+        self.members = self.run_all(flags).into_iter().map(Some).collect();
+        self
     }
 
-    /// Starts all members and waits until they serve. The caller owns the processes.
+    /// Like [`Cluster::start_each`], but the caller owns the processes.
     pub fn run_all(&self, flags: impl Fn(usize) -> Vec<String>) -> Vec<Member> {
-        let members = Vec::from_iter((0..self.specs.len()).map(|at| self.spawn(at, &flags(at))));
+        let members = Vec::from_iter((0..self.launches.len()).map(|at| self.spawn(at, &strs(&flags(at)))));
         members.iter().for_each(|member| drop(member.wait_until_ready()));
         members
     }
 
     /// Starts a member without waiting for it. The caller owns the process.
-    pub fn spawn(&self, at: usize, flags: &[String]) -> Member {
-        self.specs[at].spawn(&self.initial_cluster, &Vec::from_iter(flags.iter().map(String::as_str)))
+    pub fn spawn(&self, at: usize, flags: &[&str]) -> Member {
+        self.launches[at].spawn_in(self.initial_cluster(), flags)
     }
 
+    /// Kills a member, unless it has exited.
     pub fn kill(&mut self, at: usize) {
-        drop(self.members[at].take());
+        self.members[at] = None;
+    }
+
+    /// Stops a member gracefully, so that its store contains all applied entries.
+    pub fn stop(&mut self, at: usize) {
+        self.members[at].take().unwrap().stop();
     }
 
     pub fn restart(&mut self, at: usize, flags: &[&str]) {
-        let member = self.specs[at].spawn(&self.initial_cluster, flags);
+        let member = self.spawn(at, flags);
         member.wait_until_ready();
         self.members[at] = Some(member);
     }
 
-    pub fn client(&self, at: usize) -> SocketAddr {
-        self.specs[at].client
-    }
-
     pub async fn status(&self, at: usize) -> pb::StatusResponse {
-        call(self.client(at), "/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.unwrap()
+        self.0.status(at).await.unwrap()
     }
 
-    /// The index of the leader, as the first running member sees it.
     pub async fn leader(&self) -> usize {
-        let ids = self.ids().await;
-        let running = self.members.iter().position(Option::is_some).unwrap();
-        until(async || {
-            let leader = self.status(running).await.leader;
-            ids.iter().position(|id| *id == Some(leader))
-        })
-        .await
+        self.0.leader().await.unwrap()
     }
+}
 
-    /// The id of each member that runs.
-    pub async fn ids(&self) -> Vec<Option<u64>> {
-        let mut ids = Vec::new();
-        for (at, member) in self.members.iter().enumerate() {
-            ids.push(match member {
-                Some(_) => Some(self.status(at).await.header.unwrap().member_id),
-                None => None,
-            });
-        }
-        ids
+impl Deref for Cluster {
+    type Target = cluster::Cluster;
+
+    fn deref(&self) -> &cluster::Cluster {
+        &self.0
     }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut cluster::Cluster {
+        &mut self.0
+    }
+}
+
+/// Borrows a list of flags.
+pub fn strs(flags: &[String]) -> Vec<&str> {
+    flags.iter().map(String::as_str).collect()
 }
 
 /// The limit on one attempt of [`until`]. etcd never answers a membership change that it forwarded to a leader which

@@ -6,19 +6,19 @@
 
 use trilith_testkit::IO_THREADS;
 
-/// The number of I/O threads of the running test.
-fn count() -> usize {
-    if let Ok(count) = std::env::var("TRILITH_IO_THREADS") {
-        return count.parse().expect("TRILITH_IO_THREADS is a number");
-    }
+/// The number for a member of the running test. Prints it, so that the output of a failed test has it.
+pub fn count() -> usize {
     // The test harness names each thread after its test.
     let sum: usize = std::thread::current().name().unwrap_or_default().bytes().map(usize::from).sum();
-    IO_THREADS[sum % IO_THREADS.len()]
+    let count = match std::env::var("TRILITH_IO_THREADS") {
+        Ok(count) => count.parse().expect("TRILITH_IO_THREADS is a number"),
+        Err(_) => IO_THREADS[sum % IO_THREADS.len()],
+    };
+    println!("a member gets --trilith-io-threads={count}");
+    count
 }
 
-/// The flag for a member of the running test. Prints it, so that the output of a failed test has it.
+/// [`count`] as a flag.
 pub fn flag() -> String {
-    let flag = format!("--trilith-io-threads={}", count());
-    println!("starting a member with {flag}");
-    flag
+    format!("--trilith-io-threads={}", count())
 }

@@ -6,39 +6,40 @@ pub mod cluster;
 pub mod io_threads;
 pub mod peers;
 
-use std::net::SocketAddr;
-use std::ops::Deref;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use trilith_testkit::{Launcher, Process, TempDir, free_address, real_etcd};
+use trilith_testkit::{Launcher, TempDir, free_address, real_etcd};
 
 #[allow(unused_imports, reason = "some test binaries do not name them")]
 pub use {
     client::{Client, Stream},
     trilith_testkit::grpc::frame,
+    trilith_testkit::member::{Member, TERMINATED, spawn_command},
 };
 
-/// The exit status after a graceful shutdown on SIGTERM: the member raises the signal again when it is done.
-pub const TERMINATED: Option<i32> = Some(143);
 /// The limit on any wait. Generous, because the machine may be busy.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on a whole test, which only ends one that hangs. Some take half a minute of CPU time.
 const TEST_TIMEOUT: Duration = Duration::from_secs(400);
+
+/// The server under test: cargo's build for this test, unless `TRILITH_PROFILE` names another profile.
+pub fn etcd_binary() -> PathBuf {
+    let built = Path::new(env!("CARGO_BIN_EXE_etcd"));
+    match std::env::var_os("TRILITH_PROFILE") {
+        Some(profile) if !cfg!(feature = "failpoints") => {
+            built.parent().unwrap().with_file_name(profile).join("etcd")
+        }
+        _ => built.to_owned(),
+    }
+}
 
 /// A temporary path that does not exist yet, so that the member creates the directory with its own permissions.
 pub fn new_data_dir(name: &str) -> TempDir {
     let dir = TempDir::new(name);
     std::fs::remove_dir(&dir).unwrap();
     dir
-}
-
-/// A server process and its client address. Dropping it kills the process.
-pub struct Member {
-    process: Process,
-    pub address: SocketAddr,
 }
 
 /// Starts a member on a data directory, without waiting until it is ready.
@@ -49,14 +50,9 @@ pub fn spawn(dir: &Path, flags: &[&str]) -> Member {
 /// Like [`spawn`], with environment variables.
 pub fn spawn_with(dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Member {
     let address = free_address();
-    let mut command = Launcher::new(env!("CARGO_BIN_EXE_etcd"), dir, address).without_peers();
+    let mut command = Launcher::new(etcd_binary(), dir, address).without_peers();
     command.envs(env.iter().copied()).arg(io_threads::flag()).args(flags);
     spawn_command(command, address)
-}
-
-/// Runs a command that serves clients at `address`.
-pub fn spawn_command(command: Command, address: SocketAddr) -> Member {
-    Member { process: Process::spawn(command), address }
 }
 
 /// Starts a real etcd as a single member and waits until it serves.
@@ -74,48 +70,6 @@ pub fn start(dir: &Path, flags: &[&str]) -> Member {
     let member = spawn(dir, flags);
     member.wait_until_ready();
     member
-}
-
-impl Member {
-    /// The process's resident anonymous memory, in bytes.
-    pub fn anonymous_bytes(&self) -> u64 {
-        self.memory("RssAnon:")
-    }
-
-    /// A line about memory from `/proc/PID/status`, in bytes.
-    pub fn memory(&self, name: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
-    }
-
-    /// The CPU time that the process has used, in clock ticks.
-    pub fn cpu_ticks(&self) -> u64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).unwrap();
-        // The command name may contain spaces.
-        let fields = stat.rsplit_once(") ").unwrap().1.split(' ');
-        fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum()
-    }
-
-    /// Waits for the process to exit. See [`Process::wait`].
-    pub fn wait(self) -> (Option<i32>, Vec<String>) {
-        self.process.wait()
-    }
-
-    /// Shuts the member down gracefully.
-    pub fn stop(self) {
-        self.signal(rustix::process::Signal::TERM);
-        let (code, lines) = self.wait();
-        assert_eq!(code, TERMINATED, "{lines:#?}");
-    }
-}
-
-impl Deref for Member {
-    type Target = Process;
-
-    fn deref(&self) -> &Process {
-        &self.process
-    }
 }
 
 /// Raises this process's limit on open files. Several tests hold hundreds of sockets each, and together they would

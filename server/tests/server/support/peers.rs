@@ -308,19 +308,26 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let (faults, updates) = watch::channel(Faults::default());
         let connections = Arc::new(AtomicU64::new(0));
-        let count = connections.clone();
-        tokio::spawn(async move {
-            loop {
-                let (socket, _) = listener.accept().await.unwrap();
-                count.fetch_add(1, Ordering::Relaxed);
-                tokio::spawn(relay(socket, to, updates.clone()));
-            }
-        });
+        tokio::spawn(relay_all(listener, to, updates, connections.clone()));
         Proxy { address, faults, connections }
     }
 
     pub fn remote(&self, id: u64) -> Remote {
         Remote { id, urls: vec![url_of(self.address)] }
+    }
+}
+
+/// Forwards all connections of a listener, and counts them.
+pub async fn relay_all(
+    from: TcpListener,
+    to: SocketAddr,
+    faults: watch::Receiver<Faults>,
+    count: Arc<AtomicU64>,
+) {
+    loop {
+        let (socket, _) = from.accept().await.unwrap();
+        count.fetch_add(1, Ordering::Relaxed);
+        tokio::spawn(relay(socket, to, faults.clone()));
     }
 }
 

@@ -8,12 +8,12 @@ use trilith_testkit::MockHttpProxy;
 
 use super::auth;
 use super::support::{V2, eventually, start_v2, summary, text};
-use crate::support::cluster::{Cluster, MemberSpec};
+use crate::support::cluster::{Cluster, Launch, new_launch};
 use crate::support::{Member, block_on};
 
 const PROXY_IS_READY: &str = "v2 proxy started listening";
 
-fn start_proxy(spec: &MemberSpec, flags: &[&str]) -> (Member, V2) {
+fn start_proxy(spec: &Launch, flags: &[&str]) -> (Member, V2) {
     let proxy = spec.spawn_with(flags);
     proxy.wait_for(PROXY_IS_READY);
     (proxy, V2::new(spec.client))
@@ -55,14 +55,14 @@ fn members_are_added_updated_and_removed() {
     let cluster = Cluster::start("v2-members", 2, &["--enable-v2", "--strict-reconfig-check=false"]);
     let v2 = V2::new(cluster.client(0)).with_header("Content-Type", "application/json");
     let urls = |url: &str| format!(r#"{{"peerURLs":["{url}"]}}"#);
-    let [first, second] = ["first", "second"].map(|name| MemberSpec::new("v2-members", name).peer_url());
+    let [first, second] = ["first", "second"].map(|name| new_launch("v2-members", name).peer_url());
 
     let added = v2.send("POST", "/v2/members", &urls(&first));
     let member = format!("/v2/members/{}", text(&added.ok()["id"]));
     assert_eq!((added.status, v2.send("PUT", &member, &urls(&second)).status), (201, 204));
     assert!(v2.send("GET", "/v2/members", "").body.contains(&second));
 
-    let taken = urls(&cluster.specs[1].peer_url());
+    let taken = urls(&cluster.launches[1].peer_url());
     assert_eq!(v2.send("PUT", &member, &taken).status, 409);
     assert_eq!(v2.send("PUT", &member, &urls("nonsense")).status, 400);
     assert_eq!(V2::new(v2.address).send("POST", "/v2/members", &taken).status, 415);
@@ -73,9 +73,9 @@ fn members_are_added_updated_and_removed() {
 fn a_proxy_serves_a_cluster_without_the_v2_api_through_the_loss_of_any_member() {
     let mut cluster = Cluster::start("v2-proxy", 3, &["--bcrypt-cost=4"]);
     auth::enable(&V2::new(cluster.client(0)));
-    let spec = MemberSpec::new("v2-proxy", "proxy");
+    let spec = new_launch("v2-proxy", "proxy");
     let (proxy, anonymous) =
-        start_proxy(&spec, &["--proxy=on", "--initial-cluster", &cluster.initial_cluster]);
+        start_proxy(&spec, &["--proxy=on", "--initial-cluster", cluster.initial_cluster()]);
     let v2 = anonymous.as_user("foo:secret");
     assert_eq!(anonymous.put("/foo/k", "value=1").error(), (401, 110));
     assert_eq!(v2.send("GET", "/v2/machines", "").body, format!("http://{}", spec.client));
@@ -98,7 +98,7 @@ fn a_proxy_serves_a_cluster_without_the_v2_api_through_the_loss_of_any_member() 
     let v2 = v2.as_user("foo:secret");
     assert_eq!(v2.get("/foo?quorum=true").listed(), ["/foo/0", "/foo/1", "/foo/2"]);
     assert_eq!(v2.delete("/foo/0").status, 501);
-    assert!(!spec.dir.join("member").exists());
+    assert!(!spec.data_dir().join("member").exists());
 }
 
 /// Relays connections. A request that contains `marker` reaches the member, but its sender loses the connection.
@@ -131,10 +131,10 @@ fn start_lossy_relay(member: SocketAddr, marker: &'static str) -> SocketAddr {
 
 #[test]
 fn a_write_whose_outcome_is_unknown_is_not_repeated() {
-    let [member, proxy] = ["member", "proxy"].map(|name| MemberSpec::new("v2-unknown", name));
+    let [member, proxy] = ["member", "proxy"].map(|name| new_launch("v2-unknown", name));
     let advertise = format!("--advertise-client-urls=http://{}", start_lossy_relay(member.client, "lost"));
     let cluster = Cluster::start_with(vec![member], &[&advertise]);
-    let (_proxy, v2) = start_proxy(&proxy, &["--proxy=on", "--initial-cluster", &cluster.initial_cluster]);
+    let (_proxy, v2) = start_proxy(&proxy, &["--proxy=on", "--initial-cluster", cluster.initial_cluster()]);
 
     assert_eq!(v2.post("/queue", "value=lost").error(), (500, 300));
     eventually(200, || v2.get("/queue").status);
@@ -146,8 +146,8 @@ fn a_write_whose_outcome_is_unknown_is_not_repeated() {
 fn three_members_find_each_other_and_a_fourth_exits_or_becomes_a_proxy() {
     let (_service, service, _dir) = start_v2("v2-discovery", &[]);
     let flag = format!("--discovery=http://{}/v2/keys/discovery/token", service.address);
-    let specs = ["a", "b", "c", "d"].map(|name| MemberSpec::new("v2-discovery", name));
-    let failure = |spec: &MemberSpec| {
+    let specs = ["a", "b", "c", "d"].map(|name| new_launch("v2-discovery", name));
+    let failure = |spec: &Launch| {
         let (code, lines) = spec.spawn_with(&[&flag]).wait();
         assert_eq!(code, Some(1));
         lines.concat()

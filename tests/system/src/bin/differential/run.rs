@@ -36,7 +36,7 @@ impl Side {
     async fn start(launch: Launch, proxied: bool) -> Result<Side> {
         let member = Some(launch.start().await?);
         let proxy = if proxied { Some(launch.start_proxy(&launch.binary).await?) } else { None };
-        let address = proxy.as_ref().map_or(launch.client, |proxy| proxy.client);
+        let address = proxy.as_ref().map_or(launch.client, |proxy| proxy.address);
         let client = Client::connect(address).await?;
         let json = GatewayClient::new(address);
         Ok(Side { launch, member, proxy, address, client, json, keep_alive: None })

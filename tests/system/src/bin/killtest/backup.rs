@@ -80,7 +80,7 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     if args.gap {
         flags.extend(SHORT_LOG);
     }
-    let cluster = Cluster::new(server, dir, 3, &flags, Network::Loopback).await?.alternate_io_threads();
+    let cluster = Cluster::new(server, dir, 3, &flags, Network::Loopback)?.alternate_io_threads();
     let mut run =
         Run { cluster, rng: Rng::new(seed), link, samples: Vec::new(), saved: 0, lag: Duration::ZERO };
     run.set_reachable(true)?;

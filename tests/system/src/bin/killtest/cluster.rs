@@ -84,7 +84,7 @@ pub(crate) fn run(plan: &Plan<'_>) -> Result<()> {
         };
         let flags: &[&str] = if plan.steady { &STEADY_FLAGS } else { &[] };
         let mut cluster =
-            Cluster::new(plan.server, plan.dir, plan.members, flags, network).await?.alternate_io_threads();
+            Cluster::new(plan.server, plan.dir, plan.members, flags, network)?.alternate_io_threads();
         cluster.ready().await?;
         let options = LoadOptions {
             clients: plan.clients,

@@ -210,7 +210,7 @@ async fn load_and_kill(
 ) -> Result<Rc<Round>> {
     let round = Rc::new(Round::default());
     round.max_revision.set(model.revision);
-    let clients = load::connect(member.client, args.clients).await?;
+    let clients = load::connect(member.address, args.clients).await?;
     grant_lease(&mut clients[0].clone(), number).await?;
     let compaction = rng.chance(30).then(|| (clients[0].clone(), model.revision));
     let load = tokio::task::spawn_local(writes::run(clients, round.clone(), Rng::new(rng.next()), number));

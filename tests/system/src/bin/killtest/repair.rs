@@ -80,8 +80,7 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     let flags = ["--trilith-scrub-interval=30s"];
     for &case in &args.cases {
         println!("  {case:?}:");
-        let mut cluster = Cluster::new(server, &cleared_path(dir, "cluster")?, 3, &flags, Network::Loopback)
-            .await?
+        let mut cluster = Cluster::new(server, &cleared_path(dir, "cluster")?, 3, &flags, Network::Loopback)?
             .alternate_io_threads();
         let mut rng = Rng::new(seed.wrapping_add(case as u64));
         ratio = ratio.max(run_case(args, case, &mut cluster, &mut rng).await?);

@@ -77,7 +77,7 @@ impl<'s> Group<'s> {
     pub(crate) async fn start(setup: &'s Setup, dir: &Path, kinds: &[Kind]) -> Result<Group<'s>> {
         let binary = setup.binary(Kind::Trilith);
         let mut cluster =
-            Cluster::new(binary, dir, kinds.len(), &FLAGS, Network::Loopback).await?.alternate_io_threads();
+            Cluster::new(binary, dir, kinds.len(), &FLAGS, Network::Loopback)?.alternate_io_threads();
         for (launch, kind) in cluster.launches.iter_mut().zip(kinds) {
             launch.binary = setup.binary(*kind).to_owned();
         }

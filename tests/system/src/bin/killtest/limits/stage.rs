@@ -51,7 +51,7 @@ impl Stage {
     pub(super) async fn start(server: &Path, dir: &Path, limit_bytes: u64) -> Result<Stage> {
         let mut cgroups = Vec::new();
         let mut cluster =
-            Cluster::new(server, dir, MEMBERS, &FLAGS, Network::Loopback).await?.alternate_io_threads();
+            Cluster::new(server, dir, MEMBERS, &FLAGS, Network::Loopback)?.alternate_io_threads();
         for launch in &mut cluster.launches {
             let cgroup = Cgroup::memory(&launch.name, limit_bytes)?;
             launch.command_prefix = cgroup.command_prefix();

@@ -11,7 +11,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::Result;
+use crate::grpc::Result;
 
 /// The bandwidth of a slow link is this number divided by its delay in milliseconds, in bits per second. With a delay
 /// of one second, it barely carries heartbeats.
@@ -22,12 +22,7 @@ const BANDWIDTH_DELAY_PRODUCT: u64 = 200_000_000;
 pub struct Namespaces(usize);
 
 fn run(tool: &str, arguments: &str) -> Result<()> {
-    let output = Command::new(tool).args(arguments.split(' ')).output();
-    let output = output.map_err(|error| format!("{tool}: {error}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!("{tool} {arguments}: {}", String::from_utf8_lossy(&output.stderr)).into()),
-    }
+    crate::run_tool(Command::new(tool).args(arguments.split(' '))).map(drop)
 }
 
 impl Namespaces {

@@ -5,22 +5,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tokio::net::TcpListener;
 use trilith_proto::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberRemoveRequest, MemberRemoveResponse, StatusRequest,
     StatusResponse,
 };
-use trilith_proto::ids;
-use trilith_testkit::IO_THREADS;
-use trilith_testkit::links::Links;
 
-use crate::Result;
-use crate::client::{Client, path};
+use crate::IO_THREADS;
+use crate::grpc::{Client, Result, path};
 use crate::http::Http;
-use crate::member::{Launch, Member};
+use crate::links::Links;
+use crate::member::{Launch, Member, initial_cluster_of};
 use crate::namespaces::Namespaces;
 
-const CLUSTER_TOKEN: &str = "trilith-cluster";
 /// The timeout of an election or a membership change.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The error of a membership change while some members are not connected.
@@ -40,10 +36,10 @@ pub enum Network {
 /// The members of a cluster, numbered from 0. A killed member is None in `members`.
 #[derive(Debug)]
 pub struct Cluster {
+    /// The running members. They are dropped before their directories.
+    pub members: Vec<Option<Member>>,
     /// How each member is started.
     pub launches: Vec<Launch>,
-    /// The running members.
-    pub members: Vec<Option<Member>>,
     /// The member ids.
     pub ids: Vec<u64>,
     network: Network,
@@ -51,49 +47,39 @@ pub struct Cluster {
 
 impl Cluster {
     /// Prepares `count` members, with their data below `dir`, without starting them.
-    pub async fn new(
-        binary: &Path,
-        dir: &Path,
-        count: usize,
-        flags: &[&str],
-        network: Network,
-    ) -> Result<Cluster> {
-        let mut launches = Vec::new();
-        let mut ids = Vec::new();
-        let mut proxies = Vec::new();
-        for index in 0..count {
-            let mut launch = Launch::new(binary, dir.join(format!("m{index}")), flags)?;
-            launch.name = format!("m{index}");
+    pub fn new(binary: &Path, dir: &Path, count: usize, flags: &[&str], network: Network) -> Result<Cluster> {
+        let launch =
+            |name: String| Ok(Launch { name: name.clone(), ..Launch::new(binary, dir.join(name), flags)? });
+        Cluster::of((0..count).map(|index| launch(format!("m{index}"))).collect::<Result<_>>()?, network)
+    }
+
+    /// Connects these members through `network`, without starting them.
+    pub fn of(mut launches: Vec<Launch>, network: Network) -> Result<Cluster> {
+        for (index, launch) in launches.iter_mut().enumerate() {
             match &network {
                 Network::Loopback => {}
-                Network::Proxies(_) => {
-                    let proxy = TcpListener::bind("127.0.0.1:0").await?;
-                    launch.peer_advertised = proxy.local_addr()?;
-                    proxies.push((proxy, launch.peer));
+                Network::Proxies(links) => {
+                    let links = links.clone();
+                    launch.proxy_peer_port(async move |port, to| {
+                        links.relay(port, to.peer, to.founder_id()).await
+                    })?;
                 }
                 Network::Namespaces(namespaces) => {
-                    launch.client = namespaces.client(index);
-                    launch.peer = namespaces.peer(index);
-                    launch.peer_advertised = launch.peer;
+                    (launch.client, launch.peer) = (namespaces.client(index), namespaces.peer(index));
                     launch.command_prefix = namespaces.command_prefix(index);
                 }
             }
-            ids.push(ids::member_id(&[format!("http://{}", launch.peer_advertised)], CLUSTER_TOKEN, None));
-            launches.push(launch);
         }
-        let entries =
-            launches.iter().map(|launch| format!("{}=http://{}", launch.name, launch.peer_advertised));
-        let all = entries.collect::<Vec<_>>().join(",");
-        for launch in &mut launches {
-            launch.initial_cluster.clone_from(&all);
-            launch.flags.push(format!("--initial-cluster-token={CLUSTER_TOKEN}"));
-        }
-        if let Network::Proxies(links) = &network {
-            for ((proxy, target), id) in proxies.into_iter().zip(&ids) {
-                tokio::task::spawn_local(links.clone().relay(proxy, target, *id));
-            }
-        }
-        Ok(Cluster { members: launches.iter().map(|_| None).collect(), launches, ids, network })
+
+        let all = initial_cluster_of(&launches);
+        launches.iter_mut().for_each(|launch| launch.initial_cluster.clone_from(&all));
+        let (members, ids) = launches.iter().map(|launch| (None, launch.founder_id())).unzip();
+        Ok(Cluster { members, launches, ids, network })
+    }
+
+    /// The value of `--initial-cluster` with which the members were founded.
+    pub fn initial_cluster(&self) -> &str {
+        &self.launches[0].initial_cluster
     }
 
     /// Lets neighbours differ in their number of I/O threads, and each member change it at every start.
@@ -144,13 +130,12 @@ impl Cluster {
         // The file system finishes the deletion now, not while the new member starts.
         rustix::fs::sync();
         let mut client = Client::connect(
-            self.members[by].as_ref().ok_or("the member that should make the change is down")?.client,
+            self.members[by].as_ref().ok_or("the member that should make the change is down")?.address,
         )
         .await?;
         let removal = MemberRemoveRequest { id: self.ids[index] };
         change_membership::<_, MemberRemoveResponse>(&mut client, path::MEMBER_REMOVE, &removal).await?;
-        let url = format!("http://{}", launch.peer_advertised);
-        let addition = MemberAddRequest { peer_ur_ls: vec![url], is_learner: false };
+        let addition = MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: false };
         let added: MemberAddResponse = change_membership(&mut client, path::MEMBER_ADD, &addition).await?;
         self.ids[index] = added.member.ok_or("the MemberAdd response has no member")?.id;
         launch.flags.push("--initial-cluster-state=existing".to_owned());
@@ -160,7 +145,7 @@ impl Cluster {
     /// Stops a member with SIGTERM and waits for its graceful shutdown.
     pub async fn stop(&mut self, index: usize) -> Result<()> {
         let Some(member) = self.members[index].take() else { return Ok(()) };
-        member.stop().await
+        member.terminate().await
     }
 
     /// Suspends a member with SIGSTOP.
@@ -219,13 +204,18 @@ impl Cluster {
 
     /// The answer of a member to Maintenance.Status.
     pub async fn status(&self, index: usize) -> Result<StatusResponse> {
-        let mut client = Client::connect(self.launches[index].client).await?;
+        let mut client = Client::connect(self.client(index)).await?;
         client.call(path::STATUS, &StatusRequest {}).await
     }
 
     /// A metric of a member, summed over its labels.
     pub async fn metric(&self, index: usize, name: &str) -> Result<f64> {
-        Http::new(self.launches[index].client).metric(name).await
+        Http::new(self.client(index)).metric(name).await
+    }
+
+    /// The client address of a member.
+    pub fn client(&self, index: usize) -> SocketAddr {
+        self.launches[index].client
     }
 
     /// The client addresses of all members.
@@ -233,7 +223,7 @@ impl Cluster {
         self.launches.iter().map(|launch| launch.client).collect()
     }
 
-    /// Waits until a running member knows the leader. Returns the leader's number.
+    /// Waits until a running member knows a leader that is running too. Returns the leader's number.
     pub async fn leader(&self) -> Result<usize> {
         let started = Instant::now();
         while started.elapsed() < TIMEOUT {
@@ -243,7 +233,9 @@ impl Cluster {
                 }
                 let known = tokio::time::timeout(Duration::from_secs(1), self.status(index)).await;
                 let Ok(Ok(status)) = known else { continue };
-                if let Some(leader) = self.ids.iter().position(|id| *id == status.leader) {
+                if let Some(leader) = self.ids.iter().position(|id| *id == status.leader)
+                    && self.members[leader].is_some()
+                {
                     return Ok(leader);
                 }
             }

@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
-use crate::Result;
+use crate::grpc::Result;
 
 /// The timeout of each read.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

@@ -22,7 +22,7 @@
 //! - A lease holds one key, and a record has a lease exactly if its request has a TTL.
 //! - A revision has at most one event. A waiting client gets its events once and in order, or is disconnected.
 //! - Clients share tokens and watches only if their credentials are equal.
-//! - A request accounts for keys and values before it reads them. At most one request holds memory outside the pool.
+//! - A request accounts for keys and values before it reads them. At most one holds memory outside the budget.
 //!
 //! v3 clients can write any key, so stored nodes are outside input, like requests and the cluster's responses.
 //! Assertions cover only what this process has decided itself.

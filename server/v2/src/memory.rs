@@ -1,48 +1,41 @@
 //! Bounds the memory of large v3 responses, and of the JSON that is made of them.
 //!
-//! A request reserves memory before it reads a response, whose length gRPC sends first. If the pool has no room,
-//! requests take turns: one at a time may hold memory outside the pool. That one never waits for memory, so requests
-//! that read several responses cannot wait for each other forever.
+//! While memory is short, requests take turns. The one that has the turn is charged only for its finished body: a
+//! member needs room in the same budget to send it the responses. It never waits again, so requests that read several
+//! responses cannot wait for each other forever.
 
 use std::sync::Arc;
 
-use trilith_net::http::v2::{ClientInfo, FREE_BYTES, Lasting, Memory};
-use trilith_rpc::pool::{Pool, Reservation};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use trilith_net::http::v2::ClientInfo;
+use trilith_net::overload;
+use trilith_rpc::holder::{FREE_BYTES, Holder};
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status};
 
 /// The memory for each byte of a response: the message, its nodes and their JSON.
 const BYTES_PER_RESPONSE_BYTE: usize = 4;
-/// However small the pool is, a request may read this many messages of the largest size.
+/// However small the budget is, a request may read this many messages of the largest size.
 const MESSAGES_MIN: usize = 4;
 
 /// The memory of one request.
 #[derive(Debug)]
 pub(crate) struct Holding {
-    memory: Memory,
-    /// A pool of one: the right to hold memory outside the real pool.
-    overflow: Arc<Pool>,
+    holder: Holder,
+    memory: Reservation,
     limit: usize,
     /// The length of the responses that the request holds.
     bytes: usize,
-    /// The length that `reservations` suffice for.
-    covered: usize,
-    reservations: Vec<Lasting>,
-    permit: Option<Reservation>,
+    turns: Arc<Mutex<()>>,
+    turn: Option<OwnedMutexGuard<()>>,
 }
 
 impl Holding {
-    pub(crate) fn new(client: &ClientInfo, overflow: Arc<Pool>) -> Holding {
-        let limit = client.memory.lasting_limit().max(MESSAGES_MIN * client.options.receive_limit);
-        let memory = client.memory.clone();
-        Holding {
-            memory,
-            overflow,
-            limit,
-            bytes: 0,
-            covered: FREE_BYTES,
-            reservations: Vec::new(),
-            permit: None,
-        }
+    pub(crate) fn new(client: &ClientInfo, turns: Arc<Mutex<()>>) -> Holding {
+        let limit = client.memory.lasting_limit() / BYTES_PER_RESPONSE_BYTE;
+        let limit = limit.max(MESSAGES_MIN * client.options.receive_limit);
+        let holder = client.memory.holder().clone();
+        Holding { memory: holder.charge(0), holder, limit, bytes: 0, turns, turn: None }
     }
 
     /// Waits until the request may hold another response of `len` bytes.
@@ -52,16 +45,19 @@ impl Holding {
             let message = format!("the response exceeds {} bytes; read a smaller directory", self.limit);
             return Err(Status { code: Code::OutOfRange, message: message.into() });
         }
-        if self.bytes <= self.covered || self.permit.is_some() {
+        let (charged, needed) = (self.memory.bytes(), self.bytes * BYTES_PER_RESPONSE_BYTE);
+        if self.bytes <= FREE_BYTES || needed <= charged || self.turn.is_some() {
             return Ok(());
         }
 
-        match self.memory.try_reserve_lasting((self.bytes - self.covered) * BYTES_PER_RESPONSE_BYTE) {
-            Some(reservation) => {
-                self.reservations.push(reservation);
-                self.covered = self.bytes;
-            }
-            None => self.permit = Some(self.overflow.reserve(1).await),
+        self.memory.resize(needed);
+        let budget = self.holder.budget();
+        if budget.is_short() {
+            self.memory.resize(charged);
+            let turn = Arc::clone(&self.turns).lock_owned().await;
+            // The bodies of earlier turns may have overdrawn the budget.
+            Box::pin(overload::wait(overload::until(|| budget.headroom() > 0))).await?;
+            self.turn = Some(turn);
         }
         Ok(())
     }
@@ -77,27 +73,12 @@ impl Holding {
 
     /// Returns all memory, because all responses have been dropped.
     pub(crate) fn clear(&mut self) {
-        (self.bytes, self.covered, self.permit) = (0, FREE_BYTES, None);
-        self.reservations.clear();
-    }
-
-    /// Keeps only the memory for a finished body of `len` bytes. Returns false if there is none.
-    pub(crate) fn keep_body(&mut self, len: usize) -> bool {
-        self.reservations.clear();
-        if let Some(reservation) = self.memory.try_reserve_lasting(len) {
-            self.reservations.push(reservation);
-            self.permit = None;
-        }
-        self.is_overflowing() || !self.reservations.is_empty()
+        (self.bytes, self.turn) = (0, None);
+        self.memory.resize(0);
     }
 
     /// Whether other requests may be waiting for this one.
     pub(crate) fn is_overflowing(&self) -> bool {
-        self.permit.is_some()
-    }
-
-    /// Whether any request waits for memory.
-    pub(crate) fn is_short(&self) -> bool {
-        self.overflow.try_reserve(0).is_none()
+        self.turn.is_some()
     }
 }

@@ -3,25 +3,22 @@
 //! The connection gets copies of small chunks, and a task keeps the rest. So when memory is short, the task can drop
 //! the body of a client that does not read.
 
+use std::cell::Cell;
 use std::io;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Response, StatusCode};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 use trilith_net::http::client::Payload;
 use trilith_net::http::text;
-use trilith_net::http::v2::FREE_BYTES;
+use trilith_net::overload::{Progress, eviction};
 use trilith_proto::etcdserverpb::ResponseHeader;
+use trilith_rpc::holder::{FREE_BYTES, Holder};
 
 use crate::error::Error;
-use crate::memory::Holding;
 use crate::session::Session;
 
-/// A client has stalled if it takes no chunk for this long.
-const STALL_TIME: Duration = Duration::from_secs(2);
 const ETCD_INDEX: &str = "x-etcd-index";
 
 /// Takes the chunks of a body. An error aborts the response.
@@ -72,34 +69,39 @@ pub(crate) fn of_error(error: &Error, session: Session) -> Response<Payload> {
     response
 }
 
-/// A body of any size. The session's memory is returned when it has been sent.
+/// A body of any size. It takes the place of the session's memory until it has been sent.
 pub(crate) fn body(mut json: String, session: Session) -> Payload {
     if json.len() <= FREE_BYTES {
         return small(json);
     }
     json.shrink_to_fit();
-    let mut holding = session.holding;
-    let is_reserved = holding.keep_body(json.len());
+    let holder = session.client.memory.holder().clone();
+    let memory = holder.charge(json.len());
+    drop(session);
 
     let ((chunks, parts), left) = (mpsc::channel(1), Some(json.len() as u64));
     // A body that ends before its length aborts the response.
-    tokio::task::spawn_local(async move { send(&chunks, json.as_bytes(), is_reserved, &holding).await });
+    tokio::task::spawn_local(async move {
+        let _memory = memory;
+        send(&chunks, json.as_bytes(), &holder).await
+    });
     Payload::Parts { parts, left }
 }
 
-/// Sends bytes. Returns None if the client is gone, or has stalled while memory is short. It is short already unless
-/// the bytes' memory `is_reserved`.
-pub(crate) async fn send(chunks: &Chunks, bytes: &[u8], is_reserved: bool, holding: &Holding) -> Option<()> {
-    let is_short = || bytes.len() > FREE_BYTES && (!is_reserved || holding.is_short());
-    for chunk in bytes.chunks(FREE_BYTES) {
-        let slot = loop {
-            match timeout(STALL_TIME, chunks.reserve()).await {
-                Ok(slot) => break slot.ok()?,
-                Err(_) if is_short() => return None,
-                Err(_) => {}
-            }
-        };
-        slot.send(Ok(Bytes::copy_from_slice(chunk)));
+/// Sends bytes that the caller has charged. Returns None if the client is gone, or has stalled and is evicted.
+pub(crate) async fn send(chunks: &Chunks, bytes: &[u8], holder: &Holder) -> Option<()> {
+    let sent = Cell::new(0);
+    let sending = async {
+        for chunk in bytes.chunks(FREE_BYTES) {
+            chunks.reserve().await.ok()?.send(Ok(Bytes::copy_from_slice(chunk)));
+            sent.update(|sent| sent + chunk.len());
+        }
+        Some(())
+    };
+    let progress = || Progress { moved_bytes: sent.get(), held_bytes: bytes.len() };
+    tokio::select! {
+        biased;
+        outcome = sending => outcome,
+        () = eviction(holder, progress), if bytes.len() > FREE_BYTES => None,
     }
-    Some(())
 }

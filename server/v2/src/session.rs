@@ -15,7 +15,6 @@ use trilith_net::grpc::client::{Receiver, Sender, unavailable};
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::http::v2::{ClientInfo, LocalFuture, LocalServices};
 use trilith_proto::etcdserverpb as pb;
-use trilith_rpc::pool::Pool;
 use trilith_rpc::status::{self, Status};
 
 use crate::error::needs_login;
@@ -54,7 +53,7 @@ pub(crate) struct Backend {
     cluster: Box<dyn Cluster>,
     request_timeout: Duration,
     logins: Logins,
-    overflow: Arc<Pool>,
+    turns: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Backend {
@@ -63,7 +62,7 @@ impl Backend {
             cluster: Box::new(cluster),
             request_timeout,
             logins: Logins::default(),
-            overflow: Pool::new(1),
+            turns: Arc::default(),
         }
     }
 }
@@ -79,13 +78,13 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn new(backend: &Arc<Backend>, client: &Rc<ClientInfo>, headers: &HeaderMap) -> Session {
         let credentials = backend.logins.credentials(headers).map(Rc::new);
-        let holding = Holding::new(client, Arc::clone(&backend.overflow));
+        let holding = Holding::new(client, Arc::clone(&backend.turns));
         Session { backend: Arc::clone(backend), client: Rc::clone(client), credentials, holding }
     }
 
     /// A session for a task that may outlive the request.
     pub(crate) fn fork(&self) -> Session {
-        let holding = Holding::new(&self.client, Arc::clone(&self.backend.overflow));
+        let holding = Holding::new(&self.client, Arc::clone(&self.backend.turns));
         let (backend, client) = (Arc::clone(&self.backend), Rc::clone(&self.client));
         Session { backend, client, credentials: self.credentials.clone(), holding }
     }

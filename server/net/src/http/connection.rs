@@ -8,7 +8,6 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -28,7 +27,7 @@ use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
     Call, ClientGone, Diversion, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
 };
-use crate::json_gateway::{RequestBody, ResponseBody};
+use crate::json_gateway::{DRAIN_TIMEOUT, RequestBody, ResponseBody};
 use crate::rope::Rope;
 use crate::tls::Stream;
 
@@ -39,9 +38,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// hyper doubles its buffer whenever a read fills it, and keeps that size while the connection is idle. Reads that
 /// never fill the initial buffer prevent that.
 const READ_BYTES_MAX: u64 = (8 << 10) - 1;
-/// Limits for draining an unused HTTP/2 request body. Beyond them the stream is reset.
+/// The limit for draining an unused HTTP/2 request body. Beyond it the stream is reset.
 const BODY_BYTES_MAX: usize = 256 << 10;
-const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent page requests per HTTP/2 connection. Further ones wait.
 const PAGES_MAX: usize = 4;
 
@@ -191,7 +189,7 @@ async fn send(
     }
 
     // If the body is too long or too slow, h2 resets the stream anyway.
-    let _ = timeout(BODY_TIMEOUT, drain(request)).await;
+    let _ = timeout(DRAIN_TIMEOUT, drain(request)).await;
     stream.send_data(Rope::default(), true).map_err(|_| ClientGone)
 }
 

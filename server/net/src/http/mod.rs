@@ -29,7 +29,7 @@ use trilith_process::profiles;
 use trilith_rpc::pool::Pool;
 
 use crate::grpc::server::{Diversion, Options, Routes, Stop};
-use crate::json_gateway::{self, Backend, Gateway, Memory, RequestBody, ResponseBody, WebSocket};
+use crate::json_gateway::{self, Gateway, Memory, Pipes, RequestBody, ResponseBody, WebSocket};
 use crate::tls::Stream;
 use text::{Query, error, with_type};
 
@@ -65,9 +65,9 @@ struct Shared {
     /// Host and origin restrictions. `None` on a monitoring port, which has fewer pages and no restrictions.
     access: Option<Access>,
     /// The services behind the JSON gateway; None without `--enable-grpc-gateway`.
-    gateway: Option<Backend>,
+    gateway: Option<(Pipes, Arc<Pool>)>,
     /// The v2 API, with the memory for its bodies; None without `--enable-v2`.
-    v2: Option<(Box<dyn v2::Handler>, Memory)>,
+    v2: Option<(Box<dyn v2::Handler>, Arc<Pool>)>,
 }
 
 impl Pages {
@@ -77,16 +77,15 @@ impl Pages {
         access: Access,
         gateway: Option<(impl Routes + Sync, Arc<Pool>)>,
     ) -> Pages {
-        let gateway = gateway.map(|(routes, pool)| Backend::new(routes, pool));
+        let gateway = gateway.map(|(routes, pool)| (Pipes::new(routes), pool));
         Pages(Arc::new(Shared { site: Box::new(site), access: Some(access), gateway, v2: None }))
     }
 
-    /// Also serves the v2 API. Its buffers come from the gateway's pool, or from `pool` if there is no gateway.
+    /// Also serves the v2 API. Its buffers are charged to `pool`.
     #[must_use]
     pub fn with_v2(mut self, handler: impl v2::Handler, pool: &Arc<Pool>) -> Pages {
         let shared = Arc::get_mut(&mut self.0).expect("pages are complete before they are cloned");
-        let memory = shared.gateway.as_ref().map(|gateway| gateway.memory.clone());
-        shared.v2 = Some((Box::new(handler), memory.unwrap_or_else(|| Memory::new(Arc::clone(pool)))));
+        shared.v2 = Some((Box::new(handler), Arc::clone(pool)));
         self
     }
 
@@ -135,15 +134,15 @@ impl Client {
         let gateway = pages.0.gateway.as_ref();
         let name = (stream.peer_addr(), stream.common_name().cloned());
         let secure = stream.is_tls();
-        let v2 = pages.0.v2.as_ref().map(|(_, memory)| {
-            let (name, stop, memory) = (name.clone(), stop.clone(), memory.clone());
+        let v2 = pages.0.v2.as_ref().map(|(_, pool)| {
+            let (name, stop, memory) = (name.clone(), stop.clone(), Memory::new(pool));
             Rc::new(v2::ClientInfo { name, secure, options, stop, memory })
         });
         Client {
             secure,
             v2,
             has_common_name: stream.common_name().is_some_and(|name| !name.is_empty()),
-            gateway: gateway.map(|backend| Gateway::new(backend, name, options, stop)),
+            gateway: gateway.map(|(pipes, pool)| Gateway::new(pipes, Memory::new(pool), name, options, stop)),
             websocket: RefCell::default(),
             pages,
         }

@@ -10,15 +10,18 @@ use std::rc::Rc;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Response};
+use trilith_rpc::holder;
 use trilith_rpc::status::Status;
 
 use crate::grpc::client::{Receiver, Sender};
 use crate::grpc::server::{Options, Routes, Stop};
-use crate::json_gateway::{ClientName, Pipes, RequestBody, WholeBody};
-pub use crate::json_gateway::{FREE_BYTES, Lasting, Memory};
+use crate::json_gateway::{ClientName, Pipes, RequestBody, Upload};
+pub use crate::json_gateway::{Lasting, Memory};
 use crate::payload::Payload;
 use crate::rope::guarded;
 
+/// The size up to which a buffer needs no reservation.
+pub const FREE_BYTES: usize = holder::FREE_BYTES;
 /// The paths of the v2 API begin with this.
 pub(super) const PREFIX: &str = "/v2/";
 /// How much larger a form may be than its values: an escape takes three bytes.
@@ -56,7 +59,7 @@ impl ClientInfo {
     /// Reads a body. A large one keeps its reservation until it is dropped.
     pub(super) async fn read(&self, body: &mut RequestBody) -> Result<Bytes, Status> {
         let bytes_max = self.options.receive_limit.saturating_mul(FORM_SIZE_FACTOR);
-        let (bytes, reservation) = WholeBody { memory: &self.memory, bytes_max }.read(body).await?;
+        let (bytes, reservation) = Upload::new(self.memory.holder()).whole(body, bytes_max).await?;
         Ok(guarded(bytes, reservation))
     }
 }

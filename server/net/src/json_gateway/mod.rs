@@ -15,31 +15,28 @@ mod services;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod upload;
 mod websocket;
-mod whole_body;
-
-use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response};
 use trilith_json as json;
-use trilith_rpc::pool::Pool;
 use trilith_rpc::status::Status;
 
-use crate::grpc::server::{Options, Routes, Stop};
+use crate::grpc::server::{Options, Stop};
 use crate::percent;
 use requests::Reader;
 use responses::{Forwarding, Responses};
 use transport::Channel;
 
-pub use memory::{FREE_BYTES, Lasting, Memory};
-pub(crate) use request_body::RequestBody;
+pub use memory::{Lasting, Memory};
+pub(crate) use request_body::{DRAIN_TIMEOUT, RequestBody};
 pub(crate) use responses::ResponseBody;
 pub(crate) use transport::{ClientName, Pipes};
 pub(crate) use trilith_json::openapi;
+pub(crate) use upload::Upload;
 pub(crate) use websocket::{WebSocket, accept, is_requested as is_websocket};
-pub(crate) use whole_body::WholeBody;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// grpc-gateway forwards gRPC response headers with a prefix. This is the only such header.
@@ -61,19 +58,6 @@ pub(crate) fn path_of(head: &Parts) -> Option<String> {
     OLD_PREFIXES.iter().find_map(|old| path.strip_prefix(old)).map(|rest| format!("{PREFIX}{rest}"))
 }
 
-/// What the gateways of all connections share.
-#[derive(Debug)]
-pub(crate) struct Backend {
-    pipes: Pipes,
-    pub(crate) memory: Memory,
-}
-
-impl Backend {
-    pub(crate) fn new(routes: impl Routes + Sync, pool: Arc<Pool>) -> Backend {
-        Backend { pipes: Pipes::new(routes), memory: Memory::new(pool) }
-    }
-}
-
 /// The gateway of one client's connection.
 #[derive(Debug)]
 pub(crate) struct Gateway {
@@ -84,10 +68,16 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    pub(crate) fn new(backend: &Backend, client: ClientName, options: Options, stop: Stop) -> Gateway {
+    pub(crate) fn new(
+        pipes: &Pipes,
+        memory: Memory,
+        client: ClientName,
+        options: Options,
+        stop: Stop,
+    ) -> Gateway {
         let json_bytes_max = options.receive_limit.saturating_mul(JSON_SIZE_FACTOR);
-        let channel = backend.pipes.channel(client, options, stop);
-        Gateway { channel, memory: backend.memory.clone(), json_bytes_max }
+        let channel = pipes.channel(client, options, stop);
+        Gateway { channel, memory, json_bytes_max }
     }
 
     /// Answers a request for this path.
@@ -116,8 +106,12 @@ impl Gateway {
 
         let reader = Reader { method, memory: self.memory.clone(), json_bytes_max: self.json_bytes_max };
         let (replies, requests) = if method.client_streams {
-            let (requests, replies) = self.channel.open(&method.path, metadata).await?;
-            (replies, Some(Box::pin(reader.send_all(std::mem::take(body), requests)) as Forwarding))
+            let (mut requests, replies) = self.channel.open(&method.path, metadata).await?;
+            let (body, mut task) = (std::mem::take(body), Forwarding::new());
+            task.spawn_local(
+                async move { reader.send_all(body, &mut requests).await.map(|()| requests.close()) },
+            );
+            (replies, Some(task))
         } else {
             let request = reader.single(body).await?;
             let (requests, replies) = self.channel.open(&method.path, metadata).await?;

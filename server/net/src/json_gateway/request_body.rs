@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::time::Duration;
 
 use bytes::Bytes;
 use h2::RecvStream;
@@ -9,6 +10,9 @@ use hyper::body::{Body, Incoming};
 use tokio::sync::mpsc;
 
 use crate::grpc::server::ClientGone;
+
+/// How long the rest of an unused or refused body is read and discarded.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request body, read in chunks.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
-//! Turns the JSON values of a request body into messages. A large value is read only when there is memory for it.
+//! Turns the JSON values of a request body into messages.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use trilith_rpc::status::{Code, Status};
 
 use super::RequestBody;
 use super::json::{self, Method, Values};
-use super::memory::{FREE_BYTES, Memory};
-use super::whole_body::WholeBody;
+use super::memory::Memory;
+use super::upload::Upload;
 use crate::grpc::client::Sender;
 use crate::rope::guarded;
 
@@ -23,50 +23,37 @@ impl Reader {
     /// Reads the first JSON value of a body. As in etcd, an empty body is an empty request, and trailing data is
     /// ignored.
     pub(super) async fn single(&self, body: &mut RequestBody) -> Result<Bytes, Status> {
-        let read = WholeBody { memory: &self.memory, bytes_max: self.json_bytes_max }.read(body).await;
+        let read = Upload::new(self.memory.holder()).whole(body, self.json_bytes_max).await;
         if matches!(body, RequestBody::Messages(_)) {
             // The call takes no further messages.
             *body = RequestBody::Empty;
         }
 
-        let (mut json, reservation) = read?;
+        let (mut json, mut reservation) = read?;
         let value = json::next_value(&mut json, true).map_err(invalid)?.unwrap_or_default();
         let message = self.method.request(&value).map_err(invalid)?;
-        let Some(mut reservation) = reservation else { return Ok(message) };
         // The message has the capacity of its JSON.
         reservation.resize(value.len());
         Ok(guarded(message, reservation))
     }
 
-    /// Sends the JSON values of a body as messages, then half-closes the call. As in etcd, an invalid value is treated
-    /// as the end of the body.
-    pub(super) async fn send_all(self, mut body: RequestBody, mut requests: Sender) {
-        let value_bytes_max = body.announced_len().unwrap_or(usize::MAX).min(self.json_bytes_max);
-        let (mut values, mut json, mut reservation) = (Values::default(), BytesMut::new(), None);
-        while let Ok(Some(chunk)) = body.next().await {
-            json.extend_from_slice(&chunk);
-            while let Some(value) = values.next(&mut json, false).transpose() {
-                let Ok(message) = value.and_then(|value| self.method.request(&value)) else {
-                    return requests.close();
-                };
-                if requests.send_bytes(&message).await.is_err() {
-                    return;
+    /// Sends the JSON values of a body as messages. As in etcd, an invalid value is treated as the end of the body.
+    /// Fails only for lack of memory.
+    pub(super) async fn send_all(self, mut body: RequestBody, requests: &mut Sender) -> Result<(), Status> {
+        let (mut values, mut upload) = (Values::default(), Upload::new(self.memory.holder()));
+        while upload.buffer.len() <= self.json_bytes_max
+            && let Ok(Some(chunk)) = upload.unless_evicted(body.next()).await?
+        {
+            upload.push(&chunk, &body, None).await?;
+            while let Some(value) = values.next(&mut upload.buffer, false).transpose() {
+                let Ok(message) = value.and_then(|value| self.method.request(&value)) else { return Ok(()) };
+                if upload.unless_evicted(requests.send_bytes(&message)).await?.is_err() {
+                    return Ok(());
                 }
             }
-
-            if json.len() > self.json_bytes_max {
-                break;
-            } else if json.len() > FREE_BYTES && reservation.is_none() {
-                // This future rests while the client reads no responses, which would block the pool's queue.
-                let memory = self.memory.clone();
-                let waiting = async move { memory.reserve_lasting(value_bytes_max).await };
-                reservation = tokio::task::spawn_local(waiting).await.ok();
-            } else if json.len() <= FREE_BYTES && reservation.take().is_some() {
-                // Frees the capacity that the large value needed.
-                json = BytesMut::from(&json[..]);
-            }
+            upload.shrink();
         }
-        requests.close();
+        Ok(())
     }
 }
 

@@ -13,10 +13,12 @@ use bytes::{Buf, Bytes};
 use http::Response;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use trilith_rpc::holder::FREE_BYTES;
 use trilith_rpc::status::{Code, Status};
 
 use super::json::{Encoder, Method};
-use super::memory::{FREE_BYTES, Lasting, Memory};
+use super::memory::{Lasting, Memory};
 use super::{errors, success};
 use crate::grpc::client::Receiver;
 use crate::grpc::frame::HEADER_BYTES;
@@ -85,15 +87,15 @@ pub(crate) struct Chunk {
     pub(crate) ends_value: bool,
 }
 
-/// Forwards the requests of a streaming call.
-pub(super) type Forwarding = Pin<Box<dyn Future<Output = ()>>>;
+/// The task that forwards the requests of a streaming call. It can be evicted even while the client reads nothing.
+pub(super) type Forwarding = JoinSet<Result<(), Status>>;
 
 /// The response body of a call.
 pub(crate) struct Responses {
     method: &'static Method,
     memory: Memory,
     replies: Receiver,
-    /// Advances only while the client reads the response. `None` after the last request.
+    /// `None` after the last request.
     requests: Option<Forwarding>,
     state: State,
     /// Received bytes that are not yet encoded.
@@ -176,7 +178,7 @@ impl Responses {
         }
 
         let chunk = ready!(self.poll_encoded(cx)).or_else(|status| {
-            self.state = State::Ended;
+            (self.state, self.requests) = (State::Ended, None);
             if self.is_split {
                 Err(status)
             } else {
@@ -188,9 +190,10 @@ impl Responses {
 
     fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Chunk>, Status>> {
         if let Some(requests) = &mut self.requests
-            && requests.as_mut().poll(cx).is_ready()
+            && let Poll::Ready(Some(ended)) = requests.poll_join_next(cx)
         {
             self.requests = None;
+            ended.map_err(Status::internal)??;
         }
 
         loop {
@@ -251,7 +254,7 @@ impl Responses {
 
     /// Returns whether the chunk may grow, and reserves memory for that if necessary.
     fn make_room(&mut self, message_len: usize) -> bool {
-        if self.json.len() < self.reservation.as_ref().map_or(FREE_BYTES, Lasting::bytes) {
+        if self.json.len() < self.reservation.as_ref().map_or(FREE_BYTES, |lasting| lasting.0.bytes()) {
             return true;
         }
         if self.is_split || message_len > WHOLE_MESSAGE_BYTES_MAX {

@@ -2,16 +2,19 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::HeaderMap;
 use tokio::sync::mpsc;
 use trilith_proto::etcdserverpb::SnapshotResponse;
+use trilith_rpc::holder::FREE_BYTES;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response;
 use trilith_rpc::status;
 
-use super::memory::FREE_BYTES;
 use super::responses::Chunk;
 use super::*;
 use crate::grpc::client::{Connection, Settings};
@@ -20,7 +23,7 @@ use crate::grpc::metrics::CallRecorder;
 const JSON_BYTES_MAX: usize = 1 << 20;
 
 fn reader(pool: &Arc<Pool>) -> Reader {
-    let memory = Memory::new(Arc::clone(pool));
+    let memory = Memory::new(pool);
     Reader { method: json::method("/v3/kv/put").unwrap(), memory, json_bytes_max: JSON_BYTES_MAX }
 }
 
@@ -37,7 +40,7 @@ fn put(characters: usize, is_complete: bool) -> (RequestBody, mpsc::Sender<Bytes
 #[tokio::test]
 async fn only_a_large_request_waits_for_memory_and_holds_it_until_it_is_sent() {
     let pool = Pool::new(2 * JSON_BYTES_MAX);
-    let (reader, held) = (reader(&pool), pool.try_reserve(pool.limit()).unwrap());
+    let (reader, held) = (reader(&pool), pool.charge(2 * pool.limit()));
     let (mut small, mut large) = (put(1000, true).0, put(2 * FREE_BYTES, true).0);
     let mut reading = pin!(reader.single(&mut large));
     assert!(reading.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -51,12 +54,41 @@ async fn only_a_large_request_waits_for_memory_and_holds_it_until_it_is_sent() {
 }
 
 #[tokio::test]
-async fn a_stalled_request_gives_way_to_one_that_waits() {
-    let pool = Pool::new(JSON_BYTES_MAX);
+async fn slow_uploads_are_charged_for_what_they_have_sent_and_delay_no_other() {
+    let pool = Pool::new(4 * JSON_BYTES_MAX);
     let reader = reader(&pool);
-    let ((mut stalled, _open), (mut next, _)) = (put(2 * FREE_BYTES, false), put(2 * FREE_BYTES, true));
-    let (stalled, next) = tokio::join!(biased; reader.single(&mut stalled), reader.single(&mut next));
-    assert_eq!((stalled, next.map(drop)), (Err(status::TOO_MANY_REQUESTS), Ok(())));
+    let mut bodies: Vec<_> = (0..24).map(|_| put(2 * FREE_BYTES, false)).collect();
+    let mut slow: Vec<_> = bodies.iter_mut().map(|(body, _)| Box::pin(reader.single(body))).collect();
+    assert!(slow.iter_mut().all(|upload| upload.now_or_never().is_none()));
+    assert!((24 * 2..24 * 5).contains(&(pool.used() / FREE_BYTES)), "{}", pool.used());
+    assert!(matches!(reader.single(&mut put(500_000, true).0).now_or_never(), Some(Ok(_))));
+}
+
+#[tokio::test]
+async fn the_largest_stalled_request_gives_way_to_one_that_waits() {
+    let pool = Pool::new(4 * JSON_BYTES_MAX);
+    let readers = [(); 3].map(|()| reader(&pool));
+    let [mut small, mut large, mut next] = [put(20_000, false), put(600_000, false), put(100_000, true)];
+    let (mut reading_small, mut stalled) =
+        (pin!(readers[0].single(&mut small.0)), pin!(readers[1].single(&mut large.0)));
+    assert!(stalled.as_mut().now_or_never().is_none() && reading_small.as_mut().now_or_never().is_none());
+
+    pool.set_limit(JSON_BYTES_MAX);
+    let others = async {
+        let (stalled, next) = tokio::join!(stalled, readers[2].single(&mut next.0));
+        assert_eq!((stalled, next.map(drop)), (Err(status::TOO_MANY_REQUESTS), Ok(())));
+        small.1.try_send(Bytes::new()).unwrap();
+    };
+    assert_eq!(tokio::join!(biased; others, reading_small).1.map(drop), Ok(()));
+}
+
+#[test]
+fn lasting_reservations_never_make_memory_short() {
+    let pool = Pool::new(100);
+    let memory = Memory::new(&pool);
+    assert!(memory.try_reserve_lasting(51).is_none());
+    let _held = memory.try_reserve_lasting(50).unwrap();
+    assert!(memory.try_reserve_lasting(1).is_none() && !pool.is_short());
 }
 
 #[tokio::test]
@@ -74,7 +106,7 @@ async fn a_large_request_over_http2_is_refused_instead_of_filling_its_window() {
     tokio::spawn(async move { server.accept().await.is_some() });
 
     let pool = Pool::new(JSON_BYTES_MAX);
-    let (reader, _held) = (reader(&pool), pool.try_reserve(pool.limit()));
+    let (reader, _held) = (reader(&pool), pool.charge(2 * pool.limit()));
     let mut body = RequestBody::Http2(request.into_body(), None);
     let read = tokio::task::LocalSet::new().run_until(reader.single(&mut body)).await;
     assert_eq!(read, Err(status::TOO_MANY_REQUESTS));
@@ -95,7 +127,7 @@ async fn snapshot_chunks(pool: &Arc<Pool>, wire: Bytes, code: &'static str) -> (
     let pipe = Connection::start(ours, None, Settings::default()).await.unwrap();
     let (_requests, replies) = pipe.open("/a/b", HeaderMap::new()).unwrap();
     let method = json::method("/v3/maintenance/snapshot").unwrap();
-    let mut responses = Responses::new(method, Memory::new(Arc::clone(pool)), replies, None);
+    let mut responses = Responses::new(method, Memory::new(pool), replies, None);
 
     let mut chunks = Vec::new();
     loop {

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use trilith_rpc::holder::FREE_BYTES;
 use trilith_rpc::status::{self, Code, Status};
 
-use super::memory::FREE_BYTES;
 use super::services::{CLIENT_ADDRESS, CLIENT_COMMON_NAME, Services};
 use crate::grpc::client::{Connection, Receiver, Sender, Settings};
 use crate::grpc::server::{self, Options, Routes, Stop};

@@ -3,8 +3,8 @@
 //! Each message of the client is a JSON request, and each line of the response a text message. Browsers cannot set
 //! headers here, so the token comes as a subprotocol: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
 //!
-//! The framing is our own, so that a frame is read in chunks and a large one waits until its call has reserved memory.
-//! tungstenite and fastwebsockets buffer a whole frame before they return it, outside any pool. The header codecs of
+//! The framing is our own, so that a frame is read in chunks and charged to the memory budget while it arrives.
+//! tungstenite and fastwebsockets buffer a whole frame before they return it, outside the budget. The header codecs of
 //! tungstenite and soketto can be used alone, but they parse a buffer, and filling that takes about as much code as
 //! `read_header`.
 

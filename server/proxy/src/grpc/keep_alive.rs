@@ -22,8 +22,6 @@ use super::leader::Leader;
 use super::upstream::Upstream;
 use super::watermark::Watermark;
 
-/// Renewals in progress may take as much memory as the pool of watchers divided by this.
-const RENEWAL_MEMORY_DIVISOR: usize = 4;
 /// How long a response waits for earlier ones. The proxy cannot see whether they wait for a long entry.
 const ORDER_TIMEOUT: Duration = Duration::from_millis(750);
 /// An unused stream to the cluster is closed after the lease's TTL, or at the latest after this time.
@@ -49,7 +47,7 @@ pub(super) struct KeepAlives {
     upstream: Upstream,
     watermark: Watermark,
     leader: Leader,
-    /// Unused streams stay open only within the first half of this pool.
+    /// Unused streams stay open only within the first quarter of the budget, which leaves room for events.
     pool: Arc<Pool>,
     streams: KeepAliveStreams,
     /// Each entry has a task, which removes it.
@@ -63,7 +61,7 @@ impl KeepAlives {
         leader: Leader,
         pool: Arc<Pool>,
     ) -> KeepAlives {
-        let streams = KeepAliveStreams::new(pool.limit() / RENEWAL_MEMORY_DIVISOR, IDLE_STREAM_BYTES);
+        let streams = KeepAliveStreams::of(IDLE_STREAM_BYTES);
         KeepAlives { upstream, watermark, leader, pool, streams, leases: Arc::default() }
     }
 
@@ -114,10 +112,10 @@ impl KeepAlives {
         let mut ttl = 0_i64;
 
         loop {
-            // Keep the stream for the lease's next renewal, unless memory is short.
+            // Keep the stream for the lease's next renewal, if there is memory to spare.
             let idle = {
                 let _memory = self.pool.charge(IDLE_STREAM_BYTES);
-                let seconds = if self.pool.used() <= self.pool.limit() / 2 { ttl } else { 0 };
+                let seconds = if self.pool.used() <= self.pool.limit() / 4 { ttl } else { 0 };
                 let limit = Duration::from_secs(seconds.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
                 timeout(limit, arrived.notified()).await.is_err()
             };

@@ -4,9 +4,8 @@
 //! `watch` and `keep_alive` share streams between clients. `kv` has the cache and the flags that concern keys.
 //! Callers keep their own credentials: nothing is shared or cached across different tokens.
 //!
-//! `budget` bounds the memory. A response that does not fit passes through in parts (`messages`, `rewrite`).
+//! A response that does not fit the memory budget passes through in parts (`messages`, `rewrite`).
 
-mod budget;
 mod flags;
 mod forward;
 mod identity;

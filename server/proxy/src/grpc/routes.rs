@@ -5,9 +5,10 @@ use std::sync::Arc;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{Call, PlainHttp, Routes};
 use trilith_proto::etcdserverpb::MemberListRequest;
+use trilith_rpc::holder::Holder;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::Response;
 
-use super::budget::Budget;
 use super::flags::Flags;
 use super::keep_alive::KeepAlives;
 use super::kv::{self, Kv};
@@ -39,7 +40,7 @@ impl Proxy {
         registry: &Arc<Registry>,
         calls: Arc<CallMetrics>,
         metrics: Arc<ProxyMetrics>,
-        budget: Budget,
+        budget: &Arc<Pool>,
     ) -> Proxy {
         let (watermark, leader) = (Watermark::default(), Leader::new(upstream.clone()));
         let namespace = Namespace::new(&flags.namespace);
@@ -49,14 +50,22 @@ impl Proxy {
             leasing_prefix: Namespace::new(&flags.leasing_prefix),
         };
         Proxy {
-            kv: Arc::new(Kv::new(upstream.clone(), watermark.clone(), Arc::clone(&metrics), keys, &budget)),
+            kv: Arc::new(Kv::new(upstream.clone(), watermark.clone(), Arc::clone(&metrics), keys, budget)),
             keep_alives: KeepAlives::new(
                 upstream.clone(),
                 watermark.clone(),
                 leader.clone(),
-                Arc::clone(budget.watchers()),
+                Arc::clone(budget),
             ),
-            watches: Watches::new(Context { upstream, watermark, leader, namespace, metrics, budget }),
+            watches: Watches::new(Context {
+                upstream,
+                watermark,
+                leader,
+                namespace,
+                metrics,
+                budget: Arc::clone(budget),
+                watchers: Holder::new(budget),
+            }),
             registry: (!flags.advertise.is_empty()).then(|| Arc::clone(registry)),
             calls,
             logs_calls: flags.grpc_logging,

@@ -24,7 +24,6 @@ use trilith_rpc::status;
 use trilith_rpc::url::Url;
 use trilith_tls::{CertificateInfo, Settings, Source, pem};
 
-use super::budget::Budget;
 use super::flags::{self, Flags};
 use super::metrics::ProxyMetrics;
 use super::pages::ProxySite;
@@ -82,8 +81,8 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let source = source.transpose().map_err(|error| format!("failed to create TLS listener: {error}"))?;
     let acceptor = source.clone().map(|source| Acceptor::for_clients(source, Handshakes::default()));
 
-    let budget = Budget::new(trilith_process::memory::pools());
-    let site = site(flags, connect(flags, &budget)?, source);
+    let budget = trilith_process::memory::pools().budget();
+    let site = site(flags, connect(flags)?, source);
     let clients = bind(Some(&flags.listen), acceptor.as_ref(), "listening for gRPC proxy client requests")?;
     let monitoring = bind(flags.metrics_url.as_ref(), acceptor.as_ref(), "gRPC proxy listening for metrics")?;
 
@@ -92,7 +91,7 @@ async fn serve(flags: &Flags) -> Result<Signal, String> {
     let registry = Arc::new(Registry::new(site.cluster.clone(), flags.advertise.clone(), prefix));
     let (calls, metrics) = (Arc::clone(&site.calls), Arc::clone(&site.proxy_metrics));
     let proxy = Proxy::new(flags, site.cluster.clone(), &registry, calls, metrics, budget);
-    let gateway = (proxy.clone(), trilith_process::memory::pools().gateway.clone());
+    let gateway = (proxy.clone(), Arc::clone(budget));
     let pages = Pages::for_clients(site.clone(), Access::default(), Some(gateway));
 
     let (stop, stopped) = Stop::new();
@@ -144,11 +143,8 @@ fn bind(url: Option<&Url>, acceptor: Option<&Acceptor>, message: &str) -> Result
 }
 
 /// Creates the client of the cluster.
-fn connect(flags: &Flags, budget: &Budget) -> Result<Upstream, String> {
-    let upstream = Upstream::new(upstream::Options {
-        window_bytes: Some(budget.window_bytes),
-        ..flags.upstream.clone()
-    })?;
+fn connect(flags: &Flags) -> Result<Upstream, String> {
+    let upstream = Upstream::new(flags.upstream.clone())?;
 
     let tls = &flags.upstream.tls;
     if !tls.is_empty() {

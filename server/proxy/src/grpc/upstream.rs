@@ -5,6 +5,7 @@
 //! a learner, the task switches to a better one as soon as it finds one. No request is ever sent twice.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
@@ -31,6 +32,11 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const METADATA_BYTES_MAX: usize = 64 << 10;
 /// What HTTP/2 adds to the size of each header.
 const HEADER_OVERHEAD_BYTES: usize = 32;
+/// The window of a call is at least one DATA frame, and at most a value of the default maximum size.
+const WINDOW_BYTES_MIN: usize = 16 << 10;
+const WINDOW_BYTES_MAX: usize = 1536 << 10;
+/// Windows shrink no further beyond this many calls, since most of those are idle watches.
+const WINDOW_CALLS_MAX: usize = 1280;
 
 /// How to connect to the cluster.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +55,7 @@ pub struct Options {
     pub max_send_bytes: usize,
     /// Largest response message; zero means gRPC's maximum.
     pub max_recv_bytes: usize,
-    /// Limits the unread responses of one call; `None` means the default.
+    /// Limits the unread responses of one call; `None` adapts the limit to the memory and the number of calls.
     pub window_bytes: Option<u32>,
     /// Time limit for opening a socket. That of a probe applies too.
     pub dial_timeout: Option<Duration>,
@@ -71,10 +77,17 @@ impl Options {
             }),
             send_limit: limit(self.max_send_bytes, 2 << 20),
             receive_limit: limit(self.max_recv_bytes, i32::MAX as usize),
-            window_bytes: self.window_bytes.unwrap_or(Settings::default().window_bytes),
+            window_bytes: self.window_bytes.unwrap_or_else(|| window_bytes(WINDOW_CALLS_MAX)),
             lost: Status::new(Code::Unavailable, "grpc-proxy: the connection to the cluster was lost"),
         }
     }
+}
+
+/// The window with which this many stalled calls hold as much as a quarter of the budget. A proxy has that room
+/// outside the budget, because it has no store.
+fn window_bytes(calls: usize) -> u32 {
+    let total = trilith_process::memory::pools().budget().limit() / 4;
+    (total / calls.min(WINDOW_CALLS_MAX)).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) as u32
 }
 
 /// Returns the headers that identify a caller. A member ignores the proxy's certificate if a call has any of them.
@@ -98,6 +111,7 @@ impl Upstream {
     /// An endpoint or a TLS file is invalid.
     pub fn new(options: Options) -> Result<Upstream, String> {
         let settings = options.settings();
+        let window_calls = options.window_bytes.is_none().then(AtomicUsize::default);
         let Options { endpoints, tls, dial_timeout, write_timeout, failure_wait, .. } = options;
 
         let files = [&tls.cert_file, &tls.client_cert_file, &tls.trusted_ca_file];
@@ -118,7 +132,8 @@ impl Upstream {
             ..ChannelOptions::default()
         };
         let channel = Channel::new(endpoints?, options).ok_or("no endpoints are given; set --endpoints")?;
-        let shared = Arc::new(Shared { channel, secure, wanted: Notify::new(), ready: Notify::new() });
+        let shared =
+            Arc::new(Shared { channel, secure, window_calls, wanted: Notify::new(), ready: Notify::new() });
 
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).maintain());
@@ -136,6 +151,7 @@ impl Upstream {
         loop {
             // Registered before the attempt, so that a connection which arrives in between is not missed.
             let ready = self.shared.ready.notified();
+            self.shared.narrow_windows();
             match self.shared.channel.try_open(path, metadata) {
                 None | Some(Err(Status { code: Code::Unavailable, .. })) => self.shared.wanted.notify_one(),
                 Some(opened) => return opened,
@@ -187,6 +203,8 @@ impl Upstream {
 struct Shared {
     channel: Arc<Channel>,
     secure: bool,
+    /// The number of calls that the windows are sized for; `None` if their size is fixed.
+    window_calls: Option<AtomicUsize>,
     /// A call waits for a connection.
     wanted: Notify,
     /// The waiting calls should try again.
@@ -194,6 +212,23 @@ struct Shared {
 }
 
 impl Shared {
+    /// Sizes the windows for some more calls than are open. A call receives one window per round trip.
+    fn fit_windows(&self) {
+        let Some(window_calls) = &self.window_calls else { return };
+        let calls = (2 * self.channel.open_calls() + 16).next_power_of_two();
+        window_calls.store(calls, Relaxed);
+        self.channel.set_window(window_bytes(calls));
+    }
+
+    /// Takes the smallest windows when the calls outgrow theirs. h2 changes them only once per round trip, so
+    /// smaller steps could not follow a burst.
+    fn narrow_windows(&self) {
+        let Some(window_calls) = &self.window_calls else { return };
+        if self.channel.open_calls() >= window_calls.load(Relaxed) {
+            self.channel.set_window(window_bytes(WINDOW_CALLS_MAX));
+        }
+    }
+
     /// Keeps a connection with room open: on demand, and once per [`PROBE_INTERVAL`]. Never returns.
     async fn maintain(self: Arc<Self>) {
         let mut backoff = BACKOFF_MIN;
@@ -209,6 +244,7 @@ impl Shared {
             }
 
             backoff = BACKOFF_MIN;
+            self.fit_windows();
             self.ready.notify_waiters();
             let _ = timeout(PROBE_INTERVAL, self.wanted.notified()).await;
         }

@@ -23,7 +23,7 @@ use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use trilith_testkit::{TempDir, free_address};
 
 use super::support::ProxyProcess;
-use crate::support::cluster::{Cluster, MemberSpec, get, initial_cluster_of, member_add, put, until};
+use crate::support::cluster::{Cluster, get, initial_cluster_of, member_add, new_launch, put, until};
 use crate::support::{Client, Member, block_on, frame, new_data_dir, start};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -139,6 +139,18 @@ fn metadata_trailers_and_status_details_pass_unchanged() {
         let response = begin_put(&client, &metadata);
         calls.recv().await.unwrap().1.send_response(head(&trailers), true).unwrap();
         assert_eq!(response.await.unwrap().headers(), &trailers);
+    });
+}
+
+#[test]
+fn the_cluster_may_send_a_large_response_in_one_round_trip() {
+    const BYTES: usize = 400_000;
+    block_on(async {
+        let (proxy, mut calls) = proxied_mock().await;
+        let _response = begin_put(&connect(proxy.address()).await, &headers(&[]));
+        let mut replies = calls.recv().await.unwrap().1.send_response(head(&headers(&[])), false).unwrap();
+        replies.reserve_capacity(BYTES);
+        until(async || (replies.capacity() == BYTES).then_some(())).await;
     });
 }
 
@@ -287,11 +299,11 @@ fn the_first_call_skips_dead_silent_and_leaderless_endpoints_and_learners() {
     let (good, mut leaderless) = (Cluster::start("proxy-good", 1, &[]), Cluster::start("proxy-bad", 2, &[]));
     leaderless.kill(1);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let spec = MemberSpec::new("proxy-good", "learner");
+    let spec = new_launch("proxy-good", "learner");
     block_on(async {
         until(async || member_add(good.client(0), &spec.peer_url(), true).await.ok()).await;
-        let learner =
-            spec.spawn(&initial_cluster_of([&good.specs[0], &spec]), &["--initial-cluster-state=existing"]);
+        let learner = spec
+            .spawn_in(&initial_cluster_of([&good.launches[0], &spec]), &["--initial-cluster-state=existing"]);
         learner.wait_until_ready();
         until(async || (leaderless.status(0).await.leader == 0).then_some(())).await;
         let endpoints =

@@ -174,9 +174,10 @@ impl Follower<'_> {
         let path = event.node.path;
         let bytes = size_of::<Notice>() + path.as_bytes().len() + json.capacity();
 
-        let memory = self.session.client.memory.try_reserve_lasting(bytes);
-        let read_bytes = if memory.is_some() { RECENT_BYTES_MAX } else { 0 };
+        let memory = &self.session.client.memory;
+        let budget = memory.holder().budget();
+        let read_bytes = if budget.used() + bytes <= memory.lasting_limit() { RECENT_BYTES_MAX } else { 0 };
         let limits = Limits { read_bytes, unread_bytes: None };
-        (Notice { index, path, removes_directory, json, memory }, bytes, limits)
+        (Notice { index, path, removes_directory, json, _memory: budget.charge(bytes) }, bytes, limits)
     }
 }

@@ -140,9 +140,8 @@ impl Waiter {
                     // The feed must not wait for this client's connection.
                     drop(reader);
                     assert!(notice.index >= since, "a client gets no event twice");
-                    let is_reserved = notice.memory.is_some();
-                    response::send(chunks, notice.json.as_bytes(), is_reserved, &self.session.holding)
-                        .await?;
+                    let holder = self.session.client.memory.holder();
+                    response::send(chunks, notice.json.as_bytes(), holder).await?;
                     if !stream {
                         return Some(());
                     }

@@ -1,7 +1,7 @@
 //! Decides which clients share a [feed](trilith_net::feed), and which events each of them gets.
 
 use trilith_net::feed::{self, Waiting};
-use trilith_net::http::v2::Lasting;
+use trilith_rpc::pool::Reservation;
 
 use crate::logins::Fingerprint;
 use crate::path::Path;
@@ -13,8 +13,7 @@ pub(crate) struct Notice {
     pub(super) path: Path,
     pub(super) removes_directory: bool,
     pub(super) json: String,
-    /// None if memory is short. The event is then not kept.
-    pub(super) memory: Option<Lasting>,
+    pub(super) _memory: Reservation,
 }
 
 /// The events that a client waits for. Interests are ordered by path first.

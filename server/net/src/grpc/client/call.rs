@@ -4,10 +4,11 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes};
+use futures_util::task::AtomicWaker;
 use h2::client::ResponseFuture;
 use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
@@ -34,6 +35,10 @@ pub(super) struct Calls {
     pub(super) has_received: AtomicBool,
     /// Whether the keepalive has closed the connection.
     pub(super) has_timed_out: AtomicBool,
+    /// The window of each call, if it replaces that of the settings; else zero.
+    pub(super) new_window_bytes: AtomicU32,
+    /// Wakes the connection's task for a new window.
+    pub(super) task: AtomicWaker,
     pub(super) lost: Status,
     receive_limit: usize,
 }
@@ -44,6 +49,8 @@ impl Calls {
             open: AtomicUsize::new(0),
             abandoned: AtomicUsize::new(0),
             has_received: AtomicBool::new(false),
+            new_window_bytes: AtomicU32::new(0),
+            task: AtomicWaker::new(),
             has_timed_out: AtomicBool::new(false),
             lost,
             receive_limit,

@@ -172,6 +172,16 @@ impl Channel {
         self.state().with_room().map(|free| free.open(path, metadata.clone()))
     }
 
+    /// The number of calls that are open at the current endpoint.
+    pub fn open_calls(&self) -> usize {
+        self.state().subchannels.iter().map(|each| each.connection.open_calls()).sum()
+    }
+
+    /// Changes the window of all calls on the present connections.
+    pub fn set_window(&self, bytes: u32) {
+        self.state().subchannels.iter().for_each(|each| each.connection.set_window(bytes));
+    }
+
     /// Provides a connection with room to the best endpoint. On a tie the current endpoint stays.
     pub async fn refresh(self: &Arc<Self>) -> Result<(), Status> {
         let (order, free) = {

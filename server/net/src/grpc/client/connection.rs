@@ -1,6 +1,7 @@
 //! One HTTP/2 connection and its task. It closes when all its handles and calls are dropped.
 
-use std::pin::pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
@@ -167,6 +168,11 @@ impl Connection {
         self.calls.open.load(Relaxed)
     }
 
+    pub(super) fn set_window(&self, bytes: u32) {
+        self.calls.new_window_bytes.store(bytes, Relaxed);
+        self.calls.task.wake();
+    }
+
     /// Closes the connection. Its calls fail.
     pub fn abort(&self) {
         self.task.abort();
@@ -177,7 +183,7 @@ async fn drive(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     started: oneshot::Sender<SendRequest<Bytes>>,
     keepalive: Option<Keepalive>,
-    window_bytes: u32,
+    mut window_bytes: u32,
     calls: Arc<Calls>,
 ) -> Result<(), h2::Error> {
     let (requests, mut connection) = Builder::new()
@@ -191,7 +197,24 @@ async fn drive(
         .await?;
     drop(started.send(requests));
 
-    let Some((keepalive, pings)) = keepalive.zip(connection.ping_pong()) else { return connection.await };
+    let pings = connection.ping_pong();
+    let connection = poll_fn(|cx| {
+        calls.task.register(cx.waker());
+        let mut resize = |connection: &mut h2::client::Connection<_>| {
+            let wanted = calls.new_window_bytes.load(Relaxed);
+            if wanted != 0 && wanted != window_bytes && connection.set_initial_window_size(wanted).is_ok() {
+                window_bytes = wanted;
+                calls.task.wake();
+            }
+        };
+        // The change precedes new calls, unless h2 must first read the acknowledgement of the previous one.
+        resize(&mut connection);
+        let polled = Pin::new(&mut connection).poll(cx);
+        resize(&mut connection);
+        polled
+    });
+
+    let Some((keepalive, pings)) = keepalive.zip(pings) else { return connection.await };
     tokio::select! {
         biased;
         ended = connection => ended,

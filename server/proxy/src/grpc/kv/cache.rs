@@ -5,13 +5,14 @@
 //! the proxy show after [`AGE_MAX`] at the latest.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::HeaderMap;
 use prost::Message;
 use trilith_proto::etcdserverpb::RangeRequest;
+use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::response::Response;
 
 use crate::grpc::upstream::credentials;
@@ -19,6 +20,7 @@ use crate::grpc::watermark::Watermark;
 
 /// How long a response is served, counted from its request.
 const AGE_MAX: Duration = Duration::from_secs(1);
+const BYTES_MAX: usize = 32 << 20;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// What an entry costs besides its key and response.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
@@ -26,15 +28,15 @@ const ENTRY_OVERHEAD_BYTES: usize = 256;
 #[derive(Debug)]
 pub(super) struct Cache {
     watermark: Watermark,
-    bytes_max: usize,
+    budget: Arc<Pool>,
     entries: Mutex<Entries>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Entries {
     by_request: HashMap<Vec<u8>, Entry>,
     /// Bytes added since the cache was last emptied.
-    bytes: usize,
+    memory: Reservation,
 }
 
 #[derive(Debug)]
@@ -55,8 +57,9 @@ pub(super) struct Miss {
 }
 
 impl Cache {
-    pub(super) fn new(watermark: Watermark, bytes_max: usize) -> Cache {
-        Cache { watermark, bytes_max, entries: Mutex::default() }
+    pub(super) fn new(watermark: Watermark, budget: &Arc<Pool>) -> Cache {
+        let entries = Mutex::new(Entries { by_request: HashMap::new(), memory: budget.charge(0) });
+        Cache { watermark, budget: Arc::clone(budget), entries }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -94,11 +97,12 @@ impl Cache {
         if reply.0.len() + key.len() <= RESPONSE_BYTES_MAX && revision >= self.watermark.revision() {
             let bytes = key.capacity() + reply.0.len() + ENTRY_OVERHEAD_BYTES;
             // Entries are too short-lived for an eviction order to pay.
-            if entries.bytes + bytes > self.bytes_max {
-                *entries = Entries::default();
+            let mut total = entries.memory.bytes() + bytes;
+            if total > BYTES_MAX.min(self.budget.headroom() / 8) {
+                (entries.by_request, total) = (HashMap::new(), bytes);
             }
 
-            entries.bytes += bytes;
+            entries.memory.resize(total);
             // The response may share a larger buffer.
             let reply = Response(Bytes::copy_from_slice(&reply.0));
             entries.by_request.insert(key, Entry { reply, revision, requested, epoch });
@@ -111,12 +115,10 @@ impl Cache {
 mod tests {
     use super::*;
 
-    const BYTES_MAX: usize = 32 << 20;
-
     #[test]
     fn an_entry_ends_with_a_later_revision_an_auth_change_or_its_age() {
         let (watermark, start) = (Watermark::default(), Instant::now());
-        let cache = Cache::new(watermark.clone(), BYTES_MAX);
+        let cache = Cache::new(watermark.clone(), &Pool::new(1 << 30));
         let get = |now| cache.get(&HeaderMap::new(), &RangeRequest::default(), now);
         let reply = Response::of(&());
         cache.fill(get(start).unwrap_err(), &reply, 5);
@@ -134,7 +136,8 @@ mod tests {
 
     #[test]
     fn the_size_is_bounded() {
-        let cache = Cache::new(Watermark::default(), BYTES_MAX);
+        let budget = Pool::new(1 << 30);
+        let cache = Cache::new(Watermark::default(), &budget);
         let fill = |limit, bytes| {
             let request = RangeRequest { limit, ..RangeRequest::default() };
             let miss = cache.get(&HeaderMap::new(), &request, Instant::now()).unwrap_err();
@@ -142,5 +145,9 @@ mod tests {
         };
         assert_eq!(fill(0, RESPONSE_BYTES_MAX + 1), 0);
         assert_eq!((0..200).map(|limit| fill(limit, BYTES_MAX / 64)).max(), Some(63));
+
+        assert!(budget.used() > 10 * BYTES_MAX / 64);
+        budget.set_limit(1 << 20);
+        assert_eq!((fill(200, 10), budget.used() < 1000), (1, true));
     }
 }

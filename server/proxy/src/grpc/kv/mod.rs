@@ -29,7 +29,6 @@ use self::cluster::{Cluster, RANGE, TXN};
 use self::keys::Keyed;
 use self::leasing::Leasing;
 use self::ordering::{Ordering, linearize_range, linearize_txn};
-use super::budget::Budget;
 use super::forward::{self, forward, take_metadata};
 use super::messages::{MessageStart, Messages, fits};
 use super::metrics::ProxyMetrics;
@@ -65,16 +64,15 @@ impl Kv {
         watermark: Watermark,
         metrics: Arc<ProxyMetrics>,
         options: Options,
-        budget: &Budget,
+        budget: &Arc<Pool>,
     ) -> Kv {
         let Options { namespace, ordering, leasing_prefix } = options;
-        let cluster =
-            Cluster { upstream, watermark: watermark.clone(), namespace, pool: Arc::clone(&budget.buffers) };
+        let cluster = Cluster { upstream, watermark: watermark.clone(), namespace, pool: Arc::clone(budget) };
         let leasing =
             (!leasing_prefix.is_empty()).then(|| Arc::new(Leasing::new(cluster.clone(), leasing_prefix)));
         Kv {
             cluster,
-            cache: Cache::new(watermark, budget.cache_bytes),
+            cache: Cache::new(watermark, budget),
             ordering: ordering.then(Ordering::default),
             leasing,
             metrics,

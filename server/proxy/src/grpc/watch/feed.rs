@@ -123,7 +123,7 @@ fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
     let saved_deliveries = batch.events.len() * lock(feed).watchers.saturating_sub(1);
     context.metrics.events_coalescing.inc_by(saved_deliveries as u64);
 
-    let unread_bytes = Some((2 * allowance::stalled(&context.budget.buffers)).min(LOG_BYTES_MAX));
+    let unread_bytes = Some((2 * allowance::stalled(&context.budget)).min(LOG_BYTES_MAX));
     let (end, bytes) = (batch.revisions.end, batch.bytes());
     feed.publish(end, Some((batch, bytes, Limits { read_bytes: 0, unread_bytes })));
 }

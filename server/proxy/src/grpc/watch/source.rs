@@ -15,11 +15,11 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_proto::mvccpb;
 use trilith_rpc::allowance::STALLED_BYTES_MIN;
-use trilith_rpc::pool::Reservation;
+use trilith_rpc::holder::Holder;
+use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Batch, EVENTS_FIELD, Event};
-use crate::grpc::budget::Budget;
 use crate::grpc::identity::Identity;
 use crate::grpc::leader::Leader;
 use crate::grpc::messages::{MessageStart, Messages};
@@ -51,7 +51,9 @@ pub(in crate::grpc) struct Context {
     pub(in crate::grpc) leader: Leader,
     pub(in crate::grpc) namespace: Namespace,
     pub(in crate::grpc) metrics: Arc<ProxyMetrics>,
-    pub(in crate::grpc) budget: Budget,
+    pub(in crate::grpc) budget: Arc<Pool>,
+    /// The account of all watchers, with their watches on the cluster.
+    pub(in crate::grpc) watchers: Holder,
 }
 
 /// What watchers must have in common to share a watch. The keys include the namespace.
@@ -137,7 +139,7 @@ struct Series {
 
 impl Series {
     fn new(context: &Context) -> Series {
-        let memory = context.budget.buffers.charge(0);
+        let memory = context.budget.charge(0);
         Series { events: Vec::new(), memory, last_revision: None, is_dropped: false }
     }
 
@@ -224,12 +226,8 @@ impl<'c> Source<'c> {
         if next == 0 {
             source.next = admission.header.revision.saturating_add(1);
         }
-        let position = Batch::new(
-            admission.header,
-            source.next..source.next,
-            Vec::new(),
-            context.budget.buffers.charge(0),
-        );
+        let position =
+            Batch::new(admission.header, source.next..source.next, Vec::new(), context.budget.charge(0));
         Ok((source, position))
     }
 
@@ -245,7 +243,7 @@ impl<'c> Source<'c> {
 
     /// The memory that a batch may take now.
     fn bytes_max(&self) -> usize {
-        let pool = &self.context.budget.buffers;
+        let pool = &self.context.budget;
         (pool.limit().saturating_sub(pool.used()) / 8).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
     }
 
@@ -267,7 +265,7 @@ impl<'c> Source<'c> {
         };
 
         let Some(scanner) = scanner else {
-            let reply = self.messages.whole(&budget.buffers).await?;
+            let reply = self.messages.whole(budget).await?;
             self.current = None;
             let decoded = self.series.decode(reply.message(), self.bytes_max(), namespace);
             return Ok(decoded.map_err(Status::internal)?);

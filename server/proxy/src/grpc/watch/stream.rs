@@ -73,7 +73,7 @@ pub(super) async fn serve(
     }
 
     let (schedule, scheduled) = unbounded_channel();
-    let sender = ResponseSender::new(replies, &context.budget.buffers);
+    let sender = ResponseSender::new(replies, &context.budget);
     let mut stream = Stream {
         context,
         feeds,
@@ -206,12 +206,9 @@ impl Stream<'_> {
             false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys,
         };
 
-        let pool = self.context.budget.watchers();
-        if self.ids.is_empty() && keys <= GROUP_BYTES {
-            Some(pool.charge(bytes))
-        } else {
-            pool.try_reserve(bytes)
-        }
+        let Context { budget, watchers, .. } = &*self.context;
+        let is_first = self.ids.is_empty() && keys <= GROUP_BYTES;
+        (is_first || watchers.held() + bytes <= budget.headroom()).then(|| watchers.charge(bytes))
     }
 
     fn choose_id(&mut self, requested: i64) -> Result<i64, String> {

@@ -1,0 +1,115 @@
+//! Receives a request's body into a buffer, which is charged as it grows, whatever length the client has announced.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::rc::Rc;
+
+use bytes::BytesMut;
+use tokio::time::timeout;
+use trilith_rpc::holder::{FREE_BYTES, Holder};
+use trilith_rpc::pool::Reservation;
+use trilith_rpc::status::{Code, Status, TOO_MANY_REQUESTS};
+
+use super::request_body::{DRAIN_TIMEOUT, RequestBody};
+use crate::overload::{self, Progress};
+
+/// The received part of a body, or of one value of a stream.
+pub(crate) struct Upload<'a> {
+    pub(super) buffer: BytesMut,
+    holder: &'a Holder,
+    /// Covers the buffer once it exceeds [`FREE_BYTES`].
+    memory: Reservation,
+    received_bytes: Rc<Cell<usize>>,
+    /// Only a charged buffer has one, so that an idle stream needs no timer.
+    eviction: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
+}
+
+impl<'a> Upload<'a> {
+    pub(crate) fn new(holder: &'a Holder) -> Upload<'a> {
+        let (buffer, received_bytes, eviction) = Default::default();
+        Upload { buffer, holder, memory: holder.charge(0), received_bytes, eviction }
+    }
+
+    /// Returns the body, or one message of a WebSocket, with its charge.
+    pub(crate) async fn whole(
+        mut self,
+        body: &mut RequestBody,
+        bytes_max: usize,
+    ) -> Result<(BytesMut, Reservation), Status> {
+        let read = self.read_all(body, bytes_max).await;
+        if read.is_err() && !matches!(body, RequestBody::Messages(_)) {
+            // Closing with unread input would reset the connection, and the client could lose the response.
+            let mut body = std::mem::take(body);
+            let drain = async move { while let Ok(Some(_)) = body.next().await {} };
+            tokio::task::spawn_local(timeout(DRAIN_TIMEOUT, drain));
+        }
+        read.map(|()| (self.buffer, self.memory))
+    }
+
+    async fn read_all(&mut self, body: &mut RequestBody, bytes_max: usize) -> Result<(), Status> {
+        let announced = body.announced_len();
+        while announced.unwrap_or(self.buffer.len()) <= bytes_max {
+            match self.unless_evicted(body.next()).await? {
+                Ok(None) => return Ok(()),
+                Ok(Some(chunk)) if chunk.is_empty() && matches!(body, RequestBody::Messages(_)) => {
+                    return Ok(());
+                }
+                Ok(Some(chunk)) => self.push(&chunk, body, announced).await?,
+                // Reaches the client only if the connection still works and just the body was malformed.
+                Err(_) => return Err(Status::new(Code::InvalidArgument, "unexpected EOF")),
+            }
+        }
+        let message = format!("the request's body is larger than max ({bytes_max} bytes)").into();
+        Err(Status { code: Code::ResourceExhausted, message })
+    }
+
+    /// Appends a chunk of `body`, whose length may be `announced`. Waits or fails only if memory is short.
+    pub(super) async fn push(
+        &mut self,
+        chunk: &[u8],
+        body: &RequestBody,
+        announced: Option<usize>,
+    ) -> Result<(), Status> {
+        let (holder, held, len) = (self.holder, self.memory.bytes(), self.buffer.len() + chunk.len());
+        if len > held.max(FREE_BYTES) {
+            let expected = announced.unwrap_or(2 * len).max(len);
+            let may_grow = || holder.may_receive(held, expected - held);
+            // Waiting would not help: the client may fill the stream's window, which h2 buffers.
+            if matches!(body, RequestBody::Http2(..)) && !may_grow() {
+                return Err(TOO_MANY_REQUESTS);
+            }
+            // The client is not stalled while the server makes it wait.
+            self.eviction = None;
+            Box::pin(overload::wait(overload::until(may_grow))).await?;
+
+            let (held_bytes, received) = (expected.min(2 * len), Rc::clone(&self.received_bytes));
+            self.memory.resize(held_bytes);
+            let previous = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(held_bytes));
+            self.buffer.extend_from_slice(&previous);
+            let progress = move || Progress { moved_bytes: received.get(), held_bytes };
+            self.eviction = Some(Box::pin(overload::eviction(holder, progress)));
+        }
+
+        self.received_bytes.update(|bytes| bytes + chunk.len());
+        self.buffer.extend_from_slice(chunk);
+        Ok(())
+    }
+
+    /// Awaits a step that depends on the client. After an error, the caller must drop the upload.
+    pub(super) async fn unless_evicted<F: Future>(&mut self, step: F) -> Result<F::Output, Status> {
+        let Some(eviction) = &mut self.eviction else { return Ok(step.await) };
+        tokio::select! {
+            biased;
+            output = step => Ok(output),
+            () = eviction => Err(TOO_MANY_REQUESTS),
+        }
+    }
+
+    /// Frees the capacity that a large value needed, once the caller has taken that value.
+    pub(super) fn shrink(&mut self) {
+        if self.buffer.len() <= FREE_BYTES && self.eviction.take().is_some() {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+            self.memory.resize(0);
+        }
+    }
+}

@@ -82,6 +82,28 @@ async fn the_largest_stalled_request_gives_way_to_one_that_waits() {
     assert_eq!(tokio::join!(biased; others, reading_small).1.map(drop), Ok(()));
 }
 
+#[tokio::test]
+async fn a_stalled_request_gives_way_although_the_waiting_ones_hold_most_of_the_memory() {
+    let pool = Pool::new(4 * JSON_BYTES_MAX);
+    let readers = [(); 2].map(|()| reader(&pool));
+    let mut bodies: Vec<_> = (0..9).map(|_| put(50_000, false)).collect();
+    let mut waiting = Vec::new();
+    for (body, sender) in &mut bodies {
+        let mut upload = Box::pin(readers[0].single(body));
+        assert!(upload.as_mut().now_or_never().is_none());
+        sender.try_send(vec![b' '; 60_000].into()).unwrap();
+        waiting.push(upload);
+    }
+    let (mut body, _open) = put(100_000, false);
+    let mut stalled = pin!(readers[1].single(&mut body));
+    assert!(stalled.as_mut().now_or_never().is_none());
+
+    pool.set_limit(JSON_BYTES_MAX);
+    assert!(waiting.iter_mut().all(|upload| upload.now_or_never().is_none()));
+    let ended = tokio::time::timeout(std::time::Duration::from_secs(60), stalled).await;
+    assert_eq!(ended, Ok(Err(status::TOO_MANY_REQUESTS)));
+}
+
 #[test]
 fn lasting_reservations_never_make_memory_short() {
     let pool = Pool::new(100);

@@ -78,8 +78,9 @@ impl<'a> Upload<'a> {
             if matches!(body, RequestBody::Http2(..)) && !may_grow() {
                 return Err(TOO_MANY_REQUESTS);
             }
-            // The client is not stalled while the server makes it wait.
-            self.eviction = None;
+            // A waiting upload is not evicted. But its memory counts as stalled, or a few clients that have stopped
+            // could block many uploads without ever holding enough to be evicted.
+            let _stall = self.eviction.take().map(|_| holder.budget().stall(held));
             Box::pin(overload::wait(overload::until(may_grow))).await?;
 
             let (held_bytes, received) = (expected.min(2 * len), Rc::clone(&self.received_bytes));

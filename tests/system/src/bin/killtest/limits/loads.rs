@@ -23,6 +23,8 @@ const LARGE_VALUE_BYTES: usize = 100_000;
 const WATCHED_KEYS: usize = 200;
 /// How long the member may try to serve the stalled watchers.
 const STALL_TIME: Duration = Duration::from_secs(2);
+/// A member has no room for another connection if it has not answered on it after this time.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The lease of the stored keys.
 const LEASE: i64 = 1;
 const GRANTS_IN_FLIGHT: usize = 500;
@@ -199,7 +201,8 @@ pub(super) async fn idle_connections(stage: &Stage, sizes: Sizes) -> Result<()> 
     Ok(())
 }
 
-pub(super) async fn leases(stage: &Stage, sizes: Sizes) -> Result<()> {
+/// Asks for leases until they are refused. Returns the number of grants.
+async fn grant_leases(stage: &Stage, sizes: Sizes) -> Result<usize> {
     // The leader needs more memory for a lease than the follower that decides on the grant.
     let client = Client::connect(stage.cluster.launches[stage.follower()].client).await?;
     let (granted, is_full) = (Cell::new(0), Cell::new(false));
@@ -215,10 +218,42 @@ pub(super) async fn leases(stage: &Stage, sizes: Sizes) -> Result<()> {
     drive(&mut vec![client; GRANTS_IN_FLIGHT], Schedule::Unlimited, has_turn, grant).await?;
     let granted = granted.get();
     println!("    {granted} leases granted");
+    Ok(granted)
+}
 
-    let bytes = granted * LISTED_LEASE_BYTES;
+pub(super) async fn leases(stage: &Stage, sizes: Sizes) -> Result<()> {
+    let bytes = grant_leases(stage, sizes).await? * LISTED_LEASE_BYTES;
     let list = async move |session: Session| session.drain("Lease.LeaseLeases", json!({}), bytes).await;
     in_all(&stage.sessions(LEASE_LISTS, &[stage.leader]).await?, list).await.map(drop)
+}
+
+/// Opens idle connections until the member accepts no more.
+async fn open_connections(stage: &Stage, member: usize, sizes: Sizes) -> Result<Vec<Connections>> {
+    let open = || Connections::open(Protocol::Grpc, stage.cluster.launches[member].client, 1);
+    let mut idle = Vec::new();
+    while idle.len() < 2 * sizes.connections
+        && let Ok(opened) = tokio::time::timeout(ACCEPT_TIMEOUT, open()).await
+    {
+        idle.push(opened?);
+    }
+    println!("    {} connections accepted", idle.len());
+    Ok(idle)
+}
+
+pub(super) async fn connections_and_leases(stage: &Stage, sizes: Sizes) -> Result<()> {
+    stage.fill(sizes.large_keys(), LARGE_VALUE_BYTES, 0).await?;
+    let sessions = stage.sessions(4, &[stage.leader, stage.follower()]).await?;
+    let list = async move |session: Session| {
+        session.drain("KV.Range", all_keys(json!({})), sizes.large_keys() * LARGE_VALUE_BYTES).await
+    };
+
+    let _before_leases = open_connections(stage, stage.leader, sizes).await?;
+    grant_leases(stage, sizes).await?;
+    let _after_leases = open_connections(stage, stage.follower(), sizes).await?;
+
+    // Both members still serve their earlier clients. A gateway session would need a new connection.
+    let sessions: Vec<_> = sessions.into_iter().filter(Session::is_grpc).collect();
+    in_all(&sessions, list).await.map(drop)
 }
 
 pub(super) async fn combined(stage: &Stage, sizes: Sizes) -> Result<()> {

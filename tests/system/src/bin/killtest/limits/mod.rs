@@ -63,6 +63,9 @@ enum Scenario {
     IdleConnections,
     /// Asks for --leases until they are refused. Then many clients list them.
     Leases,
+    /// The leader gets up to twice --connections, until it accepts no more, and then --leases through a follower.
+    /// Then a follower gets the connections.
+    ConnectionsAndLeases,
     /// One member has idle --connections and stalled watchers, while --clients list and put 1 MiB.
     Combined,
 }
@@ -122,6 +125,7 @@ async fn play(args: &Args, scenario: Scenario, stage: &mut Stage) -> Result<()> 
         Scenario::ManyOperations => loads::many_operations(stage, sizes).await.map(|()| None),
         Scenario::IdleConnections => loads::idle_connections(stage, sizes).await.map(|()| None),
         Scenario::Leases => loads::leases(stage, sizes).await.map(|()| None),
+        Scenario::ConnectionsAndLeases => loads::connections_and_leases(stage, sizes).await.map(|()| None),
         Scenario::Combined => loads::combined(stage, sizes).await.map(|()| None),
     }?;
     println!("    peak memory {:?} MiB; {} refusals", stage.check_alive()?, stage.tally.refusals.get());

@@ -59,11 +59,12 @@ impl Audit {
 
     /// Records the leader's attempt to revoke an expired lease, unless it certainly had no effect.
     pub fn lease_expired(&self, id: i64, status: &Status, revision: i64) {
+        let request = LeaseRevokeRequest { id }.encode_to_vec().into();
         let record = Record {
             caller: &CallerName::new(String::new(), Origin::default()),
             method: &LEASE_EXPIRY,
             class: Class::Write,
-            request: Some(&LeaseRevokeRequest { id }.encode_to_vec().into()),
+            request: Some(&request),
             response: &[],
             status,
             effect: &Effect { revision, ..Effect::default() },

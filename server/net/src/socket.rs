@@ -133,27 +133,6 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG.into())
 }
 
-/// Connects from a local address, trying each address of the host in order.
-async fn connect_from(from: IpAddr, (host, port): (&str, u16)) -> io::Result<TcpStream> {
-    let mut failure = io::Error::new(
-        io::ErrorKind::AddrNotAvailable,
-        format!("{host} has no address that can be reached from {from}"),
-    );
-    for to in tokio::net::lookup_host((host, port)).await? {
-        let socket = match (from, to) {
-            (IpAddr::V4(_), SocketAddr::V4(_)) => TcpSocket::new_v4()?,
-            (IpAddr::V6(_), SocketAddr::V6(_)) => TcpSocket::new_v6()?,
-            _ => continue,
-        };
-        socket.bind(SocketAddr::new(from, 0))?;
-        match socket.connect(to).await {
-            Ok(connection) => return Ok(connection),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
-}
-
 fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
     rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
     rustix::net::sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
@@ -255,11 +234,7 @@ impl Socket {
         match url.host_port() {
             None => UnixStream::connect(&url.address).await.map(Socket::from),
             Some(address) => {
-                let socket = match from {
-                    Some(from) => connect_from(from, address).await?,
-                    None => TcpStream::connect(address).await?,
-                };
-                socket.set_nodelay(true)?;
+                let socket = crate::tcp::connect(address, from).await?;
                 keep_alive(&socket)?;
                 Ok(Socket::from(socket))
             }

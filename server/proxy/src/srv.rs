@@ -1,8 +1,8 @@
 //! Finds a cluster's client endpoints in DNS, for `etcd gateway` and `etcd grpc-proxy`.
 
-use tokio::net::TcpStream;
 use trilith_dns::{Endpoint, Resolver};
 use trilith_gocompat::pflag::FlagSet;
+use trilith_net::tcp;
 
 /// The SRV records to look up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(crate) async fn discover(lookup: &Lookup, resolver: &Resolver) -> Result<Vec
     let mut valid = Vec::new();
     for endpoint in found {
         let reason = match endpoint.secure {
-            true => TcpStream::connect((endpoint.srv.target.as_str(), endpoint.srv.port)).await.err(),
+            true => tcp::connect((&endpoint.srv.target, endpoint.srv.port), None).await.err(),
             false => Some(std::io::Error::other("it is insecure")),
         };
         match reason {

@@ -1,5 +1,6 @@
 //! The client of a cluster: tonic's stubs over the [`Channel`] of `trilith_net`. Its errors have etcd's messages.
 
+mod logger;
 mod retry;
 mod stubs;
 mod watcher;
@@ -168,7 +169,7 @@ impl Config {
             max_response_bytes: or(self.max_response_bytes, MAX_RESPONSE_BYTES),
         };
         loop {
-            match tokio::time::timeout_at(deadline, client.service.connect()).await {
+            match tokio::time::timeout_at(deadline, client.service.connect(false)).await {
                 Ok(Ok(_)) => break,
                 Ok(Err(status)) if client.service.is_transient(&status) => {
                     tokio::time::sleep(RETRY_PAUSE).await
@@ -244,6 +245,7 @@ impl Client {
 
     /// Lets requests outside [`Client::call`] wait for the cluster beyond `--command-timeout`.
     pub(crate) fn retry_forever(mut self) -> Client {
+        logger::enable();
         self.service.max_outage = Duration::MAX;
         self
     }
@@ -259,6 +261,8 @@ impl Client {
         if !is_broken && !service.is_transient(&status) && !service.needs_login(status.message()) {
             return Err(status);
         }
+
+        logger::enable();
         service.channel.abandon_current(status.message());
         tokio::time::sleep(RETRY_PAUSE).await;
         Ok(())

@@ -11,11 +11,13 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
+use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::{Code, Status};
 use trilith_net::grpc::client::{Channel, Receiver, Subchannel};
 use trilith_net::grpc::frame::HEADER_BYTES;
+use trilith_proto::etcdserverpb::{MemberListRequest, RangeRequest};
 
 use crate::login::Login;
 
@@ -75,8 +77,10 @@ impl Retry {
         }
     }
 
-    pub(super) async fn connect(&self) -> Result<Arc<Subchannel>, Status> {
-        self.channel.connect().await.map_err(to_tonic)
+    pub(super) async fn connect(&self, needs_leader: bool) -> Result<Arc<Subchannel>, Status> {
+        let channel = &self.channel;
+        let chosen = if needs_leader { channel.connect_to_voter().await } else { channel.connect().await };
+        chosen.map_err(to_tonic)
     }
 
     pub(super) async fn call_encoded(self, path: &str, message: &[u8]) -> Result<Bytes, Status> {
@@ -98,14 +102,14 @@ impl Retry {
         let method = head.uri.path().rsplit('/').next().unwrap_or_default();
         if matches!(method, "Watch" | "LeaseKeepAlive") {
             // Only the caller knows how to resume a stream of requests.
-            return open_stream(&*self.connect().await?, head, body).await;
+            return open_stream(&*self.connect(true).await?, head, body).await;
         }
 
         // The body is buffered, so that each attempt can send it again.
         let message = body.collect().await?.to_bytes().slice(HEADER_BYTES..);
         let mut logins = 0;
         loop {
-            let (status, may_repeat) = match self.connect().await {
+            let (status, may_repeat) = match self.connect(needs_leader(method, &message)).await {
                 Err(status) if self.is_transient(&status) => (status, true),
                 Err(status) => return Err(status),
                 Ok(chosen) => {
@@ -136,6 +140,18 @@ impl Retry {
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+    }
+}
+
+/// Whether a member without a leader would refuse a request, or let it time out.
+fn needs_leader(method: &str, message: &Bytes) -> bool {
+    match method {
+        "Range" | "RangeStream" => {
+            RangeRequest::decode(message.clone()).is_ok_and(|range| !range.serializable)
+        }
+        "MemberList" => MemberListRequest::decode(message.clone()).is_ok_and(|list| list.linearizable),
+        "LeaseTimeToLive" | "AuthStatus" | "UserGet" | "UserList" | "RoleGet" | "RoleList" | "Alarm" => true,
+        _ => !is_read(method, message),
     }
 }
 

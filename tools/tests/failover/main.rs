@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod addresses;
+mod certificate;
 mod lock;
 mod mock;
 mod snapshot;
@@ -108,6 +109,16 @@ fn a_nearby_learner_does_not_hide_a_distant_voter() {
     voter.always("Check", Step::Late(Duration::from_millis(1600)));
     let endpoints = [learner.endpoints[0].clone(), voter.endpoints[0].clone()];
     assert_eq!(ctl(&endpoints, "put k v"), (0, "OK\n".into()));
+}
+
+#[test]
+fn a_call_that_needs_a_leader_waits_for_the_other_endpoints() {
+    let (leaderless, voter) = (Mock::start(&[]), Mock::start(&[answer(()), answer(())]));
+    leaderless.always("Check", Step::Refuse(Code::Unavailable, "etcdserver: no leader"));
+    voter.always("Check", Step::Late(Duration::from_millis(1600)));
+    let endpoints = [leaderless.endpoints[0].clone(), voter.endpoints[0].clone()];
+    assert_eq!(["put k v", "get k"].map(|line| ctl(&endpoints, line).0), [0, 0]);
+    assert_eq!((leaderless.received().len(), voter.received().len()), (0, 2));
 }
 
 #[test]

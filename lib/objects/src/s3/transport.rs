@@ -77,6 +77,8 @@ impl Transport {
                 .tls_backend_preconfigured((*tls).clone())
                 .user_agent(concat!("trilith/", env!("CARGO_PKG_VERSION")))
                 .http1_only()
+                // reqwest races IPv6 and IPv4. It divides this time among the addresses of each.
+                .connect_timeout(stall_timeout)
                 .tcp_user_timeout(TCP_TIMEOUT)
                 // A redirect would carry the session token to another host.
                 .redirect(reqwest::redirect::Policy::none())

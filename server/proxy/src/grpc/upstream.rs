@@ -233,11 +233,7 @@ impl Shared {
     async fn maintain(self: Arc<Self>) {
         let mut backoff = BACKOFF_MIN;
         loop {
-            if let Err(status) = self.channel.refresh().await {
-                // Logged once per outage.
-                if backoff == BACKOFF_MIN {
-                    log::warn!(error:% = status.message; "no endpoint is available; calls wait until one is");
-                }
+            if self.channel.refresh().await.is_err() {
                 sleep(backoff).await;
                 backoff = (backoff * 2).min(BACKOFF_MAX);
                 continue;

@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::{interval, timeout};
 use trilith_dns::Srv;
+use trilith_net::tcp;
 
 /// Time limit for connecting to an endpoint.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,10 +43,7 @@ impl Remote {
     }
 
     async fn dial(&self) -> io::Result<TcpStream> {
-        let stream = timeout(DIAL_TIMEOUT, TcpStream::connect((self.srv.target.as_str(), self.srv.port)));
-        let stream = stream.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        stream.set_nodelay(true)?;
-        Ok(stream)
+        timeout(DIAL_TIMEOUT, tcp::connect((&self.srv.target, self.srv.port), None)).await?
     }
 }
 

@@ -6,13 +6,14 @@
 //! A host is late if the chain lists its member as never started, and one of its peers runs. A cluster needs a
 //! majority to write, so at most a minority can be late: no mistake here takes a cluster's revision back.
 
-use std::net::{TcpStream, ToSocketAddrs};
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use tokio::time::timeout;
 use trilith_backup::{Chain, ChainId, Goal};
 use trilith_engine::KeyRange;
 use trilith_gocompat::pflag::FlagSet;
+use trilith_net::socket::Socket;
+use trilith_rpc::url::Url;
 use trilith_state::apply::members;
 
 use super::archive::Archive;
@@ -48,7 +49,7 @@ impl Rerun {
             return Ok(Rerun::New);
         }
 
-        let peer = running_peer(&cluster);
+        let peer = running_peer(&cluster).map_err(Failure::error)?;
         let rerun = match restored {
             Some(chain) if is_relative || peer.is_some() => {
                 Rerun::judge(chain.id, awaited_at(archive, chain, cluster.own), peer, is_relative)
@@ -158,14 +159,12 @@ fn awaited_at(archive: &Archive, chain: &Chain, member_id: u64) -> Result<Option
 }
 
 /// The peer URL of another member that accepts connections. Nothing is sent, so TLS needs no certificate.
-fn running_peer(cluster: &Cluster) -> Option<&str> {
+fn running_peer(cluster: &Cluster) -> std::io::Result<Option<&str>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let accepts =
+        |url: Url| runtime.block_on(async { timeout(CONNECT_TIMEOUT, Socket::connect(&url, None)).await? });
+
     let others = cluster.members.iter().filter(|member| member.id != cluster.own);
-    others.flat_map(|member| &member.peer_urls).map(String::as_str).find(|url| match url.split_once("://") {
-        Some(("unix" | "unixs", path)) => UnixStream::connect(path).is_ok(),
-        Some((_, host)) => {
-            let mut addresses = host.to_socket_addrs().into_iter().flatten();
-            addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
-        }
-        None => false,
-    })
+    let mut urls = others.flat_map(|member| &member.peer_urls).map(String::as_str);
+    Ok(urls.find(|url| Url::parse(url).is_ok_and(|url| accepts(url).is_ok())))
 }

@@ -2,7 +2,8 @@
 //!
 //! All calls go to the current endpoint. A search for a better one probes the endpoints in order, beginning with the
 //! current one, and takes the first voter that has a leader. Other members are the last resort: they serve
-//! serializable reads, but refuse writes or let them time out.
+//! serializable reads, but refuse writes or let them time out. So the search continues behind a last resort, and
+//! [`Channel::connect_to_voter`] waits for it.
 //!
 //! Invariants:
 //! - There is at least one endpoint, and the current one is among them.
@@ -25,14 +26,20 @@ use super::call::{Receiver, Sender};
 use super::connection::Connection;
 use super::dial::{Dialer, Endpoint};
 use super::unavailable;
+use crate::tcp::HEAD_START;
 
-/// How long an endpoint may take before the next one is dialed in parallel. RFC 8305 recommends this value.
-const HEAD_START: Duration = Duration::from_millis(250);
 /// A last resort that has already failed waits this many times as long, or it would always beat a distant voter.
 const FAILED_DELAY_FACTOR: u32 = 8;
 /// A channel opens no further connection while this many are full.
 const CONNECTIONS_MAX: usize = 256;
+/// How long a call that needs a leader waits for a better endpoint than the last resort.
+const VOTER_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The least time between two warnings about one outage. Only another cause gets another warning.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 const NO_ANSWER: &str = "no answer";
+
+/// The attempts of a search, each with the position of its endpoint.
+type Attempts = JoinSet<(usize, Result<Candidate, Status>)>;
 
 /// How a channel connects.
 #[derive(Default)]
@@ -68,6 +75,8 @@ pub struct Subchannel {
     connection: Connection,
     /// The headers of every call, including the token. The login sets them.
     metadata: OnceLock<HeaderMap>,
+    /// For a last resort: the attempts at other endpoints that its search has left running.
+    unfinished: tokio::sync::Mutex<Attempts>,
 }
 
 impl Subchannel {
@@ -101,6 +110,10 @@ struct State {
     outage_began: Option<Instant>,
     /// The time and the cause of the latest failure since then, by the endpoint's name.
     failures: HashMap<String, (Instant, String)>,
+    /// Whether a search has ever succeeded.
+    has_connected: bool,
+    /// The time and the cause of the latest warning, until a search succeeds.
+    warning: Option<(Instant, String)>,
 }
 
 impl State {
@@ -148,6 +161,8 @@ impl Channel {
             switches: watch::Sender::new(()),
             outage_began: None,
             failures: HashMap::new(),
+            has_connected: false,
+            warning: None,
         };
         Some(Arc::new(Channel { options, state: Mutex::new(state), searching: Default::default() }))
     }
@@ -164,6 +179,43 @@ impl Channel {
             }
             // The box keeps the future of every request small.
             Box::pin(self.refresh()).await?;
+        }
+    }
+
+    /// Like [`Channel::connect`], for a call that needs a leader. Before it returns a last resort, it waits a few
+    /// seconds for the endpoints that have neither answered nor failed.
+    pub async fn connect_to_voter(self: &Arc<Self>) -> Result<Arc<Subchannel>, Status> {
+        let chosen = self.connect().await?;
+        let mut unfinished = chosen.unfinished.lock().await;
+        if !unfinished.is_empty() {
+            Box::pin(self.finish_search(&chosen, &mut unfinished)).await;
+            *unfinished = Attempts::new();
+        }
+        self.connect().await
+    }
+
+    /// Replaces a last resort with the first voter that answers. Returns early if it gets a leader itself.
+    async fn finish_search(&self, last_resort: &Subchannel, attempts: &mut Attempts) {
+        let switch = async {
+            while let Some(finished) = attempts.join_next().await {
+                let mut state = self.state();
+                if let Ok((_, Ok(Candidate::Ready(voter)))) = finished
+                    && state.endpoints.contains(&voter.endpoint)
+                {
+                    self.switch_to(&mut state, voter.endpoint.clone());
+                    return state.subchannels.push(voter);
+                }
+            }
+        };
+        let election = async {
+            while self.probe(&last_resort.connection).await == Ok(false) {
+                sleep(HEAD_START).await;
+            }
+        };
+        tokio::select! {
+            () = switch => {}
+            () = election => {}
+            () = sleep(VOTER_WAIT_MAX) => {}
         }
     }
 
@@ -196,8 +248,13 @@ impl Channel {
         }
 
         let began = Instant::now();
-        let found = self.search(&order, free).await?;
+        let found = self.search(&order, free).await.inspect_err(|status| self.warn(&status.message))?;
         let mut state = self.state();
+        state.has_connected = true;
+        if state.warning.take().is_some() {
+            log::info!(endpoint:% = found.endpoint.name; "an endpoint is available again");
+        }
+
         // The endpoints have changed during the search, so its result no longer applies.
         if state.current != order[0] || !state.endpoints.contains(&found.endpoint) {
             return Ok(());
@@ -220,6 +277,16 @@ impl Channel {
         }
         state.subchannels.push(found);
         Ok(())
+    }
+
+    /// Logs a failed search. A caller that waits for the first connection reports the failure itself.
+    fn warn(&self, error: &str) {
+        let mut state = self.state();
+        let is_due = |(at, cause): &(Instant, String)| cause != error && at.elapsed() >= WARNING_INTERVAL;
+        if (state.has_connected || self.options.is_monitored) && state.warning.as_ref().is_none_or(is_due) {
+            state.warning = Some((Instant::now(), error.to_owned()));
+            log::warn!(error; "no endpoint is available; trying to reconnect");
+        }
     }
 
     /// Searches until each endpoint has failed at least once. `existing` is a connection to the first one.
@@ -246,7 +313,8 @@ impl Channel {
             if (probed.len() == count || is_overdue)
                 && let Some((_, index, subchannel)) = last_resorts.pop_front()
             {
-                attempts.spawn(async move { (index, channel.log_in(subchannel).await) });
+                attempts
+                    .spawn(async move { (index, channel.log_in(subchannel).await.map(Candidate::Accepted)) });
             } else if let Some(index) = queue.pop_front() {
                 let (endpoint, existing, is_redial) =
                     (order[index].clone(), existing.take(), failed.contains(&index));
@@ -265,6 +333,10 @@ impl Channel {
             probed.insert(index);
             match outcome {
                 Ok(Candidate::Ready(subchannel)) => return Ok(subchannel),
+                Ok(Candidate::Accepted(subchannel)) => {
+                    *subchannel.unfinished.lock().await = attempts;
+                    return Ok(subchannel);
+                }
                 Ok(Candidate::LastResort(subchannel)) => {
                     last_resorts.push_back((Instant::now(), index, subchannel))
                 }
@@ -301,14 +373,23 @@ impl Channel {
             None => {
                 let dialed = timeout(*probe_timeout, Box::pin(dialer.dial(&endpoint, is_sole))).await;
                 let connection = dialed.map_err(no_answer)?.map_err(unavailable)?;
-                Arc::new(Subchannel { endpoint, connection, metadata: OnceLock::new() })
+                Arc::new(Subchannel {
+                    endpoint,
+                    connection,
+                    metadata: OnceLock::new(),
+                    unfinished: Default::default(),
+                })
             }
         };
 
         // Without a choice, a probe would only delay the call that waits for this search.
         let is_healthy = (is_sole && !is_monitored)
             || timeout(*probe_timeout, self.probe(&subchannel.connection)).await.map_err(no_answer)??;
-        if is_healthy { self.log_in(subchannel).await } else { Ok(Candidate::LastResort(subchannel)) }
+        if is_healthy {
+            self.log_in(subchannel).await.map(Candidate::Ready)
+        } else {
+            Ok(Candidate::LastResort(subchannel))
+        }
     }
 
     /// Whether the server is a voter with a leader. Other members refuse this call, which needs no credentials.
@@ -329,7 +410,7 @@ impl Channel {
         }
     }
 
-    async fn log_in(&self, subchannel: Arc<Subchannel>) -> Result<Candidate, Status> {
+    async fn log_in(&self, subchannel: Arc<Subchannel>) -> Result<Arc<Subchannel>, Status> {
         let mut metadata = self.options.metadata.clone();
         if let (Some((name, password)), None) = (self.options.user.clone(), subchannel.metadata.get()) {
             let request = AuthenticateRequest { name, password };
@@ -350,7 +431,7 @@ impl Channel {
         }
 
         subchannel.metadata.get_or_init(|| metadata);
-        Ok(Candidate::Ready(subchannel))
+        Ok(subchannel)
     }
 
     /// Whether an error says that a learner refused a request without running it, and there are other endpoints.
@@ -448,4 +529,6 @@ enum Candidate {
     Ready(Arc<Subchannel>),
     /// A learner, or a member without a leader. The login waits until the search has found no better one.
     LastResort(Arc<Subchannel>),
+    /// A last resort that has logged in, and takes calls.
+    Accepted(Arc<Subchannel>),
 }

@@ -21,6 +21,8 @@ use trilith_net::http::v2::LocalServices;
 use trilith_rpc::url::Url;
 
 use super::v2_history::CompactingServices;
+use super::v2_index::Indexed;
+use super::v2_ttl;
 use super::{stall, tls};
 use crate::api::{Api, MemberSite, MonitoringSite, Phase, ServerMetrics, disk_check};
 use crate::config::Config;
@@ -132,6 +134,7 @@ impl Ports {
         }
 
         stall::spawn(core.clone(), peers.clone(), self.diversion.clone(), &self.stopped)?;
+        spawn_local(v2_ttl::enforce(core.clone(), config.member.runtime, self.stopped.wait_owned()));
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
@@ -151,7 +154,7 @@ impl Ports {
 }
 
 fn client_pages(config: &Config, core: &Handle, api: &Api, site: MemberSite, stop: &Stop) -> Pages {
-    let (pool, cluster_id) = (Arc::clone(&core.pools().gateway), core.status().cluster_id);
+    let (pool, cluster_id) = (Arc::clone(core.pools().budget()), core.status().cluster_id);
     let gateway = config.web.gateway.then(|| (api.clone(), Arc::clone(&pool)));
     let site = site.with_console(config.web.console);
     let pages = Pages::for_clients(site, config.web.access.clone(), gateway);
@@ -166,11 +169,13 @@ fn client_pages(config: &Config, core: &Handle, api: &Api, site: MemberSite, sto
     };
     let services = LocalServices::new(api.clone());
     if config.member.retention != Retention::All {
+        let services = Indexed { services, core: core.clone(), runtime: config.member.runtime };
         return pages.with_v2(trilith_v2::Api::new(services, options), &pool);
     }
 
     let services = CompactingServices::new(services, core.clone(), config.member.runtime);
     spawn_local(services.clone().check_until(stop.wait_owned()));
+    let services = Indexed { services, core: core.clone(), runtime: config.member.runtime };
     pages.with_v2(trilith_v2::Api::new(services, options), &pool)
 }
 

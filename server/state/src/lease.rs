@@ -35,6 +35,8 @@ struct Lease {
     ttl: i64,
     /// Seconds left at the last checkpoint; 0 for the whole TTL.
     remaining_ttl: i64,
+    /// When this member applied the grant, in milliseconds; 0 for a lease from the store.
+    granted_millis: u64,
     /// When the lease expires. None on a member that is not the leader.
     expiry: Option<Duration>,
     /// The time of its entry in `Lessor::expiries`. A renewal changes only `expiry`, and the entry moves when it is
@@ -100,7 +102,9 @@ impl Lessor {
     pub fn restore(&mut self, id: i64, ttl: i64, remaining_ttl: i64) {
         assert!(!self.is_primary, "leases are restored before the promotion that gives them an expiry");
         let ttl = ttl.max(self.min_ttl);
-        self.leases.insert(id, Lease { ttl, remaining_ttl, expiry: None, queued: None, checkpoint_at: None });
+        let lease =
+            Lease { ttl, remaining_ttl, granted_millis: 0, expiry: None, queued: None, checkpoint_at: None };
+        self.leases.insert(id, lease);
     }
 
     /// Copies a lease before an entry changes it, for [`Lessor::reset`].
@@ -134,7 +138,10 @@ impl Lessor {
 
         let ttl = ttl.max(self.min_ttl);
         let expiry = self.is_primary.then(|| now + seconds(ttl));
-        self.leases.insert(id, Lease { ttl, remaining_ttl: 0, expiry, queued: expiry, checkpoint_at: None });
+        let granted_millis = now.as_millis() as u64;
+        let lease =
+            Lease { ttl, remaining_ttl: 0, granted_millis, expiry, queued: expiry, checkpoint_at: None };
+        self.leases.insert(id, lease);
         self.expiries.extend(expiry.map(|at| (at, id)));
         self.schedule_checkpoint(id, now + CHECKPOINT_INTERVAL);
         Ok(ttl)
@@ -253,6 +260,11 @@ impl Lessor {
             None => lease.left(),
         };
         Some((lease.ttl, remaining))
+    }
+
+    /// When this member applied the grant of a lease; zero for a lease from the store.
+    pub fn granted_at(&self, id: i64) -> Option<Duration> {
+        self.leases.get(&id).map(|lease| Duration::from_millis(lease.granted_millis))
     }
 
     /// The number of leases, including expired ones that are not revoked yet.

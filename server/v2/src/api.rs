@@ -184,7 +184,8 @@ impl Shared {
             let read = session.in_time(async |session| self.read(session, &request).await).await;
             read.map(|(header, json)| (StatusCode::OK, header, json))
         } else {
-            let written = Write::new(&request, &self.timers).run(&mut session, &self.queues).await;
+            let times_all = !self.members_serve_v2.load(Relaxed) && self.timers.are_plentiful();
+            let written = Write::new(&request, &self.timers).run(&mut session, &self.queues, times_all).await;
             written.map(|(header, event)| {
                 let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
                 (status, header, event.to_json(!request.no_value_on_success))

@@ -13,6 +13,7 @@
 //! | `watch` | waiting clients |
 //! | `members`, `stats` | the endpoints beside `/v2/keys` |
 //! | [`import`] | the transactions of `etcdctl copy-v2` |
+//! | [`stored`] | what a member finds in its own store: TTLs, and the next event of a client |
 //!
 //! # Invariants
 //!
@@ -46,6 +47,7 @@ mod request;
 mod response;
 mod session;
 mod stats;
+pub mod stored;
 mod timers;
 mod txn;
 mod watch;

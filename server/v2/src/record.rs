@@ -14,7 +14,7 @@ pub(crate) const MICROS_PER_SECOND: u64 = 1_000_000;
 /// A longer first line is not a header.
 const HEADER_BYTES_MAX: usize = 512;
 
-/// The wall clock, in microseconds since 1970. It is only shown to clients: leases decide when nodes expire.
+/// The wall clock, in microseconds since 1970. It ends a TTL only at a leader that has not seen it begin.
 pub(crate) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }

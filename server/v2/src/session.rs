@@ -21,6 +21,7 @@ use crate::error::needs_login;
 use crate::logins::{Credentials, Fingerprint, Logins, Token};
 use crate::memory::Holding;
 use crate::path::Path;
+use crate::stored::Interest;
 
 /// How often one call may cause a new login.
 const RENEWALS_MAX: usize = 2;
@@ -34,6 +35,11 @@ pub trait Cluster: Debug + Send + Sync + 'static {
         method: &'a str,
         metadata: HeaderMap,
     ) -> LocalFuture<'a, Result<(Sender, Receiver), Status>>;
+
+    /// A revision before which the history has no event for a client, if the cluster can tell without a replay.
+    fn next_event<'a>(&'a self, _: &'a Interest) -> LocalFuture<'a, Option<i64>> {
+        Box::pin(async { None })
+    }
 }
 
 impl Cluster for LocalServices {
@@ -87,6 +93,10 @@ impl Session {
         let holding = Holding::new(&self.client, Arc::clone(&self.backend.turns));
         let (backend, client) = (Arc::clone(&self.backend), Rc::clone(&self.client));
         Session { backend, client, credentials: self.credentials.clone(), holding }
+    }
+
+    pub(crate) fn cluster(&self) -> &dyn Cluster {
+        &*self.backend.cluster
     }
 
     pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {

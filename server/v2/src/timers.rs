@@ -1,6 +1,7 @@
 //! Does at the end of a TTL what its lease cannot: it ends a TTL below v3's minimum, and purges a directory's keys.
+//! A proxy of etcd also ends other TTLs, whose leases an election would start again.
 //!
-//! No result depends on a timer. Without it, a short TTL lasts as long as its lease. The keys of an expired directory
+//! No result depends on a timer. Without it, a TTL lasts as long as its lease. The keys of an expired directory
 //! are invisible, and the next request that meets them purges them.
 
 use std::collections::HashMap;
@@ -30,6 +31,11 @@ pub(crate) struct Timers(Arc<Mutex<HashMap<Path, AbortHandle>>>);
 impl Timers {
     fn lock(&self) -> MutexGuard<'_, HashMap<Path, AbortHandle>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether there is room for a timer that only guards against an election.
+    pub(crate) fn are_plentiful(&self) -> bool {
+        self.lock().len() < TIMERS_MAX / 2
     }
 
     /// Revokes the lease of a node at the deadline. That is harmless if the node has got another lease by then.

@@ -76,10 +76,12 @@ impl<'a> Write<'a> {
         Write { request, timers, spare: None, conflicts: 0, depth_min: 0 }
     }
 
+    /// With `times_all`, any TTL gets a timer, because the members may not carry it through an election.
     pub(crate) async fn run(
         mut self,
         session: &mut Session,
         queues: &Queues,
+        times_all: bool,
     ) -> Result<(pb::ResponseHeader, Event), Error> {
         let attempts = session.in_time(async |session| {
             let _turn = match queues.of(self.request) {
@@ -105,7 +107,7 @@ impl<'a> Write<'a> {
             Some(lease) if event.action.removes() => {
                 let _ = session.fork().in_time(async |session| session.revoke(lease.id).await).await;
             }
-            Some(lease) if lease.is_raised || event.node.is_directory() => {
+            Some(lease) if times_all || lease.is_raised || event.node.is_directory() => {
                 self.timers.expire(session, &event.node, lease.deadline);
             }
             _ => {}

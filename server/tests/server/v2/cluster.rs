@@ -4,10 +4,12 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::MockHttpProxy;
+use trilith_testkit::grpc::path;
 
 use super::auth;
-use super::support::{V2, eventually, start_v2, summary, text};
+use super::support::{V2, V3_EVENTS, eventually, rewrite, start_v2, summary, text, v3};
 use crate::support::cluster::{Cluster, Launch, new_launch};
 use crate::support::{Member, block_on};
 
@@ -99,6 +101,51 @@ fn a_proxy_serves_a_cluster_without_the_v2_api_through_the_loss_of_any_member() 
     assert_eq!(v2.get("/foo?quorum=true").listed(), ["/foo/0", "/foo/1", "/foo/2"]);
     assert_eq!(v2.delete("/foo/0").status, 501);
     assert!(!spec.data_dir().join("member").exists());
+}
+
+#[test]
+fn a_proxy_skips_the_history_for_an_unchanged_node() {
+    let cluster = Cluster::start("v2-proxy-index", 1, &["--unsafe-no-fsync"]);
+    let spec = new_launch("v2-proxy-index", "proxy");
+    let (_proxy, v2) = start_proxy(&spec, &["--proxy=on", "--initial-cluster", cluster.initial_cluster()]);
+    let index = v2.put("/quiet", "value=1").index();
+    rewrite(cluster.client(0), "/busy", "x", 150);
+
+    let mut waiter = v2.wait("/quiet", &format!("waitIndex={}", index + 1));
+    eventually(true, || v2.send("GET", "/v2/stats/store", "").ok()["watchers"] == 1);
+    v2.put("/quiet", "value=2").ok();
+    assert_eq!(summary(&waiter.event()), "set /quiet 2 1");
+    assert!(V2::new(cluster.client(0)).metric(V3_EVENTS) < 100);
+    assert_eq!(summary(&v2.wait("/quiet", &format!("waitIndex={index}")).event()), "set /quiet 1 -");
+}
+
+#[test]
+fn a_ttl_continues_through_an_election_despite_skew_and_through_a_restart() {
+    let flags = ["--enable-v2", "--bcrypt-cost=4"];
+    let mut cluster = Cluster::start("v2-ttl", 3, &flags);
+    let leader = block_on(cluster.leader());
+    let (address, v2) = (cluster.client(leader), V2::new(cluster.client((leader + 1) % 3)));
+    v2.put("/exact", "value=1&ttl=900").ok();
+    // The writers' clocks are far off. The leases outlast the test, as those that start again would.
+    for (id, name, ttl, time) in [(1, "behind", 900, 1), (2, "ahead", 1, i64::MAX)] {
+        v3::<()>(address, path::LEASE_GRANT, &pb::LeaseGrantRequest { id, ttl: 900 });
+        let value = format!("{{\"action\":\"set\",\"ttl\":{ttl},\"time\":{time}}}\n1").into();
+        let key = format!("/v2/keys/{name}/").into();
+        v3::<()>(address, path::PUT, &pb::PutRequest { key, value, lease: id, ..Default::default() });
+    }
+    auth::enable(&v2);
+    let listed = || {
+        let reply = v2.as_user("root:secret").get("/?quorum=true");
+        if reply.status == 200 { reply.listed().concat() } else { reply.body }
+    };
+
+    cluster.kill(leader);
+    eventually("/behind/exact".to_owned(), listed);
+
+    // Now only the wall clock can tell how much time has passed.
+    (1..3).for_each(|step| cluster.kill((leader + step) % 3));
+    let _members = cluster.run_all(|_| flags.map(str::to_owned).to_vec());
+    eventually("/exact".to_owned(), listed);
 }
 
 /// Relays connections. A request that contains `marker` reaches the member, but its sender loses the connection.

@@ -14,6 +14,9 @@ use trilith_testkit::grpc::path;
 
 use crate::support::{Client, Member, WAIT_TIMEOUT, block_on, new_data_dir, start};
 
+/// The metric that counts the events sent to v3 watchers.
+pub(super) const V3_EVENTS: &str = "etcd_debugging_mvcc_events_total";
+
 /// A member with `--enable-v2`, a client of it, and its data directory.
 pub(super) fn start_v2(name: &str, flags: &[&str]) -> (Member, V2, TempDir) {
     let dir = new_data_dir(name);
@@ -216,6 +219,18 @@ pub(super) fn summary(event: &Value) -> String {
 /// Makes a v3 call.
 pub(super) fn v3<R: Message + Default>(address: SocketAddr, method: &str, request: &impl Message) -> R {
     block_on(async { Client::connect(address).await.call(method, request).await })
+}
+
+/// Writes a node `count` times. The v3 API is faster.
+pub(super) fn rewrite(address: SocketAddr, path: &str, record: &'static str, count: usize) {
+    let request =
+        pb::PutRequest { key: format!("/v2/keys{path}/").into(), value: record.into(), ..Default::default() };
+    block_on(async {
+        let client = Client::connect(address).await;
+        for _ in 0..count {
+            let _: pb::PutResponse = client.call(path::PUT, &request).await;
+        }
+    });
 }
 
 /// All v3 keys, and the number of leases.

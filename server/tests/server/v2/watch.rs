@@ -4,7 +4,7 @@ use serde_json::Value;
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::grpc::path;
 
-use super::support::{V2, eventually, start_v2, summary, v3};
+use super::support::{V2, V3_EVENTS, eventually, rewrite, start_v2, summary, v3};
 
 const V3_WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 
@@ -75,6 +75,31 @@ fn polls_and_unread_streams_miss_and_repeat_nothing() {
     assert!(polled.iter().all(|events| *events == written));
     assert!(poll(&v2, "/d", 1, count) == written);
     assert!((0..count).map(|_| unread.event()).eq(written));
+}
+
+#[test]
+fn an_old_index_skips_the_history_without_events_for_its_client() {
+    let (_member, v2, _dir) = start_v2("v2-old-index", &[]);
+    v2.put("/above/k", "value=1").ok();
+    let index = v2.put("/d/quiet", "value=1").index() + 1;
+    rewrite(v2.address, "/d/_hidden", "x", 150);
+    rewrite(v2.address, "/d/quiet", "{\"action\":\"update\",\"refresh\":true,\"time\":1}\n1", 150);
+    for path in ["/d/z", "/d/a"] {
+        v2.put(path, "value=2").ok();
+        v2.delete(path).ok();
+    }
+    v2.delete("/above?recursive=true").ok();
+
+    let wait = |path, recursive| v2.wait(path, &format!("waitIndex={index}&recursive={recursive}"));
+    assert_eq!(summary(&wait("/d", true).event()), "set /d/z 2 -");
+    assert_eq!(summary(&wait("/d/a", false).event()), "set /d/a 2 -");
+    assert_eq!(summary(&wait("/above/missing", false).event()), "delete /above - -");
+    for path in ["/d/quiet", "/missing"] {
+        let mut waiter = wait(path, false);
+        assert_eq!(v2.put(path, "value=3").index(), waiter.event()["node"]["modifiedIndex"]);
+    }
+    assert!((1..100).contains(&v2.metric(V3_EVENTS)), "{}", v2.metric(V3_EVENTS));
+    assert_eq!(wait("/d/_hidden", false).event()["node"]["modifiedIndex"], index);
 }
 
 #[test]

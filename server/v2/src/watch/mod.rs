@@ -21,18 +21,22 @@ use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{self, Status};
 
 use crate::error::{self, Error};
+use crate::lookup::Lookup;
 use crate::path::Path;
 use crate::request::Request;
 use crate::response::{self, Chunks};
 use crate::session::Session;
+use crate::stored::Interest;
 use crate::txn::{self, Keys};
-use topic::{Interest, Topic};
+use topic::Topic;
 
 /// The feeds of a process.
 pub(crate) type Feeds = Registry<Topic>;
 
 /// The revision of the first write to any cluster.
 const FIRST_INDEX: i64 = 2;
+/// Up to this many revisions, a replay is cheap enough that a client does not try to skip them.
+const SHORT_REPLAY_REVISIONS: i64 = 100;
 
 /// Checks the request, and returns the headers at once. The events follow in the body. `memory` lasts as long.
 pub(crate) async fn wait(
@@ -126,13 +130,42 @@ struct Waiter {
 }
 
 impl Waiter {
+    /// A revision before which the history has no event for this client, if that is known without a replay.
+    async fn next_event(&self) -> Option<i64> {
+        if let Some(next) = self.session.cluster().next_event(&self.interest).await {
+            return Some(next);
+        }
+
+        // A proxy has no index. But a node with an older record has not been written, nor removed with an ancestor.
+        let (Interest { path, recursive, since }, mut session) = (&self.interest, self.session.fork());
+        let lookup = session.in_time(async |session| Lookup::read(session, path, false).await).await.ok()?;
+        let node = lookup.target.node.as_ref().filter(|node| !(*recursive && node.is_directory()))?;
+        (node.has_record() && node.mod_revision < *since).then(|| lookup.revision() + 1)
+    }
+
+    fn advance(&mut self, next: i64) {
+        self.interest.since = self.interest.since.max(next);
+        self.reached = self.reached.max(next - 1);
+    }
+
     /// Sends the next event, or all of them. Returns None if it has to give up.
     async fn send_events(&mut self, chunks: &Chunks, stream: bool) -> Option<()> {
         loop {
+            if self.reached - self.interest.since > SHORT_REPLAY_REVISIONS
+                && let Some(next) = Box::pin(self.next_event()).await
+            {
+                self.advance(next);
+            }
+
             // A new feed never begins in the future, so that later clients can join it.
             let (since, first) = (self.interest.since, self.interest.since.min(self.reached + 1));
             let start = |feed| feed::start(self.session.fork(), feed);
             let mut reader = self.feeds.subscribe(&self.topic, self.interest.clone(), since, first, start);
+            // A feed that rests far back in the history would replay all that this client skips.
+            let position = reader.feed().position();
+            if first - position > SHORT_REPLAY_REVISIONS && reader.feed().is_idle() {
+                reader.feed().close(Some(position));
+            }
 
             let next = match poll_fn(|context| reader.peek(context.waker())).await {
                 Err(next) => next.filter(|next| since.max(reader.feed().position()) >= *next)?,
@@ -148,8 +181,7 @@ impl Waiter {
                     notice.index + 1
                 }
             };
-            self.interest.since = self.interest.since.max(next);
-            self.reached = self.reached.max(next - 1);
+            self.advance(next);
         }
     }
 }

@@ -5,6 +5,7 @@ use trilith_rpc::pool::Reservation;
 
 use crate::logins::Fingerprint;
 use crate::path::Path;
+use crate::stored::Interest;
 
 /// An event, ready to be sent.
 #[derive(Debug)]
@@ -14,14 +15,6 @@ pub(crate) struct Notice {
     pub(super) removes_directory: bool,
     pub(super) json: String,
     pub(super) _memory: Reservation,
-}
-
-/// The events that a client waits for. Interests are ordered by path first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Interest {
-    pub(super) path: Path,
-    pub(super) recursive: bool,
-    pub(super) since: i64,
 }
 
 /// What clients must have in common to share a feed.

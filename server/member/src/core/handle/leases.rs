@@ -34,8 +34,17 @@ impl Handle {
         self.shared.lessor().ttl(lease, self.now() + Duration::from_nanos(1))
     }
 
+    pub(crate) fn has_room_for_lease(&self) -> bool {
+        self.shared.charge_leases()
+    }
+
     pub(crate) fn lease_count(&self) -> usize {
         self.shared.lessor().count()
+    }
+
+    /// The core's time when this member applied the grant of a lease; zero for a lease from the store.
+    pub fn lease_granted_at(&self, lease: i64) -> Option<Duration> {
+        self.shared.lessor().granted_at(lease)
     }
 
     /// The ids of all leases, in order of expiry.

@@ -5,7 +5,8 @@
 
 use super::KeyRange;
 use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
-use super::read::{Keys, parse_index_key};
+use super::keys::Keys;
+use super::read::parse_index_key;
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::compaction::CompactionHash;
@@ -36,9 +37,6 @@ const PAIR_BYTES_PER_SCANNED_ENTRY: u64 = 128;
 const SCAN_LOOKUPS_MIN: u64 = if cfg!(test) { 5 } else { 1000 };
 /// [`View::hash_of_kept`] reads at most this many changes, which takes a few milliseconds.
 const KEPT_CHANGES_MAX: u64 = if cfg!(test) { 100 } else { 64 << 10 };
-
-/// The first live key mostly shows that the keep set is not empty. It is looked for among this many keys.
-const FIRST_KEY_STEPS: usize = 16;
 
 /// Keys of bucket `meta` that differ between members of a cluster, and are not hashed.
 const META_SKIPPED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
@@ -320,17 +318,15 @@ impl<'a> View<'a> {
     /// `revision` is empty. For a compaction, a tombstone at `revision` is in the keep set.
     fn kept_at(&self, compacted: i64, revision: i64, compacts: bool) -> Result<i64, StoreError> {
         let live = || self.keys_at(KeyRange { start: b"", end: Some(b"") }, revision);
-        let first = live()?.next_within(&mut { FIRST_KEY_STEPS })?;
-        let mut any = first.is_some_and(|first| first.create_revision != revision);
-        if !any {
-            // At the current revision the tree counts the live keys, so the deleted ones cost nothing.
-            let count = if revision == self.revision() { Some(live()?.remaining()?) } else { None };
-            any = match count {
-                Some(0) => false,
-                Some(count) if count > self.changes_at(revision)? => true,
-                _ => self.any_not_recreated(live()?, revision)?,
-            };
-        }
+        let mut any = match live()?.next().transpose()? {
+            None => false,
+            Some(first) if first.create_revision != revision => true,
+            // The revision cannot have created more keys than it has changes.
+            Some(_) if revision == self.revision() && live()?.remaining()? > self.changes_at(revision)? => {
+                true
+            }
+            Some(_) => self.any_not_recreated(live()?, revision)?,
+        };
         if compacts && !any {
             self.each(revision, revision, |_, tombstone, _| {
                 any |= tombstone;

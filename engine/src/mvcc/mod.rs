@@ -17,6 +17,7 @@ pub(crate) mod codec;
 mod compact;
 mod hash;
 mod key_usage;
+mod keys;
 mod migrate;
 mod obsolete;
 mod pairs;
@@ -25,15 +26,17 @@ mod read;
 mod rebuild;
 pub(crate) mod reconstruct;
 mod scan;
+mod since;
 mod txn;
 mod usage;
 
 pub use codec::parse_revision_key;
 pub use hash::BUCKETS;
+pub use keys::Keys;
 pub use migrate::MigrationScan;
 pub use obsolete::CompactionJob;
 pub use pairs::Pairs;
-pub use read::{Changes, Keys};
+pub use read::Changes;
 pub use scan::ChangeRef;
 pub use txn::Txn;
 pub use usage::Usage;
@@ -76,9 +79,18 @@ pub struct KeyMeta<'a> {
     pub(crate) pair: Option<Value<'a>>,
     /// Whether it comes from a range, so that the following keys are likely to be read, too.
     pub(crate) in_range: bool,
+    /// Whether those are the smaller keys.
+    pub(crate) descending: bool,
 }
 
-impl KeyMeta<'_> {
+impl<'a> KeyMeta<'a> {
+    #[inline]
+    fn new(key: Value<'a>, modified: Revision, live: codec::Live) -> KeyMeta<'a> {
+        let codec::Live { create_revision, version, lease, value_len } = live;
+        let (pair, in_range, descending) = (None, false, false);
+        KeyMeta { key, modified, create_revision, version, lease, value_len, pair, in_range, descending }
+    }
+
     /// The length of the stored pair, if the index knows it.
     #[inline]
     pub fn pair_len(&self) -> Option<usize> {

@@ -19,7 +19,7 @@ use crate::tree_id::TreeId;
 /// A list requests the pairs of this many keys at once, up to [`LOOKAHEAD_BYTES`].
 const LOOKAHEAD_KEYS: usize = 128;
 const LOOKAHEAD_BYTES: usize = 1 << 20;
-/// The search for those keys passes at most this many, deleted ones included.
+/// The search for those keys takes at most this many steps.
 const LOOKAHEAD_STEPS: usize = 16 * LOOKAHEAD_KEYS;
 /// A pair may need a branch, a leaf and a value, each of which names the next.
 const LOOKAHEAD_ROUNDS: usize = 3;
@@ -53,6 +53,11 @@ impl<'a> Pairs<'a> {
         }
     }
 
+    /// Like [`View::kv`], for a list that is not in key order.
+    pub fn at(&mut self, revision: Revision) -> Result<Value<'a>, StoreError> {
+        self.read_at(self.view.mode, revision, &Tree::value_in_list)
+    }
+
     /// The length of [`Pairs::get`] in bytes. Reads the history only for an entry that is not migrated.
     pub fn len_of(&mut self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
         match meta.pair_len() {
@@ -73,7 +78,7 @@ impl<'a> Pairs<'a> {
         if view.mode == ReadMode::Scan && meta.in_range {
             match self.read_at(ReadMode::Lookahead, meta.modified, read) {
                 Err(StoreError::NotCached(_)) => {
-                    view.look_ahead(&meta.key, &mut |at| self.read_at(ReadMode::Lookahead, at, load))
+                    view.look_ahead(meta, &mut |at| self.read_at(ReadMode::Lookahead, at, load))
                 }
                 done => return done,
             }
@@ -107,10 +112,14 @@ impl<'a> View<'a> {
         self.pairs().get(meta)
     }
 
-    /// Loads the pairs of the keys from `start` on. Ignores errors: the list meets them again if it gets that far.
+    /// Loads the pairs of the keys from `first` on. Ignores errors: the list meets them again if it gets that far.
     #[cold]
-    fn look_ahead(&self, start: &[u8], request: &mut dyn FnMut(Revision) -> Result<(), StoreError>) {
-        let Ok(mut keys) = self.keys(KeyRange { start, end: Some(b"") }, 0) else { return };
+    fn look_ahead(&self, first: &KeyMeta<'_>, request: &mut dyn FnMut(Revision) -> Result<(), StoreError>) {
+        let keys = match first.descending {
+            true => self.keys_descending(KeyRange { start: b"", end: Some(&first.key) }, 0),
+            false => self.keys(KeyRange { start: &first.key, end: Some(b"") }, 0),
+        };
+        let Ok(mut keys) = keys else { return };
         let mut steps = LOOKAHEAD_STEPS;
         let next = std::iter::from_fn(|| keys.next_within(&mut steps).ok()?);
         let mut wanted: Vec<_> = next.take(LOOKAHEAD_KEYS).map(|key| key.modified).collect();

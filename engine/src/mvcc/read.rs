@@ -1,25 +1,20 @@
-//! Reads: the live keys of a range at a revision, and the changes in order of their revisions.
+//! Reads: a single key at a revision, the keys of a lease, and the changes in order of their revisions.
 //!
-//! The cost of a read grows with the keys that it returns, and with the deleted keys between them. It does not grow
-//! with the number of versions of a key. A `View` shows one revision of the store, whatever the writer does
-//! meanwhile.
+//! The cost of a lookup does not grow with the number of versions of a key. A `View` shows one revision of the store,
+//! whatever the writer does meanwhile.
 
 use std::fmt;
 
 use bytes::Bytes;
 
-use super::codec::{self, Live, RevisionKey, inconsistent, index_value, parse_pair};
-use super::{Change, KeyMeta, KeyRange};
+use super::codec::{self, Live, RevisionKey, inconsistent, parse_pair};
+use super::{Change, KeyMeta};
 use crate::error::StoreError;
-use crate::mvcc_state::continuations::Continuations;
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION, Chunks, Revision};
 use crate::page::value::Value;
 use crate::root::View;
 use crate::tree::cursor::Cursor;
 use crate::tree_id::TreeId;
-
-/// A range read steps over this many versions of a key before it seeks to the end of the key.
-const VERSIONS_BEFORE_SEEK: usize = 4;
 
 /// The greatest sub revision that an index key can hold.
 const SUB_MAX: i64 = u32::MAX as i64;
@@ -38,77 +33,23 @@ impl<'a> View<'a> {
         self.counter(COMPACT_REVISION) as i64 - 1
     }
 
-    /// The live keys of the range at `revision`, in key order. 0 or less means the current revision; inside a
-    /// transaction, its own. Errors: Compacted, Future.
-    pub fn keys(&self, range: KeyRange<'_>, revision: i64) -> Result<Keys<'a>, StoreError> {
-        let current = self.revision();
-        let revision = if revision <= 0 { current } else { revision };
-        if revision > current {
-            return Err(StoreError::Future);
-        }
-        if revision < self.compact_revision() {
-            return Err(StoreError::Compacted);
-        }
-        self.keys_at(range, revision)
-    }
-
-    /// The same for a revision that the caller has checked.
-    pub(super) fn keys_at(&self, range: KeyRange<'_>, revision: i64) -> Result<Keys<'a>, StoreError> {
-        if range.end.is_none()
-            && let Some((key, found)) = self.newest_pair(range.start, revision)?
-        {
-            let (position, probe) = (Position::Single(found), Vec::new());
-            return Ok(Keys {
-                view: *self,
-                revision,
-                end: None,
-                position,
-                key,
-                begun: false,
-                left: None,
-                probe,
-            });
+    /// Looks up a key at a revision that the caller has checked. None if it is not live.
+    pub(super) fn live_key(&self, key: &[u8], revision: i64) -> Result<Option<KeyMeta<'a>>, StoreError> {
+        if let Some(found) = self.newest_pair(key, revision)? {
+            return Ok(Some(found));
         }
 
-        let mut probe = Vec::with_capacity(range.start.len() + codec::INDEX_SUFFIX);
-        let position = match range.end {
-            None => match self.newest_at(range.start, revision, &mut probe)? {
-                Some((modified, Some(live))) => Position::Single((modified, live, None)),
-                _ => Position::End,
-            },
-            Some(_) => {
-                codec::index_key(&mut probe, range.start, Revision::default());
-                Position::At(self.seek(TreeId::Index, &probe)?)
-            }
+        let mut probe = Vec::with_capacity(key.len() + codec::INDEX_SUFFIX);
+        let Some((modified, Some(live))) = self.newest_at(key, revision, &mut probe)? else {
+            return Ok(None);
         };
-
-        let end = range.end.filter(|end| !end.is_empty()).map(<[u8]>::to_vec);
-        let key = match range.end {
-            None => {
-                probe.truncate(range.start.len());
-                Value::Owned(std::mem::take(&mut probe))
-            }
-            Some(_) => Value::default(),
-        };
-
-        // The next page of a list begins with the last key of the previous one and a zero byte.
-        let left = match (range.start.split_last(), range.end) {
-            (Some((0, after)), Some(end)) => {
-                self.continuations().and_then(|known| known.find(revision, after, end))
-            }
-            _ => None,
-        };
-        Ok(Keys { view: *self, revision, end, position, key, begun: false, left, probe })
-    }
-
-    /// None unless the view shows only whole, published revisions, as those with the cache of newest revisions do.
-    fn continuations(&self) -> Option<&'a Continuations> {
-        self.state.newest.is_some().then_some(&self.state.continuations)
+        probe.truncate(key.len());
+        Ok(Some(KeyMeta::new(Value::Owned(probe), modified, live)))
     }
 
     /// Finds a live key and its newest pair through the cache. None if the cache does not have the key, or if the
     /// pair is newer than `revision`.
-    fn newest_pair(&self, key: &[u8], revision: i64) -> Result<Option<(Value<'a>, Found<'a>)>, StoreError> {
+    fn newest_pair(&self, key: &[u8], revision: i64) -> Result<Option<KeyMeta<'a>>, StoreError> {
         let modified = self.state.newest.as_ref().and_then(|newest| newest.find(key, self.revision()));
         let Some(modified) = modified.filter(|modified| modified.main <= revision) else { return Ok(None) };
 
@@ -123,7 +64,8 @@ impl<'a> View<'a> {
         let Some((_, live, _)) = parse_pair(&pair).filter(|(found, ..)| *found == key) else {
             return Ok(None);
         };
-        Ok(codec::key_of_pair(&pair).map(|key| (pair.clone().narrow(key), (modified, live, Some(pair)))))
+        let key = codec::key_of_pair(&pair).map(|key| pair.clone().narrow(key));
+        Ok(key.map(|key| KeyMeta { pair: Some(pair), ..KeyMeta::new(key, modified, live) }))
     }
 
     /// The stored mvccpb.KeyValue of a revision returned by `keys`.
@@ -223,190 +165,9 @@ pub(super) fn newest_of<'v>(
     Ok(Some((revision, live)))
 }
 
+#[inline]
 pub(super) fn parse_index_key(entry: &[u8]) -> Result<(&[u8], Revision), StoreError> {
     codec::parse_index_key(entry).ok_or_else(|| inconsistent(TreeId::Index, "malformed key", entry))
-}
-
-/// A live key: its newest revision, its data in the index, and its pair if the lookup has read it.
-type Found<'a> = (Revision, Live, Option<Value<'a>>);
-
-/// The position of [`Keys`].
-#[derive(Debug)]
-enum Position<'a> {
-    /// Before the only key of the range, which is live.
-    Single(Found<'a>),
-    /// At the oldest entry of the next user key, or at the end of the tree.
-    At(Cursor<'a>),
-    End,
-}
-
-/// The iterator of [`View::keys`].
-pub struct Keys<'a> {
-    view: View<'a>,
-    revision: i64,
-    /// The end of the range; None for a range without an end.
-    end: Option<Vec<u8>>,
-    position: Position<'a>,
-    /// The current user key.
-    key: Value<'a>,
-    /// Whether `key` comes from the tree, so that the next one must be greater.
-    begun: bool,
-    /// The number of remaining keys, if the previous page of the list has counted them.
-    left: Option<u64>,
-    /// A buffer for index keys.
-    probe: Vec<u8>,
-}
-
-impl fmt::Debug for Keys<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Keys")
-            .field("revision", &self.revision)
-            .field("end", &self.end)
-            .finish_non_exhaustive()
-    }
-}
-
-impl<'a> Keys<'a> {
-    /// Counts the remaining keys. At the current revision the tree knows the number; at an older revision this steps
-    /// through the keys, unless the range continues one that was counted.
-    pub fn remaining(self) -> Result<u64, StoreError> {
-        let mut steps = usize::MAX;
-        Ok(self.remaining_within(&mut steps)?.unwrap_or_default())
-    }
-
-    /// Counts the remaining keys within a budget of `steps` entries, and subtracts the steps it took. None if the
-    /// budget is too small. The subtotals found so far are kept in memory, so the next attempt needs fewer steps.
-    pub fn remaining_within(mut self, steps: &mut usize) -> Result<Option<u64>, StoreError> {
-        let after = self.begun.then(|| self.key.clone()).filter(|_| matches!(self.position, Position::At(_)));
-        let count = match self.left {
-            None => self.count_within(steps)?,
-            known => known,
-        };
-        if let (Some(count), Some(after), Some(known)) = (count, after, self.view.continuations()) {
-            known.add(self.revision, &after, self.end.as_deref().unwrap_or_default(), count);
-        }
-        Ok(count)
-    }
-
-    fn count_within(&mut self, steps: &mut usize) -> Result<Option<u64>, StoreError> {
-        if self.revision == self.view.revision()
-            && self.view.state.horizon.is_none()
-            && let Position::At(cursor) = &self.position
-        {
-            let Some(from) = cursor.key() else { return Ok(Some(0)) };
-            if let Some(end) = &self.end {
-                codec::index_key(&mut self.probe, end, Revision::default());
-            }
-            let to = self.end.is_some().then_some(&self.probe[..]);
-            let Some(live) = self.view.live(Some(from), to, steps)? else { return Ok(None) };
-            let live = u64::try_from(live);
-            return live.map(Some).map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", from));
-        }
-
-        let mut count = 0;
-        while self.advance(steps)?.is_some() {
-            count += 1;
-        }
-        Ok((*steps > 0).then_some(count))
-    }
-
-    /// Like `next`, but subtracts a step for each key that it visits, deleted ones too. Once `steps` is 0, None does
-    /// not mean that the range has ended.
-    #[inline]
-    pub fn next_within(&mut self, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
-        let Some((modified, live, pair)) = self.advance(steps)? else { return Ok(None) };
-        let Live { create_revision, version, lease, value_len } = live;
-        self.left = self.left.and_then(|left| left.checked_sub(1));
-        // Only a range read needs the key again, to compare it with the next one.
-        let key = if self.begun { self.key.clone() } else { std::mem::take(&mut self.key) };
-        Ok(Some(KeyMeta {
-            key,
-            modified,
-            create_revision,
-            version,
-            lease,
-            value_len,
-            pair,
-            in_range: self.begun,
-        }))
-    }
-
-    /// Moves to the next live key and stores it in `self.key`.
-    fn advance(&mut self, steps: &mut usize) -> Result<Option<Found<'a>>, StoreError> {
-        while *steps > 0 {
-            match std::mem::replace(&mut self.position, Position::End) {
-                Position::End => return Ok(None),
-                Position::Single(found) => {
-                    *steps -= 1;
-                    return Ok(Some(found));
-                }
-                Position::At(cursor) => {
-                    let Some(entry) = cursor.key_value()? else { return Ok(None) };
-                    let len = parse_index_key(&entry)?.0.len();
-                    let key = entry.narrow(0..len);
-                    // If the keys of a damaged tree do not ascend, the seek below could loop forever.
-                    if self.begun && *key <= *self.key {
-                        return Err(inconsistent(TreeId::Index, "keys out of order", &key));
-                    }
-
-                    (self.key, self.begun) = (key, true);
-                    if self.end.as_ref().is_some_and(|end| *self.key >= **end) {
-                        return Ok(None);
-                    }
-                    let (newest, cursor) = self.step_over_key(cursor)?;
-                    self.position = Position::At(cursor);
-                    *steps -= 1;
-                    if let Some((modified, Some(live))) = newest {
-                        return Ok(Some((modified, live, None)));
-                    }
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Moves from the oldest entry of `self.key` to the next key. Returns the newest entry at our revision.
-    fn step_over_key(&mut self, mut cursor: Cursor<'a>) -> Result<(Option<Newest>, Cursor<'a>), StoreError> {
-        let (mut newest, end) = (None, self.view.end_of(self.revision));
-        for _ in 0..VERSIONS_BEFORE_SEEK {
-            let Some(revision) = self.revision_here(&cursor)? else { return Ok((newest, cursor)) };
-            if revision < end {
-                newest = Some((revision, index_value(&cursor)?));
-            }
-            cursor.next()?;
-        }
-        if self.revision_here(&cursor)?.is_none() {
-            return Ok((newest, cursor));
-        }
-
-        // The key has many versions. Seeks to its last one, which is the answer to a read at the current revision.
-        codec::index_key_after(&mut self.probe, &self.key);
-        let mut last = self.view.seek_before(TreeId::Index, &self.probe)?;
-        if let Some(revision) = self.revision_here(&last)? {
-            newest = if revision < end {
-                Some((revision, index_value(&last)?))
-            } else {
-                self.view.newest_at(&self.key, self.revision, &mut self.probe)?
-            };
-        }
-        last.next()?;
-        Ok((newest, last))
-    }
-
-    /// The revision of the entry at the cursor, if it belongs to `self.key`.
-    fn revision_here(&self, cursor: &Cursor<'_>) -> Result<Option<Revision>, StoreError> {
-        let Some(entry) = cursor.key() else { return Ok(None) };
-        let (key, revision) = parse_index_key(entry)?;
-        Ok((key == &*self.key).then_some(revision))
-    }
-}
-
-impl<'a> Iterator for Keys<'a> {
-    type Item = Result<KeyMeta<'a>, StoreError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_within(&mut { usize::MAX }).transpose()
-    }
 }
 
 /// The iterator of [`View::changes`].

@@ -17,6 +17,7 @@ mod fuzz;
 mod fuzz_write;
 mod image;
 mod index_delta;
+mod keys;
 mod large_values;
 mod memory;
 mod migration;

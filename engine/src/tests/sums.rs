@@ -184,9 +184,9 @@ fn a_bounded_count_stops_and_resumes() {
     assert_eq!(count(300).0, Some(keys));
     let (found, left) = count(300);
     assert_eq!((found, left > 0), (Some(keys), true));
-    // At an older revision, counting steps through all keys, also those that were created later.
+    // In the distant past, counting passes all entries, also those of later keys, but several in a step.
     let old = |mut steps: usize| root.view().keys(all, 100).unwrap().remaining_within(&mut steps).unwrap();
-    assert_eq!((old(keys as usize), old(keys as usize + 1)), (None, Some(99)));
+    assert_eq!((old(keys as usize / 4), old(keys as usize / 2)), (None, Some(99)));
 }
 
 #[test]

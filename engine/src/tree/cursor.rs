@@ -127,7 +127,20 @@ impl<'a> Cursor<'a> {
     /// The leaf and the index of the entry; None past an end.
     #[inline]
     fn cell(&self) -> Option<&(NodeRef<'a>, usize)> {
-        self.path.last().filter(|_| self.position == Position::At)
+        self.path().last()
+    }
+
+    /// The nodes from the root to the entry; empty past an end.
+    #[inline]
+    pub(crate) fn path(&self) -> &[(NodeRef<'a>, usize)] {
+        if self.position == Position::At { &self.path } else { &[] }
+    }
+
+    /// Reads ahead as if the cursor had stepped into its leaf.
+    pub(crate) fn read_ahead(&self) {
+        if let [.., (branch, i), _] = self.path() {
+            self.tree.before_child(branch, *i);
+        }
     }
 
     /// Key of the entry; None past an end.
@@ -160,6 +173,14 @@ impl<'a> Cursor<'a> {
     #[allow(clippy::should_implement_trait)] // `Iterator` cannot lend from itself.
     pub fn next(&mut self) -> Result<(), StoreError> {
         self.step(Position::Before, Position::After)
+    }
+
+    /// Moves from an entry to the first one of the next leaf, or past the end. An error leaves it unusable.
+    pub(crate) fn next_leaf(&mut self) -> Result<(), StoreError> {
+        if let Some((leaf, i)) = self.path.last_mut() {
+            *i = leaf.page().count() - 1;
+        }
+        self.next()
     }
 
     /// Moves to the entry before, or past the beginning.

@@ -1,7 +1,7 @@
 //! Copy-on-write B+trees.
 //!
-//! A tree mixes clean pages in the file with dirty nodes in memory (`node`). `search`, `cursor` and `sums` read it,
-//! `edit` changes it, and `check` verifies it. Nothing here writes to the file.
+//! A tree mixes clean pages in the file with dirty nodes in memory (`node`). `search`, `cursor`, `sums` and `skip`
+//! read it, `edit` changes it, and `check` verifies it. Nothing here writes to the file.
 
 pub(crate) mod blob;
 pub(crate) mod check;
@@ -13,5 +13,6 @@ pub(crate) mod pack;
 mod page_buffer;
 mod read_ahead;
 pub(crate) mod search;
+pub(crate) mod skip;
 pub(crate) mod sums;
 mod written_at;

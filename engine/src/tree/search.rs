@@ -4,6 +4,7 @@
 //! checks its keys against the separators above it.
 
 use std::cmp::Ordering;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use super::node::{Node, NodeRef};
@@ -111,6 +112,15 @@ impl<'a> Tree<'a> {
         error
     }
 
+    /// Counts work towards the slice of a long read, which may pause here. Errors: Io, if the read is canceled.
+    #[inline]
+    fn spend(&self, bytes: usize) -> Result<(), StoreError> {
+        match trilith_disk::slice::spend(bytes) {
+            true => Ok(()),
+            false => Err(self.source.io("read")(ErrorKind::Interrupted.into())),
+        }
+    }
+
     /// The root's node; None for an empty tree.
     pub(crate) fn top(&self, root: &'a TreeRoot) -> Result<Option<NodeRef<'a>>, StoreError> {
         Ok(match root {
@@ -150,6 +160,7 @@ impl<'a> Tree<'a> {
         i: usize,
         bounds: impl FnOnce() -> Option<Bounds<'a>>,
     ) -> Result<NodeRef<'a>, StoreError> {
+        self.spend(PAGE)?;
         match (node.page().child(i), node) {
             (Location::Memory(location), NodeRef::Dirty(node)) => Ok(NodeRef::Dirty(node.child_at(location))),
             (Location::Disk(link), _) => {
@@ -203,9 +214,11 @@ impl<'a> Tree<'a> {
     ) -> Result<Value<'a>, StoreError> {
         match (location, node) {
             (Location::Memory(location), NodeRef::Dirty(dirty)) => {
+                self.spend(dirty.blob(location).len())?;
                 self.record_damage(dirty.blob(location).content(self.source), || node.page_hint(i))
             }
             (Location::Disk(large), _) => {
+                self.spend(large.len as usize)?;
                 self.record_damage(self.access().large(&large), || node.page_hint(i))
             }
             (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
@@ -278,6 +291,7 @@ impl<'a> Tree<'a> {
         match node.page().value(i) {
             CellValue::Inline(range) => Ok(node.slice(range)),
             CellValue::Large(Location::Disk(large), _) => {
+                self.spend(large.len as usize)?;
                 self.record_damage(self.access().large_in_run(&large, window), || node.page_hint(i))
             }
             CellValue::Large(location, _) => self.large(node, i, location),
@@ -294,6 +308,7 @@ impl<'a> Tree<'a> {
     ) -> Result<Value<'a>, StoreError> {
         match node.page().value(i) {
             CellValue::Large(Location::Disk(large), _) => {
+                self.spend(large.len as usize)?;
                 self.record_damage(self.access().large_in_list(&large, window), || node.page_hint(i))
             }
             _ => self.value(node, i),

@@ -29,8 +29,14 @@ pub(crate) const TOMBSTONE: u8 = 2;
 /// A tombstone whose older entries are compacted: weight 0.
 pub(crate) const TOMBSTONE_FIRST: u8 = 3;
 
+/// The value of a leaf's cell. Empty for a large one, which a well-formed index does not have.
+#[inline]
+pub(crate) fn inline_value(page: PageView<'_>, i: usize) -> &[u8] {
+    if let CellValue::Inline(range) = page.value(i) { &page.0[range] } else { &[] }
+}
+
 /// What an entry of tree `Index` adds to the number of live keys.
-fn weight(value: &[u8]) -> i64 {
+pub(crate) fn weight(value: &[u8]) -> i64 {
     match value.first() {
         Some(&PUT_FIRST) if value.len() <= VALUE_INLINE_MAX => 1,
         Some(&TOMBSTONE) if value.len() <= VALUE_INLINE_MAX => -1,
@@ -99,6 +105,15 @@ pub(crate) fn of_node(node: &Node) -> Sums {
     of_node_within(node, &mut steps).unwrap_or_default()
 }
 
+/// The sums of child `i` of a branch, within a budget as for [`of_node_within`].
+pub(super) fn of_child(branch: &NodeRef<'_>, i: usize, steps: &mut usize) -> Option<Sums> {
+    match (branch.page().child(i), branch) {
+        (Location::Disk(link), _) => Some(link.sums),
+        (Location::Memory(location), NodeRef::Dirty(node)) => of_node_within(node.child_at(location), steps),
+        (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
+    }
+}
+
 /// Like [`of_node`], but returns None if it needs more than `steps` cells. Subtracts the steps taken. Subtotals stay
 /// cached either way.
 fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
@@ -113,6 +128,8 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
         // Cells are in no order, so the CPU cannot predict their addresses.
         prefetch(node.bytes());
         sums = cells(node.page(), Some(node), 0..count);
+        // A canceled read goes on, since the next checkpoint needs these sums anyway.
+        trilith_disk::slice::spend(sums.bytes as usize);
     } else {
         node.children().for_each(|child| prefetch(&**child));
         for i in 0..count {
@@ -259,17 +276,7 @@ impl<'a> SumVisitor<'_, 'a> {
         if interval.from.is_some() || interval.to.is_some() || !interval.skipped.is_empty() {
             return self.node(&self.tree.child(node, i)?, interval);
         }
-        match (node.page().child(i), node) {
-            (Location::Disk(link), _) => (self.visit)(link.sums),
-            (Location::Memory(location), NodeRef::Dirty(node)) => self.whole(node.child_at(location))?,
-            (Location::Memory(_), _) => unreachable!("a validated page never refers to memory"),
-        }
-        Ok(())
-    }
-
-    fn whole(&mut self, node: &Node) -> Result<(), Halt> {
-        let sums = of_node_within(node, self.steps).ok_or(Halt::Steps)?;
-        (self.visit)(sums);
+        (self.visit)(of_child(node, i, self.steps).ok_or(Halt::Steps)?);
         Ok(())
     }
 
@@ -315,7 +322,7 @@ impl<'a> SumVisitor<'_, 'a> {
             match root {
                 TreeRoot::Empty => {}
                 TreeRoot::Disk(link) => (self.visit)(link.sums),
-                TreeRoot::Memory(node) => self.whole(node)?,
+                TreeRoot::Memory(node) => (self.visit)(of_node_within(node, self.steps).ok_or(Halt::Steps)?),
             }
             return Ok(());
         }

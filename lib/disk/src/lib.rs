@@ -16,6 +16,7 @@ mod reads;
 mod real;
 mod seccomp;
 pub mod sim;
+pub mod slice;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, Entry, File, Open, Usage, is_no_space};

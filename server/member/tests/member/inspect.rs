@@ -150,8 +150,12 @@ fn a_step_of_a_search_is_bounded_even_among_deleted_keys() {
         searched(&mut node, FindRequest { prefix: bytes("k"), start: bytes("k45"), ..request(true) });
     assert!(with_values.len() == 2 && with_values.iter().sum::<u64>() == 6000, "{with_values:?}");
     node.delete(delete("k", "k50900")).unwrap();
-    let steps = searched(&mut node, request(false));
-    assert!(steps.len() > 1 && steps.iter().sum::<u64>() == 100, "{steps:?}");
+    assert_eq!(searched(&mut node, request(false)), [100]);
+
+    // That step has skipped the deleted keys.
+    let root = node.handle.root();
+    let mut keys = root.view().keys(trilith_engine::KeyRange { start: b"", end: Some(b"") }, 0).unwrap();
+    assert_eq!(&*keys.next_within(&mut 1000).unwrap().unwrap().key, b"k50900");
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
-use trilith_engine::{KeyMeta, Pairs, Revision, StoreError, View};
+use trilith_engine::{KeyMeta, Pairs, StoreError, View};
 use trilith_proto::trilithpb::{FindRequest, FindResponse, Match};
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
@@ -15,8 +15,8 @@ use super::{ITEM_BYTES, RESPONSE_BYTES, State, limit_or, serve};
 use crate::core::Handle;
 
 const DEFAULT_MATCHES: usize = 1000;
-/// The most keys that a step visits, deleted ones included.
-const STEP_KEYS: usize = 50_000;
+/// The most keys that a step searches.
+const STEP_KEYS: u64 = 50_000;
 /// A step ends once it has searched this many bytes.
 const STEP_BYTES: usize = 16 << 20;
 /// A value counts as at least this many bytes, since it may need a page of its own from the disk.
@@ -39,7 +39,6 @@ fn answer(state: &State<'_>, request: &FindRequest) -> Result<FindResponse, Stat
         finder: Finder::new(&request.text),
         searches_values: request.values,
         pairs: state.view.pairs(),
-        keys_left: STEP_KEYS,
         matches_max: limit_or(request.limit, DEFAULT_MATCHES),
         searched_bytes: 0,
         response_bytes: 0,
@@ -60,7 +59,6 @@ struct Step<'a> {
     finder: Finder<'a>,
     searches_values: bool,
     pairs: Pairs<'a>,
-    keys_left: usize,
     matches_max: usize,
     searched_bytes: usize,
     response_bytes: usize,
@@ -70,28 +68,19 @@ struct Step<'a> {
 impl<'a> Step<'a> {
     /// Searches an interval. Returns the start of the next step, if this one ends within the interval.
     fn search(&mut self, view: View<'a>, interval: &Interval) -> Result<Option<Bytes>, StoreError> {
-        let mut keys = view.keys(interval.range(), 0)?;
-        let mut last = None;
-        loop {
-            let keys_left = self.keys_left;
-            let Some(meta) = keys.next_within(&mut self.keys_left)? else {
-                if self.keys_left > 0 {
-                    return Ok(None);
-                }
-                let from = last.as_deref().map_or_else(|| interval.start.clone(), key_after);
-                return after_deleted(view, from, keys_left).map(Some);
-            };
-
+        for meta in view.keys(interval.range(), 0)? {
+            let meta = meta?;
             if self.is_full() {
                 return Ok(Some(Bytes::copy_from_slice(&meta.key)));
             }
             self.check(&meta)?;
-            last = Some(meta.key);
         }
+        Ok(None)
     }
 
     fn is_full(&self) -> bool {
         self.response.matches.len() >= self.matches_max
+            || self.response.keys_searched >= STEP_KEYS
             || self.searched_bytes >= STEP_BYTES
             || self.response_bytes >= RESPONSE_BYTES
     }
@@ -124,21 +113,4 @@ impl<'a> Step<'a> {
         }
         Ok(())
     }
-}
-
-fn key_after(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
-}
-
-/// A position that skips some of the `deleted` keys that follow `from`, at least one if there is any.
-fn after_deleted(view: View<'_>, mut from: Bytes, mut deleted: usize) -> Result<Bytes, StoreError> {
-    // Each key has at least one entry in the index, so this many entries cannot reach a live key.
-    view.scan_index(&from.clone(), Revision::default(), &mut |key, _| {
-        if deleted == 1 {
-            from = key_after(key);
-        }
-        deleted = deleted.saturating_sub(1);
-        deleted > 0
-    })?;
-    Ok(from)
 }

@@ -5,7 +5,7 @@
 //! | requests | [`url`], [`credentials`], [`fields`], [`txn`] |
 //! | responses | [`status`], [`response`] |
 //! | the current call | [`scope`], [`activity`], [`slow_call`], [`text_format`] |
-//! | admission to memory and threads | [`pool`], [`allowance`], [`blocking`], [`runtime`] |
+//! | admission to memory and threads | [`pool`], [`holder`], [`allowance`], [`blocking`], [`runtime`] |
 #![forbid(unsafe_code)]
 
 pub mod activity;
@@ -13,6 +13,7 @@ pub mod allowance;
 pub mod blocking;
 pub mod credentials;
 pub mod fields;
+pub mod holder;
 pub mod pool;
 pub mod response;
 pub mod runtime;

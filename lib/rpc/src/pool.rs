@@ -1,162 +1,160 @@
-//! Bounds the memory that clients can make a member hold.
+//! Counts the memory that clients make a process hold.
 //!
-//! A holder reserves bytes before it allocates them, and waits while the pool is exhausted. The waiters of one
-//! connection are served in order, and connections take turns by size. Each kind of memory has its own pool, so that
-//! clients that stall one kind cannot block the others.
+//! All requests, responses and events count against one pool, the budget. Charging it never waits, and nothing is
+//! delayed until it is short. [`crate::holder`] decides who pays then. Work that can wait reserves its bytes first:
+//! the waiters of one connection are served in order, and connections take turns by size.
 //!
 //! A pool's used bytes are the sum of its reservations, so they return to zero with the last one.
 
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use crate::scope;
 use crate::turns::{Ticket, Turns};
 
-/// Large requests enter the log a few at a time. Receiving more ahead would only lengthen their queue.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// The memory of a lease on the leader, with its place in the queue of expiries.
 const LEASE_BYTES: usize = 256;
 
-/// The pools of a process.
+/// The memory of a process for its clients.
 #[derive(Debug, Clone)]
 pub struct Pools {
-    /// Open connections.
+    /// Open connections and leases. They stay for any time, so the budget and the store's cache shrink to make room.
     pub connections: Arc<Pool>,
-    /// Open gRPC calls, with their small requests and responses.
+    /// The same as [`Pools::budget`].
     pub calls: Arc<Pool>,
-    /// Large requests, from their admission until their response.
+    /// The same as [`Pools::budget`].
     pub requests: Arc<Pool>,
-    /// Large responses, until they are sent.
+    /// The same as [`Pools::budget`].
     pub responses: Arc<Pool>,
-    /// The queues of watch streams, and rounds of catching up.
+    /// The same as [`Pools::budget`].
     pub watches: Arc<Pool>,
-    /// The buffers of the JSON gateway and of the gRPC proxy.
+    /// The same as [`Pools::budget`].
     pub gateway: Arc<Pool>,
 }
 
 impl Pools {
     /// Creates the pools of a process that may use `memory` bytes.
     pub fn new(memory: usize) -> Pools {
-        let [connections, calls, requests, responses, watches, gateway] = [0; 6].map(Pool::new);
-        let pools = Pools { connections, calls, requests, responses, watches, gateway };
+        let budget = Pool::new(0);
+        let [calls, requests, responses, watches, gateway] = [&budget; 5].map(Arc::clone);
+        let pools = Pools { connections: Pool::new(0), calls, requests, responses, watches, gateway };
         pools.fit(memory, memory);
         pools
     }
 
-    /// Resizes the pools for a process with this `limit`. The elastic ones, which are all but that of connections, are
-    /// sized for `usable` bytes.
+    /// The memory for all calls, requests, responses, watchers and events.
+    pub fn budget(&self) -> &Arc<Pool> {
+        &self.calls
+    }
+
+    /// Resizes the pools for a process with this `limit`. The budget is sized for `usable` bytes.
     pub fn fit(&self, limit: usize, usable: usize) {
         self.connections.set_limit(limit / 2);
-        for (pool, bytes) in self.elastic().into_iter().zip(Pools::elastic_limits(usable)) {
-            pool.set_limit(bytes);
-        }
+        self.budget().set_limit(usable / 16 * 5);
     }
 
-    fn elastic(&self) -> [&Pool; 5] {
-        [&self.calls, &self.requests, &self.responses, &self.watches, &self.gateway]
-    }
-
-    fn elastic_limits(usable: usize) -> [usize; 5] {
-        let share = usable / 32;
-        [4 * share, (2 * share).min(REQUEST_BYTES_MAX), 3 * share, 3 * share, 2 * share]
-    }
-
-    /// The total size of the elastic pools for `usable` bytes.
+    /// The memory to leave to the budget for `usable` bytes, including its overdraft and the allocator's waste.
     pub fn elastic_limit(usable: usize) -> usize {
-        Pools::elastic_limits(usable).into_iter().sum()
+        usable / 16 * 7
     }
 
-    /// The reserved bytes of all elastic pools.
+    /// The used bytes of the budget.
     pub fn elastic_used(&self) -> usize {
-        self.elastic().into_iter().map(Pool::used).sum()
+        self.budget().used()
     }
 
-    /// The number of leases from which grants are refused. They may take as much memory as connections.
+    /// The number of leases that fit while no client is connected. They always leave room for some connections.
     pub fn leases_max(&self) -> usize {
-        self.connections.limit() / LEASE_BYTES
+        (self.connections.limit() / 16 * 15).div_ceil(LEASE_BYTES)
+    }
+
+    /// Sets `memory`, a charge to [`Pools::connections`], to that of `count` leases. Returns whether another fits.
+    pub fn charge_leases(&self, memory: &mut Reservation, count: usize) -> bool {
+        // A larger member may have granted more. That must not lock out the client that could revoke them.
+        memory.resize(count.min(self.leases_max()) * LEASE_BYTES);
+        self.connections.used() < self.leases_max() * LEASE_BYTES
     }
 }
 
-/// A number of bytes that holders share.
+/// A number of bytes that holders share. It takes a lock only for waiters and stalls.
 #[derive(Debug)]
 pub struct Pool {
+    limit: AtomicUsize,
+    used: AtomicUsize,
+    /// A waiter sets this before it reads `used`, and a release reads it after it has lowered `used`.
+    may_have_waiters: AtomicBool,
     state: Mutex<State>,
-    is_short: AtomicBool,
 }
 
 #[derive(Debug)]
 struct State {
-    limit: usize,
-    used: usize,
-    /// The part of `used` whose holders wait for a client that has stopped.
+    /// The used bytes that wait for a client that has stopped, and the number of such transfers.
     stalled: usize,
+    stalls: usize,
     /// Only the first waiter may take memory.
     waiting: Turns<Waker>,
-}
-
-impl State {
-    /// An empty pool grants any size, since waiting could not help.
-    fn has_room(&self, bytes: usize) -> bool {
-        self.used == 0 || self.used.saturating_add(bytes) <= self.limit
-    }
-
-    fn wake_first(&mut self) {
-        if let Some(waker) = self.waiting.first().and_then(|first| self.waiting.get_mut(first)) {
-            waker.wake_by_ref();
-        }
-    }
 }
 
 impl Pool {
     /// Creates a pool of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Pool> {
-        let state = Mutex::new(State { limit, used: 0, stalled: 0, waiting: Turns::new() });
-        Arc::new(Pool { state, is_short: AtomicBool::new(false) })
+        let state = Mutex::new(State { stalled: 0, stalls: 0, waiting: Turns::new() });
+        Arc::new(Pool { limit: limit.into(), used: 0.into(), may_have_waiters: false.into(), state })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set_used(&self, state: &mut State, used: usize) {
-        state.used = used;
-        self.is_short.store(used > state.limit / 4 * 3, Ordering::Relaxed);
+    /// An empty pool grants any size, since waiting could not help.
+    fn has_room(&self, bytes: usize) -> bool {
+        self.used() == 0 || self.used().saturating_add(bytes) <= self.limit()
     }
 
-    fn grant(self: &Arc<Pool>, state: &mut State, bytes: usize) -> Reservation {
-        self.set_used(state, state.used + bytes);
-        Reservation { pool: self.clone(), bytes }
+    fn wake_first(&self, state: &mut State) {
+        match state.waiting.first().and_then(|first| state.waiting.get_mut(first)) {
+            Some(waker) => waker.wake_by_ref(),
+            None => self.may_have_waiters.store(false, SeqCst),
+        }
     }
 
     /// The size of the pool in bytes. Reservations can exceed it: see [`Pool::charge`].
     pub fn limit(&self) -> usize {
-        self.lock().limit
+        self.limit.load(SeqCst)
     }
 
     /// Resizes the pool. Existing reservations stay.
     pub fn set_limit(&self, limit: usize) {
-        let state = &mut *self.lock();
-        state.limit = limit;
-        self.set_used(state, state.used);
-        state.wake_first();
+        self.limit.store(limit, SeqCst);
+        self.wake_first(&mut self.lock());
     }
 
     /// The sum of all reservations, in bytes.
     pub fn used(&self) -> usize {
-        self.lock().used
+        self.used.load(SeqCst)
     }
 
-    /// Whether more than three quarters of the pool are reserved. Takes no lock.
+    /// Whether more than three quarters of the pool are used.
     pub fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::Relaxed)
+        self.is_short_with(0)
+    }
+
+    pub(crate) fn is_short_with(&self, bytes: usize) -> bool {
+        self.used().saturating_add(bytes) > self.limit() / 4 * 3
+    }
+
+    /// The free bytes, including an overdraft of an eighth. Waiters never get that, so it is left to small holders.
+    pub fn headroom(&self) -> usize {
+        self.limit().saturating_add(self.limit() / 8).saturating_sub(self.used())
     }
 
     /// Reserves bytes if they are free and no holder waits.
     pub fn try_reserve(self: &Arc<Pool>, bytes: usize) -> Option<Reservation> {
-        let mut state = self.lock();
-        (state.waiting.is_empty() && state.has_room(bytes)).then(|| self.grant(&mut state, bytes))
+        let state = self.lock();
+        (state.waiting.is_empty() && self.has_room(bytes)).then(|| self.charge(bytes))
     }
 
     /// Waits until the bytes are free, and reserves them. The caller must keep polling the future or drop it, since
@@ -167,19 +165,23 @@ impl Pool {
 
     /// Accounts for memory that is already allocated. This may overdraw the pool.
     pub fn charge(self: &Arc<Pool>, bytes: usize) -> Reservation {
-        self.grant(&mut self.lock(), bytes)
+        self.used.fetch_add(bytes, SeqCst);
+        Reservation { pool: Arc::clone(self), bytes, holder: None }
     }
 
     /// Declares that reserved bytes wait for a client that has stopped sending or reading.
     pub fn stall(&self, bytes: usize) -> Stall<'_> {
-        self.lock().stalled += bytes;
+        let mut state = self.lock();
+        state.stalled += bytes;
+        state.stalls += 1;
         Stall { pool: self, bytes }
     }
 
-    /// Whether memory is missing while stalled holders have more than half of the pool. They must then release it.
+    /// Whether memory is missing while stalled holders have more than half of the pool.
+    #[deprecated(note = "use `Stall::must_end`")]
     pub fn is_clogged(&self) -> bool {
         let state = self.lock();
-        state.stalled > state.limit / 2 && (!state.waiting.is_empty() || state.used > state.limit)
+        state.stalled > self.limit() / 2 && (!state.waiting.is_empty() || self.used() > self.limit())
     }
 }
 
@@ -187,7 +189,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         // Each reservation keeps its pool alive, so none is left.
         let state = self.lock();
-        assert_eq!((state.used, state.stalled), (0, 0), "a pool returns to zero with its last holder");
+        assert_eq!((self.used(), state.stalled), (0, 0), "a pool returns to zero with its last holder");
     }
 }
 
@@ -198,9 +200,20 @@ pub struct Stall<'a> {
     bytes: usize,
 }
 
+impl Stall<'_> {
+    /// Whether the transfer must give up its memory: the pool is short, stalled transfers have a quarter of it, and
+    /// the `held` bytes of this transfer's holder are at least their average.
+    pub fn must_end(&self, held: usize) -> bool {
+        let State { stalled, stalls, .. } = *self.pool.lock();
+        self.pool.is_short() && stalled > self.pool.limit() / 4 && held >= stalled / stalls
+    }
+}
+
 impl Drop for Stall<'_> {
     fn drop(&mut self) {
-        self.pool.lock().stalled -= self.bytes;
+        let mut state = self.pool.lock();
+        state.stalled -= self.bytes;
+        state.stalls -= 1;
     }
 }
 
@@ -209,9 +222,18 @@ impl Drop for Stall<'_> {
 pub struct Reservation {
     pool: Arc<Pool>,
     bytes: usize,
+    /// The total of the holder, if the bytes have one.
+    holder: Option<Arc<AtomicUsize>>,
 }
 
 impl Reservation {
+    /// Counts a new reservation in a holder's total too.
+    pub(crate) fn held_by(mut self, total: &Arc<AtomicUsize>) -> Reservation {
+        total.fetch_add(self.bytes, SeqCst);
+        self.holder = Some(Arc::clone(total));
+        self
+    }
+
     /// The bytes that dropping the reservation returns to the pool.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -223,11 +245,12 @@ impl Reservation {
             return;
         }
 
-        let state = &mut *self.pool.lock();
-        assert!(state.used >= self.bytes, "a pool counts each of its reservations");
-        self.pool.set_used(state, state.used - self.bytes + bytes);
-        if bytes < self.bytes {
-            state.wake_first();
+        for total in self.holder.as_deref().into_iter().chain([&self.pool.used]) {
+            let before = total.fetch_add(bytes.wrapping_sub(self.bytes), SeqCst);
+            assert!(before >= self.bytes, "a total counts each of its reservations");
+        }
+        if bytes < self.bytes && self.pool.may_have_waiters.load(SeqCst) {
+            self.pool.wake_first(&mut self.pool.lock());
         }
         self.bytes = bytes;
     }
@@ -236,7 +259,7 @@ impl Reservation {
     pub fn split(&mut self, bytes: usize) -> Reservation {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        Reservation { pool: self.pool.clone(), bytes }
+        Reservation { pool: self.pool.clone(), bytes, holder: self.holder.clone() }
     }
 }
 
@@ -260,19 +283,20 @@ impl Future for Reserve {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reservation> {
         let Reserve { pool, bytes, ticket } = &mut *self;
         let mut state = pool.lock();
-        if state.waiting.is_empty() && state.has_room(*bytes) {
+        if state.waiting.is_empty() && pool.has_room(*bytes) {
             assert!(ticket.is_none(), "a waiter stays in the queue until it is served");
-            return Poll::Ready(pool.grant(&mut state, *bytes));
+            return Poll::Ready(pool.charge(*bytes));
         }
 
+        pool.may_have_waiters.store(true, SeqCst);
         let own = *ticket
             .get_or_insert_with(|| state.waiting.push(scope::note_queued(), *bytes, cx.waker().clone()));
-        if state.waiting.first() == Some(own) && state.has_room(*bytes) {
+        if state.waiting.first() == Some(own) && pool.has_room(*bytes) {
             *ticket = None;
             state.waiting.pop();
             // The next waiter may fit too.
-            state.wake_first();
-            return Poll::Ready(pool.grant(&mut state, *bytes));
+            pool.wake_first(&mut state);
+            return Poll::Ready(pool.charge(*bytes));
         }
 
         if let Some(waker) = state.waiting.get_mut(own) {
@@ -287,7 +311,7 @@ impl Drop for Reserve {
         if let Some(ticket) = self.ticket {
             let mut state = self.pool.lock();
             state.waiting.cancel(ticket);
-            state.wake_first();
+            self.pool.wake_first(&mut state);
         }
     }
 }
@@ -339,6 +363,32 @@ mod tests {
     }
 
     #[test]
+    fn the_largest_stall_ends_first_and_only_in_a_short_pool() {
+        let pool = Pool::new(100);
+        let (mut used, small, large) = (pool.charge(75), pool.stall(10), pool.stall(20));
+        assert!(!large.must_end(20));
+        used.resize(76);
+        assert!(large.must_end(20) && !small.must_end(10));
+        drop(large);
+        assert!(!small.must_end(10));
+    }
+
+    #[test]
+    fn connections_and_leases_share_half_of_the_memory() {
+        let pools = Pools::new(256 << 20);
+        let mut leases = pools.connections.charge(0);
+        assert!(pools.charge_leases(&mut leases, 400_000));
+        assert!(pools.connections.try_reserve(64 << 20).is_none());
+        let connections = pools.connections.try_reserve(24 << 20).unwrap();
+        assert!(!pools.charge_leases(&mut leases, 400_000));
+
+        drop(connections);
+        assert!(!pools.charge_leases(&mut leases, 9_000_000));
+        assert!(pools.connections.try_reserve(8 << 20).is_some());
+    }
+
+    #[test]
+    #[expect(deprecated)]
     fn only_a_majority_of_stalled_bytes_in_the_way_of_a_waiter_clogs_the_pool() {
         let pool = Pool::new(10);
         let (_held, _half) = (pool.try_reserve(10), pool.stall(5));

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use trilith_engine::Reader;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::activity::Activity;
-use trilith_rpc::pool::{Pool, Pools};
+use trilith_rpc::pool::{Pool, Pools, Reservation};
 use trilith_rpc::runtime::Runtime;
 use trilith_state::apply::auth::{AuthStatus, PermissionCache};
 use trilith_state::apply::quota::Quota;
@@ -23,6 +23,7 @@ use trilith_watch::Hub;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
+use super::write_limits::WriteLimits;
 use crate::config::Config;
 use crate::responses::Mailbox;
 use crate::start::Ids;
@@ -49,6 +50,8 @@ pub(super) struct Shared {
     /// Large writes, from their submission until they are applied.
     pub(super) large_writes: Arc<Pool>,
     pub(super) lessor: Mutex<Lessor>,
+    lease_memory: Mutex<Reservation>,
+    pub(super) write_limits: Mutex<WriteLimits>,
     pub(super) hub: Arc<Hub>,
     pub(super) logins: Logins,
     /// The merged permissions of users who have read recently.
@@ -118,7 +121,9 @@ impl Shared {
             relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
             lessor: Mutex::new(lessor),
-            hub: Hub::new(reader.clone(), config.runtime, Arc::clone(&config.pools.watches)),
+            lease_memory: Mutex::new(config.pools.connections.charge(0)),
+            write_limits: Mutex::default(),
+            hub: Hub::new(reader.clone(), config.runtime, Arc::clone(config.pools.budget())),
             logins: Logins::new(config.auth.clone(), config.runtime),
             rights: Mutex::default(),
             connections: Connections::default(),
@@ -164,6 +169,12 @@ impl Shared {
 
     pub(super) fn lessor(&self) -> MutexGuard<'_, Lessor> {
         lock(&self.lessor)
+    }
+
+    /// Updates the charge for the leases. Returns whether another one fits.
+    pub(super) fn charge_leases(&self) -> bool {
+        let count = self.lessor().count();
+        self.pools.charge_leases(&mut lock(&self.lease_memory), count)
     }
 
     pub(super) fn header(&self, revision: i64, raft_term: u64) -> ResponseHeader {

@@ -6,6 +6,7 @@ use trilith_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
+use trilith_rpc::holder::Holder;
 use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
@@ -32,7 +33,7 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
         return Err(refused.await);
     }
     handle.require_user()?;
-    if handle.lease_count() >= handle.pools().leases_max() {
+    if !handle.has_room_for_lease() {
         return Err(status::TOO_MANY_REQUESTS);
     }
 
@@ -94,10 +95,10 @@ pub async fn time_to_live(handle: &Handle, request: LeaseTimeToLiveRequest) -> R
 /// Lists all leases. The caller must be permitted to read all keys attached to any of them.
 pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Response, Status> {
     // The response is built in one piece. Its sender accounts for it from then on.
-    let (count, pool) = (handle.lease_count(), &handle.pools().responses);
+    let count = handle.lease_count();
     let _memory = match count {
         ..LONG_LIST_LEASES_MIN => None,
-        _ => Some(pool.reserve((count * LISTED_LEASE_BYTES).min(pool.limit() / 2)).await),
+        _ => Some(Holder::new(handle.pools().budget()).reserve(count * LISTED_LEASE_BYTES).await),
     };
 
     let leases = handle.leases();

@@ -3,7 +3,7 @@
 //! `Frames` extracts messages from the chunks that h2 delivers. Only a frame that spans chunks is copied. The buffer
 //! grows with the received bytes, up to the message size limit.
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use trilith_rpc::status::{Code, Status};
 
 /// The flag and the length that precede each message.
@@ -17,7 +17,7 @@ const PREALLOCATE_BYTES_MAX: usize = 8 << 10;
 #[derive(Debug)]
 pub(crate) struct Frames {
     chunk: Bytes,
-    partial: BytesMut,
+    partial: Vec<u8>,
     /// Largest message accepted, in bytes.
     limit: usize,
     allows_compressed: bool,
@@ -27,13 +27,7 @@ pub(crate) struct Frames {
 
 impl Frames {
     pub(crate) fn new(limit: usize) -> Frames {
-        Frames {
-            chunk: Bytes::new(),
-            partial: BytesMut::new(),
-            limit,
-            allows_compressed: false,
-            last_flag: 0,
-        }
+        Frames { chunk: Bytes::new(), partial: Vec::new(), limit, allows_compressed: false, last_flag: 0 }
     }
 
     /// Sets whether messages may be compressed. The caller inflates them.
@@ -41,9 +35,9 @@ impl Frames {
         Frames { allows_compressed, ..self }
     }
 
-    /// Whether the incomplete message is compressed; without one, whether the last message was.
+    /// Whether the last message was compressed.
     pub(crate) fn is_compressed(&self) -> bool {
-        *self.partial.first().unwrap_or(&self.last_flag) == COMPRESSED
+        self.last_flag == COMPRESSED
     }
 
     /// The largest message accepted, in bytes.
@@ -62,10 +56,10 @@ impl Frames {
         !self.partial.is_empty() || !self.chunk.is_empty()
     }
 
-    /// The length of the incomplete message, if its header is complete. Call this only after `take` has returned
-    /// `None`.
-    pub(crate) fn awaited_len(&self) -> Option<usize> {
-        self.check_header(self.partial.get(..HEADER_BYTES)?).ok()
+    /// The memory that the incomplete message will take beyond [`Frames::buffer_bytes`].
+    pub(crate) fn missing_bytes(&self) -> usize {
+        let len = self.partial.get(..HEADER_BYTES).and_then(|header| self.check_header(header).ok());
+        len.map_or(0, |len| (HEADER_BYTES + len).saturating_sub(self.buffer_bytes()))
     }
 
     /// The memory of the incomplete message.
@@ -73,12 +67,9 @@ impl Frames {
         self.partial.capacity()
     }
 
-    /// Allocates the whole incomplete message, and returns the number of its missing bytes.
-    pub(crate) fn reserve_rest(&mut self) -> usize {
-        let Some(len) = self.awaited_len() else { return 0 };
-        let received = std::mem::replace(&mut self.partial, BytesMut::with_capacity(HEADER_BYTES + len));
-        self.partial.extend_from_slice(&received);
-        HEADER_BYTES + len - received.len()
+    /// Allocates all of the incomplete message.
+    pub(crate) fn reserve_rest(&mut self) {
+        self.partial.reserve_exact(self.buffer_bytes() + self.missing_bytes() - self.partial.len());
     }
 
     /// The next whole message, or `None` when more chunks are needed.
@@ -105,12 +96,16 @@ impl Frames {
             return Ok(None);
         }
         let len = self.check_header(&self.partial[..HEADER_BYTES])?;
+        if 4 * (self.partial.len() + self.chunk.len()) >= len {
+            // Further doubling would copy most of the message, and overshoot its end.
+            self.reserve_rest();
+        }
         self.fill_to(HEADER_BYTES + len);
         if self.partial.len() < HEADER_BYTES + len {
             return Ok(None);
         }
 
-        let mut frame = std::mem::take(&mut self.partial).freeze();
+        let mut frame = Bytes::from(std::mem::take(&mut self.partial));
         self.last_flag = frame[0];
         frame.advance(HEADER_BYTES);
         Ok(Some(frame))

@@ -1,9 +1,8 @@
 //! Divides the memory that the process may use.
 //!
-//! The store's budget and the pools of requests, responses and events are elastic: they work at any size. Everything
-//! else is not, such as connections, watchers, leases, socket buffers, roots that slow readers pin, and the
-//! allocator's waste. That part is measured, and the elastic parts are sized so that all of them can fill up in what
-//! is left.
+//! The store's budget and the budget for clients are elastic: they work at any size. Everything else is not, such as
+//! connections, leases, socket buffers, roots that slow readers pin, and the allocator's waste. That part is measured,
+//! and the elastic parts are sized so that both can fill up in what is left.
 
 mod system;
 

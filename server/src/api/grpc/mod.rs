@@ -2,6 +2,7 @@
 
 mod health;
 mod inspect;
+mod precedence;
 mod watch;
 
 use std::sync::Arc;
@@ -26,8 +27,6 @@ use self::watch::Watches;
 
 /// The memory for a batch of a snapshot's messages, and for the buffers that build it.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// Renewals in progress may take as much memory as the pool of calls divided by this.
-const RENEWAL_MEMORY_DIVISOR: usize = 4;
 /// The estimated memory of a renewal's channel, and of its places in queues.
 const RENEWAL_BYTES: usize = 384;
 /// How long the response to a renewal waits for earlier ones, unless this member is applying a long entry. The leader
@@ -57,9 +56,9 @@ impl Api {
         fragment_bytes: usize,
         progress_interval: Duration,
     ) -> Api {
-        let watches = Watches { hub: core.hub(), fragment_bytes, progress_interval };
-        let keep_alives =
-            KeepAliveStreams::new(core.pools().calls.limit() / RENEWAL_MEMORY_DIVISOR, RENEWAL_BYTES);
+        let watches =
+            Watches { read_by: Default::default(), hub: core.hub(), fragment_bytes, progress_interval };
+        let keep_alives = KeepAliveStreams::of(RENEWAL_BYTES);
         Api {
             core,
             peers,

@@ -105,7 +105,7 @@ async fn serve(config: &Config) -> Result<Signal, String> {
 
     let site = site_of(upstream.clone(), dialer, tls.certificates());
     let pages = Pages::for_clients(site, config.web.access.clone(), None::<(Pages, Arc<_>)>);
-    let pages = pages.with_v2(api.clone(), &memory::pools().gateway);
+    let pages = pages.with_v2(api.clone(), memory::pools().budget());
     for (address, _) in server.addresses().map_err(|error| error.to_string())? {
         log::info!(host = address.as_str(); "v2 proxy started listening on client requests");
     }

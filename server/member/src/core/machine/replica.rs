@@ -156,6 +156,7 @@ impl Replica {
             awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),
         ];
 
+        self.shared.charge_leases();
         self.shared.metrics.installing.set(i64::from(self.maintenance.installer.is_replacing()));
         self.shared.metrics.snapshot_size.set(self.store.snapshot_bytes() as i64, self.config.quota.bytes());
     }

@@ -7,11 +7,12 @@
 
 use std::cell::Cell;
 use std::io;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::url::Url;
@@ -26,9 +27,11 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The memory of an idle connection: with HTTP/1.1, with HTTP/2, and what TLS adds.
-const HTTP1_BYTES: usize = 24 << 10;
-const HTTP2_BYTES: usize = 24 << 10;
+/// How often connections learn that their memory is overdrawn.
+const SHED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The memory of an idle connection, and what TLS adds.
+const CONNECTION_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 12 << 10;
 /// The output that the kernel keeps for a client that does not read. By default that is up to 4 MiB, outside any pool.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
@@ -57,6 +60,24 @@ impl Port {
 pub(super) struct ConnectionPermit {
     _file: OwnedSemaphorePermit,
     memory: Reservation,
+}
+
+/// Makes all connections check their pool.
+static OVERDRAWN: Notify = Notify::const_new();
+
+/// Serves a connection until it ends, or until its pool has no headroom. That happens if the limit is lowered, or if
+/// other members grant leases, which this one cannot refuse. Each connection that ends makes room for the others.
+pub(super) async fn unless_shed(pool: &Pool, serving: Pin<&mut impl Future<Output = ()>>) {
+    let shed = async {
+        while pool.headroom() > 0 {
+            OVERDRAWN.notified().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = serving => {}
+        () = shed => {}
+    }
 }
 
 /// Hands HTTP/2 connections to one runtime.
@@ -89,7 +110,7 @@ pub(super) async fn run<R: Routes>(
 ) -> io::Result<()> {
     let (alive, mut ended) = mpsc::channel(1);
     let permits = Arc::new(Semaphore::new(options.max_connections.min(Semaphore::MAX_PERMITS)));
-    let stopped = stop.wait_owned();
+    let mut stopped = pin!(stop.wait_owned());
     let idle = IdleTimer::new(options.idle_timeout);
     let dispatcher = Dispatcher {
         routes,
@@ -108,7 +129,14 @@ pub(super) async fn run<R: Routes>(
         tokio::task::spawn_local(accept(port, Rc::clone(&dispatcher)));
     }
 
-    stopped.await;
+    while timeout(SHED_INTERVAL, &mut stopped).await.is_err() {
+        if options.pools.connections.headroom() == 0 {
+            log::warn!(
+                "connections and leases exceed their memory: closing connections; raise the memory limit"
+            );
+            OVERDRAWN.notify_waiters();
+        }
+    }
     drop(dispatcher);
     let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;
     Ok(())
@@ -130,16 +158,16 @@ async fn acquire_permit(
         file.await.ok()?
     };
 
-    if let Some(memory) = pool.try_reserve(HTTP1_BYTES) {
+    if let Some(memory) = pool.try_reserve(CONNECTION_BYTES) {
         return Some(ConnectionPermit { _file, memory });
     }
     log::warn!("no memory for more connections: new clients wait until one closes; raise the memory limit");
-    Some(ConnectionPermit { _file, memory: idle.make_room(pool.reserve(HTTP1_BYTES)).await })
+    Some(ConnectionPermit { _file, memory: idle.make_room(pool.reserve(CONNECTION_BYTES)).await })
 }
 
 /// Accepts until the stop. Running out of descriptors is waited out, not fatal.
 async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
-    let mut stopped = std::pin::pin!(dispatcher.stop.wait_owned());
+    let mut stopped = pin!(dispatcher.stop.wait_owned());
     loop {
         // The permit comes first, so that clients beyond the limits wait in the listen backlog.
         let next = async {
@@ -164,7 +192,8 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
                         () = dispatcher.stop.wait_owned() => None,
                     };
                     if let Some((stream, speaks_http2)) = detected {
-                        dispatcher.serve(stream, speaks_http2, permit).await;
+                        let serving = pin!(dispatcher.serve(stream, speaks_http2, permit));
+                        unless_shed(&dispatcher.options.pools.connections, serving).await;
                     }
                 });
             }
@@ -209,7 +238,7 @@ impl<R: Routes> Dispatcher<R> {
     /// Serves the connection on this thread, or hands it to a worker.
     async fn serve(&self, stream: Stream, speaks_http2: bool, mut permit: ConnectionPermit) {
         let tls_bytes = if stream.is_tls() { TLS_BYTES } else { 0 };
-        permit.memory.resize(tls_bytes + if speaks_http2 { HTTP2_BYTES } else { HTTP1_BYTES });
+        permit.memory.resize(tls_bytes + CONNECTION_BYTES);
 
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {

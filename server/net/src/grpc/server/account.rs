@@ -1,27 +1,25 @@
 //! The memory that one connection's calls hold, and the decision to admit a call, pause the connection or refuse.
 //!
 //! A call exists before the server can decide on it, so it is charged and never waits. A connection that holds more
-//! than its share of a short pool is not read until its calls have ended. That cannot help if those calls need more
-//! input from the client. New calls are then refused.
+//! than its share of a short budget is not read until its calls have ended. That cannot help if those calls need more
+//! input from the client. New calls and uploads are then refused.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::sync::Notify;
-use trilith_rpc::pool::{Pool, Pools, Reservation};
+use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
+use trilith_rpc::holder::Holder;
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::scope::Scope;
 
-use super::timeouts::MemoryQueue;
+use crate::overload;
 
 /// The memory of a call beside its messages: its task, its stream in h2, and its proposal or read request.
 const CALL_BYTES: usize = 4 << 10;
-/// Calls may hold this much without the pool, so that a quiet connection is always served.
-const FREE_BYTES: usize = 16 << 10;
-/// The pool is charged in steps of this size, which keeps its lock off the path of most calls.
-const STEP_BYTES: usize = 16 << 10;
-/// The last quarter of the pool is for connections that hold less than the pool divided by this.
-const MODEST_DIVISOR: usize = 64;
 /// Urgent calls that a connection may have beyond its share.
 const URGENT_CALLS_MAX: usize = 32;
 
@@ -30,19 +28,27 @@ const RESPONSE_OVERHEAD_BYTES: usize = 1 << 10;
 /// Tracking a response until it is sent has a cost. So only one small response per this many bytes is tracked, and
 /// it is charged for the untracked ones before it.
 const SAMPLE_BYTES: usize = 32 << 10;
-/// Reads pause while a connection's unsent responses exceed the pool of calls divided by this.
-const UNSENT_DIVISOR: usize = 16;
-/// Bounds the large responses that a connection has in progress.
-const OWN_RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The bound under overload. A response that has begun cannot be refused, so it outlasts the overload.
-const OVERLOAD_RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// A long read is charged for its response in advance. Only a few run at a time, so further reads of a connection
+/// queue without a charge.
+const LONG_READS_MAX: usize = 32;
 
-/// Whether the server takes new calls from a connection that is over its share.
+/// The input for which a connection needs memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Input {
+    Call,
+    /// The rest of a large message: see [`Holder::may_receive`].
+    Upload {
+        received: usize,
+        missing: usize,
+    },
+}
+
+/// Whether the server takes input from a connection that is over its share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Intake {
     Open,
-    /// The socket is not read.
-    Paused,
+    /// The socket is not read until this input has room.
+    Paused(Input),
     /// A pause has not helped.
     Refusing,
 }
@@ -51,111 +57,96 @@ pub(super) enum Intake {
 pub(super) struct Account {
     /// Names the connection in queues.
     pub(super) id: u64,
-    pub(super) pools: &'static Pools,
+    /// Calls and their requests, which stop growing when the socket is not read.
+    pub(super) calls: Holder,
+    /// Unsent responses, which stop growing when no handler runs. If both were one holder, the calls that wait for
+    /// its share could be what exceeds it.
+    pub(super) responses: Holder,
+    /// The client is in this process. It already holds its uploads, and frees them only by sending them.
+    pub(super) is_local: Cell<bool>,
     pub(super) intake: Cell<Intake>,
-    pub(super) memory_queue: MemoryQueue,
-    bytes: Cell<usize>,
-    /// Covers the part of `bytes` that is not free.
-    reserved: RefCell<Reservation>,
-    urgent_calls: Cell<usize>,
-    /// Large messages in progress. They end only if the socket is read.
-    transfers: Cell<usize>,
-    /// The connection's shares of two pools. A stalled connection therefore leaves half of each to the others.
-    own_requests: OnceCell<Arc<Pool>>,
-    own_responses: OnceCell<Arc<Pool>>,
-    unsent_bytes: Cell<usize>,
+    pub(super) last_input: Cell<Input>,
+    pub(super) long_reads: Semaphore,
+    /// The total of the small responses that have been written.
+    pub(super) sent_bytes: Cell<usize>,
+    /// Closes the connection.
+    pub(super) evicted: Notify,
+    /// Each large response in progress has a clone. It ends only if the client's window updates are read.
+    pub(super) downloads: Rc<()>,
+    /// Each urgent call beyond the connection's share has a clone.
+    urgent_calls: Rc<()>,
     unsampled_bytes: Cell<usize>,
-    sent: Notify,
+    /// The handlers that wait until the client has read its responses.
+    queue: Mutex<()>,
+}
+
+/// The memory of a call, without its messages. Dropping it returns the memory.
+#[derive(Debug)]
+pub(super) struct Admission {
+    _memory: Reservation,
+    _exemption: Option<Rc<()>>,
 }
 
 impl Account {
-    pub(super) fn new(pools: &'static Pools) -> Rc<Account> {
+    pub(super) fn new(budget: &Arc<Pool>) -> Rc<Account> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         Rc::new(Account {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
-            pools,
+            calls: Holder::new(budget),
+            responses: Holder::new(budget),
+            is_local: Cell::new(false),
             intake: Cell::new(Intake::Open),
-            memory_queue: MemoryQueue::default(),
-            bytes: Cell::new(0),
-            reserved: RefCell::new(pools.calls.charge(0)),
-            urgent_calls: Cell::new(0),
-            transfers: Cell::new(0),
-            own_requests: OnceCell::new(),
-            own_responses: OnceCell::new(),
-            unsent_bytes: Cell::new(0),
+            last_input: Cell::new(Input::Call),
+            long_reads: Semaphore::new(LONG_READS_MAX),
+            sent_bytes: Cell::new(0),
+            evicted: Notify::new(),
+            downloads: Rc::default(),
+            urgent_calls: Rc::default(),
             unsampled_bytes: Cell::new(0),
-            sent: Notify::new(),
+            queue: Mutex::default(),
         })
     }
 
-    /// The memory that the connection's calls hold.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes.get()
-    }
-
-    fn set_bytes(&self, bytes: usize) {
-        self.bytes.set(bytes);
-
-        let (needed, mut reserved) = (bytes.saturating_sub(FREE_BYTES), self.reserved.borrow_mut());
-        // The reservation grows at once, but shrinks only after two steps, or when the connection is nearly idle.
-        if needed > reserved.bytes() || needed + 2 * STEP_BYTES < reserved.bytes() || bytes < FREE_BYTES / 2 {
-            reserved.resize(needed.next_multiple_of(STEP_BYTES));
+    pub(super) fn has_room(&self, input: Input) -> bool {
+        match input {
+            Input::Call => !self.calls.is_over(),
+            Input::Upload { received, missing } => {
+                self.is_local.get() || self.calls.may_receive(received, missing)
+            }
         }
     }
 
-    /// Whether the connection holds more than its share.
-    pub(super) fn is_over(&self) -> bool {
-        let pool = &self.pools.calls;
-        self.bytes() > FREE_BYTES && pool.is_short() && {
-            let limit = pool.limit();
-            self.bytes() > limit / MODEST_DIVISOR || pool.used() > limit
-        }
+    /// Whether the input belongs to the connection's only call, so that a pause delays no other.
+    pub(super) fn is_alone(&self, input: Input) -> bool {
+        matches!(input, Input::Upload { received, .. } if self.calls.held() < received + 2 * CALL_BYTES)
     }
 
     /// Whether the calls are likely to end while the socket is not read.
     pub(super) fn can_pause(&self) -> bool {
-        self.transfers.get() == 0
+        Rc::strong_count(&self.downloads) == 1
+    }
+
+    /// Pauses the connection if the input has no room. Returns false if it must be refused instead.
+    pub(super) fn accept(&self, input: Input) -> bool {
+        self.last_input.set(input);
+        if !self.has_room(input) {
+            if self.intake.get() == Intake::Refusing || !self.can_pause() {
+                return false;
+            }
+            self.intake.set(Intake::Paused(input));
+        } else if input == Input::Call {
+            self.intake.set(Intake::Open);
+        }
+        true
     }
 
     /// Charges a new call. None if it must be refused.
-    pub(super) fn admit(self: &Rc<Account>, header_bytes: usize, is_urgent: bool) -> Option<Charge> {
-        let mut charge = self.charge(CALL_BYTES + header_bytes);
-        if !self.is_over() {
-            self.intake.set(Intake::Open);
-        } else if is_urgent && self.urgent_calls.get() < URGENT_CALLS_MAX {
-            self.urgent_calls.update(|calls| calls + 1);
-            charge.is_exempt = true;
-        } else if self.intake.get() != Intake::Refusing && self.can_pause() {
-            self.intake.set(Intake::Paused);
-        } else {
-            return None;
-        }
-        Some(charge)
-    }
-
-    pub(super) fn charge(self: &Rc<Account>, bytes: usize) -> Charge {
-        self.set_bytes(self.bytes() + bytes);
-        Charge { account: Rc::clone(self), bytes, is_exempt: false }
-    }
-
-    pub(super) fn begin_transfer(self: &Rc<Account>) -> Transfer {
-        self.transfers.update(|transfers| transfers + 1);
-        Transfer(Rc::clone(self))
-    }
-
-    /// The connection's share of the pool of requests.
-    pub(super) fn own_requests(&self) -> &Arc<Pool> {
-        resized(&self.own_requests, self.pools.requests.limit() / 2)
-    }
-
-    /// The connection's share of the pool of responses.
-    pub(super) fn own_responses(&self) -> &Arc<Pool> {
-        let most = if self.memory_queue.is_overloaded() {
-            OVERLOAD_RESPONSE_BYTES_MAX
-        } else {
-            OWN_RESPONSE_BYTES_MAX
-        };
-        resized(&self.own_responses, (self.pools.responses.limit() / 2).min(most))
+    pub(super) fn admit(&self, header_bytes: usize, is_urgent: bool) -> Option<Admission> {
+        let _memory = self.calls.charge(CALL_BYTES + header_bytes);
+        let is_exempt =
+            is_urgent && self.calls.is_over() && Rc::strong_count(&self.urgent_calls) <= URGENT_CALLS_MAX;
+        let _exemption = is_exempt.then(|| Rc::clone(&self.urgent_calls));
+        (is_exempt || self.accept(Input::Call)).then_some(Admission { _memory, _exemption })
     }
 
     /// Counts a small response. If it is to be tracked until it is sent, returns the bytes to charge for it.
@@ -164,116 +155,17 @@ impl Account {
         (self.unsampled_bytes.get() >= SAMPLE_BYTES).then(|| self.unsampled_bytes.take())
     }
 
-    /// Counts a response that was built without a reservation, until the result is dropped.
-    pub(super) fn begin_unsent(self: &Rc<Account>, bytes: usize) -> Unsent {
-        self.unsent_bytes.update(|unsent| unsent + bytes);
-        Unsent { account: Rc::clone(self), bytes }
+    /// Waits until the responses are within their share. The next waiter goes on when the result is dropped, so that
+    /// it sees the response of this one.
+    pub(super) async fn drained(&self) -> MutexGuard<'_, ()> {
+        let turn = self.queue.lock().await;
+        overload::until(|| !self.responses.is_over()).await;
+        turn
     }
 
-    /// Whether the client has too many responses left to read.
-    pub(super) fn is_backed_up(&self) -> bool {
-        let (unsent, pool) = (self.unsent_bytes.get(), &self.pools.calls);
-        unsent > 0 && (pool.is_short() || unsent > pool.limit() / UNSENT_DIVISOR)
-    }
-
-    /// Waits until the connection is no longer backed up.
-    pub(super) async fn drained(&self) {
-        while self.is_backed_up() {
-            self.sent.notified().await;
-        }
-        // Waiters wake one by one, so that each sees the response of the one before.
-        self.sent.notify_one();
-    }
-}
-
-impl Drop for Account {
-    fn drop(&mut self) {
-        // Each charge, transfer and unsent response keeps the account alive, so all of them have ended.
-        assert_eq!(self.bytes.get(), 0, "a closed connection holds no memory");
-        assert_eq!(self.urgent_calls.get(), 0, "a closed connection has no urgent calls");
-        assert_eq!(self.transfers.get(), 0, "a closed connection has no transfers");
-        assert_eq!(self.unsent_bytes.get(), 0, "a closed connection has no unsent responses");
-    }
-}
-
-/// Creates the pool on first use, and sets its limit.
-fn resized(pool: &OnceCell<Arc<Pool>>, limit: usize) -> &Arc<Pool> {
-    let pool = pool.get_or_init(|| Pool::new(limit));
-    pool.set_limit(limit);
-    pool
-}
-
-/// Memory on a connection's account. Dropping it returns the memory.
-#[derive(Debug)]
-pub(super) struct Charge {
-    account: Rc<Account>,
-    bytes: usize,
-    /// The charge is that of an urgent call beyond the connection's share.
-    is_exempt: bool,
-}
-
-impl Charge {
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub(super) fn resize(&mut self, bytes: usize) {
-        self.account.set_bytes(self.account.bytes() - self.bytes + bytes);
-        self.bytes = bytes;
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.resize(0);
-        self.account.urgent_calls.update(|calls| calls - usize::from(self.is_exempt));
-    }
-}
-
-/// A large message in progress.
-#[derive(Debug)]
-pub(super) struct Transfer(Rc<Account>);
-
-impl Drop for Transfer {
-    fn drop(&mut self) {
-        self.0.transfers.update(|transfers| transfers - 1);
-    }
-}
-
-/// A response that the client has yet to read.
-#[derive(Debug)]
-pub(super) struct Unsent {
-    account: Rc<Account>,
-    bytes: usize,
-}
-
-impl Drop for Unsent {
-    fn drop(&mut self) {
-        self.account.unsent_bytes.update(|unsent| unsent - self.bytes);
-        self.account.sent.notify_one();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::pending;
-    use std::time::Duration;
-
-    use tokio::time::timeout;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn few_responses_begin_while_calls_wait_in_vain() {
-        let account = Account::new(Box::leak(Box::new(Pools::new(4 << 30))));
-        let wait = || Box::pin(account.memory_queue.wait(pending::<()>()));
-        let mut queued = wait();
-        timeout(Duration::ZERO, &mut queued).await.unwrap_err();
-        assert_eq!(account.own_responses().limit(), 64 << 20);
-
-        timeout(Duration::from_millis(1100), wait()).await.unwrap_err();
-        assert_eq!(account.own_responses().limit(), 4 << 20);
-        drop(queued);
-        assert_eq!(account.own_responses().limit(), 64 << 20);
+    /// Runs work that queues in the connection's name.
+    pub(super) async fn in_turn<F: Future>(&self, work: F) -> F::Output {
+        let mut work = pin!(work);
+        poll_fn(|cx| Scope::new(self.id).enter(|| work.as_mut().poll(cx))).await
     }
 }

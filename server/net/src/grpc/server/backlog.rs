@@ -19,7 +19,7 @@ impl Backlog {
     }
 
     /// Counts `bytes`, and keeps their memory, until the result is dropped.
-    pub(super) fn add(self: &Arc<Backlog>, bytes: usize, memory: Option<Reservation>) -> Unwritten {
+    pub(super) fn add(self: &Arc<Backlog>, bytes: usize, memory: Reservation) -> Unwritten {
         self.bytes.fetch_add(bytes, Ordering::SeqCst);
         Unwritten { bytes, backlog: Arc::clone(self), _memory: memory }
     }
@@ -42,7 +42,7 @@ impl Drop for Backlog {
 pub(super) struct Unwritten {
     bytes: usize,
     backlog: Arc<Backlog>,
-    _memory: Option<Reservation>,
+    _memory: Reservation,
 }
 
 impl Drop for Unwritten {

@@ -37,9 +37,9 @@ use super::call_log::CallLog;
 use super::class::Class;
 use super::handlers::NewHandlers;
 use super::large_response::{EVICTED, Evicted, LargeResponse};
-use super::receiver::RequestReceiver;
+use super::receiver::{RequestReceiver, gathering};
+use super::round_trips::RoundTrips;
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
-use super::windows::{Credit, WIDE_BYTES, Windows};
 use super::wire::{self, InvalidCall};
 use super::{Options, Stop};
 use crate::grpc::flow_control::{poll_send, poll_window};
@@ -70,7 +70,7 @@ pub(super) struct Connection {
     pub(super) slow_call: Duration,
     pub(super) stop: Stop,
     pub(super) account: Rc<Account>,
-    pub(super) windows: Rc<Windows>,
+    pub(super) round_trips: RoundTrips,
     pub(super) last_caller: RefCell<LastCaller>,
     pub(super) new_handlers: NewHandlers,
 }
@@ -79,7 +79,6 @@ impl Connection {
     /// An in-process connection, which has no address and no certificate.
     pub(super) fn local(options: &Options, stop: Stop) -> Connection {
         let Options { receive_limit, slow_call, pools, .. } = *options;
-        let (account, windows) = (Account::new(pools), Rc::default());
         Connection {
             common_name: None,
             remote: None,
@@ -87,8 +86,8 @@ impl Connection {
             receive_limit,
             slow_call,
             stop,
-            account,
-            windows,
+            account: Account::new(pools.budget()),
+            round_trips: RoundTrips::default(),
             last_caller: RefCell::default(),
             new_handlers: NewHandlers::default(),
         }
@@ -122,11 +121,11 @@ pub struct Requests {
 impl Requests {
     /// Returns the next encoded message, or `None` after the client's half-close. Cancel safe.
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
-        Ok(self.receive(false).await?.inspect(|message| activity::note_received(message.len())))
+        Ok(self.receive().await?.inspect(|message| activity::note_received(message.len())))
     }
 
-    async fn receive(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
-        let message = self.receiver.next(may_refuse).await?;
+    async fn receive(&mut self) -> Result<Option<Bytes>, Status> {
+        let message = self.receiver.next().await?;
         Ok(message.inspect(|message| self.recorder.received(message.len())))
     }
 
@@ -141,7 +140,12 @@ impl Requests {
     /// Reads the request of a call without client streaming.
     pub async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
-        self.receive(true).await?.ok_or_else(missing)
+        self.receive().await?.ok_or_else(missing)
+    }
+
+    /// Waits briefly if the client is too busy to answer pings as fast as usual.
+    pub async fn pace(&self) {
+        self.connection.round_trips.pace().await;
     }
 
     fn log_outcome(&mut self, status: &Status) {
@@ -216,7 +220,7 @@ impl Outgoing {
     /// Hands over a chunk at once, together with its memory.
     fn send_chunk(&mut self, chunk: &[Bytes], memory: Reservation) -> Result<(), ClientGone> {
         let large = self.large.clone().ok_or(ClientGone)?;
-        large.send(self.stream()?, chunk, Some(memory)).map_err(|_| ClientGone)
+        large.send(self.stream()?, chunk, memory).map_err(|_| ClientGone)
     }
 
     /// Sends the status. Errors are ignored: they mean that the client is gone.
@@ -248,7 +252,7 @@ impl Outgoing {
 pub struct Responses {
     outgoing: Rc<RefCell<Outgoing>>,
     recorder: SendRecorder,
-    account: Rc<Account>,
+    pub(super) account: Rc<Account>,
 }
 
 impl Responses {
@@ -423,7 +427,7 @@ async fn next_part(
     account: &Account,
     mut parts: Box<dyn Parts>,
 ) -> Result<(Vec<Bytes>, Box<dyn Parts>), Status> {
-    let mut read = pin!(blocking::read(&Tokio, move || {
+    let read = blocking::read(&Tokio, move || {
         let (mut part, mut len) = (Vec::new(), 0);
         while len <= parts.batch_bytes()
             && let Some(chunk) = parts.next().transpose()?
@@ -432,8 +436,8 @@ async fn next_part(
             part.push(chunk);
         }
         Ok((part, parts))
-    }));
-    poll_fn(|cx| Scope::new(account.id).enter(|| read.as_mut().poll(cx))).await
+    });
+    account.in_turn(read).await
 }
 
 type Deadline = Option<Pin<Box<Sleep>>>;
@@ -523,17 +527,11 @@ impl Call {
         mut respond: SendResponse<Rope>,
         connection: &Rc<Connection>,
     ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
-        let Connection { account, windows, receive_limit, .. } = &**connection;
+        let Connection { account, receive_limit, .. } = &**connection;
         let (mut head, body) = request.into_parts();
         let (timeout, is_gzip) = match wire::check_request(&head) {
             Ok(checked) => checked,
-            Err(invalid) => {
-                // The handler of plain HTTP uses h2's own flow control.
-                if !body.is_end_stream() && !wire::is_grpc(&head.headers) {
-                    Credit::new().grant(windows, &body, WIDE_BYTES);
-                }
-                return Err(Box::new(PlainRequest { head, body, respond, invalid }));
-            }
+            Err(invalid) => return Err(Box::new(PlainRequest { head, body, respond, invalid })),
         };
 
         if is_gzip {
@@ -544,17 +542,16 @@ impl Call {
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
         let (class, header_bytes) =
             (Class::of(path.path()), head.headers.values().map(|value| value.len()).sum());
-        let Some(charge) = account.admit(header_bytes, class == Class::Urgent) else {
+        let Some(admission) = account.admit(header_bytes, class == Class::Urgent) else {
             // Fails only if the client is gone.
             let _ =
                 respond.send_response(wire::trailers_only(StatusCode::OK, &status::TOO_MANY_REQUESTS), true);
             return Ok(None);
         };
 
-        let shared = (Rc::clone(account), Rc::clone(windows));
         let frames = Frames::new(*receive_limit).allow_compressed(is_gzip);
         let requests = Requests {
-            receiver: RequestReceiver::new(body, frames, shared, charge, class == Class::Lasting),
+            receiver: RequestReceiver::new(body, frames, Rc::clone(account), admission),
             connection: Rc::clone(connection),
             remote: connection.remote,
             recorder: CallRecorder::default(),
@@ -671,7 +668,8 @@ impl Call {
             let mut started = None;
 
             let outcome = {
-                let work = pin!(async {
+                let inbox = Rc::clone(&requests.receiver.inbox);
+                let mut work = pin!(async {
                     let request = requests.single().await?;
                     let handler = pin!(async {
                         check_deadline(deadline)?;
@@ -688,6 +686,7 @@ impl Call {
                     }
                     Ok(body)
                 });
+                let work = pin!(poll_fn(|cx| gathering(work.as_mut().poll(cx), &inbox, cx)));
                 run_cancelable(work, &mut timer, |cx| respond.poll_reset(cx).map(|_| ())).await
             };
 
@@ -703,7 +702,7 @@ impl Call {
             requests.log_outcome(status_of(&outcome));
             let mut recorder = std::mem::take(&mut requests.recorder);
             // A client that reads slowly must not hold the memory of requests.
-            requests.receiver.release_message();
+            let _admission = requests.receiver.close();
 
             match outcome {
                 Ok(Body::Parts(parts)) => {
@@ -756,11 +755,14 @@ impl Call {
                 Responses { outgoing: outgoing.clone(), recorder: requests.recorder.sending(), account };
 
             let outcome = {
+                let inbox = Rc::clone(&requests.receiver.inbox);
                 let is_unary = requests.recorder.is_unary();
                 let mut stopped = pin!(requests.connection.stop.wait_owned());
                 let mut work = pin!(handler(&mut requests, &mut responses));
                 let work_or_stop = pin!(poll_fn(|cx| {
-                    if let Poll::Ready(outcome) = scope.enter(|| work.as_mut().poll(cx)) {
+                    if let Poll::Ready(outcome) =
+                        gathering(scope.enter(|| work.as_mut().poll(cx)), &inbox, cx)
+                    {
                         return Poll::Ready(outcome);
                     }
                     if is_unary {
@@ -775,6 +777,7 @@ impl Call {
             if let Some(outcome) = outcome {
                 requests.log_outcome(status_of(&outcome));
                 requests.recorder.end(status_of(&outcome));
+                let _admission = requests.receiver.close();
                 finish(&outgoing, outcome).await;
             }
         }));

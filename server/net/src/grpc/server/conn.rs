@@ -1,15 +1,14 @@
 //! Drives one HTTP/2 connection: dispatches its requests, sends keepalive pings and shuts down gracefully.
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use h2::server::Builder;
-use h2::{Ping, PingPong};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::call::Connection;
 use super::diversion::asks_first;
@@ -17,7 +16,6 @@ use super::frame_filter::FrameFilter;
 use super::handlers::Handlers;
 use super::pings::PingPolicy;
 use super::throttle::{Throttled, Turn};
-use super::windows::{Narrowed, WIDE_BYTES};
 use super::{Call, Options, PlainRequest, Routes, Stop};
 use crate::cork::{Corked, with_corked};
 use crate::grpc::tracing;
@@ -27,8 +25,11 @@ use crate::tls::Stream;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a connection that arrives during a diversion takes new calls. Its client must then choose a server again.
 const VISIT_TIME: Duration = Duration::from_secs(1);
-/// Wide enough that large requests are not held up by round trips. The windows of the streams bound the memory.
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// Within these bounds, a stream's window holds the largest request, which then needs no further round trip.
+const WINDOW_BYTES_MIN: usize = 2 << 20;
+const WINDOW_BYTES_MAX: usize = 16 << 20;
+/// The connection's window, in windows of a stream.
+const CONNECTION_WINDOWS: u32 = 8;
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 /// Limits the unsent output that h2 buffers per stream.
 const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -88,7 +89,7 @@ async fn serve_until<R: Routes>(
             diversion.register(stream.downgrade());
         }
         let turn = Turn::default();
-        let filter = FrameFilter::new(stream, policy, Rc::clone(&shared.windows), turn.clone());
+        let filter = FrameFilter::new(stream, policy, turn.clone());
         drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)
     };
     if let Err(error) = with_corked(stream, serve).await {
@@ -107,6 +108,7 @@ pub async fn serve_local<R: Routes>(
     stop: Stop,
 ) {
     let shared = Connection { remote, ..Connection::local(&options, stop) };
+    shared.account.is_local.set(true);
     let mut handlers = Handlers::default();
     drive(io, Turn::default(), &mut handlers, routes, None, &options, Rc::new(shared)).await;
     handlers.finish().await;
@@ -121,7 +123,7 @@ async fn drive<R: Routes>(
     options: &Options,
     shared: Rc<Connection>,
 ) {
-    let io = Narrowed::new(Throttled::new(io, Rc::clone(&shared.account), turn), Rc::clone(&shared.windows));
+    let io = Throttled::new(io, Rc::clone(&shared.account), turn);
     let mut serving = pin!(serve_calls(io, routes, plain_handler, options, &shared));
     poll_fn(|cx| handlers.poll_with(&shared.new_handlers, serving.as_mut(), cx)).await;
 }
@@ -144,8 +146,9 @@ async fn serve_calls<R: Routes>(
     let Some(ping) = connection.ping_pong() else {
         unreachable!("the handle of a new connection is taken once");
     };
-    let mut lost = pin!(ping_until_timeout(ping, options));
+    let mut lost = pin!(shared.round_trips.run(ping, options));
     let mut stopped = pin!(shared.stop.wait_owned());
+    let mut evicted = pin!(shared.account.evicted.notified());
     let mut stopping = false;
 
     loop {
@@ -156,6 +159,9 @@ async fn serve_calls<R: Routes>(
                 stopping = true;
                 connection.graceful_shutdown();
                 continue;
+            }
+            () = &mut evicted => {
+                return log::warn!("closed a connection that reads no responses, because others need the memory");
             }
             () = &mut lost => {
                 return log::debug!("client connection does not answer keepalive pings: closing it");
@@ -178,10 +184,11 @@ async fn serve_calls<R: Routes>(
 }
 
 fn builder(options: &Options) -> Builder {
+    let window = options.receive_limit.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) as u32;
     let mut builder = Builder::new();
     builder
-        .initial_window_size(WIDE_BYTES as u32)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_window_size(window)
+        .initial_connection_window_size(CONNECTION_WINDOWS * window)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)
         .max_pending_accept_reset_streams(RESETS_BEFORE_ACCEPT_MAX);
@@ -190,17 +197,4 @@ fn builder(options: &Options) -> Builder {
         builder.max_concurrent_streams(options.max_concurrent_streams);
     }
     builder
-}
-
-/// Pings the client periodically to detect a dead connection. Completes when a ping times out.
-async fn ping_until_timeout(mut pings: PingPong, options: &Options) {
-    loop {
-        sleep(options.keepalive_interval).await;
-        match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
-            Ok(Ok(_)) => {}
-            // The connection has closed; `serve_calls` handles that.
-            Ok(Err(_)) => pending().await,
-            Err(_) => return,
-        }
-    }
 }

@@ -1,8 +1,8 @@
 //! Scans a client's HTTP/2 frames between the socket and h2.
 //!
-//! One pass does four things that h2 has no hook for. It replaces `:authority` values that h2 would reject
-//! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), notices padded data
-//! (`windows.rs`), and counts calls before h2 has queued them all (`throttle.rs`).
+//! One pass does three things that h2 has no hook for. It replaces `:authority` values that h2 would reject
+//! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), and counts calls
+//! before h2 has queued them all (`throttle.rs`).
 //!
 //! Input is read into h2's buffer and scanned in place. It is copied only when an authority must be replaced, or when
 //! a read ends inside a frame header or a HEADERS frame.
@@ -10,7 +10,6 @@
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -18,7 +17,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::authority::{self, REPLACEMENT};
 use super::pings::{GoAway, PingPolicy};
 use super::throttle::{CALL_COST_BYTES, Turn};
-use super::windows::Windows;
 
 /// Length of the client connection preface.
 const PREFACE_BYTES: usize = 24;
@@ -26,8 +24,6 @@ const FRAME_HEADER_BYTES: usize = 9;
 /// HTTP/2's default limit. The server announces no other.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const READ_BYTES: usize = 16 << 10;
-
-const DATA: u8 = 0;
 
 /// The type of a HEADERS frame, and its flags.
 const HEADERS: u8 = 1;
@@ -49,7 +45,6 @@ struct Scanner {
     skip_bytes: usize,
     /// Pings not yet reported to the policy. Acknowledgements do not count.
     pings: u32,
-    windows: Rc<Windows>,
     turn: Turn,
 }
 
@@ -79,9 +74,6 @@ impl Scanner {
                 self.turn.update(|bytes| bytes + CALL_COST_BYTES);
             }
             self.pings += u32::from(kind == PING && flags & ACK == 0);
-            if kind == DATA && flags & PADDED != 0 {
-                self.windows.is_padded.set(true);
-            }
             self.skip_bytes = frame_bytes;
         }
     }
@@ -122,8 +114,8 @@ pub(super) struct FrameFilter<S> {
 }
 
 impl<S: AsyncRead + Unpin> FrameFilter<S> {
-    pub(super) fn new(socket: S, policy: PingPolicy, windows: Rc<Windows>, turn: Turn) -> FrameFilter<S> {
-        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, windows, turn };
+    pub(super) fn new(socket: S, policy: PingPolicy, turn: Turn) -> FrameFilter<S> {
+        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, turn };
         FrameFilter { socket, scanner, buffered: Vec::new(), ready_bytes: 0, policy, go_away: None }
     }
 
@@ -240,6 +232,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
+    use std::rc::Rc;
     use std::time::Duration;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -253,12 +246,7 @@ mod tests {
 
     fn filter<S: AsyncRead + Unpin>(socket: S) -> FrameFilter<S> {
         let connection = Rc::new(Connection::local(&options(), Stop::new().1));
-        FrameFilter::new(
-            socket,
-            PingPolicy::new(Some(Duration::ZERO), connection),
-            Rc::default(),
-            Turn::default(),
-        )
+        FrameFilter::new(socket, PingPolicy::new(Some(Duration::ZERO), connection), Turn::default())
     }
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

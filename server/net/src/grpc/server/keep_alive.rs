@@ -4,11 +4,10 @@
 //! soon as its request arrives. Responses keep the order of the requests, unless a renewal is stuck: a client gives up
 //! a lease whose response is late.
 //!
-//! A stream may always have one renewal. It starts another only while it holds less memory than is still free.
+//! A stream may always have one renewal. It starts another only while it is within its share of the budget.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -16,7 +15,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until};
 use trilith_proto::etcdserverpb::LeaseKeepAliveRequest;
-use trilith_rpc::pool::Pool;
+use trilith_rpc::holder::Holder;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
@@ -33,17 +32,22 @@ const LOAD_ALLOWANCE_MAX: Duration = Duration::from_secs(3);
 
 type Outcome = Result<Response, Status>;
 
-/// The memory that all keep-alive streams of a server share. Clones share it too.
+/// The keep-alive streams of a server.
 #[derive(Debug, Clone)]
 pub struct KeepAliveStreams {
-    pool: Arc<Pool>,
     renewal_bytes: usize,
 }
 
 impl KeepAliveStreams {
-    /// Allows `memory_bytes` for renewals in progress. Each takes `renewal_bytes` besides its future.
-    pub fn new(memory_bytes: usize, renewal_bytes: usize) -> KeepAliveStreams {
-        KeepAliveStreams { pool: Pool::new(memory_bytes), renewal_bytes }
+    /// Each renewal in progress is charged with `renewal_bytes` besides its future.
+    pub fn of(renewal_bytes: usize) -> KeepAliveStreams {
+        KeepAliveStreams { renewal_bytes }
+    }
+
+    /// Like [`KeepAliveStreams::of`].
+    #[deprecated(note = "renewals count against the budget; use `of`")]
+    pub fn new(_memory_bytes: usize, renewal_bytes: usize) -> KeepAliveStreams {
+        KeepAliveStreams::of(renewal_bytes)
     }
 
     /// Serves a stream until the client has half-closed it and has all responses.
@@ -62,7 +66,9 @@ impl KeepAliveStreams {
     ) -> Result<(), Status> {
         let (mut running, mut finished) = (FuturesUnordered::new(), Finished::default());
         let (mut is_reading, mut received) = (true, 0);
-        let mut memory = self.pool.charge(0);
+        // Renewals are urgent, so they do not pay for their connection's other calls.
+        let holder = Holder::new(responses.account.calls.budget());
+        let mut memory = holder.charge(0);
         let bytes = |running: usize, finished: &Finished| {
             running * (size_of::<F>() + self.renewal_bytes) + finished.outcomes.len() * RESPONSE_BYTES
         };
@@ -86,8 +92,7 @@ impl KeepAliveStreams {
 
             memory.resize(bytes(running.len(), &finished));
             let pending = running.len() + finished.outcomes.len();
-            let has_room = pending == 0
-                || (pending < PENDING_REQUESTS_MAX && memory.bytes() + self.pool.used() < self.pool.limit());
+            let has_room = pending == 0 || (pending < PENDING_REQUESTS_MAX && holder.may_keep(0));
             let pause = async { sleep_until(Instant::now() + OVERTAKE_INTERVAL).await };
 
             // Requests come first, so that those which arrive together start together, and share a round.

@@ -1,29 +1,28 @@
-//! Sends a large response within the memory for responses.
+//! Sends a large response within the budget.
 //!
-//! The response first waits for a share of its connection, which it keeps to its end. Each chunk then waits for its
-//! turn in the pool, and holds that memory until h2 has written it. At most two chunks exist at a time. A client that
-//! stops reading loses its stream only if stalled clients keep others from the pool.
+//! The response begins once its connection is within its share. Each chunk waits while the budget is full, and holds
+//! its memory until h2 has written it. At most two chunks exist at a time. A client that stops reading loses its
+//! stream only if stalled clients make the budget short.
 
 use std::cell::Cell;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use h2::{Reason, SendStream};
 use trilith_rpc::pool::Reservation;
-use trilith_rpc::scope::Scope;
 use trilith_rpc::status::Status;
 
-use super::account::{Account, Transfer};
+use super::account::Account;
 use super::backlog::Backlog;
-use super::timeouts::{Progress, eviction};
+use crate::overload::{self, Progress, eviction};
 use crate::rope::Rope;
 
 /// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
 /// after a reset, and a slice would keep the whole chunk.
 const PIECE_BYTES: usize = 32 << 10;
+/// A chunk is charged in advance with at most this size or twice that of the chunk before, whatever it might take.
+const ESTIMATE_BYTES_MAX: usize = 4 << 20;
 /// Resets the stream of a stalled client. gRPC reports it as ResourceExhausted, which clients do not retry.
 pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
 
@@ -35,7 +34,7 @@ pub(super) struct Evicted;
 #[derive(Debug)]
 pub(super) struct LargeResponse {
     account: Rc<Account>,
-    _share: Option<(Reservation, Transfer)>,
+    _download: Rc<()>,
     backlog: Arc<Backlog>,
     total_bytes: Cell<usize>,
     last_chunk_bytes: Cell<usize>,
@@ -45,8 +44,8 @@ impl LargeResponse {
     /// Begins a response that is already built.
     pub(super) fn of_built(account: &Rc<Account>) -> LargeResponse {
         let (total_bytes, last_chunk_bytes) = Default::default();
-        let account = Rc::clone(account);
-        LargeResponse { account, _share: None, backlog: Arc::default(), total_bytes, last_chunk_bytes }
+        let (account, _download) = (Rc::clone(account), Rc::clone(&account.downloads));
+        LargeResponse { account, _download, backlog: Arc::default(), total_bytes, last_chunk_bytes }
     }
 
     /// Waits until the connection may have another response that holds up to `bytes` at a time, and until there is
@@ -56,18 +55,25 @@ impl LargeResponse {
         bytes: usize,
         may_refuse: bool,
     ) -> Result<(LargeResponse, Reservation), Status> {
-        let transfer = account.begin_transfer();
-        let memory = async { (account.own_responses().reserve(bytes).await, reserve(&account, bytes).await) };
-        let (share, memory) =
-            if may_refuse { account.memory_queue.wait(memory).await? } else { memory.await };
-        Ok((LargeResponse { _share: Some((share, transfer)), ..LargeResponse::of_built(&account) }, memory))
+        let large = LargeResponse::of_built(&account);
+        let memory = async {
+            let _turn = account.drained().await;
+            large.reserve(bytes).await
+        };
+        let memory = if may_refuse { overload::wait(memory).await? } else { memory.await };
+        Ok((large, memory))
+    }
+
+    async fn reserve(&self, bytes: usize) -> Reservation {
+        let bytes = bytes.min(ESTIMATE_BYTES_MAX.max(2 * self.last_chunk_bytes.get()));
+        self.account.in_turn(self.account.responses.reserve(bytes)).await
     }
 
     /// Waits until only the last chunk is left in h2, and until there is memory for another.
     pub(super) async fn next_chunk(&self, bytes: usize) -> Result<Reservation, Evicted> {
         self.unless_evicted(async {
             self.backlog.until(|held| held <= self.last_chunk_bytes.get()).await;
-            reserve(&self.account, bytes).await
+            self.reserve(bytes).await
         })
         .await
     }
@@ -77,14 +83,12 @@ impl LargeResponse {
         &self,
         stream: &mut SendStream<Rope>,
         chunk: &[Bytes],
-        mut memory: Option<Reservation>,
+        mut memory: Reservation,
     ) -> Result<(), h2::Error> {
         let len = chunk.iter().map(Bytes::len).sum();
         self.total_bytes.update(|total| total + len);
         self.last_chunk_bytes.set(len);
-        if let Some(memory) = &mut memory {
-            memory.resize(len);
-        }
+        memory.resize(len);
 
         let pieces = chunk.iter().flat_map(|part| {
             let pieces =
@@ -95,20 +99,14 @@ impl LargeResponse {
         });
         for rope in Rope::join(pieces) {
             let bytes = rope.remaining();
-            let memory = memory.as_mut().map(|memory| memory.split(bytes));
-            stream.send_data(rope.guarded(self.backlog.add(bytes, memory)), false)?;
+            stream.send_data(rope.guarded(self.backlog.add(bytes, memory.split(bytes))), false)?;
         }
         Ok(())
     }
 
-    /// Waits until h2 has written or discarded everything.
-    pub(super) async fn sent(&self) {
-        self.backlog.until(|held| held == 0).await;
-    }
-
-    /// Like [`LargeResponse::sent`], but resets the stream if its client has stalled and others need the memory.
+    /// Waits until h2 has written everything. Resets the stream if its client has stalled and others need the memory.
     pub(super) async fn finish(&self, stream: &mut SendStream<Rope>) {
-        if self.unless_evicted(self.sent()).await.is_err() {
+        if self.unless_evicted(self.backlog.until(|held| held == 0)).await.is_err() {
             stream.send_reset(EVICTED);
         }
     }
@@ -121,16 +119,10 @@ impl LargeResponse {
         tokio::select! {
             biased;
             output = wait => Ok(output),
-            () = eviction(&self.account.pools.responses, progress) => {
+            () = eviction(&self.account.responses, progress) => {
                 log::warn!("ended a large response that its client does not read, because others need the memory");
                 Err(Evicted)
             }
         }
     }
-}
-
-/// Waits for the connection's turn in the pool of responses.
-async fn reserve(account: &Account, bytes: usize) -> Reservation {
-    let mut reserve = pin!(account.pools.responses.reserve(bytes));
-    poll_fn(|cx| Scope::new(account.id).enter(|| reserve.as_mut().poll(cx))).await
 }

@@ -10,9 +10,9 @@
 //!
 //! All memory of calls is accounted for: [`account`] has the calls themselves, and [`receiver`] their requests. A
 //! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
-//! [`unary`] or other [`large_response`] waits for its pool. The [`sender`] of a long-lived stream never does, and
-//! takes smaller steps instead. [`throttle`] and [`windows`] slow a client down, and [`timeouts`] decides when waiting
-//! does not help.
+//! [`unary`] or other [`large_response`] waits while the budget is full. The [`sender`] of a long-lived stream never
+//! does, and takes smaller steps instead. [`throttle`] slows a client down, and [`crate::overload`] decides when
+//! waiting does not help.
 
 mod accept;
 mod account;
@@ -32,14 +32,13 @@ mod large_response;
 mod options;
 mod pings;
 mod receiver;
+mod round_trips;
 mod sender;
 mod stop;
 mod threads;
 mod throttle;
-mod timeouts;
 mod txn_size;
 mod unary;
-mod windows;
 mod wire;
 
 #[cfg(test)]

@@ -1,306 +1,232 @@
-//! Receives the request messages of a call within the memory for requests.
+//! Receives the request messages of a call, and charges them to its connection as they arrive.
 //!
-//! A small message fits the stream's narrow window, and is charged to the connection. A large one gets its window only
-//! when its memory is reserved. Received bytes leave h2 at once even while it waits, so that waiting streams never
-//! exhaust the connection's window.
-//!
-//! A compressed message that is not small once inflated counts as large. It reserves the most that it can inflate to
-//! in one step, because requests that held memory while they waited for more could block each other.
+//! No input stays in h2, which would hide it from the budget, and which closes a connection that has many small frames
+//! waiting. Input that the handler is not ready for moves to the call's [`Inbox`]. The client gets new window only for
+//! what the handler takes.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::rc::Rc;
+use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use h2::RecvStream;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use trilith_process::runtime::Tokio;
 use trilith_rpc::blocking;
+use trilith_rpc::holder::FREE_BYTES;
 use trilith_rpc::pool::Reservation;
-use trilith_rpc::scope::Scope;
 use trilith_rpc::status::{self, Code, Status};
 
-use super::account::{Account, Charge};
+use super::account::{Account, Admission, Input, Intake};
 use super::gzip;
-use super::timeouts::{Progress, eviction};
-use super::windows::{Credit, NARROW_BYTES, WIDE_BYTES, Windows};
-use crate::grpc::frame::{Frames, HEADER_BYTES};
+use crate::grpc::frame::Frames;
+use crate::overload::{self, Progress, eviction};
 
 /// A request is held twice: as received, and encoded for the log.
 const COPIES: usize = 2;
 
-/// The memory of a large request: the connection's share, and the pool's.
-type Admission = [Reservation; 2];
-
-/// Waits for the memory of a large request of `len` bytes.
-async fn admit(account: &Account, len: usize, may_refuse: bool) -> Result<Admission, Status> {
-    let pool = &account.pools.requests;
-    let mut reserve = pin!(async {
-        [account.own_requests().reserve(COPIES * len).await, pool.reserve(COPIES * len).await]
-    });
-    let reserve = poll_fn(|cx| Scope::new(account.id).enter(|| reserve.as_mut().poll(cx)));
-    if may_refuse { account.memory_queue.wait(reserve).await } else { Ok(reserve.await) }
-}
-
-/// The receiving side of a stream.
+/// The input of a stream that its handler has not taken.
 #[derive(Debug)]
-struct Source {
+pub(super) struct Inbox {
     body: RecvStream,
-    frames: Frames,
     account: Rc<Account>,
-    windows: Rc<Windows>,
-    credit: Credit,
-    /// Received bytes for which the client has got no new window.
-    owed_bytes: usize,
+    unread: VecDeque<u8>,
+    _memory: Option<Reservation>,
 }
 
-impl Source {
-    /// Reads a chunk. Returns false after the client's half-close. Cancel safe.
-    async fn read(&mut self) -> Result<bool, Status> {
-        match self.body.data().await {
-            Some(Ok(chunk)) => {
-                // Fails only on a closed stream, which the next read reports.
-                let _ = self.body.flow_control().release_capacity(chunk.len());
-                self.owed_bytes += chunk.len();
-                self.frames.push(chunk);
-                Ok(true)
-            }
-            Some(Err(_)) => Err(Status::new(Code::Canceled, "context canceled")),
-            None if self.frames.is_partial() => Err(Status::new(Code::Internal, "unexpected EOF")),
-            None => Ok(false),
+impl Inbox {
+    /// Takes over the input that h2 holds. Fails if there is no memory for it.
+    fn gather(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        let before = self.unread.capacity();
+        // h2 reports an end or an error again when the handler reads.
+        while let Poll::Ready(Some(Ok(chunk))) = self.body.poll_data(cx) {
+            self.unread.extend(&chunk[..]);
         }
-    }
 
-    /// Restores the narrow window once half of it is used.
-    fn refill(&mut self) {
-        if self.windows.is_padded.get() {
-            self.credit.grant(&self.windows, &self.body, WIDE_BYTES);
-        } else if self.owed_bytes >= NARROW_BYTES / 2 {
-            self.credit.grant(&self.windows, &self.body, std::mem::take(&mut self.owed_bytes));
-        }
-    }
-
-    /// Receives the rest of a large message. It has no admission if the client could send it without one.
-    async fn receive_large(
-        &mut self,
-        len: usize,
-        may_refuse: bool,
-    ) -> Result<(Bytes, Option<Admission>), Status> {
-        let account = Rc::clone(&self.account);
-        let (_transfer, pool) = (account.begin_transfer(), &account.pools.requests);
-        let len = self.plain_bytes_max(len);
-
-        let admission = tokio::select! {
-            biased;
-            admission = admit(&account, len, may_refuse) => admission?,
-            message = self.receive_unasked(may_refuse) => return Ok((message?, None)),
-        };
-
-        let missing = self.frames.reserve_rest();
-        self.credit.grant(
-            &self.windows,
-            &self.body,
-            if self.windows.is_padded.get() { WIDE_BYTES } else { missing },
-        );
-
-        let owed_before = self.owed_bytes;
-        let moved_bytes = Cell::new(0);
-        let receive = async {
-            loop {
-                self.read().await?;
-                moved_bytes.set(self.owed_bytes - owed_before);
-                if let Some(message) = self.frames.take()? {
-                    self.owed_bytes -= missing;
-                    return Ok((message, Some(admission)));
-                }
-            }
-        };
-
-        let progress = || Progress { moved_bytes: moved_bytes.get(), held_bytes: COPIES * len };
-        tokio::select! {
-            biased;
-            received = receive => received,
-            () = eviction(pool, progress) => Err(status::TOO_MANY_REQUESTS),
-        }
-    }
-
-    /// The most that the current message of `len` bytes takes, also once it is inflated.
-    fn plain_bytes_max(&self, len: usize) -> usize {
-        if self.frames.is_compressed() { gzip::inflated_bytes_max(len, self.frames.limit()) } else { len }
-    }
-
-    /// Inflates the message that has just arrived, if it is compressed, and shrinks its admission to the result.
-    async fn inflate(
-        &self,
-        (message, admission): (Bytes, Option<Admission>),
-        may_refuse: bool,
-    ) -> Result<(Bytes, Option<Admission>), Status> {
-        if !self.frames.is_compressed() {
-            return Ok((message, admission));
-        }
-        let mut admission = match admission {
-            Some(admission) => admission,
-            None => {
-                let _waiting = self.account.charge(message.len());
-                admit(&self.account, self.plain_bytes_max(message.len()), may_refuse).await?
-            }
-        };
-
-        // The job owns the admission, because it outlasts a canceled call.
-        let limit = self.frames.limit();
-        let job = move || {
-            let inflated = gzip::inflate(&message, limit)?;
-            admission.iter_mut().for_each(|memory| memory.resize(COPIES * inflated.len()));
-            Ok((inflated, Some(admission)))
-        };
-        blocking::run(&Tokio, job).await
-    }
-
-    /// Takes what arrives of a large message that has no admission yet. Cancel safe.
-    async fn receive_unasked(&mut self, may_refuse: bool) -> Result<Bytes, Status> {
-        let mut charge = self.account.charge(0);
-        loop {
-            charge.resize(self.frames.buffer_bytes());
-            if may_refuse && self.account.is_over() {
+        let calls = &self.account.calls;
+        if self.unread.capacity() > before {
+            self._memory = Some(calls.charge(self.unread.capacity()));
+            // Only the stream's own input counts: a watch must not end because of its connection's other calls.
+            if !calls.may_receive(calls.held(), self.unread.len()) {
                 return Err(status::TOO_MANY_REQUESTS);
             }
-            self.read().await?;
-            if let Some(message) = self.frames.take()? {
-                return Ok(message);
-            }
         }
+        Ok(())
+    }
+
+    /// The next chunk, or `None` after the client's half-close.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        let chunk = if self.unread.is_empty() {
+            (self.unread, self._memory) = Default::default();
+            let Some(chunk) = ready!(self.body.poll_data(cx)?) else { return Poll::Ready(None) };
+            chunk
+        } else {
+            self.unread.copy_to_bytes(self.unread.len().min(FREE_BYTES))
+        };
+        // Fails only on a closed stream, which the next read reports.
+        let _ = self.body.flow_control().release_capacity(chunk.len());
+        Poll::Ready(Some(Ok(chunk)))
     }
 }
 
-/// A message that needs an admission.
-#[derive(Debug)]
-enum Large {
-    /// Its header has arrived, with this length.
-    Announced(usize),
-    /// All of it has arrived, but it may be large once it is inflated.
-    Compressed(Bytes),
-}
-
-/// The task that receives a large message. It runs by itself, so that a handler which stops polling does not block the
-/// pool's queue.
-#[derive(Debug)]
-struct LargeMessage(JoinHandle<Box<(Source, Result<Received, Status>)>>);
-
-impl Drop for LargeMessage {
-    fn drop(&mut self) {
-        self.0.abort();
+/// Passes on the result of a poll of a handler. If the handler waits, first moves the call's input to its inbox.
+pub(super) fn gathering<T>(
+    polled: Poll<Result<T, Status>>,
+    inbox: &RefCell<Inbox>,
+    cx: &mut Context<'_>,
+) -> Poll<Result<T, Status>> {
+    if polled.is_pending() {
+        inbox.borrow_mut().gather(cx)?;
     }
-}
-
-/// A large message with its memory.
-#[derive(Debug)]
-struct Received {
-    message: Bytes,
-    _admission: Option<Admission>,
-    _charge: Option<Charge>,
+    polled
 }
 
 /// The request messages of a call.
 #[derive(Debug)]
 pub(super) struct RequestReceiver {
-    /// None while `large` has it.
-    source: Option<Source>,
-    large: Option<LargeMessage>,
-    /// The memory of the last message, if that was large.
-    last_large: Option<Box<Received>>,
-    /// The call itself, and its last small message.
-    charge: Charge,
-    call_bytes: usize,
-    /// The call may stay open for long, so its request must not keep the admission that other requests wait for.
-    is_lasting: bool,
+    pub(super) inbox: Rc<RefCell<Inbox>>,
+    frames: Frames,
+    account: Rc<Account>,
+    admission: Admission,
+    /// The incomplete message, or else the last one.
+    memory: Reservation,
+    /// The task that inflates a message. It runs by itself, so that a handler which stops polling does not block the
+    /// budget's queue.
+    inflating: Option<JoinSet<Result<(Bytes, Reservation), Status>>>,
 }
 
 impl RequestReceiver {
     pub(super) fn new(
         body: RecvStream,
         frames: Frames,
-        (account, windows): (Rc<Account>, Rc<Windows>),
-        charge: Charge,
-        is_lasting: bool,
+        account: Rc<Account>,
+        admission: Admission,
     ) -> RequestReceiver {
-        let credit = Credit::new();
-        let source = Some(Source { body, frames, account, windows, credit, owed_bytes: 0 });
-        RequestReceiver {
-            source,
-            large: None,
-            last_large: None,
-            call_bytes: charge.bytes(),
-            charge,
-            is_lasting,
-        }
+        let inbox = Inbox { body, account: Rc::clone(&account), unread: VecDeque::new(), _memory: None };
+        let (inbox, memory) = (Rc::new(inbox.into()), account.calls.charge(0));
+        RequestReceiver { inbox, frames, account, admission, memory, inflating: None }
     }
 
-    /// Returns the next message, or `None` after the client's half-close. Its memory stays accounted for until the
-    /// next call. With `may_refuse`, fails if waiting for memory does not help. Cancel safe.
-    pub(super) async fn next(&mut self, may_refuse: bool) -> Result<Option<Bytes>, Status> {
-        self.release_message();
-        while let Some(source) = &mut self.source {
-            if let Some(mut message) = source.frames.take()? {
-                if source.frames.is_compressed() {
-                    match gzip::inflate_if_small(&message, source.frames.limit().min(NARROW_BYTES))? {
-                        Some(inflated) => message = inflated,
-                        None => {
-                            self.begin_large(Large::Compressed(message), may_refuse);
-                            break;
-                        }
-                    }
-                }
-                self.charge.resize(self.call_bytes + COPIES * message.len());
+    /// Returns the next message, or `None` after the client's half-close. It stays charged until the next call.
+    /// Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.inflating.is_none() {
+            let Some(message) = self.receive().await? else { return Ok(None) };
+            let plain = match self.frames.is_compressed() {
+                true => self.begin_inflating(message)?,
+                false => Some(message),
+            };
+            if let Some(plain) = plain {
+                self.memory.resize(COPIES * plain.len());
+                return Ok(Some(plain));
+            }
+        }
+
+        let joined = self.inflating.get_or_insert_default().join_next().await;
+        self.inflating = None;
+        let (message, memory) = joined.ok_or(status::CANCELED)?.map_err(Status::internal)??;
+        self.memory = memory;
+        Ok(Some(message))
+    }
+
+    /// Discards all input, and returns what is left of the call's memory.
+    pub(super) fn close(self) -> Admission {
+        self.admission
+    }
+
+    /// Returns the next message as the client has sent it. Cancel safe.
+    async fn receive(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(message) = self.frames.take()? {
                 return Ok(Some(message));
             }
-
-            match source.frames.awaited_len() {
-                Some(len) if HEADER_BYTES + len > NARROW_BYTES => {
-                    self.begin_large(Large::Announced(len), may_refuse)
-                }
-                _ => {
-                    self.charge.resize(self.call_bytes + source.frames.buffer_bytes());
-                    source.refill();
-                    if !source.read().await? {
-                        return Ok(None);
-                    }
-                }
+            if self.frames.buffer_bytes() + self.frames.missing_bytes() > FREE_BYTES {
+                return Box::pin(self.receive_large()).await.map(Some);
+            }
+            self.memory.resize(self.frames.buffer_bytes());
+            if self.read().await?.is_none() {
+                return Ok(None);
             }
         }
-
-        // A task has taken the source to receive a large message, and returns both.
-        let Some(LargeMessage(task)) = &mut self.large else { return Err(status::CANCELED) };
-        let joined = task.await;
-        self.large = None;
-        let (source, received) = *joined.map_err(Status::internal)?;
-        self.source = Some(source);
-        Ok(Some(self.last_large.insert(Box::new(received?)).message.clone()))
     }
 
-    /// Returns the memory of the last message, if that was large.
-    pub(super) fn release_message(&mut self) {
-        self.last_large = None;
+    /// Receives the rest of a large message. Fails if the budget is short, and the message has no room or its client
+    /// stalls. Cancel safe.
+    async fn receive_large(&mut self) -> Result<Bytes, Status> {
+        let (account, moved, held) = (Rc::clone(&self.account), Cell::new(0), Cell::new(0));
+        let receive = async {
+            loop {
+                let missing = self.frames.missing_bytes();
+                // A message that has all of its buffer is no longer held back, so its copy counts from then on.
+                let received = self.frames.buffer_bytes() * if missing == 0 { COPIES } else { 1 };
+                self.memory.resize(received);
+                held.set(received);
+
+                let rest = Input::Upload { received, missing };
+                if missing > 0 && !account.accept(rest) {
+                    return Err(status::TOO_MANY_REQUESTS);
+                }
+                if missing > 0 && account.calls.budget().is_short() && account.has_room(rest) {
+                    // If all uploads grew side by side, the memory could run out before any has ended.
+                    self.frames.reserve_rest();
+                    continue;
+                }
+
+                moved.set(moved.get() + self.read().await?.unwrap_or(0));
+                if let Some(message) = self.frames.take()? {
+                    return Ok(message);
+                }
+            }
+        };
+
+        let progress = || {
+            let is_paused = matches!(account.intake.get(), Intake::Paused(_));
+            Progress { moved_bytes: moved.get(), held_bytes: if is_paused { 0 } else { held.get() } }
+        };
+        tokio::select! {
+            biased;
+            received = receive => received,
+            () = eviction(&account.calls, progress) => Err(status::TOO_MANY_REQUESTS),
+        }
     }
 
-    fn begin_large(&mut self, large: Large, may_refuse: bool) {
-        let Some(mut source) = self.source.take() else { return };
-        let keeps_admission = may_refuse && !self.is_lasting;
-        self.charge.resize(self.call_bytes);
-        self.large = Some(LargeMessage(tokio::task::spawn_local(async move {
-            let receive = async {
-                let arrived = match large {
-                    Large::Announced(len) => source.receive_large(len, may_refuse).await?,
-                    Large::Compressed(message) => (message, None),
-                };
-                source.inflate(arrived, may_refuse).await
+    /// Reads a chunk, and returns its length; `None` after the client's half-close. Cancel safe.
+    async fn read(&mut self) -> Result<Option<usize>, Status> {
+        match poll_fn(|cx| self.inbox.borrow_mut().poll_chunk(cx)).await {
+            Some(Ok(chunk)) => {
+                let len = chunk.len();
+                self.frames.push(chunk);
+                Ok(Some(len))
+            }
+            Some(Err(_)) => Err(Status::new(Code::Canceled, "context canceled")),
+            None if self.frames.is_partial() => Err(Status::new(Code::Internal, "unexpected EOF")),
+            None => Ok(None),
+        }
+    }
+
+    /// Inflates a small message at once. For any other, starts the task and returns `None`.
+    fn begin_inflating(&mut self, message: Bytes) -> Result<Option<Bytes>, Status> {
+        let (account, limit) = (Rc::clone(&self.account), self.frames.limit());
+        if let Some(plain) = gzip::inflate_if_small(&message, limit.min(FREE_BYTES))? {
+            return Ok(Some(plain));
+        }
+
+        self.memory.resize(message.len());
+        self.inflating.insert(JoinSet::new()).spawn_local(async move {
+            // Like a long read, the job is charged in advance.
+            let _permit = account.long_reads.acquire().await;
+            let reserve = account.calls.reserve(gzip::inflated_bytes_max(message.len(), limit));
+            let mut memory = overload::wait(account.in_turn(reserve)).await?;
+            // The job owns the memory, because it outlasts a canceled call.
+            let job = move || {
+                let plain = gzip::inflate(&message, limit)?;
+                memory.resize(COPIES * plain.len());
+                Ok((plain, memory))
             };
-            let received = receive.await.map(|(message, admission)| {
-                let admission = admission.filter(|_| keeps_admission);
-                let charge = admission.is_none().then(|| source.account.charge(COPIES * message.len()));
-                Received { message, _admission: admission, _charge: charge }
-            });
-            Box::new((source, received))
-        })));
+            blocking::run(&Tokio, job).await
+        });
+        Ok(None)
     }
 }

@@ -78,7 +78,7 @@ impl<'r> ResponseSender<'r> {
     /// Makes bytes count for the pool and the backlog until the result is dropped.
     fn charge(&self, bytes: usize) -> Unwritten {
         let memory = self.pool.charge(bytes + FRAME_OVERHEAD_BYTES);
-        self.backlog.add(memory.bytes(), Some(memory))
+        self.backlog.add(memory.bytes(), memory)
     }
 
     async fn within_allowance(&self) {

@@ -131,7 +131,8 @@ async fn serve<R: Routes>(
             Ok(stream) => {
                 let (alive, routes, stop) = (alive.clone(), routes.clone(), stop.clone());
                 tokio::task::spawn_local(async move {
-                    conn::serve(stream, routes, options, stop).await;
+                    let serving = std::pin::pin!(conn::serve(stream, routes, options, stop));
+                    accept::unless_shed(&options.pools.connections, serving).await;
                     drop((alive, permit));
                 });
             }

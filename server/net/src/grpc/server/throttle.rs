@@ -14,24 +14,21 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
-use trilith_rpc::allowance;
 
-use super::account::{Account, Intake};
+use super::account::{Account, Input, Intake};
+use crate::overload::{POLL_INTERVAL, WAIT_MAX};
 
 /// The input after which a connection lets the others of its thread run. It bounds the connection's share of a
 /// batch of the log: with 32 KiB, an update of a pod took an eighth more CPU.
 const TURN_BYTES: usize = 256 << 10;
 /// A call counts as this much input besides its bytes.
 pub(super) const CALL_COST_BYTES: usize = 1 << 10;
-/// The limit of a turn while watch streams have a backlog. A stream can send only one window of its client between
-/// two turns, so long turns of writers would leave it ever further behind.
-const BACKLOG_TURN_BYTES: usize = 32 << 10;
 /// The limit of a turn while memory is short. It is small, because all calls that one read brings are charged before
 /// the connection can pause.
 const SHORT_TURN_BYTES: usize = 1 << 10;
-/// A pause ends after this many checks without a finished call. It delays the connection's lease renewals too.
-const PAUSE_CHECKS_MAX: u32 = 5;
-const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A pause ends after this time without a finished call, because it delays the connection's lease renewals too. It is
+/// counted in polls, so it is longer on a busy thread.
+const PAUSE_MAX: Duration = Duration::from_millis(800);
 /// The input that is read while no output can be written. Each call in it leaves a response in h2's queue.
 const UNANSWERED_BYTES_MAX: usize = 256 << 10;
 
@@ -79,15 +76,6 @@ impl<S> Throttled<S> {
         }
     }
 
-    fn is_turn_over(&self, is_short: bool) -> bool {
-        match self.turn.get() {
-            ..SHORT_TURN_BYTES => false,
-            SHORT_TURN_BYTES..BACKLOG_TURN_BYTES => is_short,
-            BACKLOG_TURN_BYTES..TURN_BYTES => is_short || allowance::has_backlog(&self.account.pools.watches),
-            TURN_BYTES.. => true,
-        }
-    }
-
     /// Ready once the runtime has looked for events on all other sockets. It does so only after many tasks, or when
     /// none is ready. So the responses that wake this task meanwhile must not begin a turn.
     fn poll_next_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -108,17 +96,18 @@ impl<S> Throttled<S> {
     /// Ready when the connection is not paused. Each response wakes the connection's task, and so this check.
     fn poll_pause(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let account = &self.account;
-        while account.intake.get() == Intake::Paused {
-            if !account.is_over() || !account.can_pause() {
+        while let Intake::Paused(input) = account.intake.get() {
+            if account.has_room(input) || !account.can_pause() {
                 account.intake.set(Intake::Open);
                 break;
             }
 
             let (timer, bytes) =
-                self.pause.get_or_insert_with(|| (Box::pin(sleep(PAUSE_CHECK_INTERVAL)), account.bytes()));
+                self.pause.get_or_insert_with(|| (Box::pin(sleep(POLL_INTERVAL)), account.calls.held()));
             ready!(timer.as_mut().poll(cx));
-            self.idle_checks = if account.bytes() < *bytes { 0 } else { self.idle_checks + 1 };
-            if self.idle_checks >= PAUSE_CHECKS_MAX {
+            self.idle_checks = if account.calls.held() < *bytes { 0 } else { self.idle_checks + 1 };
+            if self.idle_checks * POLL_INTERVAL >= if account.is_alone(input) { WAIT_MAX } else { PAUSE_MAX }
+            {
                 account.intake.set(Intake::Refusing);
             }
             self.pause = None;
@@ -142,13 +131,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
             return Poll::Pending;
         }
 
-        let is_short = this.account.pools.calls.is_short() && this.account.can_pause();
-        if this.next_turn.is_some() || this.is_turn_over(is_short) {
+        let is_short = this.account.calls.budget().is_short() && this.account.can_pause();
+        if this.next_turn.is_some() || this.turn.get() >= if is_short { SHORT_TURN_BYTES } else { TURN_BYTES }
+        {
             ready!(this.poll_next_turn(cx));
         }
 
         let before = buffer.filled().len();
-        let limit = if is_short { SHORT_TURN_BYTES } else { buffer.remaining() };
+        let expects_calls = this.account.last_input.get() == Input::Call;
+        let limit = if is_short && expects_calls { SHORT_TURN_BYTES } else { buffer.remaining() };
         ready!(pin!((&mut this.socket).take(limit as u64)).poll_read(cx, buffer))?;
 
         let read = buffer.filled().len() - before;
@@ -195,13 +186,12 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::io::{Repeat, repeat};
     use tokio::task::{unconstrained, yield_now};
-    use trilith_rpc::pool::Pools;
+    use trilith_rpc::pool::Pool;
 
     use super::*;
 
     fn endless_input() -> Throttled<Repeat> {
-        let pools = Box::leak(Box::new(Pools::new(1 << 30)));
-        Throttled::new(repeat(0), Account::new(pools), Turn::default())
+        Throttled::new(repeat(0), Account::new(&Pool::new(1 << 30)), Turn::default())
     }
 
     /// Returns the number of bytes that can be read without a wait.
@@ -219,11 +209,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn turns_are_shorter_while_watch_streams_have_a_backlog() {
+    async fn turns_are_shorter_while_memory_is_short() {
         let mut socket = endless_input();
-        let backlog = socket.account.pools.watches.charge(5 << 20);
-        assert_eq!(read_turn(&mut socket), BACKLOG_TURN_BYTES);
-        drop(backlog);
+        let others = socket.account.calls.budget().charge(1 << 30);
+        assert_eq!(read_turn(&mut socket), SHORT_TURN_BYTES);
+        drop(others);
         yield_now().await;
         assert_eq!(read_turn(&mut socket), TURN_BYTES);
     }

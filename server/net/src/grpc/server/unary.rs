@@ -1,4 +1,4 @@
-//! Runs the handler of a unary call, and sends its response, within the memory for responses.
+//! Runs the handler of a unary call, and sends its response, within the budget.
 //!
 //! A handler builds a small response without asking for memory. So reads pause while their connection has too many
 //! responses left to send. A long read starts only once the largest response that it builds in one piece has memory.
@@ -6,31 +6,34 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 
 use h2::SendStream;
 use h2::server::SendResponse;
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::scope::Scope;
 use trilith_rpc::status::{self, Code, Status};
 
-use super::account::{Account, Charge};
+use super::account::Account;
+use super::backlog::Backlog;
 use super::class::Class;
 use super::large_response::LargeResponse;
 use super::{txn_size, wire};
+use crate::overload::{Progress, eviction};
 use crate::rope::Rope;
 
 /// The memory for a long read: a whole response, or two chunks of a longer one.
 pub(super) const LONG_READ_BYTES: usize = 1 << 20;
-/// A response up to this size is charged to its connection. A longer one is charged to the pool of responses.
+/// A response up to this size goes to h2 in one piece, and is never reset.
 const SMALL_RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// The response to a write is never dropped if it is at most this long.
 const KEPT_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// A transaction up to this size is not measured.
 const SMALL_TXN_BYTES_MAX: usize = 1 << 10;
-/// A decoded transaction may take the pool of calls divided by this.
-const TXN_DIVISOR: usize = 4;
+/// A decoded transaction may take the budget divided by this.
+const TXN_DIVISOR: usize = 10;
 
 const RESPONSE_DROPPED: Status = Status::new(
     Code::ResourceExhausted,
@@ -42,13 +45,13 @@ pub(super) fn charge_decoding(
     account: &Rc<Account>,
     class: Class,
     request: &[u8],
-) -> Result<Option<Charge>, Status> {
+) -> Result<Option<Reservation>, Status> {
     if class != Class::Transaction || request.len() <= SMALL_TXN_BYTES_MAX {
         return Ok(None);
     }
-    let limit = account.pools.calls.limit() / TXN_DIVISOR;
+    let limit = account.calls.budget().limit() / TXN_DIVISOR;
     let bytes = txn_size::decoded_bytes(request, limit).ok_or(status::TOO_MANY_OPS)?;
-    Ok(Some(account.charge(bytes)))
+    Ok(Some(account.calls.charge(bytes)))
 }
 
 /// The state of a unary call's handler.
@@ -76,12 +79,12 @@ impl Execution {
         is_urgent: bool,
         mut handler: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Result<T, Status> {
-        let mut is_new = true;
+        let (mut is_new, mut permit) = (true, None);
         loop {
             // Yields `None` if the handler must wait: for the memory of a long read, or for the client to read.
             let finished = poll_fn(|cx| {
                 let may_pause = is_new || (self.scope.may_pause && self.memory.is_none());
-                if may_pause && !is_urgent && account.is_backed_up() {
+                if may_pause && !is_urgent && account.responses.is_over() {
                     return Poll::Ready(None);
                 }
 
@@ -89,7 +92,7 @@ impl Execution {
                 self.scope.defers_long_reads = self.memory.is_none();
                 match self.scope.enter(|| handler.as_mut().poll(cx)) {
                     Poll::Ready(outcome) => return Poll::Ready(Some(outcome)),
-                    Poll::Pending if !self.scope.is_in_long_read => self.memory = None,
+                    Poll::Pending if !self.scope.is_in_long_read => drop((self.memory.take(), permit.take())),
                     Poll::Pending if self.memory.is_none() => return Poll::Ready(None),
                     Poll::Pending => {}
                 }
@@ -99,10 +102,13 @@ impl Execution {
             match finished.await {
                 Some(outcome) => return outcome,
                 None if self.scope.is_in_long_read => {
+                    if permit.is_none() {
+                        permit = Box::pin(account.long_reads.acquire()).await.ok();
+                    }
                     let begin = LargeResponse::begin(Rc::clone(account), LONG_READ_BYTES, self.may_refuse());
                     self.memory = Some(Box::new(Box::pin(begin).await?));
                 }
-                None => Box::pin(account.drained()).await,
+                None => drop(Box::pin(account.drained()).await),
             }
         }
     }
@@ -110,11 +116,12 @@ impl Execution {
     /// Fails if a response must be dropped. A write cannot wait for the memory of its response, since the size is not
     /// known before it is applied.
     pub(super) fn check(&self, account: &Account, response: &Response) -> Result<(), Status> {
-        let is_overdrawn = |pool: &Pool| pool.used() / 2 > pool.limit();
+        let budget = account.responses.budget();
         let must_drop = self.scope.has_written
             && response.0.len() > KEPT_RESPONSE_BYTES_MAX
-            && account.is_backed_up()
-            && (is_overdrawn(&account.pools.calls) || is_overdrawn(&account.pools.responses));
+            && self.memory.is_none()
+            && account.responses.is_over()
+            && budget.used() / 3 > budget.limit() / 2;
         if must_drop { Err(RESPONSE_DROPPED) } else { Ok(()) }
     }
 
@@ -135,35 +142,33 @@ impl Execution {
                 .and_then(|()| stream.send_trailers(wire::ok_trailers()));
             return None;
         };
-        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, bytes, self.memory)))
+        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, account.responses.charge(bytes))))
     }
 }
 
-/// Sends a response, and keeps `bytes` of memory charged until h2 has written it.
+/// Sends a response, and keeps its memory charged until h2 has written it.
 async fn send_tracked(
     account: Rc<Account>,
     mut stream: SendStream<Rope>,
     response: Response,
-    bytes: usize,
-    reserved: Option<Box<(LargeResponse, Reservation)>>,
+    memory: Reservation,
 ) {
-    let is_small = response.0.len() <= SMALL_RESPONSE_BYTES_MAX;
-    let (large, memory, _unsent) = match reserved.filter(|_| !is_small) {
-        Some(reserved) => (reserved.0, Some(reserved.1), None),
-        None => {
-            let memory = (!is_small).then(|| account.pools.responses.charge(bytes));
-            (LargeResponse::of_built(&account), memory, Some(account.begin_unsent(bytes)))
-        }
-    };
+    if response.0.len() > SMALL_RESPONSE_BYTES_MAX {
+        let large = LargeResponse::of_built(&account);
+        let _ = large
+            .send(&mut stream, &[response.0], memory)
+            .and_then(|()| stream.send_trailers(wire::ok_trailers()));
+        return large.finish(&mut stream).await;
+    }
 
-    let _ = large
-        .send(&mut stream, &[response.0], memory)
-        .and_then(|()| stream.send_trailers(wire::ok_trailers()));
-
-    if is_small {
-        let _charge = account.charge(bytes);
-        large.sent().await;
-    } else {
-        large.finish(&mut stream).await;
+    let (backlog, held_bytes) = (Arc::<Backlog>::default(), memory.bytes());
+    let rope = Rope::from(response.0).guarded(backlog.add(held_bytes, memory));
+    let _ = stream.send_data(rope, false).and_then(|()| stream.send_trailers(wire::ok_trailers()));
+    let progress = || Progress { moved_bytes: account.sent_bytes.get(), held_bytes };
+    tokio::select! {
+        biased;
+        () = backlog.until(|held| held == 0) => account.sent_bytes.update(|sent| sent.wrapping_add(held_bytes)),
+        // The charge also stands for untracked responses, which only the end of the connection frees.
+        () = eviction(&account.responses, progress) => account.evicted.notify_one(),
     }
 }

@@ -8,12 +8,11 @@ use trilith_rpc::blocking;
 use trilith_rpc::pool::Pools;
 
 use super::*;
-use crate::grpc::server::windows::{NARROW_BYTES, WIDE_BYTES};
 
 const MIB: usize = 1 << 20;
-/// The pools of this much memory have 4 MiB for calls, 2 MiB for requests and 3 MiB for responses.
-const MEMORY: usize = 32 * MIB;
-/// A connection may have one such request at a time, and the server two.
+/// This much memory has a budget of 4 MiB, which is short from 3 MiB on.
+const MEMORY: usize = 4 * MIB * 16 / 5;
+/// Four such requests make the budget short.
 const LARGE: usize = 400_000;
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
@@ -55,6 +54,31 @@ impl Routes for Service {
                 .await
             }),
             "/etcdserverpb.KV/Txn" => call.unary(async |_: TxnRequest| Ok(Response::of(&pair(0)))),
+            // Counts the requests, once it is released.
+            "/t.T/Count" => {
+                call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
+                    release.acquire().await.unwrap().forget();
+                    let mut count = 0;
+                    while requests.next_bytes().await?.is_some() {
+                        count += 1;
+                    }
+                    let _ = responses.send(Response(request(count, 0))).await;
+                    Ok(())
+                })
+            }
+            // Like a RangeStream with a huge --max-request-bytes.
+            "/t.T/Chunks" => {
+                call.server_streaming(async move |request: KeyValue, responses: &mut Responses| {
+                    loop {
+                        let memory = responses.reserve_chunk(1 << 30).await?;
+                        assert!(memory.bytes() <= 4 * MIB);
+                        if responses.send_chunk(vec![Response::of(&pair(LARGE)).into()], memory).is_err() {
+                            return Ok(());
+                        }
+                        start(&request);
+                    }
+                })
+            }
             STATUS => self.others.route("/t.T/Echo", call),
             _ => self.others.route(path, call),
         }
@@ -62,15 +86,14 @@ impl Routes for Service {
 }
 
 fn with_service<F: Future<Output = ()>>(test: impl FnOnce(SocketAddr, Service) -> F) {
-    let pools = Box::leak(Box::new(Pools::new(MEMORY)));
+    let pools: &Pools = Box::leak(Box::new(Pools::new(MEMORY)));
     let release = Arc::new(Semaphore::new(0));
     let service = Service { pools, started: Arc::default(), release, others: TestRoutes::default() };
     let options = Options { pools, receive_limit: 4 * MIB, ..options() };
     with_routes(service.clone(), options, async |address, _| {
         test(address, service.clone()).await;
         // The test has dropped its clients.
-        let pools = [&service.pools.calls, &service.pools.requests, &service.pools.responses];
-        until(|| pools.iter().all(|pool| pool.used() == 0)).await;
+        until(|| pools.budget().used() == 0).await;
     });
 }
 
@@ -111,26 +134,70 @@ fn too_many_requests() -> Outcome {
     refused(Code::Unknown, "etcdserver: too many requests")
 }
 
+/// Starts a request of [`LARGE`] bytes on a new connection, and sends only its beginning.
+async fn begin_upload(address: SocketAddr, bytes: usize) -> (ResponseFuture, SendStream<Bytes>) {
+    let (response, mut stream) = connect(address).await.start("/t.T/Echo", &[]).await;
+    stream.send_data(message(LARGE).slice(..bytes), false).unwrap();
+    (response, stream)
+}
+
 #[test]
-fn a_large_request_gets_its_whole_window_once_it_has_memory() {
+fn a_large_request_needs_no_window_update() {
+    with_service(async |address, _| {
+        let (_response, mut stream) = connect(address).await.start("/t.T/Echo", &[]).await;
+        stream.reserve_capacity(LARGE);
+        until(|| stream.capacity() > 0).await;
+        assert_eq!(stream.capacity(), LARGE);
+    });
+}
+
+#[test]
+fn an_upload_is_not_charged_for_what_it_announces() {
+    with_service(async |address, service| {
+        let mut slow = Vec::new();
+        for _ in 0..24 {
+            slow.push(begin_upload(address, 5000).await);
+        }
+        assert_eq!(connect(address).await.call("/t.T/Echo", &[], message(LARGE)).await.code, 0);
+        assert!(service.pools.budget().used() < MIB);
+        for (response, mut stream) in slow {
+            stream.send_data(message(LARGE).slice(5000..), true).unwrap();
+            assert_eq!(finish(response).await.code, 0);
+        }
+    });
+}
+
+#[test]
+fn a_half_read_stream_delays_no_read_of_its_connection() {
     with_service(async |address, service| {
         let mut client = connect(address).await;
-        let exhausted = service.pools.requests.charge(2 * MIB);
-        let (response, mut stream) = client.start("/t.T/Echo", &[]).await;
-        let mut body = message(LARGE);
-        stream.reserve_capacity(body.len());
-        until(|| stream.capacity() > 0).await;
-        assert_eq!(stream.capacity(), NARROW_BYTES);
-        stream.send_data(body.split_to(NARROW_BYTES), false).unwrap();
-        echo(&mut client, "/t.T/Echo").await;
-        echo(&mut client, "/t.T/Echo").await;
-        assert_eq!(stream.capacity(), 0);
+        let _stream = send(&mut client, "/t.T/Chunks", &[], request(1, 0)).await;
+        until(|| service.started() == [1, 1]).await;
+        let list = send(&mut client, "/t.T/List", &[], request(2, 0)).await.await.unwrap();
+        assert_eq!(list.headers().get("grpc-status"), None);
+    });
+}
 
-        drop(exhausted);
-        until(|| stream.capacity() > 0).await;
-        assert_eq!(stream.capacity(), body.len());
-        stream.send_data(body, true).unwrap();
-        assert_eq!(finish(response).await.responses, [message(LARGE)]);
+#[test]
+fn many_small_messages_wait_for_their_handler_and_are_charged() {
+    with_service(async |address, service| {
+        service.pools.budget().set_limit(64 * MIB);
+        let (response, mut stream) = connect(address).await.start("/t.T/Count", &[]).await;
+        let (small, count) = (message(1), 80_000);
+        (1..=count).for_each(|number| stream.send_data(small.clone(), number == count).unwrap());
+        until(|| service.pools.budget().used() >= count * small.len()).await;
+        service.release.add_permits(1);
+        assert_eq!(finish(response).await.responses, [request(count as i64, 0)]);
+    });
+}
+
+#[test]
+fn input_that_no_handler_takes_is_bounded_by_the_budget() {
+    with_service(async |address, _| {
+        for path in ["/t.T/Count", "/t.T/Hold"] {
+            let outcome = call(&mut connect(address).await, path, message(1000).repeat(4000).into()).await;
+            assert_eq!(outcome.await.unwrap(), too_many_requests());
+        }
     });
 }
 
@@ -140,65 +207,66 @@ fn padding_does_not_use_up_a_window() {
         [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
     };
     with_service(async |address, _| {
-        let headers = frame(1, 4, 1, b"\x83\x86\x04\x09/t.T/Chat\x0f\x10\x10application/grpc");
-        let padded = frame(0, 8, 1, &[&[200][..], &message(1), &[0; 200]].concat());
+        let headers = frame(1, 4, 1, b"\x83\x86\x04\x0a/t.T/Count\x0f\x10\x10application/grpc");
+        let padded = frame(0, 8, 1, &[&[255][..], &message(1), &[0; 255]].concat()).repeat(10_000);
         let mut socket = TcpStream::connect(address).await.unwrap();
-        socket.write_all(&[OPENING, &headers, &padded].concat()).await.unwrap();
-        let update = frame(8, 0, 1, &((WIDE_BYTES - NARROW_BYTES) as u32).to_be_bytes());
-        let mut received = Vec::new();
-        while !received.windows(update.len()).any(|bytes| bytes == update) {
-            assert_ne!(socket.read_buf(&mut received).await.unwrap(), 0);
+        // The server first widens the window of the connection, and then restores that of the stream.
+        for (stream, input) in [(0, OPENING), (1, &[frame(4, 1, 0, &[]), headers, padded].concat())] {
+            socket.write_all(input).await.unwrap();
+            let (update, mut received) = (frame(8, 0, stream, &[0; 4]), Vec::new());
+            while !received.windows(9).any(|header| *header == update[..9]) {
+                assert_ne!(socket.read_buf(&mut received).await.unwrap(), 0);
+            }
         }
     });
 }
 
 #[test]
-fn streams_work_beyond_their_credit_and_messages_beyond_the_pool() {
-    with_service(async |address, _| {
+fn streams_work_beyond_their_window_and_messages_beyond_the_budget() {
+    with_service(async |address, service| {
+        service.pools.budget().set_limit(32 * MIB);
         let mut client = connect(address).await;
         let (response, mut stream) = client.start("/t.T/Chat", &[]).await;
         let sizes = [[10_000; 20].as_slice(), &[LARGE, 5], &[10_000; 150], &[3 * MIB, 5]].concat();
         let messages: Vec<_> = sizes.into_iter().map(message).collect();
         stream.send_data(messages.concat().into(), true).unwrap();
         assert!(finish(response).await.responses == messages);
+        service.pools.budget().set_limit(4 * MIB);
         assert!(client.call("/t.T/Echo", &[], message(3 * MIB)).await.responses == [message(3 * MIB)]);
     });
 }
 
 #[test]
-fn connections_take_turns_with_large_requests_and_small_ones_pass() {
+fn the_large_requests_of_the_largest_holder_are_refused_first() {
     with_service(async |address, service| {
-        service.pools.requests.set_limit(1);
+        service.pools.budget().set_limit(16 * MIB);
         let (mut busy, mut quiet) = (connect(address).await, connect(address).await);
         let mut calls = Vec::new();
-        for _ in 0..20 {
-            calls.push(call(&mut busy, "/t.T/Hold", request(1, LARGE)).await);
+        while !service.pools.budget().is_short() {
+            calls.push(call(&mut busy, "/v3lockpb.Lock/Lock", request(1, LARGE)).await);
+            until(|| service.started().len() == calls.len()).await;
         }
-        until(|| service.started() == [1]).await;
-        calls.push(call(&mut quiet, "/t.T/Hold", request(2, LARGE)).await);
-        for _ in 0..3 {
-            echo(&mut busy, "/t.T/Echo").await;
-            echo(&mut quiet, "/t.T/Echo").await;
-        }
-        assert_eq!(service.started(), [1]);
+        let excess = call(&mut busy, "/t.T/Hold", request(1, LARGE)).await;
+        assert_eq!(quiet.call("/t.T/Echo", &[], message(LARGE)).await.code, 0);
+        assert_eq!(excess.await.unwrap(), too_many_requests());
 
         service.release.add_permits(calls.len());
         assert_all_succeed(calls).await;
-        assert_eq!(service.started()[..3], [1, 2, 1]);
+        assert_eq!(busy.call("/t.T/Echo", &[], message(LARGE)).await.code, 0);
     });
 }
 
 #[test]
-fn calls_that_stay_open_hold_no_memory_of_requests() {
+fn uploads_of_many_times_the_budget_take_turns() {
     with_service(async |address, service| {
-        let mut client = connect(address).await;
+        service.pools.budget().set_limit(16 * MIB);
+        let _others = service.pools.budget().charge(12 * MIB);
         let mut calls = Vec::new();
-        for _ in 0..3 {
-            calls.push(call(&mut client, "/v3lockpb.Lock/Lock", request(1, LARGE)).await);
+        for _ in 0..30 {
+            calls.push(call(&mut connect(address).await, "/t.T/Hold", request(1, LARGE)).await);
         }
-        until(|| service.started().len() == 3).await;
-        assert_eq!(service.pools.requests.used(), 0);
-        service.release.add_permits(3);
+        assert!(service.started().len() < 6);
+        service.release.add_permits(calls.len());
         assert_all_succeed(calls).await;
     });
 }
@@ -206,37 +274,34 @@ fn calls_that_stay_open_hold_no_memory_of_requests() {
 #[test]
 fn stalled_uploads_give_way() {
     with_service(async |address, service| {
-        let mut stalled = Vec::new();
-        for _ in 0..2 {
-            let mut client = connect(address).await;
-            let (response, mut stream) = client.start("/t.T/Echo", &[]).await;
-            stream.send_data(message(LARGE).slice(..100), false).unwrap();
-            stalled.push((response, stream));
+        let mut stalled = vec![(100, begin_upload(address, 100).await)];
+        for count in 1..=4 {
+            stalled.push((LARGE, begin_upload(address, LARGE).await));
+            until(|| service.pools.budget().used() > count * 2 * LARGE).await;
         }
-        until(|| service.pools.requests.used() > 4 * LARGE).await;
-        assert_eq!(connect(address).await.call("/t.T/Echo", &[], message(LARGE)).await.code, 0);
+        until(|| !service.pools.budget().is_short()).await;
+        assert_eq!(connect(address).await.call("/t.T/Echo", &[], message(LARGE / 2)).await.code, 0);
 
         let mut outcomes = Vec::new();
-        for (response, mut stream) in stalled {
-            let _ = stream.send_data(message(LARGE).slice(100..), true);
+        for (sent, (response, mut stream)) in stalled.into_iter().rev() {
+            let _ = stream.send_data(message(LARGE).slice(sent..), true);
             outcomes.push(finish(response).await);
         }
-        assert_eq!(outcomes.iter().filter(|outcome| **outcome == too_many_requests()).count(), 1);
-        assert_eq!(outcomes.iter().filter(|outcome| outcome.code == 0).count(), 1);
+        assert_eq!(outcomes.pop().unwrap().code, 0, "the smallest holder stays");
+        outcomes.retain(|outcome| outcome.code != 0);
+        assert_eq!(outcomes, [too_many_requests()]);
     });
 }
 
 #[test]
-fn a_queue_in_which_a_call_has_waited_in_vain_is_kept_short() {
+fn a_large_request_that_has_waited_in_vain_is_refused_and_small_ones_pass() {
     with_service(async |address, service| {
         let mut client = connect(address).await;
-        let exhausted = service.pools.requests.charge(2 * MIB);
-        let since = std::time::Instant::now();
-        let late = send(&mut client, "/t.T/Hold", &[("grpc-timeout", "2S")], request(1, LARGE)).await;
-        let patient = call(&mut client, "/t.T/Hold", request(2, LARGE)).await;
-        assert_eq!(finish(late).await.code, Code::DeadlineExceeded as u16);
-        assert_eq!(patient.await.unwrap(), too_many_requests());
-        assert!((2..10).contains(&since.elapsed().as_secs()));
+        let _other_call = client.start("/t.T/Chat", &[]).await;
+        let exhausted = service.pools.budget().charge(5 * MIB);
+        let large = call(&mut client, "/t.T/Hold", request(2, LARGE)).await;
+        assert_eq!(large.await.unwrap(), too_many_requests());
+        echo(&mut client, "/t.T/Echo").await;
 
         drop(exhausted);
         assert_eq!(client.call("/t.T/Echo", &[], message(LARGE)).await.code, 0);
@@ -265,9 +330,9 @@ fn a_flood_of_calls_is_read_as_fast_as_they_end() {
             service.release.add_permits(number % 2);
             tokio::task::yield_now().await;
             // The pool is short at 3 MiB, and the turn that crosses this mark brings some 300 calls.
-            assert!(service.pools.calls.used() <= 5 * MIB, "{}", service.pools.calls.used());
+            assert!(service.pools.budget().used() <= 5 * MIB, "{}", service.pools.budget().used());
         }
-        assert!(service.pools.calls.used() > 2 * MIB);
+        assert!(service.pools.budget().used() > 2 * MIB);
         service.release.add_permits(2000);
         assert_all_succeed(calls).await;
     });
@@ -293,9 +358,12 @@ fn calls_that_never_end_cause_refusals_only_for_the_ordinary_calls_of_their_conn
 #[test]
 fn reads_pause_while_their_client_reads_no_responses() {
     with_service(async |address, service| {
+        // The budget is short, and a share is 300 KB.
+        service.pools.budget().set_limit(80 * MIB);
+        let _others = service.pools.budget().charge(80 * MIB + MIB / 2);
         let mut client = connect(address).await;
         let mut responses = Vec::new();
-        for _ in 0..100 {
+        for _ in 0..50 {
             responses.push(send(&mut client, "/t.T/Get", &[], request(1, 0)).await);
         }
         responses.push(send(&mut client, STATUS, &[], message(1)).await);
@@ -309,8 +377,22 @@ fn reads_pause_while_their_client_reads_no_responses() {
 }
 
 #[test]
+fn a_connection_whose_unread_responses_fill_the_budget_is_closed() {
+    with_service(async |address, service| {
+        let (mut client, mut unread) = (connect(address).await, Vec::new());
+        while let Ok(response) = send(&mut client, "/t.T/Get", &[], request(1, 0)).await.await {
+            unread.push(response);
+        }
+        assert!((45..60).contains(&unread.len()), "{}", unread.len());
+        until(|| service.pools.budget().used() == 0).await;
+    });
+}
+
+#[test]
 fn one_stalled_connection_keeps_its_lists_and_leaves_room_for_others() {
     with_service(async |address, service| {
+        service.pools.budget().set_limit(16 * MIB);
+        let _others = service.pools.budget().charge(12 * MIB);
         let mut stalled = connect(address).await;
         let mut responses = Vec::new();
         for _ in 0..5 {
@@ -328,12 +410,12 @@ fn one_stalled_connection_keeps_its_lists_and_leaves_room_for_others() {
 fn stalled_downloads_give_way() {
     with_service(async |address, service| {
         let mut bodies = Vec::new();
-        for _ in 0..3 {
+        for _ in 0..4 {
             let response = send(&mut connect(address).await, "/t.T/List", &[], request(1, 0)).await;
             bodies.push(response.await.unwrap().into_body());
         }
         assert_eq!(connect(address).await.call("/t.T/List", &[], request(2, 0)).await.code, 0);
-        assert!(service.pools.responses.used() <= 2 * MIB);
+        assert!(service.pools.budget().used() <= 3 * MIB);
 
         let mut resets = Vec::new();
         for mut body in bodies {
@@ -349,7 +431,8 @@ fn stalled_downloads_give_way() {
 
 #[test]
 fn a_transaction_that_would_fill_the_memory_is_not_decoded() {
-    with_service(async |address, _| {
+    with_service(async |address, service| {
+        service.pools.budget().set_limit(10 * MIB);
         let mut client = connect(address).await;
         let txn = |ops| {
             Response::of(&TxnRequest { success: vec![RequestOp::default(); ops], ..Default::default() }).0
@@ -364,7 +447,8 @@ fn a_transaction_that_would_fill_the_memory_is_not_decoded() {
 fn clients_wait_for_the_memory_of_their_connection() {
     with_service(async |address, service| {
         let mut first = connect(address).await;
-        service.pools.connections.set_limit(1);
+        let pool = &service.pools.connections;
+        let leases = pool.charge(pool.limit() - pool.used());
         // The server may have reserved the next connection already.
         let spare = TcpStream::connect(address).await.unwrap();
         let mut waiting = std::pin::pin!(connect(address));
@@ -375,7 +459,22 @@ fn clients_wait_for_the_memory_of_their_connection() {
                 () = echo(&mut first, "/t.T/Echo") => {}
             }
         }
-        service.pools.connections.set_limit(MIB);
+        drop(leases);
         drop((waiting.await, spare));
+    });
+}
+
+#[test]
+fn connections_give_way_to_leases_that_other_members_grant() {
+    with_service(async |address, service| {
+        let (mut clients, pool) = (Vec::new(), &service.pools.connections);
+        for _ in 0..5 {
+            clients.push(connect(address).await);
+        }
+        // Each connection takes 24 KiB, and so does the permit for the next one.
+        until(|| pool.used() == 6 * (24 << 10)).await;
+        let leases = pool.charge(pool.headroom() + 30_000);
+        until(|| pool.headroom() > 0).await;
+        assert_eq!(pool.used() - leases.bytes(), 4 * (24 << 10));
     });
 }

@@ -33,6 +33,7 @@ pub fn round(pool: &Pool) -> usize {
 }
 
 /// Whether the streams together hold so much that one of them may soon become lagging.
+#[deprecated(note = "the pool holds more than events; a stream with a backlog limits writes itself")]
 pub fn has_backlog(pool: &Pool) -> bool {
     pool.used() > queue(pool.limit()) / 2
 }

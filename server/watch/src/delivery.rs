@@ -31,7 +31,7 @@ pub struct Delivery {
 pub enum Payload {
     /// Changes in revision order. All changes of a revision come in the same delivery.
     Changes {
-        /// The revision for the header: that of the changes, or the store's if the watcher was catching up.
+        /// The revision for the header: that of the last change, or the store's if the watcher was catching up.
         revision: i64,
         /// The changes; never empty.
         changes: Vec<Change>,

@@ -14,6 +14,10 @@ use super::shared::PreviousPairs;
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
 
+/// A delivery is sized without its previous pairs. So that they cannot take a response beyond a client's receive
+/// limit, it ends before a revision with which it would have more of them than this.
+const PREVIOUS_BYTES_MAX: usize = 256 << 10;
+
 /// Encodes the responses of a watch stream.
 #[derive(Debug, Clone)]
 pub struct Encoder {
@@ -88,7 +92,7 @@ impl Encoder {
         Ok(frames.into_iter().map(|frame| Response(frame.into())).collect())
     }
 
-    /// Encodes a delivery as one response, or as several fragments. None if its events are in the store or exceed
+    /// Encodes a delivery as responses or fragments. None if its events are in the store or exceed
     /// `bytes_max`: then it needs a [`Transfer`].
     pub fn delivery_within(
         &self,
@@ -115,12 +119,16 @@ impl Encoder {
                     events.push(event);
                 }
 
-                let head = self.response(id, *revision);
-                return Ok(Some(if delivery.fragment {
-                    self.fragments(head, &events)
-                } else {
-                    vec![encode_response(&head, &events)]
-                }));
+                let (head, mut responses, mut rest) = (self.response(id, *revision), Vec::new(), &events[..]);
+                while !rest.is_empty() {
+                    let (part, after) = rest.split_at(events_in_response(rest));
+                    match delivery.fragment {
+                        true => responses.extend(self.fragments(head.clone(), part)),
+                        false => responses.push(encode_response(&head, part)),
+                    }
+                    rest = after;
+                }
+                return Ok(Some(responses));
             }
         };
         Ok(Some(vec![Response::of(&response).into()]))
@@ -182,6 +190,19 @@ impl Encoder {
         }
         parts
     }
+}
+
+/// The number of events in the next response: whole revisions, and at least one.
+fn events_in_response(events: &[Prepared<'_>]) -> usize {
+    let (mut count, mut previous_bytes) = (0, 0);
+    for revision in events.chunk_by(|a, b| a.change.revision.main == b.change.revision.main) {
+        previous_bytes += revision.iter().flat_map(|event| &event.previous).map(Bytes::len).sum::<usize>();
+        if count > 0 && previous_bytes > PREVIOUS_BYTES_MAX {
+            break;
+        }
+        count += revision.len();
+    }
+    count
 }
 
 fn encode_response(head: &WatchResponse, events: &[Prepared<'_>]) -> Pieces {

@@ -13,6 +13,7 @@
 //! encoded from the store as the client reads it ([`Transfer`]).
 #![forbid(unsafe_code)]
 
+mod batch;
 mod catchup;
 mod delivery;
 mod encode;
@@ -46,6 +47,7 @@ use shared::PreviousPairs;
 use state::listing::Listed;
 use state::{State, Work};
 
+pub use batch::Batch;
 pub use delivery::{Delivery, Payload, Span};
 pub use encode::Encoder;
 pub use state::{Counts, Created, Refused};
@@ -140,7 +142,7 @@ impl Hub {
         self.open_streams.fetch_add(1, Ordering::Relaxed);
         let key = self.lock().open();
         self.lock().set_caller(key, activity::current_caller());
-        Stream { hub: self.clone(), key, long_round: None, owes_progress: false }
+        Stream { hub: self.clone(), key, long_round: None, is_catching_up: false, owes_progress: false }
     }
 
     /// Loads the previous pairs that these deliveries need concurrently. [`Hub::encode`] would load one at a time.
@@ -246,6 +248,7 @@ pub struct Stream {
     key: u64,
     /// A round of catching up that waits for the disk or runs on another thread, so that it delays no other stream.
     long_round: Option<LongRound>,
+    is_catching_up: bool,
     /// A progress response for the whole stream is queued.
     owes_progress: bool,
 }
@@ -312,6 +315,11 @@ impl Stream {
         self.owes_progress
     }
 
+    /// Whether the last poll worked on a round of catching up.
+    pub fn is_catching_up(&self) -> bool {
+        self.is_catching_up
+    }
+
     /// Queues progress responses for the watchers that requested them and had no changes since the last call.
     pub fn tick_progress(&mut self) {
         self.hub.lock().tick_progress(self.key);
@@ -322,6 +330,7 @@ impl Stream {
     pub fn poll_deliveries(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>> {
         if self.long_round.is_none() {
             let work = self.hub.lock().take_work(self.key, cx.waker());
+            self.is_catching_up = matches!(work, Work::Round(_));
             let round = match work {
                 Work::None => return Poll::Pending,
                 Work::Deliveries(deliveries) => {

@@ -188,7 +188,7 @@ impl World {
 
     /// Runs one step of a stream's task. Returns whether there was work.
     fn step(&mut self, stream: u64) -> bool {
-        let mut deliveries = match self.state.take_work(stream, Waker::noop()) {
+        let deliveries = match self.state.take_work(stream, Waker::noop()) {
             Work::None => return false,
             Work::Deliveries(deliveries) => deliveries,
             Work::Round(round) => {
@@ -212,6 +212,7 @@ impl World {
                 deliveries
             }
         };
+        let mut deliveries = crate::batch::Batch::new(deliveries, &self.pool).deliveries;
         // Sometimes the client stops reading.
         if self.rng.below(8) == 0 {
             let unsent = deliveries.split_off(self.rng.below(deliveries.len() + 1));

@@ -36,9 +36,10 @@ mod stall;
 mod timer;
 mod transfers;
 mod version;
+mod write_limits;
 
 pub use self::entry_feed::{Entries, EntryFeed, Stamp, WallClock};
-pub use self::handle::{Handle, LastCaller, OverQuota};
+pub use self::handle::{Handle, LastCaller, OverQuota, WriteLimit};
 pub use self::inbox::QueueFull;
 pub use self::leases::{LeaseCall, LeaseTtl};
 pub use self::machine::Core;

@@ -15,7 +15,11 @@ use trilith_rpc::pool::Reservation;
 use trilith_telemetry::metrics::Stopwatch;
 
 use super::in_flight::InFlight;
+use super::write_limits::WriteLimits;
 use crate::responses::Responder;
+
+/// A write of this age no longer waits for watch streams, so that they never make it time out.
+const WRITE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A client's encoded request.
 #[derive(Debug)]
@@ -184,6 +188,7 @@ impl Proposals {
         &mut self,
         now: Duration,
         node: &mut Node,
+        limits: &mut WriteLimits,
     ) -> Result<Vec<Waiter>, RaftError> {
         let RaftStatus { is_leader, term, .. } = node.status();
         let mut dropped = Vec::new();
@@ -192,13 +197,17 @@ impl Proposals {
             let Some((waiter, timing)) = self.waiters.get_mut(&id) else { continue };
             let must_wait = match payload {
                 Payload::ConfChange(_) => node.has_pending_conf_change(),
-                Payload::Request(_) => self.in_flight.is_full() && waiter.wants_response(),
+                Payload::Request(_) => {
+                    let is_limited = limits.is_reached() && now < timing.started + WRITE_LIMIT_WAIT_MAX;
+                    (is_limited || self.in_flight.is_full()) && waiter.wants_response()
+                }
             };
             if must_wait {
                 self.backlog.push_back((id, payload));
                 continue;
             }
 
+            limits.count(timing.data_bytes);
             let retry = waiter.is_retried().then(|| payload.clone());
             let result = match payload {
                 _ if waiter.is_obsolete(is_leader) => Err(RaftError::Dropped),

@@ -1,7 +1,7 @@
 //! The Watch call: passes requests to a stream of the watch hub, and sends its events to the client.
 //!
 //! A stream passes all its queued events to the connection at once, up to about 4 MiB, and less when memory is short.
-//! It takes more when most of them are written.
+//! It takes more when most of them are written. Events that queue up meanwhile are merged into fewer responses.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
@@ -23,7 +24,15 @@ use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{activity, blocking};
 use trilith_telemetry::metrics::Stopwatch;
-use trilith_watch::{Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
+use trilith_watch::{Batch, Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
+
+use super::precedence::{Precedence, ReadBy};
+
+/// After a batch for this many watchers, a stream waits for a busy client. Its backlog then stays here, where it can
+/// be merged.
+const PACED_WATCHERS_MIN: usize = 8;
+/// A stream handles this many requests between two batches, which takes about a millisecond.
+const REQUESTS_PER_TURN_MAX: usize = 512;
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]
@@ -33,6 +42,7 @@ pub(super) struct Watches {
     pub(super) fragment_bytes: usize,
     /// Time between progress notifications. Each stream adds up to 10% jitter.
     pub(super) progress_interval: Duration,
+    pub(super) read_by: ReadBy,
 }
 
 impl Watches {
@@ -58,7 +68,9 @@ impl Watches {
         if responses.open().is_err() {
             return Ok(());
         }
-        match self.run(core, requests, &mut ResponseSender::new(responses, &core.pools().watches)).await {
+        let mut sender = ResponseSender::new(responses, core.pools().budget());
+        let precedence = Precedence::new(Arc::clone(&self.read_by));
+        match precedence.run(pin!(self.run(core, requests, &mut sender, &precedence))).await {
             Err(status) if status == status::CANCELED => Ok(()),
             outcome => outcome,
         }
@@ -69,6 +81,7 @@ impl Watches {
         core: &Handle,
         requests: &mut Requests,
         sender: &mut ResponseSender<'_>,
+        precedence: &Precedence,
     ) -> Result<(), Status> {
         let mut stream = self.hub.open();
         let jitter = RandomState::new().hash_one(0) % 1000;
@@ -79,21 +92,20 @@ impl Watches {
         let mut reading = true;
         let mut damaged_since = None;
         loop {
-            tokio::select! {
-                request = requests.next::<WatchRequest>(), if reading && !stream.owes_progress() => {
-                    let failed = |status: &Status| core.metrics().receive_failed("watch", status);
-                    let Some(request) = request.inspect_err(failed)? else {
-                        reading = false;
-                        continue;
-                    };
-
-                    let mut stopwatch = Stopwatch::start();
-                    if let Some(response) = self.handle_request(core, &mut stream, request) {
-                        send(sender.send(response), &mut stream, Vec::new()).await?;
-                    }
-                    core.metrics().observe_watch_control(stopwatch.lap());
+            let may_read = reading && !stream.owes_progress();
+            let next_deliveries = poll_fn(|cx| {
+                let polled = stream.poll_deliveries(cx);
+                if polled.is_pending() && !stream.is_catching_up() {
+                    precedence.end();
                 }
-                deliveries = poll_fn(|cx| stream.poll_deliveries(cx)) => {
+                polled
+            });
+
+            tokio::select! {
+                first = requests.next(), if may_read => {
+                    reading = self.handle_requests(core, &mut stream, first, requests, sender, precedence).await?;
+                }
+                deliveries = next_deliveries => {
                     let deliveries = match deliveries {
                         Ok(deliveries) => deliveries,
                         Err(error) => {
@@ -104,12 +116,19 @@ impl Watches {
                     };
 
                     damaged_since = None;
-                    self.deliver(core, &mut stream, deliveries, sender).await?;
+                    let batch = Batch::new(deliveries, &sender.pool);
+                    precedence.begin(&batch, stream.is_catching_up(), |writes| core.limit_writes(writes));
+                    self.deliver(core, &mut stream, batch.deliveries, sender, precedence).await?;
+
+                    let is_paced = batch.watchers >= PACED_WATCHERS_MIN && !stream.is_catching_up();
                     let drained = async {
                         sender.drained().await;
+                        if is_paced {
+                            requests.pace().await;
+                        }
                         Ok(())
                     };
-                    send(drained, &mut stream, Vec::new()).await?;
+                    send(drained, &mut stream, Vec::new(), precedence).await?;
                     // A watcher that is catching up is always ready, and would starve other tasks.
                     yield_now().await;
                 }
@@ -125,6 +144,7 @@ impl Watches {
         stream: &mut Stream,
         mut deliveries: Vec<Delivery>,
         sender: &mut ResponseSender<'_>,
+        precedence: &Precedence,
     ) -> Result<(), Status> {
         let encoder = self.encoder(core, stream);
         while !deliveries.is_empty() {
@@ -132,11 +152,13 @@ impl Watches {
             if count == 0 {
                 let first = deliveries.remove(0);
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
-                return Box::pin(self.send_transfer(core, transfer, sender)).await;
+                return precedence
+                    .wait_for_client(Box::pin(self.send_transfer(core, transfer, sender)))
+                    .await;
             }
 
             deliveries.drain(..count);
-            deliveries = send(sender.queue(chunk), stream, deliveries).await?;
+            deliveries = send(sender.queue(chunk), stream, deliveries, precedence).await?;
         }
         Ok(())
     }
@@ -231,6 +253,40 @@ impl Watches {
         Ok(())
     }
 
+    /// Handles a request and those that have arrived with it, and sends their responses together. Returns false after
+    /// the client's half-close.
+    async fn handle_requests(
+        &self,
+        core: &Handle,
+        stream: &mut Stream,
+        first: Result<Option<WatchRequest>, Status>,
+        requests: &mut Requests,
+        sender: &mut ResponseSender<'_>,
+        precedence: &Precedence,
+    ) -> Result<bool, Status> {
+        let mut left = if sender.pool.is_short() { 1 } else { REQUESTS_PER_TURN_MAX };
+        let (mut next, mut responses) = (Some(first), Vec::new());
+        let is_open = loop {
+            let request = match next {
+                Some(Ok(Some(request))) => request,
+                Some(end) => break end.map(|_| false),
+                None => break Ok(true),
+            };
+
+            let mut stopwatch = Stopwatch::start();
+            responses.extend(self.handle_request(core, stream, request).map(Pieces::from));
+            core.metrics().observe_watch_control(stopwatch.lap());
+            left -= 1;
+            next = if left > 0 && !stream.owes_progress() { requests.next().now_or_never() } else { None };
+        };
+
+        send(sender.queue(responses), stream, Vec::new(), precedence).await?;
+        if left == 0 {
+            yield_now().await;
+        }
+        is_open.inspect_err(|status| core.metrics().receive_failed("watch", status))
+    }
+
     /// Creates or cancels a watcher, or requests progress. Returns the response, if one is due at once.
     fn handle_request(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Response> {
         match request.request_union? {
@@ -264,6 +320,7 @@ async fn send(
     sending: impl Future<Output = Result<(), Status>>,
     stream: &mut Stream,
     unsent: Vec<Delivery>,
+    precedence: &Precedence,
 ) -> Result<Vec<Delivery>, Status> {
     let mut sending = pin!(sending);
     tokio::select! {
@@ -273,7 +330,7 @@ async fn send(
         () = yield_now() => {}
     }
     stream.give_back(unsent);
-    sending.await.map(|()| Vec::new())
+    precedence.wait_for_client(sending).await.map(|()| Vec::new())
 }
 
 /// Logs a failed store read and returns the status that ends the stream. After Unavailable, clients resume elsewhere.

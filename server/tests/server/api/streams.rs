@@ -233,6 +233,33 @@ fn a_paused_watcher_misses_no_events() {
     member.stop();
 }
 
+#[test]
+fn a_backlog_comes_in_few_responses_that_fit_a_receive_limit() {
+    let dir = new_data_dir("backlog");
+    let member = start(&dir, &["--unsafe-no-fsync"]);
+    block_on(async {
+        let (writer, reader) = (Client::connect(member.address).await, Client::connect(member.address).await);
+        let (mut stream, _) =
+            watch(&reader, WatchCreateRequest { prev_kv: true, ..prefix("k", "l", 0) }).await;
+        // The large values fill the client's window, and then become the previous values of small ones.
+        for n in 0..203 {
+            writer.put(&format!("k{}", n % 3), vec![7; if n < 3 { 1_200_000 } else { 1 }]).await;
+        }
+
+        let (mut seen, mut responses) = (Vec::new(), 0);
+        while seen.len() < 203 {
+            let response: WatchResponse = stream.next().await.unwrap();
+            seen.extend(events(&response).into_iter().map(|event| event.0));
+            assert!(seen.last() <= Some(&revision(&response)) && !response.fragment);
+            assert!(prost::Message::encoded_len(&response) < 1_300_000);
+            responses += 1;
+        }
+        assert_eq!(seen, Vec::from_iter(2..205));
+        assert!(responses < 30, "{responses} responses");
+    });
+    member.stop();
+}
+
 /// The server buffers only a few chunks of each 40 MB range response that a client does not read.
 #[test]
 fn a_large_range_is_not_buffered_for_a_slow_reader() {

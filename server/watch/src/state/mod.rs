@@ -7,7 +7,6 @@
 //! - A watcher's queued deliveries are older than all that it still has to catch up. A round begins only with an empty
 //!   queue, and nothing is queued for a lagging watcher.
 //! - A round continues exactly where its watcher stands, so no revision is skipped or repeated.
-//! - The counted memory returns to zero with the last stream.
 
 pub(super) mod listing;
 #[cfg(test)]
@@ -20,6 +19,7 @@ use std::task::Waker;
 use trilith_engine::Change;
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_rpc::activity::CallerName;
+use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::{Pool, Reservation};
 
 use super::allowance::{self, STALLED_BYTES_MIN};
@@ -100,7 +100,7 @@ impl Watcher {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Stream {
     watchers: BTreeMap<i64, Watcher>,
     lagging: BTreeSet<i64>,
@@ -109,11 +109,13 @@ struct Stream {
     compacted: BTreeSet<i64>,
     next_id: i64,
     queue: Vec<Delivery>,
-    queue_bytes: usize,
-    /// The size of the deliveries that the stream's task took last.
-    taken_bytes: usize,
-    /// The size of the watchers and of the ids in `compacted`.
-    watcher_bytes: usize,
+    /// Canceled watchers that may still have deliveries in the queue. One pass over it drops those of all.
+    canceled: BTreeSet<i64>,
+    queue_memory: Reservation,
+    /// The memory of the deliveries that the stream's task took last.
+    taken_memory: Reservation,
+    /// The memory of the watchers and of the ids in `compacted`.
+    watcher_memory: Reservation,
     /// The task waits for its client instead of taking deliveries.
     is_stalled: bool,
     waker: Option<Waker>,
@@ -131,32 +133,6 @@ pub(super) enum Work {
     Round(Round),
 }
 
-/// The memory of all queues.
-#[derive(Debug)]
-struct Memory {
-    pool: Arc<Pool>,
-    reservation: Reservation,
-    /// The size of all queued and taken deliveries.
-    bytes: usize,
-    /// The pool's limit, and what its other users held, at the last call of `sync`.
-    limit: usize,
-    others: usize,
-}
-
-impl Memory {
-    /// Charges the pool, and reads its state. Doing so for each delivery would take the pool's lock each time.
-    fn sync(&mut self) {
-        self.reservation.resize(self.bytes);
-        (self.limit, self.others) = (self.pool.limit(), self.pool.used().saturating_sub(self.bytes));
-    }
-
-    /// Whether a stream's queue may grow by `more` bytes. Stalled streams get only the first half of the pool.
-    fn has_room(&self, stream: &Stream, more: usize) -> bool {
-        let limit = if stream.is_stalled { self.limit / 2 } else { self.limit };
-        stream.queue_bytes + more <= STALLED_BYTES_MIN || self.others + self.bytes + more <= limit
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct State {
     /// The latest revision that was published to the hub.
@@ -167,9 +143,8 @@ pub(super) struct State {
     synced: Matcher<WatcherKey>,
     /// A buffer that `publish` reuses: pairs of a watcher and the index of a change in the transaction.
     hits: Vec<(WatcherKey, usize)>,
-    memory: Memory,
-    /// The size of all watchers. They may take as much as the pool, in addition to it.
-    watcher_bytes: usize,
+    /// All watchers are one holder of the budget.
+    holder: Holder,
 }
 
 impl State {
@@ -181,8 +156,7 @@ impl State {
             next_serial: 0,
             synced: Matcher::new(),
             hits: Vec::new(),
-            memory: Memory { reservation: pool.charge(0), pool, bytes: 0, limit: 0, others: 0 },
-            watcher_bytes: 0,
+            holder: Holder::new(&pool),
         }
     }
 
@@ -199,16 +173,27 @@ impl State {
     pub(super) fn open(&mut self) -> u64 {
         let key = self.next_stream;
         self.next_stream += 1;
-        self.streams.insert(key, Stream::default());
+        let (watchers, lagging, compacted, canceled, queue) = Default::default();
+        let stream = Stream {
+            watchers,
+            lagging,
+            compacted,
+            next_id: 0,
+            queue,
+            canceled,
+            queue_memory: self.holder.budget().charge(0),
+            taken_memory: self.holder.budget().charge(0),
+            watcher_memory: self.holder.charge(0),
+            is_stalled: false,
+            waker: None,
+            caller: None,
+        };
+        self.streams.insert(key, stream);
         key
     }
 
     pub(super) fn close(&mut self, key: u64) {
         let Some(stream) = self.streams.remove(&key) else { return };
-        self.watcher_bytes -= stream.watcher_bytes;
-        self.memory.bytes -= stream.queue_bytes + stream.taken_bytes;
-        self.memory.sync();
-
         for (&id, watcher) in &stream.watchers {
             if !stream.lagging.contains(&id) {
                 self.synced.remove((key, id), &watcher.selector.interval);
@@ -217,7 +202,6 @@ impl State {
 
         if self.streams.is_empty() {
             assert!(self.synced.is_empty(), "a synced watcher has a stream");
-            assert_eq!((self.memory.bytes, self.watcher_bytes), (0, 0), "streams return all their memory");
         }
     }
 
@@ -249,8 +233,8 @@ impl State {
         }
 
         let bytes = watcher_bytes(&selector);
-        if self.watcher_bytes + bytes > self.memory.pool.limit()
-            && self.stream(key).watcher_bytes + bytes > STREAM_WATCHER_BYTES_MIN
+        if !self.holder.may_keep(bytes)
+            && self.stream(key).watcher_memory.bytes() + bytes > STREAM_WATCHER_BYTES_MIN
         {
             return Err(refused("etcdserver: too many requests"));
         }
@@ -283,26 +267,27 @@ impl State {
             quiet: true,
         };
 
+        // Even an ended watcher can have a delivery queued, which a new watcher with its id must not get.
+        if stream.canceled.contains(&watch_id) {
+            stream.drop_canceled();
+        }
         stream.watchers.insert(watch_id, watcher);
-        stream.watcher_bytes += bytes;
+        stream.watcher_memory.resize(stream.watcher_memory.bytes() + bytes);
         // A watcher that needs only future revisions has nothing to catch up.
         if next > published {
             self.synced.insert((key, watch_id), &interval);
         } else {
             stream.lagging.insert(watch_id);
         }
-        self.watcher_bytes += bytes;
         Ok(Created { watch_id, revision })
     }
 
-    /// Cancels a watcher and drops its queued deliveries.
+    /// Cancels a watcher. Its queued deliveries are never taken.
     pub(super) fn cancel(&mut self, key: u64, watch_id: i64) -> Option<i64> {
         let revision = self.revision;
         let known = self.remove_watcher(key, watch_id) || self.stream(key).compacted.remove(&watch_id);
         if known {
-            // Even an ended watcher can have a delivery queued, which a new watcher with its id must not get.
-            self.stream(key).queue.retain(|delivery| delivery.watch_id != watch_id);
-            self.recount_queue(key);
+            self.stream(key).canceled.insert(watch_id);
             self.forget_watcher_bytes(key, WATCHER_OVERHEAD_BYTES);
         }
         known.then_some(revision)
@@ -320,22 +305,8 @@ impl State {
     }
 
     fn forget_watcher_bytes(&mut self, key: u64, bytes: usize) {
-        self.stream(key).watcher_bytes -= bytes;
-        self.watcher_bytes -= bytes;
-    }
-
-    fn recount_queue(&mut self, key: u64) {
-        let stream = self.stream(key);
-        let bytes = stream.queue.iter().map(Delivery::bytes).sum();
-        let before = std::mem::replace(&mut stream.queue_bytes, bytes);
-        self.memory.bytes = self.memory.bytes + bytes - before;
-        self.memory.sync();
-    }
-
-    fn set_taken_bytes(&mut self, key: u64, bytes: usize) {
-        let before = std::mem::replace(&mut self.stream(key).taken_bytes, bytes);
-        self.memory.bytes = self.memory.bytes + bytes - before;
-        self.memory.reservation.resize(self.memory.bytes);
+        let memory = &mut self.stream(key).watcher_memory;
+        memory.resize(memory.bytes() - bytes);
     }
 
     /// The rule that selects a watcher's changes.
@@ -349,7 +320,6 @@ impl State {
 
         let mut wakers = Vec::new();
         let mut hits = std::mem::take(&mut self.hits);
-        let mut has_delivered = false;
         for txn in changes.chunk_by_mut(|a, b| a.revision.main == b.revision.main) {
             let revision = txn[0].revision.main;
             assert!(revision > self.revision, "revision {revision} published after {}", self.revision);
@@ -360,18 +330,12 @@ impl State {
             }
 
             self.revision = revision;
-            if !hits.is_empty() && !std::mem::replace(&mut has_delivered, true) {
-                self.memory.sync();
-            }
             for watcher_hits in hits.chunk_by(|a, b| a.0 == b.0) {
                 let changes = watcher_hits.iter().map(|&(_, n)| &txn[n]);
                 wakers.extend(self.deliver(watcher_hits[0].0, revision, changes));
             }
         }
 
-        if has_delivered {
-            self.memory.sync();
-        }
         self.hits = hits;
         wakers
     }
@@ -450,15 +414,14 @@ impl State {
 
         watcher.quiet = false;
         let (prev_kv, fragment) = (watcher.prev_kv, watcher.fragment);
-        let fits =
-            stream.queue.is_empty() || stream.queue_bytes + bytes <= allowance::queue(self.memory.limit);
-        if fits && bytes <= DELIVERY_BYTES_MAX && self.memory.has_room(stream, bytes) {
+        let (budget, queue_bytes) = (self.holder.budget(), stream.queue_memory.bytes() + bytes);
+        let fits = stream.queue.is_empty() || queue_bytes <= allowance::queue(budget.limit());
+        if fits && bytes <= DELIVERY_BYTES_MAX && stream.has_room(budget, bytes) {
             let mut selected = Vec::with_capacity(count);
             selected.extend(changes.cloned());
             let payload = Payload::Changes { revision, changes: selected };
             stream.queue.push(Delivery { watch_id, prev_kv, fragment, payload });
-            stream.queue_bytes += bytes;
-            self.memory.bytes += bytes;
+            stream.queue_memory.resize(queue_bytes);
         } else {
             stream.fall_behind((key, watch_id), revision, &mut self.synced);
         }
@@ -472,10 +435,10 @@ impl State {
         deliveries.append(&mut stream.queue);
         deliveries.shrink_to_fit();
         (stream.queue, stream.is_stalled) = (deliveries, true);
-        self.set_taken_bytes(key, 0);
-        self.recount_queue(key);
+        stream.taken_memory.resize(0);
+        stream.recount_queue();
 
-        let has_room = self.memory.has_room(&self.streams[&key], 0);
+        let has_room = self.streams[&key].has_room(self.holder.budget(), 0);
         if !has_room {
             self.rewind(key, None);
         }
@@ -498,7 +461,7 @@ impl State {
                 None => stream.queue.push(delivery),
             }
         }
-        self.recount_queue(key);
+        stream.recount_queue();
     }
 
     /// Whether a progress response for the whole stream is queued.
@@ -544,13 +507,13 @@ impl State {
         let payload = Payload::Progress { revision: self.revision };
         let stream = self.stream(key);
         stream.queue.push(Delivery { watch_id, prev_kv: false, fragment: false, payload });
-        stream.queue_bytes += OVERHEAD_BYTES;
-        self.memory.bytes += OVERHEAD_BYTES;
+        stream.queue_memory.resize(stream.queue_memory.bytes() + OVERHEAD_BYTES);
     }
 
     /// Takes the queue of a stream. If it is empty, stores the waker of the stream's task.
     pub(super) fn take_queue(&mut self, key: u64, waker: &Waker) -> Vec<Delivery> {
         let stream = self.stream(key);
+        stream.drop_canceled();
         if stream.queue.is_empty() {
             match &mut stream.waker {
                 Some(kept) => kept.clone_from(waker),
@@ -559,10 +522,9 @@ impl State {
         }
 
         stream.is_stalled = false;
-        let (queue, bytes) = (std::mem::take(&mut stream.queue), std::mem::take(&mut stream.queue_bytes));
-        self.memory.bytes -= bytes;
-        self.set_taken_bytes(key, bytes);
-        queue
+        stream.taken_memory.resize(0);
+        std::mem::swap(&mut stream.taken_memory, &mut stream.queue_memory);
+        std::mem::take(&mut stream.queue)
     }
 
     /// Returns the next work of a stream's task. No round may be running.
@@ -601,7 +563,7 @@ impl State {
     /// changes found, except for watchers that ended during the round.
     pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
         let published = self.revision;
-        self.set_taken_bytes(key, result.bytes());
+        self.stream(key).taken_memory.resize(result.bytes());
         let mut deliveries = Vec::new();
         for advance in result.advances {
             let stream =
@@ -637,6 +599,24 @@ impl Stream {
     /// Whether the id is in use.
     fn has(&self, watch_id: i64) -> bool {
         self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
+    }
+
+    /// Whether the queue may grow by `more` bytes. Stalled streams get only the first half of the budget.
+    fn has_room(&self, budget: &Pool, more: usize) -> bool {
+        let limit = if self.is_stalled { budget.limit() / 2 } else { budget.limit() / 4 * 3 };
+        self.queue_memory.bytes() + more <= STALLED_BYTES_MIN || budget.used() + more <= limit
+    }
+
+    fn recount_queue(&mut self) {
+        self.queue_memory.resize(self.queue.iter().map(Delivery::bytes).sum());
+    }
+
+    fn drop_canceled(&mut self) {
+        if !self.canceled.is_empty() {
+            let canceled = std::mem::take(&mut self.canceled);
+            self.queue.retain(|delivery| !canceled.contains(&delivery.watch_id));
+            self.recount_queue();
+        }
     }
 
     /// Makes a watcher read its changes from `revision` on from the store.

@@ -18,7 +18,7 @@ use trilith_engine::{Reader, Root};
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_wal::Stats;
 
-pub use self::requests::OverQuota;
+pub use self::requests::{OverQuota, WriteLimit};
 use trilith_rpc::activity;
 pub use trilith_rpc::activity::LastCaller;
 use trilith_rpc::credentials::Caller;

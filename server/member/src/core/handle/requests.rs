@@ -23,7 +23,9 @@ use crate::core::inbox::{ConfProposal, QueueFull};
 use crate::core::peers::PeerEvent;
 use crate::core::proposals::Proposal;
 use crate::core::reads::{Need, ReadRequest};
+use crate::core::shared::{Shared, lock};
 use crate::core::transfers::Transfer;
+use crate::core::write_limits::LimitId;
 use crate::core::{alarm, latency, relay};
 use crate::maintenance::install::ReceivedSnapshot;
 use crate::maintenance::pressure::needs_space;
@@ -36,6 +38,20 @@ const SMALL_WRITE_BYTES_MAX: usize = 4 << 10;
 
 /// The rejection of a request that exceeds the quota. It completes once the NOSPACE alarm is raised.
 pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
+
+/// Limits the writes of this member's clients until it is dropped.
+#[derive(Debug)]
+pub struct WriteLimit(Arc<Shared>, LimitId);
+
+impl Drop for WriteLimit {
+    fn drop(&mut self) {
+        let frees_writes = lock(&self.0.write_limits).remove(self.1);
+        if frees_writes {
+            // Wakes the core. One that has stopped has no writes.
+            let _ = self.0.inbox.push(|_| ());
+        }
+    }
+}
 
 /// A proposal that has passed the checks.
 enum Submitted {
@@ -53,6 +69,12 @@ fn encoded(response: CoreResponse) -> Outcome {
 }
 
 impl Handle {
+    /// Admits only this many more writes to the log while the result lives. A large write counts as several. The
+    /// others wait, for about two seconds at most.
+    pub fn limit_writes(&self, writes: usize) -> WriteLimit {
+        WriteLimit(Arc::clone(&self.shared), lock(&self.shared.write_limits).add(writes))
+    }
+
     /// Proposes a command and waits until this member has applied it. Returns the encoded response with its header.
     ///
     /// Pages that the command needs are loaded first. Once in the log, it would delay all later entries. For the
@@ -70,10 +92,12 @@ impl Handle {
         command: &Command,
     ) -> impl Future<Output = Result<Body, Status>> + Send + use<> {
         let (response, runtime) = (self.propose_for_response(command), self.runtime());
+        let memory = Arc::clone(self.pools().budget());
         async move {
             match response.await? {
                 CoreResponse::Deferred(deferred, root) => {
-                    Box::pin(blocking::read(runtime, move || Ok(deferred.into_body(root)?))).await
+                    let measure = move || Ok(deferred.into_body_within(root, Some(&memory))?);
+                    Box::pin(blocking::read(runtime, measure)).await
                 }
                 small => encoded(small).map(Body::from),
             }

@@ -22,6 +22,7 @@ use crate::core::alarm::{self, PendingAlarms};
 use crate::core::forwarded::Forwarded;
 use crate::core::leases::{self, LeaseExpiry};
 use crate::core::proposals::{Announcement, Payload, Proposals, Purpose, Timing, Waiter};
+use crate::core::shared::lock;
 use crate::error::Fatal;
 use crate::responses::ResponseQueue;
 
@@ -56,8 +57,10 @@ impl Proposer {
 
     /// Passes the backlog to raft.
     pub(super) fn submit(&mut self, replica: &mut Replica) -> Result<(), Fatal> {
-        for dropped in self.proposals.submit_backlog(replica.now, &mut replica.node)? {
-            self.fail(replica, dropped, status::PROPOSAL_DROPPED);
+        let Replica { now, node, shared, .. } = replica;
+        let dropped = self.proposals.submit_backlog(*now, node, &mut lock(&shared.write_limits))?;
+        for waiter in dropped {
+            self.fail(replica, waiter, status::PROPOSAL_DROPPED);
         }
         Ok(())
     }

@@ -1,70 +1,32 @@
 //! Runs long or blocking work for callers on threads of the runtime's blocking pool, which have a lower priority than
 //! those that serve connections.
 //!
-//! At most [`READS_MAX`] long reads run at a time, so that they leave processors to the core. Connections take turns.
-//! A response that is read at the pace of a slow client consists of many short reads, so it never holds a slot while
-//! it waits. Scans of the whole store have their own slots. So do reads for a peer's repair, which keep the core's
-//! priority.
+//! Long reads run in slices and take turns. A response that is read at the pace of a slow client consists of many
+//! short reads, so it never holds a slot while it waits. Scans of the whole store have their own slots. So do reads
+//! for a peer's repair, which keep the core's priority.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+mod queue;
 
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-use trilith_disk::time_in_reads;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use trilith_disk::{slice, time_in_reads};
 use trilith_telemetry::metrics::Stopwatch;
 
+use self::queue::ReadQueue;
 use crate::activity::{self, Phase};
 use crate::runtime::Runtime;
 use crate::scope;
 use crate::status::Status;
-use crate::turns::Turns;
 
-/// The maximum number of long reads that run at a time.
-const READS_MAX: usize = 4;
+pub use trilith_disk::slice::spend;
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static SCANS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static INSPECTIONS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static REPAIR_READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_recovery(work));
-
-type Work = Box<dyn FnOnce() + Send>;
-
-/// Long reads that wait for a slot. A thread that has finished one read takes the next itself. If callers waited for
-/// the slots instead, one that is not being polled, such as the watch stream of a stalled client, would keep its slot.
-struct ReadQueue {
-    spawn: fn(&dyn Runtime, Work),
-    slots: Semaphore,
-    waiting: Mutex<Turns<Work>>,
-}
-
-impl ReadQueue {
-    const fn new(spawn: fn(&dyn Runtime, Work)) -> ReadQueue {
-        ReadQueue { spawn, slots: Semaphore::const_new(READS_MAX), waiting: Mutex::new(Turns::new()) }
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Turns<Work>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn push(&'static self, runtime: &dyn Runtime, work: Work) {
-        let mut waiting = self.waiting();
-        let Ok(slot) = self.slots.try_acquire() else {
-            waiting.push(scope::note_queued(), 1, work);
-            return;
-        };
-        drop(waiting);
-        (self.spawn)(runtime, Box::new(move || self.drain(slot, work)));
-    }
-
-    fn drain(&self, slot: SemaphorePermit<'_>, mut work: Work) {
-        loop {
-            work();
-            let mut waiting = self.waiting();
-            // Frees the slot under the lock, so that no read is queued in between.
-            let Some(next) = waiting.pop() else { return drop(slot) };
-            work = next;
-        }
-    }
-}
 
 /// Starts work on a thread that may block. The receiver fails if the work panics, or if the runtime shuts down first.
 pub fn start<T: Send + 'static>(
@@ -85,8 +47,8 @@ pub async fn run<T: Send + 'static>(
     start(runtime, work).await.map_err(Status::internal)?
 }
 
-/// Runs a long read on a thread that may block, once fewer than [`READS_MAX`] others run. Once started it runs to its
-/// end, even if its caller stops waiting.
+/// Runs a long read on a thread that may block. It may pause whenever it reads the store, so it must hold no lock
+/// then. Once its caller stops waiting, those reads fail.
 pub async fn read<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
@@ -94,7 +56,7 @@ pub async fn read<T: Send + 'static>(
     scope::long_read(read_in(&READS, runtime, work)).await
 }
 
-/// Like [`read`], for a scan of the whole store, which would hold a slot of the shorter reads for too long.
+/// Like [`read`], for a scan of the whole store, which would keep a thread from the shorter reads for too long.
 pub async fn scan<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
@@ -124,14 +86,30 @@ async fn read_in<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let ((done, outcome), stopwatch) = (oneshot::channel(), Stopwatch::start());
+    // The caller has left once this future has dropped `presence`.
+    let (connection, presence) = (scope::connection(), Arc::new(()));
+    let caller = Arc::downgrade(&presence);
+
     let unless_cancelled = move || {
-        if !done.is_closed() {
-            let (queued, reads_before) = (stopwatch.elapsed(), time_in_reads());
-            let result = work();
-            drop(done.send((result, queued, time_in_reads() - reads_before)));
+        if done.is_closed() {
+            return;
         }
+        let (queued, reads_before) = (Rc::new(Cell::new(stopwatch.elapsed())), time_in_reads());
+        let waited = Rc::clone(&queued);
+        let may_continue = move || {
+            if caller.strong_count() > 0 {
+                let pause = Stopwatch::start();
+                queue.take_turns(connection);
+                waited.set(waited.get() + pause.elapsed());
+            }
+            caller.strong_count() > 0
+        };
+        let result = slice::run(may_continue, work);
+        drop(done.send((result, queued.get(), time_in_reads() - reads_before)));
     };
-    queue.push(runtime, Box::new(unless_cancelled));
+    if !queue.push(runtime, connection, Box::new(unless_cancelled)) {
+        scope::note_queued();
+    }
 
     let (result, queued, reads) = outcome.await.map_err(Status::internal)?;
     activity::move_time(Phase::Queue, queued);
@@ -150,24 +128,37 @@ pub async fn failpoint(runtime: &dyn Runtime, name: &'static str) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::channel;
+    use std::task::{Context, Waker};
 
+    use super::queue::{CONNECTION_THREADS_MAX, RUNNING_MAX};
     use super::*;
     use crate::runtime::Inline;
+    use crate::scope::Scope;
 
     #[test]
-    fn queued_reads_run_in_order_without_their_callers() {
-        static QUEUE: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
-        let _others = QUEUE.slots.try_acquire_many(READS_MAX as u32 - 1).unwrap();
-        let (sender, finished) = channel();
-        let first = move || {
-            for n in 1..=3 {
-                let sender = sender.clone();
-                QUEUE.push(&Inline, Box::new(move || sender.send(n).unwrap()));
-            }
-            sender.send(0).unwrap();
+    fn endless_reads_take_turns_with_others_and_end_when_their_callers_leave() {
+        static QUEUE: ReadQueue = ReadQueue::new(|_, work| drop(std::thread::spawn(work)));
+        let (sender, started) = channel();
+        let begin = |connection: u64| {
+            let sender = sender.clone();
+            let mut read = Box::pin(read_in(&QUEUE, &Inline, move || {
+                sender.send(connection).unwrap();
+                while spend(slice::SLICE_BYTES) {}
+                Ok(())
+            }));
+            let poll = || read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            assert!(Scope::new(connection).enter(poll).is_pending());
+            read
         };
-        QUEUE.push(&Inline, Box::new(first));
-        assert_eq!(Vec::from_iter(finished.try_iter()), [0, 1, 2, 3]);
-        assert_eq!(QUEUE.slots.available_permits(), 1);
+
+        let greedy = Vec::from_iter((0..25 * RUNNING_MAX).map(|_| begin(1)));
+        assert!(started.iter().take(CONNECTION_THREADS_MAX).all(|connection| connection == 1));
+        let bystander = begin(2);
+        assert_eq!(started.recv(), Ok(2));
+
+        // The channel closes when all reads have ended. Those that had no thread never start.
+        greedy.into_iter().rev().for_each(drop);
+        drop((bystander, sender));
+        assert_eq!(started.iter().count(), 0);
     }
 }

@@ -58,6 +58,11 @@ pub fn note_write() {
     CURRENT.set(Scope { may_pause: false, has_written: true, ..CURRENT.get() });
 }
 
+/// The connection of the current call.
+pub(crate) fn connection() -> u64 {
+    CURRENT.get().connection
+}
+
 /// Notes that the handler waits in a queue, and returns its connection.
 pub(crate) fn note_queued() -> u64 {
     CURRENT.replace(Scope { may_pause: false, ..CURRENT.get() }).connection

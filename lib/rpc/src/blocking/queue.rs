@@ -1,0 +1,176 @@
+//! Schedules long reads: which of them have a thread, and which of those may run.
+//!
+//! A read in progress has a thread, whose stack is its state. It runs only while it has one of a few slots, and offers
+//! that to the others after each slice. Connections take turns for both. No caller takes part in this, since one that
+//! is not being polled, such as the watch stream of a stalled client, would keep its turn.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+
+use crate::runtime::Runtime;
+use crate::turns::Turns;
+
+/// The reads that run at a time. They must leave processors to the core.
+pub(super) const RUNNING_MAX: usize = 4;
+/// The reads in progress, each with a thread and its buffers.
+const THREADS_MAX: usize = 32;
+/// The threads that one connection may have, so that it leaves some to the others.
+pub(super) const CONNECTION_THREADS_MAX: usize = 8;
+
+type Work = Box<dyn FnOnce() + Send>;
+
+pub(super) struct ReadQueue {
+    spawn: fn(&dyn Runtime, Work),
+    state: Mutex<State>,
+}
+
+struct State {
+    /// For each connection: the number of its reads that have or await a thread, and its further reads.
+    connections: BTreeMap<u64, (usize, VecDeque<Work>)>,
+    threads: usize,
+    awaiting_thread: Turns<(u64, Work)>,
+    running: usize,
+    /// Dropping a sender hands a slot to its read.
+    awaiting_slot: Turns<mpsc::Sender<()>>,
+}
+
+impl State {
+    /// Records the end of a read, and admits the next one of its connection.
+    fn finish(&mut self, connection: u64) {
+        let (admitted, backlog) = self.connections.get_mut(&connection).expect("the read was admitted");
+        match backlog.pop_front() {
+            Some(work) => _ = self.awaiting_thread.push(connection, 1, (connection, work)),
+            None if *admitted == 1 => _ = self.connections.remove(&connection),
+            None => *admitted -= 1,
+        }
+    }
+}
+
+impl ReadQueue {
+    pub(super) const fn new(spawn: fn(&dyn Runtime, Work)) -> ReadQueue {
+        let state = State {
+            connections: BTreeMap::new(),
+            threads: 0,
+            awaiting_thread: Turns::new(),
+            running: 0,
+            awaiting_slot: Turns::new(),
+        };
+        ReadQueue { spawn, state: Mutex::new(state) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs a read once it has a thread and a slot. Returns whether it has a thread at once.
+    pub(super) fn push(&'static self, runtime: &dyn Runtime, connection: u64, work: Work) -> bool {
+        let mut state = self.state();
+        let (admitted, backlog) = state.connections.entry(connection).or_default();
+        if *admitted == CONNECTION_THREADS_MAX {
+            backlog.push_back(work);
+            return false;
+        }
+        *admitted += 1;
+        if state.threads == THREADS_MAX {
+            state.awaiting_thread.push(connection, 1, (connection, work));
+            return false;
+        }
+
+        state.threads += 1;
+        drop(state);
+        let thread = Thread { queue: self, connection: Some(connection), has_slot: false };
+        (self.spawn)(runtime, Box::new(move || thread.drain(work)));
+        true
+    }
+
+    /// Lets the reads whose turn it is run first. The calling read must have a slot.
+    pub(super) fn take_turns(&self, connection: u64) {
+        self.release_slot();
+        self.acquire_slot(connection);
+    }
+
+    fn acquire_slot(&self, connection: u64) {
+        let mut state = self.state();
+        if state.running < RUNNING_MAX {
+            state.running += 1;
+            return;
+        }
+        let (sender, granted) = mpsc::channel();
+        state.awaiting_slot.push(connection, 1, sender);
+        drop(state);
+        _ = granted.recv();
+    }
+
+    fn release_slot(&self) {
+        let mut state = self.state();
+        if state.awaiting_slot.pop().is_none() {
+            state.running -= 1;
+        }
+    }
+}
+
+/// A thread's share of the queue. It is returned even if a read panics, or the runtime never starts the thread.
+struct Thread {
+    queue: &'static ReadQueue,
+    /// The connection of its read. None after the last read.
+    connection: Option<u64>,
+    has_slot: bool,
+}
+
+impl Thread {
+    /// Runs a read, and then those that await a thread.
+    fn drain(mut self, work: Work) {
+        let mut next = self.connection.zip(Some(work));
+        while let Some((connection, work)) = next {
+            self.queue.acquire_slot(connection);
+            self.has_slot = true;
+            work();
+            self.has_slot = false;
+            self.queue.release_slot();
+
+            // Gives up the thread under the same lock, so that no read is queued in between.
+            let mut state = self.queue.state();
+            state.finish(connection);
+            next = state.awaiting_thread.pop();
+            self.connection = next.as_ref().map(|(connection, _)| *connection);
+            state.threads -= usize::from(next.is_none());
+        }
+    }
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        if self.has_slot {
+            self.queue.release_slot();
+        }
+        if let Some(connection) = self.connection {
+            let mut state = self.queue.state();
+            state.finish(connection);
+            state.threads -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::Inline;
+
+    #[test]
+    fn queued_reads_run_in_order_without_their_callers() {
+        static QUEUE: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
+        QUEUE.state().threads = THREADS_MAX - 1;
+        let (sender, finished) = mpsc::channel();
+        let first = move || {
+            for n in 1..20 {
+                let sender = sender.clone();
+                QUEUE.push(&Inline, 1, Box::new(move || sender.send(n).unwrap()));
+            }
+            sender.send(0).unwrap();
+        };
+        QUEUE.push(&Inline, 1, Box::new(first));
+        assert!(finished.try_iter().eq(0..20));
+        let state = QUEUE.state();
+        assert_eq!((state.threads, state.running, state.connections.len()), (THREADS_MAX - 1, 0, 0));
+    }
+}

@@ -86,7 +86,7 @@ pub(super) async fn txn_if_created_at(
 ) -> Result<TxnResponse, Status> {
     match kv::txn(handle, if_created_at(key, revision, [success, failure])).await? {
         Body::Whole(response) => decode(&response),
-        // The pairs are few, but may lie behind many deleted keys.
+        // The pairs are few, but the writer may have had no budget left for them.
         parts => decode(&blocking::read(handle.runtime(), move || parts.into_whole()).await?),
     }
 }

@@ -75,8 +75,9 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
         Some(done) => return Ok(done?.into()),
     }
 
-    let request = request.clone();
-    blocking::read(handle.runtime(), move || Ok(list::respond(root, request, header)?)).await
+    let (request, memory) = (request.clone(), Arc::clone(handle.pools().budget()));
+    let respond = move || Ok(list::respond_within(root, request, header, Some(&memory))?);
+    blocking::read(handle.runtime(), respond).await
 }
 
 /// Validates a put and proposes it. The response waits until the put is applied.
@@ -148,7 +149,7 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Bo
         Some(done) => return Ok(count_ranges(&metrics, done?)),
     }
 
-    let request = request.clone();
+    let (request, memory) = (request.clone(), Arc::clone(handle.pools().budget()));
     blocking::read(handle.runtime(), move || {
         let view = root.view().scanning();
         let path = txn::decide(view, &request, &mut { Budget::UNLIMITED })?;
@@ -159,7 +160,7 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Bo
         metrics.count_ops(&Ops { ranges: path.ops(&request).len() as u64, ..Ops::default() });
         let deferred =
             Deferred { request: deferred::Request::Txn(request, path), header, deleted: Vec::new() };
-        Ok(deferred.into_body(root)?)
+        Ok(deferred.into_body_within(root, Some(&memory))?)
     })
     .await
 }
@@ -307,7 +308,7 @@ pub async fn range_stream(handle: &Handle, request: RangeRequest) -> Result<Rang
         chunk_bytes: handle.max_request_bytes(),
         chunk_keys: FIRST_CHUNK_KEYS,
         pairs_left: limit.filter(|_| range::sorted_order(&request).is_none()).unwrap_or(usize::MAX),
-        next: Some(Cursor::default()),
+        next: Some(Cursor::within(Some(handle.pools().budget()))),
         root,
         request,
     })

@@ -94,6 +94,6 @@ async fn hash_history(handle: &Handle, revision: i64) -> Result<Response, Status
     let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().revision_hashes.start_timer();
     let (hash, compact_revision, hash_revision) =
-        blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
+        blocking::scan(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
     Ok(Response::of(&HashKvResponse { header, hash, compact_revision, hash_revision }))
 }

@@ -1,17 +1,24 @@
 //! Range responses that are too large to be built in one piece.
 
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
 use bytes::Bytes;
-use trilith_disk::Disk;
 use trilith_disk::sim::SimDisk;
+use trilith_disk::{Disk, slice};
 use trilith_member::config::Config;
 use trilith_member::service;
-use trilith_proto::etcdserverpb::RangeRequest;
+use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, Response};
+use trilith_state::apply::list;
 use trilith_state::apply::range::{self, Budget, ReadError};
 use trilith_testkit::{Rng, seed};
 
 use crate::harness::TestNode;
-use crate::messages::{put, whole};
+use crate::messages::{decode, get_range, op_put, put, txn, whole};
 
 /// The maximum size of a chunk without its last pair.
 const MAX_CHUNK_BYTES: usize = (256 << 10) + 4096;
@@ -130,10 +137,7 @@ fn a_chunked_range_stays_at_its_initial_revision() {
     while let Some(chunk) = chunks.next() {
         bytes.extend_from_slice(&chunk.unwrap());
     }
-    assert_eq!(
-        crate::messages::decode::<trilith_proto::etcdserverpb::RangeResponse>(Response(bytes.into())),
-        before
-    );
+    assert_eq!(decode::<RangeResponse>(Response(bytes.into())), before);
     assert_ne!(node.range(all).unwrap(), before);
 }
 
@@ -178,4 +182,87 @@ fn a_chunked_range_over_a_damaged_value_ends_with_an_error() {
         error.contains("checksum") && received > 1 << 20 && received < 1_910_000,
         "{received} bytes, then: {error}"
     );
+}
+
+/// Reads a range as a long read does. Also returns its work, in bytes of a slice.
+fn measured(node: &TestNode, request: &RangeRequest, memory: &Arc<Pool>) -> (RangeResponse, usize) {
+    let slices = Rc::new(Cell::new(0));
+    let counter = Rc::clone(&slices);
+    let may_continue = move || counter.replace(counter.get() + 1) < usize::MAX;
+    slice::run(may_continue, || {
+        let body =
+            list::respond_within(node.handle.root(), request.clone(), Default::default(), Some(memory));
+        assert!(memory.used() <= memory.limit() / 2);
+        let response = decode(whole(body.unwrap()));
+        assert_eq!(memory.used(), 0);
+
+        let last = slices.get();
+        let unused = (0..).step_by(1024).find(|_| slice::spend(1024) && slices.get() > last).unwrap();
+        (response, slices.get() * slice::SLICE_BYTES - unused)
+    })
+}
+
+#[test]
+fn sorts_equal_a_stable_sort_with_any_amount_of_memory() {
+    let (mut node, mut rng) = (TestNode::new(), Rng::new(seed(3)));
+    let words = ["", "\0", "a", "nineteen characters", "a word that is longer than a block of 32 bytes"];
+    for _ in 0..30 {
+        let first = rng.below(1500);
+        let puts = (first..first + 100).map(|n| {
+            let value: String = (0..rng.below(6)).map(|_| words[rng.below(5)]).collect();
+            op_put(&(key(n) + &"k".repeat(if n % 97 == 0 { 1100 } else { 0 })), &value)
+        });
+        node.txn(txn(puts.collect(), vec![])).unwrap();
+    }
+
+    let (revision, pools) = (node.revision(), [Pool::new(64 << 10), Pool::new(1 << 30)]);
+    for _ in 0..60 {
+        let (sort_order, sort_target) = (1 + rng.below(2) as i32, rng.below(8).min(4) as i32);
+        let random = RangeRequest { range_end: "l".into(), count_only: false, ..request(&mut rng, revision) };
+        let sorted = RangeRequest { sort_order, sort_target, ..random.clone() };
+        let plain = RangeRequest { sort_order: 0, sort_target: 0, limit: 0, keys_only: false, ..random };
+
+        let mut expected = measured(&node, &plain, &pools[1]).0;
+        expected.kvs.sort_by(|a, b| {
+            let (a, b) = if sorted.sort_order() == SortOrder::Descend { (b, a) } else { (a, b) };
+            match sorted.sort_target() {
+                SortTarget::Key => a.key.cmp(&b.key),
+                SortTarget::Version => a.version.cmp(&b.version),
+                SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+                SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+                SortTarget::Value => a.value.cmp(&b.value),
+            }
+        });
+        expected.more = (1..expected.kvs.len()).contains(&(sorted.limit as usize));
+        expected.kvs.truncate(if expected.more { sorted.limit as usize } else { usize::MAX });
+        expected.kvs.iter_mut().filter(|_| sorted.keys_only).for_each(|pair| pair.value.clear());
+        for pool in &pools {
+            assert!(measured(&node, &sorted, pool).0 == expected, "{sorted:?} in {} bytes", pool.limit());
+        }
+    }
+}
+
+#[test]
+fn a_sort_reads_no_more_than_it_needs() {
+    let (mut node, mut rng) = (TestNode::new(), Rng::new(4));
+    for first in (0..3000).step_by(100) {
+        let puts = (first..first + 100).map(|n| op_put(&key(n), &format!("{:01000}", rng.below(1 << 30))));
+        node.txn(txn(puts.collect(), vec![])).unwrap();
+    }
+    let cost = |target: SortTarget, limit, memory| {
+        let (sort_target, sort_order) = (target.into(), SortOrder::Descend.into());
+        let request = RangeRequest { sort_target, sort_order, limit, keys_only: true, ..get_range("k", "l") };
+        measured(&node, &request, &Pool::new(memory)).1
+    };
+
+    let values_once = cost(SortTarget::Value, 1, 1 << 30);
+    // A value that comes from the disk counts 16 KiB more.
+    assert!((3000 * 1000..3000 * 20_000).contains(&values_once), "{values_once}");
+    assert!(cost(SortTarget::Value, 0, 1 << 30) < values_once * 3 / 2);
+    assert!(cost(SortTarget::Value, 0, 256 << 10) > values_once * 3, "little memory takes several passes");
+    assert!(cost(SortTarget::Mod, 0, 1 << 30) < values_once / 3);
+
+    // The first count sums the dirty nodes.
+    cost(SortTarget::Key, 1, 1 << 30);
+    assert!(cost(SortTarget::Key, 1, 1 << 30) < 10 * 4096);
 }

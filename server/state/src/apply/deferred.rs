@@ -4,9 +4,12 @@
 //! ranges from a root, at the position of each operation, and the writer never touches them. It gives up on a
 //! response above 1 MiB, and only counts what each operation deleted.
 
+use std::sync::Arc;
+
 use trilith_engine::{Revision, Root};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest};
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, RangeSize, put_bool, put_int64, put_message};
 
 use super::chunked;
@@ -50,8 +53,13 @@ impl Deferred {
 
     /// Measures the response. `root` must have the request, and no later compaction. Blocks for as long as that takes.
     pub fn into_body(self, root: Root) -> Result<Body, TxnError> {
+        self.into_body_within(root, None)
+    }
+
+    /// Like [`Deferred::into_body`], and charges sorts to `memory`.
+    pub fn into_body_within(self, root: Root, memory: Option<&Arc<Pool>>) -> Result<Body, TxnError> {
         let next = Revision { main: self.header.revision + 1, sub: 0 };
-        let mut replay = Replay { root, next, deleted: self.deleted.into_iter() };
+        let mut replay = Replay { root, next, deleted: self.deleted.into_iter(), memory: memory.cloned() };
         let outline = match &self.request {
             Request::Delete(delete) => replay.delete(delete, self.header)?,
             Request::Txn(txn, path) => {
@@ -71,6 +79,7 @@ struct Replay {
     /// The revision of the next change.
     next: Revision,
     deleted: std::vec::IntoIter<i64>,
+    memory: Option<Arc<Pool>>,
 }
 
 impl Replay {
@@ -93,7 +102,7 @@ impl Replay {
             let (field, response) = match &op.request {
                 Some(Op::RequestRange(range)) => {
                     let (root, header) = (self.root.before(self.next), self.header(Default::default()));
-                    (OP_RANGE, list::outline(root, range.clone(), header)?.0)
+                    (OP_RANGE, list::outline(root, range.clone(), header, self.memory.as_ref())?.0)
                 }
                 Some(Op::RequestPut(put)) => (OP_PUT, self.put(put)?),
                 Some(Op::RequestDeleteRange(delete)) => (OP_DELETE, self.delete(delete, Default::default())?),
@@ -119,7 +128,7 @@ impl Replay {
         let mut response = self.begin(ResponseHeader::default());
         if request.prev_kv {
             let range = RangeRequest { key: request.key.clone(), ..Default::default() };
-            list::put_pairs(&mut response, self.root.before(before), range, PUT_PREV_KV)?;
+            list::put_pairs(&mut response, self.root.before(before), range, PUT_PREV_KV, None)?;
         }
         Ok(response)
     }
@@ -135,7 +144,7 @@ impl Replay {
         if request.prev_kv {
             let (key, range_end) = (request.key.clone(), request.range_end.clone());
             let range = RangeRequest { key, range_end, ..Default::default() };
-            list::put_pairs(&mut response, self.root.before(before), range, DELETE_PREV_KVS)?;
+            list::put_pairs(&mut response, self.root.before(before), range, DELETE_PREV_KVS, None)?;
         }
         Ok(response)
     }

@@ -4,12 +4,15 @@
 //! root. A response above 1 MiB is then [`chunked`](super::chunked). Memory holds a few chunks at a time, and for a
 //! sorted range one batch of pairs.
 
+use std::sync::Arc;
+
 use trilith_engine::Root;
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, RangeSize, Response, put_message};
 
 use super::chunked::{Chunk, Extent, Outline, Source};
-use super::range::{self, Budget, Cursor, FIELD_HEADER, FIELD_KVS, ReadError, Totals};
+use super::range::{Budget, Cursor, FIELD_HEADER, FIELD_KVS, ReadError, Totals};
 
 /// Bytes reserved for a pair whose length is not known.
 const PAIR_BYTES: usize = 4 << 10;
@@ -20,18 +23,17 @@ pub use respond as answer;
 /// Reads a range: in one piece if the response is small enough, otherwise in chunks. Blocks for as long as reading
 /// takes.
 pub fn respond(root: Root, request: RangeRequest, header: ResponseHeader) -> Result<Body, ReadError> {
-    // Measuring a sorted range sorts it, so a small one is cheaper to attempt.
-    if range::sorted_order(&request).is_some() {
-        let whole = Response::try_build(PAIR_BYTES, |buf| {
-            range::range(root.view().scanning(), &request, header, &mut { Budget::UNCHUNKED }, buf)
-        });
-        match whole {
-            Err(ReadError::OverBudget) => {}
-            done => return done.map(Body::Whole),
-        }
-    }
+    respond_within(root, request, header, None)
+}
 
-    let (outline, size) = outline(root, request, header)?;
+/// Like [`respond`], and charges a sort to `memory`.
+pub fn respond_within(
+    root: Root,
+    request: RangeRequest,
+    header: ResponseHeader,
+    memory: Option<&Arc<Pool>>,
+) -> Result<Body, ReadError> {
+    let (outline, size) = outline(root, request, header, memory)?;
     if outline.unsent() > Budget::UNCHUNKED.left() as u64 {
         return Ok(outline.into_body(size)?);
     }
@@ -43,27 +45,29 @@ pub(super) fn outline(
     root: Root,
     request: RangeRequest,
     header: ResponseHeader,
+    memory: Option<&Arc<Pool>>,
 ) -> Result<(Outline<StoredPairs>, RangeSize), ReadError> {
     let mut outline = Outline::new(|buf| put_message(buf, FIELD_HEADER, &header));
-    let (pairs, totals) = put_pairs(&mut outline, root, request, FIELD_KVS)?;
+    let (pairs, totals) = put_pairs(&mut outline, root, request, FIELD_KVS, memory)?;
     outline.put(|buf| totals.put(buf));
     Ok((outline, RangeSize { pairs, count: totals.count }))
 }
 
-/// Measures the pairs of a range, and appends them as a repeated field. In key order, that reads only the index.
+/// Measures the pairs of a range, and appends them as a repeated field. Only a sort by value reads values for that.
 /// Returns their number and the range's totals.
 pub(super) fn put_pairs(
     outline: &mut Outline<StoredPairs>,
     root: Root,
     request: RangeRequest,
     field: u32,
+    memory: Option<&Arc<Pool>>,
 ) -> Result<(usize, Totals), ReadError> {
-    let mut extent = Extent::default();
-    let totals = range::scan(root.view().scanning(), &request, &mut { Budget::UNLIMITED }, |pair, _| {
+    let (mut extent, mut cursor) = (Extent::default(), Cursor::within(memory));
+    let totals = cursor.scan(root.view().scanning(), &request, &mut { Budget::UNLIMITED }, |pair, _| {
         pair.field_len(&request, field).map(|len| extent.count(len))
     })?;
 
-    let cursor = Cursor::repeating(extent.items, totals);
+    let cursor = cursor.rewound(extent.items, totals);
     outline.put_stored(StoredPairs { root, request, field, cursor }, extent);
     Ok((extent.items, totals))
 }

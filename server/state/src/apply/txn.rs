@@ -4,7 +4,7 @@
 //! before the transaction. Then the branches taken are validated as a whole. Then they are executed, and from there on
 //! only a failure of the disk can stop them. A read-only transaction runs the same steps on a published root.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use trilith_engine::{KeyRange, StoreError, TreeId, Txn, View};
 use trilith_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
@@ -200,18 +200,18 @@ fn holds(view: View<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool,
     let by_value = compare.target == CompareTarget::Value as i32;
     let mut any = false;
 
-    let mut keys = view.keys(key_range(&compare.key, &compare.range_end), 0)?;
+    let (mut keys, mut pairs) = (view.keys(key_range(&compare.key, &compare.range_end), 0)?, view.pairs());
     while let Some(meta) = budget.next(&mut keys)? {
         any = true;
         let numbers = [meta.version, meta.create_revision, meta.modified.main, meta.lease];
         let ordering = if by_value {
-            let stored = view.kv(meta.modified)?;
+            let stored = pairs.get(&meta)?;
             budget.spend(stored.len())?;
             let expected = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value.as_ref(),
                 _ => &[],
             };
-            range::stored_value(Bytes::copy_from_slice(&stored))?.as_ref().cmp(expected)
+            stored[range::value_field(&stored)?.1].cmp(expected)
         } else {
             compare_number(compare, numbers)
         };

@@ -5,12 +5,15 @@
 //! before.
 //!
 //! A [`Cursor`] finds the pairs for every use: to encode a response at once, to measure it, or to encode it in chunks.
-//! `count_only`, and `keys_only` in key order, never touch values.
+//! `count_only`, and `keys_only` unless it sorts by value, never touch values.
 //!
 //! Each page of a list reports how many keys follow. At an old revision the index has no sum for that, so the store
 //! remembers the counts of the latest pages, and the next page subtracts its own keys.
 
+mod rank;
 pub mod sorted;
+
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -19,12 +22,13 @@ use trilith_engine::{KeyMeta, KeyRange, Keys, Pairs, Revision, StoreError, View}
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_proto::mvccpb;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{
     embedded_len, put_bool, put_embedded, put_embedded_parts, put_int64, put_message,
 };
 use trilith_rpc::status::Status;
 
-use self::sorted::Sorted;
+use self::sorted::{Sorted, SortedPair};
 use crate::cold::ReadFailure;
 
 pub(super) const FIELD_HEADER: u32 = 1;
@@ -66,7 +70,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Returns the next key. The deleted keys before it cost work too, and there may be millions.
+    /// Returns the next key. Passing the deleted keys before it costs work too.
     #[inline]
     pub(super) fn next<'v>(&mut self, keys: &mut Keys<'v>) -> Result<Option<KeyMeta<'v>>, ReadError> {
         self.with_steps(|steps| keys.next_within(steps))
@@ -202,7 +206,8 @@ pub fn range(
     buf: &mut BytesMut,
 ) -> Result<(), ReadError> {
     put_message(buf, FIELD_HEADER, &header);
-    scan(view, request, budget, |pair, budget| pair.put(request, FIELD_KVS, budget, buf))?.put(buf);
+    let mut cursor = Cursor::default();
+    cursor.scan(view, request, budget, |pair, budget| pair.put(request, FIELD_KVS, budget, buf))?.put(buf);
     Ok(())
 }
 
@@ -240,7 +245,7 @@ pub fn sorted_order(request: &RangeRequest) -> Option<SortOrder> {
     }
 }
 
-/// The number of keys left in an iterator. At the current revision the index knows it; otherwise the keys are counted.
+/// The number of keys left in an iterator.
 fn count_rest(keys: Keys<'_>, budget: &mut Budget) -> Result<usize, ReadError> {
     let count = budget.with_steps(|steps| keys.remaining_within(steps))?.ok_or(ReadError::OverBudget)?;
     Ok(count as usize)
@@ -262,36 +267,42 @@ impl Totals {
     }
 }
 
-/// Hands all pairs of a response to `each`, in their order.
-pub(super) fn scan<'v>(
-    view: View<'v>,
-    request: &RangeRequest,
-    budget: &mut Budget,
-    mut each: impl FnMut(Pair<'_, 'v>, &mut Budget) -> Result<(), ReadError>,
-) -> Result<Totals, ReadError> {
-    let mut cursor = Cursor::default();
-    let end = cursor.advance(view, request, budget, |pair, budget| each(pair, budget).map(|()| true))?;
-    Ok(end.expect("a cursor pauses only at a declined pair"))
-}
-
 /// A position among the pairs of a response, by default the first. All calls must get the same root and request.
 #[derive(Debug, Default)]
 pub struct Cursor {
-    /// In key order: the key of the declined pair, and the numbers of keys and of matching pairs before it.
+    /// In either key order: the key of the declined pair, and the numbers of keys and of matching pairs before it.
     key: Option<Bytes>,
     visited: usize,
     taken: usize,
-    /// In another order: the declined pair, and those after it. Sorted on first use, since a transaction may sort many
-    /// ranges.
-    sorted: Option<Box<(Revision, Sorted)>>,
+    /// In another order: the declined pair, and those after it. Sorted on first use.
+    sorted: Option<Sorted>,
+    memory: Option<Arc<Pool>>,
     /// The number of pairs and the totals, if an earlier scan has found them.
     known: Option<(usize, Totals)>,
 }
 
 impl Cursor {
-    /// Repeats a scan with this result, without visiting the keys after the last pair again.
-    pub(super) fn repeating(pairs: usize, totals: Totals) -> Cursor {
-        Cursor { known: Some((pairs, totals)), ..Cursor::default() }
+    /// The first position. A sort is charged to `memory`. Without that, it has only the view's scratch memory.
+    pub fn within(memory: Option<&Arc<Pool>>) -> Cursor {
+        Cursor { memory: memory.cloned(), ..Cursor::default() }
+    }
+
+    /// Hands all pairs of a response to `each`, in their order.
+    pub(super) fn scan<'v>(
+        &mut self,
+        view: View<'v>,
+        request: &RangeRequest,
+        budget: &mut Budget,
+        mut each: impl FnMut(Pair<'_, 'v>, &mut Budget) -> Result<(), ReadError>,
+    ) -> Result<Totals, ReadError> {
+        let end = self.advance(view, request, budget, |pair, budget| each(pair, budget).map(|()| true))?;
+        Ok(end.expect("a cursor pauses only at a declined pair"))
+    }
+
+    /// Repeats a scan with this result. It visits no key after the last pair, and sorts again only if memory is short.
+    pub(super) fn rewound(self, pairs: usize, totals: Totals) -> Cursor {
+        let sorted = self.sorted.and_then(|sorted| sorted.rewound(pairs));
+        Cursor { known: Some((pairs, totals)), sorted, memory: self.memory, ..Cursor::default() }
     }
 
     /// Appends the next pairs to `kvs`, until there are `pairs_max` of them or it has reached `bytes_max`. Returns
@@ -327,23 +338,20 @@ impl Cursor {
             let keys = view.keys(bounds_from(request, &request.key), request.revision)?;
             return Ok(Some(Totals { more: false, count: count_rest(keys, budget)? }));
         }
-        if sorted_order(request).is_none() {
+        if request.sort_target() == SortTarget::Key {
             return self.advance_by_key(view, request, budget, each);
         }
 
-        let (mut next, mut sorted) = match self.sorted.take() {
-            Some(paused) => (Some(paused.0), paused.1),
-            None => {
-                let mut sorted = Sorted::new(view, request, budget)?;
-                (sorted.next(view, request, budget)?, sorted)
-            }
+        let sorted = match &mut self.sorted {
+            Some(sorted) => sorted,
+            none => none.insert(Sorted::within(view, request, budget, self.memory.as_ref())?),
         };
-        while let Some(modified) = next {
-            if !each(Pair::Sorted(view, modified), budget)? {
-                self.sorted = Some(Box::new((modified, sorted)));
+        let mut pairs = view.pairs();
+        while let Some(pair) = sorted.peek(view, request, budget)? {
+            if !each(Pair::Sorted(&mut pairs, pair), budget)? {
                 return Ok(None);
             }
-            next = sorted.next(view, request, budget)?;
+            sorted.consume();
         }
         Ok(Some(Totals { more: sorted.more, count: sorted.count }))
     }
@@ -357,9 +365,7 @@ impl Cursor {
     ) -> Result<Option<Totals>, ReadError> {
         let (limit, filtered) =
             (self.known.map_or(limit_of(request), |(pairs, _)| pairs), has_filters(request));
-        let start = self.key.take();
-        let mut keys =
-            view.keys(bounds_from(request, start.as_ref().unwrap_or(&request.key)), request.revision)?;
+        let mut keys = keys_from(view, request, self.key.take().as_deref())?;
         let mut pairs = view.pairs();
         let end = |more, count| Ok(Some(Totals { more, count }));
 
@@ -396,6 +402,20 @@ impl Cursor {
     }
 }
 
+/// The keys of the request's interval in its direction, from `first` on.
+#[inline]
+fn keys_from<'v>(
+    view: View<'v>,
+    request: &RangeRequest,
+    first: Option<&[u8]>,
+) -> Result<Keys<'v>, StoreError> {
+    if request.sort_order() != SortOrder::Descend {
+        return view.keys(bounds_from(request, first.unwrap_or(&request.key)), request.revision);
+    }
+    let (all, end) = (bounds_from(request, &request.key), first.map(|first| [first, &[0]].concat()));
+    view.keys_descending(KeyRange { end: end.as_deref().or(all.end), ..all }, request.revision)
+}
+
 fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(meta.modified.main, request.min_mod_revision, request.max_mod_revision)
@@ -406,8 +426,8 @@ fn passes_filters(request: &RangeRequest, meta: &KeyMeta<'_>) -> bool {
 pub(super) enum Pair<'p, 'v> {
     /// In key order, its entry of the index is known.
     Indexed(&'p mut Pairs<'v>, &'p KeyMeta<'v>),
-    /// In another order, only its revision is.
-    Sorted(View<'v>, Revision),
+    /// In another order, what the sort has kept of that entry is.
+    Sorted(&'p mut Pairs<'v>, &'p SortedPair),
 }
 
 impl Pair<'_, '_> {
@@ -427,7 +447,10 @@ impl Pair<'_, '_> {
                 return Ok(());
             }
             Pair::Indexed(pairs, meta) => pairs.get(meta)?,
-            Pair::Sorted(view, modified) => view.kv(modified)?,
+            Pair::Sorted(pairs, pair) if pair.encoded.is_empty() => pairs.at(pair.modified)?,
+            Pair::Sorted(_, pair) => {
+                return budget.spend(pair.encoded.len()).map(|()| put_embedded(buf, field, &pair.encoded));
+            }
         };
 
         budget.spend(stored.len())?;
@@ -446,10 +469,7 @@ impl Pair<'_, '_> {
         let len = match self {
             Pair::Indexed(_, meta) if request.keys_only => meta.key_only_len(),
             Pair::Indexed(pairs, meta) => pairs.len_of(meta)?,
-            Pair::Sorted(view, modified) if request.keys_only => {
-                without_value(request, &view.kv(modified)?)?.map(<[u8]>::len).iter().sum()
-            }
-            Pair::Sorted(view, modified) => view.kv_len(modified)?,
+            Pair::Sorted(_, pair) => pair.len as usize,
         };
         Ok(embedded_len(field, len))
     }
@@ -457,8 +477,12 @@ impl Pair<'_, '_> {
     /// Like [`Pair::field_len`], if the index tells it.
     #[inline]
     pub(super) fn indexed_len(&self, request: &RangeRequest, field: u32) -> Option<usize> {
-        let Pair::Indexed(_, meta) = self else { return None };
-        Some(embedded_len(field, if request.keys_only { meta.key_only_len() } else { meta.pair_len()? }))
+        let len = match self {
+            Pair::Indexed(_, meta) if request.keys_only => meta.key_only_len(),
+            Pair::Indexed(_, meta) => meta.pair_len()?,
+            Pair::Sorted(_, pair) => pair.len as usize,
+        };
+        Some(embedded_len(field, len))
     }
 }
 
@@ -490,7 +514,7 @@ pub fn put_sorted_pair(
     buf: &mut BytesMut,
 ) -> Result<usize, ReadError> {
     let mut budget = Budget::UNLIMITED;
-    Pair::Sorted(view, modified).put(request, FIELD_KVS, &mut budget, buf)?;
+    Pair::Sorted(&mut view.pairs(), &SortedPair::at(modified)).put(request, FIELD_KVS, &mut budget, buf)?;
     Ok(Budget::UNLIMITED.0 - budget.0)
 }
 

@@ -1,34 +1,55 @@
 //! Finds the pairs of a range in an order other than that of the keys.
 //!
-//! Each pass over the interval selects the next batch of pairs, so memory is bounded however many keys there are. A
-//! batch takes a thirty-second of the memory budget. With a usual budget, one pass suffices for millions of keys.
+//! A pass over the interval selects the next batch of pairs. While the memory budget has room, the batch grows, and
+//! one pass suffices. A batch has the lengths of its pairs and all that a `keys_only` response needs, but no values.
 
 use std::cmp::Ordering;
+use std::ops::Range;
+use std::sync::Arc;
 
-use trilith_engine::{KeyMeta, Revision, StoreError, View};
+use prost::Message;
+use trilith_engine::{KeyMeta, Pairs, Revision, View};
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::blocking;
+use trilith_rpc::pool::{Pool, Reservation};
 
+use super::rank::Rank;
 use super::{
-    Budget, ReadError, has_explicit_sort, has_filters, key_range, limit_of, passes_filters, value_field,
+    Budget, ReadError, count_rest, has_explicit_sort, has_filters, key_only, key_range, limit_of,
+    passes_filters, value_field,
 };
 
-/// A pass collects at least this many pairs beyond its batch before it sorts and drops the surplus.
-const SURPLUS_PAIRS_MIN: usize = 256;
+/// A pass collects at least this many pairs beyond its limit before it sorts and drops the surplus.
+const SURPLUS_PAIRS_MIN: usize = 64;
+/// A batch keeps the `keys_only` form of a pair up to this length. A longer one is read again.
+const KEY_ONLY_BYTES_MAX: usize = 1024;
+/// The memory of a batch is charged in steps of this size. A batch may always take one.
+const CHARGE_BYTES: usize = 32 << 10;
+/// The cost of a comparison, in bytes of a slice.
+const COMPARISON_BYTES: usize = 16;
 
-#[derive(Debug, Clone, Copy)]
-struct SortedPair {
-    /// The sort key. For values it holds only their first 16 bytes.
-    rank: u128,
-    main: i64,
-    sub: u32,
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SortedPair {
+    rank: Rank,
     /// Its position in key order, which decides between equal pairs, in a descending sort too.
     position: u32,
+    /// Its length in the response, in bytes.
+    pub(super) len: u32,
+    pub(super) modified: Revision,
+    /// The pair as the response has it. Empty if it must be read from the store.
+    pub(super) encoded: Box<[u8]>,
 }
 
 impl SortedPair {
-    fn modified(&self) -> Revision {
-        Revision { main: self.main, sub: self.sub.into() }
+    /// A pair of which only the revision is known.
+    pub(super) fn at(modified: Revision) -> SortedPair {
+        SortedPair { modified, ..SortedPair::default() }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        size_of::<SortedPair>() + self.encoded.len().next_multiple_of(16)
     }
 }
 
@@ -41,22 +62,29 @@ pub struct Sorted {
     pub count: usize,
     /// The pairs that have not been returned.
     pub left: usize,
-    batch: std::vec::IntoIter<SortedPair>,
-    last: Option<SortedPair>,
+    batch: Arc<Batch>,
+    /// The pairs of the batch that have been returned.
+    taken: usize,
+    memory: Option<Arc<Pool>>,
 }
 
 impl Sorted {
     /// Counts the matching pairs and selects the first batch, in one pass over the interval.
     pub fn new(view: View<'_>, request: &RangeRequest, budget: &mut Budget) -> Result<Sorted, ReadError> {
+        Sorted::within(view, request, budget, None)
+    }
+
+    /// Like [`Sorted::new`], with batches that are charged to `memory`, and as large as it allows.
+    pub(super) fn within(
+        view: View<'_>,
+        request: &RangeRequest,
+        budget: &mut Budget,
+        memory: Option<&Arc<Pool>>,
+    ) -> Result<Sorted, ReadError> {
         let limit = limit_of(request);
-        let pass = Sorter { view, request }.pass(None, limit, budget)?;
-        Ok(Sorted {
-            more: pass.matching > limit,
-            count: pass.count,
-            left: pass.matching.min(limit),
-            batch: pass.batch.into_iter(),
-            last: None,
-        })
+        let batch = Arc::new(Sorter::new(view, request, budget, memory).pass(None, limit)?);
+        let (more, left) = (batch.matching > limit, batch.matching.min(limit));
+        Ok(Sorted { more, count: batch.count, left, batch, taken: 0, memory: memory.cloned() })
     }
 
     /// Returns the revision of the next pair.
@@ -66,147 +94,237 @@ impl Sorted {
         request: &RangeRequest,
         budget: &mut Budget,
     ) -> Result<Option<Revision>, ReadError> {
-        if self.left == 0 {
-            return Ok(None);
-        }
+        let next = self.peek(view, request, budget)?.map(|pair| pair.modified);
+        Ok(next.inspect(|_| self.consume()))
+    }
 
-        if self.batch.len() == 0 {
-            // Frees the old batch before the next one is allocated.
-            self.batch = Default::default();
-            self.batch = Sorter { view, request }.pass(self.last, self.left, budget)?.batch.into_iter();
-        }
+    /// Returns the next pair, without moving past it.
+    pub(super) fn peek(
+        &mut self,
+        view: View<'_>,
+        request: &RangeRequest,
+        budget: &mut Budget,
+    ) -> Result<Option<&SortedPair>, ReadError> {
+        if self.left > 0 && self.taken == self.batch.pairs.len() {
+            // Frees the rest of the old batch before the next one is allocated.
+            let pairs = Vec::from_iter(self.batch.pairs.last().cloned());
+            (self.taken, self.batch) = (pairs.len(), Arc::new(Batch { pairs, ..Batch::default() }));
 
-        self.left -= 1;
-        self.last = self.batch.next();
-        Ok(self.last.map(|pair| pair.modified()))
+            let sorter = Sorter::new(view, request, budget, self.memory.as_ref());
+            (self.taken, self.batch) = (0, Arc::new(sorter.pass(self.batch.pairs.last(), self.left)?));
+        }
+        Ok(self.batch.pairs.get(self.taken).filter(|_| self.left > 0))
+    }
+
+    /// Moves past the pair that [`Sorted::peek`] has returned.
+    pub(super) fn consume(&mut self) {
+        (self.taken, self.left) = (self.taken + 1, self.left - 1);
+    }
+
+    /// Starts over after all `pairs`. None unless they fit into one batch, and there is room to keep that: a
+    /// transaction may sort many ranges before it sends the first.
+    pub(super) fn rewound(self, pairs: usize) -> Option<Sorted> {
+        let has_room = self.memory.as_ref().is_some_and(|memory| spare_bytes(memory) > 0);
+        (has_room && self.taken == pairs).then_some(Sorted { taken: 0, left: pairs, ..self })
     }
 }
 
+/// A client that does not read keeps its batch, so batches grow only within the first half of the budget.
+fn spare_bytes(memory: &Pool) -> usize {
+    (memory.limit() / 2).saturating_sub(memory.used())
+}
+
 /// The result of one pass over the interval.
-struct Pass {
-    batch: Vec<SortedPair>,
+#[derive(Debug, Default)]
+struct Batch {
+    pairs: Vec<SortedPair>,
     /// The number of pairs that pass the filters.
     matching: usize,
     /// The number of keys in the interval.
     count: usize,
+    charge: Option<Reservation>,
 }
 
-struct Sorter<'s> {
-    view: View<'s>,
+/// The exact place of a pair in the order: its number or its whole value, and its position.
+struct Place<V>(Rank, V, u32);
+
+struct Sorter<'s, 'v> {
+    view: View<'v>,
+    stored: Pairs<'v>,
     request: &'s RangeRequest,
+    by_value: bool,
+    descending: bool,
+    budget: &'s mut Budget,
+    memory: Option<&'s Arc<Pool>>,
 }
 
-impl Sorter<'_> {
+impl<'s, 'v> Sorter<'s, 'v> {
+    fn new(
+        view: View<'v>,
+        request: &'s RangeRequest,
+        budget: &'s mut Budget,
+        memory: Option<&'s Arc<Pool>>,
+    ) -> Self {
+        let by_value = request.sort_target() == SortTarget::Value;
+        let descending = request.sort_order() == SortOrder::Descend;
+        Sorter { view, stored: view.pairs(), request, by_value, descending, budget, memory }
+    }
+
     /// Selects the first pairs after `last`: `wanted` of them, or as many as fit into memory.
     ///
     /// Without a real sort or filters, only `limit + 1` keys are considered, as in etcd: a sort target without an
     /// order then sorts the first keys, not all of them.
-    fn pass(&self, last: Option<SortedPair>, wanted: usize, budget: &mut Budget) -> Result<Pass, ReadError> {
+    fn pass(mut self, last: Option<&SortedPair>, wanted: usize) -> Result<Batch, ReadError> {
         let request = self.request;
         let sorts_all = has_explicit_sort(request) || has_filters(request);
         let considered = if sorts_all { usize::MAX } else { limit_of(request).saturating_add(1) };
-        let batch_max = wanted.min(self.view.scratch_bytes() / size_of::<SortedPair>()).max(1);
-        let collected_max = batch_max + (batch_max / 2).max(SURPLUS_PAIRS_MIN);
+        let collected_max = wanted.saturating_add(wanted.max(SURPLUS_PAIRS_MIN));
+        let last = last.map(|last| self.place(last)).transpose()?;
 
-        let mut pass = Pass { batch: Vec::new(), matching: 0, count: 0 };
-        // Once the batch has been full, later pairs cannot be part of it.
-        let mut cutoff = None;
+        let mut batch = Batch { charge: self.memory.map(|memory| memory.charge(0)), ..Batch::default() };
+        // Once the batch has dropped pairs, those after its `cutoff` cannot be part of it.
+        let (mut cutoff, mut pivot, mut bytes) = (None::<Place<Vec<u8>>>, None, 0);
         let mut keys = self.view.keys(key_range(&request.key, &request.range_end), request.revision)?;
-        while let Some(meta) = budget.next(&mut keys)? {
-            pass.count += 1;
-            if pass.count > considered || !passes_filters(request, &meta) {
+        while batch.count < considered
+            && let Some(meta) = self.budget.next(&mut keys)?
+        {
+            batch.count += 1;
+            if !passes_filters(request, &meta) {
+                continue;
+            }
+            batch.matching += 1;
+
+            let stored = if self.by_value { self.stored.get(&meta)? } else { Default::default() };
+            let (value, position) = (self.value(&stored)?, batch.count as u32);
+            let place = Place(self.number(&meta, position), value, position);
+            if last.as_ref().is_some_and(|last| self.compare(&place, last).is_le())
+                || cutoff.as_ref().is_some_and(|cutoff| self.compare(&place, cutoff).is_gt())
+            {
                 continue;
             }
 
-            pass.matching += 1;
-            let pair = self.pair(&meta, pass.count as u32, budget)?;
-            if !self.precedes(last.as_ref(), Some(&pair))? || !self.precedes(Some(&pair), cutoff.as_ref())? {
-                continue;
-            }
+            let pivot = pivot.get_or_insert_with(|| value.to_vec());
+            let rank = if self.by_value { Rank::of_value(value, pivot) } else { place.0 };
+            let pair = SortedPair { rank, position, ..self.pair(&meta)? };
+            bytes += pair.memory_bytes();
+            batch.pairs.push(pair);
 
-            pass.batch.push(pair);
-            if pass.batch.len() == collected_max {
-                self.sort(&mut pass.batch)?;
-                pass.batch.truncate(batch_max);
-                cutoff = pass.batch.last().copied();
+            if batch.pairs.len() == collected_max || !self.grow(&mut batch, bytes) {
+                let kept = wanted.min(batch.pairs.len() - batch.pairs.len() / 3);
+                bytes = self.keep_first(&mut batch.pairs, kept)?;
+                cutoff = Some(self.place(&batch.pairs[kept - 1])?);
             }
         }
+        batch.count += count_rest(keys, self.budget)?;
 
-        self.sort(&mut pass.batch)?;
-        pass.batch.truncate(batch_max);
-        pass.batch.shrink_to_fit();
-        Ok(pass)
+        bytes = self.keep_first(&mut batch.pairs, wanted)?;
+        batch.pairs.shrink_to_fit();
+        if let Some(charge) = &mut batch.charge {
+            charge.resize(bytes);
+        }
+        Ok(batch)
     }
 
-    fn pair(&self, meta: &KeyMeta<'_>, position: u32, budget: &mut Budget) -> Result<SortedPair, ReadError> {
-        // None of these numbers is negative, so the casts keep their order.
-        let rank = match self.request.sort_target() {
-            SortTarget::Key => position.into(),
-            SortTarget::Version => meta.version as u128,
-            SortTarget::Create => meta.create_revision as u128,
-            SortTarget::Mod => meta.modified.main as u128,
-            SortTarget::Value => {
-                let stored = self.view.pair(meta)?;
-                budget.spend(stored.len())?;
-                let (_, value) = value_field(&stored)?;
-                let mut first = [0; 16];
-                let len = value.len().min(first.len());
-                first[..len].copy_from_slice(&stored[value.start..value.start + len]);
-                u128::from_be_bytes(first)
-            }
+    /// Charges the memory of a batch. Returns false if it must not grow to this size.
+    fn grow(&self, batch: &mut Batch, bytes: usize) -> bool {
+        let (Some(memory), Some(charge)) = (self.memory, &mut batch.charge) else {
+            return bytes <= self.view.scratch_bytes().max(CHARGE_BYTES);
         };
-        Ok(SortedPair { rank, main: meta.modified.main, sub: meta.modified.sub as u32, position })
-    }
 
-    /// Whether `a` comes before `b`. True if either is missing.
-    fn precedes(&self, a: Option<&SortedPair>, b: Option<&SortedPair>) -> Result<bool, StoreError> {
-        a.zip(b).map_or(Ok(true), |(a, b)| Ok(self.compare(a, b)?.is_lt()))
-    }
-
-    /// The order of the response. Values with the same first bytes are read again and compared in full.
-    fn compare(&self, a: &SortedPair, b: &SortedPair) -> Result<Ordering, StoreError> {
-        let mut ordering = a.rank.cmp(&b.rank);
-        if ordering.is_eq() && self.request.sort_target() == SortTarget::Value {
-            let (a, b) = (self.view.kv(a.modified())?, self.view.kv(b.modified())?);
-            ordering = a[value_field(&a)?.1].cmp(&b[value_field(&b)?.1]);
+        // A batch leaves as much as it takes, for other sorts and for the copy when its vector grows. With nothing to
+        // spare it still gets a small share, since each batch costs a pass.
+        let allowed = || spare_bytes(memory).max(memory.headroom() / 64).max(CHARGE_BYTES);
+        if bytes > charge.bytes() && bytes <= allowed() {
+            charge.resize(bytes.next_multiple_of(CHARGE_BYTES));
         }
-        Ok(self.directed(ordering).then(a.position.cmp(&b.position)))
+        bytes <= charge.bytes()
+    }
+
+    fn number(&self, meta: &KeyMeta<'_>, position: u32) -> Rank {
+        Rank::of_number(match self.request.sort_target() {
+            SortTarget::Key => position.into(),
+            SortTarget::Version => meta.version,
+            SortTarget::Create => meta.create_revision,
+            SortTarget::Mod => meta.modified.main,
+            SortTarget::Value => 0,
+        })
+    }
+
+    /// The value of a pair that was read for the sort.
+    fn value<'p>(&mut self, stored: &'p [u8]) -> Result<&'p [u8], ReadError> {
+        self.budget.spend(stored.len())?;
+        Ok(&stored[value_field(stored)?.1])
+    }
+
+    /// What the response needs of a key.
+    fn pair(&mut self, meta: &KeyMeta<'_>) -> Result<SortedPair, ReadError> {
+        let mut pair = SortedPair::at(meta.modified);
+        if !self.request.keys_only {
+            return Ok(SortedPair { len: self.stored.len_of(meta)? as u32, ..pair });
+        }
+
+        // As in etcd, the lease stays only if the sort looks at values.
+        let key = KeyValue { lease: if self.by_value { meta.lease } else { 0 }, ..key_only(meta) };
+        pair.len = key.encoded_len() as u32;
+        if pair.len as usize <= KEY_ONLY_BYTES_MAX {
+            pair.encoded = key.encode_to_vec().into();
+        }
+        Ok(pair)
+    }
+
+    fn place(&mut self, pair: &SortedPair) -> Result<Place<Vec<u8>>, ReadError> {
+        if !self.by_value {
+            return Ok(Place(pair.rank, Vec::new(), pair.position));
+        }
+        let stored = self.stored.at(pair.modified)?;
+        Ok(Place(Rank::of_number(0), self.value(&stored)?.to_vec(), pair.position))
+    }
+
+    /// The order of the response.
+    fn compare(&self, a: &Place<&[u8]>, b: &Place<Vec<u8>>) -> Ordering {
+        let ascending = if self.by_value { a.1.cmp(&b.1[..]) } else { a.0.cmp(&b.0) };
+        self.directed(ascending).then(a.2.cmp(&b.2))
     }
 
     fn directed(&self, ordering: Ordering) -> Ordering {
-        if self.request.sort_order() == SortOrder::Descend { ordering.reverse() } else { ordering }
+        if self.descending { ordering.reverse() } else { ordering }
     }
 
-    fn sort(&self, pairs: &mut [SortedPair]) -> Result<(), StoreError> {
-        if self.request.sort_target() == SortTarget::Value {
-            return self.merge_sort(pairs);
-        }
-        pairs.sort_unstable_by(|a, b| self.directed(a.rank.cmp(&b.rank)).then(a.position.cmp(&b.position)));
-        Ok(())
-    }
-
-    /// Stops at the first failed comparison, such as a cache miss. The standard sort cannot stop, and may panic if
-    /// comparisons contradict each other.
-    fn merge_sort(&self, pairs: &mut [SortedPair]) -> Result<(), StoreError> {
-        let middle = pairs.len() / 2;
-        if middle == 0 {
-            return Ok(());
-        }
-        self.merge_sort(&mut pairs[..middle])?;
-        self.merge_sort(&mut pairs[middle..])?;
-        if self.compare(&pairs[middle - 1], &pairs[middle])?.is_le() {
-            return Ok(());
-        }
-
-        let (first_half, mut right, mut merged) = (pairs[..middle].to_vec(), middle, 0);
-        for left in first_half {
-            while right < pairs.len() && self.compare(&pairs[right], &left)?.is_lt() {
-                pairs[merged] = pairs[right];
-                (merged, right) = (merged + 1, right + 1);
+    /// Sorts the pairs, and drops all but the first `kept`. Returns their memory in bytes.
+    fn keep_first(&mut self, pairs: &mut Vec<SortedPair>, kept: usize) -> Result<usize, ReadError> {
+        let all = 0..pairs.len();
+        for outer in self.sort_by_rank(pairs, all, kept) {
+            let (rank, mut ties) = (pairs[outer.start].rank, vec![outer.clone()]);
+            while let Some(tie) = ties.pop() {
+                let Place(_, pivot, _) = self.place(&pairs[tie.start + tie.len() / 2])?;
+                for pair in &mut pairs[tie.clone()] {
+                    let stored = self.stored.at(pair.modified)?;
+                    pair.rank = Rank::of_value(self.value(&stored)?, &pivot);
+                }
+                ties.extend(self.sort_by_rank(pairs, tie, kept));
             }
-            pairs[merged] = left;
-            merged += 1;
+            // The pass ranks further pairs against its own pivot.
+            pairs[outer].iter_mut().for_each(|pair| pair.rank = rank);
         }
-        Ok(())
+
+        pairs.truncate(kept);
+        Ok(pairs.iter().map(SortedPair::memory_bytes).sum())
+    }
+
+    /// Sorts a part of the pairs. Returns the runs whose order their rank leaves open, if they begin before `kept`.
+    fn sort_by_rank(&self, pairs: &mut [SortedPair], part: Range<usize>, kept: usize) -> Vec<Range<usize>> {
+        let (mut start, pairs, mut ties) = (part.start, &mut pairs[part], Vec::new());
+        pairs.sort_unstable_by(|a, b| {
+            blocking::spend(COMPARISON_BYTES);
+            self.directed(a.rank.cmp(&b.rank)).then(a.position.cmp(&b.position))
+        });
+
+        for run in pairs.chunk_by(|a, b| a.rank.is_partial() && a.rank == b.rank) {
+            if run.len() > 1 && start < kept {
+                ties.push(start..start + run.len());
+            }
+            start += run.len();
+        }
+        ties
     }
 }

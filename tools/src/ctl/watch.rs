@@ -148,7 +148,7 @@ impl<'a> Watches<'a> {
                 line = next_line(&mut lines) => match line {
                     Ok(line) => self.handle_line(&line).await?,
                     Err(reason) => {
-                        let text = format_args!("error reading watch request line: {reason}");
+                        let text = format!("error reading watch request line: {reason}");
                         return Err(Failure::invalid_input(text));
                     }
                 },

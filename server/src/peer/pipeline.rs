@@ -15,8 +15,11 @@ use super::link::{Link, Peer};
 use super::queue::LaneFilter;
 
 /// Four senders per peer, as in etcd. The last is reserved for urgent messages.
+///
+/// The others prefer entries. Each message takes a round trip, so heartbeats alone can occupy all senders, and a new
+/// member opens no stream before it has received entries.
 pub(super) const SENDERS: [LaneFilter; 4] =
-    [LaneFilter::Any, LaneFilter::Any, LaneFilter::Any, LaneFilter::Urgent];
+    [LaneFilter::BulkFirst, LaneFilter::BulkFirst, LaneFilter::BulkFirst, LaneFilter::Urgent];
 /// Extends the timeout for large messages.
 const MIN_BYTES_PER_SECOND: usize = 1 << 20;
 

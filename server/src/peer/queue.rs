@@ -23,6 +23,8 @@ const OVERHEAD_BYTES: usize = 128;
 pub(super) enum LaneFilter {
     /// Both lanes, urgent first.
     Any,
+    /// Both lanes, bulk first.
+    BulkFirst,
     /// Only the urgent lane.
     Urgent,
 }
@@ -95,8 +97,9 @@ impl Queue {
             return Poll::Ready(None);
         }
 
-        let mut next = lanes.urgent.pop_front();
-        if next.is_none() && take == LaneFilter::Any {
+        let skips_urgent = take == LaneFilter::BulkFirst && !lanes.bulk.is_empty();
+        let mut next = if skips_urgent { None } else { lanes.urgent.pop_front() };
+        if next.is_none() && take != LaneFilter::Urgent {
             next = lanes.bulk.pop_front();
             lanes.bulk_bytes -= next.as_ref().map_or(0, cost);
             assert_eq!(lanes.bulk.is_empty(), lanes.bulk_bytes == 0, "the bytes of a lane return to zero");

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 use trilith_proto::{etcdserverpb as pb, raftpb};
 use trilith_testkit::grpc::path;
+use trilith_testkit::links::Links;
 use trilith_testkit::{free_address, real_etcd};
 
 use crate::authority::{Authority, Files, unchanged};
@@ -234,6 +235,21 @@ fn add(cluster: &Cluster, launch: &Launch, is_learner: bool) -> u64 {
     let added =
         block_on(until(async || member_add(cluster.client(0), &launch.peer_url(), is_learner).await.ok()));
     added.member.unwrap().id
+}
+
+/// Until it has entries, a new member gets each message in a request of its own.
+#[test]
+fn a_learner_gets_entries_although_heartbeats_fill_its_link() {
+    let (cluster, mut launch) = (Cluster::start("join-far", 1, &FAST), new_launch("join-far", NAMES[1]));
+    // The learner's id is not known yet, and the link needs only a name for its end.
+    let (links, far_end) = (Links::default(), 0);
+    links.slow_down(cluster.ids[0], far_end, Duration::from_millis(150));
+    launch.proxy_peer_port(async move |port, to| links.relay(port, to.peer, far_end).await).unwrap();
+    add(&cluster, &launch, true);
+
+    let members = initial_cluster_of([&cluster.launches[0], &launch]);
+    launch.spawn_in(&members, &["--initial-cluster-state=existing"]).wait_until_ready();
+    assert!(block_on(member_list(cluster.client(0))).iter().any(|member| member.name == NAMES[1]));
 }
 
 /// The quorum needs the second member. The third is a learner.

@@ -57,18 +57,19 @@ func (d *dataSet) pad(key string) string {
 func (d *dataSet) key(number int) string { return d.pad(fmt.Sprintf("%sm%08d", dataPrefix, number)) }
 
 func (d *dataSet) value(random *rand.Rand, size int) string {
-	value := make([]byte, 0, size+64)
+	var value strings.Builder
+	value.Grow(size + 64)
 	if d.Documents {
-		value = fmt.Appendf(value, `{"kind":"Document","id":"%016x",`, random.Uint64())
+		fmt.Fprintf(&value, `{"kind":"Document","id":"%016x",`, random.Uint64())
 	}
-	for len(value) < size {
+	for word := make([]byte, 0, 8); value.Len() < size; {
 		if d.Documents {
-			value = append(value, template()[:min(size-len(value), len(template()))]...)
+			value.WriteString(template()[:min(size-value.Len(), len(template()))])
 		} else {
-			value = binary.LittleEndian.AppendUint64(value, random.Uint64())
+			value.Write(binary.LittleEndian.AppendUint64(word, random.Uint64()))
 		}
 	}
-	return string(value[:size])
+	return value.String()[:size]
 }
 
 // deletedPrefix is the prefix of one batch of deleted keys.

@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"log"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,7 +20,7 @@ const (
 	// gracePeriod is how long open calls and undelivered events may take after the end of a step.
 	gracePeriod = 6 * time.Second
 	// slowGracePeriod replaces it on a slow link, where large calls would use it up with either server.
-	slowGracePeriod = time.Second
+	slowGracePeriod = 2 * time.Second
 )
 
 // A step runs its groups at once. A step without groups loads the data set.
@@ -64,14 +65,22 @@ func main() {
 	} else {
 		s.run(&result)
 	}
-	result.BytesWritten = bytesWritten.Load()
+	result.BytesWritten += bytesWritten.Load()
 	check(json.NewEncoder(os.Stdout).Encode(result))
 }
 
 func (s *step) run(result *report) {
 	s.Data.readRevisions(s.connect(link{}, nil))
+	hasBystanders := slices.ContainsFunc(s.Groups, (*group).isBystander)
+	s.Groups = slices.DeleteFunc(s.Groups, func(g *group) bool { return g.isBystander() != isBystanderProcess })
 	actors := make([]actor, len(s.Groups))
 	parallel(len(actors), func(i int) { actors[i] = s.Groups[i].prepare(s) })
+	if isBystanderProcess {
+		signalReady()
+	} else if hasBystanders {
+		collect := startBystanders()
+		defer collect(result)
+	}
 
 	s.started = time.Now()
 	s.end = s.started.Add(s.DurationMs.duration())

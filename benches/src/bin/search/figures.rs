@@ -39,7 +39,7 @@ impl Kind {
             Kind::Median => (" ms", 3.0),
             Kind::Tail => (" ms", 50.0),
             Kind::Rate => (" a second", 10.0),
-            Kind::Share => (" %", 20.0),
+            Kind::Share => (" %", 10.0),
             Kind::Count => ("", 0.0),
             Kind::CpuPerOperation(operations) => (" ms", CPU_NOISE_MS / operations),
             Kind::Cpu(_) => (" ms", CPU_NOISE_MS),

@@ -34,12 +34,18 @@ struct Network {
 }
 
 impl Network {
-    fn start_cluster(self, test: &str, flags: &[&str]) -> Cluster {
+    fn start_cluster(self, test: &str, election_ms: [u32; 3]) -> Cluster {
         let mut launches = new_launches(test, 3);
         for launch in &mut launches {
             launch.proxy_peer_port(async move |port, to| self.relay(port, to.peer).await).unwrap();
         }
-        Cluster::start_with(launches, flags)
+        Cluster::new(launches).start_each(|at| {
+            let advances = election_ms[at] == election_ms[0];
+            vec![
+                format!("--election-timeout={}", election_ms[at]),
+                format!("--initial-election-tick-advance={advances}"),
+            ]
+        })
     }
 
     async fn relay(self, listener: TcpListener, target: SocketAddr) {
@@ -117,7 +123,8 @@ async fn assert_renews_in_order(address: SocketAddr, last: i64, place: &str) {
 #[test]
 fn one_stream_renews_ten_thousand_leases_at_a_round_trip_of_50_ms() {
     let network = Network { round_trip: Duration::from_millis(50), hides_batches: false };
-    let cluster = network.start_cluster("leases-many", &["--election-timeout=5000"]);
+    // On a busy machine, the followers neither campaign nor give up a call. `SHORT_TTL` judges their speed.
+    let cluster = network.start_cluster("leases-many", [5000, 50_000, 50_000]);
     block_on(async {
         let at = cluster.leader().await;
         let (leader, follower) = (cluster.client(at), cluster.client((at + 1) % 3));
@@ -132,7 +139,7 @@ fn one_stream_renews_ten_thousand_leases_at_a_round_trip_of_50_ms() {
 #[test]
 fn renewals_overlap_under_a_leader_without_batches() {
     let network = Network { round_trip: Duration::from_millis(50), hides_batches: true };
-    let cluster = network.start_cluster("leases-single", &["--election-timeout=3000"]);
+    let cluster = network.start_cluster("leases-single", [3000; 3]);
     block_on(async {
         let follower = cluster.client((cluster.leader().await + 1) % 3);
         grant(follower, 1..=300).await;
@@ -143,7 +150,7 @@ fn renewals_overlap_under_a_leader_without_batches() {
 #[test]
 fn lease_calls_work_at_a_round_trip_of_520_ms() {
     let network = Network { round_trip: Duration::from_millis(520), hides_batches: false };
-    let cluster = network.start_cluster("leases-far", &["--election-timeout=3000"]);
+    let cluster = network.start_cluster("leases-far", [3000; 3]);
     block_on(async {
         let follower = cluster.client((cluster.leader().await + 1) % 3);
         grant(follower, 1..=1).await;
@@ -169,7 +176,10 @@ fn a_renewal_that_waits_for_a_long_entry_is_overtaken() {
                 |n| pb::PutRequest { key: format!("{batch}/{n}").into(), lease: 2, ..Default::default() };
             let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
             let request = pb::TxnRequest { success: (0..10_000).map(op).collect(), ..Default::default() };
-            client.call::<_, ()>("/etcdserverpb.KV/Txn", &request).await;
+            // A busy machine may exceed the request timeout. A repetition attaches the same keys.
+            while let Err(error) = client.try_call::<_, ()>("/etcdserverpb.KV/Txn", &request).await {
+                assert_eq!(error, "14 etcdserver: request timed out");
+            }
         }
         let mut streams = [open(cluster.client(leader)).await, open(cluster.client((leader + 1) % 3)).await];
 

@@ -242,17 +242,17 @@ async fn open_connections(stage: &Stage, member: usize, sizes: Sizes) -> Result<
 
 pub(super) async fn connections_and_leases(stage: &Stage, sizes: Sizes) -> Result<()> {
     stage.fill(sizes.large_keys(), LARGE_VALUE_BYTES, 0).await?;
-    let sessions = stage.sessions(4, &[stage.leader, stage.follower()]).await?;
     let list = async move |session: Session| {
         session.drain("KV.Range", all_keys(json!({})), sizes.large_keys() * LARGE_VALUE_BYTES).await
     };
 
-    let _before_leases = open_connections(stage, stage.leader, sizes).await?;
+    let before_leases = open_connections(stage, stage.leader, sizes).await?;
     grant_leases(stage, sizes).await?;
-    let _after_leases = open_connections(stage, stage.follower(), sizes).await?;
+    let after_leases = open_connections(stage, stage.follower(), sizes).await?;
 
-    // Both members still serve their earlier clients. A gateway session would need a new connection.
-    let sessions: Vec<_> = sessions.into_iter().filter(Session::is_grpc).collect();
+    // A member may have closed any connection to make room for the leases. It must take new clients again.
+    drop((before_leases, after_leases));
+    let sessions = stage.sessions(4, &[stage.leader, stage.follower()]).await?;
     in_all(&sessions, list).await.map(drop)
 }
 

@@ -24,8 +24,6 @@ use crate::tree_id::TreeId;
 
 /// Passing this many entries costs as much as returning a key, which is one step.
 const ENTRIES_PER_STEP: usize = 4;
-/// A count reads this many leaves of one key's versions before it seeks to the next key, which costs about as much.
-const LEAVES_BEFORE_SEEK: usize = 4;
 
 impl<'a> View<'a> {
     /// The live keys of the range at `revision`, in key order. 0 or less means the current revision; inside a
@@ -253,7 +251,7 @@ impl<'a> Walk<'a> {
         let (tree, mut to) = (self.view.tree(TreeId::Index).0, Vec::new());
         let to = self.rest.end.as_ref().map(|end| before(&mut to, end));
         let mut cursor = self.view.seek(TreeId::Index, before(&mut self.probe, &self.rest.start))?;
-        let (mut live, mut weightless_leaves) = (0, 0);
+        let mut live = 0;
         while let Some((leaf, at)) = cursor.path().last() {
             let (page, last) = (leaf.page(), leaf.page().count() - 1);
             let end = match to {
@@ -265,12 +263,12 @@ impl<'a> Walk<'a> {
                 return Ok(None);
             }
 
-            weightless_leaves += 1;
+            let mut has_weights = false;
             for i in *at..end {
                 let weight = weight(inline_value(page, i));
                 if weight != 0 {
                     live += if self.sees(leaf, i)? { weight } else { 0 };
-                    weightless_leaves = 0;
+                    has_weights = true;
                 }
             }
 
@@ -278,12 +276,13 @@ impl<'a> Walk<'a> {
                 break;
             } else if self.try_sums() {
                 return self.count_by_sums(steps);
-            } else if weightless_leaves < LEAVES_BEFORE_SEEK || !follows_put(inline_value(page, last)) {
+            } else if has_weights || !follows_put(inline_value(page, last)) {
                 cursor.next_leaf()?;
                 continue;
             }
 
-            // If the read sees this put, its key has been counted, but may be deleted further on.
+            // One key's versions fill the leaf, so the count seeks past them. If the read sees the last one, the key
+            // has been counted, but may be deleted further on.
             let (key, _) = split(tree.key(leaf, last)?)?;
             if self.sees(leaf, last)?
                 && !matches!(self.view.newest_at(&key, self.revision, &mut self.probe)?, Some((_, Some(_))))
@@ -291,7 +290,7 @@ impl<'a> Walk<'a> {
                 live -= 1;
             }
             codec::index_key_after(&mut self.probe, &key);
-            (cursor, weightless_leaves) = (self.view.seek(TreeId::Index, &self.probe)?, 0);
+            cursor = self.view.seek(TreeId::Index, &self.probe)?;
             if let Some((leaf, at)) = cursor.path().last() {
                 // In a damaged tree the seek could lead backwards, and so loop forever.
                 tree.check_follows(leaf, *at, &self.probe)?;

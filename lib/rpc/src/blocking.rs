@@ -21,6 +21,7 @@ use crate::runtime::Runtime;
 use crate::scope;
 use crate::status::Status;
 
+pub use self::queue::CONNECTION_THREADS_MAX;
 pub use trilith_disk::slice::spend;
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
@@ -130,7 +131,7 @@ mod tests {
     use std::sync::mpsc::channel;
     use std::task::{Context, Waker};
 
-    use super::queue::{CONNECTION_THREADS_MAX, RUNNING_MAX};
+    use super::queue::{RUNNING_MAX, SHARED_THREADS_MAX};
     use super::*;
     use crate::runtime::Inline;
     use crate::scope::Scope;
@@ -151,10 +152,16 @@ mod tests {
             read
         };
 
-        let greedy = Vec::from_iter((0..25 * RUNNING_MAX).map(|_| begin(1)));
-        assert!(started.iter().take(CONNECTION_THREADS_MAX).all(|connection| connection == 1));
-        let bystander = begin(2);
-        assert_eq!(started.recv(), Ok(2));
+        let mut greedy = Vec::new();
+        for connection in 1..=(SHARED_THREADS_MAX / CONNECTION_THREADS_MAX) as u64 {
+            greedy.extend((0..25 * RUNNING_MAX).map(|_| begin(connection)));
+            assert!(started.iter().take(CONNECTION_THREADS_MAX).all(|other| other == connection));
+        }
+        // A latecomer gets one thread, and leaves the rest to bystanders.
+        greedy.extend((0..25 * RUNNING_MAX).map(|_| begin(100)));
+        assert_eq!(started.recv(), Ok(100));
+        let bystander = begin(101);
+        assert_eq!(started.recv(), Ok(101));
 
         // The channel closes when all reads have ended. Those that had no thread never start.
         greedy.into_iter().rev().for_each(drop);

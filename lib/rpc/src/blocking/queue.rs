@@ -13,9 +13,11 @@ use crate::turns::Turns;
 /// The reads that run at a time. They must leave processors to the core.
 pub(super) const RUNNING_MAX: usize = 4;
 /// The reads in progress, each with a thread and its buffers.
-const THREADS_MAX: usize = 32;
+const THREADS_MAX: usize = 64;
+/// Beyond this many threads, only a connection that has none gets one.
+pub(super) const SHARED_THREADS_MAX: usize = 32;
 /// The threads that one connection may have, so that it leaves some to the others.
-pub(super) const CONNECTION_THREADS_MAX: usize = 8;
+pub const CONNECTION_THREADS_MAX: usize = 8;
 
 type Work = Box<dyn FnOnce() + Send>;
 
@@ -65,8 +67,9 @@ impl ReadQueue {
     /// Runs a read once it has a thread and a slot. Returns whether it has a thread at once.
     pub(super) fn push(&'static self, runtime: &dyn Runtime, connection: u64, work: Work) -> bool {
         let mut state = self.state();
+        let share = if state.threads < SHARED_THREADS_MAX { CONNECTION_THREADS_MAX } else { 1 };
         let (admitted, backlog) = state.connections.entry(connection).or_default();
-        if *admitted == CONNECTION_THREADS_MAX {
+        if *admitted >= share {
             backlog.push_back(work);
             return false;
         }

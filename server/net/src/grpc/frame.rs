@@ -67,6 +67,11 @@ impl Frames {
         self.partial.capacity()
     }
 
+    /// The part of the incomplete message that has arrived.
+    pub(crate) fn arrived_bytes(&self) -> usize {
+        self.partial.len()
+    }
+
     /// Allocates all of the incomplete message.
     pub(crate) fn reserve_rest(&mut self) {
         self.partial.reserve_exact(self.buffer_bytes() + self.missing_bytes() - self.partial.len());
@@ -96,8 +101,8 @@ impl Frames {
             return Ok(None);
         }
         let len = self.check_header(&self.partial[..HEADER_BYTES])?;
-        if 4 * (self.partial.len() + self.chunk.len()) >= len {
-            // Further doubling would copy most of the message, and overshoot its end.
+        if 2 * (self.partial.len() + self.chunk.len()) >= len {
+            // Further doubling would overshoot the end of the message.
             self.reserve_rest();
         }
         self.fill_to(HEADER_BYTES + len);

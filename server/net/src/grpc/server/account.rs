@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
+use trilith_rpc::blocking::CONNECTION_THREADS_MAX;
 use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::scope::Scope;
@@ -28,9 +29,6 @@ const RESPONSE_OVERHEAD_BYTES: usize = 1 << 10;
 /// Tracking a response until it is sent has a cost. So only one small response per this many bytes is tracked, and
 /// it is charged for the untracked ones before it.
 const SAMPLE_BYTES: usize = 32 << 10;
-/// A long read is charged for its response in advance. Only a few run at a time, so further reads of a connection
-/// queue without a charge.
-const LONG_READS_MAX: usize = 32;
 
 /// The input for which a connection needs memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +64,7 @@ pub(super) struct Account {
     pub(super) is_local: Cell<bool>,
     pub(super) intake: Cell<Intake>,
     pub(super) last_input: Cell<Input>,
+    /// A long read is charged for its response in advance. Those beyond the connection's threads queue here first.
     pub(super) long_reads: Semaphore,
     /// The total of the small responses that have been written.
     pub(super) sent_bytes: Cell<usize>,
@@ -97,7 +96,7 @@ impl Account {
             is_local: Cell::new(false),
             intake: Cell::new(Intake::Open),
             last_input: Cell::new(Input::Call),
-            long_reads: Semaphore::new(LONG_READS_MAX),
+            long_reads: Semaphore::new(CONNECTION_THREADS_MAX),
             sent_bytes: Cell::new(0),
             evicted: Notify::new(),
             downloads: Rc::default(),

@@ -6,7 +6,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::fmt;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -83,6 +85,49 @@ pub(super) fn gathering<T>(
     polled
 }
 
+/// A large message on its way. It outlasts a canceled read, as on a watch stream that delivers events meanwhile.
+struct Upload {
+    account: Rc<Account>,
+    /// What it has last asked memory for.
+    rest: Input,
+    progress: Rc<Cell<Progress>>,
+    eviction: Pin<Box<dyn Future<Output = ()>>>,
+}
+
+impl Upload {
+    fn new(account: &Rc<Account>, rest: Input) -> Box<Upload> {
+        let progress = Rc::new(Cell::new(Progress { moved_bytes: 0, held_bytes: 0 }));
+        let (owner, latest) = (Rc::clone(account), Rc::clone(&progress));
+        let eviction = Box::pin(async move {
+            let progress = || match owner.intake.get() {
+                Intake::Paused(_) => Progress { held_bytes: 0, ..latest.get() },
+                Intake::Open | Intake::Refusing => latest.get(),
+            };
+            eviction(&owner.calls, progress).await;
+        });
+        Box::new(Upload { account: Rc::clone(account), rest, progress, eviction })
+    }
+
+    /// Ends the connection's pause, if that waits for this upload's memory.
+    fn end_pause(&self) {
+        if self.account.intake.get() == Intake::Paused(self.rest) {
+            self.account.intake.set(Intake::Open);
+        }
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.end_pause();
+    }
+}
+
+impl fmt::Debug for Upload {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.rest.fmt(formatter)
+    }
+}
+
 /// The request messages of a call.
 #[derive(Debug)]
 pub(super) struct RequestReceiver {
@@ -92,6 +137,7 @@ pub(super) struct RequestReceiver {
     admission: Admission,
     /// The incomplete message, or else the last one.
     memory: Reservation,
+    upload: Option<Box<Upload>>,
     /// The task that inflates a message. It runs by itself, so that a handler which stops polling does not block the
     /// budget's queue.
     inflating: Option<JoinSet<Result<(Bytes, Reservation), Status>>>,
@@ -106,14 +152,16 @@ impl RequestReceiver {
     ) -> RequestReceiver {
         let inbox = Inbox { body, account: Rc::clone(&account), unread: VecDeque::new(), _memory: None };
         let (inbox, memory) = (Rc::new(inbox.into()), account.calls.charge(0));
-        RequestReceiver { inbox, frames, account, admission, memory, inflating: None }
+        RequestReceiver { inbox, frames, account, admission, memory, upload: None, inflating: None }
     }
 
     /// Returns the next message, or `None` after the client's half-close. It stays charged until the next call.
     /// Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.inflating.is_none() {
-            let Some(message) = self.receive().await? else { return Ok(None) };
+            let received = self.receive().await;
+            self.upload = None;
+            let Some(message) = received? else { return Ok(None) };
             let plain = match self.frames.is_compressed() {
                 true => self.begin_inflating(message)?,
                 false => Some(message),
@@ -143,66 +191,56 @@ impl RequestReceiver {
                 return Ok(Some(message));
             }
             if self.frames.buffer_bytes() + self.frames.missing_bytes() > FREE_BYTES {
-                return Box::pin(self.receive_large()).await.map(Some);
+                self.charge_upload()?;
+            } else {
+                self.memory.resize(self.frames.buffer_bytes());
             }
-            self.memory.resize(self.frames.buffer_bytes());
-            if self.read().await?.is_none() {
-                return Ok(None);
+
+            match poll_fn(|cx| self.poll_chunk(cx)).await? {
+                Some(chunk) => self.frames.push(chunk),
+                None if self.frames.is_partial() => {
+                    return Err(Status::new(Code::Internal, "unexpected EOF"));
+                }
+                None => return Ok(None),
             }
         }
     }
 
-    /// Receives the rest of a large message. Fails if the budget is short, and the message has no room or its client
-    /// stalls. Cancel safe.
-    async fn receive_large(&mut self) -> Result<Bytes, Status> {
-        let (account, moved, held) = (Rc::clone(&self.account), Cell::new(0), Cell::new(0));
-        let receive = async {
-            loop {
-                let missing = self.frames.missing_bytes();
-                // A message that has all of its buffer is no longer held back, so its copy counts from then on.
-                let received = self.frames.buffer_bytes() * if missing == 0 { COPIES } else { 1 };
-                self.memory.resize(received);
-                held.set(received);
+    /// Charges an incomplete large message. Pauses the connection or fails if the rest has no room.
+    fn charge_upload(&mut self) -> Result<(), Status> {
+        let (account, arrived) = (&self.account, self.frames.arrived_bytes());
+        let (buffer, missing) = (self.frames.buffer_bytes(), self.frames.missing_bytes());
+        // A message that has all of its buffer is no longer held back, so its copy counts as it arrives.
+        let received = buffer + if missing == 0 { arrived } else { 0 };
+        let rest = Input::Upload { received, missing };
 
-                let rest = Input::Upload { received, missing };
-                if missing > 0 && !account.accept(rest) {
-                    return Err(status::TOO_MANY_REQUESTS);
-                }
-                if missing > 0 && account.calls.budget().is_short() && account.has_room(rest) {
-                    // If all uploads grew side by side, the memory could run out before any has ended.
-                    self.frames.reserve_rest();
-                    continue;
-                }
+        let upload = self.upload.get_or_insert_with(|| Upload::new(account, rest));
+        upload.end_pause();
+        upload.rest = rest;
+        self.memory.resize(received.max(upload.progress.get().held_bytes));
 
-                moved.set(moved.get() + self.read().await?.unwrap_or(0));
-                if let Some(message) = self.frames.take()? {
-                    return Ok(message);
-                }
-            }
-        };
-
-        let progress = || {
-            let is_paused = matches!(account.intake.get(), Intake::Paused(_));
-            Progress { moved_bytes: moved.get(), held_bytes: if is_paused { 0 } else { held.get() } }
-        };
-        tokio::select! {
-            biased;
-            received = receive => received,
-            () = eviction(&account.calls, progress) => Err(status::TOO_MANY_REQUESTS),
+        if missing > 0 && !account.accept(rest) {
+            return Err(status::TOO_MANY_REQUESTS);
         }
+        if missing > 0 && account.calls.budget().is_short() && account.has_room(rest) {
+            // If all uploads grew side by side, the memory could run out before any has ended. So this one takes all
+            // that it will need. A share is small enough to leave room for the copy.
+            self.frames.reserve_rest();
+            self.memory.resize(COPIES * self.frames.buffer_bytes());
+        }
+        upload.progress.set(Progress { moved_bytes: arrived, held_bytes: self.memory.bytes() });
+        Ok(())
     }
 
-    /// Reads a chunk, and returns its length; `None` after the client's half-close. Cancel safe.
-    async fn read(&mut self) -> Result<Option<usize>, Status> {
-        match poll_fn(|cx| self.inbox.borrow_mut().poll_chunk(cx)).await {
-            Some(Ok(chunk)) => {
-                let len = chunk.len();
-                self.frames.push(chunk);
-                Ok(Some(len))
+    /// The next chunk, or `None` after the client's half-close. Fails if a stalled upload must give up its memory.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        match (self.inbox.borrow_mut().poll_chunk(cx), &mut self.upload) {
+            (Poll::Pending, Some(upload)) => {
+                upload.eviction.as_mut().poll(cx).map(|()| Err(status::TOO_MANY_REQUESTS))
             }
-            Some(Err(_)) => Err(Status::new(Code::Canceled, "context canceled")),
-            None if self.frames.is_partial() => Err(Status::new(Code::Internal, "unexpected EOF")),
-            None => Ok(None),
+            (polled, _) => {
+                polled.map(Option::transpose).map_err(|_| Status::new(Code::Canceled, "context canceled"))
+            }
         }
     }
 

@@ -54,6 +54,27 @@ impl Routes for Service {
                 .await
             }),
             "/etcdserverpb.KV/Txn" => call.unary(async |_: TxnRequest| Ok(Response::of(&pair(0)))),
+            // A long read that lasts until it is released.
+            "/t.T/Sort" => call.unary(async move |request: KeyValue| {
+                start(&request);
+                blocking::read(&Tokio, move || {
+                    while release.available_permits() == 0 && blocking::spend(MIB) {
+                        std::thread::yield_now();
+                    }
+                    Ok(Response::of(&pair(0)))
+                })
+                .await
+            }),
+            // Like a watch stream, which stops waiting for a request whenever it has an event.
+            "/t.T/Busy" => call.streaming(async |requests: &mut Requests, _: &mut Responses| {
+                loop {
+                    if let Ok(next) =
+                        tokio::time::timeout(Duration::from_millis(10), requests.next_bytes()).await
+                    {
+                        return next.map(drop);
+                    }
+                }
+            }),
             // Counts the requests, once it is released.
             "/t.T/Count" => {
                 call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
@@ -164,6 +185,63 @@ fn an_upload_is_not_charged_for_what_it_announces() {
             stream.send_data(message(LARGE).slice(5000..), true).unwrap();
             assert_eq!(finish(response).await.code, 0);
         }
+    });
+}
+
+#[test]
+fn a_partial_upload_is_charged_at_most_twice_what_has_arrived() {
+    with_service(async |address, service| {
+        let (mut client, sent) = (connect(address).await, LARGE * 3 / 10);
+        let (_response, mut stream) = client.start("/t.T/Echo", &[]).await;
+        stream.send_data(message(LARGE).slice(..sent), false).unwrap();
+        // Streams take turns, so the longer request ends last.
+        assert_eq!(client.call("/t.T/Busy", &[], message(LARGE)).await.code, 0);
+        until(|| (sent..2 * sent).contains(&service.pools.budget().used())).await;
+    });
+}
+
+#[test]
+fn a_pause_ends_with_its_upload() {
+    with_service(async |address, service| {
+        let mut client = connect(address).await;
+        let _exhausted = service.pools.budget().charge(5 * MIB);
+        // A pause that ran to its limit would get the second upload refused.
+        let (second, mut waiting) = client.start("/t.T/Echo", &[]).await;
+        let (first, mut stream) = client.start("/t.T/Echo", &[("grpc-timeout", "100m")]).await;
+        stream.send_data(message(LARGE).slice(..100), false).unwrap();
+        assert_eq!(finish(first).await.code, Code::DeadlineExceeded as u16);
+
+        let budget = service.pools.budget();
+        until(|| budget.used() < 5 * MIB + 8000).await;
+        waiting.send_data(message(LARGE), true).unwrap();
+        until(|| budget.used() > 5 * MIB + 8000).await;
+        budget.set_limit(16 * MIB);
+        assert_eq!(finish(second).await.code, 0);
+    });
+}
+
+#[test]
+fn a_stalled_upload_on_a_busy_stream_gives_way() {
+    with_service(async |address, _| {
+        let (response, mut stream) = connect(address).await.start("/t.T/Busy", &[]).await;
+        stream.send_data(message(2 * MIB).slice(..2 * MIB), false).unwrap();
+        let outcome = finish(response).await;
+        assert_eq!((outcome.code, outcome.message), (too_many_requests().code, too_many_requests().message));
+    });
+}
+
+#[test]
+fn long_reads_beyond_the_threads_of_their_connection_are_not_charged() {
+    with_service(async |address, service| {
+        service.pools.budget().set_limit(80 * MIB);
+        let (mut client, mut calls) = (connect(address).await, Vec::new());
+        for _ in 0..40 {
+            calls.push(call(&mut client, "/t.T/Sort", request(1, 0)).await);
+        }
+        until(|| service.started().len() == calls.len()).await;
+        assert_eq!(service.pools.budget().used() / MIB, blocking::CONNECTION_THREADS_MAX);
+        service.release.add_permits(1);
+        assert_all_succeed(calls).await;
     });
 }
 

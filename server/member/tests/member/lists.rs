@@ -267,3 +267,24 @@ fn a_sort_reads_no_more_than_it_needs() {
     cost(SortTarget::Key, 1, 1 << 30);
     assert!(cost(SortTarget::Key, 1, 1 << 30) < 10 * 4096);
 }
+
+#[test]
+fn a_paused_sort_is_charged_for_the_values_that_it_keeps() {
+    const VALUE_BYTES: usize = 128 << 10;
+    let mut node = TestNode::new();
+    for n in 0..2 * slice::SLICE_BYTES / VALUE_BYTES {
+        node.txn(txn(vec![op_put(&key(n), &"v".repeat(VALUE_BYTES))], vec![])).unwrap();
+    }
+
+    let (memory, peak) = (Pool::new(1 << 30), Rc::new(Cell::new(0)));
+    let (pool, seen) = (Arc::clone(&memory), Rc::clone(&peak));
+    let pause = move || {
+        seen.set(pool.used().max(seen.get()));
+        true
+    };
+    let request =
+        RangeRequest { sort_target: SortTarget::Value.into(), keys_only: true, ..get_range("k", "l") };
+    let read = || list::respond_within(node.handle.root(), request, Default::default(), Some(&memory));
+    drop(slice::run(pause, read).unwrap());
+    assert_eq!((peak.get() / VALUE_BYTES, memory.used()), (1, 0));
+}

@@ -148,6 +148,13 @@ struct Batch {
 /// The exact place of a pair in the order: its number or its whole value, and its position.
 struct Place<V>(Rank, V, u32);
 
+/// A value that a pass compares others with. It is charged, since the pass keeps it while other reads take turns.
+#[derive(Default)]
+struct ValueCopy {
+    bytes: Vec<u8>,
+    _charge: Option<Reservation>,
+}
+
 struct Sorter<'s, 'v> {
     view: View<'v>,
     stored: Pairs<'v>,
@@ -183,7 +190,7 @@ impl<'s, 'v> Sorter<'s, 'v> {
 
         let mut batch = Batch { charge: self.memory.map(|memory| memory.charge(0)), ..Batch::default() };
         // Once the batch has dropped pairs, those after its `cutoff` cannot be part of it.
-        let (mut cutoff, mut pivot, mut bytes) = (None::<Place<Vec<u8>>>, None, 0);
+        let (mut cutoff, mut pivot, mut bytes) = (None::<Place<ValueCopy>>, None, 0);
         let mut keys = self.view.keys(key_range(&request.key, &request.range_end), request.revision)?;
         while batch.count < considered
             && let Some(meta) = self.budget.next(&mut keys)?
@@ -203,7 +210,7 @@ impl<'s, 'v> Sorter<'s, 'v> {
                 continue;
             }
 
-            let pivot = pivot.get_or_insert_with(|| value.to_vec());
+            let pivot = &pivot.get_or_insert_with(|| self.copy(value)).bytes;
             let rank = if self.by_value { Rank::of_value(value, pivot) } else { place.0 };
             let pair = SortedPair { rank, position, ..self.pair(&meta)? };
             bytes += pair.memory_bytes();
@@ -211,10 +218,12 @@ impl<'s, 'v> Sorter<'s, 'v> {
 
             if batch.pairs.len() == collected_max || !self.grow(&mut batch, bytes) {
                 let kept = wanted.min(batch.pairs.len() - batch.pairs.len() / 3);
+                drop(cutoff);
                 bytes = self.keep_first(&mut batch.pairs, kept)?;
                 cutoff = Some(self.place(&batch.pairs[kept - 1])?);
             }
         }
+        drop((last, cutoff, pivot));
         batch.count += count_rest(keys, self.budget)?;
 
         bytes = self.keep_first(&mut batch.pairs, wanted)?;
@@ -272,17 +281,22 @@ impl<'s, 'v> Sorter<'s, 'v> {
         Ok(pair)
     }
 
-    fn place(&mut self, pair: &SortedPair) -> Result<Place<Vec<u8>>, ReadError> {
+    fn place(&mut self, pair: &SortedPair) -> Result<Place<ValueCopy>, ReadError> {
         if !self.by_value {
-            return Ok(Place(pair.rank, Vec::new(), pair.position));
+            return Ok(Place(pair.rank, ValueCopy::default(), pair.position));
         }
         let stored = self.stored.at(pair.modified)?;
-        Ok(Place(Rank::of_number(0), self.value(&stored)?.to_vec(), pair.position))
+        let value = self.value(&stored)?;
+        Ok(Place(Rank::of_number(0), self.copy(value), pair.position))
+    }
+
+    fn copy(&self, value: &[u8]) -> ValueCopy {
+        ValueCopy { bytes: value.to_vec(), _charge: self.memory.map(|memory| memory.charge(value.len())) }
     }
 
     /// The order of the response.
-    fn compare(&self, a: &Place<&[u8]>, b: &Place<Vec<u8>>) -> Ordering {
-        let ascending = if self.by_value { a.1.cmp(&b.1[..]) } else { a.0.cmp(&b.0) };
+    fn compare(&self, a: &Place<&[u8]>, b: &Place<ValueCopy>) -> Ordering {
+        let ascending = if self.by_value { a.1.cmp(&b.1.bytes[..]) } else { a.0.cmp(&b.0) };
         self.directed(ascending).then(a.2.cmp(&b.2))
     }
 
@@ -299,7 +313,7 @@ impl<'s, 'v> Sorter<'s, 'v> {
                 let Place(_, pivot, _) = self.place(&pairs[tie.start + tie.len() / 2])?;
                 for pair in &mut pairs[tie.clone()] {
                     let stored = self.stored.at(pair.modified)?;
-                    pair.rank = Rank::of_value(self.value(&stored)?, &pivot);
+                    pair.rank = Rank::of_value(self.value(&stored)?, &pivot.bytes);
                 }
                 ties.extend(self.sort_by_rank(pairs, tie, kept));
             }

@@ -134,7 +134,8 @@ impl Ports {
         }
 
         stall::spawn(core.clone(), peers.clone(), self.diversion.clone(), &self.stopped)?;
-        spawn_local(v2_ttl::enforce(core.clone(), config.member.runtime, self.stopped.wait_owned()));
+        let (runtime, min_ttl) = (config.member.runtime, config.member.min_lease_ttl());
+        spawn_local(v2_ttl::enforce(core.clone(), runtime, min_ttl, self.stopped.wait_owned()));
         let interval = config.watch_progress_interval;
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);

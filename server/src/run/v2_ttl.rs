@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
-use trilith_engine::KeyRange;
+use trilith_engine::{KeyRange, Revision, StoreError, View};
 use trilith_member::core::Handle;
 use trilith_proto::etcdserverpb::LeaseRevokeRequest;
 use trilith_proto::mvccpb::KeyValue;
@@ -30,13 +30,13 @@ use trilith_v2::stored::Ttl;
 const FOLLOWER_DELAY: Duration = Duration::from_secs(1);
 const REVOKES_IN_FLIGHT_MAX: usize = 256;
 
-/// Leases, ordered by the core's time at which they end.
-type Deadlines = BTreeSet<(Duration, i64)>;
+/// Leases, ordered by the core's time at which they end, each with the revision of its record.
+type Deadlines = BTreeSet<(Duration, i64, Revision)>;
 
 /// Runs until `stopped` completes. The member must be ready, so that the grants that it applies from now on are new.
-pub(super) async fn enforce(core: Handle, runtime: &'static dyn Runtime, stopped: impl Future) {
+pub(super) async fn enforce(core: Handle, runtime: &'static dyn Runtime, min_ttl: i64, stopped: impl Future) {
     let (core, ready_at) = (core.called_by(Caller::new(None, Some(ROOT.into()))), core.now());
-    let (mut deadlines, mut listed_for) = (Deadlines::new(), None);
+    let (mut deadlines, mut listed_for, mut warned_for) = (Deadlines::new(), None, None);
     let mut stopped = std::pin::pin!(stopped);
     while timeout(SCAN_INTERVAL, &mut stopped).await.is_err() {
         // A root of the current term has all writes of the earlier ones.
@@ -45,30 +45,41 @@ pub(super) async fn enforce(core: Handle, runtime: &'static dyn Runtime, stopped
             continue;
         }
 
-        if listed_for != Some(term) {
-            let (core, is_leader) = (core.clone(), member.leader == member.member_id);
-            // After an error the leases still expire, and the next round tries again.
-            let Ok(listed) = blocking::read(runtime, move || list(&core, ready_at, is_leader)).await else {
-                continue;
-            };
-            (deadlines, listed_for) = (listed, Some(term));
+        let round = async {
+            if listed_for != Some(term) {
+                let (core, is_leader) = (core.clone(), member.leader == member.member_id);
+                deadlines =
+                    blocking::scan(runtime, move || list(&core, ready_at, min_ttl, is_leader)).await?;
+                listed_for = Some(term);
+            }
+            while revoke_due(&core, runtime, &mut deadlines).await? {}
+            Ok::<_, Status>(())
+        };
+        if let Err(error) = round.await
+            && warned_for.replace(term) != Some(term)
+        {
+            log::warn!(error:% = error; "cannot check the TTLs of v2 nodes, which may expire late; retrying");
         }
-        while revoke_due(&core, &mut deadlines).await {}
     }
 }
 
-fn list(core: &Handle, ready_at: Duration, is_leader: bool) -> Result<Deadlines, Status> {
+fn list(core: &Handle, ready_at: Duration, min_ttl: i64, is_leader: bool) -> Result<Deadlines, Status> {
     let (root, (start, end)) = (core.root(), Path::root().key_range());
     let (view, mut deadlines) = (root.view().scanning(), Deadlines::new());
     for meta in view.keys(KeyRange { start: &start, end: Some(&end) }, 0)? {
         let meta = meta?;
-        // A lease with further keys belongs to a v3 client.
-        if meta.lease == 0 || view.lease_keys_from(meta.lease, b"", 2, usize::MAX)?.len() != 1 {
+        if meta.lease == 0 {
             continue;
         }
 
         let kv = KeyValue::decode(&*view.pair(&meta)?).map_err(Status::internal)?;
         let Some((ttl, granted_at)) = Ttl::of(&kv).zip(core.lease_granted_at(kv.lease)) else { continue };
+        // A lease with another TTL than its record's belongs to a v3 client.
+        let expected = ttl.whole.as_secs().max(min_ttl.cast_unsigned());
+        if core.lease_ttl(kv.lease).is_none_or(|(granted, _)| granted.cast_unsigned() != expected) {
+            continue;
+        }
+
         let deadline = match (granted_at > ready_at, is_leader) {
             (true, true) => granted_at.saturating_add(ttl.whole),
             (true, false) => (granted_at + FOLLOWER_DELAY).saturating_add(ttl.whole),
@@ -76,26 +87,49 @@ fn list(core: &Handle, ready_at: Duration, is_leader: bool) -> Result<Deadlines,
             (false, true) => core.now() + SCAN_INTERVAL + ttl.left,
             (false, false) => continue,
         };
-        deadlines.insert((deadline, kv.lease));
+        deadlines.insert((deadline, kv.lease, meta.modified));
     }
     Ok(deadlines)
 }
 
 /// Revokes a batch of the leases that are due. Returns whether that has removed any deadline.
-async fn revoke_due(core: &Handle, deadlines: &mut Deadlines) -> bool {
-    let due = deadlines.range(..(core.now(), i64::MIN)).take(REVOKES_IN_FLIGHT_MAX);
-    let revocations = due.map(|&(deadline, id)| async move {
-        // A node that was written again has another lease, and this one is gone.
-        let is_gone = core.lease_granted_at(id).is_none() || {
+async fn revoke_due(core: &Handle, runtime: &dyn Runtime, deadlines: &mut Deadlines) -> Result<bool, Status> {
+    let due = deadlines.iter().take_while(|(deadline, ..)| *deadline < core.now());
+    let due = Vec::from_iter(due.take(REVOKES_IN_FLIGHT_MAX).copied());
+    if due.is_empty() {
+        return Ok(false);
+    }
+
+    // The listing may be hours old, and this member may lag.
+    core.read_point().await?;
+    let reader = core.clone();
+    let checked: Vec<_> = blocking::scan(runtime, move || {
+        let root = reader.root();
+        due.into_iter()
+            .map(|entry @ (_, id, record)| Ok((entry, holds_only(root.view(), id, record)?)))
+            .collect()
+    })
+    .await?;
+
+    let revocations = checked.into_iter().map(|(entry @ (_, id, _), is_own)| async move {
+        let is_done = !is_own || {
             let outcome = core.propose(&Command::LeaseRevoke(LeaseRevokeRequest { id })).await;
             outcome.err().is_none_or(|error| error == status::LEASE_NOT_FOUND)
         };
-        is_gone.then_some((deadline, id))
+        is_done.then_some(entry)
     });
 
     let (before, outcomes) = (deadlines.len(), join_all(revocations).await);
-    for gone in outcomes.iter().flatten() {
-        deadlines.remove(gone);
+    for done in outcomes.iter().flatten() {
+        deadlines.remove(done);
     }
-    deadlines.len() < before
+    Ok(deadlines.len() < before)
+}
+
+/// Whether the only key of a lease is the unchanged record. Otherwise the lease is gone, or a v3 client uses it.
+fn holds_only(view: View<'_>, lease: i64, record: Revision) -> Result<bool, StoreError> {
+    let keys = view.lease_keys_from(lease, b"", 2, usize::MAX)?;
+    let [key] = &keys[..] else { return Ok(false) };
+    let meta = view.keys(KeyRange { start: key, end: None }, 0)?.next().transpose()?;
+    Ok(meta.is_some_and(|meta| meta.modified == record))
 }

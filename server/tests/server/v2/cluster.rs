@@ -10,7 +10,7 @@ use trilith_testkit::grpc::path;
 
 use super::auth;
 use super::support::{V2, V3_EVENTS, eventually, rewrite, start_v2, summary, text, v3};
-use crate::support::cluster::{Cluster, Launch, new_launch};
+use crate::support::cluster::{Cluster, Launch, call, new_launch};
 use crate::support::{Member, block_on};
 
 const PROXY_IS_READY: &str = "v2 proxy started listening";
@@ -126,26 +126,39 @@ fn a_ttl_continues_through_an_election_despite_skew_and_through_a_restart() {
     let leader = block_on(cluster.leader());
     let (address, v2) = (cluster.client(leader), V2::new(cluster.client((leader + 1) % 3)));
     v2.put("/exact", "value=1&ttl=900").ok();
-    // The writers' clocks are far off. The leases outlast the test, as those that start again would.
-    for (id, name, ttl, time) in [(1, "behind", 900, 1), (2, "ahead", 1, i64::MAX)] {
-        v3::<()>(address, path::LEASE_GRANT, &pb::LeaseGrantRequest { id, ttl: 900 });
+    // The writers' clocks are far off. The leases of `longer` and `shared` are a v3 client's.
+    for (id, name, granted, ttl, time) in [
+        (1, "longer", 900, 1, 1),
+        (2, "shared", 900, 900, 1),
+        (3, "behind", 900, 900, 1),
+        (4, "ahead", 5, 5, i64::MAX),
+    ] {
+        v3::<()>(address, path::LEASE_GRANT, &pb::LeaseGrantRequest { id, ttl: granted });
         let value = format!("{{\"action\":\"set\",\"ttl\":{ttl},\"time\":{time}}}\n1").into();
         let key = format!("/v2/keys/{name}/").into();
-        v3::<()>(address, path::PUT, &pb::PutRequest { key, value, lease: id, ..Default::default() });
+        let put = pb::PutRequest { key, value, lease: id, ..Default::default() };
+        // On a busy machine, the short lease may have expired.
+        assert!(block_on(call::<_, ()>(address, path::PUT, &put)).is_ok() || name == "ahead");
     }
-    auth::enable(&v2);
-    let listed = || {
-        let reply = v2.as_user("root:secret").get("/?quorum=true");
+    v3::<()>(address, path::PUT, &pb::PutRequest { key: "v3".into(), lease: 2, ..Default::default() });
+    let listed = |v2: &V2| {
+        let reply = v2.get("/?quorum=true");
         if reply.status == 200 { reply.listed().concat() } else { reply.body }
     };
 
     cluster.kill(leader);
-    eventually("/behind/exact".to_owned(), listed);
+    eventually("/behind/exact/longer/shared".to_owned(), || {
+        // The lease keeps starting again, as with further elections.
+        let renewal = pb::LeaseKeepAliveRequest { id: 4 };
+        let _ = block_on(call::<_, ()>(v2.address, "/etcdserverpb.Lease/LeaseKeepAlive", &renewal));
+        listed(&v2)
+    });
+    auth::enable(&v2);
 
     // Now only the wall clock can tell how much time has passed.
     (1..3).for_each(|step| cluster.kill((leader + step) % 3));
     let _members = cluster.run_all(|_| flags.map(str::to_owned).to_vec());
-    eventually("/exact".to_owned(), listed);
+    eventually("/exact/longer/shared".to_owned(), || listed(&v2.as_user("root:secret")));
 }
 
 /// Relays connections. A request that contains `marker` reaches the member, but its sender loses the connection.

@@ -2,6 +2,8 @@
 //!
 //! The result is only where the client's watch begins. The events still come from that watch, with its credentials.
 
+use std::ops::ControlFlow::{Break, Continue};
+
 use http::HeaderMap;
 use prost::Message;
 use trilith_engine::{ChangeRef, Revision, StoreError, View};
@@ -15,10 +17,9 @@ use trilith_rpc::status::Status;
 use trilith_v2::Cluster;
 use trilith_v2::stored::Interest;
 
-/// The changes that are read in order first. A client that catches up on a large, busy directory needs no more.
-const NEAR_CHANGES: usize = 64;
-/// The search gives up beyond this many seeks for each revision that it could skip. A replay is then cheaper.
-const SEEKS_PER_REVISION_MAX: i64 = 16;
+/// The two searches take turns of about the same cost: this many changes of the history, and seeks in the index.
+const TURN_CHANGES: usize = 64;
+const TURN_SEEKS: usize = 16;
 
 /// A member's own services, with access to its index.
 #[derive(Debug)]
@@ -40,12 +41,15 @@ impl<C: Cluster> Cluster for Indexed<C> {
 
     fn next_event<'a>(&'a self, interest: &'a Interest) -> LocalFuture<'a, Option<i64>> {
         let (core, interest) = (self.core.clone(), interest.clone());
-        let search = move || Ok(next_event(core.root().view(), &interest)?);
+        let search = move || Ok(next_event(core.root().view().scanning(), &interest)?);
         Box::pin(async move { blocking::read(self.runtime, search).await.ok() })
     }
 }
 
 /// A revision before which the history has no event for a client.
+///
+/// Reading the history in order is slow if the event is far, and searching the index is slow if the client waits for
+/// many keys. So both run, and the first to end decides.
 fn next_event(view: View<'_>, interest: &Interest) -> Result<i64, StoreError> {
     let (since, ranges) = (Revision { main: interest.since, sub: 0 }, interest.ranges());
     // The client's watch reports the compaction.
@@ -59,33 +63,40 @@ fn next_event(view: View<'_>, interest: &Interest) -> Result<i64, StoreError> {
     };
     let mut next = view.revision() + 1;
     let end = Revision { main: next, sub: 0 };
-    let first_wanted = |first: Revision, mut changes: usize| {
-        let mut found = None;
+    // Breaks with the first wanted revision, or the end of the history. Otherwise tells where to continue.
+    let read = |first: Revision, mut changes: usize| {
+        let mut outcome = Break(end.main);
         view.scan_changes(first, end, &mut |change| {
-            (found, changes) = (is_wanted(change).then_some(change.revision.main), changes - 1);
-            Ok(found.is_none() && changes > 0)
+            let revision = change.revision;
+            changes -= 1;
+            outcome = match is_wanted(change) {
+                true => Break(revision.main),
+                false if changes == 0 => Continue(Revision { sub: revision.sub + 1, ..revision }),
+                false => return Ok(true),
+            };
+            Ok(false)
         })?;
-        Ok::<_, StoreError>(found)
+        Ok::<_, StoreError>(outcome)
     };
-    if let Some(near) = first_wanted(since, NEAR_CHANGES)? {
-        return Ok(near);
-    }
 
-    let mut seeks = 0;
+    let (mut unread, mut seeks) = (since, 0);
     for (start, end) in &ranges {
         let mut position = (start.to_vec(), since);
         while let Some((key, revision)) = seek(view, &position)?.filter(|(key, _)| key[..] < end[..]) {
-            seeks += 1;
-            if seeks / SEEKS_PER_REVISION_MAX > next - since.main {
-                return Ok(since.main);
+            if seeks == 0 {
+                match read(unread, TURN_CHANGES)? {
+                    Break(found) => return Ok(found),
+                    Continue(rest) => unread = rest,
+                }
             }
+            seeks = (seeks + 1) % TURN_SEEKS;
 
             position = if revision < since {
                 (key, since)
             } else if revision.main >= next {
                 ([&key[..], b"\0"].concat(), since)
             } else {
-                next = first_wanted(revision, 1)?.unwrap_or(next);
+                next = read(revision, 1)?.break_value().map_or(next, |found| found.min(next));
                 (key, Revision { sub: revision.sub + 1, ..revision })
             };
         }

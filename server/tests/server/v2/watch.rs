@@ -103,6 +103,44 @@ fn an_old_index_skips_the_history_without_events_for_its_client() {
 }
 
 #[test]
+fn an_old_index_skips_the_history_of_a_directory_with_many_old_nodes() {
+    let (_member, v2, _dir) = start_v2("v2-old-nodes", &["--unsafe-no-fsync", "--max-txn-ops=3000"]);
+    let put = |n| pb::PutRequest { key: format!("/v2/keys/queue/{n}/").into(), ..Default::default() };
+    let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
+    let fill = pb::TxnRequest { success: (0..3000).map(op).collect(), ..Default::default() };
+    v3::<()>(v2.address, "/etcdserverpb.KV/Txn", &fill);
+
+    let index = v2.put("/busy", "value=1").index();
+    rewrite(v2.address, "/busy", "x", 127);
+    let written = ["/queue/z", "/queue/0"].map(|path| v2.put(path, "value=1").ok());
+    assert_eq!(poll(&v2, "/queue", index, 2), written);
+    assert!(v2.metric(V3_EVENTS) < 100);
+}
+
+#[test]
+fn a_feed_stays_through_v3_writes_but_does_not_replay_a_long_backlog() {
+    let (_member, v2, _dir) = start_v2("v2-resting", &["--unsafe-no-fsync"]);
+    // Counts the v3 events for repeating a poll after writes to another key. A feed that has stayed needs none.
+    let replayed_after = |key: &'static str| {
+        let index = v2.put("/k", "value=1").index();
+        let first = poll(&v2, "/k", index, 1);
+        for _ in 0..110 {
+            v3::<()>(v2.address, path::PUT, &pb::PutRequest { key: key.into(), ..Default::default() });
+            assert_eq!(poll(&v2, "/k", index, 1), first);
+        }
+        let second = v2.put("/k", "value=2").ok();
+        assert_eq!(poll(&v2, "/k", index + 1, 1), [second]);
+
+        let before = v2.metric(V3_EVENTS);
+        assert_eq!(poll(&v2, "/k", index, 1), first);
+        v2.metric(V3_EVENTS) - before
+    };
+    // On a busy machine, a feed may close as unused between two polls.
+    assert!((0..5).any(|_| replayed_after("v3") == 0));
+    assert!((0..5).any(|_| replayed_after("/v2/keys/busy/") > 0));
+}
+
+#[test]
 fn the_deletion_of_a_large_directory_is_one_event() {
     // The previous values then fill several fragments.
     let (_member, v2, _dir) = start_v2("v2-fragments", &["--max-request-bytes=200000"]);

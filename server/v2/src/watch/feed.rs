@@ -4,6 +4,7 @@
 //! nodes too.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prost::Message;
@@ -15,7 +16,7 @@ use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status::{self, Status};
 
 use super::revision::Revision;
-use super::topic::{Notice, Topic};
+use super::topic::{Notice, SHORT_REPLAY_REVISIONS, Topic};
 use crate::error::is_unauthorized;
 use crate::event::Event;
 use crate::lookup::has_expired_ancestor;
@@ -47,7 +48,7 @@ pub(super) fn start(session: Session, feed: Arc<Feed<Topic>>) -> AbortHandle {
             }
         };
         tokio::select! {
-            () = Box::pin(Follower { session, feed: &feed }.run()) => {}
+            () = Box::pin(Follower { session, feed: &feed, unneeded: 0 }.run()) => {}
             () = linger => {}
             () = stopped => feed.close(None),
         }
@@ -58,6 +59,8 @@ pub(super) fn start(session: Session, feed: Arc<Feed<Topic>>) -> AbortHandle {
 struct Follower<'a> {
     session: Session,
     feed: &'a Feed<Topic>,
+    /// The revisions in a row that the feed has replayed on its way to the first one that is needed.
+    unneeded: i64,
 }
 
 impl Follower<'_> {
@@ -162,9 +165,15 @@ impl Follower<'_> {
         Ok(None)
     }
 
-    fn advance(&self, next: i64, event: Option<Event>) {
+    fn advance(&mut self, next: i64, event: Option<Event>) {
         self.feed.publish(next, event.map(|event| self.notice(event)));
         self.feed.close_if_caught_up(Some(next));
+
+        // A new feed skips a long backlog. The position alone does not show one, since v3 writes take revisions too.
+        self.unneeded = if next < self.feed.state.load(Ordering::Relaxed) { self.unneeded + 1 } else { 0 };
+        if self.unneeded > SHORT_REPLAY_REVISIONS {
+            self.feed.close(Some(next));
+        }
     }
 
     fn notice(&self, event: Event) -> (Notice, usize, Limits) {

@@ -10,6 +10,7 @@ mod topic;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use http::{Response, StatusCode};
 use prost::Message;
@@ -28,15 +29,13 @@ use crate::response::{self, Chunks};
 use crate::session::Session;
 use crate::stored::Interest;
 use crate::txn::{self, Keys};
-use topic::Topic;
+use topic::{SHORT_REPLAY_REVISIONS, Topic};
 
 /// The feeds of a process.
 pub(crate) type Feeds = Registry<Topic>;
 
 /// The revision of the first write to any cluster.
 const FIRST_INDEX: i64 = 2;
-/// Up to this many revisions, a replay is cheap enough that a client does not try to skip them.
-const SHORT_REPLAY_REVISIONS: i64 = 100;
 
 /// Checks the request, and returns the headers at once. The events follow in the body. `memory` lasts as long.
 pub(crate) async fn wait(
@@ -161,10 +160,8 @@ impl Waiter {
             let (since, first) = (self.interest.since, self.interest.since.min(self.reached + 1));
             let start = |feed| feed::start(self.session.fork(), feed);
             let mut reader = self.feeds.subscribe(&self.topic, self.interest.clone(), since, first, start);
-            // A feed that rests far back in the history would replay all that this client skips.
-            let position = reader.feed().position();
-            if first - position > SHORT_REPLAY_REVISIONS && reader.feed().is_idle() {
-                reader.feed().close(Some(position));
+            if reader.feed().is_idle() {
+                reader.feed().state.store(first, Ordering::Relaxed);
             }
 
             let next = match poll_fn(|context| reader.peek(context.waker())).await {

@@ -1,11 +1,16 @@
 //! Decides which clients share a [feed](trilith_net::feed), and which events each of them gets.
 
+use std::sync::atomic::AtomicI64;
+
 use trilith_net::feed::{self, Waiting};
 use trilith_rpc::pool::Reservation;
 
 use crate::logins::Fingerprint;
 use crate::path::Path;
 use crate::stored::Interest;
+
+/// Up to this many revisions, a replay is cheap enough that a client does not try to skip them.
+pub(super) const SHORT_REPLAY_REVISIONS: i64 = 100;
 
 /// An event, ready to be sent.
 #[derive(Debug)]
@@ -27,7 +32,8 @@ pub(crate) struct Topic {
 impl feed::Topic for Topic {
     type Batch = Notice;
     type Filter = Interest;
-    type State = ();
+    /// The first revision that is needed by the latest client to find the feed idle.
+    type State = AtomicI64;
     /// The index from which another feed can continue. Clients that need an earlier event fail; with None, all do.
     type End = Option<i64>;
     const LINGERING_FEEDS_MAX: usize = 64;

@@ -177,7 +177,11 @@ fn a_renewal_that_waits_for_a_long_entry_is_overtaken() {
             let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
             let request = pb::TxnRequest { success: (0..10_000).map(op).collect(), ..Default::default() };
             // A busy machine may exceed the request timeout. A repetition attaches the same keys.
-            while let Err(error) = client.try_call::<_, ()>("/etcdserverpb.KV/Txn", &request).await {
+            for attempt in 1..=10 {
+                let Err(error) = client.try_call::<_, ()>("/etcdserverpb.KV/Txn", &request).await else {
+                    break;
+                };
+                assert!(attempt < 10, "the last attempt has failed too: {error}");
                 assert_eq!(error, "14 etcdserver: request timed out");
             }
         }

@@ -31,7 +31,9 @@ pub(super) type ReadBy = Arc<Mutex<Option<Instant>>>;
 /// The claim of one stream to go before writes.
 pub(super) struct Precedence<L = WriteLimit> {
     read_by: ReadBy,
-    previous_bytes: Cell<usize>,
+    /// The mean size of a delivery in the current batch, and how many of them have gone to the client.
+    delivery_bytes: Cell<usize>,
+    sent_deliveries: Cell<usize>,
     limit: RefCell<Option<Limit<L>>>,
 }
 
@@ -40,7 +42,7 @@ struct Limit<L> {
     _guard: L,
     expiry: Pin<Box<Sleep>>,
     began: Instant,
-    /// The size of the previous batch.
+    /// How much of the previous batch was sent.
     read_bytes: usize,
     /// When the client's time ends. Set by the first wait for it.
     client_deadline: Option<Instant>,
@@ -48,7 +50,8 @@ struct Limit<L> {
 
 impl<L> Precedence<L> {
     pub(super) fn new(read_by: ReadBy) -> Precedence<L> {
-        Precedence { read_by, previous_bytes: Cell::new(0), limit: RefCell::new(None) }
+        let (delivery_bytes, sent_deliveries, limit) = Default::default();
+        Precedence { read_by, delivery_bytes, sent_deliveries, limit }
     }
 
     /// Runs the stream's task, and ends each limit in time, whatever the task waits for.
@@ -63,14 +66,28 @@ impl<L> Precedence<L> {
 
     /// Replaces the limit of the previous batch, which has been written.
     pub(super) fn begin(&self, batch: &Batch, is_catching_up: bool, limit_writes: impl FnOnce(usize) -> L) {
-        let read_bytes = self.previous_bytes.replace(batch.bytes);
-        if batch.bytes < BACKLOG_BYTES_MIN && !is_catching_up {
+        let read_bytes = self.sent_deliveries.take() * self.delivery_bytes.get();
+        self.delivery_bytes.set(batch.bytes / batch.deliveries.len().max(1));
+        if batch.bytes == 0 || (batch.bytes < BACKLOG_BYTES_MIN && !is_catching_up) {
             return self.end();
         }
 
         let _guard = limit_writes((WRITES_MAX / batch.watchers.max(1)).max(WRITES_MIN));
         let (expiry, began) = (Box::pin(sleep(WORK_MAX)), Instant::now());
         self.limit.replace(Some(Limit { _guard, expiry, began, read_bytes, client_deadline: None }));
+    }
+
+    /// Counts deliveries that go to the client. The others return to the stream, and earn the client no time.
+    pub(super) fn count_sent(&self, deliveries: usize) {
+        self.sent_deliveries.update(|sent| sent + deliveries);
+    }
+
+    /// Shortens the limit while a round reads the store. It may queue behind other reads, which writes do not delay.
+    pub(super) fn wait_for_round(&self) {
+        if let Some(Limit { expiry, .. }) = &mut *self.limit.borrow_mut() {
+            let deadline = expiry.deadline().min(Instant::now() + WAIT_MAX);
+            expiry.as_mut().reset(deadline);
+        }
     }
 
     /// Runs a wait that depends on the client.
@@ -123,16 +140,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_queued_round_shortens_the_limit() {
+        let stream = Precedence::new(ReadBy::default());
+        stream.begin(&Batch { deliveries: Vec::new(), bytes: 1000, watchers: 1 }, true, |_| ());
+        stream.wait_for_round();
+        assert!(stream.limit.take().unwrap().expiry.deadline() <= Instant::now() + WAIT_MAX);
+    }
+
+    #[tokio::test]
     async fn only_a_backlog_limits_writes_and_the_limit_ends_without_the_client() {
         let stream = Precedence::new(ReadBy::default());
-        for (bytes, is_catching_up, limits) in [(1000, false, false), (0, true, true), (1 << 20, false, true)]
+        for (bytes, is_catching_up, limits) in
+            [(0, true, false), (1000, false, false), (1000, true, true), (1 << 20, false, true)]
         {
             let (limit, ended) = tokio::sync::oneshot::channel::<()>();
             stream.begin(&Batch { deliveries: Vec::new(), bytes, watchers: 1 }, is_catching_up, |_| limit);
             assert_eq!(stream.limit.borrow().is_some(), limits);
 
             let mut wait = pin!(stream.wait_for_client(ended));
-            // Before the last batch, the client has read nothing.
+            // The client reads nothing of the batch before the last.
+            stream.count_sent(usize::from(!limits));
             match bytes == 1 << 20 {
                 true => assert!(wait.as_mut().now_or_never().is_some()),
                 false => assert!(stream.run(wait).await.is_err()),

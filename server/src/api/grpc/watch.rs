@@ -95,7 +95,9 @@ impl Watches {
             let may_read = reading && !stream.owes_progress();
             let next_deliveries = poll_fn(|cx| {
                 let polled = stream.poll_deliveries(cx);
-                if polled.is_pending() && !stream.is_catching_up() {
+                if polled.is_pending() && stream.is_catching_up() {
+                    precedence.wait_for_round();
+                } else if polled.is_pending() {
                     precedence.end();
                 }
                 polled
@@ -149,6 +151,7 @@ impl Watches {
         let encoder = self.encoder(core, stream);
         while !deliveries.is_empty() {
             let (count, chunk) = self.encode_chunk(core, &encoder, &deliveries, sender).await?;
+            precedence.count_sent(count.max(1));
             if count == 0 {
                 let first = deliveries.remove(0);
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };

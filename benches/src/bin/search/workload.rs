@@ -98,7 +98,7 @@ impl Workload {
         let members = rng.pick(&[1, 1, 1, 1, 1, 3, 3, 5]);
         let peer_delay_ms = if members > 1 { rng.pick(&[0, 0, 2, 15]) } else { 0 };
         let tls = rng.chance(30);
-        let flags = FLAGS.iter().filter_map(|row| rng.chance(30).then(|| rng.pick(row))).collect();
+        let flags = FLAGS.iter().flat_map(|row| rng.chance(30).then(|| rng.pick(row))).collect();
         let data = draw_data(rng, members);
 
         let mut groups: Vec<Options> = Vec::new();

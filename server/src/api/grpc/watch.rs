@@ -28,9 +28,6 @@ use trilith_watch::{Batch, Delivery, Encoder, Hub, Refused, Stream, Transfer, al
 
 use super::precedence::{Precedence, ReadBy};
 
-/// After a batch for this many watchers, a stream waits for a busy client. Its backlog then stays here, where it can
-/// be merged.
-const PACED_WATCHERS_MIN: usize = 8;
 /// A stream handles this many requests between two batches, which takes about a millisecond.
 const REQUESTS_PER_TURN_MAX: usize = 512;
 
@@ -122,12 +119,8 @@ impl Watches {
                     precedence.begin(&batch, stream.is_catching_up(), |writes| core.limit_writes(writes));
                     self.deliver(core, &mut stream, batch.deliveries, sender, precedence).await?;
 
-                    let is_paced = batch.watchers >= PACED_WATCHERS_MIN && !stream.is_catching_up();
                     let drained = async {
                         sender.drained().await;
-                        if is_paced {
-                            requests.pace().await;
-                        }
                         Ok(())
                     };
                     send(drained, &mut stream, Vec::new(), precedence).await?;

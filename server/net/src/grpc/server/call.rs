@@ -38,7 +38,6 @@ use super::class::Class;
 use super::handlers::NewHandlers;
 use super::large_response::{EVICTED, Evicted, LargeResponse};
 use super::receiver::{RequestReceiver, gathering};
-use super::round_trips::RoundTrips;
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::wire::{self, InvalidCall};
 use super::{Options, Stop};
@@ -70,7 +69,6 @@ pub(super) struct Connection {
     pub(super) slow_call: Duration,
     pub(super) stop: Stop,
     pub(super) account: Rc<Account>,
-    pub(super) round_trips: RoundTrips,
     pub(super) last_caller: RefCell<LastCaller>,
     pub(super) new_handlers: NewHandlers,
 }
@@ -87,7 +85,6 @@ impl Connection {
             slow_call,
             stop,
             account: Account::new(pools.budget()),
-            round_trips: RoundTrips::default(),
             last_caller: RefCell::default(),
             new_handlers: NewHandlers::default(),
         }
@@ -141,11 +138,6 @@ impl Requests {
     pub async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         self.receive().await?.ok_or_else(missing)
-    }
-
-    /// Waits briefly if the client is too busy to answer pings as fast as usual.
-    pub async fn pace(&self) {
-        self.connection.round_trips.pace().await;
     }
 
     fn log_outcome(&mut self, status: &Status) {

@@ -1,14 +1,15 @@
 //! Drives one HTTP/2 connection: dispatches its requests, sends keepalive pings and shuts down gracefully.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use h2::server::Builder;
+use h2::{Ping, PingPong};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::call::Connection;
 use super::diversion::asks_first;
@@ -146,7 +147,7 @@ async fn serve_calls<R: Routes>(
     let Some(ping) = connection.ping_pong() else {
         unreachable!("the handle of a new connection is taken once");
     };
-    let mut lost = pin!(shared.round_trips.run(ping, options));
+    let mut lost = pin!(ping_until_timeout(ping, options));
     let mut stopped = pin!(shared.stop.wait_owned());
     let mut evicted = pin!(shared.account.evicted.notified());
     let mut stopping = false;
@@ -197,4 +198,17 @@ fn builder(options: &Options) -> Builder {
         builder.max_concurrent_streams(options.max_concurrent_streams);
     }
     builder
+}
+
+/// Pings the client periodically to detect a dead connection. Completes when a ping times out.
+async fn ping_until_timeout(mut pings: PingPong, options: &Options) {
+    loop {
+        sleep(options.keepalive_interval).await;
+        match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
+            Ok(Ok(_)) => {}
+            // The connection has closed; `serve_calls` handles that.
+            Ok(Err(_)) => pending().await,
+            Err(_) => return,
+        }
+    }
 }

@@ -32,7 +32,6 @@ mod large_response;
 mod options;
 mod pings;
 mod receiver;
-mod round_trips;
 mod sender;
 mod stop;
 mod threads;

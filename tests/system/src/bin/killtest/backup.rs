@@ -88,11 +88,15 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     run.catch_up().await?;
     let owners = Owners::start(&run.cluster, KEYS, true, &mut run.rng).await?;
     let outage = run.inject_faults(args).await?;
-    let enough = async || {
-        run.sample().await?;
-        Ok(run.candidates().filter(|hash| !outage.contains(&hash.revision)).count() >= args.restores)
-    };
-    eventually("there are enough hashes", enough).await?;
+    // Each hash has its own time limit, because a busy machine takes minutes for all of them.
+    let usable = |run: &Run| run.candidates().filter(|hash| !outage.contains(&hash.revision)).count();
+    for count in usable(&run)..args.restores {
+        let has_more = async || {
+            run.sample().await?;
+            Ok(usable(&run) > count)
+        };
+        eventually("there is another hash", has_more).await?;
+    }
     println!("  {}", owners.finish(&mut run.cluster).await?);
     run.catch_up().await?;
     // No graceful shutdown: the backup must already have what the metrics promise.

@@ -3,3 +3,4 @@
 
 pub mod log_value;
 pub mod metrics;
+pub mod recent;

@@ -21,7 +21,7 @@ pub struct CertificateInfo {
 }
 
 /// When a certificate expires, in seconds since 1970. None if it cannot be parsed.
-pub(crate) fn not_after(der: &CertificateDer<'_>) -> Option<i64> {
+pub fn not_after(der: &CertificateDer<'_>) -> Option<i64> {
     parse(der).ok().map(|parsed| parsed.validity().not_after.timestamp())
 }
 

@@ -22,7 +22,7 @@ mod signature;
 mod source;
 mod verify;
 
-pub use certificate::CertificateInfo;
+pub use certificate::{CertificateInfo, not_after};
 pub use error::Error;
 pub use error_text::error_text;
 pub use keys::signer;

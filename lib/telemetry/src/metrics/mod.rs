@@ -23,6 +23,8 @@ pub use snapshot_size::SnapshotSize;
 use table::Factory;
 use trilith_proto::status::{self, Code, Status};
 
+use crate::recent::Recent;
+
 pub use backup::BackupMetrics;
 pub use cells::{DurationHistograms, Stopwatch};
 pub use peers::{PeerMetrics, Transfer};
@@ -59,6 +61,8 @@ pub struct Metrics {
     pub leases_expired: IntCounter,
     pub lease_ttls: Histogram,
     pub leader_changes: IntCounter,
+    /// The term and the id of each recent leader.
+    pub leaders: Recent<(u64, u64)>,
     pub late_heartbeats: IntCounter,
     pub proposals_failed: IntCounter,
     pub reads_failed: IntCounter,
@@ -165,6 +169,7 @@ impl Metrics {
             leases_expired: factory.counter("etcd_debugging_server_lease_expired_total"),
             lease_ttls: factory.histogram("etcd_debugging_lease_ttl_total"),
             leader_changes: factory.counter("etcd_server_leader_changes_seen_total"),
+            leaders: Recent::new(),
             late_heartbeats: factory.counter("etcd_server_heartbeat_send_failures_total"),
             proposals_failed: factory.counter("etcd_server_proposals_failed_total"),
             reads_failed: factory.counter("etcd_server_read_indexes_failed_total"),
@@ -246,6 +251,12 @@ impl Metrics {
     /// The metrics of the backup, if this member has one.
     pub fn backup_if_enabled(&self) -> Option<&BackupMetrics> {
         self.backup.get()
+    }
+
+    /// Records that this member has learnt of a leader.
+    pub fn observe_leader(&self, term: u64, leader: u64) {
+        self.leader_changes.inc();
+        self.leaders.push((term, leader));
     }
 
     /// Counts a successful request for the metrics.

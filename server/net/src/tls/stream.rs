@@ -89,6 +89,12 @@ impl Stream {
         self.common_name.as_ref()
     }
 
+    /// When the other side's certificate expires, in seconds since 1970.
+    pub fn peer_expiry(&self) -> Option<i64> {
+        let Io::Tls(tls) = &self.io else { return None };
+        trilith_tls::not_after(tls.get_ref().1.peer_certificates()?.first()?)
+    }
+
     /// Waits for input and copies it without consuming it. The result is empty at the end of the stream.
     pub async fn peek<'a>(&mut self, first: &'a mut [u8]) -> io::Result<&'a [u8]> {
         let n = match &mut self.io {

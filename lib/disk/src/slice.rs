@@ -30,6 +30,14 @@ pub fn run<T>(may_continue: impl FnMut() -> bool + 'static, read: impl FnOnce() 
     read()
 }
 
+/// Runs a short part of a read without a pause, because it holds memory that is not charged. Its work still counts.
+pub fn without_pause<T>(part: impl FnOnce() -> T) -> T {
+    let left = LEFT_BYTES.replace(usize::MAX);
+    let output = part();
+    LEFT_BYTES.set(left.saturating_sub(usize::MAX - LEFT_BYTES.get()));
+    output
+}
+
 /// Counts work, and may wait for the next slice. Returns false if the read is canceled, which it never is outside of
 /// [`run`]. A caller that cannot stop may ignore that: the next call asks the scheduler again.
 #[inline]

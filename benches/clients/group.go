@@ -111,7 +111,8 @@ func (g *group) repeat(ctx context.Context, clients []*clientv3.Client, callers 
 
 	seconds := time.Since(g.step.started).Seconds()
 	g.callsPerSecond = float64(g.latency.count.Load()) / seconds
-	if interval == 0 && g.CancelMs == 0 {
+	// Alone, a limit is the rate that etcd reached, so a server can still fall short of it.
+	if g.PauseMs == 0 && (g.Rate == 0 || len(g.step.Groups) == 1) && g.CancelMs == 0 {
 		g.record("calls", "rate", float64(g.operations.Load())/seconds)
 	}
 }

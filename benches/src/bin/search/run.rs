@@ -150,6 +150,10 @@ impl Runner<'_> {
         }
         if let Some(group) = groups.get(step - 1) {
             input["groups"] = json!([group.json]);
+            // Delays of events compare only at one rate of writes: faster writers queue more behind a slow client.
+            if let Some(rate) = self.rates.get(step - 1).filter(|_| group.json["kind"] == "watch") {
+                input["groups"][0]["rate"] = json!(rate);
+            }
             input["durationMs"] = json!(if group.holds_leases() { WITH_LEASES_MS } else { ALONE_MS });
             return ("alone", format!("{}: ", group.json["name"].as_str().unwrap_or_default()));
         }

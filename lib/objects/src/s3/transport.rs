@@ -12,8 +12,8 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -44,11 +44,47 @@ const MAX_DOCUMENT_BYTES: usize = 8 << 20;
 /// For how many more stall timeouts a server may stay silent while it joins the parts of an upload.
 const COMPLETION_TIMEOUT_FACTOR: u32 = 20;
 
-#[derive(Debug, Clone)]
-pub(super) struct Transport {
+/// The HTTP clients for one set of trusted CAs.
+#[derive(Debug)]
+struct Clients {
+    tls: trilith_tls::Configs,
     /// Obeys `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
     proxied: Client,
     direct: Client,
+}
+
+impl Clients {
+    fn new(tls: trilith_tls::Configs, endpoint: &Url, stall_timeout: Duration) -> io::Result<Clients> {
+        let builder = || {
+            Client::builder()
+                .tls_backend_preconfigured((*tls.client).clone())
+                .user_agent(concat!("trilith/", env!("CARGO_PKG_VERSION")))
+                .http1_only()
+                // reqwest races IPv6 and IPv4. It divides this time among the addresses of each.
+                .connect_timeout(stall_timeout)
+                .tcp_user_timeout(TCP_TIMEOUT)
+                // A redirect would carry the session token to another host.
+                .redirect(reqwest::redirect::Policy::none())
+        };
+
+        let proxied = builder().build().map_err(io::Error::other)?;
+        let mut direct = builder().no_proxy();
+        // Such names mean this machine (RFC 6761), but not every resolver knows that.
+        if let Some(host) = endpoint.domain().filter(|host| host.ends_with(".localhost")) {
+            direct = direct
+                .resolve_to_addrs(host, &[(Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into()]);
+        }
+        let direct = direct.build().map_err(io::Error::other)?;
+        Ok(Clients { tls, proxied, direct })
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Transport {
+    source: Arc<trilith_tls::Source>,
+    endpoint: Url,
+    clients: Arc<Mutex<Clients>>,
+    is_direct: bool,
     stall_timeout: Duration,
     /// The number of requests whose stall timeout has not begun yet.
     draining: Arc<AtomicU64>,
@@ -70,29 +106,27 @@ impl Transport {
         let settings = trilith_tls::Settings { trusted_ca_file: ca_file.into(), ..Default::default() };
         let source = trilith_tls::Source::open(settings)
             .map_err(|error| io::Error::other(format!("cannot use AWS_CA_BUNDLE: {error}")))?;
-        let tls = source.current(Instant::now()).client;
+        let clients = Clients::new(source.current(Instant::now()), endpoint, stall_timeout)?;
+        Ok(Transport {
+            source: Arc::new(source),
+            endpoint: endpoint.clone(),
+            clients: Arc::new(Mutex::new(clients)),
+            is_direct: false,
+            stall_timeout,
+            draining: Arc::default(),
+        })
+    }
 
-        let builder = || {
-            Client::builder()
-                .tls_backend_preconfigured((*tls).clone())
-                .user_agent(concat!("trilith/", env!("CARGO_PKG_VERSION")))
-                .http1_only()
-                // reqwest races IPv6 and IPv4. It divides this time among the addresses of each.
-                .connect_timeout(stall_timeout)
-                .tcp_user_timeout(TCP_TIMEOUT)
-                // A redirect would carry the session token to another host.
-                .redirect(reqwest::redirect::Policy::none())
-        };
-
-        let proxied = builder().build().map_err(io::Error::other)?;
-        let mut direct = builder().no_proxy();
-        // Such names mean this machine (RFC 6761), but not every resolver knows that.
-        if let Some(host) = endpoint.domain().filter(|host| host.ends_with(".localhost")) {
-            direct = direct
-                .resolve_to_addrs(host, &[(Ipv4Addr::LOCALHOST, 0).into(), (Ipv6Addr::LOCALHOST, 0).into()]);
+    /// The client for a URL. A client's CAs are fixed, so a changed file needs new clients.
+    fn client(&self, url: &Url) -> Client {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let tls = self.source.current(Instant::now());
+        if !Arc::ptr_eq(&tls.client, &clients.tls.client)
+            && let Ok(renewed) = Clients::new(tls, &self.endpoint, self.stall_timeout)
+        {
+            *clients = renewed;
         }
-        let direct = direct.build().map_err(io::Error::other)?;
-        Ok(Transport { proxied, direct, stall_timeout, draining: Arc::default() })
+        if self.is_direct || is_loopback(url) { clients.direct.clone() } else { clients.proxied.clone() }
     }
 
     /// Whether an upload may still be on its way, or the server may still be joining its parts.
@@ -112,7 +146,7 @@ impl Transport {
 
     /// A transport that never uses a proxy.
     pub(super) fn direct(&self) -> Transport {
-        Transport { proxied: self.direct.clone(), ..self.clone() }
+        Transport { is_direct: true, ..self.clone() }
     }
 
     /// Sends a request once, and returns the body of a successful response.
@@ -131,8 +165,7 @@ impl Transport {
         let completes =
             head.method == Method::POST && url.query().is_some_and(|query| query.contains("uploadId"));
         let joining = self.stall_timeout * if completes { COMPLETION_TIMEOUT_FACTOR } else { 0 };
-        let client = if is_loopback(&url) { &self.direct } else { &self.proxied };
-        let mut request = client.request(head.method.clone(), url);
+        let mut request = self.client(&url).request(head.method.clone(), url);
 
         // The offset of the last frame that the connection has accepted.
         let (progress, mut offset) = watch::channel(0);

@@ -145,7 +145,21 @@ fn a_bucket_keeps_the_contract_over_tls() {
     let ca = minio.dir.join("public.crt").display().to_string();
     let trusting =
         |secret| open(&minio.url, &[("AWS_CA_BUNDLE", &ca), ("AWS_SECRET_ACCESS_KEY", secret)], PATIENT);
-    check(&trusting(SECRET).unwrap(), PART_BYTES);
+
+    // The bucket is opened with an outdated CA, which is then renewed.
+    let (bundle, outdated) =
+        (minio.dir.join("bundle"), rcgen::generate_simple_self_signed(["old".into()]).unwrap());
+    fs::write(&bundle, outdated.cert.pem()).unwrap();
+    let bucket = open(&minio.url, &[("AWS_CA_BUNDLE", bundle.to_str().unwrap())], PATIENT).unwrap();
+    let is_trusted = || get(&bucket, "a").unwrap_err().kind() == ErrorKind::NotFound;
+    assert!(!is_trusted());
+    fs::copy(&ca, &bundle).unwrap();
+    let renewed = std::time::Instant::now();
+    while !is_trusted() {
+        assert!(renewed.elapsed() < PATIENT, "the renewed file is not read");
+    }
+
+    check(&bucket, PART_BYTES);
     assert_eq!(minio.open_uploads(), 0);
     minio.curl("DELETE", "");
     for (bucket, expected) in [

@@ -139,7 +139,10 @@ func (g *group) requestProgress(ctx, stream context.Context, progress <-chan str
 			case <-time.After(progressInterval):
 			}
 		}
-		g.progressDelay.add(time.Since(started))
+		// Each repeated request counts. Otherwise one quick response would outweigh a wait for the rest of the step.
+		for waited := time.Since(started); waited > 0; waited -= progressInterval {
+			g.progressDelay.add(waited)
+		}
 		sleep(ctx, progressInterval)
 	}
 }

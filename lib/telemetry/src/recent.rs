@@ -8,20 +8,21 @@ use crate::log_value::unix_time;
 const EVENTS_MAX: usize = 10;
 const ERROR_CHARS_MAX: usize = 500;
 
-/// The errors that this process has logged.
+/// The errors that this process has logged, including those that a warning names as its cause.
 pub static ERRORS: Recent<String> = Recent::new();
 
-/// Keeps the latest events, each with its time in milliseconds since 1970.
+/// Keeps the latest distinct events, each with its time in milliseconds since 1970.
 #[derive(Debug)]
 pub struct Recent<T>(Mutex<VecDeque<(i64, T)>>);
 
-impl<T: Clone> Recent<T> {
+impl<T: Clone + PartialEq> Recent<T> {
     pub(crate) const fn new() -> Recent<T> {
         Recent(Mutex::new(VecDeque::new()))
     }
 
     pub(crate) fn push(&self, event: T) {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        events.retain(|(_, earlier)| *earlier != event);
         events.truncate(EVENTS_MAX - 1);
         events.push_front((unix_time().as_millis() as i64, event));
     }

@@ -103,7 +103,7 @@ impl Leadership {
         if status.leader == 0 {
             return false;
         }
-        metrics.leader_changes.inc();
+        metrics.observe_leader(status.term, status.leader);
         self.elected_at.replace(now).is_some()
     }
 

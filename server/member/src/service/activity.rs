@@ -48,19 +48,25 @@ pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Re
 pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let limit = if request.limit == 0 { WATCHERS_DEFAULT } else { WATCHERS_MAX.min(request.limit as usize) };
-    let (header, (listed, count)) = (header(handle), handle.hub().list(limit));
+    let (header, (watchers, count)) = (header(handle), list_watchers(handle, limit));
 
     blocking::run(handle.runtime(), move || {
-        let clipped = |key: Bytes| key.slice(..key.len().min(KEY_BYTES_MAX));
-        let watchers = listed.into_iter().map(|watcher| Watcher {
-            caller: watcher.caller.map(|caller| caller.to_proto()),
-            watch_id: watcher.watch_id,
-            key: clipped(watcher.key),
-            range_end: clipped(watcher.range_end),
-            prev_kv: watcher.prev_kv,
-            revisions_behind: watcher.revisions_behind,
-        });
         Ok(Response::of(&WatchersResponse { header, watchers: watchers.collect(), count: count as u64 }))
     })
     .await
+}
+
+/// The watchers that are furthest behind, and the number of all. The iterator holds no lock.
+pub(super) fn list_watchers(handle: &Handle, limit: usize) -> (impl Iterator<Item = Watcher> + use<>, usize) {
+    let (listed, count) = handle.hub().list(limit);
+    let clipped = |key: Bytes| key.slice(..key.len().min(KEY_BYTES_MAX));
+    let watchers = listed.into_iter().map(move |watcher| Watcher {
+        caller: watcher.caller.map(|caller| caller.to_proto()),
+        watch_id: watcher.watch_id,
+        key: clipped(watcher.key),
+        range_end: clipped(watcher.range_end),
+        prev_kv: watcher.prev_kv,
+        revisions_behind: watcher.revisions_behind,
+    });
+    (watchers, count)
 }

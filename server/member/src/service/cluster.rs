@@ -184,7 +184,7 @@ fn header(handle: &Handle) -> Option<pb::ResponseHeader> {
     Some(handle.header(0, handle.root().applied().1))
 }
 
-fn current_members(handle: &Handle) -> Result<Vec<pb::Member>, Status> {
+pub(super) fn current_members(handle: &Handle) -> Result<Vec<pb::Member>, Status> {
     Ok(members::list(handle.root().view())?.into_iter().map(to_proto).collect())
 }
 

@@ -28,6 +28,10 @@ pub async fn alarm(handle: &Handle, request: AlarmRequest) -> Result<Response, S
 /// Returns the member's version, raft state and sizes, and the conditions that an operator must know of.
 pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Response, Status> {
     handle.require_user()?;
+    Ok(Response::of(&own_status(handle)?))
+}
+
+pub(super) fn own_status(handle: &Handle) -> Result<StatusResponse, Status> {
     let member_status = handle.status();
     let root = handle.root();
 
@@ -40,7 +44,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Response, Statu
         DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target_version };
     let this = members::get(root.view(), member_status.member_id)?;
 
-    Ok(Response::of(&StatusResponse {
+    Ok(StatusResponse {
         header: Some(handle.header(root.view().revision(), root.applied().1)),
         version: ETCD_VERSION.into(),
         db_size: member_status.db_size as i64,
@@ -54,7 +58,7 @@ pub async fn status(handle: &Handle, _: StatusRequest) -> Result<Response, Statu
         storage_version: members::storage_version(root.view())?.unwrap_or_default(),
         db_size_quota: handle.quota().bytes(),
         downgrade_info: Some(downgrade_info),
-    }))
+    })
 }
 
 /// Defragments the store. Unlike in etcd, requests go on meanwhile. The response has no header, as in etcd.

@@ -19,5 +19,6 @@ mod lease_keys;
 pub mod lock;
 pub mod maintenance;
 pub mod overview;
+pub mod report;
 pub mod snapshot;
 pub mod watch;

@@ -92,7 +92,7 @@ fn task_state(state: &str, detail: String) -> TaskState {
     TaskState { state: state.to_owned(), detail }
 }
 
-fn backup_state(handle: &Handle) -> TaskState {
+pub(super) fn backup_state(handle: &Handle) -> TaskState {
     let Some(backup) = handle.metrics().backup_if_enabled() else {
         return task_state("off", "--trilith-backup-url is not set".to_owned());
     };

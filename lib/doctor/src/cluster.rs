@@ -1,0 +1,211 @@
+//! Arranges reports by member, and derives what several checks need: the member list, the leader, lag and releases.
+
+use std::cmp::Reverse;
+
+use trilith_proto::etcdserverpb::{self as pb, StatusResponse};
+use trilith_proto::trilithpb::member_report::Volume;
+use trilith_proto::trilithpb::{LeaderChange, LoggedError, MemberReport, MemberSummary};
+
+use crate::finding::{printable, shell_word};
+use crate::metrics::Metrics;
+
+const ELECTIONS_MAX: usize = 10;
+const BUILD: &str = "trilith_build_info";
+
+/// A member that has given its status.
+pub(crate) struct Member<'a> {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) report: &'a MemberReport,
+    pub(crate) status: &'a StatusResponse,
+    pub(crate) metrics: Metrics<'a>,
+    pub(crate) earlier: Metrics<'a>,
+}
+
+/// A listed member without a status.
+pub(crate) struct Silent<'a> {
+    pub(crate) listed: &'a pb::Member,
+    pub(crate) name: String,
+    pub(crate) failure: &'a str,
+    pub(crate) is_running: bool,
+}
+
+pub(crate) struct Cluster<'a> {
+    pub(crate) reports: &'a [MemberReport],
+    /// The list of the member that is most up to date.
+    pub(crate) list: &'a [pb::Member],
+    pub(crate) members: Vec<Member<'a>>,
+    pub(crate) silent: Vec<Silent<'a>>,
+}
+
+fn name_in(list: &[pb::Member], id: u64) -> String {
+    let named = list.iter().find(|member| member.id == id && !member.name.is_empty());
+    named.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
+}
+
+impl<'a> Cluster<'a> {
+    pub(crate) fn of(reports: &'a [MemberReport]) -> Cluster<'a> {
+        let applied = |report: &&MemberReport| report.status.as_ref().map(|status| status.raft_applied_index);
+        let newest = reports.iter().filter(|report| !report.members.is_empty()).max_by_key(applied);
+        let list = newest.map_or(&[][..], |report| &report.members);
+
+        let answering = reports.iter().filter_map(|report| {
+            let (metrics, earlier) = (Metrics(&report.metrics), Metrics(&report.earlier_metrics));
+            let (id, name) = (report.id, name_in(list, report.id));
+            Some(Member { id, name, report, status: report.status.as_ref()?, metrics, earlier })
+        });
+        let mut members: Vec<_> = answering.collect();
+        members.sort_by_key(|member| (member.name.clone(), member.id, !member.report.failure.is_empty()));
+        members.dedup_by_key(|member| member.id);
+
+        let silent = list.iter().filter(|listed| members.iter().all(|member| member.id != listed.id));
+        let silent = silent.map(|listed| {
+            let mut attempts = reports.iter().filter(|report| report.id == listed.id);
+            let is_running = attempts.clone().any(|report| report.running);
+            let failure = attempts.next_back().map_or("it was not asked", |report| &report.failure);
+            Silent { listed, name: name_in(list, listed.id), failure, is_running }
+        });
+        Cluster { reports, list, silent: silent.collect(), members }
+    }
+
+    pub(crate) fn name_of(&self, id: u64) -> String {
+        name_in(self.list, id)
+    }
+
+    /// A line for each member of which `describe` says something.
+    pub(crate) fn evidence(&self, describe: impl Fn(&Member<'a>) -> Option<String>) -> Vec<String> {
+        self.members
+            .iter()
+            .filter_map(|member| Some(format!("{}: {}", member.name, describe(member)?)))
+            .collect()
+    }
+
+    /// The leader of the highest term that has one.
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let led = self.members.iter().filter(|member| member.status.leader != 0);
+        Some(
+            led.max_by_key(|member| (member.status.raft_term, member.status.leader == member.id))?
+                .status
+                .leader,
+        )
+    }
+
+    fn member(&self, id: u64) -> Option<&Member<'a>> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The committed entries that a member has not received or not applied.
+    pub(crate) fn entries_behind(&self, id: u64) -> Option<u64> {
+        let own = self.member(id).map(|member| member.status).filter(|status| status.raft_index > 0);
+        let unapplied = own.map_or(0, |status| status.raft_index.saturating_sub(status.raft_applied_index));
+
+        // Reports are made at different moments, so two figures from the leader are better than one from each.
+        let from_leader = self.leader().and_then(|leader| self.member(leader)).and_then(|leader| {
+            let progress = leader.report.progress.iter().find(|peer| peer.id == id && peer.matched > 0)?;
+            Some((leader.status.raft_index, progress.matched))
+        });
+        let newest = self.members.iter().map(|member| member.status.raft_index).max();
+        let (committed, received) = from_leader.or(newest.zip(own.map(|status| status.raft_index)))?;
+        Some(committed.saturating_sub(received).saturating_add(unapplied))
+    }
+
+    pub(crate) fn summaries(&self) -> Vec<MemberSummary> {
+        let basics = |id, is_learner| MemberSummary {
+            id,
+            name: printable(&self.name_of(id)),
+            role: match is_learner {
+                true => "learner".to_owned(),
+                false => if self.leader() == Some(id) { "leader" } else { "follower" }.to_owned(),
+            },
+            entries_behind: self.entries_behind(id),
+            ..MemberSummary::default()
+        };
+        let answering =
+            self.members.iter().map(|member| member.summary(basics(member.id, member.status.is_learner)));
+        let silent = self.silent.iter().map(|silent| basics(silent.listed.id, silent.listed.is_learner));
+        let mut summaries: Vec<_> = answering.chain(silent).collect();
+        summaries.sort_by(|a, b| a.name.cmp(&b.name));
+        summaries
+    }
+
+    /// Each term once, at the time when the first member learnt of its leader.
+    pub(crate) fn elections(&self) -> Vec<LeaderChange> {
+        let mut all: Vec<_> =
+            self.members.iter().flat_map(|member| &member.report.elections).copied().collect();
+        all.sort_by_key(|election| (Reverse(election.term), election.unix_millis));
+        all.dedup_by_key(|election| election.term);
+        all.truncate(ELECTIONS_MAX);
+        all
+    }
+}
+
+impl<'a> Member<'a> {
+    pub(crate) fn is_trilith(&self) -> bool {
+        self.report.backup.is_some() || self.metrics.value("trilith_disk_full").is_some()
+    }
+
+    /// The server and its release.
+    pub(crate) fn release(&self) -> String {
+        match self.metrics.all(BUILD).next() {
+            Some(build) => format!("Trilith {}", build.label("release")),
+            None if self.is_trilith() => "Trilith (release unknown)".to_owned(),
+            None => format!("etcd {}", self.status.version),
+        }
+    }
+
+    pub(crate) fn setting(&self, flag: &str) -> Option<&'a str> {
+        Some(&self.report.settings.iter().find(|setting| setting.flag == flag)?.value)
+    }
+
+    /// None if there is none, or if it is unknown.
+    pub(crate) fn quota(&self) -> Option<u64> {
+        u64::try_from(self.status.db_size_quota).ok().filter(|quota| *quota > 0)
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.status.header.map_or(0, |header| header.revision.unsigned_abs())
+    }
+
+    /// The age of a metric that is a time.
+    pub(crate) fn seconds_since(&self, name: &'a str) -> Option<u64> {
+        Some((self.report.unix_seconds as f64 - self.metrics.value(name)?) as u64)
+    }
+
+    pub(crate) fn uptime_seconds(&self) -> Option<u64> {
+        self.seconds_since("process_start_time_seconds")
+    }
+
+    /// How much a counter has grown in the [period](Member::period).
+    pub(crate) fn increase(&self, name: &'a str) -> u64 {
+        self.metrics.count(name).saturating_sub(self.earlier.count(name))
+    }
+
+    pub(crate) fn period(&self) -> &'static str {
+        if self.earlier.0.is_empty() { "since its start" } else { "in the last ten minutes" }
+    }
+
+    fn summary(&self, basics: MemberSummary) -> MemberSummary {
+        let build = self.metrics.all(BUILD).next();
+        let formats = build.map(|build| {
+            ["store", "log", "backup"]
+                .map(|name| format!("{name} {}", build.label(&format!("{name}_format"))))
+        });
+        let shown = |error: &LoggedError| LoggedError { message: printable(&error.message), ..*error };
+        MemberSummary {
+            answers: true,
+            release: printable(&self.release()),
+            commit: printable(build.map_or("", |build| build.label("commit"))),
+            formats: formats.map(|formats| printable(&formats.join(", "))).unwrap_or_default(),
+            db_bytes: Some(self.status.db_size.unsigned_abs()),
+            uptime_seconds: self.uptime_seconds(),
+            errors: self.report.errors.iter().map(shown).collect(),
+            ..basics
+        }
+    }
+}
+
+/// A volume's directory as an argument, or a placeholder for it.
+pub(crate) fn directory(volume: Option<&Volume>) -> String {
+    let known = volume.filter(|volume| !volume.path.is_empty());
+    known.map_or_else(|| "DIR".to_owned(), |volume| shell_word(volume.path.as_bytes()))
+}

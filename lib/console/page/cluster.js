@@ -1,10 +1,13 @@
-// The page of the cluster: its health, its members, and this member's last 15 minutes.
+// The page of the cluster: its health, its members, their elections and errors, and this member's last 15 minutes.
 
 import { call } from "./api.js";
 import { lineChart } from "./charts.js";
 import { h } from "./dom.js";
-import { bytes, count, hex, micros, number, plural, visible } from "./format.js";
-import { badge, card, heading, live, table, tile } from "./view.js";
+import { diagnosis, finding } from "./findings.js";
+import { bytes, count, dateTime, duration, hex, micros, number, plural, visible } from "./format.js";
+import { badge, card, heading, live, state, table, tile } from "./view.js";
+
+const ERRORS_MAX = 10;
 
 /** @type {Record<string, [label: string, tone: string]>} */
 const TASK_STATES = {
@@ -17,7 +20,7 @@ const TASK_STATES = {
 /** @param {Visit} visit */
 export function clusterPage({ signal }) {
   return [
-    heading("Cluster", "Members and health, as the member that serves this page sees them."),
+    heading("Cluster", "All members, and the load of the one that serves this page."),
     live(signal, () => call("trilith/overview", {}, signal), draw),
   ];
 }
@@ -30,13 +33,16 @@ function draw(overview) {
   const chart = (title, lines, format) => card(`${title} of ${name}`, "", lineChart(samples, lines, format));
   return [
     h("div.tiles", {}, tiles(overview)),
-    card("Members", "etcdctl endpoint status --cluster -w table", members(overview)),
+    card("Members", "etcdctl doctor", members(overview)),
     h("div.columns", {}, [
+      card("Recent elections", "", elections(overview)),
+      card("Recent errors", "", errors()),
       chart("Requests", [["Reads", "reads_per_second"], ["Writes", "writes_per_second"]], (n) => `${count(n)}/s`),
       chart("Latency", [["p50", "p50_micros"], ["p99", "p99_micros"]], micros),
       chart("Database", [["File", "db_bytes"], ["In use", "db_bytes_in_use"]], bytes),
       chart("Memory", [["Resident", "resident_bytes"]], bytes),
     ]),
+    diagnosis.notes && card("Notes", "", diagnosis.notes.map(finding)),
   ];
 }
 
@@ -83,15 +89,36 @@ function task(label, { state = "off", detail = "" } = {}) {
 /** @param {Overview} overview */
 function members(overview) {
   const sorted = (overview.members ?? []).toSorted((a, b) => (a.name ?? "").localeCompare(b.name ?? ""));
-  const rows = sorted.map((member) => [
-    [h("strong", {}, nameOf(overview, member.id)), member.id === overview.header?.member_id && badge("this member")],
-    member.id === overview.leader ? badge("leader", "accent") : member.learner ? "learner" : "follower",
-    member.reachable ? badge("reachable", "good") : badge("unreachable", "bad"),
-    member.entries_behind === undefined
-      ? h("span.muted", { title: "Only the leader knows the lag of other members." }, "unknown")
-      : count(member.entries_behind),
-    h("code", {}, hex(member.id)),
-    h("code", {}, visible((member.client_urls ?? []).join(" "))),
-  ]);
-  return table(["Name", "Role", "State", ">Entries behind", "Id", "Client URLs"], rows);
+  const unknown = () => h("span.muted", {}, "–");
+  const rows = sorted.map((member) => {
+    const own = diagnosis.members?.find(({ id }) => id === member.id) ?? {};
+    const behind = member.entries_behind ?? own.entries_behind;
+    const build = own.formats && h("small", {}, `commit ${own.commit}; formats: ${own.formats}`);
+    const isServing = member.id === overview.header?.member_id;
+    return [
+      [h("strong", {}, nameOf(overview, member.id)), isServing && badge("this member")],
+      member.id === overview.leader ? badge("leader", "accent") : member.learner ? "learner" : "follower",
+      member.reachable ? badge("reachable", "good") : badge("unreachable", "bad"),
+      behind ? count(behind) : unknown(),
+      own.db_bytes ? bytes(own.db_bytes) : unknown(),
+      own.uptime_seconds ? duration(own.uptime_seconds) : unknown(),
+      own.release ? [h("div", {}, own.release), build] : unknown(),
+      [h("div", {}, h("code", {}, visible((member.client_urls ?? []).join(" ")))), h("small", {}, hex(member.id))],
+    ];
+  });
+  return table(["Name", "Role", "State", ">Entries behind", ">Size", ">Uptime", "Release", "Client URLs, id"], rows);
+}
+
+/** @param {Overview} overview */
+function elections(overview) {
+  const rows = diagnosis.elections?.map((one) => [dateTime(one.unix_millis), nameOf(overview, one.leader), one.term]);
+  return rows ? table(["Time", "Leader", ">Term"], rows) : state("None known", "");
+}
+
+function errors() {
+  const all = (diagnosis.members ?? []).flatMap(({ name, errors = [] }) => errors.map((one) => ({ name, ...one })));
+  const newest = all.toSorted((a, b) => number(b.unix_millis) - number(a.unix_millis)).slice(0, ERRORS_MAX);
+  const rows = newest.map((error) => [dateTime(error.unix_millis), error.name, h("span.key", {}, error.message)]);
+  const none = state("None known", "With authentication, only root sees the errors that members have logged.");
+  return rows.length > 0 ? table(["Time", "Member", "Error"], rows) : none;
 }

@@ -60,6 +60,10 @@ export function update(parent, children) {
  * @param {HTMLElement} wanted
  */
 function updateElement(old, wanted) {
+  // Details stay as the user has left them.
+  if (old instanceof HTMLDetailsElement && old.className === wanted.className) {
+    wanted.toggleAttribute("open", old.open);
+  }
   for (const name of old.getAttributeNames().filter((name) => !wanted.hasAttribute(name))) old.removeAttribute(name);
   for (const { name, value } of wanted.attributes) {
     if (old.getAttribute(name) !== value) setAttribute(old, name, value);

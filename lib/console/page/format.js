@@ -51,6 +51,18 @@ export function time(unixMillis) {
   return new Date(number(unixMillis)).toLocaleTimeString("en-GB");
 }
 
+/** @param {Int64 | undefined} unixMillis */
+export function dateTime(unixMillis) {
+  return new Date(number(unixMillis)).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
+}
+
+/** @param {Int64} seconds */
+export function duration(seconds) {
+  const units = Object.entries({ d: 86_400, h: 3600, min: 60 });
+  const [unit, length] = units.find(([, length]) => number(seconds) >= 2 * length) ?? ["s", 1];
+  return `${Math.floor(number(seconds) / length)} ${unit}`;
+}
+
 /** @param {Int64 | undefined} id */
 export function hex(id) {
   return BigInt(id ?? 0).toString(16);

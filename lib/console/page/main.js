@@ -4,6 +4,7 @@ import { activityPage } from "./activity.js";
 import { isLoggedIn, logOut } from "./api.js";
 import { clusterPage } from "./cluster.js";
 import { disksPage } from "./disks.js";
+import { followDiagnosis } from "./findings.js";
 import { keysPage } from "./keys.js";
 import { loginForm } from "./login.js";
 import { spacePage } from "./space.js";
@@ -22,6 +23,8 @@ function element(selector) {
 }
 
 let visit = new AbortController();
+/** @type {AbortController | undefined} Lasts from one login to the next. */
+let session;
 
 /** @param {(signal: AbortSignal) => Node[]} content */
 function show(content) {
@@ -32,6 +35,10 @@ function show(content) {
 }
 
 function showPage() {
+  if (!session) {
+    session = new AbortController();
+    void followDiagnosis(element("aside"), session.signal);
+  }
   const [, wanted = "", query = ""] = /^#(\w*)\??(.*)/.exec(location.hash) ?? [];
   const name = PAGES.has(wanted) ? wanted : "cluster";
   for (const link of document.querySelectorAll("body > header nav a")) {
@@ -45,6 +52,8 @@ function showPage() {
 
 function showLogin() {
   logOut();
+  session?.abort();
+  session = undefined;
   show((signal) => [loginForm(signal, showPage)]);
   element("input").focus();
 }

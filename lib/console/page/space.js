@@ -9,6 +9,9 @@ import { bar, card, heading, legend, live, state, table } from "./view.js";
 const REFRESH_MS = 10_000;
 const CHILDREN_MAX = 50;
 const LARGEST_KEYS = 10;
+/** The first view enters a prefix with this share of all bytes, at most this often. `etcdctl du` does the same. */
+const DOMINANT_SHARE = 0.75;
+const LEVELS_MAX = 16;
 
 /** @param {Visit} visit */
 export function spacePage({ params, signal }) {
@@ -20,18 +23,20 @@ export function spacePage({ params, signal }) {
 }
 
 /**
- * Unless the user chose the prefix, skips the levels that have a single child, such as `/` and `/registry/`.
+ * Unless the user chose the prefix, goes down to where the space divides.
  * @param {Key} prefix
  * @param {boolean} isChosen
  * @param {AbortSignal} signal
  */
 async function load(prefix, isChosen, signal) {
-  for (;;) {
+  for (let level = 0, whole = 0; ; level++) {
     const request = { prefix: btoa(prefix), limit: CHILDREN_MAX, largest: LARGEST_KEYS };
     const usage = await call("trilith/usage", request, signal);
-    const children = usage.total?.children ?? [];
-    if (isChosen || children.length !== 1 || children[0].is_key) return { ...usage, prefix };
-    prefix = keyOf(children[0].name);
+    whole ||= size(usage.total ?? {});
+    const largest = usage.total?.children?.[0];
+    const dominates = largest && !largest.is_key && size(largest) >= DOMINANT_SHARE * whole;
+    if (isChosen || !dominates || level === LEVELS_MAX) return { ...usage, prefix };
+    prefix = keyOf(largest.name);
   }
 }
 
@@ -73,13 +78,18 @@ function draw({ prefix, total = {}, largest = [], largest_approximate }) {
     ),
   ]);
   const titles = ["Name", ">Keys", ">Live", ">History", "Share"];
-  const keys = largest.map((key) => [h("a.key", { href: address(key) }, name(key)), bytes(key.live_bytes)]);
+  const keys = largest.map((key) => [
+    h("a.key", { href: address(key) }, name(key)),
+    bytes(key.live_bytes),
+    bytes(key.history_bytes),
+  ]);
   const more = total.more && h("p.muted", {}, `These are ${children.length} of the children. The sums include all.`);
   return [
     card("Usage", command, h("div.row", {}, crumbs(prefix), sums), treemap(total, children, name)),
     h("div.columns", {}, [
       card("Children", "", table(titles, rows), more, caveat(total.approximate)),
-      keys.length > 0 && card("Largest keys", "", table(["Key", ">Size"], keys), caveat(largest_approximate)),
+      keys.length > 0 &&
+        card("Largest keys", "", table(["Key", ">Live", ">History"], keys), caveat(largest_approximate)),
     ]),
   ];
 }

@@ -122,6 +122,32 @@ interface Overview extends Answer {
   quota_bytes?: Int64;
 }
 
+interface Finding {
+  severity?: string;
+  summary?: string;
+  evidence?: string[];
+  fix?: string[];
+}
+
+interface MemberSummary {
+  id?: Int64;
+  name?: string;
+  release?: string;
+  commit?: string;
+  formats?: string;
+  entries_behind?: Int64;
+  db_bytes?: Int64;
+  uptime_seconds?: Int64;
+  errors?: { unix_millis?: Int64; message?: string }[];
+}
+
+interface Diagnosis {
+  findings?: Finding[];
+  notes?: Finding[];
+  members?: MemberSummary[];
+  elections?: { unix_millis?: Int64; term?: Int64; leader?: Int64 }[];
+}
+
 interface WatchEvent {
   type?: string;
   kv?: { key?: Base64; mod_revision?: Int64; value?: Base64 };
@@ -137,6 +163,7 @@ interface Routes {
   "trilith/slow": Answer & { requests?: SlowRequest[]; threshold_micros?: Int64 };
   "trilith/watchers": Answer & { watchers?: Watcher[]; count?: Int64 };
   "trilith/overview": Overview;
+  "trilith/diagnose": Answer & { diagnosis?: Diagnosis };
 }
 
 /** A page's parameters from the URL, and the signal that ends it. */

@@ -1,9 +1,9 @@
-// A key's decoded value, and its history with differences.
+// A key's decoded value, and its history with differences. Both follow the key's changes.
 
 import { call } from "./api.js";
 import { button, h } from "./dom.js";
 import { bytes, count, hex, keyText, visible, withKey } from "./format.js";
-import { badge, card, failure, loading, localNotice, state } from "./view.js";
+import { badge, card, failure, loading, poll, state } from "./view.js";
 
 const CHANGES_PER_PAGE = 10;
 
@@ -12,27 +12,52 @@ const CHANGES_PER_PAGE = 10;
  * @param {AbortSignal} signal
  */
 export function keyDetails(key, signal) {
-  const [value, history] = [h("div.stack", {}, loading()), h("div.stack")];
+  const [notice, value, history] = [h("div.notice", {}, loading()), h("div.stack"), h("div.stack")];
+  const ask = (/** @type {object} */ request) => call("trilith/history", { key: btoa(key), ...request }, signal);
+  const page = (/** @type {Int64} */ revision) => ask({ revision, limit: CHANGES_PER_PAGE, decode: true });
 
-  const load = async (/** @type {Int64} */ revision) => {
+  const append = (/** @type {Routes["trilith/history"]} */ { changes = [], next, compact_revision }) => {
+    history.append(...changes.map((change, at) => entry(change, at === 0 && !history.hasChildNodes())));
+    if (next) history.append(button("Older revisions", (self) => appendOlder(next, self)));
+    else if (Number(compact_revision) > 0) {
+      history.append(h("p.muted", {}, `The history before revision ${compact_revision} is compacted.`));
+    }
+    if (!history.hasChildNodes()) history.append(state("No revisions", ""));
+  };
+  const appendOlder = async (/** @type {Int64} */ revision, /** @type {HTMLElement} */ clicked) => {
     try {
-      const request = { key: btoa(key), revision, limit: CHANGES_PER_PAGE, decode: true };
-      const result = await call("trilith/history", request, signal);
-      const { changes = [], next } = result;
-      if (revision === "0") value.replaceChildren(h("div.notice", {}, localNotice(result)), ...current(changes[0]));
-      history.append(...changes.map((change, at) => entry(change, revision === "0" && at === 0)));
-      if (next) history.append(button("Older revisions", (self) => load(next).then(() => self.remove())));
-      else if (Number(result.compact_revision) > 0) {
-        history.append(h("p.muted", {}, `The history before revision ${result.compact_revision} is compacted.`));
-      }
-      if (!history.hasChildNodes()) history.append(state("No revisions", ""));
+      const result = await page(revision);
+      if (clicked.isConnected) append(result);
+      history.focus({ preventScroll: true });
+      clicked.remove();
     } catch (error) {
-      if (!signal.aborted) (revision === "0" ? value : history).replaceChildren(failure(error));
+      if (!signal.aborted) clicked.replaceWith(failure(error));
     }
   };
-  void load("0");
+  history.tabIndex = -1;
+
+  // Only a new revision is drawn, so a selection or a revealed secret lasts until then.
+  const refresh = async () => {
+    const newest = await ask({ limit: 1 });
+    const revision = newest.changes?.[0]?.revision ?? "0";
+    // The history holds still while the user is in it.
+    const parts = history.matches(":focus-within") ? [value] : [value, history];
+    const outdated = parts.filter((part) => part.dataset.revision !== revision || !part.hasChildNodes());
+    if (outdated.length > 0) {
+      const result = await page("0");
+      for (const part of outdated) {
+        part.dataset.revision = revision;
+        part.replaceChildren();
+        if (part === value) value.append(...current(result.changes?.[0]));
+        else append(result);
+      }
+    }
+    return newest;
+  };
+  // A browser has six connections to a member for all its tabs, and a second watch would occupy one.
+  void poll(signal, notice, value, refresh);
   return [
-    card("Value", withKey("etcdctl get --decode", key), h("h3.key", {}, keyText(key)), value),
+    card("Value", withKey("etcdctl get --decode", key), h("h3.key", {}, keyText(key)), notice, value),
     card("History", withKey("etcdctl history --diff", key), history),
   ];
 }

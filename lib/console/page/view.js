@@ -60,24 +60,36 @@ export async function pause(ms) {
  */
 export function live(signal, load, draw, intervalMs = REFRESH_MS) {
   const [notice, content] = [h("div.notice", {}, loading()), h("div.stack")];
-  (async () => {
-    for (; !signal.aborted; await pause(intervalMs)) {
-      try {
-        const result = await load();
-        update(notice, [localNotice(result)]);
-        update(content, draw(result));
-        content.classList.remove("stale");
-      } catch (error) {
-        if (signal.aborted) return;
-        update(notice, [failure(error)]);
-        content.classList.add("stale");
-        if (error instanceof ApiError && error.kind !== "unreachable") content.replaceChildren();
-        // Each refusal would add a line to the audit log.
-        if (error instanceof ApiError && error.kind === "forbidden") return;
-      }
-    }
-  })();
+  const refresh = async () => {
+    const result = await load();
+    update(content, draw(result));
+    return result;
+  };
+  void poll(signal, notice, content, refresh, intervalMs);
   return h("div.stack", {}, notice, content);
+}
+
+/**
+ * Has `refresh` draw `content` until the signal, and says in `notice` why it may be out of date.
+ * @param {AbortSignal} signal
+ * @param {HTMLElement} notice
+ * @param {HTMLElement} content
+ * @param {() => Promise<Answer>} refresh
+ */
+export async function poll(signal, notice, content, refresh, intervalMs = REFRESH_MS) {
+  for (; !signal.aborted; await pause(intervalMs)) {
+    try {
+      update(notice, [localNotice(await refresh())]);
+      content.classList.remove("stale");
+    } catch (error) {
+      if (signal.aborted) return;
+      update(notice, [failure(error)]);
+      content.classList.add("stale");
+      if (error instanceof ApiError && error.kind !== "unreachable") content.replaceChildren();
+      // Each refusal would add a line to the audit log.
+      if (error instanceof ApiError && error.kind === "forbidden") return;
+    }
+  }
 }
 
 /** @param {Answer} answer */
@@ -85,13 +97,18 @@ export function localNotice(answer) {
   return answer.local && state("No quorum", "This is the member's own state, which may be out of date.", "local");
 }
 
+/** @param {string} line */
+export function command(line) {
+  return h("button.command", { type: "button", title: "Copy the command" }, line);
+}
+
 /**
  * @param {string} title
- * @param {string} command gives the same in a terminal
+ * @param {string} line gives the same in a terminal
  * @param {...(Child | Child[])} children
  */
-export function card(title, command, ...children) {
-  const copy = command && h("button.command", { type: "button", title: "Copy the command" }, command);
+export function card(title, line, ...children) {
+  const copy = line && command(line);
   return h("section.card", { "aria-label": title }, h("header", {}, h("h2", {}, title), copy), ...children);
 }
 

@@ -9,7 +9,7 @@ use http::{Response, StatusCode, header};
 /// The path of the console, beside the gateway's `/v3/`.
 pub const PATH: &str = "/console/";
 
-/// The gateway's paths with which the page reads. Its only other request is a login.
+/// The gateway's paths with which the page reads from one member.
 pub const READS: [&str; 8] = [
     "/v3/trilith/activity",
     "/v3/trilith/find",
@@ -20,6 +20,11 @@ pub const READS: [&str; 8] = [
     "/v3/trilith/watchers",
     "/v3/watch",
 ];
+
+/// Whether the page reads with this path of the gateway. Its only other request is a login.
+pub fn is_read(path: &str) -> bool {
+    READS.contains(&path) || path == "/v3/trilith/diagnose"
+}
 
 /// With trusted types and no policy for them, the browser itself refuses to turn a string into markup.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -39,6 +44,7 @@ const FILES: &[(&str, &str)] = embed![
     "console.css",
     "disks.js",
     "dom.js",
+    "findings.js",
     "format.js",
     "icon.svg",
     "index.html",

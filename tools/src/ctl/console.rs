@@ -19,9 +19,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use prost::Message;
 use tokio::net::TcpListener;
-use tonic::Status;
+use tonic::{Status, Streaming};
 use trilith_gocompat::pflag::{Flag, Kind, flag};
-use trilith_proto::etcdserverpb::WatchRequest;
+use trilith_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use trilith_proto::trilithpb::OverviewRequest;
 
 use super::Session;
@@ -96,7 +96,7 @@ async fn respond(client: Client, secret: &str, request: Request<Incoming>) -> Re
     if let Some(file) = trilith_console::file(path).filter(|_| head.method == Method::GET) {
         return file.map(whole);
     }
-    let is_read = head.method == Method::POST && trilith_console::READS.contains(&path);
+    let is_read = head.method == Method::POST && trilith_console::is_read(path);
     let Some(method) = trilith_json::method(path).filter(|_| is_read) else {
         let text = "etcdctl console forwards only the console's reads, with the credentials of its flags";
         return refusal(&Status::permission_denied(text));
@@ -120,8 +120,15 @@ async fn forward(
 
     let request = WatchRequest::decode(request).map_err(|error| invalid(&error))?;
     // The page opens a new watch after a failure, so this one is not resumed.
-    let responses = client.watch().watch(stream::iter([request]).chain(stream::pending())).await?;
-    let lines = responses.into_inner().map(move |response| {
+    let (first, rest) = match open_watch(&client, request.clone()).await {
+        Ok(opened) => opened,
+        Err(status) => {
+            // If the token has expired, the new connection logs in again.
+            client.fail_over(status).await?;
+            open_watch(&client, request).await?
+        }
+    };
+    let lines = stream::iter([Ok(first)]).chain(rest).map(move |response| {
         let line = match response.and_then(|response| transcode(method, &response.encode_to_vec())) {
             Ok(result) => format!("{{\"result\":{result}}}\n"),
             Err(status) => format!("{{\"error\":{}}}\n", error_json(&status)),
@@ -129,6 +136,20 @@ async fn forward(
         Ok(Frame::data(Bytes::from(line)))
     });
     Ok(StreamBody::new(lines).boxed_unsync())
+}
+
+/// Returns the response that confirms a watch, and those that follow. A member refuses a token only in that response.
+async fn open_watch(
+    client: &Client,
+    request: WatchRequest,
+) -> Result<(WatchResponse, Streaming<WatchResponse>), Status> {
+    let mut responses =
+        client.watch().watch(stream::iter([request]).chain(stream::pending())).await?.into_inner();
+    match responses.message().await? {
+        Some(first) if first.canceled => Err(Status::permission_denied(first.cancel_reason)),
+        Some(first) => Ok((first, responses)),
+        None => Err(Status::unavailable("the member ended the stream")),
+    }
 }
 
 fn transcode(method: &trilith_json::Method, mut response: &[u8]) -> Result<String, Status> {

@@ -3,16 +3,17 @@
 //! A failed write loses its lines, and leaves no part of them in a regular file. Each loss is recorded in the file as
 //! soon as that accepts writes again.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{FileExt, FileTypeExt, PermissionsExt};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use trilith_rpc::activity::audit::{Audit, lost_line};
 
-use super::rotation::{RotatingFile, Rotation, append_whole};
+use super::file::{append_whole, follow, open_for_append};
+use super::rotation::{RotatingFile, Rotation};
 
 const MODE: u32 = 0o600;
 /// The pause after each write. Waking the thread for every line would cost more than formatting it.
@@ -43,10 +44,6 @@ enum Destination {
     Stream(PathBuf, Option<File>),
 }
 
-fn open_for_append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(MODE).open(path)
-}
-
 impl Destination {
     fn open(AuditOptions { path, rotation, .. }: &AuditOptions) -> io::Result<Destination> {
         if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
@@ -54,12 +51,12 @@ impl Destination {
             let is_pipe = fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo());
             return Ok(Destination::Stream(
                 path.clone(),
-                (!is_pipe).then(|| open_for_append(path)).transpose()?,
+                (!is_pipe).then(|| open_for_append(path, MODE)).transpose()?,
             ));
         }
 
         path.parent().map(fs::create_dir_all).transpose()?;
-        let mut file = open_for_append(path)?;
+        let mut file = open_for_append(path, MODE)?;
         let found = file.metadata()?;
         if found.permissions().mode() & 0o777 != MODE {
             file.set_permissions(Permissions::from_mode(MODE))?;
@@ -78,7 +75,8 @@ impl Destination {
         match self {
             Destination::File(file) => file.write(lines),
             Destination::Stream(path, open) => {
-                let mut file = open.take().map_or_else(|| open_for_append(path), Ok)?;
+                let mut file = open.take().map_or_else(|| open_for_append(path, MODE), Ok)?;
+                follow(&mut file, path, MODE)?;
                 append_whole(&mut file, lines)?;
                 *open = Some(file);
                 Ok(())
@@ -149,6 +147,8 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use trilith_testkit::TempDir;
 
     use super::*;

@@ -6,6 +6,7 @@
 //! The audit log has its own file and thread (`audit.rs`), and shares only the rotation.
 
 mod audit;
+mod file;
 mod format;
 mod journal;
 mod outputs;
@@ -104,6 +105,11 @@ impl Log for Logger {
         let call_site = (record.file().unwrap_or_default(), record.line().unwrap_or_default());
         if !self.sampler.lock().unwrap_or_else(PoisonError::into_inner).admits(call_site, now.as_secs()) {
             return;
+        }
+
+        let cause = record.key_values().get("error".into()).map(|error| format!(": {error}"));
+        if record.level() == log::Level::Error || record.level() == log::Level::Warn && cause.is_some() {
+            trilith_telemetry::recent::add_error(&format!("{}{}", record.args(), cause.unwrap_or_default()));
         }
 
         let caller = format::caller(call_site.0);

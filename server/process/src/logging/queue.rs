@@ -129,7 +129,9 @@ mod tests {
         let (reader, writer) = std::io::pipe().unwrap();
         let queue = Arc::new(Queue::default());
         let writer_queue = Arc::clone(&queue);
-        std::thread::spawn(move || writer_queue.write_all(vec![Sink::File(OwnedFd::from(writer).into())]));
+        std::thread::spawn(move || {
+            writer_queue.write_all(vec![Sink::File("pipe".into(), OwnedFd::from(writer).into())])
+        });
         // The line is larger than the buffer of the unread pipe, so the write blocks.
         queue.push(line(1 << 20));
         while !queue.state().writing {

@@ -2,13 +2,11 @@
 //! full.
 //!
 //! Old files have the names that lumberjack gives them, the library that etcd uses: `etcd.log` is renamed to
-//! `etcd-2006-01-02T15-04-05.000.log`, and compressed to `etcd-2006-01-02T15-04-05.000.log.gz`. If another program
-//! renames the log file, the logger writes to it until it is full. If another program truncates it, the logger appends
-//! to it.
+//! `etcd-2006-01-02T15-04-05.000.log`, and compressed to `etcd-2006-01-02T15-04-05.000.log.gz`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,6 +18,7 @@ use serde_json::Value;
 use serde_json::error::Category;
 use trilith_telemetry::log_value::Timestamp;
 
+use super::file::{append_whole, follow, open_for_append};
 use super::outputs::Output;
 use crate::runtime::lower_thread_priority;
 use crate::worker;
@@ -27,6 +26,7 @@ use crate::worker;
 const MEGABYTE: u64 = 1 << 20;
 /// Size of a full log file by default.
 const MEGABYTES_DEFAULT: u64 = 100;
+const MODE_DEFAULT: u32 = 0o644;
 const DAY: Duration = Duration::from_secs(86_400);
 const GZIP_SUFFIX: &str = ".gz";
 /// Form of the time in an old file's name; each 0 stands for any digit.
@@ -134,15 +134,15 @@ pub(super) struct RotatingFile {
     rotation: Rotation,
     /// The mode of a new file, unless it replaces one.
     mode: u32,
-    /// The open file and its size; None until the first line.
-    open: Option<(File, u64)>,
+    /// None until the first line.
+    open: Option<File>,
     /// Held by the thread that compresses and removes old files.
     cleaning: Arc<Mutex<()>>,
 }
 
 impl RotatingFile {
     pub(super) fn new(path: PathBuf, rotation: Rotation) -> RotatingFile {
-        RotatingFile { path, rotation, mode: 0o644, open: None, cleaning: Arc::default() }
+        RotatingFile { path, rotation, mode: MODE_DEFAULT, open: None, cleaning: Arc::default() }
     }
 
     pub(super) fn with_mode(self, mode: u32) -> RotatingFile {
@@ -157,36 +157,30 @@ impl RotatingFile {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
-        let (file, size) = match self.open.take() {
-            Some(open) => open,
-            None => self.open_existing()?,
-        };
-        let (mut file, size) = if size + length > max {
+        let mut file = self.open.take().map_or_else(|| self.open_existing(), Ok)?;
+        match follow(&mut file, &self.path, self.mode) {
+            // Another program may have created the file. If it is another user's, its mode cannot change.
+            Ok(true) if self.mode != MODE_DEFAULT => {
+                _ = file.set_permissions(fs::Permissions::from_mode(self.mode))
+            }
+            Ok(_) => {}
+            Err(_) => file = self.open_existing()?,
+        }
+        if file.metadata()?.len() + length > max {
             drop(file);
-            self.rotate()?
-        } else {
-            (file, size)
-        };
-
-        let written = append_whole(&mut file, text);
-        self.open = Some((file, if written.is_ok() { size + length } else { size }));
-        written
+            file = self.rotate()?;
+        }
+        append_whole(self.open.insert(file), text)
     }
 
     /// Opens the log file that an earlier process has left, or starts a new one.
-    fn open_existing(&self) -> io::Result<(File, u64)> {
+    fn open_existing(&self) -> io::Result<File> {
         self.clean();
-        match OpenOptions::new().append(true).open(&self.path) {
-            Ok(file) => {
-                let size = file.metadata()?.len();
-                Ok((file, size))
-            }
-            Err(_) => self.rotate(),
-        }
+        OpenOptions::new().append(true).open(&self.path).or_else(|_| self.rotate())
     }
 
     /// Renames the log file, if it still exists, and starts a new one with the same owner and mode.
-    fn rotate(&self) -> io::Result<(File, u64)> {
+    fn rotate(&self) -> io::Result<File> {
         let dir = self.path.parent().unwrap_or(Path::new(""));
         if !dir.as_os_str().is_empty() {
             fs::DirBuilder::new().recursive(true).mode(0o744).create(dir)?;
@@ -198,14 +192,14 @@ impl RotatingFile {
         }
 
         let mode = old.as_ref().map_or(self.mode, |old| old.permissions().mode());
-        let file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
+        let file = open_for_append(&self.path, mode)?;
         if let Some(old) = old {
             // Only root may change a file's owner. Other users own the old file already.
             let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
         }
 
         self.clean();
-        Ok((file, 0))
+        Ok(file)
     }
 
     /// A name for the file that is being replaced, with the current time. If the name is taken, later times are tried.
@@ -238,27 +232,6 @@ impl RotatingFile {
             }
         }));
     }
-}
-
-/// Appends lines. If that fails, as on a full disk, a regular file keeps no part of them.
-pub(super) fn append_whole(file: &mut File, text: &[u8]) -> io::Result<()> {
-    let mut written = 0;
-    while written < text.len() {
-        let error = match file.write(&text[written..]) {
-            Ok(0) => io::ErrorKind::WriteZero.into(),
-            Ok(len) => {
-                written += len;
-                continue;
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => error,
-        };
-        if let Some(found) = file.metadata().ok().filter(|found| written > 0 && found.is_file()) {
-            file.set_len(found.len().saturating_sub(written as u64))?;
-        }
-        return Err(error);
-    }
-    Ok(())
 }
 
 /// The parts of an old file's name before and after the time.
@@ -446,16 +419,18 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_renamed_is_used_until_it_is_full() {
+    fn another_program_may_rename_or_truncate_the_file() {
         let temp = TempDir::new("rotation-renamed");
         let (dir, path) = log_file(&temp);
         let mut log = RotatingFile::new(path.clone(), small());
         log.write(b"1\n").unwrap();
         fs::rename(&path, dir.join("etcd.log.1")).unwrap();
         log.write(b"2\n").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"2\n");
+        fs::write(&path, "").unwrap();
         log.write(b"12345678\n").unwrap();
         let found = files(&dir);
-        let expected = [("etcd.log", "12345678\n"), ("etcd.log.1", "1\n2\n")];
+        let expected = [("etcd.log", "12345678\n"), ("etcd.log.1", "1\n")];
         assert_eq!(found, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
     }
 

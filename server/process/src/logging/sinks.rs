@@ -1,12 +1,13 @@
 //! Opens the outputs of the log, and writes lines to them.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use trilith_gocompat::os_error_text;
 
 use super::Options;
+use super::file::{follow, open_for_append};
 use super::format::Line;
 use super::journal::Journal;
 use super::outputs::Output;
@@ -14,6 +15,8 @@ use super::rotation::RotatingFile;
 
 /// The socket of the systemd journal.
 pub(super) const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
+/// The mode of a new file that does not rotate, before the umask.
+const FILE_MODE: u32 = 0o666;
 
 /// An open output.
 #[derive(Debug)]
@@ -21,7 +24,7 @@ pub(super) enum Sink {
     Stderr,
     Stdout,
     Journal(Journal),
-    File(File),
+    File(PathBuf, File),
     Rotating(RotatingFile),
 }
 
@@ -32,7 +35,7 @@ impl Sink {
             Sink::Stderr => io::stderr().write_all(text),
             Sink::Stdout => io::stdout().write_all(text),
             Sink::Journal(journal) => journal.write(line),
-            Sink::File(file) => file.write_all(text),
+            Sink::File(path, file) => follow(file, path, FILE_MODE).and_then(|_| file.write_all(text)),
             Sink::Rotating(file) => file.write(text),
         }
     }
@@ -55,11 +58,14 @@ pub(super) fn open(options: &Options, journal: &Path) -> Result<Vec<Sink>, Strin
                 Sink::Rotating(RotatingFile::new(path.clone(), rotation.clone()))
             }
             (Output::File(path), None) => {
-                let file = OpenOptions::new().create(true).append(true).open(path);
-                Sink::File(file.map_err(|error| {
-                    let path = path.display().to_string();
-                    format!("open sink {path:?}: open {path}: {}", os_error_text(&error))
-                })?)
+                let file = open_for_append(path, FILE_MODE);
+                Sink::File(
+                    path.clone(),
+                    file.map_err(|error| {
+                        let path = path.display().to_string();
+                        format!("open sink {path:?}: open {path}: {}", os_error_text(&error))
+                    })?,
+                )
             }
         })
     };

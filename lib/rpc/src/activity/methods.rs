@@ -185,6 +185,7 @@ static METHODS: &[Method] = &[
     method("/trilithpb.Inspect/SlowRequests", Read, &[]),
     method("/trilithpb.Inspect/Watchers", Read, &[]),
     method("/trilithpb.Inspect/Overview", Read, &[]),
+    method("/trilithpb.Inspect/Diagnose", Read, &[]),
 ];
 
 /// The leader's revocation of an expired lease, which no client can call.

@@ -13,15 +13,16 @@ mod phases;
 mod samples;
 mod slow;
 mod top;
+mod trace;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use caller::{CallerName, Origin};
 pub use observation::{
-    Observation, Observer, current_caller, end_proposal, enter_phase, enter_phase_at, move_time,
-    note_applied, note_end, note_proposal, note_received, note_response, note_revision, note_sent,
-    note_start, note_watch,
+    Observation, Observer, current_caller, end_proposal, enter_phase, enter_phase_at, log_trace, move_time,
+    note_applied, note_end, note_events, note_proposal, note_received, note_response, note_revision,
+    note_sent, note_start, note_watch,
 };
 pub use observe::{LastCaller, Observe};
 pub use phases::Phase;

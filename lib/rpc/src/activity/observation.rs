@@ -22,7 +22,8 @@ use super::methods::{Class, Length, Method};
 use super::phases::{Phase, Timeline};
 use super::slow::Breakdown;
 use super::top::{Counts, Traffic};
-use super::{Activity, clipped};
+use super::trace::{self, Step};
+use super::{Activity, TRACE_THRESHOLD, clipped};
 use crate::response::{Body, FRAME_HEADER_BYTES};
 use crate::status::{self, Code, Status};
 
@@ -30,6 +31,8 @@ use crate::status::{self, Code, Status};
 const SMALL_RESPONSE_BYTES_MAX: u64 = 64 << 10;
 /// The list of slow requests cuts off longer keys.
 const SLOW_KEY_BYTES_MAX: usize = 1 << 10;
+/// Of a larger response to a watcher, `top` samples this many events. Counting each would slow the fan-out.
+const SAMPLED_EVENTS_MAX: usize = 8;
 
 thread_local!(static CURRENT: RefCell<Option<Call>> = const { RefCell::new(None) });
 
@@ -61,6 +64,7 @@ struct Call {
     uncounted: Counts,
     sent_bytes: u64,
     has_outcome: bool,
+    has_trace: bool,
     /// Set with the outcome if the call is slow, or may become slow while its response is sent.
     slow: Option<Box<SlowRequest>>,
 }
@@ -78,6 +82,7 @@ impl Observation {
             uncounted: Counts::default(),
             sent_bytes: 0,
             has_outcome: false,
+            has_trace: false,
             slow: None,
         }))
     }
@@ -130,7 +135,8 @@ impl Call {
 
         if method.length != Length::Stream {
             let (reads, writes) = if class.mutates() { (0, 1) } else { (1, 0) };
-            let counts = Counts { reads, writes, received_bytes, sent_bytes };
+            let mut counts = Counts { reads, writes, received_bytes, sent_bytes };
+            counts += std::mem::take(&mut self.uncounted);
             self.count(now, counts, method.length == Length::Short);
         }
 
@@ -146,8 +152,8 @@ impl Call {
             audit.write(&Record { caller, method, class, request, response, status, effect });
         }
 
-        let may_be_slow =
-            self.timeline.total() > activity.slow.threshold || sent_bytes > SMALL_RESPONSE_BYTES_MAX;
+        let may_be_slow = self.timeline.total() > activity.slow.breakdown_threshold()
+            || sent_bytes > SMALL_RESPONSE_BYTES_MAX;
         if may_be_slow && method.length == Length::Short {
             let mut first = None;
             method.keys(self.request.as_deref().unwrap_or_default(), |key, end| {
@@ -172,11 +178,17 @@ impl Call {
     fn report_if_slow(&mut self, request: SlowRequest) {
         self.timeline.enter(Phase::Send, Stopwatch::start());
         let (Observer { activity, caller }, total) = (&*self.observer, self.timeline.total());
+        let micros = self.timeline.micros();
+
+        // A handler traces only the time until it responds. A list is read and sent after that.
+        let is_list = request.method == "KV/RangeStream" || request.sent_bytes > SMALL_RESPONSE_BYTES_MAX;
+        if is_list && total > TRACE_THRESHOLD && !self.has_trace {
+            trace::log_list(&request, caller, micros);
+        }
         if total <= activity.slow.threshold {
             return;
         }
 
-        let micros = self.timeline.micros();
         let [queue_micros, log_micros, quorum_micros, apply_micros, disk_read_micros, send_micros] = micros;
         activity.slow.add(SlowRequest {
             start_unix_millis: unix_time().saturating_sub(total).as_millis() as i64,
@@ -246,10 +258,32 @@ pub fn note_sent(bytes: usize) {
     });
 }
 
-/// Audits a new watcher of the current stream, with its revision or the reason for its refusal.
+/// Divides the bytes of a watcher's responses among the keys of their events. `describe` gives the key and the size
+/// of an event.
+pub fn note_events<E>(now: Stopwatch, bytes: usize, events: &[E], describe: impl Fn(&E) -> (&[u8], usize)) {
+    let stride = events.len().div_ceil(SAMPLED_EVENTS_MAX).max(1);
+    let sample = || events.iter().step_by(stride).map(&describe);
+    let total = sample().map(|(_, size)| size as u64).sum::<u64>().max(1);
+    let share = |size: usize| Counts { sent_bytes: bytes as u64 * size as u64 / total, ..Counts::default() };
+    with_call(|call| {
+        call.observer.activity.top.add_to_keys(now, sample().map(|(key, size)| (key, share(size))))
+    });
+}
+
+/// Logs a trace, which is then the only one of the current call. `detail` has fields of the form `name:value; `.
+/// `only_long` omits steps that took no significant part of the time.
+pub fn log_trace(operation: &str, detail: &str, steps: &[Step], only_long: bool) {
+    with_call(|call| call.has_trace = true);
+    trace::log(operation, detail, steps, only_long);
+}
+
+/// Counts and audits a new watcher of the current stream, with its revision or the reason for its refusal.
 pub fn note_watch(request: &WatchCreateRequest, created: Result<i64, &'static str>) {
     with_call(|call| {
         let Observer { activity, caller } = &*call.observer;
+        let counts = Counts { reads: 1, received_bytes: request.encoded_len() as u64, ..Counts::default() };
+        activity.top.add_to_keys(Stopwatch::start(), [(&*request.key, counts)].into_iter());
+
         let Some(audit) = &activity.audit else { return };
         audit.write(&Record {
             caller,

@@ -159,16 +159,15 @@ impl Top {
         load.writes += counts.writes;
         took.into_iter().for_each(|took| load.add_latency(took));
 
-        let second = now.since(self.started).as_secs();
-        let window = &mut windows[second as usize % 2];
-        if window.second != second {
-            (window.second, window.total) = (second, Counts::default());
-            window.tables.iter_mut().for_each(Table::clear);
-        }
-
+        let window = self.window(windows, now);
         let [callers, prefixes, keys] = &mut window.tables;
         window.total += counts;
         callers.add(&caller.top_name, caller.top_hash, counts);
+
+        // The messages of a stream get their keys from `add_to_keys`.
+        if request.is_empty() {
+            return;
+        }
 
         // A transaction counts as a request for each of its keys. Its bytes go to the first.
         let mut last_prefix = None;
@@ -181,6 +180,29 @@ impl Top {
             }
             (counts.received_bytes, counts.sent_bytes) = (0, 0);
         });
+    }
+
+    /// Gives keys and their prefixes a part of the traffic that [`Top::add`] counts for a stream's caller.
+    pub(super) fn add_to_keys<'k>(&self, now: Stopwatch, parts: impl Iterator<Item = (&'k [u8], Counts)>) {
+        let mut shard = lock(&self.shards[SHARD.with(|shard| *shard)].0);
+        let [_, prefixes, keys] = &mut self.window(&mut shard.get_or_insert_default().windows, now).tables;
+        for (key, counts) in parts {
+            let key = clipped(key, KEY_BYTES_MAX);
+            keys.add(key, crc32c::crc32c(key), counts);
+            let prefix = prefix_of(key);
+            prefixes.add(prefix, crc32c::crc32c(prefix), counts);
+        }
+    }
+
+    /// The window of this second. It is emptied first if it holds an earlier one.
+    fn window<'w>(&self, windows: &'w mut [Window; 2], now: Stopwatch) -> &'w mut Window {
+        let second = now.since(self.started).as_secs();
+        let window = &mut windows[second as usize % 2];
+        if window.second < second {
+            (window.second, window.total) = (second, Counts::default());
+            window.tables.iter_mut().for_each(Table::clear);
+        }
+        window
     }
 
     /// Copies the counts of this second and of the one before.

@@ -4,18 +4,16 @@
 //! time. Unlike etcd's, it names the caller, and the first key of a transaction.
 
 use std::fmt::Display;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_gocompat::format_duration;
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest};
 use trilith_rpc::activity::{self, Breakdown, TRACE_THRESHOLD as THRESHOLD};
 use trilith_rpc::response::Body;
 use trilith_rpc::status::Status;
 use trilith_state::apply::command::{self, Command};
-use trilith_telemetry::log_value::{self, List};
 
 /// The step in which a read waits for its read index.
 pub(crate) const READ_INDEX: &str = "agreement among raft nodes before linearized reading";
@@ -120,24 +118,6 @@ fn total(steps: &[Step]) -> Duration {
     steps.iter().map(|(_, took)| *took).sum()
 }
 
-/// Writes a trace. `only_long` omits steps that took no significant part of the time.
 fn log(operation: &str, detail: &Detail, steps: &[Step], only_long: bool) {
-    let min_duration = if only_long { THRESHOLD / (steps.len() as u32 + 1) } else { Duration::ZERO };
-    let long = steps.iter().filter(|(_, took)| *took > min_duration);
-    let shown: Vec<String> =
-        long.map(|(name, took)| format!("'{name}'  (duration: {})", format_duration(*took))).collect();
-    let took = total(steps);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    log::info!(
-        // etcd uses a random number. It only has to distinguish traces.
-        trace_id = now.as_nanos() as u32 & i32::MAX as u32,
-        operation,
-        detail:% = format!("{{{}}}", detail.0),
-        duration:% = format_duration(took),
-        start:% = log_value::time_before(took),
-        end:% = log_value::time_before(Duration::ZERO),
-        steps:% = List(&shown),
-        step_count = shown.len();
-        "trace"
-    );
+    activity::log_trace(operation, &detail.0, steps, only_long);
 }

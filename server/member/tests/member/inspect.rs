@@ -252,12 +252,8 @@ fn children(model: &Model, user: &str, prefix: &str, is_grouped: bool) -> BTreeM
 }
 
 /// Asserts that a list has the largest of the expected children, with their sums.
-fn assert_largest(
-    found: &[Usage],
-    expected: &BTreeMap<String, [u64; 3]>,
-    limit: usize,
-    size: fn([u64; 3]) -> u64,
-) {
+fn assert_largest(found: &[Usage], expected: &BTreeMap<String, [u64; 3]>, limit: usize) {
+    let size = |[_, live, history]: [u64; 3]| live + history;
     let mut sizes: Vec<u64> = expected.values().map(|sums| size(*sums)).filter(|size| *size > 0).collect();
     sizes.sort_by(|a, b| b.cmp(a));
     sizes.truncate(limit);
@@ -270,7 +266,7 @@ fn assert_largest(
 fn assert_tree(parent: &Usage, model: &Model, user: &str, depth: u32, limit: usize) {
     let expected = children(model, user, &text(&parent.name), true);
     assert_eq!(sums(parent), [0, 1, 2].map(|at| expected.values().map(|sums| sums[at]).sum::<u64>()));
-    assert_largest(&parent.children, &expected, limit, |[_, live, history]| live + history);
+    assert_largest(&parent.children, &expected, limit);
     assert_eq!((parent.more, parent.approximate), (expected.len() > limit, false));
     for child in &parent.children {
         assert_eq!(child.is_key, child.name == parent.name || !child.name.ends_with(b"/"));
@@ -298,7 +294,7 @@ fn the_usage_of_the_readable_keys_equals_a_scan() {
         let request = UsageRequest { prefix: bytes(prefix), limit: limit as u32, ..Default::default() };
         let response = usage(&mut node, user, UsageRequest { depth, largest: 5, ..request.clone() });
         assert_tree(&response.total.unwrap(), &model, user, depth, limit);
-        assert_largest(&response.largest, &children(&model, user, prefix, false), 5, |[_, live, _]| live);
+        assert_largest(&response.largest, &children(&model, user, prefix, false), 5);
 
         let (mut pages, mut request) = (Vec::new(), UsageRequest { key_order: true, ..request });
         loop {
@@ -334,7 +330,7 @@ fn the_search_for_the_largest_among_many_keys_is_exact_or_says_that_it_is_not() 
         let request = UsageRequest { prefix: bytes("/a/"), largest: 20, ..Default::default() };
         let response = usage(&mut node, user, request);
         assert_tree(&response.total.unwrap(), &model, user, 1, 100);
-        assert_largest(&response.largest, &children(&model, user, "/a/", false), 20, |[_, live, _]| live);
+        assert_largest(&response.largest, &children(&model, user, "/a/", false), 20);
         assert!(!response.largest_approximate);
     }
 

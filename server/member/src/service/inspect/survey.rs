@@ -48,7 +48,6 @@ impl Grouping {
 /// The largest children seen so far. It has every child that was offered and is larger than `floor`.
 #[derive(Debug)]
 pub(super) struct Ranking {
-    size_of: fn(&Usage) -> u64,
     count_max: usize,
     bytes_max: usize,
     /// The smallest first. Of two with the same size, the one with the greater name counts as smaller.
@@ -58,22 +57,21 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    /// Keeps up to `count_max` children, in about `bytes_max` of a response, but at least one. `size_of` must be
-    /// additive, so that no child is larger than an interval that contains it.
-    pub(super) fn new(size_of: fn(&Usage) -> u64, count_max: usize, bytes_max: usize) -> Ranking {
-        Ranking { size_of, count_max, bytes_max, kept: BTreeMap::new(), bytes: 0, floor: 0 }
+    /// Keeps up to `count_max` children, in about `bytes_max` of a response, but at least one.
+    pub(super) fn new(count_max: usize, bytes_max: usize) -> Ranking {
+        Ranking { count_max, bytes_max, kept: BTreeMap::new(), bytes: 0, floor: 0 }
     }
 
     /// Whether a child with these sums, or a child within an interval with them, could be kept.
     fn admits(&self, usage: &Usage) -> bool {
-        (self.size_of)(usage) > self.floor
+        total_bytes(usage) > self.floor
     }
 
     fn offer(&mut self, name: &[u8], usage: Usage) {
         if !self.admits(&usage) {
             return;
         }
-        self.kept.insert(((self.size_of)(&usage), Reverse(Bytes::copy_from_slice(name))), usage);
+        self.kept.insert((total_bytes(&usage), Reverse(Bytes::copy_from_slice(name))), usage);
         self.bytes += ITEM_BYTES + name.len();
         while self.kept.len() > 1
             && (self.kept.len() > self.count_max || self.bytes > self.bytes_max)
@@ -200,10 +198,10 @@ impl<'a> Survey<'a> {
         let rest = Interval { start, end: interval.end.clone() };
         let mut pieces = vec![(self.usage(&rest)?, rest)];
 
-        let (size_of, mut is_exact) = (ranking.size_of, true);
+        let mut is_exact = true;
         let split_until = self.steps + until.saturating_sub(self.steps) / SPLIT_STEPS_DIVISOR;
         while self.steps < split_until
-            && let Some(largest) = (0..pieces.len()).max_by_key(|at| size_of(&pieces[*at].0))
+            && let Some(largest) = (0..pieces.len()).max_by_key(|at| total_bytes(&pieces[*at].0))
             && ranking.admits(&pieces[largest].0)
         {
             let (whole, piece) = pieces.swap_remove(largest);
@@ -217,7 +215,7 @@ impl<'a> Survey<'a> {
             pieces.push((left_sum, left));
         }
 
-        pieces.sort_by_key(|(sum, piece)| (Reverse(size_of(sum) / sum.keys.max(1)), piece.start.clone()));
+        pieces.sort_by_key(|(sum, piece)| (Reverse(total_bytes(sum) / sum.keys.max(1)), piece.start.clone()));
         for (sum, piece) in pieces {
             if ranking.admits(&sum) {
                 is_exact &= self.steps < until && self.offer(&piece, grouping, until, ranking)?.is_none();
@@ -283,6 +281,11 @@ impl<'a> Survey<'a> {
         }
         Ok(None)
     }
+}
+
+/// The size by which children are ranked. It is additive, so no child is larger than an interval that contains it.
+fn total_bytes(usage: &Usage) -> u64 {
+    usage.live_bytes + usage.history_bytes
 }
 
 fn add(sum: &mut Usage, part: Usage) {

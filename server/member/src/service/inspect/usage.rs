@@ -38,7 +38,7 @@ fn answer(state: &State<'_>, request: &UsageRequest) -> Result<UsageResponse, St
     let mut response = UsageResponse { header: state.header, local: state.local, ..UsageResponse::default() };
 
     if request.largest > 0 {
-        let mut ranking = Ranking::new(|sum| sum.live_bytes, request.largest as usize, LARGEST_BYTES);
+        let mut ranking = Ranking::new(request.largest as usize, LARGEST_BYTES);
         let until = survey.steps + SEARCH_STEPS;
         response.largest_approximate = !survey.rank(&whole, Grouping::SingleKeys, until, &mut ranking)?;
         response.largest = ranking.into_children().map(|(key, sum)| node(key, true, sum)).collect();
@@ -95,7 +95,7 @@ struct Share {
 
 fn add_largest(survey: &mut Survey<'_>, parent: &mut Usage, share: Share) -> Result<(), StoreError> {
     let (whole, grouping) = (Interval::of_prefix(&parent.name), Grouping::Below(parent.name.len()));
-    let mut ranking = Ranking::new(|sum| sum.live_bytes + sum.history_bytes, share.count, share.bytes);
+    let mut ranking = Ranking::new(share.count, share.bytes);
     parent.approximate = !survey.rank(&whole, grouping, share.until, &mut ranking)?;
     parent.children = ranking.into_children().map(|(name, sum)| child(name, grouping, sum)).collect();
 

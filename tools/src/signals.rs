@@ -26,7 +26,7 @@ impl Signals {
         if ignored.unwrap_or(0) & HANGUP_BIT == 0 { self.with(SignalKind::hangup()) } else { Ok(self) }
     }
 
-    fn with(mut self, kind: SignalKind) -> Result<Signals, Failure> {
+    pub(crate) fn with(mut self, kind: SignalKind) -> Result<Signals, Failure> {
         let failed = |error| Failure::error(format_args!("cannot listen for signals: {error}"));
         self.0.push((kind, signal(kind).map_err(failed)?));
         Ok(self)

@@ -2,12 +2,12 @@
 //! standard output, and ignored for standard error.
 
 use std::fmt::Arguments;
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use rustix::process::{Signal, kill_current_process_group};
+use rustix::process::{Signal, getpgrp, kill_current_process_group};
 use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
 };
 use serde_json::{Value, json};
 use trilith_telemetry::log_value::{Timestamp, unix_time};
@@ -91,6 +91,48 @@ fn read_hidden(original: &Termios, prompt: impl FnOnce() -> io::Result<()>) -> i
         kill_current_process_group(signal)?;
     }
     line
+}
+
+/// Reads single keys from the terminal on standard input. Dropping it restores the terminal's settings.
+pub(crate) struct Keyboard(Option<Termios>);
+
+impl Keyboard {
+    pub(crate) fn new() -> Keyboard {
+        Keyboard(tcgetattr(io::stdin()).ok())
+    }
+
+    /// The original settings. None in the background, where using the terminal would stop the process.
+    fn settings(&self) -> Option<Termios> {
+        self.0.clone().filter(|_| !tcgetpgrp(io::stdin()).is_ok_and(|group| group != getpgrp()))
+    }
+
+    /// Turns the echo and the editing of lines off. A shell undoes that when it suspends the process.
+    pub(crate) fn capture(&self) {
+        let Some(mut settings) = self.settings() else { return };
+        settings.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON);
+        settings.special_codes[SpecialCodeIndex::VMIN] = 1;
+        // After a failure, a key arrives with the end of its line.
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &settings);
+    }
+
+    /// Waits for a letter in either case. Without a terminal, waits forever.
+    pub(crate) async fn pressed(&self, letter: u8) {
+        let read = move || {
+            io::stdin().lock().bytes().map_while(Result::ok).any(|key| key.eq_ignore_ascii_case(&letter))
+        };
+        if self.settings().is_none() || !tokio::task::spawn_blocking(read).await.unwrap_or(false) {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Drop for Keyboard {
+    fn drop(&mut self) {
+        if let Some(settings) = self.settings() {
+            // Fails only if the terminal is gone.
+            let _ = tcsetattr(io::stdin(), OptionalActions::Now, &settings);
+        }
+    }
 }
 
 /// Reads a line from standard input, without the line break. Empty at the end of the input.

@@ -8,6 +8,7 @@ use trilith_proto::etcdserverpb as pb;
 use super::Session;
 use crate::exit::Failure;
 use crate::key_range::{ZERO_KEY, prefix_range};
+use crate::login::Login;
 use crate::print::Answer;
 use crate::terminal::{print_out, prompt_password, read_line};
 
@@ -37,6 +38,40 @@ pub(super) async fn enable(session: &Session) -> Result<(), Failure> {
     }
     enabled.map_err(Failure::error)?;
     print_out(b"Authentication Enabled\n")
+}
+
+/// Sets up root and enables authentication. It may be repeated, also after an interruption.
+pub(super) async fn init(session: &Session) -> Result<(), Failure> {
+    let [] = session.exactly("auth init command does not accept any arguments")?;
+    let password = match &session.config.login {
+        Login::User { name, password } if name == ROOT && !password.is_empty() => password,
+        _ => {
+            return Err(Failure::bad_args(
+                "auth init needs --user root with the password that root is to have",
+            ));
+        }
+    };
+
+    // If authentication is enabled, connecting checks the password.
+    let client = session.connect().await?;
+    if client.call(client.auth().auth_status(pb::AuthStatusRequest {})).await.map_err(Failure::error)?.enabled
+    {
+        return print_out(b"Authentication is already enabled\n");
+    }
+
+    // An existing root may have another password, or be unable to have one.
+    let root = || ROOT.to_owned();
+    let users = client.call(client.auth().user_list(pb::AuthUserListRequest {})).await;
+    if users.map_err(Failure::error)?.users.contains(&root()) {
+        let user = pb::AuthUserDeleteRequest { name: root() };
+        client.call(client.auth().user_delete(user)).await.map_err(Failure::error)?;
+    }
+    let user = pb::AuthUserAddRequest { name: root(), password: password.clone(), ..Default::default() };
+    client.call(client.auth().user_add(user)).await.map_err(Failure::error)?;
+    // The role root can be granted without existing.
+    let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
+    client.call(client.auth().user_grant_role(grant)).await.map_err(Failure::error)?;
+    enable(session).await
 }
 
 pub(super) async fn disable(session: &Session) -> Result<(), Failure> {

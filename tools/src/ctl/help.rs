@@ -49,7 +49,7 @@ static SECTIONS: &[(&str, &[&str])] = &[
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
     ("Utility commands", &["check", "completion", "copy-v2", "help", "make-mirror", "options", "version"]),
-    ("Inspection commands", &["console", "du", "find", "history", "slow", "top", "watchers"]),
+    ("Inspection commands", &["console", "doctor", "du", "find", "history", "slow", "top", "watchers"]),
 ];
 
 /// The help text for a command, for a group of commands, or (with an empty path) for the tool.

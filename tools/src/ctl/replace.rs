@@ -16,7 +16,7 @@ use crate::client::{Client, Config};
 use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The default of `--election-timeout`. The API does not tell a cluster's own.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Members notice within this time that a peer's host has died: their reads time out after 5 seconds.
@@ -26,7 +26,7 @@ const FINAL_ERRORS: [&str; 4] =
     ["permission denied", "user name is empty", "authentication failed", "too many learner members"];
 
 /// Keeps its connection until a call fails. Each call has its own `--command-timeout`.
-struct LazyClient {
+pub(super) struct LazyClient {
     config: Config,
     connected: Option<Client>,
 }
@@ -71,6 +71,11 @@ impl trilith_membership::Client for LazyClient {
     }
 }
 
+pub(super) async fn connect(session: &Session) -> Result<Cluster<LazyClient>, Failure> {
+    let client = LazyClient { config: session.config.clone(), connected: Some(session.connect().await?) };
+    Ok(Cluster::new(client, ELECTION_TIMEOUT))
+}
+
 struct Replacement {
     cluster: Cluster<LazyClient>,
     cluster_id: u64,
@@ -88,8 +93,7 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
     let urls: Vec<String> = member::peer_urls(session)?.iter().map(|url| url.trim().to_owned()).collect();
     member::check_urls(&urls)?;
 
-    let client = LazyClient { config: session.config.clone(), connected: Some(session.connect().await?) };
-    let mut cluster = Cluster::new(client, ELECTION_TIMEOUT);
+    let mut cluster = connect(session).await?;
     let (cluster_id, members) =
         cluster.members().await.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
             Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))

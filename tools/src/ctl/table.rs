@@ -6,8 +6,8 @@ use trilith_gocompat::pflag::{Flag, FlagSet, Positional, flag, short};
 
 use self::Action::Offline;
 use super::{
-    Session, activity, alarm, auth, check, concurrency, console, copy_v2, defrag, downgrade, endpoint,
-    inspect, kv, lease, member, mirror, replace, snapshot, txn, undo, watch,
+    Session, activity, alarm, auth, check, concurrency, console, copy_v2, defrag, doctor, downgrade,
+    endpoint, inspect, kv, lease, member, mirror, replace, retire, snapshot, txn, undo, watch,
 };
 use crate::commands;
 use crate::exit::Failure;
@@ -111,6 +111,12 @@ pub(super) static OWN_COMMANDS: &[Command] = &[
         online!(console::console),
     ),
     Command::new(
+        "doctor",
+        "Says what is wrong with the cluster; exits with 7 for warnings, and 8 if critical",
+        &[],
+        online!(doctor::doctor),
+    ),
+    Command::new(
         "copy-v2 [options] <source URL> [hidden path]...",
         "Copies the keys of a running v2 server into the cluster",
         copy_v2::FLAGS,
@@ -163,6 +169,18 @@ pub(super) static OWN_COMMANDS: &[Command] = &[
         "Replaces a member by a new one, in a safe order of steps",
         MEMBER_REPLACE_FLAGS,
         online!(replace::replace),
+    ),
+    Command::new(
+        "member retire <peerURL>...",
+        "Removes any members that have these peer URLs, one at a time",
+        &[],
+        online!(retire::retire),
+    ),
+    Command::new(
+        "auth init",
+        "Creates root with the password of --user and enables authentication, unless it is enabled",
+        &[],
+        online!(auth::init),
     ),
 ];
 

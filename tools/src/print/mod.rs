@@ -3,10 +3,12 @@
 //! A [`Printer`] formats an [`Answer`] and writes it to standard output. Keys and values may contain any bytes.
 
 mod fields;
+mod fit;
 mod json;
 mod simple;
 mod table;
 
+pub(crate) use fit::{CELL_CHARS_MAX, fit};
 pub(crate) use json::{MESSAGES, message_to_json, value_to_json};
 pub(crate) use simple::event_type;
 pub(crate) use table::draw;

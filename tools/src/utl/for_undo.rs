@@ -11,7 +11,7 @@ use trilith_gocompat::pflag::FlagSet;
 pub(crate) use super::backup::Provenance;
 use super::files::{kind, read_store};
 use super::unnamed::ScratchDir;
-use super::{backup, encrypted, trial};
+use super::{backup, encrypted, trial, unpack};
 use crate::exit::Failure;
 
 /// Restores the backup in `--backup`, with the flags of `etcdutl backup restore`.
@@ -22,7 +22,7 @@ pub(crate) fn load_backup(flags: &FlagSet) -> Result<(Root, Provenance), Failure
 /// Checks and loads the file in `--snapshot`.
 pub(crate) fn load_snapshot(flags: &FlagSet) -> Result<Root, Failure> {
     let path = Path::new(flags.string("snapshot"));
-    encrypted::decrypt(path, &encrypted::identities(flags)?)?;
+    unpack::unpack(path, &encrypted::identities(flags)?)?;
     if kind(path)? == Kind::Store {
         return Ok(read_store(path)?.reader().root());
     }

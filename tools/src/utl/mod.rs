@@ -18,6 +18,7 @@ pub(crate) mod for_undo;
 mod help;
 mod in_place;
 mod maintenance;
+mod owner;
 mod print;
 mod restore;
 mod salvage;
@@ -25,8 +26,10 @@ mod status;
 mod table;
 pub(crate) mod trial;
 mod unnamed;
+mod unpack;
 mod verify;
 mod wal;
+mod zip;
 
 use trilith_gocompat::pflag::{FlagSet, Positional};
 use trilith_proto::{ETCD_VERSION, api_version};
@@ -132,8 +135,8 @@ fn snapshot_status(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
 }
 
 fn hash_kv(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
-    drop(lock(&one_argument(rest, "")?, flags.duration("timeout"))?);
     let file = snapshot_argument(rest, flags, "")?;
+    drop(lock(&file, flags.duration("timeout"))?);
     status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
 }
 
@@ -151,8 +154,11 @@ fn restore_snapshot(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     }
 
     let file = one_argument(rest, "snapshot restore requires exactly one argument")?;
+    if restore::is_skipped(flags)? {
+        return Ok(());
+    }
     let identities = encrypted::identities(flags)?;
-    encrypted::decrypt(&file, &identities)?;
+    unpack::unpack(&file, &identities)?;
     if flags.changed("bump-from-backup") {
         bump = backup::snapshot_bump(flags, status::revision(&file)?, identities)?;
     }
@@ -183,10 +189,10 @@ fn one_argument(rest: &Positional, usage: &str) -> Result<std::path::PathBuf, Fa
     }
 }
 
-/// The only argument. If it is an encrypted file, the commands find it decrypted.
+/// The only argument. If it is a pipe, or a packed or encrypted file, the commands find its content at that path.
 fn snapshot_argument(rest: &Positional, flags: &FlagSet, usage: &str) -> Result<std::path::PathBuf, Failure> {
     let path = one_argument(rest, usage)?;
-    encrypted::decrypt(&path, &encrypted::identities(flags)?)?;
+    unpack::unpack(&path, &encrypted::identities(flags)?)?;
     Ok(path)
 }
 

@@ -5,8 +5,8 @@ use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
 use crate::gojson::encode;
-use crate::print::{Format, draw};
-use crate::terminal::print_out;
+use crate::print::{Format, draw, fit};
+use crate::terminal::{self, print_out};
 
 /// Whether `--write-out` is `json`, for commands whose only other format is `simple`.
 pub(super) fn wants_json(flags: &FlagSet) -> Result<bool, Failure> {
@@ -51,19 +51,22 @@ pub(super) struct Printer {
     format: Format,
     /// Whether the table of a single result has the borders of etcd 3.5.
     has_ascii_borders: bool,
+    /// The width that tables must fit. None for etcd's commands.
+    width: Option<usize>,
 }
 
 impl Printer {
     /// # Errors
     /// Code 4: the format is unknown.
     pub(super) fn new(format: &str) -> Result<Printer, Failure> {
-        Ok(Printer { format: Format::parse(format)?, has_ascii_borders: false })
+        Ok(Printer { format: Format::parse(format)?, has_ascii_borders: false, width: None })
     }
 
-    /// Like [`Printer::new`], but refuses `protobuf` at once: for commands that work long before they print.
+    /// Like [`Printer::new`], but refuses `protobuf` at once: for commands that work long before they print. They
+    /// are Trilith's own, so their tables fit the terminal.
     pub(super) fn supported(format: &str) -> Result<Printer, Failure> {
         let printer = Printer::new(format).ok().filter(|printer| !matches!(printer.format, Format::Protobuf));
-        printer.ok_or_else(|| {
+        printer.map(|printer| Printer { width: terminal::columns(), ..printer }).ok_or_else(|| {
             Failure::bad_feature("unsupported output format; use simple, json, fields or table")
         })
     }
@@ -83,7 +86,7 @@ impl Printer {
             (Format::Json, _) => format!("[{}]\n", each().join(",").replace('\n', "")),
             (Format::Table, [first, ..]) => {
                 let titles: Vec<_> = first.iter().map(|column| column.title).collect();
-                draw(&titles, &rows.iter().map(|row| shown(row)).collect::<Vec<_>>())
+                fit(&titles, &Vec::from_iter(rows.iter().map(|row| shown(row))), self.width, draw)
             }
             _ => each().join("\n"),
         };
@@ -106,7 +109,7 @@ impl Printer {
             Format::Protobuf => {}
             Format::Table => {
                 let titles: Vec<_> = columns.iter().map(|column| column.title).collect();
-                out = draw(&titles, &[shown(columns)]);
+                out = fit(&titles, &[shown(columns)], self.width, draw);
                 if self.has_ascii_borders {
                     let table = out.replace('─', "-").replace('│', "|");
                     out = table.replace(['┌', '┬', '┐', '├', '┼', '┤', '└', '┴', '┘'], "+");

@@ -8,16 +8,20 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use prost::Message;
 use serde_json::json;
+use tokio::time::timeout;
 use trilith_disk::Open;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_engine::{Store, StoreError};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_gocompat::quote;
 use trilith_member::history::{self, RESTORING_STORE_NAME};
+use trilith_net::socket::Socket;
 use trilith_proto::{raftpb, walpb};
+use trilith_rpc::url::Url;
 use trilith_state::apply::members;
 use trilith_state::membership;
 use trilith_wal::label::{Label, Origin};
@@ -39,6 +43,7 @@ const HASH_MISSING: &str = "snapshot missing hash but --skip-hash-check=false";
 const LOST_AND_FOUND: &str = "lost+found";
 /// The Raft term of the log's first entries.
 const TERM: u64 = 1;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The member that a restore creates.
 pub(super) struct Destination {
@@ -48,8 +53,7 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// Checks the flags, and that the directories are unused. Creates nothing.
-    pub(super) fn new(flags: &FlagSet) -> Result<Destination, Failure> {
+    fn parse(flags: &FlagSet) -> Result<Destination, Failure> {
         check_bump(flags)?;
         let advertised: Vec<String> =
             flags.string("initial-advertise-peer-urls").split(',').map(str::to_owned).collect();
@@ -68,7 +72,12 @@ impl Destination {
             "" => data_dir.join("member/wal"),
             given => PathBuf::from(given),
         };
+        Ok(Destination { cluster, data_dir, wal_dir })
+    }
 
+    /// Checks the flags, and that the directories are unused. Creates nothing.
+    pub(super) fn new(flags: &FlagSet) -> Result<Destination, Failure> {
+        let Destination { cluster, data_dir, wal_dir } = Destination::parse(flags)?;
         let quoted = |path: &Path| quote(path.as_os_str().as_encoded_bytes());
         if let Some(link) = [&data_dir, &wal_dir].into_iter().find(|dir| dir.is_symlink() && !dir.exists()) {
             return Err(Failure::error(format_args!(
@@ -90,6 +99,39 @@ impl Destination {
     pub(super) fn snap_dir(&self) -> PathBuf {
         self.data_dir.join("member/snap")
     }
+}
+
+/// Whether `--if-needed` skips this restore. A running majority has its data, so an empty member has to join it: a
+/// second restore of that member would begin another history.
+pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
+    if !flags.bool("if-needed") {
+        return Ok(false);
+    }
+    let member = Destination::parse(flags)?;
+    let reason = if member.snap_dir().join("db").exists() {
+        "this member has data"
+    } else if running_peers(&member.cluster)?.count() > member.cluster.members.len() / 2 {
+        "most members are running; start this one with --trilith-join"
+    } else {
+        return Ok(false);
+    };
+    print_err(format_args!("Not restoring: {reason}"));
+    Ok(true)
+}
+
+/// A peer URL of each other member that accepts connections. Nothing is sent, so TLS needs no certificate.
+pub(super) fn running_peers(cluster: &Cluster) -> Result<impl Iterator<Item = &str>, Failure> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::error)?;
+    let accepts = move |url: Url| {
+        runtime.block_on(async { timeout(CONNECT_TIMEOUT, Socket::connect(&url, None)).await? })
+    };
+
+    let others = cluster.members.iter().filter(|member| member.id != cluster.own);
+    Ok(others.filter_map(move |member| {
+        let mut urls = member.peer_urls.iter().map(String::as_str);
+        urls.find(|url| Url::parse(url).is_ok_and(|url| accepts(url).is_ok()))
+    }))
 }
 
 pub(super) fn check_bump(flags: &FlagSet) -> Result<(), Failure> {
@@ -153,6 +195,7 @@ pub(super) fn create_member(snapshot: &Path, flags: &FlagSet, bump: u64) -> Resu
     renamed.map_err(|error| path_error("rename", &staged, &error))?;
 
     log_members(&cluster);
+    super::owner::pair_log(&wal_dir, &db);
     create_log(wal_dir.clone(), &cluster, history)?;
     log_step("restored snapshot");
     Ok(revision)

@@ -69,6 +69,8 @@ const MARK_COMPACTED: Flag = flag(
     "Mark the latest revision after restore as the point of scheduled compaction \
          (required if --bump-revision > 0, disallowed otherwise)",
 );
+const IF_NEEDED: Flag =
+    flag("if-needed", Bool, "false", "Do nothing if the member has data, or most of --initial-cluster runs");
 const NAME: Flag = flag("name", Str, "default", "Human-readable name for this member");
 const SKIP_HASH_CHECK: Flag = flag(
     "skip-hash-check",
@@ -87,6 +89,7 @@ pub(crate) static RESTORE_FLAGS: &[Flag] = &[
     ),
     BUMP_REVISION,
     NEW_DATA_DIR,
+    IF_NEEDED,
     PEER_URLS,
     CLUSTER,
     CLUSTER_TOKEN,
@@ -111,6 +114,7 @@ static BACKUP_RESTORE_FLAGS: &[Flag] = &[
     BUMP_REVISION,
     CHAIN,
     NEW_DATA_DIR,
+    IF_NEEDED,
     PEER_URLS,
     CLUSTER,
     CLUSTER_TOKEN,

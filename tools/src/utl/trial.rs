@@ -7,9 +7,9 @@ use trilith_backup::Identities;
 use trilith_engine::bolt::{BoltError, BoltFile, Import, Imported};
 use trilith_engine::{KeyRange, Store, StoreError, View};
 
-use super::encrypted;
 use super::files::{cores, import_options, import_with_progress, open_bolt, read_store};
 use super::unnamed::ScratchDir;
+use super::unpack;
 use crate::exit::Failure;
 
 /// What a restore of a snapshot contains.
@@ -43,7 +43,7 @@ pub(crate) async fn verify_snapshot(path: &Path, identities: Identities) -> Resu
     let scratch = ScratchDir::new()?;
     let (from, to) = (path.to_owned(), scratch.path("db"));
     let verify = move || {
-        encrypted::decrypt(&from, &identities)?;
+        unpack::unpack(&from, &identities)?;
         let file = open_bolt(&from).map_err(Failure::error)?;
         file.with_hash_check(cores(), || check_and_import(&file, &to)).map_err(Failure::error)?;
         Ok(Verified::of(read_store(&to)?.view())?)

@@ -12,6 +12,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 
 use trilith_disk::{Disk, Entry, File, Open, RealDisk};
 
+use super::owner;
 use crate::exit::Failure;
 
 /// The parent of all scratch directories. It is below `TMPDIR`, so that errors point to the right file system.
@@ -68,7 +69,8 @@ impl Drop for ScratchDir {
     }
 }
 
-/// The operating system's disk, with the scratch directories and the substituted files.
+/// The operating system's disk, with the scratch directories and the substituted files. Real files that it creates
+/// inherit their [`owner`].
 #[derive(Debug)]
 pub(super) struct UnnamedDisk;
 
@@ -81,12 +83,18 @@ impl Disk for UnnamedDisk {
             (None, Open::CreateNew | Open::OpenOrCreate) if is_scratch(path) => {
                 create().inspect(|file| substitute(path, file.clone()))
             }
+            (None, Open::CreateNew | Open::OpenOrCreate) if path.symlink_metadata().is_err() => {
+                RealDisk.open(path, how).inspect(|_| owner::inherit(path, None))
+            }
             (None, _) => RealDisk.open(path, how),
         }
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         if !is_scratch(from) {
+            if to.exists() {
+                owner::inherit(from, Some(to));
+            }
             return RealDisk.rename(from, to);
         }
         assert!(is_scratch(to), "an unnamed file cannot get a real name");
@@ -115,7 +123,13 @@ impl Disk for UnnamedDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        if is_scratch(dir) { Ok(()) } else { RealDisk.create_dir_all(dir) }
+        if is_scratch(dir) {
+            return Ok(());
+        }
+        let missing = Vec::from_iter(dir.ancestors().take_while(|dir| dir.symlink_metadata().is_err()));
+        RealDisk.create_dir_all(dir)?;
+        missing.into_iter().rev().for_each(|dir| owner::inherit(dir, None));
+        Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

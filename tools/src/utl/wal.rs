@@ -38,6 +38,7 @@ pub(super) fn open_log(data_dir: &Path, dir: &Path, applied: u64) -> Result<(Wal
             data_dir.display()
         )));
     }
+    super::owner::pair_log(dir, &data_dir.join("member/snap/db"));
     Ok(at_applied(applied, |after| Wal::open(log_options(dir.to_owned()), after))?)
 }
 

@@ -129,8 +129,15 @@ pub(crate) fn with_our_patch_release(line: &str) -> String {
 
 /// Removes the commands and flags that only our tools have from any help text in an output.
 pub(crate) fn without_own_help(output: &[u8]) -> Vec<u8> {
-    const OWN: [&[u8]; 5] =
-        [b"  copy-v2  ", b"  replace  ", b"  undo  ", b"      --decode  ", b"      --identity strings  "];
+    const OWN: [&[u8]; 7] = [
+        b"  copy-v2  ",
+        b"  init  ",
+        b"  replace  ",
+        b"  retire  ",
+        b"  undo  ",
+        b"      --decode  ",
+        b"      --identity strings  ",
+    ];
     let mut is_in_own_section = false;
     let is_shared = |line: &&[u8]| {
         let is_own = is_in_own_section || *line == b"Inspection commands\n";

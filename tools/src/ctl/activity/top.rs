@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost::Message;
 use rustix::termios::tcgetwinsize;
+use tokio::signal::unix::SignalKind;
 use tokio::time::{MissedTickBehavior, interval};
 use trilith_gocompat::pflag::Kind::{Bool, Str};
 use trilith_gocompat::pflag::{Flag, flag};
@@ -16,7 +17,8 @@ use super::{Answers, CLUSTER_FLAG, Members, caller_text, text};
 use crate::ctl::Session;
 use crate::ctl::inspect::output::{Output, printable, size};
 use crate::exit::Failure;
-use crate::terminal::{columns, print_out};
+use crate::signals::Signals;
+use crate::terminal::{Keyboard, columns, print_out};
 
 pub(crate) static TOP_FLAGS: &[Flag] = &[
     flag("by", Str, "caller", "What to list: caller, prefix or key"),
@@ -27,8 +29,6 @@ pub(crate) static TOP_FLAGS: &[Flag] = &[
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const TABLE_ROWS: usize = 20;
 const JSON_ROWS: usize = 100;
-/// The lines of a screen besides rows and errors: the summary, the titles, a table's rules, and the cursor's.
-const FRAME_LINES: usize = 7;
 
 #[derive(Debug, Clone, Copy)]
 enum By {
@@ -67,24 +67,40 @@ pub(in crate::ctl) async fn top(session: &Session) -> Result<(), Failure> {
         return answers.finish();
     }
 
-    let mut ticks = interval(REFRESH_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        let height = tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_row));
-        let rows =
-            if height == 0 { TABLE_ROWS } else { height.saturating_sub(FRAME_LINES + answers.errors.len()) };
-        let screen = render(&answers, output, by, rows.max(1)) + &answers.errors.join("\n");
-        print_out(redraw(&screen, columns().unwrap_or(usize::MAX)).as_bytes())?;
+    let mut signals = Signals::new()?.with_hangup()?.with(SignalKind::quit())?;
+    let keyboard = Keyboard::new();
+    let refresh = async {
+        let mut ticks = interval(REFRESH_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            keyboard.capture();
+            print_out(redraw(&screen(&answers, output, by), columns().unwrap_or(usize::MAX)).as_bytes())?;
 
-        // After the first answer, an outage is shown until it ends.
-        ticks.tick().await;
-        answers = ask()
-            .await
-            .unwrap_or_else(|failure| Answers { found: Vec::new(), errors: vec![text(&failure.text)] });
+            // After the first answer, an outage is shown until it ends.
+            ticks.tick().await;
+            answers = ask()
+                .await
+                .unwrap_or_else(|failure| Answers { found: Vec::new(), errors: vec![text(&failure.text)] });
+        }
+    };
+    tokio::select! {
+        biased;
+        failed = refresh => failed,
+        () = keyboard.pressed(b'q') => Ok(()),
+        // A shell reports this code for a process that a signal has ended.
+        signal = signals.recv() => Err(Failure::silent(128 + signal.as_raw_value() as u8)),
     }
 }
 
-/// Overwrites the screen from its top. It changes no mode of the terminal, so an interrupt needs no cleanup.
+/// As many rows as fit the terminal's height, and the errors. A row may take several lines.
+fn screen(answers: &Answers<ActivityResponse>, output: Output, by: By) -> String {
+    let with_rows = |rows| render(answers, output, by, rows) + &answers.errors.join("\n");
+    let height = tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_row));
+    let fitting = Vec::from_iter(1..height).partition_point(|rows| with_rows(*rows).lines().count() < height);
+    with_rows(if height == 0 { TABLE_ROWS } else { fitting.max(1) })
+}
+
+/// Overwrites the screen from its top.
 fn redraw(screen: &str, width: usize) -> String {
     let lines = screen.lines().map(|line| format!("\x1b[K{}\n", String::from_iter(line.chars().take(width))));
     format!("\x1b[H{}\x1b[J", String::from_iter(lines))

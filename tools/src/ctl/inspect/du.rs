@@ -1,5 +1,7 @@
 //! `du`: the space below a prefix, by child, and its largest keys.
 
+use std::io::IsTerminal;
+
 use bytes::Bytes;
 use trilith_gocompat::pflag::Kind::Int;
 use trilith_gocompat::pflag::{Flag, flag};
@@ -7,12 +9,18 @@ use trilith_proto::trilithpb::{Usage, UsageRequest};
 
 use super::output::{Output, printable, size};
 use super::{ask, count_flag, warn_if_local};
+use crate::client::Client;
 use crate::ctl::Session;
 use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
 
 pub(crate) static DU_FLAGS: &[Flag] = &[
-    flag("depth", Int, "1", "Levels of children to show, up to 16; a level ends with a slash"),
+    flag(
+        "depth",
+        Int,
+        "1",
+        "Levels of children to show, up to 16; if not given, a child with most of the space is opened",
+    ),
     flag("largest", Int, "10", "Number of largest keys to show"),
     flag(
         "limit",
@@ -21,6 +29,10 @@ pub(crate) static DU_FLAGS: &[Flag] = &[
         "Maximum number of children of each prefix; 0 for as many as fit in a response",
     ),
 ];
+
+/// The first view opens a prefix that has at least this part of all bytes. The console's treemap does the same.
+const OPENED_SHARE_MIN: f64 = 0.75;
+const OPENED_LEVELS_MAX: usize = 16;
 
 pub(in crate::ctl) async fn du(session: &Session) -> Result<(), Failure> {
     let prefix = match session.args() {
@@ -41,13 +53,19 @@ pub(in crate::ctl) async fn du(session: &Session) -> Result<(), Failure> {
     }
 
     let client = session.connect().await?;
-    let answer = ask(session, &client, "du", client.inspect().usage(request)).await?;
+    let answer = ask(session, &client, "du", client.inspect().usage(request.clone())).await?;
     warn_if_local(answer.local);
     if output == Output::Json {
         return Output::print_json(&Output::json("trilithpb.UsageResponse", &answer));
     }
 
-    let (total, mut rows) = (answer.total.unwrap_or_default(), Vec::new());
+    // A script that names a prefix gets exactly its children.
+    let (mut total, mut rows) = (answer.total.unwrap_or_default(), Vec::new());
+    let is_whole = matches!(&*request.prefix, b"" | b"/");
+    if !session.flags.changed("depth") && (is_whole || std::io::stdout().is_terminal()) {
+        open_largest(session, &client, request.limit, &mut total).await?;
+    }
+
     add_rows(&total, 0, &mut rows);
     let mut text = output.table(&["KEYS", "LIVE", "HISTORY", "NAME"], &rows);
     if !answer.largest.is_empty() {
@@ -61,6 +79,25 @@ pub(in crate::ctl) async fn du(session: &Session) -> Result<(), Failure> {
         print_err(format_args!(
             "There are too many keys to compare them all, so larger ones may exist. Name a longer prefix."
         ));
+    }
+    Ok(())
+}
+
+/// Adds the children of the largest child, and so on, down to where the space divides.
+async fn open_largest(
+    session: &Session,
+    client: &Client,
+    limit: u32,
+    mut parent: &mut Usage,
+) -> Result<(), Failure> {
+    let bytes = |usage: &Usage| usage.live_bytes as f64 + usage.history_bytes as f64;
+    let bytes_min = bytes(parent) * OPENED_SHARE_MIN;
+    for _ in 0..OPENED_LEVELS_MAX {
+        let largest = parent.children.first_mut().filter(|child| !child.is_key && bytes(child) >= bytes_min);
+        let Some(child) = largest else { break };
+        let request = UsageRequest { prefix: child.name.clone(), limit, ..UsageRequest::default() };
+        *child = ask(session, client, "du", client.inspect().usage(request)).await?.total.unwrap_or_default();
+        parent = child;
     }
     Ok(())
 }

@@ -6,11 +6,8 @@ pub(crate) use trilith_gocompat::escape as printable;
 pub(crate) use trilith_telemetry::log_value::human_bytes as size;
 
 use crate::exit::Failure;
-use crate::print::{Format, MESSAGES, Printer, draw, message_to_json};
-use crate::terminal::print_out;
-
-/// A longer cell is cut off in a table with lines, and not aligned in columns. It would widen every row.
-const CELL_CHARS_MAX: usize = 400;
+use crate::print::{CELL_CHARS_MAX, Format, MESSAGES, Printer, draw, fit, message_to_json};
+use crate::terminal::{columns, print_out};
 
 /// The formats of these commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +45,14 @@ impl Output {
         print_out((trilith_values::printable_json(&json.to_string()) + "\n").as_bytes())
     }
 
-    /// Formats rows of [`printable`] cells. Columns of numbers are aligned to the right, except for the last one.
+    /// Formats rows of [`printable`] cells for standard output. If that is a terminal, they fit its width.
     pub(crate) fn table(self, titles: &[&str], rows: &[Vec<String>]) -> String {
+        fit(titles, rows, columns(), |titles, rows| self.align(titles, rows))
+    }
+
+    /// Columns of numbers are aligned to the right, except for the last one. A cell above [`CELL_CHARS_MAX`] is cut
+    /// off in a table with lines, and not aligned in columns.
+    fn align(self, titles: &[&str], rows: &[Vec<String>]) -> String {
         let titles_row = titles.iter().map(|title| (*title).to_owned()).collect();
         let mut lines: Vec<Vec<String>> = [titles_row].into_iter().chain(rows.iter().cloned()).collect();
         if self == Output::Table {

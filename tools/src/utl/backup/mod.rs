@@ -81,6 +81,9 @@ fn has_only_past_gaps(chain: &Chain, error: &RestoreError) -> bool {
 
 pub(super) fn restore(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let (printer, goal) = (Printer::supported(flags.string("write-out"))?, goal(flags)?);
+    if super::restore::is_skipped(flags)? {
+        return Ok(());
+    }
     let (output, mut archive, flags) = (Output::new(flags)?, open(&rest.args, flags)?, flags.clone());
     with_scratch(move |scratch| {
         let rerun = match output {

@@ -6,25 +6,17 @@
 //! A host is late if the chain lists its member as never started, and one of its peers runs. A cluster needs a
 //! majority to write, so at most a minority can be late: no mistake here takes a cluster's revision back.
 
-use std::time::Duration;
-
-use tokio::time::timeout;
 use trilith_backup::{Chain, ChainId, Goal};
 use trilith_engine::KeyRange;
 use trilith_gocompat::pflag::FlagSet;
-use trilith_net::socket::Socket;
-use trilith_rpc::url::Url;
 use trilith_state::apply::members;
 
 use super::archive::Archive;
 use super::revision;
 use crate::exit::Failure;
 use crate::terminal::print_err;
-use crate::utl::cluster::Cluster;
-use crate::utl::restore::{Destination, requested_bump};
+use crate::utl::restore::{Destination, requested_bump, running_peers};
 use crate::utl::unnamed::ScratchDir;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a restore relates to the earlier ones in the backup.
 pub(super) enum Rerun {
@@ -49,7 +41,7 @@ impl Rerun {
             return Ok(Rerun::New);
         }
 
-        let peer = running_peer(&cluster).map_err(Failure::error)?;
+        let peer = running_peers(&cluster)?.next();
         let rerun = match restored {
             Some(chain) if is_relative || peer.is_some() => {
                 Rerun::judge(chain.id, awaited_at(archive, chain, cluster.own), peer, is_relative)
@@ -156,15 +148,4 @@ fn awaited_at(archive: &Archive, chain: &Chain, member_id: u64) -> Result<Option
     // A bump writes the empty key, which no client can change.
     let bump = root.view().keys(KeyRange { start: b"", end: Some(b"\0") }, 0)?.next().transpose()?;
     Ok(Some(bump.map_or(0, |found| found.modified.main)))
-}
-
-/// The peer URL of another member that accepts connections. Nothing is sent, so TLS needs no certificate.
-fn running_peer(cluster: &Cluster) -> std::io::Result<Option<&str>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let accepts =
-        |url: Url| runtime.block_on(async { timeout(CONNECT_TIMEOUT, Socket::connect(&url, None)).await? });
-
-    let others = cluster.members.iter().filter(|member| member.id != cluster.own);
-    let mut urls = others.flat_map(|member| &member.peer_urls).map(String::as_str);
-    Ok(urls.find(|url| Url::parse(url).is_ok_and(|url| accepts(url).is_ok())))
 }

@@ -66,20 +66,27 @@ impl Report {
     }
 
     pub(super) fn simple(&self) -> String {
-        let titles = QUANTILE_NAMES.into_iter().chain(["max", "stalls", "ops/s", "samples"]);
-        let mut lines = vec![row("Latency, ms", titles.map(|title| Some(title.to_owned())))];
+        let titles = [&["Latency, ms"][..], &QUANTILE_NAMES, &["max", "stalls", "ops/s", "samples"]].concat();
+        let mut rows = Vec::new();
         for (workload, latencies) in self.measured() {
-            lines.push(latency_row(workload.name(), latencies));
+            rows.push(latency_row(workload.name(), latencies));
             let fio = self.fio.iter().find(|(other, _)| *other == workload);
-            lines.extend(fio.map(|(_, latencies)| latency_row("  with fio", latencies)));
+            rows.extend(fio.map(|(_, latencies)| latency_row("  with fio", latencies)));
         }
+        let mut lines = vec![table(&titles, &rows, |cells| {
+            cells[1..].iter().fold(format!("{:<13}", cells[0]), |line, cell| format!("{line} {cell:>7}"))
+        })];
         lines.push(format!("The log's ops/s are syncs per second. A stall lasts {STALL:?} or more."));
         lines.push("A percentile shows \"-\" if it needs more samples: raise --duration.\n".to_owned());
 
-        lines.push("Puts per second\nclients  upper bound  predicted".to_owned());
-        lines.extend(self.puts().map(|((clients, limit), predicted)| match predicted {
-            Some(rate) => format!("{clients:>7} {limit:>12} {rate:>10}  {}", benchmark(clients, rate)),
-            None => format!("{clients:>7} {limit:>12} {:>10}", "-"),
+        lines.push("Puts per second".to_owned());
+        let rows = Vec::from_iter(self.puts().map(|((clients, limit), predicted)| {
+            let rate = predicted.map_or("-".to_owned(), |rate| rate.to_string());
+            let command = predicted.map(|rate| benchmark(clients, rate)).unwrap_or_default();
+            vec![clients.to_string(), limit.to_string(), rate, command]
+        }));
+        lines.push(table(&["clients", "upper bound", "predicted", ""], &rows, |cells| {
+            format!("{:>7} {:>12} {:>10}  {}", cells[0], cells[1], cells[2], cells[3])
         }));
         lines.push("Upper bound: the log alone, with one put of each client in every sync.".to_owned());
         if let Some(Prediction { server, .. }) = &self.prediction {
@@ -133,15 +140,21 @@ fn benchmark(clients: usize, rate: f64) -> String {
     )
 }
 
-fn row(title: &str, cells: impl Iterator<Item = Option<String>>) -> String {
-    cells.fold(format!("{title:<13}"), |line, cell| format!("{line} {:>7}", cell.as_deref().unwrap_or("-")))
+/// Formats the titles and each row with `line`, within the width of the terminal.
+fn table(titles: &[&str], rows: &[Vec<String>], line: fn(&[&str]) -> String) -> String {
+    let text = crate::print::fit(titles, rows, crate::terminal::columns(), |titles, rows| {
+        let rows = rows.iter().map(|row| line(&Vec::from_iter(row.iter().map(String::as_str))));
+        Vec::from_iter([line(titles)].into_iter().chain(rows)).join("\n")
+    });
+    Vec::from_iter(text.lines().map(str::trim_end)).join("\n")
 }
 
-fn latency_row(title: &str, found: &Latencies) -> String {
+fn latency_row(title: &str, found: &Latencies) -> Vec<String> {
     let times = found.seconds.into_iter().chain([Some(found.max_seconds)]);
     let times = times.map(|seconds| Some(format!("{:.3}", seconds? * 1e3)));
     let counts = [found.stalls, Some(found.per_second.round() as u64), Some(found.samples)];
-    row(title, times.chain(counts.map(|count| Some(count?.to_string()))))
+    let cells = times.chain(counts.map(|count| Some(count?.to_string())));
+    [title.to_owned()].into_iter().chain(cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))).collect()
 }
 
 fn latency_objects<'a>(all: impl Iterator<Item = (Workload, &'a Latencies)>) -> Map<String, Value> {

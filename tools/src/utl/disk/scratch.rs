@@ -74,6 +74,7 @@ impl Scratch {
             file.write_all(text.as_bytes())?;
             file.sync_data()?;
             fs::rename(&staged, &target)?;
+            crate::utl::owner::inherit(&target, None);
             RealDisk.sync_dir(&self.dir)
         });
         saved.map_err(|error| Failure::error(format_args!("cannot save {target:?}: {error}")))

@@ -13,6 +13,7 @@ mod catch_up;
 mod committed;
 mod damaged_log;
 mod failover;
+mod fast_quorum;
 mod forwarded;
 mod lost_entries;
 mod reads;
@@ -31,6 +32,7 @@ use trilith_wal::{Replay, Stats, Ticket, Wal, WalError};
 use self::committed::ApplyCursor;
 pub use self::damaged_log::AppliedEntries;
 use self::failover::Failover;
+use self::fast_quorum::FastQuorum;
 use self::forwarded::DeferredChanges;
 use self::reads::DeferredReads;
 use crate::error::RaftError;
@@ -62,6 +64,7 @@ pub struct Node<L: Log = Wal> {
     durable: Ticket,
     campaign_due: bool,
     failover: Failover,
+    fast_quorum: FastQuorum,
     /// The oldest batch that is not durable, and for how many ticks it has been the oldest.
     oldest_write: (Ticket, usize),
     /// Ticks since the last retry on a full disk.
@@ -162,6 +165,7 @@ impl<L: Log> Node<L> {
             durable: Ticket::default(),
             campaign_due: false,
             failover: Failover::default(),
+            fast_quorum: FastQuorum::default(),
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
             pending_snapshot: None,
@@ -366,7 +370,7 @@ impl<L: Log> Node<L> {
     /// has no effect. `LostEntries` or `Conflict` if it proves that this member's log is not what the cluster knows.
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), RaftError> {
         self.flush_proposals();
-        let mut message = match inbound::validate(&self.raw.raft, message) {
+        let message = match inbound::validate(&self.raw.raft, message) {
             Ok(Some(message)) => message,
             Ok(None) => return Ok(()),
             Err(error) => return self.recover_from(error),
@@ -376,10 +380,10 @@ impl<L: Log> Node<L> {
         if self.is_installing_snapshot() && message.msg_type == MessageType::MsgTimeoutNow {
             return Ok(());
         }
-        if message.msg_type == MessageType::MsgReadIndex {
-            self.request_read_index(message);
+        if self.fast_quorum.receive_notice(&message) {
             return Ok(());
         }
+        let Some(mut message) = self.step_reads(message) else { return Ok(()) };
         if message.msg_type == MessageType::MsgPropose && !self.defer_changes(&mut message) {
             return Ok(());
         }
@@ -443,6 +447,7 @@ impl<L: Log> Node<L> {
 
         loop {
             self.flush_proposals();
+            self.fast_quorum.commit(&mut self.raw.raft);
             self.try_campaign();
             self.release_deferred_reads();
             self.release_deferred_changes();
@@ -467,6 +472,8 @@ impl<L: Log> Node<L> {
             }
         }
 
+        self.send_notices(out);
+        self.release_held_reads(out);
         self.release_applied();
         self.return_committed(out)?;
         self.assert_positions();
@@ -496,7 +503,8 @@ impl<L: Log> Node<L> {
     }
 
     fn handle_ready(&mut self, out: &mut Output) {
-        self.finish_reads(out);
+        self.collect_reads(out);
+        self.fast_quorum.amend_messages(&mut self.raw.raft);
         let mut ready = self.raw.ready();
         if self.raw.raft.state == StateRole::Leader {
             trilith_failpoint::hit("raftBeforeLeaderSend");

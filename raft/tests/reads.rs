@@ -1,5 +1,6 @@
 //! Read-index requests: only a quorum that follows the leader after a request has arrived confirms it, whichever
-//! context the requester has chosen.
+//! context the requester has chosen. With the fast quorum, a read index also covers what a follower has committed
+//! ahead of the leader.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -180,4 +181,174 @@ fn a_leader_without_acknowledgements_keeps_only_the_first_and_the_last_requests(
     sim.settle();
     let answered = sim.members[&leader].reads.iter().map(|(context, _)| *context);
     assert!(answered.eq((0..1024).chain(3000 - 1024..3000)));
+}
+
+/// Like `cluster`, after the leader has learned that its followers take notices.
+fn fast_cluster() -> (Sim, u64, u64, u64) {
+    let (mut sim, leader, one, other) = cluster();
+    sim.tick_all();
+    sim.settle();
+    (sim, leader, one, other)
+}
+
+/// Has the leader write an entry. Only `follower` gets its messages, and the responses are lost. Returns the index.
+fn write_unacknowledged(sim: &mut Sim, leader: u64, follower: u64) -> u64 {
+    sim.propose(leader, "write");
+    sim.run(leader);
+    // The notice overtakes the entry.
+    let messages = [take(sim, MsgHeartbeat, follower), take(sim, MsgApp, follower)].concat();
+    deliver(sim, messages);
+    sim.network.clear();
+    sim.node(leader).status().last
+}
+
+/// Delivers all messages, except that appends and their acknowledgements are lost.
+fn settle_without_appends(sim: &mut Sim) {
+    sim.run_all();
+    while let Some(next) = sim.network.first() {
+        match next.r#type() {
+            MsgApp | MsgAppResp => drop(sim.network.remove(0)),
+            _ => sim.deliver(0),
+        }
+    }
+}
+
+#[test]
+fn every_read_covers_what_a_follower_has_committed_ahead_of_the_leader() {
+    for (restarts, is_disabled) in [(false, false), (true, false), (true, true)] {
+        let (mut sim, leader, ahead, _) = fast_cluster();
+        add_learner(&mut sim, leader, 4);
+        let index = write_unacknowledged(&mut sim, leader, ahead);
+        assert_eq!([ahead, leader].map(|id| sim.members[&id].store.applied), [index, index - 1]);
+        if restarts {
+            sim.crash(ahead);
+            sim.restart(ahead);
+            assert!(sim.node(ahead).status().commit < index);
+        }
+        if is_disabled {
+            sim.node(ahead).disable_fast_quorum();
+        }
+        sim.tick_all();
+        settle_without_appends(&mut sim);
+
+        (1..=4).for_each(|id| sim.node(id).read_index(id));
+        settle_without_appends(&mut sim);
+        assert!((1..=4).all(|id| (id == ahead && !restarts) || sim.members[&id].reads.is_empty()));
+        sim.tick_all();
+        sim.settle();
+        (1..=4).for_each(|id| assert_eq!(sim.members[&id].reads[0], (id, index)));
+    }
+}
+
+#[test]
+fn reads_do_not_wait_for_an_announced_entry_that_no_follower_has_synced() {
+    let (mut sim, leader, one, other) = fast_cluster();
+    let commit = sim.node(leader).status().commit;
+    [one, other].iter().for_each(|id| sim.log(*id).stall(true));
+    sim.propose(leader, "write");
+    sim.settle();
+    for id in 1..=3 {
+        sim.node(id).read_index(id);
+        sim.settle();
+        assert_eq!(
+            (sim.node(id).status().commit, &sim.members[&id].reads[..]),
+            (commit, &[(id, commit)][..])
+        );
+    }
+}
+
+#[test]
+fn the_index_of_a_lost_entry_never_reaches_a_reader_and_its_notice_commits_nothing() {
+    let (mut sim, leader, one, _) = fast_cluster();
+    let commit = sim.node(leader).status().commit;
+    (0..3).for_each(|_| sim.propose(leader, "lost"));
+    sim.node(one).read_index(1);
+    sim.run_all();
+    let (notice, request) = (take(&mut sim, MsgHeartbeat, one), take(&mut sim, MsgReadIndex, leader));
+    deliver(&mut sim, request);
+    let response = take(&mut sim, MsgReadIndexResp, one);
+    // An older build commits up to `index` of a response, and up to `commit` of a heartbeat.
+    assert_eq!((response[0].index(), response[0].reject_hint(), notice[0].commit()), (commit, commit + 3, 0));
+    let late = [notice, response].concat();
+    deliver(&mut sim, late.clone());
+
+    sim.isolated = vec![leader];
+    let successor = sim.elect();
+    sim.log(6 - leader - one).stall(true);
+    sim.propose(successor, "uncommitted");
+    sim.settle();
+    sim.isolated.clear();
+    deliver(&mut sim, late);
+    assert_eq!((sim.node(one).status().commit, sim.members[&one].reads.len()), (commit + 1, 0));
+}
+
+#[test]
+fn a_leader_with_a_lower_commit_index_keeps_what_a_follower_has_committed() {
+    let (mut sim, leader, ahead, other) = fast_cluster();
+    let index = write_unacknowledged(&mut sim, leader, ahead);
+    sim.crash(leader);
+    sim.restart(leader);
+    sim.isolated = vec![ahead];
+    assert_eq!(sim.elect(), leader);
+    sim.isolated.clear();
+    sim.elect();
+    sim.node(other).read_index(1);
+    sim.settle();
+    assert_eq!(sim.members[&other].reads, [(1, index + 1)]);
+    (1..=3).for_each(|id| assert_eq!(sim.normal(id), ["write"]));
+}
+
+/// Whether a follower's read, and whether a write, ends without a response of any member to the leader.
+fn takes_fast_paths(sim: &mut Sim, leader: u64, follower: u64) -> [bool; 2] {
+    sim.node(follower).read_index(1);
+    sim.run(follower);
+    let request = take(sim, MsgReadIndex, leader);
+    deliver(sim, request);
+    let has_response = !take(sim, MsgReadIndexResp, follower).is_empty();
+    [has_response, write_unacknowledged(sim, leader, follower) == sim.node(follower).status().commit]
+}
+
+#[test]
+fn learners_four_voters_and_changes_of_membership_take_the_ordinary_path() {
+    for case in ["voter", "learner", "pending change", "four voters"] {
+        let (mut sim, leader, voter, _) = fast_cluster();
+        add_learner(&mut sim, leader, 4);
+        let promotion = ConfChange { node_id: Some(4), ..ConfChange::default() };
+        match case {
+            "pending change" => sim.node(leader).propose_conf_change(promotion).unwrap(),
+            "four voters" => change(&mut sim, leader, ConfChangeAddNode, 4),
+            _ => {}
+        }
+        let follower = if case == "learner" { 4 } else { voter };
+        assert_eq!(takes_fast_paths(&mut sim, leader, follower), [case == "voter"; 2], "{case}");
+    }
+}
+
+#[test]
+fn a_forwarded_request_keeps_the_term_of_its_sender() {
+    let (mut sim, leader, one, other) = fast_cluster();
+    let term = sim.node(leader).status().term;
+    // etcd and older builds name no term.
+    for log_term in [None, Some(term - 1), Some(term), Some(term + 1)] {
+        deliver(&mut sim, vec![Message { log_term, ..request(one, other, b"8 bytes.") }]);
+        let forwarded = take(&mut sim, MsgReadIndex, leader);
+        deliver(&mut sim, forwarded);
+        assert_eq!(take(&mut sim, MsgReadIndexResp, one).len(), usize::from(log_term == Some(term)));
+    }
+}
+
+#[test]
+fn notices_add_no_messages_to_a_write() {
+    let [fast, ordinary] = [false, true].map(|is_disabled| {
+        let (mut sim, leader, ..) = fast_cluster();
+        if is_disabled {
+            sim.node(leader).disable_fast_quorum();
+        }
+        sim.trace.clear();
+        sim.propose(leader, "write");
+        sim.settle();
+        (1..=3).for_each(|id| assert_eq!(sim.normal(id), ["write"]));
+        sim.trace.iter().filter(|line| line.contains("sends")).count()
+    });
+    assert_eq!((fast, ordinary), (8, 8));
 }

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 use trilith_wal::Ticket;
 
@@ -145,6 +146,11 @@ impl<L: Log> Node<L> {
             let replicated = raft.prs().iter().map(|(_, progress)| progress.matched).fold(index, u64::min);
             self.raw.mut_store().trim(replicated, REPLICATED_BYTES_MAX);
         }
+    }
+
+    /// The command of an entry that is in memory, as all unapplied ones are after a `poll`. Empty for a conf change.
+    pub fn command_at(&self, index: u64) -> Option<&Bytes> {
+        self.raw.store().get(index).map(|entry| &entry.data)
     }
 
     /// Whether the applied entry at `index`, and the term in which it was committed, would survive a power failure of

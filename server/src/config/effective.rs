@@ -24,6 +24,21 @@ pub enum Setting {
     List(Vec<String>),
 }
 
+impl Config {
+    /// --trilith-leader-priority.
+    pub(crate) fn leader_priority(&self) -> u32 {
+        match self.effective.iter().find(|(name, _)| *name == "trilith-leader-priority") {
+            Some((_, Setting::Number(priority))) => u32::try_from(*priority).unwrap_or(u32::MAX),
+            _ => 0,
+        }
+    }
+
+    /// --trilith-fast-quorum.
+    pub(crate) fn has_fast_quorum(&self) -> bool {
+        !self.effective.contains(&("trilith-fast-quorum", Setting::Bool(false)))
+    }
+}
+
 /// Lists every flag that is not secret, and the other fields of etcd's log line.
 pub(super) fn settings(flags: &Flags, config: &Config) -> Vec<(&'static str, Setting)> {
     // The key `logger` has another meaning in log lines: the part of the program that logs.

@@ -9,11 +9,13 @@ const TABLE: &str = include_str!("../../../proto/reference/flags.tsv");
 const HELP: &str = include_str!("help.tsv");
 
 /// Trilith's own flags: name, variable, type and default.
-const TRILITH_FLAGS: [(&str, &str, Type, &str); 16] = [
+const TRILITH_FLAGS: [(&str, &str, Type, &str); 18] = [
     ("trilith-wal-io", "ETCD_TRILITH_WAL_IO", Type::Choice("auto|uring|sync"), "auto"),
     ("trilith-io-threads", "ETCD_TRILITH_IO_THREADS", Type::Uint, "0"),
     ("trilith-memory-budget", "ETCD_TRILITH_MEMORY_BUDGET", Type::Size, "0"),
     ("trilith-compress-values", "ETCD_TRILITH_COMPRESS_VALUES", Type::Bool, "true"),
+    ("trilith-fast-quorum", "ETCD_TRILITH_FAST_QUORUM", Type::Bool, "true"),
+    ("trilith-leader-priority", "ETCD_TRILITH_LEADER_PRIORITY", Type::Uint32, "0"),
     ("trilith-console", "ETCD_TRILITH_CONSOLE", Type::Bool, "true"),
     ("trilith-scrub-interval", "ETCD_TRILITH_SCRUB_INTERVAL", Type::Duration, "24h0m0s"),
     ("trilith-audit-log", "ETCD_TRILITH_AUDIT_LOG", Type::String, ""),

@@ -9,6 +9,7 @@ use http::{Method, Request, header};
 use prost::Message;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep_until, timeout};
+use trilith_member::core::Handle;
 use trilith_net::http::client::{Pool, call};
 use trilith_net::tls::Connector;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest};
@@ -173,7 +174,8 @@ pub(super) async fn renew_batch(
     ids: &[i64],
     limit: Duration,
 ) -> Result<Vec<i64>, PeerError> {
-    let (head, body) = (|| link.request(Method::POST, lease_batch::PATH), lease_batch::encode(ids));
+    let (witness, body) = (link.sink.local_member().and_then(Handle::witness), lease_batch::encode(ids));
+    let head = || lease_batch::with_witness(link.request(Method::POST, lease_batch::PATH), witness);
     let (url, response) =
         forward(link, &link.leases.pool, urls, head, body, limit, RESPONSE_BYTES_MAX).await?;
     let results = lease_batch::decode(&response).filter(|results| results.len() == ids.len());

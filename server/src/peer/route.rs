@@ -35,7 +35,7 @@ use super::repair::{self, startup_server};
 use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
-use super::{Remote, digest, lease_batch, progress, snapshot};
+use super::{Remote, digest, handover, lease_batch, priority, progress, report, snapshot};
 use crate::history::{self, Conflict};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
@@ -65,7 +65,9 @@ pub(super) async fn respond(
         repair::RUNNING_PATH => running_repair(&registry, request).await,
         digest::PATH => key_digest(&registry, request).await,
         progress::PATH => own_progress(&registry, &request).await,
-        "/raft/probing" => Ok(probing()),
+        handover::PATH => prepare_handover(&registry, &request).await,
+        report::PATH => member_report(&registry, &request).await,
+        "/raft/probing" => Ok(with_report(&registry, probing())),
         "/version" => versions(&registry, &request),
         "/members" => member_list(&registry, &request),
         "/members/hashkv" => hash_kv(&registry, request).await,
@@ -306,6 +308,12 @@ async fn own_progress(registry: &Registry, request: &Request<Incoming>) -> Outco
     progress::respond(registry, handle).await
 }
 
+/// Answers a member that diagnoses the cluster. A Trilith extension.
+async fn member_report(registry: &Registry, request: &Request<Incoming>) -> Outcome {
+    check_member(registry, request)?;
+    report::respond(registry.report_source.get()).await
+}
+
 /// Answers a running member that repairs damaged pages of its store. A Trilith extension.
 async fn running_repair(registry: &Registry, request: Request<Incoming>) -> Outcome {
     require_method(&request, Method::POST)?;
@@ -318,6 +326,20 @@ async fn running_repair(registry: &Registry, request: Request<Incoming>) -> Outc
         Err(error) if error.code == Code::InvalidArgument => Err(unmarshal_error()),
         Err(error) => Err(internal(error)),
     }
+}
+
+/// Takes part in a change of leader. A Trilith extension.
+async fn prepare_handover(registry: &Registry, request: &Request<Incoming>) -> Outcome {
+    let (handle, from) = check_member(registry, request)?;
+    handover::respond(registry, handle, from, request.headers()).await.map_err(internal)?;
+    Ok(with_report(registry, with_type("text/plain", "true")))
+}
+
+fn with_report(registry: &Registry, mut response: Response<ResponseBody>) -> Response<ResponseBody> {
+    if let Some(handle) = registry.link.sink.local_member() {
+        add(&mut response, priority::HEADER, &handover::own_report(registry, handle));
+    }
+    response
 }
 
 fn probing() -> Response<ResponseBody> {
@@ -466,9 +488,10 @@ async fn renew(registry: &Registry, request: Request<Incoming>) -> Outcome {
 
 async fn renew_batch(registry: &Registry, request: Request<Incoming>) -> Outcome {
     check_cluster(registry, request.headers())?;
+    let witness = lease_batch::witness_in(request.headers());
     let ids = lease_batch::decode(&lease_body(registry, request).await?).ok_or_else(unmarshal_error)?;
     blocking::failpoint(&Tokio, "beforeServeHTTPLeaseRenew").await;
-    let results = caught_up(registry, lease_batch::renew(&*registry.link.sink, &ids)).await?;
+    let results = caught_up(registry, lease_batch::renew(&*registry.link.sink, &ids, witness)).await?;
     Ok(with_type("application/octet-stream", lease_batch::encode(&results)))
 }
 

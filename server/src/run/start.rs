@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tokio::task::LocalSet;
 use trilith_disk::Disk;
 use trilith_member::config::{Config as MemberConfig, Join, Peer};
-use trilith_member::core::Handle;
+use trilith_member::core::{Core, Handle};
 use trilith_member::error::Fatal;
 use trilith_member::repair::has_run_before;
 use trilith_net::grpc::tracing::Exporter;
@@ -115,7 +115,7 @@ async fn open_and_serve(
 
     let (core, handle) = tokio::select! {
         biased;
-        opened = Box::pin(repair::open_core(member_config(&config, join), &tls.dialer, &ports)) => opened?,
+        opened = Box::pin(open_core(&config, join, &tls.dialer, &ports)) => opened?,
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
     if !first_start {
@@ -155,6 +155,19 @@ async fn open_and_serve(
         exporter.stop().await;
     }
     outcome
+}
+
+async fn open_core(
+    config: &Config,
+    join: Option<Join>,
+    dialer: &Connector,
+    ports: &Ports,
+) -> Result<(Core, Handle), String> {
+    let (mut core, handle) = repair::open_core(member_config(config, join), dialer, ports).await?;
+    if !config.has_fast_quorum() {
+        core.disable_fast_quorum();
+    }
+    Ok((core, handle))
 }
 
 fn log_opening(config: &Config, first_start: bool) {

@@ -64,6 +64,8 @@ struct Stall {
 /// The simulated network. It identifies members by their numbers.
 #[derive(Debug)]
 pub struct Net {
+    /// A further delay of raft's messages and of lease requests. The responses to those requests take no time.
+    pub distance: Duration,
     random: Random,
     /// For each fault, the pairs of sender and receiver that it disconnects.
     cuts: BTreeMap<usize, BTreeSet<(u64, u64)>>,
@@ -78,6 +80,7 @@ impl Net {
     /// Creates a network that connects all members.
     pub fn new(random: Random) -> Net {
         Net {
+            distance: Duration::ZERO,
             random,
             cuts: BTreeMap::new(),
             active_faults: BTreeMap::new(),
@@ -146,7 +149,7 @@ impl Net {
 
     /// A random latency between two machines.
     pub fn latency(&mut self) -> Duration {
-        Duration::from_micros(60 + self.random.below(240))
+        self.distance + Duration::from_micros(60 + self.random.below(240))
     }
 
     /// The arrival times of a message sent now: none, one or two.

@@ -81,6 +81,7 @@ pub struct Report {
 /// If a check fails.
 pub fn run(case: &Case, verbose: bool) -> Report {
     let mut world = World::empty(case.seed, verbose);
+    world.mixes_fast_quorum = true;
     world.enable_random_backup();
     for number in 1..=case.members {
         world.add_realistic(number, random_config(number, case.members, case.seed));

@@ -4,7 +4,7 @@
 //! Instead the queue has the pages for a window of entries loaded concurrently, and holds the entries back meanwhile.
 //! Entries are *released* from the front once they may be applied. The window follows the released entries.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -13,7 +13,7 @@ use std::time::Duration;
 use trilith_engine::View;
 use trilith_raft::{Body, Committed};
 use trilith_rpc::runtime::Task;
-use trilith_state::apply::command::{self, Command, Request};
+use trilith_state::apply::command::{self, Request};
 use trilith_state::apply::prefetch::Prefetch;
 
 use super::proposals::Proposals;
@@ -29,9 +29,6 @@ pub(super) struct ApplyQueue {
     /// The number of entries at the front that may be applied.
     released: usize,
     loading: Option<Window>,
-    /// The leases that the entries up to `searched` revoke, each with its last such entry. Filled on demand.
-    revocations: HashMap<i64, u64>,
-    searched: u64,
 }
 
 /// The entries after the released ones, while their pages are being loaded.
@@ -64,7 +61,6 @@ impl ApplyQueue {
     /// Returns entries to the front: after a rollback, or for a long entry.
     pub(super) fn put_back(&mut self, entries: Vec<Committed>) {
         self.hold_all();
-        self.searched = 0;
         for entry in entries.into_iter().rev() {
             self.bytes += memory_bytes(&entry);
             self.entries.push_front(entry);
@@ -75,31 +71,6 @@ impl ApplyQueue {
     pub(super) fn take_first(&mut self) -> Option<Committed> {
         (self.released, self.loading) = (1, None);
         self.pop()
-    }
-
-    /// Whether an entry up to `index` that is not applied yet may revoke a lease.
-    pub(super) fn may_revoke(&mut self, lease: i64, index: u64) -> bool {
-        let (Some(first), Some(last)) = (self.entries.front(), self.entries.back()) else { return true };
-        if last.index < index {
-            return true;
-        }
-
-        // Each entry is decoded only once, however many renewals ask.
-        if self.searched < first.index {
-            self.revocations.clear();
-        }
-        for entry in self.entries.range(self.entries.partition_point(|entry| entry.index <= self.searched)..)
-        {
-            if let Body::Normal(data) = &entry.body
-                && let Ok(Request { command: Some(Command::LeaseRevoke(revoke)), .. }) =
-                    command::decode(data.clone())
-            {
-                self.revocations.insert(revoke.id, entry.index);
-            }
-        }
-        self.searched = last.index;
-
-        self.revocations.get(&lease).is_some_and(|at| *at >= first.index)
     }
 
     pub(super) fn last_index(&self) -> Option<u64> {

@@ -73,6 +73,7 @@ pub(super) struct Input {
     pub(super) conf_changes: Vec<ConfProposal>,
     pub(super) reads: Vec<ReadRequest>,
     pub(super) node_queries: Vec<NodeQuery>,
+    pub(super) in_flight_queries: Vec<oneshot::Sender<bool>>,
     pub(super) defragments: Vec<oneshot::Sender<Result<(), Status>>>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) snapshots: Vec<ReceivedSnapshot>,

@@ -3,12 +3,14 @@
 //! Renewals do not go through the log, so only the leader knows a lease's remaining TTL. A follower hands such calls
 //! to its driver, which sends them to the leader's peer port.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseTimeToLiveResponse};
+use trilith_raft::Node;
 use trilith_rpc::status::Status;
-use trilith_state::apply::command::Command;
+use trilith_state::apply::command::{self, Command, Request};
 use trilith_state::lease::{self, Lessor};
 
 use super::timer::Timer;
@@ -39,6 +41,52 @@ pub enum LeaseCall {
         /// Receives None if the lease does not exist.
         answer: oneshot::Sender<Result<Option<LeaseTtl>, Status>>,
     },
+}
+
+/// A follower's term at some time after a renewal began. With three voters, it confirms the leader of that term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Witness {
+    /// The follower's id.
+    pub member: u64,
+    /// Its term. It had not voted in a later one.
+    pub term: u64,
+}
+
+/// Finds the revocations among the unapplied entries. It decodes each entry only once, however many renewals ask.
+#[derive(Debug, Default)]
+pub(super) struct Revocations {
+    /// The leases that the searched entries revoke, each with its last such entry.
+    last_entries: HashMap<i64, u64>,
+    /// The index and the term of the last searched entry.
+    searched: (u64, Option<u64>),
+}
+
+impl Revocations {
+    /// Whether an entry up to `index` that is not applied yet may revoke a lease.
+    pub(super) fn may_revoke(&mut self, node: &Node, lease: i64, index: u64) -> bool {
+        let (applied, (mut searched, term)) = (node.status().applied, self.searched);
+        // Another leader may have replaced uncommitted entries.
+        if searched <= applied || node.term_of(searched) != term {
+            *self = Revocations::default();
+            searched = applied;
+        }
+
+        for at in searched + 1..=index {
+            let Some(data) = node.command_at(at) else { return true };
+            if let Ok(Request { command: Some(Command::LeaseRevoke(revoke)), .. }) =
+                command::decode(data.clone())
+            {
+                // Under steady load, the search stays ahead of the applied index and never starts afresh.
+                if self.last_entries.len() == self.last_entries.capacity() {
+                    self.last_entries.retain(|_, at| *at > applied);
+                    self.last_entries.reserve(self.last_entries.len());
+                }
+                self.last_entries.insert(revoke.id, at);
+            }
+            self.searched = (at, node.term_of(at));
+        }
+        self.last_entries.get(&lease).is_some_and(|at| *at > applied)
+    }
 }
 
 /// Calls that wait for a leader to be forwarded to.

@@ -41,7 +41,7 @@ mod write_limits;
 pub use self::entry_feed::{Entries, EntryFeed, Stamp, WallClock};
 pub use self::handle::{Handle, LastCaller, OverQuota, WriteLimit};
 pub use self::inbox::QueueFull;
-pub use self::leases::{LeaseCall, LeaseTtl};
+pub use self::leases::{LeaseCall, LeaseTtl, Witness};
 pub use self::machine::Core;
 pub use self::member_status::MemberStatus;
 pub use self::peers::{Membership, Outgoing, PeerEvent};

@@ -198,7 +198,8 @@ impl Proposals {
             let must_wait = match payload {
                 Payload::ConfChange(_) => node.has_pending_conf_change(),
                 Payload::Request(_) => {
-                    let is_limited = limits.is_reached() && now < timing.started + WRITE_LIMIT_WAIT_MAX;
+                    let is_limited =
+                        limits.holds(timing.data_bytes) && now < timing.started + WRITE_LIMIT_WAIT_MAX;
                     (is_limited || self.in_flight.is_full()) && waiter.wants_response()
                 }
             };
@@ -222,6 +223,11 @@ impl Proposals {
             }
         }
         Ok(dropped)
+    }
+
+    /// Whether a client waits for a proposal that raft has accepted.
+    pub(super) fn has_writes_in_flight(&self) -> bool {
+        self.waiters.values().any(|(waiter, timing)| timing.proposed.is_some() && waiter.wants_response())
     }
 
     /// Whether the request with this id came from a client of this member.

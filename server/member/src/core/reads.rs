@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use trilith_rpc::status::{self, Status};
 
+use super::leases::Witness;
 use crate::request_log::trace;
 use crate::responses::respond;
 
@@ -23,8 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) enum Need {
     /// All are applied.
     AllEntries,
-    /// Those that revoke this lease are applied.
-    Revocations(i64),
+    /// Those that revoke this lease are applied. A witness may make the round unnecessary.
+    Revocations(i64, Option<Witness>),
     /// All are applied, or a long entry is being applied.
     Progress,
 }
@@ -179,7 +180,7 @@ impl Reads {
     pub(super) fn leader_changed(&mut self) -> u64 {
         let all = self.rounds.iter_mut().map(|round| &mut round.readers);
         for readers in all {
-            for reader in readers.extract_if(.., |reader| matches!(reader.need, Need::Revocations(_))) {
+            for reader in readers.extract_if(.., |reader| matches!(reader.need, Need::Revocations(..))) {
                 respond(reader.responder, Err(status::LEADER_CHANGED));
             }
         }

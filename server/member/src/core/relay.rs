@@ -63,7 +63,7 @@ pub(super) fn propose(shared: &Arc<Shared>, proposal: Proposal) -> Result<(), St
 pub(super) fn read(shared: &Arc<Shared>, read: ReadRequest) -> Result<(), Status> {
     let direct = match read.need {
         Need::AllEntries => add(shared, read, |outbox, read| outbox.reads.push(read)),
-        Need::Revocations(_) | Need::Progress => Some(read),
+        Need::Revocations(..) | Need::Progress => Some(read),
     };
     direct.map_or(Ok(()), |read| shared.inbox.push(|input| input.reads.push(read)))
 }

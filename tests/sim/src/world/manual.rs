@@ -20,6 +20,12 @@ impl World {
         process.unwrap_or_else(|| panic!("member {number} is down")).handle.clone()
     }
 
+    /// Turns the fast quorum off at a running member, until its next start.
+    pub fn disable_fast_quorum(&mut self, number: u64) {
+        let process = self.members.get_mut(&number).and_then(|member| member.process.as_mut());
+        process.expect("the member is up").core.disable_fast_quorum();
+    }
+
     /// Shuts a running member down cleanly. It stays down.
     pub fn stop(&mut self, number: u64) {
         let member = self.members.get_mut(&number).expect("the member exists");

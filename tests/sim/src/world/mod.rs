@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
 use trilith_member::config::Config;
-use trilith_member::core::{LeaseCall, PeerEvent};
+use trilith_member::core::{LeaseCall, PeerEvent, Witness};
 use trilith_member::error::Fatal;
 use trilith_member::maintenance::{InstallResult, JobKind, JobResult, RepairCall};
 use trilith_rpc::response::Response;
@@ -46,8 +46,8 @@ pub(crate) enum Event {
     Await(Box<Installation>),
     /// The transport reports something to a process: member, start, event.
     Notify(u64, u64, Box<PeerEvent>),
-    /// A follower's lease request arrives at the leader: follower, leader (0 if unknown), request.
-    LeaseCall(u64, u64, LeaseCall),
+    /// A follower's lease request arrives at the leader: follower, leader (0 if unknown), request, witness.
+    LeaseCall(u64, u64, LeaseCall, Option<Witness>),
     /// A lease request could not be delivered. The follower is told.
     DropLeaseCall(u64, LeaseCall),
     /// A repair request arrives: sender, its start, receiver, request.
@@ -133,6 +133,8 @@ pub struct World {
     pub messages_misdelivered: u64,
     /// Random numbers for everything outside the network and the player.
     pub random: Random,
+    /// Whether some members start without the fast quorum.
+    pub(crate) mixes_fast_quorum: bool,
     queue: BinaryHeap<Scheduled>,
     order: u64,
     /// Members that are to end in the middle of a step or job: when, how, and how long they stay down.
@@ -167,6 +169,7 @@ impl World {
             log_reads: 0,
             messages_misdelivered: 0,
             random: Random::new(seed, 3),
+            mixes_fast_quorum: false,
             queue: BinaryHeap::new(),
             order: 0,
             pending_crashes: BTreeMap::new(),
@@ -244,7 +247,9 @@ impl World {
                     self.notify(number, *event);
                 }
             }
-            Event::LeaseCall(number, leader, request) => self.deliver_lease_call(number, leader, request),
+            Event::LeaseCall(number, leader, request, witness) => {
+                self.deliver_lease_call(number, leader, request, witness)
+            }
             Event::DropLeaseCall(number, request) => {
                 drop(request);
                 self.wake(number);
@@ -298,6 +303,10 @@ impl World {
                 self.schedule(retry_at, Event::Start(number));
             }
             return self.begin_startup_repair(number, &error);
+        }
+        // Each start chooses anew, so a follower's setting also changes within a term.
+        if self.mixes_fast_quorum && self.random.one_in(4) {
+            self.disable_fast_quorum(number);
         }
         self.start_backup(number);
         self.checker.forget(number);

@@ -11,7 +11,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_engine::{Image, Root};
-use trilith_member::core::{LeaseCall, Outgoing, PeerEvent, stored_snapshot};
+use trilith_member::core::{LeaseCall, Outgoing, PeerEvent, Witness, stored_snapshot};
 use trilith_proto::raftpb;
 use trilith_rpc::status::Status;
 
@@ -95,8 +95,9 @@ impl World {
         for request in outgoing.leases {
             let leader = self.members[&number].facts().map_or(0, |facts| facts.leader);
             let leader = self.number_of(leader).unwrap_or(0);
-            let at = self.net.resumes_at(now, number, leader) + LATENCY;
-            self.schedule(at, Event::LeaseCall(number, leader, request));
+            let at = self.net.resumes_at(now, number, leader) + LATENCY + self.net.distance;
+            let witness = self.members[&number].process.as_ref().and_then(|process| process.handle.witness());
+            self.schedule(at, Event::LeaseCall(number, leader, request, witness));
         }
         for call in outgoing.repairs {
             self.post_repair_call(number, call);
@@ -296,13 +297,19 @@ impl World {
     }
 
     /// Delivers a follower's lease request to the member that it considers the leader, as the real transport does.
-    pub(crate) fn deliver_lease_call(&mut self, number: u64, leader: u64, request: LeaseCall) {
+    pub(crate) fn deliver_lease_call(
+        &mut self,
+        number: u64,
+        leader: u64,
+        request: LeaseCall,
+        witness: Option<Witness>,
+    ) {
         let connects = self.connects(number, leader);
         let process = self.members.get_mut(&leader).and_then(|member| member.process.as_mut());
         match process.filter(|_| connects) {
             Some(process) => {
                 let handle = process.handle.clone();
-                process.lease_calls.push((number, Box::pin(request.answer_from(handle))));
+                process.lease_calls.push((number, Box::pin(request.answer_witnessed(handle, witness))));
                 self.wake(leader);
             }
             None => self.schedule(self.now + LEASE_RETRY_DELAY, Event::DropLeaseCall(number, request)),

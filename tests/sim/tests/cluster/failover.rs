@@ -139,6 +139,8 @@ fn requests_that_the_killed_leader_never_answered_end_at_once() {
 fn a_forwarded_write_that_survives_its_leader_succeeds() {
     let mut world = World::new(3, 9);
     let leader = world.elect();
+    // Otherwise the follower would commit the write before the leader fails.
+    world.disable_fast_quorum(leader);
     world.agree();
     let handle = world.handle(followers(&world, leader)[0]);
 

@@ -12,6 +12,7 @@ mod conf_changes;
 mod encrypted_backup;
 mod etcd_bugs;
 mod failover;
+mod fast_quorum;
 mod history;
 mod log_bound;
 mod long_entries;

@@ -63,9 +63,14 @@ fn power_cycle(world: &mut World, number: u64) -> u64 {
 #[test]
 fn a_put_through_a_member_with_a_slow_disk_is_nearly_as_fast() {
     with_each_role(|world, number| {
-        let good = write(world, number, 400);
         world.members[&number].disk.set_sync_time(SLOW_SYNC);
         let slow = write(world, number, 400);
+
+        // A follower needs its own disk for the fast quorum. It must lose no more than that.
+        world.members[&number].disk.set_sync_time(FAST_SYNC);
+        world.disable_fast_quorum(number);
+        world.agree();
+        let good = write(world, number, 400);
         println!("{good:?} with a good disk, {slow:?} with a slow one");
         assert!(slow < good.mul_f64(1.3));
     });

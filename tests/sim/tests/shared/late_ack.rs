@@ -47,6 +47,8 @@ pub(crate) fn run(seed: u64) -> Responses {
     let mut world = World::new(3, seed);
     let leader = world.elect();
     let (reader, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    // Otherwise its request would cause no heartbeat.
+    world.disable_fast_quorum(reader);
     let handle = world.handle(leader);
     world.run(service::lease::grant(&handle, LeaseGrantRequest { id: LEASE, ttl: TTL_SECONDS })).unwrap();
     world.agree();

@@ -2,6 +2,7 @@
 //!
 //! Only the leader can serve them. Other members forward them, and retry until the request times out.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use trilith_state::apply::command::Command;
 use trilith_state::lease::Renewal;
 
 use super::Handle;
-use crate::core::leases::{LeaseCall, LeaseTtl};
+use crate::core::leases::{LeaseCall, LeaseTtl, Witness};
 use crate::responses::respond;
 
 impl Handle {
@@ -59,6 +60,19 @@ impl Handle {
     /// Renews a lease on the leader. Returns its TTL, or 0 if it does not exist. Fails with NOT_PRIMARY on other
     /// members.
     pub async fn keep_alive_local(&self, lease: i64) -> Result<i64, Status> {
+        self.keep_alive_witnessed(lease, None).await
+    }
+
+    /// This member as the witness of renewals that have begun before this call. None without the fast quorum.
+    pub fn witness(&self) -> Option<Witness> {
+        // A step publishes its term before its votes are sent.
+        let status = self.status();
+        let witness = Witness { member: status.member_id, term: status.term };
+        self.shared.fast_quorum.load(Ordering::Relaxed).then_some(witness)
+    }
+
+    /// Like [`Handle::keep_alive_local`], for a renewal that a follower has forwarded with its [`Handle::witness`].
+    pub async fn keep_alive_witnessed(&self, lease: i64, witness: Option<Witness>) -> Result<i64, Status> {
         if !self.is_primary() {
             return Err(status::NOT_PRIMARY);
         }
@@ -68,7 +82,7 @@ impl Handle {
             self.query_node(|_| ()).await?;
         }
         // Confirm leadership: a paused leader may have been replaced, and its successor would not honour the renewal.
-        match self.read_point_of_lease(lease).await {
+        match self.read_point_of_lease(lease, witness).await {
             Err(error) if error == status::LEADER_CHANGED => return Err(status::NOT_PRIMARY),
             result => result?,
         }
@@ -184,8 +198,15 @@ impl LeaseCall {
     /// Serves a forwarded call directly from the leader's handle, for a driver that has all members in one
     /// process.
     pub async fn answer_from(self, leader: Handle) {
+        self.answer_witnessed(leader, None).await;
+    }
+
+    /// Like [`LeaseCall::answer_from`], with the follower's [`Handle::witness`].
+    pub async fn answer_witnessed(self, leader: Handle, witness: Option<Witness>) {
         match self {
-            LeaseCall::Renew { id, answer } => respond_if_primary(answer, leader.keep_alive_local(id).await),
+            LeaseCall::Renew { id, answer } => {
+                respond_if_primary(answer, leader.keep_alive_witnessed(id, witness).await)
+            }
             LeaseCall::TimeToLive { id, keys, answer } => {
                 respond_if_primary(answer, leader.time_to_live_local(id, keys).await)
             }

@@ -20,6 +20,7 @@ use trilith_telemetry::metrics::Stopwatch;
 use super::Handle;
 use crate::config::MemorySizes;
 use crate::core::inbox::{ConfProposal, QueueFull};
+use crate::core::leases::Witness;
 use crate::core::peers::PeerEvent;
 use crate::core::proposals::Proposal;
 use crate::core::reads::{Need, ReadRequest};
@@ -69,10 +70,15 @@ fn encoded(response: CoreResponse) -> Outcome {
 }
 
 impl Handle {
-    /// Admits only this many more writes to the log while the result lives. A large write counts as several. The
-    /// others wait, for about two seconds at most.
+    /// Admits only this many more writes to the log while the result lives. Large writes count separately, each
+    /// as several. The others wait, for about two seconds at most.
     pub fn limit_writes(&self, writes: usize) -> WriteLimit {
         WriteLimit(Arc::clone(&self.shared), lock(&self.shared.write_limits).add(writes))
+    }
+
+    /// Whether a client of this member waits for a write that raft has accepted, which a change of leader could fail.
+    pub async fn has_writes_in_flight(&self) -> Result<bool, Status> {
+        self.shared.inbox.call(|input, responder| input.in_flight_queries.push(responder)).await
     }
 
     /// Proposes a command and waits until this member has applied it. Returns the encoded response with its header.
@@ -252,12 +258,16 @@ impl Handle {
     }
 
     /// Like [`Handle::read_point`], but waits only for the entries that revoke this lease.
-    pub(super) async fn read_point_of_lease(&self, lease: i64) -> Result<(), Status> {
+    pub(super) async fn read_point_of_lease(
+        &self,
+        lease: i64,
+        witness: Option<Witness>,
+    ) -> Result<(), Status> {
         trilith_failpoint::plant!("bugSkipReadIndex", Ok(()));
         if self.shared.reads_are_local() {
             return Ok(());
         }
-        self.read_point_with(Need::Revocations(lease)).await
+        self.read_point_with(Need::Revocations(lease, witness)).await
     }
 
     async fn read_point_with(&self, need: Need) -> Result<(), Status> {

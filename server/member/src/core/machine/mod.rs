@@ -21,6 +21,7 @@ mod replica;
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use trilith_proto::etcdserverpb::AlarmType;
@@ -204,8 +205,12 @@ impl Core {
         }
 
         self.lease_calls.enqueue(&mut input.lease_calls);
+        applier.release_witnessed(replica, &mut input.reads);
         self.reads.enqueue(&mut input.reads);
         input.node_queries.drain(..).for_each(|query| query.0(&replica.node));
+        for responder in input.in_flight_queries.drain(..) {
+            let _ = responder.send(proposer.proposals.has_writes_in_flight());
+        }
         self.input = input;
         Ok(())
     }
@@ -276,6 +281,12 @@ impl Core {
             self.transfers.respond_to_finished(status.leader, cutoff);
         }
         has_new_leader
+    }
+
+    /// --trilith-fast-quorum=false: this member takes raft's ordinary path, as a leader and as a follower.
+    pub fn disable_fast_quorum(&mut self) {
+        self.replica.node.disable_fast_quorum();
+        self.replica.shared.fast_quorum.store(false, Ordering::Relaxed);
     }
 
     /// An anonymous handle to this core.

@@ -30,12 +30,14 @@ use crate::core::apply_queue::ApplyQueue;
 use crate::core::entry_feed::EntryFeed;
 use crate::core::latency::Latency;
 use crate::core::leadership;
+use crate::core::leases::Revocations;
 use crate::core::member_status::MemberStatus;
-use crate::core::reads::{Need, Reads};
+use crate::core::reads::{Need, ReadRequest, Reads};
 use crate::core::shared::lock;
 use crate::core::stall::Stall;
 use crate::error::Fatal;
 use crate::maintenance::install::Progress;
+use crate::responses::respond;
 
 /// A large batch, as after a restart, is published after each such amount of entries, which frees their memory.
 const MAX_UNPUBLISHED_BYTES: usize = 4 << 20;
@@ -49,6 +51,7 @@ const MAX_WORK_BYTES_PER_STEP: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Applier {
     queue: ApplyQueue,
+    revocations: Revocations,
     batch: Batch,
     long_entry: LongEntry,
     pub(super) stall: Stall,
@@ -164,9 +167,20 @@ impl Applier {
         reads.release(replica.store.applied().0, replica.now);
         reads.release_early(|need, index| match need {
             Need::AllEntries => false,
-            Need::Revocations(lease) => !self.queue.may_revoke(lease, index),
+            Need::Revocations(lease, _) => !self.revocations.may_revoke(&replica.node, lease, index),
             Need::Progress => self.long_entry.is_active(),
         });
+    }
+
+    /// Lets the renewals proceed that need no round: their witness confirms this leader, and no member can have
+    /// applied a revocation that this one has not.
+    pub(super) fn release_witnessed(&mut self, replica: &Replica, reads: &mut Vec<ReadRequest>) {
+        let is_confirmed = |read: &mut ReadRequest| {
+            let Need::Revocations(lease, Some(witness)) = read.need else { return false };
+            let index = replica.node.witnessed_read_index(witness.member, witness.term);
+            index.is_some_and(|index| !self.revocations.may_revoke(&replica.node, lease, index))
+        };
+        reads.extract_if(.., is_confirmed).for_each(|read| respond(read.responder, Ok(())));
     }
 
     /// Decides which entries may be applied now. Returns whether there are any.

@@ -99,6 +99,11 @@ impl StepBudget {
 }
 
 impl Transfer {
+    /// The first key of the watcher's range.
+    pub fn key(&self) -> &[u8] {
+        &self.span.selector.interval.start
+    }
+
     pub(super) fn new(
         head: WatchResponse,
         prev_kv: bool,

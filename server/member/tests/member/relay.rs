@@ -126,17 +126,18 @@ fn requests_outlive_their_relay_but_not_the_core() {
 fn writes_wait_for_the_stream_that_is_furthest_behind_but_never_time_out() {
     let mut node = TestNode::new();
     let (first, second) = (node.handle.limit_writes(3), node.handle.limit_writes(6));
-    // The fourth counts three times.
-    let _puts = [1, 1, 1, 20_000, 1, 1].map(|len| kv::put(&node.handle, put("key", &"x".repeat(len))));
-    step_until(&mut node, 4);
+    // A large write counts three times, but does not delay the small ones behind it.
+    let _puts =
+        [20_000, 20_000, 20_000, 1, 1, 1, 1].map(|len| kv::put(&node.handle, put("key", &"x".repeat(len))));
+    step_until(&mut node, 5);
 
     let (handle, driver) = (node.handle.clone(), Arc::new(Task::default()));
     while driver.poll(pin!(handle.woken())).is_ready() {}
     drop(first);
     assert!(driver.poll(pin!(handle.woken())).is_ready());
-    step_until(&mut node, 5);
+    step_until(&mut node, 7);
 
     node.advance(std::time::Duration::from_secs(2));
-    step_until(&mut node, 7);
+    step_until(&mut node, 8);
     drop(second);
 }

@@ -68,7 +68,9 @@ impl<L> Precedence<L> {
     pub(super) fn begin(&self, batch: &Batch, is_catching_up: bool, limit_writes: impl FnOnce(usize) -> L) {
         let read_bytes = self.sent_deliveries.take() * self.delivery_bytes.get();
         self.delivery_bytes.set(batch.bytes / batch.deliveries.len().max(1));
-        if batch.bytes == 0 || (batch.bytes < BACKLOG_BYTES_MIN && !is_catching_up) {
+        // One revision is no backlog, however large it is.
+        let keeps_up = (batch.bytes < BACKLOG_BYTES_MIN || batch.deliveries.len() == 1) && !is_catching_up;
+        if batch.bytes == 0 || keeps_up {
             return self.end();
         }
 
@@ -128,6 +130,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
+    use trilith_watch::{Delivery, Payload};
 
     use super::*;
 
@@ -137,6 +140,15 @@ mod tests {
         let waits = [1_000_000, 500_000, 1 << 30].map(|bytes| stream.time_to_read(now, bytes).as_millis());
         assert_eq!(waits, [10, 15, WAIT_MAX.as_millis()]);
         assert_eq!(stream.time_to_read(now + WAIT_MAX, 100_000).as_millis(), 1);
+    }
+
+    #[tokio::test]
+    async fn one_large_event_limits_no_writes() {
+        let (stream, payload) =
+            (Precedence::new(ReadBy::default()), Payload::Changes { revision: 2, changes: vec![] });
+        let deliveries = vec![Delivery { watch_id: 0, prev_kv: false, fragment: false, payload }];
+        stream.begin(&Batch { deliveries, bytes: 1 << 20, watchers: 0 }, false, |_| ());
+        assert!(stream.limit.borrow().is_none());
     }
 
     #[tokio::test]

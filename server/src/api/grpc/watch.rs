@@ -24,7 +24,7 @@ use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{activity, blocking};
 use trilith_telemetry::metrics::Stopwatch;
-use trilith_watch::{Batch, Delivery, Encoder, Hub, Refused, Stream, Transfer, allowance};
+use trilith_watch::{Batch, Delivery, Encoder, Hub, Payload, Refused, Stream, Transfer, allowance};
 
 use super::precedence::{Precedence, ReadBy};
 
@@ -185,6 +185,11 @@ impl Watches {
             };
             let Some(responses) = responses else { break };
 
+            if let Payload::Changes { changes, .. } = &delivery.payload {
+                let sent = responses.iter().map(Pieces::message_len).sum();
+                activity::note_events(stopwatch, sent, changes, |change| (&change.key, change.kv.len()));
+            }
+
             for response in responses {
                 blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                 bytes += HEADER_BYTES + response.message_len();
@@ -238,6 +243,7 @@ impl Watches {
             if let Some((len, count)) = chunk.begins {
                 blocking::failpoint(&Tokio, "beforeSendWatchResponse").await;
                 sender.replies.count(len);
+                activity::note_events(Stopwatch::start(), len, &[transfer.key()], |key| (key, len));
                 events += count;
             }
             sender.send_chunk(chunk.bytes).await?;

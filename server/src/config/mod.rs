@@ -49,18 +49,15 @@ use trilith_rpc::url::{self, Url};
 use discovery::Discovery;
 use flags::Flags;
 
+use crate::release::{BACKUP_FORMAT, LOG_FORMAT, RELEASE, STORE_FORMAT};
+
+pub use crate::release::GIT_SHA;
 pub use advertise::DefaultHost;
 pub use effective::Setting;
 pub use flags::Note;
 
 #[doc(hidden)]
 pub use self::EarlyExit as Refusal;
-
-/// The commit that this program was built from.
-pub const GIT_SHA: &str = match option_env!("TRILITH_GIT_SHA") {
-    Some(sha) => sha,
-    None => "Not provided",
-};
 
 const ELECTION_MS_MAX: u64 = 50_000;
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
@@ -347,10 +344,11 @@ pub fn go_arch() -> &'static str {
 /// The text that `--version` prints.
 pub fn version() -> String {
     format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: {GIT_SHA}\nGo Version: none\nGo OS/Arch: {}/{}\nTrilith Version: {}\n",
+        "etcd Version: {ETCD_VERSION}\nGit SHA: {GIT_SHA}\nGo Version: none\nGo OS/Arch: {}/{}\n\
+         Trilith Version: {RELEASE}\n\
+         Trilith Formats: store {STORE_FORMAT}, log {LOG_FORMAT}, backup {BACKUP_FORMAT}\n",
         std::env::consts::OS,
         go_arch(),
-        env!("CARGO_PKG_VERSION"),
     )
 }
 

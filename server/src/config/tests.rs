@@ -277,7 +277,7 @@ fn go_syntax() {
     let Err(EarlyExit::Print(version)) = read(&["--version"], &[]) else { panic!() };
     assert!(
         version.starts_with("etcd Version: 3.7.4\nGit SHA: ")
-            && version.contains("\nTrilith Version: 0.1.0\n")
+            && version.contains(&format!("\nTrilith Version: {}\n", crate::release::RELEASE))
     );
 }
 

@@ -43,13 +43,13 @@ pub(crate) async fn monitor(dirs: Vec<PathBuf>) {
 }
 
 /// Free bytes and total size of the disk that has the directory.
-fn space(dir: &Path) -> io::Result<(u64, u64)> {
+pub(crate) fn space(dir: &Path) -> io::Result<(u64, u64)> {
     let space = rustix::fs::statvfs(dir)?;
     Ok((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
 }
 
 /// Whether a disk is nearly full. If it was `before`, it stays so until a quarter more than the limit is free.
-fn is_nearly_full(free: u64, total: u64, before: bool) -> bool {
+pub(crate) fn is_nearly_full(free: u64, total: u64, before: bool) -> bool {
     let limit = FREE_BYTES_MIN.min(total / FREE_FRACTION_DIVISOR);
     free < if before { limit + limit / 4 } else { limit }
 }

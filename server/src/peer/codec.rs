@@ -16,6 +16,10 @@ use trilith_proto::raftpb::{Entry, Message, MessageType};
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// Charged per entry, so that the limit also bounds the number of empty entries.
 const ENTRY_OVERHEAD_BYTES: u64 = 96;
+/// If the decoder's input comes in pieces of at most this size, its buffer seldom moves.
+pub(super) const PIECE_BYTES: usize = 16 << 10;
+/// The decoder allocates all of a field once it has this fraction of it.
+const ALLOCATE_AT_DIVISOR: usize = 64;
 
 const LINK_HEARTBEAT: u8 = 0;
 const APP_ENTRIES: u8 = 1;
@@ -102,6 +106,8 @@ impl Encoder {
     fn encode_append(&mut self, message: &Message, out: &mut BytesMut) {
         let (term, index) = (message.term(), message.index());
         if (message.log_term(), index) == self.position && message.log_term() == term {
+            // Otherwise the commit index would outgrow the buffer, and move all entries.
+            out.reserve(1 + 8 * (2 + message.entries.len()) + message.encoded_len());
             out.put_u8(APP_ENTRIES);
             out.put_u64(message.entries.len() as u64);
             for entry in &message.entries {
@@ -266,6 +272,10 @@ impl Decoder {
             return Err(CodecError::TooLong(len.saturating_add(used_bytes)));
         }
         if ((self.buffer.len() - 8) as u64) < len {
+            if self.buffer.len() >= len as usize / ALLOCATE_AT_DIVISOR {
+                // The last piece may reach into the next frame.
+                self.buffer.reserve(8 + len as usize + PIECE_BYTES - self.buffer.len());
+            }
             return Ok(None);
         }
         self.buffer.advance(8);

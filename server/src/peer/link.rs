@@ -21,6 +21,7 @@ use super::headers::{
     SERVER_VERSION_HEADER,
 };
 use super::lease_queue::LeaseQueue;
+use super::priority::Policy;
 use super::queue::{PushError, Queue};
 use super::transfer::{StoreReceiver, StoreSender};
 use super::{Options, PeerError, Sink};
@@ -47,6 +48,7 @@ pub(super) struct Link {
     pub(super) sink: Arc<dyn Sink>,
     pub(super) history: Option<Arc<History>>,
     headers: HeaderMap,
+    policy: Mutex<Policy>,
     removed: Mutex<HashSet<u64>>,
     /// Rejected messages are not logged before this time.
     quiet_until: Mutex<Option<Instant>>,
@@ -98,6 +100,7 @@ impl Link {
             StoreReceiver::open(options.disk.clone(), options.snap_dir.clone(), options.read_timeout, syncs);
 
         Link {
+            policy: Mutex::new(Policy::new(options.member_id)),
             options,
             sink,
             history,
@@ -211,6 +214,11 @@ impl Link {
     /// Adapts a time limit to the election timeout.
     pub(super) fn timeout(&self, default: Duration) -> Duration {
         peer_timeout(default, self.options.election)
+    }
+
+    /// What this member knows about where the leader should be.
+    pub(super) fn policy(&self) -> MutexGuard<'_, Policy> {
+        self.policy.lock().expect("no holder of this lock panics")
     }
 
     /// etcd's dial timeout.

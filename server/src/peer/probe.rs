@@ -1,4 +1,4 @@
-//! Measures the round-trip time to a peer every few seconds, for metrics and logs only.
+//! Measures the round-trip time to a peer every few seconds, and learns the peer's priority as a leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio::time::{Instant, sleep_until};
 use trilith_net::http::client::IO_TIMEOUT;
 
 use super::link::{Link, Peer, SHORT_RESPONSE_BYTES_MAX};
+use super::priority::Report;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Probes until the task is dropped. A failure is logged as in etcd and has no other effect.
+/// Probes until the task is dropped. A failure is logged as in etcd.
 pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
     let mut round_trip = Duration::ZERO;
     loop {
@@ -20,7 +21,14 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
         let (url, started) = (peer.url(), Instant::now());
         let request = || Request::get("/raft/probing");
         let (dialer, limit) = (&link.options.dialer, link.timeout(IO_TIMEOUT));
-        match link.pool.call(dialer, &url, request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await {
+        let response =
+            link.pool.call(dialer, &url, request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
+        if let Some(core) = link.sink.local_member() {
+            let report = response.as_ref().ok().and_then(|(head, _)| Report::from_headers(&head.headers));
+            link.policy().observe(core.now(), peer.id, report);
+        }
+
+        match response {
             Ok(_) => {
                 round_trip = started.elapsed();
                 peer.metrics.round_trips.observe(round_trip.as_secs_f64());

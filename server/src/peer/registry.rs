@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
@@ -10,7 +10,7 @@ use trilith_rpc::url::Url;
 
 use super::codec::Kind;
 use super::link::{Link, Peer};
-use super::{Remote, dial, pipeline, probe};
+use super::{Remote, dial, pipeline, probe, report};
 
 /// Limits the unknown senders that are registered as remotes.
 const SENDERS_MAX: usize = 64;
@@ -45,6 +45,7 @@ pub(super) struct Registry {
     pub(super) runtime: Handle,
     /// Whether this member cannot make progress.
     pub(super) is_stalled: AtomicBool,
+    pub(super) report_source: OnceLock<report::Source>,
     members: Mutex<Members>,
 }
 
@@ -55,6 +56,7 @@ impl Registry {
             link,
             runtime: Handle::current(),
             is_stalled: AtomicBool::new(false),
+            report_source: OnceLock::new(),
             members: Mutex::default(),
         }
     }

@@ -12,14 +12,18 @@ use trilith_member::core::{Handle, LeaseCall};
 use trilith_member::maintenance::RepairCall;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
+use trilith_proto::trilithpb::MemberReport;
 use trilith_state::apply::members::Member;
 
 use super::lease_calls::Forwarder;
 use super::link::Link;
 use super::progress::{self, PeerHealth};
 use super::registry::Registry;
+use super::report;
 use super::versions::Versions;
-use super::{Listener, Options, PeerError, Remote, Sink, digest, fetch, lease_batch, port, repair, snapshot};
+use super::{
+    Listener, Options, PeerError, Remote, Sink, digest, fetch, handover, lease_batch, port, repair, snapshot,
+};
 use crate::history::History;
 
 /// A handle to the peer transport. It is cheap to clone, usable from any thread, and never blocks.
@@ -234,9 +238,42 @@ impl Transport {
         self.0.is_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
+    /// Offers this member as a leader, and hands over to members with a higher priority, until `stopped` completes.
+    pub(crate) async fn follow_priorities(self, core: Handle, priority: u32, stopped: impl Future) {
+        self.0.link.policy().priority = priority;
+        tokio::select! {
+            () = handover::run(&self.0, &core) => {}
+            _ = stopped => {}
+        }
+        self.0.link.policy().priority = 0;
+    }
+
+    /// Tells the target of a `move-leader` to keep the leadership. If this fails, its next probe tells it.
+    pub(crate) async fn announce_move(&self, core: &Handle, target: u64) {
+        let status = core.status();
+        if status.leader == status.member_id {
+            self.0.link.policy().request_move(status.term, target);
+            let _ = handover::exchange(&self.0, core, target, 0).await;
+        }
+    }
+
     /// Asks whether a peer can serve clients. Does not need the transport's thread.
     pub(crate) async fn health_of(&self, peer: &Member) -> PeerHealth {
         progress::fetch(&self.0.link, &peer.peer_urls).await
+    }
+
+    /// Lets peers fetch this member's report. Only the first call has an effect.
+    pub(crate) fn serve_reports(&self, source: report::Source) {
+        self.0.report_source.get_or_init(|| source);
+    }
+
+    /// Fetches the report of the member at these peer URLs.
+    pub(crate) async fn report_of(
+        &self,
+        urls: &[String],
+        limit: Duration,
+    ) -> Result<MemberReport, PeerError> {
+        report::fetch(&self.0.link, urls, limit).await
     }
 
     /// Fetches the versions of the member at a URL.

@@ -4,13 +4,15 @@ use log::kv::Value;
 use trilith_proto::ETCD_VERSION;
 use trilith_telemetry::log_value::List;
 
-use crate::config::{Config, GIT_SHA, Note, Setting, go_arch, suggest};
+use crate::config::{Config, Note, Setting, go_arch, suggest};
+use crate::release::{BACKUP_FORMAT, GIT_SHA, LOG_FORMAT, RELEASE, STORE_FORMAT};
 
 /// Settings that only a first start uses. Later starts log them as empty strings, like etcd.
 const FIRST_START_ONLY: [&str; 2] = ["initial-cluster", "initial-cluster-token"];
 
-/// Logs the remarks about the configuration, and then the configuration itself.
+/// Logs the build and its configuration as the first line, and then the remarks about the configuration.
 pub(super) fn log_config(config: &Config, is_first_start: bool) {
+    log_settings(config, is_first_start);
     for note in &config.notes {
         match note {
             Note::UsedVariable { name, value } => {
@@ -51,15 +53,17 @@ pub(super) fn log_config(config: &Config, is_first_start: bool) {
             Note::InFile { line, text } => log::warn!(line; "configuration file: {text}"),
         }
     }
-    log_settings(config, is_first_start);
 }
 
 fn log_settings(config: &Config, is_first_start: bool) {
     let cpus = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     let mut settings: Vec<(&str, Value<'_>)> = vec![
         ("etcd-version", ETCD_VERSION.into()),
-        ("trilith-version", env!("CARGO_PKG_VERSION").into()),
+        ("trilith-version", RELEASE.into()),
         ("git-sha", GIT_SHA.into()),
+        ("store-format", STORE_FORMAT.into()),
+        ("log-format", LOG_FORMAT.into()),
+        ("backup-format", BACKUP_FORMAT.into()),
         ("go-version", "none".into()),
         ("go-os", std::env::consts::OS.into()),
         ("go-arch", go_arch().into()),

@@ -19,7 +19,6 @@ mod stall;
 mod start;
 pub(crate) mod tls;
 mod v2_history;
-mod v2_index;
 mod v2_ttl;
 
 use std::ffi::OsString;

@@ -21,10 +21,9 @@ use trilith_net::http::v2::LocalServices;
 use trilith_rpc::url::Url;
 
 use super::v2_history::CompactingServices;
-use super::v2_index::Indexed;
 use super::v2_ttl;
 use super::{stall, tls};
-use crate::api::{Api, MemberSite, MonitoringSite, Phase, ServerMetrics, disk_check};
+use crate::api::{Api, Doctor, MemberSite, MonitoringSite, Phase, ServerMetrics, disk_check};
 use crate::config::Config;
 use crate::peer::Transport;
 
@@ -97,7 +96,7 @@ impl Ports {
         self.monitoring_site.set_phase(phase);
     }
 
-    fn site(&self, core: &Handle) -> MemberSite {
+    pub(super) fn site(&self, core: &Handle) -> MemberSite {
         MemberSite::new(core.clone(), Arc::clone(&self.metrics)).with_diversion(self.diversion.clone())
     }
 
@@ -116,6 +115,7 @@ impl Ports {
         config: &Config,
         core: Handle,
         peers: &Transport,
+        doctor: Doctor,
     ) -> io::Result<([Serving; 2], watch::Sender<bool>)> {
         let separate_http = !config.web.client_urls.is_empty();
         let client_traffic = if separate_http { "grpc" } else { "grpc+http" };
@@ -134,12 +134,17 @@ impl Ports {
         }
 
         stall::spawn(core.clone(), peers.clone(), self.diversion.clone(), &self.stopped)?;
+        let priority = config.leader_priority();
+        spawn_local(peers.clone().follow_priorities(core.clone(), priority, self.stopped.wait_owned()));
         let (runtime, min_ttl) = (config.member.runtime, config.member.min_lease_ttl());
         spawn_local(v2_ttl::enforce(core.clone(), runtime, min_ttl, self.stopped.wait_owned()));
         let interval = config.watch_progress_interval;
+        let transport = peers.clone();
         let (peers, calls) = (Arc::new(peers.clone()), Arc::clone(&self.metrics.calls));
         let api = Api::new(core.clone(), peers, calls, config.grpc_message_bytes(), interval);
         let api = api.with_disk_check(self.metrics.disk_check).with_diversion(self.diversion.clone());
+        let api = api.with_transport(transport);
+        let api = api.with_doctor(doctor);
         let pages = client_pages(config, &core, &api, self.site(&core), &self.stopped);
         let api = if separate_http { api } else { api.with_pages(Arc::new(pages.clone())) };
 
@@ -170,13 +175,11 @@ fn client_pages(config: &Config, core: &Handle, api: &Api, site: MemberSite, sto
     };
     let services = LocalServices::new(api.clone());
     if config.member.retention != Retention::All {
-        let services = Indexed { services, core: core.clone(), runtime: config.member.runtime };
         return pages.with_v2(trilith_v2::Api::new(services, options), &pool);
     }
 
     let services = CompactingServices::new(services, core.clone(), config.member.runtime);
     spawn_local(services.clone().check_until(stop.wait_owned()));
-    let services = Indexed { services, core: core.clone(), runtime: config.member.runtime };
     pages.with_v2(trilith_v2::Api::new(services, options), &pool)
 }
 

@@ -23,6 +23,7 @@ use trilith_process::{memory, systemd};
 use super::failure::Failure;
 use super::join;
 use super::ports::Ports;
+use crate::api::{Doctor, Reporter};
 use crate::config::Config;
 use crate::config::budget::Budget;
 use crate::corruption;
@@ -58,12 +59,14 @@ pub(super) async fn serve(
     // Clients are served only once the member is ready. Until then, only the monitoring ports respond.
     let failure = |error: io::Error| Failure::from(error.to_string());
     ports.monitor(&handle);
+    let doctor = Doctor::start(Reporter::new(config, handle.clone(), ports.site(&handle)), transport.clone());
     let early_signal = tokio::select! {
         ended = &mut core_ended => return early_exit(ended?),
         _ready = handle.ready() => None,
         signal = &mut shutdown => Some(signal),
     };
-    let ([mut clients, http], stop) = ports.serve_clients(config, handle, transport).map_err(failure)?;
+    let ([mut clients, http], stop) =
+        ports.serve_clients(config, handle, transport, doctor).map_err(failure)?;
     let signal = match early_signal {
         Some(signal) => signal,
         None => {

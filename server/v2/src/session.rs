@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue};
 use prost::Message;
 use tokio::time::timeout;
@@ -25,6 +26,8 @@ use crate::stored::Interest;
 
 /// How often one call may cause a new login.
 const RENEWALS_MAX: usize = 2;
+/// A member shows less of a user agent, and refuses a call with very large metadata.
+const AGENT_BYTES_MAX: usize = 256;
 
 /// The way to a v3 cluster: a member's own services, or the connections of a proxy.
 pub trait Cluster: Debug + Send + Sync + 'static {
@@ -78,6 +81,7 @@ pub(crate) struct Session {
     backend: Arc<Backend>,
     pub(crate) client: Rc<ClientInfo>,
     credentials: Option<Rc<Credentials>>,
+    agent: Option<HeaderValue>,
     pub(crate) holding: Holding,
 }
 
@@ -85,14 +89,16 @@ impl Session {
     pub(crate) fn new(backend: &Arc<Backend>, client: &Rc<ClientInfo>, headers: &HeaderMap) -> Session {
         let credentials = backend.logins.credentials(headers).map(Rc::new);
         let holding = Holding::new(client, Arc::clone(&backend.turns));
-        Session { backend: Arc::clone(backend), client: Rc::clone(client), credentials, holding }
+        let agent = headers.get(USER_AGENT).map(|all| &all.as_bytes()[..all.len().min(AGENT_BYTES_MAX)]);
+        let agent = agent.and_then(|agent| HeaderValue::from_bytes(agent.trim_ascii_end()).ok());
+        Session { backend: Arc::clone(backend), client: Rc::clone(client), credentials, agent, holding }
     }
 
     /// A session for a task that may outlive the request.
     pub(crate) fn fork(&self) -> Session {
         let holding = Holding::new(&self.client, Arc::clone(&self.backend.turns));
         let (backend, client) = (Arc::clone(&self.backend), Rc::clone(&self.client));
-        Session { backend, client, credentials: self.credentials.clone(), holding }
+        Session { backend, client, credentials: self.credentials.clone(), agent: self.agent.clone(), holding }
     }
 
     pub(crate) fn cluster(&self) -> &dyn Cluster {
@@ -198,7 +204,7 @@ impl Session {
     }
 
     async fn open(&self, method: &str, token: &Token) -> Result<(Sender, Responses), Status> {
-        let mut metadata = HeaderMap::new();
+        let mut metadata = HeaderMap::from_iter(self.agent.clone().map(|agent| (USER_AGENT, agent)));
         // Makes the member ignore the name in a proxy's certificate.
         metadata.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
         if let Some(token) = token {

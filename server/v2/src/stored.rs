@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trilith_proto::mvccpb::KeyValue;
+use trilith_rpc::status::{Code, Status};
 
 use crate::path::{Part, Path};
 use crate::record::{Header, Node, now};
@@ -36,8 +37,33 @@ pub struct Interest {
     pub since: i64,
 }
 
+/// The method that finds a revision before which the history has no event for a client. Its response is an
+/// `Int64Value`. Only this layer calls it, so it is not part of the published service.
+pub const NEXT_EVENT_METHOD: &str = "/trilithpb.Inspect/NextV2Event";
+
+/// An [`Interest`] as the request of [`NEXT_EVENT_METHOD`].
+#[derive(Clone, prost::Message)]
+pub struct NextEventRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) path: Vec<u8>,
+    #[prost(bool, tag = "2")]
+    pub(crate) recursive: bool,
+    #[prost(int64, tag = "3")]
+    pub(crate) since: i64,
+}
+
+impl TryFrom<NextEventRequest> for Interest {
+    type Error = Status;
+
+    fn try_from(NextEventRequest { path, recursive, since }: NextEventRequest) -> Result<Interest, Status> {
+        let invalid = |message: String| Status { code: Code::InvalidArgument, message: message.into() };
+        Ok(Interest { path: Path::parse(&path).map_err(invalid)?, recursive, since })
+    }
+}
+
 impl Interest {
-    /// The ranges of keys whose changes can be events for the client. They exclude their ends.
+    /// The ranges of keys whose changes can be events for the client. They exclude their ends. The last one is the
+    /// node's own, and the others are its ancestors'.
     pub fn ranges(&self) -> Vec<(Bytes, Bytes)> {
         let range = |path: Path| match self.recursive && path == self.path {
             true => path.key_range(),

@@ -22,6 +22,10 @@ pub(super) fn route(api: &Api, core: Handle, path: &str, call: Call) {
             let disk_check = *api.disk_check;
             call.unary(async move |_: OverviewRequest| overview::overview(&core, disk_check));
         }
+        "Diagnose" => match api.doctor.clone() {
+            Some(doctor) => call.unary(async move |request| doctor.diagnose(&core, request).await),
+            None => call.refuse(no_such_method(path)),
+        },
         _ => call.refuse(no_such_method(path)),
     }
 }

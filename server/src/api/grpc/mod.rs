@@ -3,6 +3,7 @@
 mod health;
 mod inspect;
 mod precedence;
+mod v2_index;
 mod watch;
 
 use std::sync::Arc;
@@ -16,14 +17,17 @@ use trilith_net::grpc::server::{
     Call, Diversion, KeepAliveStreams, PlainHttp, Requests, Responses, Routes, no_such_method,
     requires_leader,
 };
-use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, SnapshotRequest};
+use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, MoveLeaderRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::activity::{self, Phase};
 use trilith_rpc::status::{self, Code, Status};
+use trilith_v2::stored::NEXT_EVENT_METHOD;
 use trilith_wal::disk_check::DiskCheck;
 
 use self::watch::Watches;
+use super::doctor::Doctor;
+use crate::peer::Transport;
 
 /// The memory for a batch of a snapshot's messages, and for the buffers that build it.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
@@ -44,6 +48,8 @@ pub struct Api {
     pages: Option<Arc<dyn PlainHttp>>,
     disk_check: Arc<DiskCheck>,
     diversion: Diversion,
+    doctor: Option<Arc<Doctor>>,
+    transport: Option<Transport>,
 }
 
 impl Api {
@@ -68,6 +74,8 @@ impl Api {
             pages: None,
             disk_check: Arc::default(),
             diversion: Diversion::default(),
+            doctor: None,
+            transport: None,
         }
     }
 
@@ -79,6 +87,14 @@ impl Api {
 
     pub(crate) fn with_diversion(self, diversion: Diversion) -> Api {
         Api { diversion, ..self }
+    }
+
+    pub(crate) fn with_transport(self, transport: Transport) -> Api {
+        Api { transport: Some(transport), ..self }
+    }
+
+    pub(crate) fn with_doctor(self, doctor: Doctor) -> Api {
+        Api { doctor: Some(Arc::new(doctor)), ..self }
     }
 
     /// Also serves plain HTTP on the same port.
@@ -160,7 +176,7 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
         "/etcdserverpb.Cluster/MemberRemove" => start!(unary, cluster::member_remove, api.peers),
         "/etcdserverpb.Cluster/MemberUpdate" => start!(unary, cluster::member_update),
         "/etcdserverpb.Cluster/MemberPromote" => start!(unary, cluster::member_promote, api.peers),
-        "/etcdserverpb.Maintenance/MoveLeader" => start!(unary, maintenance::move_leader),
+        "/etcdserverpb.Maintenance/MoveLeader" => move_leader(api, core, call),
         "/etcdserverpb.Maintenance/Alarm" => start!(unary, maintenance::alarm),
         "/etcdserverpb.Maintenance/Status" => start!(unary, maintenance::status),
         "/etcdserverpb.Maintenance/Hash" => start!(unary, maintenance::hash),
@@ -192,9 +208,22 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
         "/v3electionpb.Election/Resign" => start!(unary, election::resign),
         "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),
         "/grpc.health.v1.Health/List" => call.unary(async |_: HealthListRequest| Ok(health::list())),
+        NEXT_EVENT_METHOD => start!(unary, v2_index::respond),
         _ if path.starts_with(inspect::PREFIX) => inspect::route(api, core, path, call),
         _ => route_stream(api, core, path, call),
     }
+}
+
+/// The target learns first that it was chosen, so that it does not hand over to a member with a higher priority.
+fn move_leader(api: &Api, core: Handle, call: Call) {
+    let transport = api.transport.clone();
+    call.unary(async move |request: MoveLeaderRequest| {
+        core.require_root()?;
+        if let Some(transport) = &transport {
+            transport.announce_move(&core, request.target_id).await;
+        }
+        maintenance::move_leader(&core, request).await
+    });
 }
 
 fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {

@@ -21,6 +21,8 @@ use trilith_tls::Source;
 use trilith_wal::disk_check::{CLIENTS, DiskCheck, QUANTILES};
 use trilith_wal::{SYNC_BUCKETS_MICROS, SyncTimes};
 
+use crate::release::{BACKUP_FORMAT, GIT_SHA, LOG_FORMAT, RELEASE, STORE_FORMAT};
+
 /// The server's own metrics.
 #[derive(Debug, Default)]
 pub struct ServerMetrics {
@@ -40,15 +42,19 @@ pub(super) fn page(core: &Handle, server: &ServerMetrics, is_diverting: bool) ->
     let mut page = Page::new(metrics.families(), &server.calls, &server.certificates);
     add_member(&mut page, core);
     page.one("trilith_clients_diverted", f64::from(u8::from(is_diverting)));
+    add_build(&mut page);
     add_store(&mut page, core)?;
     add_log(&mut page, core);
     add_disk_check(&mut page, &server.disk_check);
     add_watchers(&mut page, core);
     add_features(&mut page, &server.features);
 
-    let text = page.encode()?;
-    metrics.scraped();
-    Ok(text)
+    page.encode()
+}
+
+fn add_build(page: &mut Page) {
+    let [store, log, backup] = [STORE_FORMAT, LOG_FORMAT, BACKUP_FORMAT].map(|format| format.to_string());
+    page.all("trilith_build_info", [([RELEASE.to_owned(), GIT_SHA.to_owned(), store, log, backup], 1.0)]);
 }
 
 fn add_member(page: &mut Page, core: &Handle) {

@@ -21,6 +21,7 @@ use trilith_net::http::{Page, Site};
 use trilith_process::runtime::Tokio;
 use trilith_process::vars;
 use trilith_rpc::blocking;
+use trilith_rpc::status::Status;
 
 use crate::peer::versions::Versions;
 
@@ -44,6 +45,11 @@ impl MemberSite {
 
     pub(crate) fn with_diversion(self, diversion: Diversion) -> MemberSite {
         MemberSite { diversion, ..self }
+    }
+
+    /// May block while a few pages of the store are read.
+    pub(super) fn render_metrics(&self) -> Result<String, Status> {
+        metrics::page(&self.core, &self.metrics, self.diversion.reason().is_some())
     }
 
     /// Turns the console on or off. It needs the JSON gateway on the same port.
@@ -86,8 +92,8 @@ impl Site for MemberSite {
 async fn metrics_page(site: MemberSite) -> Response<String> {
     static RENDERING: Semaphore = Semaphore::const_new(1);
     let _permit = RENDERING.acquire().await;
-    let is_diverting = site.diversion.reason().is_some();
-    match blocking::run(&Tokio, move || metrics::page(&site.core, &site.metrics, is_diverting)).await {
+    let scrape = move || site.render_metrics().inspect(|_| site.core.metrics().scraped());
+    match blocking::run(&Tokio, scrape).await {
         Ok(text) => with_type(CONTENT_TYPE, text),
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),
     }

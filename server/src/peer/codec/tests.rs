@@ -242,3 +242,21 @@ fn decoded_size_counts_towards_the_limit() {
     assert!(matches!(decode_message(messages), Err(CodecError::TooLong(_))));
     assert!(matches!(decode_message(Bytes::from_static(&[0x3a, 9])), Err(CodecError::Message(_))));
 }
+
+#[test]
+fn the_buffers_of_a_large_entry_are_allocated_once() {
+    let entries = vec![Entry { data: Some(vec![7; 1_000_000].into()), ..Entry::default() }];
+    let mut wire = BytesMut::new();
+    Encoder::new(Kind::MsgApp).encode(&Message { entries, ..Message::default() }, &mut wire);
+    assert!(wire.capacity() < 1_000_100, "the encoder's buffer has doubled");
+
+    let (mut decoder, mut capacities) = (Decoder::new(Kind::MsgApp, 1, 2), Vec::new());
+    for piece in wire.chunks(super::PIECE_BYTES) {
+        decoder.push(piece);
+        if decoder.next_frame().unwrap().is_none() {
+            capacities.push(decoder.buffer.capacity());
+        }
+    }
+    capacities.dedup();
+    assert_eq!(capacities.len(), 1, "{capacities:?}");
+}

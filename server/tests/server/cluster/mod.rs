@@ -8,6 +8,7 @@ mod failover;
 mod history;
 mod join;
 mod lagging;
+mod leader_priority;
 mod leases;
 mod lifecycle;
 mod log_lines;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::MockHttpProxy;
 use trilith_testkit::grpc::path;
+use trilith_v2::stored::NEXT_EVENT_METHOD;
 
 use super::auth;
 use super::support::{V2, V3_EVENTS, eventually, rewrite, start_v2, summary, text, v3};
@@ -117,6 +118,26 @@ fn a_proxy_skips_the_history_for_an_unchanged_node() {
     assert_eq!(summary(&waiter.event()), "set /quiet 2 1");
     assert!(V2::new(cluster.client(0)).metric(V3_EVENTS) < 100);
     assert_eq!(summary(&v2.wait("/quiet", &format!("waitIndex={index}")).event()), "set /quiet 1 -");
+}
+
+#[test]
+fn a_proxy_skips_the_history_for_a_user_who_waits_for_a_directory_or_a_deleted_node() {
+    let cluster = Cluster::start("v2-proxy-skip", 1, &["--unsafe-no-fsync", "--bcrypt-cost=4"]);
+    let (spec, member) = (new_launch("v2-proxy-skip", "proxy"), V2::new(cluster.client(0)));
+    let (_proxy, v2) = start_proxy(&spec, &["--proxy=on", "--initial-cluster", cluster.initial_cluster()]);
+    let index = v2.put("/foo/gone", "value=1").index() + 1;
+    rewrite(member.address, "/foo/busy", "x", 150);
+    v2.put("/foo/d/k", "value=2").ok();
+    v2.delete("/foo/gone").ok();
+    auth::enable(&member);
+
+    let (user, query) = (v2.as_user("foo:secret"), format!("recursive=true&waitIndex={index}"));
+    assert_eq!(summary(&user.wait("/foo/d", &query).event()), "set /foo/d/k 2 -");
+    assert_eq!(summary(&user.wait("/foo/gone", &query).event()), "delete /foo/gone - 1");
+    assert!(member.metric(V3_EVENTS) < 100);
+
+    let anonymous = crate::support::cluster::call::<_, i64>(member.address, NEXT_EVENT_METHOD, &());
+    assert_eq!(block_on(anonymous).unwrap_err(), "3 etcdserver: user name is empty");
 }
 
 #[test]

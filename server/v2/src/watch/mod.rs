@@ -27,7 +27,7 @@ use crate::path::Path;
 use crate::request::Request;
 use crate::response::{self, Chunks};
 use crate::session::Session;
-use crate::stored::Interest;
+use crate::stored::{Interest, NEXT_EVENT_METHOD, NextEventRequest};
 use crate::txn::{self, Keys};
 use topic::{SHORT_REPLAY_REVISIONS, Topic};
 
@@ -135,8 +135,16 @@ impl Waiter {
             return Some(next);
         }
 
-        // A proxy has no index. But a node with an older record has not been written, nor removed with an ancestor.
         let (Interest { path, recursive, since }, mut session) = (&self.interest, self.session.fork());
+        let request =
+            NextEventRequest { path: path.as_bytes().to_vec(), recursive: *recursive, since: *since };
+        if let Ok(next) =
+            session.in_time(async |session| session.call(NEXT_EVENT_METHOD, &request).await).await
+        {
+            return Some(next);
+        }
+
+        // etcd lacks that method. But a node with an older record has not been written, nor removed with an ancestor.
         let lookup = session.in_time(async |session| Lookup::read(session, path, false).await).await.ok()?;
         let node = lookup.target.node.as_ref().filter(|node| !(*recursive && node.is_directory()))?;
         (node.has_record() && node.mod_revision < *since).then(|| lookup.revision() + 1)

@@ -4,56 +4,43 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use http::HeaderMap;
+use bytes::Bytes;
 use prost::Message;
-use trilith_engine::{ChangeRef, Revision, StoreError, View};
+use trilith_engine::{ChangeRef, KeyRange, Revision, StoreError, View};
 use trilith_member::core::Handle;
-use trilith_net::grpc::client::{Receiver, Sender};
-use trilith_net::http::v2::{ClientInfo, LocalFuture};
+use trilith_process::runtime::Tokio;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::blocking;
-use trilith_rpc::runtime::Runtime;
+use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
-use trilith_v2::Cluster;
-use trilith_v2::stored::Interest;
+use trilith_v2::stored::{Interest, NextEventRequest};
 
 /// The two searches take turns of about the same cost: this many changes of the history, and seeks in the index.
 const TURN_CHANGES: usize = 64;
 const TURN_SEEKS: usize = 16;
 
-/// A member's own services, with access to its index.
-#[derive(Debug)]
-pub(super) struct Indexed<C> {
-    pub(super) services: C,
-    pub(super) core: Handle,
-    pub(super) runtime: &'static dyn Runtime,
-}
-
-impl<C: Cluster> Cluster for Indexed<C> {
-    fn open<'a>(
-        &'a self,
-        client: &'a ClientInfo,
-        method: &'a str,
-        metadata: HeaderMap,
-    ) -> LocalFuture<'a, Result<(Sender, Receiver), Status>> {
-        self.services.open(client, method, metadata)
-    }
-
-    fn next_event<'a>(&'a self, interest: &'a Interest) -> LocalFuture<'a, Option<i64>> {
-        let (core, interest) = (self.core.clone(), interest.clone());
-        let search = move || Ok(next_event(core.root().view().scanning(), &interest)?);
-        Box::pin(async move { blocking::read(self.runtime, search).await.ok() })
-    }
+/// Serves the v2 layer of this member or of a proxy. Like the caller's watch, it sees only keys that it may read.
+pub(super) async fn respond(core: &Handle, request: NextEventRequest) -> Result<Response, Status> {
+    let (core, interest) = (core.clone(), Interest::try_from(request)?);
+    let search = move || {
+        let (root, mut ranges) = (core.root(), interest.ranges());
+        let guard = core.guard(&root)?;
+        let check = |(start, end): &(Bytes, Bytes)| guard.read(KeyRange { start, end: Some(end) });
+        ranges.last().map_or(Ok(()), check)?;
+        ranges.retain(|range| check(range).is_ok());
+        Ok(Response::of(&next_event(root.view().scanning(), &interest, &ranges)?))
+    };
+    blocking::read(&Tokio, search).await
 }
 
 /// A revision before which the history has no event for a client.
 ///
 /// Reading the history in order is slow if the event is far, and searching the index is slow if the client waits for
 /// many keys. So both run, and the first to end decides.
-fn next_event(view: View<'_>, interest: &Interest) -> Result<i64, StoreError> {
-    let (since, ranges) = (Revision { main: interest.since, sub: 0 }, interest.ranges());
-    // The client's watch reports the compaction.
-    if since.main <= view.compact_revision() {
+fn next_event(view: View<'_>, interest: &Interest, ranges: &[(Bytes, Bytes)]) -> Result<i64, StoreError> {
+    let since = Revision { main: interest.since, sub: 0 };
+    // The client's watch reports a compaction, and waits for a future revision.
+    if since.main <= view.compact_revision().max(0) || since.main > view.revision() {
         return Ok(since.main);
     }
 
@@ -80,7 +67,7 @@ fn next_event(view: View<'_>, interest: &Interest) -> Result<i64, StoreError> {
     };
 
     let (mut unread, mut seeks) = (since, 0);
-    for (start, end) in &ranges {
+    for (start, end) in ranges {
         let mut position = (start.to_vec(), since);
         while let Some((key, revision)) = seek(view, &position)?.filter(|(key, _)| key[..] < end[..]) {
             if seeks == 0 {

@@ -1,0 +1,166 @@
+//! Carries out the handovers that `priority` decides on, and serves `POST /raft/handover`.
+//!
+//! Raft drops the proposals that reach a leader during a transfer. So the leader first has every healthy member hold
+//! back its clients' new writes, and finish those in flight. A member resumes by itself in the next term, or after a
+//! time limit, so a leader that dies meanwhile leaves nothing behind.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::{HeaderMap, Method};
+use tokio::time::{sleep, timeout};
+use trilith_member::core::Handle;
+use trilith_rpc::status::{self, Status};
+use trilith_state::apply::alarm::Alarms;
+use trilith_state::apply::members;
+
+use super::headers::id_in;
+use super::link::SHORT_RESPONSE_BYTES_MAX;
+use super::priority::{self, Decision, Report};
+use super::registry::Registry;
+
+pub(super) const PATH: &str = "/raft/handover";
+/// The term for whose rest the receiver pauses its writes, in hex. 0 only exchanges reports.
+const PAUSE_HEADER: &str = "x-trilith-pause-term";
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for the writes in flight. The rest of the pause is for the transfer.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The core holds back no write for longer than this.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// This member's report, as the value of its header.
+pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
+    let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
+    registry.link.policy().report(core.now(), core.is_ready() && !is_impaired).to_header()
+}
+
+/// Checks for a better leader whenever this member leads. Never returns.
+pub(super) async fn run(registry: &Registry, core: &Handle) {
+    let mut previous = Decision::Stay;
+    loop {
+        let commit = core.status().commit;
+        sleep(CHECK_INTERVAL).await;
+
+        let decision = decide(registry, core, commit);
+        match decision {
+            Decision::HandOver(successor) => {
+                let id = format!("{successor:x}");
+                match hand_over(registry, core, successor, commit).await {
+                    Ok(()) => log::info!("transferee-member-id" = id.as_str();
+                        "transferred leadership to a member with a higher priority"),
+                    Err(error) => log::warn!("transferee-member-id" = id.as_str(), error:%;
+                        "cannot transfer leadership to a member with a higher priority; trying again later"),
+                }
+            }
+            _ if decision == previous => {}
+            Decision::Pinned => {
+                log::info!("a member has a higher priority, but move-leader has chosen this leader")
+            }
+            Decision::CoolingDown => {
+                log::info!(
+                    "a member has a higher priority, but the last handover was less than five minutes ago"
+                );
+            }
+            Decision::Stay => {}
+        }
+        previous = decision;
+    }
+}
+
+/// A successor is a connected voter without an alarm, which has the log up to `commit`.
+fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
+    let status = core.status();
+    if status.leader != status.member_id {
+        return Decision::Stay;
+    }
+
+    let is_eligible = |id| {
+        let root = core.root();
+        core.progress().iter().any(|&(peer, matched)| peer == id && matched >= commit)
+            && registry.peer(id).is_some_and(|peer| peer.active_since().is_some())
+            && members::list(root.view())
+                .is_ok_and(|all| all.iter().any(|peer| peer.id == id && !peer.is_learner))
+            && Alarms::restore(root.view())
+                .is_ok_and(|alarms| alarms.list().all(|alarm| alarm.member_id != id))
+    };
+    registry.link.policy().decide(core.now(), status.term, is_eligible)
+}
+
+async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {
+    let term = core.status().term;
+    let peers: Vec<u64> = registry.link.policy().healthy_peers().collect();
+    let others = join_all(peers.into_iter().map(|id| exchange(registry, core, id, term)));
+    let (own, others) = tokio::join!(pause_writes(core, term), others);
+
+    let own = own.map_err(|error| format!("this member did not finish its writes: {error}"));
+    let paused = others.into_iter().fold(own, Result::and);
+    paused.inspect_err(|_| registry.link.policy().postpone(core.now()))?;
+
+    // The responses have brought current reports.
+    if decide(registry, core, commit) != Decision::HandOver(successor) {
+        return Err("the cluster has changed meanwhile".to_owned());
+    }
+    registry.link.policy().begin_cooldown(core.now());
+    core.transfer_leader(successor).await.map_err(|error| error.to_string())
+}
+
+/// Exchanges reports with a peer, unless it was removed. With a `pause_term`, the peer first pauses its writes.
+pub(super) async fn exchange(
+    registry: &Registry,
+    core: &Handle,
+    id: u64,
+    pause_term: u64,
+) -> Result<(), String> {
+    let Some(peer) = registry.peer(id) else { return Ok(()) };
+    let (link, url, report) = (&registry.link, peer.url(), own_report(registry, core));
+    let request = || {
+        let request = link.request(Method::POST, PATH).header(priority::HEADER, &report);
+        request.header(PAUSE_HEADER, format!("{pause_term:x}"))
+    };
+    let dialer = &link.options.dialer;
+    let response =
+        link.pool.call(dialer, &url, request, Bytes::new(), DRAIN_TIMEOUT, SHORT_RESPONSE_BYTES_MAX).await;
+
+    let (head, _) = response.map_err(|error| format!("member {id:x} did not finish its writes: {error}"))?;
+    link.policy().observe(core.now(), id, Report::from_headers(&head.headers));
+    Ok(())
+}
+
+/// The peer's side of [`exchange`].
+pub(super) async fn respond(
+    registry: &Registry,
+    core: &Handle,
+    from: u64,
+    headers: &HeaderMap,
+) -> Result<(), Status> {
+    registry.link.policy().observe(core.now(), from, Report::from_headers(headers));
+    let status = core.status();
+    match id_in(headers, PAUSE_HEADER).unwrap_or(0) {
+        0 => Ok(()),
+        term if (term, from) == (status.term, status.leader) => pause_writes(core, term).await,
+        _ => Err(status::LEADER_CHANGED),
+    }
+}
+
+/// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones, and has caught up.
+async fn pause_writes(core: &Handle, term: u64) -> Result<(), Status> {
+    let (limit, paused) = (core.limit_writes(0), core.clone());
+    tokio::spawn(timeout(PAUSE_MAX, async move {
+        while paused.status().term == term {
+            sleep(POLL_INTERVAL).await;
+        }
+        drop(limit);
+    }));
+
+    let drained = async {
+        core.read_point().await?;
+        while core.has_writes_in_flight().await? {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    timeout(DRAIN_TIMEOUT, drained).await.unwrap_or(Err(status::TIMEOUT))
+}

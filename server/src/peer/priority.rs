@@ -1,0 +1,222 @@
+//! Decides when a leader hands over to a member with a higher `--trilith-leader-priority`.
+//!
+//! Members tell each other what they know in a [`Report`]. So the time of the last handover outlives a change of
+//! leader and a restart, without the log or the disk. Times come from the caller, and only durations cross to a peer.
+//! etcd and older builds send no report, and are never chosen. Elections do not depend on any of this.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http::HeaderMap;
+use serde::{Deserialize, Serialize};
+
+/// Carries a report in the responses to probes, and in both directions of `POST /raft/handover`.
+pub(super) const HEADER: &str = "x-trilith-leadership";
+/// The shortest time between two handovers in a cluster.
+const COOLDOWN: Duration = Duration::from_secs(300);
+/// How long a member must be the best candidate. Each peer is probed within this time.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The wait after the members could not pause their writes. Each attempt delays their clients.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// What a member tells its peers.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    priority: u32,
+    is_healthy: bool,
+    /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
+    handovers: u64,
+    cooldown_ms: u64,
+    /// The term and the leader that the last `move-leader` at this member asked for.
+    requested: (u64, u64),
+}
+
+impl Report {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Report> {
+        serde_json::from_slice(headers.get(HEADER)?.as_bytes()).ok()
+    }
+
+    pub(super) fn to_header(self) -> String {
+        serde_json::to_string(&self).expect("a struct of numbers always encodes")
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// No better member is ready.
+    Stay,
+    /// There is a better member, but `move-leader` has chosen this one.
+    Pinned,
+    /// There is a better member, but the last handover is too recent.
+    CoolingDown,
+    HandOver(u64),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Policy {
+    own_id: u64,
+    /// 0 while the member starts or shuts down.
+    pub(super) priority: u32,
+    /// The reports of the peers that responded last time.
+    peers: BTreeMap<u64, Report>,
+    handovers: u64,
+    cooldown_end: Duration,
+    retry_at: Duration,
+    requested: (u64, u64),
+    /// The last term for which `move-leader` chose this member.
+    pinned_term: u64,
+    /// The term and its best candidate, and since when it has been that.
+    candidate: Option<((u64, u64), Duration)>,
+}
+
+impl Policy {
+    pub(super) fn new(own_id: u64) -> Policy {
+        Policy { own_id, ..Policy::default() }
+    }
+
+    pub(super) fn report(&self, now: Duration, is_healthy: bool) -> Report {
+        let Policy { priority, handovers, requested, .. } = *self;
+        let cooldown_ms = self.cooldown_end.saturating_sub(now).as_millis() as u64;
+        Report { priority, is_healthy, handovers, cooldown_ms, requested }
+    }
+
+    /// Records a peer's report, or that it has sent none.
+    pub(super) fn observe(&mut self, now: Duration, peer: u64, report: Option<Report>) {
+        self.peers.remove(&peer);
+        let Some(report) = report else { return };
+        self.peers.insert(peer, report);
+        self.pin(report.requested);
+
+        // Each cooldown is adopted once. Otherwise the delay of every report would extend it.
+        if report.handovers > self.handovers {
+            self.handovers = report.handovers;
+            let left = Duration::from_millis(report.cooldown_ms).min(COOLDOWN);
+            self.cooldown_end = self.cooldown_end.max(now + left);
+        }
+    }
+
+    /// Records a `move-leader` at this member, which leads in `term`.
+    pub(super) fn request_move(&mut self, term: u64, target: u64) {
+        self.requested = (term + u64::from(target != self.own_id), target);
+        self.pin(self.requested);
+        self.candidate = None;
+    }
+
+    fn pin(&mut self, (term, leader): (u64, u64)) {
+        if leader == self.own_id {
+            self.pinned_term = self.pinned_term.max(term);
+        }
+    }
+
+    pub(super) fn healthy_peers(&self) -> impl Iterator<Item = u64> {
+        self.peers.iter().filter(|(_, report)| report.is_healthy).map(|(id, _)| *id)
+    }
+
+    /// Decides for the leader of `term`. `is_eligible` is its own view of a peer.
+    pub(super) fn decide(&mut self, now: Duration, term: u64, is_eligible: impl Fn(u64) -> bool) -> Decision {
+        let priority = |id: &u64| self.peers[id].priority;
+        let better = self.healthy_peers().filter(|id| priority(id) > self.priority && is_eligible(*id));
+        let Some(best) = better.max_by_key(priority) else {
+            self.candidate = None;
+            return Decision::Stay;
+        };
+
+        self.candidate.take_if(|(previous, _)| *previous != (term, best));
+        let (_, since) = *self.candidate.get_or_insert(((term, best), now));
+        if self.pinned_term == term {
+            Decision::Pinned
+        } else if now < self.cooldown_end {
+            Decision::CoolingDown
+        } else if now < self.retry_at.max(since + SETTLE_TIME) {
+            Decision::Stay
+        } else {
+            Decision::HandOver(best)
+        }
+    }
+
+    /// Records the start of a transfer. One that fails counts too.
+    pub(super) fn begin_cooldown(&mut self, now: Duration) {
+        self.handovers = self.handovers.saturating_add(1);
+        self.cooldown_end = now + COOLDOWN;
+    }
+
+    /// Records an attempt that ended before its transfer.
+    pub(super) fn postpone(&mut self, now: Duration) {
+        self.retry_at = now + RETRY_DELAY;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Decision::{CoolingDown, HandOver, Pinned, Stay};
+    use super::*;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// A member of three whose priorities equal their ids.
+    fn member(id: u32) -> Policy {
+        let mut policy = Policy { priority: id, ..Policy::new(id.into()) };
+        for priority in (1..=3).filter(|peer| *peer != id) {
+            policy.observe(
+                at(0),
+                priority.into(),
+                Some(Report { priority, is_healthy: true, ..Report::default() }),
+            );
+        }
+        policy
+    }
+
+    fn decisions(leader: &mut Policy, term: u64, seconds: [u64; 2]) -> [Decision; 2] {
+        seconds.map(|now| leader.decide(at(now), term, |_| true))
+    }
+
+    #[test]
+    fn the_highest_healthy_and_eligible_member_is_chosen_once_it_has_settled() {
+        assert_eq!(decisions(&mut Policy { priority: 3, ..member(2) }, 1, [0, 5]), [Stay, Stay]);
+
+        let mut leader = member(1);
+        assert_eq!(decisions(&mut leader, 1, [0, 5]), [Stay, HandOver(3)]);
+        assert_eq!([6, 11].map(|now| leader.decide(at(now), 1, |id| id != 3)), [Stay, HandOver(2)]);
+        leader.observe(at(12), 3, Some(member(3).report(at(12), false)));
+        assert_eq!(decisions(&mut leader, 2, [12, 17]), [Stay, HandOver(2)]);
+
+        leader.postpone(at(20));
+        assert_eq!(decisions(&mut leader, 2, [49, 50]), [Stay, HandOver(2)]);
+        leader.observe(at(50), 2, None);
+        assert_eq!(decisions(&mut leader, 2, [50, 60]), [Stay, Stay]);
+    }
+
+    #[test]
+    fn the_cooldown_outlives_leaders_and_restarts_and_does_not_grow() {
+        let (mut first, mut second) = (member(1), member(2));
+        first.begin_cooldown(at(1000));
+        // The clocks differ, and the second report is ten seconds late.
+        second.observe(at(0), 1, Some(first.report(at(1000), true)));
+        second.observe(at(20), 1, Some(first.report(at(1010), true)));
+        second.observe(at(30), 3, Some(member(3).report(at(0), true)));
+
+        let mut restarted = member(1);
+        restarted.observe(at(0), 2, Some(second.report(at(100), true)));
+        assert_eq!(decisions(&mut restarted, 3, [195, 200]), [CoolingDown, HandOver(3)]);
+        assert_eq!(decisions(&mut second, 3, [295, 300]), [CoolingDown, HandOver(3)]);
+    }
+
+    #[test]
+    fn move_leader_holds_for_its_target_until_the_next_term() {
+        let [mut target, mut other, mut previous] = [1, 2, 3].map(member);
+        previous.request_move(7, 1);
+        for peer in [&mut target, &mut other] {
+            peer.observe(at(0), 3, Some(previous.report(at(0), true)));
+            peer.observe(at(1), 3, Some(member(3).report(at(0), true)));
+        }
+        assert_eq!(decisions(&mut target, 8, [1, 9000]), [Pinned, Pinned]);
+        assert_eq!(decisions(&mut target, 9, [9001, 9006]), [Stay, HandOver(3)]);
+        assert_eq!(decisions(&mut other, 8, [1, 6]), [Stay, HandOver(3)]);
+
+        other.request_move(8, 2);
+        assert_eq!(decisions(&mut other, 8, [7, 20]), [Pinned, Pinned]);
+    }
+}

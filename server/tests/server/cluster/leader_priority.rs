@@ -1,0 +1,53 @@
+//! `--trilith-leader-priority`. The unit tests of `peer::priority` cover its times.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::join_all;
+use trilith_proto::etcdserverpb as pb;
+
+use crate::support::cluster::{Cluster, call, new_launches, put, until};
+use crate::support::{Client, block_on};
+
+#[test]
+fn the_preferred_member_takes_over_once_without_failing_a_write_and_move_leader_is_obeyed() {
+    // The first member wins the only election.
+    let preferred = ["--election-timeout=50000", "--trilith-leader-priority=1", "--unsafe-no-fsync"];
+    let mut cluster = Cluster::new(new_launches("leader-priority", 3)).start_each(|at| {
+        vec![
+            format!("--election-timeout={}", if at == 0 { 3000 } else { 50_000 }),
+            format!("--initial-election-tick-advance={}", at == 0),
+            format!("--trilith-leader-priority={}", at / 2),
+            "--unsafe-no-fsync".to_owned(),
+        ]
+    });
+
+    let is_done = AtomicBool::new(false);
+    let write = async |writer: usize| {
+        let (client, mut writes) = (Client::connect(cluster.client(writer % 3)).await, 0);
+        while !is_done.load(Ordering::Relaxed) {
+            client.put("key", "value").await;
+            writes += 1;
+        }
+        writes
+    };
+    let await_handover = async {
+        until(async || (cluster.leader().await == 2).then_some(())).await;
+        is_done.store(true, Ordering::Relaxed);
+    };
+    let (writes, ()) = block_on(async { tokio::join!(join_all((0..6).map(&write)), await_handover) });
+    assert_eq!(block_on(put(cluster.client(0), "key", "last")), Ok(writes.iter().sum::<i64>() + 2));
+
+    let wait_for =
+        |cluster: &Cluster, at: usize, line| drop(cluster.members[at].as_ref().unwrap().wait_for(line));
+    wait_for(&cluster, 0, "transferred leadership to a member with a higher priority");
+    cluster.stop(2);
+    cluster.restart(2, &preferred);
+    let leader = block_on(cluster.leader());
+    wait_for(&cluster, leader, "the last handover was less than five minutes ago");
+
+    let target_id = block_on(cluster.status(1 - leader)).header.unwrap().member_id;
+    let (path, request) = ("/etcdserverpb.Maintenance/MoveLeader", pb::MoveLeaderRequest { target_id });
+    block_on(call::<_, ()>(cluster.client(leader), path, &request)).unwrap();
+    cluster.kill(leader);
+    wait_for(&cluster, 1 - leader, "move-leader has chosen this leader");
+}

@@ -11,6 +11,7 @@
 //! | [`discovery`] | finds the members of a new cluster |
 //! | [`corruption`] | compares the keys of members |
 //! | [`auth`] | signed tokens |
+//! | `release` | the release, commit and formats of this build |
 //!
 //! The network stack is `trilith_net`. Logging, profiles and the memory limit are in `trilith_process`. The
 //! binary also runs the two proxies of `trilith_proxy`, and serves the v2 API of `trilith_v2`.
@@ -27,6 +28,7 @@ pub mod discovery;
 pub mod driver;
 mod history;
 pub mod peer;
+mod release;
 pub mod run;
 
 #[doc(hidden)]

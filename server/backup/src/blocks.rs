@@ -14,7 +14,8 @@ use crate::error::PieceError;
 use crate::name::unencrypted_path;
 
 const MAGIC: &[u8; 8] = b"TRILITHB";
-const VERSION: u32 = 1;
+/// The version of the format that this release writes.
+pub const VERSION: u32 = 1;
 /// The most content in one block.
 pub(crate) const BLOCK_BYTES: usize = 1 << 20;
 /// Content that does not compress grows a little.

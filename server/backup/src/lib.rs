@@ -22,6 +22,7 @@ mod restore;
 mod secrets;
 pub mod writer;
 
+pub use blocks::VERSION as FORMAT;
 pub use catalog::{Chain, Span, chains};
 pub use encryption::{DecryptError, Decrypting, Encrypter, Identities, Recipients, is_encrypted};
 pub use error::PieceError;

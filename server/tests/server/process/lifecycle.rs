@@ -29,7 +29,10 @@ fn version_and_help() {
     let (code, out, err) = run(&["--version"]);
     let names: Vec<_> = out.lines().map(|line| line.split_once(": ").unwrap().0).collect();
     assert_eq!((code, &*err), (0, ""));
-    assert_eq!(names, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "Trilith Version"]);
+    assert_eq!(
+        names,
+        ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "Trilith Version", "Trilith Formats"]
+    );
     assert!(out.starts_with("etcd Version: 3.7.4\n"));
     let (code, out, err) = run(&["-h"]);
     assert_eq!((code, &*err), (0, ""));

@@ -47,6 +47,35 @@ fn a_normal_start_logs_about_ten_lines_of_json() {
     member.stop();
 }
 
+#[test]
+fn the_version_the_first_line_and_a_metric_name_the_same_build() {
+    let program = env!("CARGO_BIN_EXE_etcd");
+    let version = String::from_utf8(Command::new(program).arg("--version").output().unwrap().stdout).unwrap();
+    let field = |name| version.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    let (release, commit) = (field("Trilith Version: "), field("Git SHA: "));
+    assert_eq!(field("Trilith Formats: "), "store 3, log 1, backup 1");
+
+    // This flag causes a remark, which must not come first.
+    let dir = new_data_dir("log-build");
+    let member = spawn(&dir, &["--backend-bbolt-freelist-type=array"]);
+    let first = json(&member.wait_until_ready()[0]);
+    let names = ["trilith-version", "git-sha", "store-format", "log-format", "backup-format"];
+    assert_eq!(
+        serde_json::json!(names.map(|name| &first[name])),
+        serde_json::json!([release, commit, 3, 1, 1])
+    );
+
+    let request = http::Request::get("/metrics").body(bytes::Bytes::new()).unwrap();
+    let page = block_on(trilith_testkit::http::Http::new(member.address).send(request)).unwrap();
+    let expected = format!(
+        "trilith_build_info{{backup_format=\"1\",commit={commit:?},log_format=\"1\",release={release:?},\
+         store_format=\"3\"}} 1"
+    );
+    let page = String::from_utf8_lossy(page.body());
+    assert_eq!(page.lines().find(|line| line.starts_with("trilith_build_info")), Some(&*expected));
+    member.stop();
+}
+
 /// Flags whose values differ from the values in effect, or from etcd's spelling.
 const INDIRECT_FLAGS: [&str; 10] = [
     "--name=a",

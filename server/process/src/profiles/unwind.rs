@@ -3,6 +3,7 @@
 
 use addr2line::gimli::{
     BaseAddresses, CfaRule, EhFrame, EhFrameHdr, NativeEndian, RegisterRule, UnwindContext, UnwindSection,
+    Vendor,
 };
 use object::{Object, ObjectSection};
 
@@ -13,6 +14,8 @@ use super::modules::{self, Module};
 pub const REGISTERS: usize = 32;
 /// DWARF number of the stack pointer.
 pub const STACK_POINTER: usize = if cfg!(target_arch = "x86_64") { 7 } else { 31 };
+/// The bits of a code address. With pointer authentication, arm64 keeps a return address's signature above them.
+const ADDRESS_MASK: u64 = (1 << 48) - 1;
 /// Calls that are recorded of a stack, from the innermost on.
 const DEPTH_MAX: usize = 256;
 
@@ -80,7 +83,10 @@ impl Unwinder {
         let at = thread.instruction - u64::from(!interrupted);
         let Tables { bases, index, frames, .. } =
             self.tables.iter().find(|tables| tables.module.code.contains(&at))?;
-        let (index, frames) = (EhFrameHdr::new(index, NativeEndian), EhFrame::new(frames, NativeEndian));
+        let (index, mut frames) = (EhFrameHdr::new(index, NativeEndian), EhFrame::new(frames, NativeEndian));
+        if cfg!(target_arch = "aarch64") {
+            frames.set_vendor(Vendor::AArch64);
+        }
         let index = index.parse(bases, size_of::<u64>() as u8).ok()?;
         let frame = index.table()?.fde_for_address(&frames, bases, at, EhFrame::cie_from_offset).ok()?;
         let row = frame.unwind_info_for_address(&frames, bases, &mut self.context, at).ok()?;
@@ -108,7 +114,8 @@ impl Unwinder {
 
         registers[STACK_POINTER] = base;
         thread.registers = registers;
-        thread.instruction = registers[usize::from(frame.cie().return_address_register().0) % REGISTERS];
+        thread.instruction =
+            registers[usize::from(frame.cie().return_address_register().0) % REGISTERS] & ADDRESS_MASK;
         (thread.instruction != 0).then_some(())
     }
 }

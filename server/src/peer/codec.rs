@@ -16,8 +16,6 @@ use trilith_proto::raftpb::{Entry, Message, MessageType};
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// Charged per entry, so that the limit also bounds the number of empty entries.
 const ENTRY_OVERHEAD_BYTES: u64 = 96;
-/// If the decoder's input comes in pieces of at most this size, its buffer seldom moves.
-pub(super) const PIECE_BYTES: usize = 16 << 10;
 /// The decoder allocates all of a field once it has this fraction of it.
 const ALLOCATE_AT_DIVISOR: usize = 64;
 
@@ -185,6 +183,11 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
+    /// Splits input where the buffer is full. Taking the frames after each part keeps a long field from being moved.
+    pub(super) fn parts<'b>(&self, bytes: &'b [u8]) -> [&'b [u8]; 2] {
+        bytes.split_at(bytes.len().min(self.buffer.capacity() - self.buffer.len())).into()
+    }
+
     /// Returns the next frame, or `None` if more input is needed. An error is fatal for the stream.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, CodecError> {
         match self.kind {
@@ -273,8 +276,7 @@ impl Decoder {
         }
         if ((self.buffer.len() - 8) as u64) < len {
             if self.buffer.len() >= len as usize / ALLOCATE_AT_DIVISOR {
-                // The last piece may reach into the next frame.
-                self.buffer.reserve(8 + len as usize + PIECE_BYTES - self.buffer.len());
+                self.buffer.reserve(8 + len as usize - self.buffer.len());
             }
             return Ok(None);
         }

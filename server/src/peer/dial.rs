@@ -15,7 +15,7 @@ use trilith_member::core::PeerEvent;
 use trilith_net::http::client::{Connection, Payload, next_data, read_response};
 
 use super::PeerError;
-use super::codec::{CodecError, Decoder, Frame, Kind, PIECE_BYTES};
+use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, has_id, version_of};
 use super::link::{Link, Peer};
 use crate::history::{Conflict, WAY_OUT};
@@ -185,8 +185,8 @@ async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incomin
         peer.metrics.received_bytes.inc_by(data.len() as u64);
 
         let broken = |error: CodecError| PeerError::Answer { url: url.to_owned(), what: error.to_string() };
-        for piece in data.chunks(PIECE_BYTES) {
-            decoder.push(piece);
+        for part in decoder.parts(&data) {
+            decoder.push(part);
             while let Some(frame) = decoder.next_frame().map_err(broken)? {
                 if let Frame::Message(message) = frame {
                     link.deliver(message);

@@ -250,13 +250,15 @@ fn the_buffers_of_a_large_entry_are_allocated_once() {
     Encoder::new(Kind::MsgApp).encode(&Message { entries, ..Message::default() }, &mut wire);
     assert!(wire.capacity() < 1_000_100, "the encoder's buffer has doubled");
 
-    let (mut decoder, mut capacities) = (Decoder::new(Kind::MsgApp, 1, 2), Vec::new());
-    for piece in wire.chunks(super::PIECE_BYTES) {
-        decoder.push(piece);
-        if decoder.next_frame().unwrap().is_none() {
-            capacities.push(decoder.buffer.capacity());
-        }
+    let (mut decoder, mut frames) = (Decoder::new(Kind::MsgApp, 1, 2), Vec::new());
+    let (first, rest) = wire.split_at(64 << 10);
+    decoder.push(first);
+    assert_eq!(decoder.next_frame(), Ok(None));
+    let allocated = decoder.buffer.as_ptr_range();
+    for part in decoder.parts(rest) {
+        decoder.push(part);
+        frames.extend(decoder.next_frame().unwrap());
     }
-    capacities.dedup();
-    assert_eq!(capacities.len(), 1, "{capacities:?}");
+    let [Frame::Message(message)] = &frames[..] else { panic!("expected one message") };
+    assert!(allocated.contains(&message.entries[0].data().as_ptr()), "the decoder's buffer has moved");
 }

@@ -23,6 +23,8 @@ use crate::tree_id::TreeId;
 
 /// Writes to adjacent pages are combined up to this size.
 pub(crate) const WRITE_BYTES: usize = 1 << 20;
+/// From this length on, a write of its own costs less than the copy that would combine it with others.
+const UNBUFFERED_BYTES_MIN: usize = 128 << 10;
 /// A checkpoint syncs after at most this many bytes, which take a disk a few milliseconds.
 pub(crate) const SYNC_BYTES_MAX: usize = if cfg!(test) { 16 * PAGE } else { 4 << 20 };
 /// It begins with shorter steps, which delay the log less. They grow to what it has written divided by
@@ -247,6 +249,14 @@ impl<'o> PageWriter<'o> {
 
     /// Appends whole pages, the last filled with zeros.
     fn append(&mut self, page: u64, bytes: &[u8]) -> Result<(), StoreError> {
+        if bytes.len() >= UNBUFFERED_BYTES_MIN {
+            let (whole, rest) = bytes.split_at(bytes.len() / PAGE * PAGE);
+            self.flush()?;
+            self.write(page, whole)?;
+            self.unsynced += whole.len();
+            return self.append(page + (whole.len() / PAGE) as u64, rest);
+        }
+
         let follows = page == self.buffer_page + (self.buffer.len() / PAGE) as u64;
         if !follows || self.buffer.len() + bytes.len() > WRITE_BYTES {
             self.flush()?;
@@ -257,14 +267,15 @@ impl<'o> PageWriter<'o> {
         Ok(())
     }
 
+    fn write(&self, page: u64, bytes: &[u8]) -> Result<(), StoreError> {
+        let end = page + (bytes.len() / PAGE) as u64;
+        assert!(end <= self.source.file_pages(), "pages are allocated in the file before they are written");
+        self.source.write(bytes, page)
+    }
+
     pub(crate) fn flush(&mut self) -> Result<(), StoreError> {
         if !self.buffer.is_empty() {
-            let end = self.buffer_page + (self.buffer.len() / PAGE) as u64;
-            assert!(
-                end <= self.source.file_pages(),
-                "pages are allocated in the file before they are written"
-            );
-            self.source.write(&self.buffer, self.buffer_page)?;
+            self.write(self.buffer_page, &self.buffer)?;
             self.unsynced += self.buffer.len();
             self.buffer.clear();
         }

@@ -24,6 +24,10 @@ pub(crate) const COMPRESS_BYTES_MIN: usize = 1024;
 /// After this many values in a row have not compressed, only one in this many is tried. Attempts on encrypted values
 /// took a third of the CPU of installing a snapshot.
 const FAILURES_MAX: u32 = 16;
+/// A checkpoint has too few long values to reach that number. So after one failure, a value of at least
+/// [`SAMPLED_BYTES_MIN`] is tried only if this many bytes from its middle compress.
+const SAMPLE_BYTES: usize = 16 << 10;
+const SAMPLED_BYTES_MIN: usize = 16 * SAMPLE_BYTES;
 
 /// The total size of some values that were compressed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -84,7 +88,8 @@ impl Compressor {
             return None;
         }
         self.failures = self.failures.wrapping_add(1);
-        if self.failures > FAILURES_MAX && !self.failures.is_multiple_of(FAILURES_MAX) {
+        let is_doubtful = self.failures > 1 && !self.failures.is_multiple_of(FAILURES_MAX);
+        if is_doubtful && self.failures > FAILURES_MAX {
             return None;
         }
 
@@ -95,12 +100,16 @@ impl Compressor {
             none => none.insert(new_context(dictionary)?),
         };
 
-        let len_max = value.len() - value.len() / 8;
-        self.buffer.clear();
-        self.buffer.reserve(len_max);
-        if zstd.compress2(&mut self.buffer, value).ok()? > len_max {
-            return None;
+        let mut attempt = |bytes: &[u8]| {
+            let len_max = bytes.len() - bytes.len() / 8;
+            self.buffer.clear();
+            self.buffer.reserve(len_max);
+            zstd.compress2(&mut self.buffer, bytes).ok().filter(|len| *len <= len_max)
+        };
+        if is_doubtful && value.len() >= SAMPLED_BYTES_MIN {
+            attempt(&value[value.len() / 2..][..SAMPLE_BYTES])?;
         }
+        attempt(value)?;
         self.failures = 0;
         Some(&self.buffer)
     }
@@ -166,6 +175,17 @@ mod tests {
             let plain = (0..100).filter(|_| compressor.compress(&[7; 2048]).is_none()).count();
             assert_eq!(plain, skipped, "after {run}");
         }
+    }
+
+    #[test]
+    fn after_a_failure_a_long_value_is_judged_by_a_sample() {
+        let (noise, mut compressor) = (trilith_testkit::Rng::new(1).bytes(1 << 20), Compressor::new(true));
+        assert_eq!(compressor.compress(&noise[..2048]), None);
+        assert_eq!(compressor.compress(&noise), None);
+        assert!(compressor.buffer.capacity() <= SAMPLE_BYTES, "the whole value was tried");
+
+        let text = vec![7; 1 << 20];
+        assert_eq!(decompress(compressor.compress(&text).unwrap(), text.len(), None), Some(text));
     }
 
     #[test]

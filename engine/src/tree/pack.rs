@@ -36,6 +36,13 @@ impl Packer {
         if self.bytes.len() + stored.len() > EXTENT_BYTES {
             self.finish(page, put)?;
         }
+        if stored.len() > EXTENT_BYTES {
+            // It shares its extent with nothing, so it needs no copy.
+            let extent = put(stored, stored.len().div_ceil(PAGE) as u32)?;
+            page.set_large(i, part, Location::Disk(LargeRef { extent, at: 0, ..large }));
+            return Ok(());
+        }
+
         self.parts.push((i, part, LargeRef { at: self.bytes.len() as u32, ..large }));
         self.bytes.extend_from_slice(stored);
         self.bytes.resize(self.bytes.len().next_multiple_of(ALIGN_BYTES), 0);

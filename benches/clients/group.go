@@ -79,6 +79,7 @@ func (g *group) prepare(s *step) actor {
 			"watch the history":          g.watchHistory,
 			"create and cancel watchers": g.createAndCancel,
 			"grant and revoke":           g.grantAndRevoke,
+			"renew":                      g.renew,
 			"defragment":                 defragment,
 			"hash":                       hash,
 			"save a snapshot":            snapshot,

@@ -63,6 +63,12 @@ func (g *group) grantAndRevoke(ctx context.Context, c caller) error {
 	return err
 }
 
+// renew renews the lease of a group that has the option Leased.
+func (g *group) renew(ctx context.Context, c caller) error {
+	_, err := c.KeepAliveOnce(ctx, g.lease)
+	return err
+}
+
 // holdLeases grants short leases. It either renews them and counts those that expire nevertheless, or abandons them
 // and measures how late they expire.
 func (g *group) holdLeases(ctx context.Context) {

@@ -26,8 +26,18 @@ impl PodLoad<'_> {
     /// Runs a phase: `load`, `update` or `list`. Also returns the line that says how many events the watchers have
     /// received, which is empty without watchers.
     pub fn run(&self, server: &Server<'_>, phase: &str) -> Result<(Measurement, String)> {
+        self.run_with(server, phase, &[])
+    }
+
+    /// Like [`PodLoad::run`], with further flags for `benchmark`.
+    pub fn run_with(
+        &self,
+        server: &Server<'_>,
+        phase: &str,
+        flags: &[&str],
+    ) -> Result<(Measurement, String)> {
         let before = server.usage()?;
-        let report = self.report(server, phase)?;
+        let report = self.report_with(server, phase, flags)?;
         let after = server.usage()?;
 
         let figure = |label: &str| {
@@ -48,6 +58,10 @@ impl PodLoad<'_> {
 
     /// Runs a phase without measuring it, and returns its report.
     pub fn report(&self, server: &Server<'_>, phase: &str) -> Result<String> {
+        self.report_with(server, phase, &[])
+    }
+
+    fn report_with(&self, server: &Server<'_>, phase: &str, flags: &[&str]) -> Result<String> {
         let mut command = Command::new(trilith_binary().with_file_name("benchmark"));
         command.args(["kubernetes", "--precise", "--clients=100", "--conns=4", "--phases", phase]);
         command.arg(format!("--endpoints={}", server.addresses[0])).arg(format!("--keys={}", self.pods));
@@ -57,7 +71,7 @@ impl PodLoad<'_> {
             command.arg("--objects").arg(objects);
         }
 
-        let report = run_tool(&mut command)?;
+        let report = run_tool(command.args(flags))?;
         if report.contains("Error distribution") {
             return Err(format!("requests failed in the phase {phase}:\n{report}").into());
         }

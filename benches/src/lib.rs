@@ -2,9 +2,11 @@
 #![forbid(unsafe_code)]
 
 pub mod compaction;
+pub mod go_clients;
 pub mod kubernetes;
 pub mod stats;
 pub mod target;
+pub mod zones;
 
 pub use trilith_system::{
     Error, Result, agreement, block_on, cgroup, client, cluster, cluster_load, eventually, host, http, idle,

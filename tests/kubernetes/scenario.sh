@@ -433,6 +433,11 @@ upgrade() {
 create_nodes
 start_members
 start_control_plane
+if [ -n "$PODS_FILE" ]; then
+    source tests/kubernetes/pods.sh
+    save_pods "$PODS_FILE"
+    exit
+fi
 migrate
 run_workload
 undo_namespace

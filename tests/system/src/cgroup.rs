@@ -1,4 +1,4 @@
-//! A limit on memory or processor time for a server, with cgroup v1 or v2.
+//! A limit on memory, processor time or disk writes for a server, with cgroup v1 or v2.
 //!
 //! The cgroup is a child of the harness's own, so all limits of the harness still apply. No other cgroup is changed.
 
@@ -43,6 +43,21 @@ impl Cgroup {
         Ok(cgroup)
     }
 
+    /// Creates an empty cgroup that may send this many writes a second to a whole disk, named as `MAJOR:MINOR`.
+    ///
+    /// cgroup v1 counts direct writes and those of a sync, but not the kernel's background writeback.
+    pub fn disk_writes(name: &str, disk: &str, per_second: u64) -> Result<Cgroup> {
+        Cgroup::new("blkio", name)?.limit_writes(disk, per_second)
+    }
+
+    fn limit_writes(self, disk: &str, per_second: u64) -> Result<Cgroup> {
+        match self.version {
+            Version::V1 => self.set("blkio.throttle.write_iops_device", format!("{disk} {per_second}"))?,
+            Version::V2 => self.set("io.max", format!("{disk} wiops={per_second}"))?,
+        }
+        Ok(self)
+    }
+
     fn new(controller: &str, name: &str) -> Result<Cgroup> {
         let cgroups = read(Path::new("/proc/self/cgroup"))?;
         let mounts = read(Path::new("/proc/self/mountinfo"))?;
@@ -55,6 +70,7 @@ impl Cgroup {
     }
 
     fn below(parent: &Path, version: Version, controller: &str, name: &str) -> Result<Cgroup> {
+        let controller = if (version, controller) == (Version::V2, "blkio") { "io" } else { controller };
         let control = parent.join("cgroup.subtree_control");
         if version == Version::V2 && !read(&control)?.split_whitespace().any(|name| name == controller) {
             return Err(format!(
@@ -176,5 +192,10 @@ mod tests {
         assert_eq!(read(&cgroup.dir.join("memory.max")).unwrap(), "4096");
         fs::write(cgroup.dir.join("memory.events"), "oom 2\noom_kill 1\n").unwrap();
         assert!(cgroup.oom_killed().unwrap());
+
+        fs::write(parent.join("cgroup.subtree_control"), "io\n").unwrap();
+        let cgroup = Cgroup::below(&parent, Version::V2, "blkio", "b").unwrap();
+        let cgroup = cgroup.limit_writes("8:0", 500).unwrap();
+        assert_eq!(read(&cgroup.dir.join("io.max")).unwrap(), "8:0 wiops=500");
     }
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use trilith_benches::compaction::compact;
-use trilith_benches::kubernetes::PodLoad;
 use trilith_benches::target::Target;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::client::path;
@@ -12,7 +11,7 @@ use trilith_system::{Result, host};
 use crate::args::Args;
 use crate::measure::cell_of;
 use crate::snapshots;
-use crate::table::{Figure, Round};
+use crate::table::{Cell, Figure, Round};
 
 const UPDATE: &str = "Kubernetes: update";
 const LIST: &str = "Kubernetes: page of a list";
@@ -23,8 +22,7 @@ pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &
         return Ok(());
     }
     let running = target.start(dir).await?;
-    let Args { pods, seconds, compact_seconds, .. } = *args;
-    let load = PodLoad { pods, objects: args.objects.as_deref(), seconds, compact_seconds };
+    let load = args.pod_load();
     let measure = |phase| {
         let (measured, events) = load.run(&running.server(), phase)?;
         Result::Ok((cell_of(&measured, host::usage(running.member.pid())?.rss_bytes), events))
@@ -44,7 +42,7 @@ pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &
     let status = running.status().await?;
     round.figures.push(Figure::megabytes("file after compaction and defragmentation", status.db_size as u64));
     if args.selects(LIST) {
-        round.cells.push((LIST.into(), measure("list")?.0));
+        round.cells.push((LIST.into(), Cell { is_read: true, ..measure("list")?.0 }));
     }
 
     if args.selects(SNAPSHOTS) {

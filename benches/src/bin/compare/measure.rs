@@ -1,16 +1,39 @@
-//! Runs a list of loads against a single server or a cluster.
+//! Lets the servers take turns, and runs a list of loads against a single server or a cluster.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 use trilith_benches::compaction::{compact, compact_regularly};
+use trilith_benches::target::Target;
 use trilith_system::load::{Concurrency, Dataset, Load, Measurement, RequestKind, Server};
 use trilith_system::{Result, host};
 
 use crate::args::Args;
-use crate::table::Cell;
+use crate::table::{Cell, Results, Round};
 
 pub(crate) const MILLISECONDS_PER_SECOND: f64 = 1000.0;
+
+/// Measures each target once in each round. `one_round` also gets the round's number. The first target begins.
+pub(crate) async fn in_turns(
+    args: &Args,
+    targets: &[Target],
+    mut one_round: impl AsyncFnMut(usize, &Target, &mut Round) -> Result<()>,
+) -> Result<Results> {
+    if args.rounds == 0 {
+        return Err("--rounds must be at least 1".into());
+    }
+    let mut results = Results::new(targets.iter().map(|target| target.name.clone()).collect());
+    for number in 0..args.rounds {
+        // Each round begins with another server, since the speed of the machine may change during a round.
+        for turn in 0..targets.len() {
+            let (index, mut round) = ((turn + number) % targets.len(), Round::default());
+            println!("round {} of {}: {}", number + 1, args.rounds, targets[index].name);
+            one_round(number, &targets[index], &mut round).await?;
+            results.add(index, round);
+        }
+    }
+    Ok(results)
+}
 
 /// Runs the loads that `--only` selects, and appends their results to `measured`.
 pub(crate) async fn measure(
@@ -53,6 +76,7 @@ async fn cell(args: &Args, server: &Server<'_>, kind: RequestKind, concurrency: 
         (name, spent * 1e6 / measured.requests as f64)
     };
     Ok(Cell {
+        is_read: kind != RequestKind::Put,
         thread_cpu_us: threads.into_iter().map(per_request).collect(),
         ..cell_of(&measured, rss_bytes)
     })
@@ -67,6 +91,6 @@ pub(crate) fn cell_of(measured: &Measurement, rss_bytes: u64) -> Cell {
         cpu_ms_per_1000: measured.cpu_per_1000 * MILLISECONDS_PER_SECOND,
         written_per_1000: measured.written_per_1000,
         rss_bytes: rss_bytes as f64,
-        thread_cpu_us: Default::default(),
+        ..Cell::default()
     }
 }

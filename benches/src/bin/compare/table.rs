@@ -6,7 +6,7 @@ use std::time::Duration;
 use trilith_benches::stats::median;
 
 /// A result of one server in one round.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Cell {
     pub(crate) rate: f64,
     pub(crate) p50_us: f64,
@@ -16,13 +16,18 @@ pub(crate) struct Cell {
     pub(crate) rss_bytes: f64,
     /// The CPU time of a request, by the name of the thread.
     pub(crate) thread_cpu_us: BTreeMap<String, f64>,
+    /// The load only reads, so the written bytes are not its own.
+    pub(crate) is_read: bool,
+    /// These two are measured only against fio.
+    pub(crate) share_of_fio: f64,
+    pub(crate) cpu_ns_per_byte: f64,
 }
 
 /// A time or a size of one server in one round.
 #[derive(Debug, Clone)]
 pub(crate) struct Figure {
     name: String,
-    value: f64,
+    pub(crate) value: f64,
     /// The time of hashing, and where the step writes also copying, as many bytes as the snapshot has.
     floor: Option<f64>,
 }
@@ -45,7 +50,7 @@ pub(crate) struct Round {
 }
 
 /// The name of each result, and the rounds of each server.
-type Lines<T> = Vec<(String, Vec<Vec<T>>)>;
+pub(crate) type Lines<T> = Vec<(String, Vec<Vec<T>>)>;
 
 fn add_to<T: Clone>(lines: &mut Lines<T>, servers: usize, server: usize, name: String, result: T) {
     let index = lines.iter().position(|(known, _)| *known == name).unwrap_or_else(|| {
@@ -58,14 +63,16 @@ fn add_to<T: Clone>(lines: &mut Lines<T>, servers: usize, server: usize, name: S
 /// Formats the median of the rounds, and the median of their ratios to the rounds of `base`.
 fn with_ratio<T>(rounds: &[T], base: Option<&[T]>, of: fn(&T) -> f64, digits: usize) -> String {
     let value = median(rounds.iter().map(of));
-    match base {
-        // There is no ratio to zero: reads write nothing.
-        Some(base) if base.iter().all(|etcd| of(etcd) > 0.0) => {
-            let ratio = median(rounds.iter().zip(base).map(|(ours, etcd)| of(ours) / of(etcd)));
-            format!("{value:.digits$} ({ratio:.2}x)")
-        }
-        _ => format!("{value:.digits$}"),
+    match base.and_then(|base| median_ratio(rounds, base, of)) {
+        Some(ratio) => format!("{value:.digits$} ({ratio:.2}x)"),
+        None => format!("{value:.digits$}"),
     }
+}
+
+/// The median of the rounds' ratios to those of `base`. There is no ratio to zero: reads write nothing.
+pub(crate) fn median_ratio<T>(rounds: &[T], base: &[T], of: fn(&T) -> f64) -> Option<f64> {
+    let ratios = rounds.iter().zip(base).map(|(ours, etcd)| of(ours) / of(etcd));
+    base.iter().all(|etcd| of(etcd) > 0.0).then(|| median(ratios))
 }
 
 /// The memory and start times of a server with many keys.
@@ -84,9 +91,9 @@ pub(crate) struct Memory {
 #[derive(Debug)]
 pub(crate) struct Results {
     /// The names of the servers. The others are compared with the first.
-    servers: Vec<String>,
-    lines: Lines<Cell>,
-    figures: Lines<Figure>,
+    pub(crate) servers: Vec<String>,
+    pub(crate) lines: Lines<Cell>,
+    pub(crate) figures: Lines<Figure>,
     pub(crate) fio: Vec<f64>,
     pub(crate) memory: Vec<(usize, Memory)>,
 }
@@ -213,6 +220,7 @@ mod tests {
             written_per_1000: 1.0,
             rss_bytes: 1.0,
             thread_cpu_us: [("main".to_owned(), 4.0), ("idle".to_owned(), 0.0)].into(),
+            ..Cell::default()
         };
         let round = |rate: f64| {
             let save = Figure::time("save", Duration::from_secs_f64(rate), Duration::from_secs(7));

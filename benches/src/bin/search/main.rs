@@ -8,12 +8,12 @@ mod run;
 mod workload;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
 use trilith_system::member::trilith_binary;
-use trilith_system::{Result, block_on, host, run_tool};
+use trilith_system::{Result, block_on, host};
 
 use crate::figures::{Comparison, Figures, compare};
 use crate::run::Runner;
@@ -89,11 +89,7 @@ fn search(args: &Args) -> Result<ExitCode> {
         return Err(format!("{}: server binary not found; build it first", missing.display()).into());
     }
     let program = std::env::current_exe()?;
-    let clients = program.with_file_name("search-clients");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
-    run_tool(
-        Command::new("go").args(["build", "-C", source, "-trimpath", "-buildvcs=false", "-o"]).arg(&clients),
-    )?;
+    let clients = trilith_benches::go_clients::build()?;
     println!("{}", host::describe(&args.dir));
 
     let (mut compared, mut losing) = (0, Vec::new());

@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use trilith_system::cluster::{Cluster, Network};
+use trilith_benches::go_clients;
+use trilith_benches::zones::Zones;
+use trilith_system::cluster::Cluster;
 use trilith_system::member::Member;
 use trilith_system::{Result, host};
-use trilith_testkit::links::Links;
-use trilith_testkit::{Process, TempDir, free_address};
+use trilith_testkit::{Process, TempDir};
 
 use crate::figures::{Figure, Figures, Kind};
 use crate::workload::{Options, Workload, bystanders};
@@ -63,31 +64,11 @@ impl Runner<'_> {
     /// Starts the cluster. Also returns the part of the clients' input that all steps share.
     async fn start(&self, binary: &Path, dir: &Path) -> Result<(Cluster, Value)> {
         let Workload { members, peer_delay_ms, tls, flags, data, .. } = self.workload;
-        let network = if *peer_delay_ms > 0 { Network::Proxies(Links::default()) } else { Network::Loopback };
-        let mut cluster = Cluster::new(binary, dir, *members as usize, flags, network)?;
-        let mut endpoints =
-            Vec::from_iter(cluster.addresses().iter().map(|address| format!("http://{address}")));
-        let mut input = json!({"data": data.json});
-
-        if *tls {
-            let (certificate, key) = (dir.join("member.crt"), dir.join("member.key"));
-            let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
-            std::fs::write(&certificate, issued.cert.pem())?;
-            std::fs::write(&key, issued.signing_key.serialize_pem())?;
-            for (launch, endpoint) in cluster.launches.iter_mut().zip(&mut endpoints) {
-                *endpoint = format!("https://{}", free_address());
-                // The fixture keeps its port without TLS.
-                launch.flags.push(format!("--listen-client-urls=http://{},{endpoint}", launch.client));
-                launch.flags.push(format!("--cert-file={}", certificate.display()));
-                launch.flags.push(format!("--key-file={}", key.display()));
-            }
-            input["certificate"] = json!(certificate.to_string_lossy());
-        }
-
-        cluster.ready().await?;
-        endpoints.swap(0, cluster.leader().await?);
-        input["endpoints"] = json!(endpoints);
-        Ok((cluster, input))
+        let round_trip = Duration::from_millis(2 * peer_delay_ms);
+        let zones = Zones { members: *members as usize, round_trip, client_tls: *tls, peer_tls: false };
+        let deployment = zones.start(binary, dir, flags).await?;
+        let input = go_clients::input(&deployment, &json!(data.json));
+        Ok((deployment.cluster, input))
     }
 
     async fn run_steps(
@@ -132,12 +113,6 @@ impl Runner<'_> {
             }
             let keyed = |figure: Figure| ((step, format!("{label}, {}", figure.name)), figure);
             figures.extend(report.figures.into_iter().map(keyed));
-
-            // The delay also limits the bandwidth, so it begins after the data is loaded.
-            if step == 0 && self.workload.peer_delay_ms > 0 {
-                let delay = Duration::from_millis(self.workload.peer_delay_ms);
-                (0..pids.len()).try_for_each(|index| cluster.slow_down(index, delay))?;
-            }
         }
         Ok(figures)
     }

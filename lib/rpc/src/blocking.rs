@@ -17,12 +17,14 @@ use trilith_telemetry::metrics::Stopwatch;
 
 use self::queue::ReadQueue;
 use crate::activity::{self, Phase};
+use crate::pool::Pool;
+use crate::response::Body;
 use crate::runtime::Runtime;
 use crate::scope;
 use crate::status::Status;
 
 pub use self::queue::CONNECTION_THREADS_MAX;
-pub use trilith_disk::slice::spend;
+pub use trilith_disk::slice::{spend, without_pause};
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static SCANS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
@@ -55,6 +57,24 @@ pub async fn read<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     scope::long_read(read_in(&READS, runtime, work)).await
+}
+
+/// Like [`read`], without memory that is reserved in advance. The work charges `budget` for what it holds, and
+/// returns a large response in parts unless the budget has room for it.
+pub async fn respond(
+    runtime: &dyn Runtime,
+    budget: &Arc<Pool>,
+    work: impl FnOnce(&Arc<Pool>) -> Result<Body, Status> + Send + 'static,
+) -> Result<Body, Status> {
+    let budget = Arc::clone(budget);
+    let charged = move || {
+        let body = work(&budget)?;
+        let bytes = if let Body::Whole(response) = &body { response.0.len() } else { 0 };
+        Ok((body, budget.charge(bytes)))
+    };
+    // The embedding takes over the charge, so it must not pause the handler before that.
+    scope::note_queued();
+    Ok(read_in(&READS, runtime, charged).await?.0)
 }
 
 /// Like [`read`], for a scan of the whole store, which would keep a thread from the shorter reads for too long.

@@ -75,9 +75,11 @@ async fn read(handle: &Handle, request: &RangeRequest) -> Result<Body, Status> {
         Some(done) => return Ok(done?.into()),
     }
 
-    let (request, memory) = (request.clone(), Arc::clone(handle.pools().budget()));
-    let respond = move || Ok(list::respond_within(root, request, header, Some(&memory))?);
-    blocking::read(handle.runtime(), respond).await
+    let request = request.clone();
+    blocking::respond(handle.runtime(), handle.pools().budget(), move |memory| {
+        Ok(list::respond_within(root, request, header, Some(memory))?)
+    })
+    .await
 }
 
 /// Validates a put and proposes it. The response waits until the put is applied.
@@ -149,18 +151,20 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Bo
         Some(done) => return Ok(count_ranges(&metrics, done?)),
     }
 
-    let (request, memory) = (request.clone(), Arc::clone(handle.pools().budget()));
-    blocking::read(handle.runtime(), move || {
+    let request = request.clone();
+    blocking::respond(handle.runtime(), handle.pools().budget(), move |memory| {
         let view = root.view().scanning();
         let path = txn::decide(view, &request, &mut { Budget::UNLIMITED })?;
-        if let Some(done) = read_txn(view, (&request, &path), header, Budget::UNCHUNKED)? {
+        let attempt = memory.charge(range::spare_bytes(memory).min(Budget::UNCHUNKED.left()));
+        if let Some(done) = read_txn(view, (&request, &path), header, Budget::of(attempt.bytes()))? {
             return Ok(count_ranges(&metrics, done));
         }
+        drop(attempt);
 
         metrics.count_ops(&Ops { ranges: path.ops(&request).len() as u64, ..Ops::default() });
         let deferred =
             Deferred { request: deferred::Request::Txn(request, path), header, deleted: Vec::new() };
-        Ok(deferred.into_body_within(root, Some(&memory))?)
+        Ok(deferred.into_body_within(root, Some(memory))?)
     })
     .await
 }

@@ -10,9 +10,11 @@ use trilith_disk::{Disk, slice};
 use trilith_member::config::Config;
 use trilith_member::service;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use trilith_proto::etcdserverpb::request_op::Request as Op;
+use trilith_proto::etcdserverpb::{RangeRequest, RangeResponse, RequestOp};
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, Response};
+use trilith_rpc::scope::Scope;
 use trilith_state::apply::list;
 use trilith_state::apply::range::{self, Budget, ReadError};
 use trilith_testkit::{Rng, seed};
@@ -269,22 +271,80 @@ fn a_sort_reads_no_more_than_it_needs() {
 }
 
 #[test]
-fn a_paused_sort_is_charged_for_the_values_that_it_keeps() {
+fn a_paused_sort_is_charged_for_the_values_that_it_keeps_and_keeps_none_beyond_the_budget() {
     const VALUE_BYTES: usize = 128 << 10;
+    const KEYS: usize = 3 * slice::SLICE_BYTES / VALUE_BYTES;
     let mut node = TestNode::new();
-    for n in 0..2 * slice::SLICE_BYTES / VALUE_BYTES {
-        node.txn(txn(vec![op_put(&key(n), &"v".repeat(VALUE_BYTES))], vec![])).unwrap();
+    // Half of the values differ only at their end.
+    let value = |n: usize| format!("{}{}{}", n % 2 * n, "v".repeat(VALUE_BYTES), n * 37 % 20);
+    for n in 0..KEYS {
+        node.txn(txn(vec![op_put(&key(n), &value(n))], vec![])).unwrap();
+    }
+    let mut expected = Vec::from_iter(0..KEYS);
+    expected.sort_by_cached_key(|n| value(*n));
+
+    for (budget, limit, kept_values) in [(1 << 30, KEYS, 1), (VALUE_BYTES, KEYS, 0), (VALUE_BYTES, 9, 0)] {
+        let (memory, peak) = (Pool::new(budget), Rc::new(Cell::new(0)));
+        let (pool, seen) = (Arc::clone(&memory), Rc::clone(&peak));
+        let pause = move || {
+            seen.set(pool.used().max(seen.get()));
+            true
+        };
+        let (sort_target, sort_order) = (SortTarget::Value.into(), SortOrder::Ascend.into());
+        let request = RangeRequest {
+            sort_target,
+            sort_order,
+            limit: limit as i64,
+            keys_only: true,
+            ..get_range("k", "l")
+        };
+        let read = || list::respond_within(node.handle.root(), request, Default::default(), Some(&memory));
+        let response: RangeResponse = decode(whole(slice::run(pause, read).unwrap()));
+
+        assert!(response.kvs.into_iter().map(|pair| pair.key).eq(expected[..limit].iter().map(|n| key(*n))));
+        assert!(peak.get() > 0);
+        assert_eq!((peak.get() / VALUE_BYTES, memory.used()), (kept_values, 0));
+    }
+}
+
+#[test]
+fn a_long_read_needs_no_memory_in_advance_and_builds_only_what_fits() {
+    let mut node = TestNode::new();
+    for first in (0..2000).step_by(100) {
+        node.txn(txn((first..first + 100).map(|n| op_put(&key(n), "v")).collect(), vec![])).unwrap();
+    }
+    let (handle, all) = (node.handle.clone(), get_range("k", "l"));
+    let mut read = |request: &RangeRequest, in_txn: bool| {
+        let (handle, request, mut scope) = (handle.clone(), request.clone(), Scope::new(1));
+        scope.defers_long_reads = true;
+        let mut read = Box::pin(async move {
+            match in_txn {
+                true => {
+                    service::kv::txn(
+                        &handle,
+                        txn(vec![RequestOp { request: Some(Op::RequestRange(request)) }], vec![]),
+                    )
+                    .await
+                }
+                false => service::kv::range(&handle, request).await,
+            }
+        });
+        let body = node.run(std::future::poll_fn(move |cx| {
+            let polled = scope.enter(|| read.as_mut().poll(cx));
+            assert!(!scope.is_in_long_read, "the read waits for a reservation");
+            polled
+        }));
+        (matches!(body, Ok(Body::Whole(_))), body.unwrap().into_whole().unwrap().0)
+    };
+
+    let (budget, keys) = (handle.pools().budget(), RangeRequest { keys_only: true, ..all.clone() });
+    for (request, in_txn) in [(&all, false), (&keys, false), (&all, true)] {
+        let (is_whole, response) = read(request, in_txn);
+        let _others = budget.charge(budget.limit() / 2);
+        assert!(is_whole && read(request, in_txn) == (false, response));
     }
 
-    let (memory, peak) = (Pool::new(1 << 30), Rc::new(Cell::new(0)));
-    let (pool, seen) = (Arc::clone(&memory), Rc::clone(&peak));
-    let pause = move || {
-        seen.set(pool.used().max(seen.get()));
-        true
-    };
-    let request =
-        RangeRequest { sort_target: SortTarget::Value.into(), keys_only: true, ..get_range("k", "l") };
-    let read = || list::respond_within(node.handle.root(), request, Default::default(), Some(&memory));
-    drop(slice::run(pause, read).unwrap());
-    assert_eq!((peak.get() / VALUE_BYTES, memory.used()), (1, 0));
+    // Keys that fit are found once. The first read fills the cache.
+    let [_, once, twice] = [1 << 30, 1 << 30, 0].map(|memory| measured(&node, &keys, &Pool::new(memory)).1);
+    assert!(once < twice * 2 / 3, "{once} and {twice}");
 }

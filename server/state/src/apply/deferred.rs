@@ -14,7 +14,7 @@ use trilith_rpc::response::{Body, RangeSize, put_bool, put_int64, put_message};
 
 use super::chunked;
 use super::list::{self, StoredPairs};
-use super::range::FIELD_HEADER;
+use super::range::{FIELD_HEADER, FIELD_KVS};
 use super::txn::{
     DELETE_DELETED, DELETE_PREV_KVS, OP_DELETE, OP_PUT, OP_RANGE, OP_TXN, PUT_PREV_KV, Path, TXN_RESPONSES,
     TXN_SUCCEEDED, TxnError, next_path,
@@ -101,8 +101,11 @@ impl Replay {
         for op in path.ops(request) {
             let (field, response) = match &op.request {
                 Some(Op::RequestRange(range)) => {
-                    let (root, header) = (self.root.before(self.next), self.header(Default::default()));
-                    (OP_RANGE, list::outline(root, range.clone(), header, self.memory.as_ref())?.0)
+                    let (root, mut response) = (self.root.before(self.next), self.begin(Default::default()));
+                    let (_, totals) =
+                        list::put_pairs(&mut response, root, range.clone(), FIELD_KVS, self.memory.as_ref())?;
+                    response.put(|buf| totals.put(buf));
+                    (OP_RANGE, response)
                 }
                 Some(Op::RequestPut(put)) => (OP_PUT, self.put(put)?),
                 Some(Op::RequestDeleteRange(delete)) => (OP_DELETE, self.delete(delete, Default::default())?),

@@ -1,21 +1,25 @@
 //! Responds to a range that exceeds the budget of a thread that drives connections.
 //!
 //! The range is measured first. The index has the lengths of all pairs, so the history is read only once, on the same
-//! root. A response above 1 MiB is then [`chunked`](super::chunked). Memory holds a few chunks at a time, and for a
-//! sorted range one batch of pairs.
+//! root. A response above 1 MiB, or beyond the spare memory, is then [`chunked`](super::chunked). Memory holds a few
+//! chunks at a time, and for a sorted range one batch of pairs.
 
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use trilith_engine::Root;
+use trilith_proto::etcdserverpb::range_request::SortTarget;
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, RangeSize, Response, put_message};
 
 use super::chunked::{Chunk, Extent, Outline, Source};
-use super::range::{Budget, Cursor, FIELD_HEADER, FIELD_KVS, ReadError, Totals};
+use super::range::{Budget, Cursor, FIELD_HEADER, FIELD_KVS, Pair, ReadError, Totals, spare_bytes};
 
 /// Bytes reserved for a pair whose length is not known.
 const PAIR_BYTES: usize = 4 << 10;
+/// A response up to this size is built in one piece even without spare memory: its call takes as much.
+const SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
 /// The former name of [`respond`].
 pub use respond as answer;
@@ -26,35 +30,47 @@ pub fn respond(root: Root, request: RangeRequest, header: ResponseHeader) -> Res
     respond_within(root, request, header, None)
 }
 
-/// Like [`respond`], and charges a sort to `memory`.
+/// Like [`respond`], and charges what the read holds to `memory`.
 pub fn respond_within(
     root: Root,
     request: RangeRequest,
     header: ResponseHeader,
     memory: Option<&Arc<Pool>>,
 ) -> Result<Body, ReadError> {
-    let (outline, size) = outline(root, request, header, memory)?;
-    if outline.unsent() > Budget::UNCHUNKED.left() as u64 {
-        return Ok(outline.into_body(size)?);
+    let whole_bytes_max = || {
+        memory
+            .map_or(usize::MAX, |memory| spare_bytes(memory))
+            .clamp(SMALL_RESPONSE_BYTES, Budget::UNCHUNKED.left())
+    };
+    let mut reservation = memory.map(|memory| memory.charge(0));
+    let mut charge = |bytes| reservation.iter_mut().for_each(|reservation| reservation.resize(bytes));
+
+    // Finding a key costs more than encoding it. So keys are encoded as they are measured, until they are too many.
+    let mut keys = (request.keys_only && request.sort_target() == SortTarget::Key).then(BytesMut::new);
+    let (pairs, extent, totals) = measure(root, request, FIELD_KVS, memory, |pair, request| {
+        if let Some(buf) = &mut keys {
+            pair.put(request, FIELD_KVS, &mut { Budget::UNLIMITED }, buf)?;
+            keys.take_if(|buf| buf.len() > whole_bytes_max());
+            charge(keys.as_ref().map_or(0, BytesMut::capacity));
+        }
+        Ok(())
+    })?;
+
+    let mut outline = Outline::new(|buf| put_message(buf, FIELD_HEADER, &header));
+    let is_whole = keys.is_some() || extent.bytes <= whole_bytes_max() as u64;
+    match keys {
+        Some(keys) => outline.put(|buf| *buf = keys),
+        None => outline.put_stored(pairs, extent),
     }
+    outline.put(|buf| totals.put(buf));
+    if !is_whole {
+        return Ok(outline.into_body(RangeSize { pairs: extent.items, count: totals.count })?);
+    }
+    charge(outline.unsent() as usize);
     Ok(Response(outline.framed()?.next_chunk(usize::MAX, StoredPairs::fill)?).into())
 }
 
-/// Measures a RangeResponse.
-pub(super) fn outline(
-    root: Root,
-    request: RangeRequest,
-    header: ResponseHeader,
-    memory: Option<&Arc<Pool>>,
-) -> Result<(Outline<StoredPairs>, RangeSize), ReadError> {
-    let mut outline = Outline::new(|buf| put_message(buf, FIELD_HEADER, &header));
-    let (pairs, totals) = put_pairs(&mut outline, root, request, FIELD_KVS, memory)?;
-    outline.put(|buf| totals.put(buf));
-    Ok((outline, RangeSize { pairs, count: totals.count }))
-}
-
-/// Measures the pairs of a range, and appends them as a repeated field. Only a sort by value reads values for that.
-/// Returns their number and the range's totals.
+/// Measures the pairs of a range, and appends them as a repeated field. Returns their number and the range's totals.
 pub(super) fn put_pairs(
     outline: &mut Outline<StoredPairs>,
     root: Root,
@@ -62,14 +78,28 @@ pub(super) fn put_pairs(
     field: u32,
     memory: Option<&Arc<Pool>>,
 ) -> Result<(usize, Totals), ReadError> {
+    let (pairs, extent, totals) = measure(root, request, field, memory, |_, _| Ok(()))?;
+    outline.put_stored(pairs, extent);
+    Ok((extent.items, totals))
+}
+
+/// Measures the pairs of a range, and hands them to `each`. Only a sort by value reads values for that.
+fn measure(
+    root: Root,
+    request: RangeRequest,
+    field: u32,
+    memory: Option<&Arc<Pool>>,
+    mut each: impl FnMut(Pair<'_, '_>, &RangeRequest) -> Result<(), ReadError>,
+) -> Result<(StoredPairs, Extent, Totals), ReadError> {
     let (mut extent, mut cursor) = (Extent::default(), Cursor::within(memory));
-    let totals = cursor.scan(root.view().scanning(), &request, &mut { Budget::UNLIMITED }, |pair, _| {
-        pair.field_len(&request, field).map(|len| extent.count(len))
-    })?;
+    let totals =
+        cursor.scan(root.view().scanning(), &request, &mut { Budget::UNLIMITED }, |mut pair, _| {
+            extent.count(pair.field_len(&request, field)?);
+            each(pair, &request)
+        })?;
 
     let cursor = cursor.rewound(extent.items, totals);
-    outline.put_stored(StoredPairs { root, request, field, cursor }, extent);
-    Ok((extent.items, totals))
+    Ok((StoredPairs { root, request, field, cursor }, extent, totals))
 }
 
 /// The pairs of a range that are not encoded yet.

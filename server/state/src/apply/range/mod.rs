@@ -17,7 +17,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::encoding::{
+    DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
+};
 use trilith_engine::{KeyMeta, KeyRange, Keys, Pairs, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
@@ -35,6 +37,14 @@ pub(super) const FIELD_HEADER: u32 = 1;
 pub(super) const FIELD_KVS: u32 = 2;
 const FIELD_MORE: u32 = 3;
 const FIELD_COUNT: u32 = 4;
+
+/// Field numbers in mvccpb.KeyValue.
+const PAIR_KEY: u32 = 1;
+const PAIR_CREATE_REVISION: u32 = 2;
+const PAIR_MOD_REVISION: u32 = 3;
+const PAIR_VERSION: u32 = 4;
+const PAIR_VALUE: u32 = 5;
+const PAIR_LEASE: u32 = 6;
 
 /// The work that a read may do on the current thread before it must move to a blocking thread.
 #[derive(Debug, Clone, Copy)]
@@ -169,8 +179,6 @@ pub fn stored_value(stored: Bytes) -> Result<Bytes, StoreError> {
 pub(super) fn value_field(
     stored: &[u8],
 ) -> Result<(std::ops::Range<usize>, std::ops::Range<usize>), StoreError> {
-    const LEASE: u32 = 6;
-    const VALUE: u32 = 5;
     let malformed = |error| StoreError::Inconsistent(format!("stored pair: {error}"));
 
     // Fields are stored in the order of their numbers, so the search ends at the lease.
@@ -181,13 +189,13 @@ pub(super) fn value_field(
             return Ok((begin..begin, begin..begin));
         }
         let (field, wire_type) = decode_key(&mut rest).map_err(malformed)?;
-        if field >= LEASE {
+        if field >= PAIR_LEASE {
             return Ok((begin..begin, begin..begin));
         }
 
         let after_key = rest;
         skip_field(wire_type, field, &mut rest, DecodeContext::default()).map_err(malformed)?;
-        if field == VALUE && wire_type == WireType::LengthDelimited {
+        if field == PAIR_VALUE && wire_type == WireType::LengthDelimited {
             let mut value = after_key;
             decode_varint(&mut value).map_err(malformed)?;
             let end = stored.len() - rest.len();
@@ -443,7 +451,9 @@ impl Pair<'_, '_> {
         let stored = match self {
             Pair::Indexed(_, meta) if request.keys_only => {
                 budget.spend(meta.key.len())?;
-                put_message(buf, field, &key_only(meta));
+                encode_key(field, WireType::LengthDelimited, buf);
+                encode_varint(meta.key_only_len() as u64, buf);
+                put_key_only(meta, buf);
                 return Ok(());
             }
             Pair::Indexed(pairs, meta) => pairs.get(meta)?,
@@ -465,7 +475,7 @@ impl Pair<'_, '_> {
 
     /// The number of bytes that [`Pair::put`] appends.
     #[inline]
-    pub(super) fn field_len(self, request: &RangeRequest, field: u32) -> Result<usize, ReadError> {
+    pub(super) fn field_len(&mut self, request: &RangeRequest, field: u32) -> Result<usize, ReadError> {
         let len = match self {
             Pair::Indexed(_, meta) if request.keys_only => meta.key_only_len(),
             Pair::Indexed(pairs, meta) => pairs.len_of(meta)?,
@@ -493,16 +503,20 @@ fn without_value<'p>(request: &RangeRequest, stored: &'p [u8]) -> Result<[&'p [u
     Ok([&stored[..field.start], lease])
 }
 
-/// A pair for a `keys_only` request. It comes from the index alone and, as in etcd 3.7, has no lease.
-fn key_only(meta: &KeyMeta<'_>) -> mvccpb::KeyValue {
-    mvccpb::KeyValue {
-        key: Bytes::copy_from_slice(&meta.key),
-        create_revision: meta.create_revision,
-        mod_revision: meta.modified.main,
-        version: meta.version,
-        value: Bytes::new(),
-        lease: 0,
+/// Appends the fields of a `keys_only` pair. They come from the index alone and, as in etcd 3.7, have no lease.
+fn put_key_only(meta: &KeyMeta<'_>, buf: &mut BytesMut) {
+    if !meta.key.is_empty() {
+        put_embedded(buf, PAIR_KEY, &meta.key);
     }
+    put_int64(buf, PAIR_CREATE_REVISION, meta.create_revision);
+    put_int64(buf, PAIR_MOD_REVISION, meta.modified.main);
+    put_int64(buf, PAIR_VERSION, meta.version);
+}
+
+/// A client that does not read keeps what its read has built. So reads build more than they must only within the first
+/// half of the budget.
+pub fn spare_bytes(memory: &Pool) -> usize {
+    (memory.limit() / 2).saturating_sub(memory.used())
 }
 
 /// Appends a pair of a sorted response to `kvs`. Returns the number of bytes read from the store.

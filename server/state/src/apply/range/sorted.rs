@@ -7,18 +7,18 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
-use prost::Message;
+use bytes::BytesMut;
 use trilith_engine::{KeyMeta, Pairs, Revision, View};
 use trilith_proto::etcdserverpb::RangeRequest;
 use trilith_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::blocking;
 use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::response::put_int64;
 
 use super::rank::Rank;
 use super::{
-    Budget, ReadError, count_rest, has_explicit_sort, has_filters, key_only, key_range, limit_of,
-    passes_filters, value_field,
+    Budget, PAIR_LEASE, ReadError, count_rest, has_explicit_sort, has_filters, key_range, limit_of,
+    passes_filters, put_key_only, spare_bytes, value_field,
 };
 
 /// A pass collects at least this many pairs beyond its limit before it sorts and drops the surplus.
@@ -27,6 +27,8 @@ const SURPLUS_PAIRS_MIN: usize = 64;
 const KEY_ONLY_BYTES_MAX: usize = 1024;
 /// The memory of a batch is charged in steps of this size. A batch may always take one.
 const CHARGE_BYTES: usize = 32 << 10;
+/// Without spare memory, a pass keeps this much of a value that it compares others with.
+const PREFIX_BYTES: usize = 4 << 10;
 /// The cost of a comparison, in bytes of a slice.
 const COMPARISON_BYTES: usize = 16;
 
@@ -129,11 +131,6 @@ impl Sorted {
     }
 }
 
-/// A client that does not read keeps its batch, so batches grow only within the first half of the budget.
-fn spare_bytes(memory: &Pool) -> usize {
-    (memory.limit() / 2).saturating_sub(memory.used())
-}
-
 /// The result of one pass over the interval.
 #[derive(Debug, Default)]
 struct Batch {
@@ -152,6 +149,8 @@ struct Place<V>(Rank, V, u32);
 #[derive(Default)]
 struct ValueCopy {
     bytes: Vec<u8>,
+    /// Where the whole value is, if `bytes` is only its prefix.
+    whole: Option<Revision>,
     _charge: Option<Reservation>,
 }
 
@@ -163,6 +162,8 @@ struct Sorter<'s, 'v> {
     descending: bool,
     budget: &'s mut Budget,
     memory: Option<&'s Arc<Pool>>,
+    /// A buffer for `keys_only` pairs.
+    encoded: BytesMut,
 }
 
 impl<'s, 'v> Sorter<'s, 'v> {
@@ -174,7 +175,16 @@ impl<'s, 'v> Sorter<'s, 'v> {
     ) -> Self {
         let by_value = request.sort_target() == SortTarget::Value;
         let descending = request.sort_order() == SortOrder::Descend;
-        Sorter { view, stored: view.pairs(), request, by_value, descending, budget, memory }
+        Sorter {
+            view,
+            stored: view.pairs(),
+            request,
+            by_value,
+            descending,
+            budget,
+            memory,
+            encoded: BytesMut::new(),
+        }
     }
 
     /// Selects the first pairs after `last`: `wanted` of them, or as many as fit into memory.
@@ -204,14 +214,16 @@ impl<'s, 'v> Sorter<'s, 'v> {
             let stored = if self.by_value { self.stored.get(&meta)? } else { Default::default() };
             let (value, position) = (self.value(&stored)?, batch.count as u32);
             let place = Place(self.number(&meta, position), value, position);
-            if last.as_ref().is_some_and(|last| self.compare(&place, last).is_le())
-                || cutoff.as_ref().is_some_and(|cutoff| self.compare(&place, cutoff).is_gt())
+            if self.compare(&place, last.as_ref())?.is_some_and(Ordering::is_le)
+                || self.compare(&place, cutoff.as_ref())?.is_some_and(Ordering::is_gt)
             {
                 continue;
             }
 
-            let pivot = &pivot.get_or_insert_with(|| self.copy(value)).bytes;
-            let rank = if self.by_value { Rank::of_value(value, pivot) } else { place.0 };
+            let pivot = pivot.get_or_insert_with(|| self.copy(value, meta.modified));
+            let rank = if self.by_value { self.against(value, pivot, Rank::of_value)? } else { place.0 };
+            // The value is not charged, and the read may pause from here on.
+            drop(stored);
             let pair = SortedPair { rank, position, ..self.pair(&meta)? };
             bytes += pair.memory_bytes();
             batch.pairs.push(pair);
@@ -273,10 +285,12 @@ impl<'s, 'v> Sorter<'s, 'v> {
         }
 
         // As in etcd, the lease stays only if the sort looks at values.
-        let key = KeyValue { lease: if self.by_value { meta.lease } else { 0 }, ..key_only(meta) };
-        pair.len = key.encoded_len() as u32;
-        if pair.len as usize <= KEY_ONLY_BYTES_MAX {
-            pair.encoded = key.encode_to_vec().into();
+        self.encoded.clear();
+        put_key_only(meta, &mut self.encoded);
+        put_int64(&mut self.encoded, PAIR_LEASE, if self.by_value { meta.lease } else { 0 });
+        pair.len = self.encoded.len() as u32;
+        if self.encoded.len() <= KEY_ONLY_BYTES_MAX {
+            pair.encoded = self.encoded[..].into();
         }
         Ok(pair)
     }
@@ -287,17 +301,39 @@ impl<'s, 'v> Sorter<'s, 'v> {
         }
         let stored = self.stored.at(pair.modified)?;
         let value = self.value(&stored)?;
-        Ok(Place(Rank::of_number(0), self.copy(value), pair.position))
+        Ok(Place(Rank::of_number(0), self.copy(value, pair.modified), pair.position))
     }
 
-    fn copy(&self, value: &[u8]) -> ValueCopy {
-        ValueCopy { bytes: value.to_vec(), _charge: self.memory.map(|memory| memory.charge(value.len())) }
+    fn copy(&self, value: &[u8], modified: Revision) -> ValueCopy {
+        let fits = self.memory.is_none_or(|memory| value.len() <= spare_bytes(memory).max(PREFIX_BYTES));
+        let kept = if fits { value } else { &value[..PREFIX_BYTES] };
+        let _charge = self.memory.map(|memory| memory.charge(kept.len()));
+        ValueCopy { bytes: kept.to_vec(), whole: (!fits).then_some(modified), _charge }
     }
 
-    /// The order of the response.
-    fn compare(&self, a: &Place<&[u8]>, b: &Place<ValueCopy>) -> Ordering {
-        let ascending = if self.by_value { a.1.cmp(&b.1.bytes[..]) } else { a.0.cmp(&b.0) };
-        self.directed(ascending).then(a.2.cmp(&b.2))
+    /// Compares a value with a kept one, up to their first difference. Reads the rest of a prefix if it has to.
+    fn against<T>(
+        &mut self,
+        value: &[u8],
+        kept: &ValueCopy,
+        compare: impl FnOnce(&[u8], &[u8]) -> T,
+    ) -> Result<T, ReadError> {
+        let Some(whole) = kept.whole.filter(|_| value.starts_with(&kept.bytes)) else {
+            return Ok(compare(value, &kept.bytes));
+        };
+        let stored = blocking::without_pause(|| self.stored.at(whole))?;
+        Ok(compare(value, self.value(&stored)?))
+    }
+
+    /// The order of the response. None without a second place.
+    fn compare(
+        &mut self,
+        a: &Place<&[u8]>,
+        b: Option<&Place<ValueCopy>>,
+    ) -> Result<Option<Ordering>, ReadError> {
+        let Some(b) = b else { return Ok(None) };
+        let ascending = if self.by_value { self.against(a.1, &b.1, <[u8]>::cmp)? } else { a.0.cmp(&b.0) };
+        Ok(Some(self.directed(ascending).then(a.2.cmp(&b.2))))
     }
 
     fn directed(&self, ordering: Ordering) -> Ordering {
@@ -313,7 +349,8 @@ impl<'s, 'v> Sorter<'s, 'v> {
                 let Place(_, pivot, _) = self.place(&pairs[tie.start + tie.len() / 2])?;
                 for pair in &mut pairs[tie.clone()] {
                     let stored = self.stored.at(pair.modified)?;
-                    pair.rank = Rank::of_value(self.value(&stored)?, &pivot.bytes);
+                    let value = self.value(&stored)?;
+                    pair.rank = self.against(value, &pivot, Rank::of_value)?;
                 }
                 ties.extend(self.sort_by_rank(pairs, tie, kept));
             }

@@ -282,8 +282,11 @@ impl<'a> Access<'a> {
 
         source.os_cache.count_transit(item.blocks().1);
         // Reading a value from the operating system's cache again costs less than a second copy of a whole list.
-        // With a dictionary, that copy is so small that the system call costs more.
-        let is_cheap = matches!(item, Item::Large(large) if large.dictionary == 0) && source.fits_os_cache();
+        // With a dictionary, that copy is so small that the system call costs more. The index's large keys are
+        // kept like its leaves, since counts and sorts pass many that they do not return.
+        let is_cheap = matches!(item, Item::Large(large) if large.dictionary == 0)
+            && self.tree != TreeId::Index
+            && source.fits_os_cache();
         if is_branch || !(is_cheap || self.mode == ReadMode::SinglePass) {
             item.cache(source, bytes.clone(), Origin::Scan);
         }

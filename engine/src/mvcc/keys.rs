@@ -1,29 +1,35 @@
 //! Lists and counts the live keys of a range at a revision, in either direction.
 //!
 //! A walk takes the index one leaf at a time. Within a leaf, an entry and its successor tell whether it is the live
-//! version of its key. Only the key at the far *edge* may go on in other leaves, so it is looked up, however many
-//! versions it has. After a leaf without a live key, the walk skips by the sums of subtrees.
+//! version of its key, and a long *run* of one key's versions is searched. Only the key at the far *edge* may go on in
+//! other leaves, so it is looked up, however many versions it has. After a leaf without a live key, the walk skips by
+//! the sums of subtrees.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
 
-use super::codec::{self, Live, inconsistent, index_value};
-use super::read::parse_index_key;
+use super::codec::{self, Live, inconsistent};
+use super::read::{Newest, newest_of, parse_index_key};
 use super::since::Since;
 use super::{KeyMeta, KeyRange};
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::continuations::Continuations;
+use crate::page::PageView;
 use crate::page::value::Value;
 use crate::root::View;
 use crate::tree::cursor::Cursor;
 use crate::tree::node::NodeRef;
 use crate::tree::skip::Skip;
-use crate::tree::sums::{TOMBSTONE, TOMBSTONE_FIRST, follows_put, inline_value, weight};
+use crate::tree::sums::{TOMBSTONE, TOMBSTONE_FIRST, follows_put, inline_value};
 use crate::tree_id::TreeId;
 
 /// Passing this many entries costs as much as returning a key, which is one step.
 const ENTRIES_PER_STEP: usize = 4;
+/// The steps for the lookup of an edge.
+const EDGE_STEPS: usize = 2;
+/// From this many versions on, searching them costs less than passing each.
+const RUN_CELLS_MIN: usize = 6;
 
 impl<'a> View<'a> {
     /// The live keys of the range at `revision`, in key order. 0 or less means the current revision; inside a
@@ -69,6 +75,7 @@ impl<'a> View<'a> {
             edge: None,
             is_last_leaf: false,
             may_skip: false,
+            is_counting: false,
             probe: Vec::new(),
         });
         walk.left = walk.continuation().and_then(|(known, after, end)| known.find(revision, after, end));
@@ -175,10 +182,39 @@ fn before<'p>(probe: &'p mut Vec<u8>, key: &[u8]) -> &'p [u8] {
     probe
 }
 
+/// The index key after all revisions of a user key.
+fn after<'p>(probe: &'p mut Vec<u8>, key: &[u8]) -> &'p [u8] {
+    codec::index_key_after(probe, key);
+    probe
+}
+
+/// Moves to the entry before an index key, and decodes it if it is a version of the user key.
+fn version_before(cursor: &mut Cursor<'_>, key: &[u8], probe: &[u8]) -> Result<Option<Newest>, StoreError> {
+    cursor.move_before(probe)?;
+    let (Some(entry), Some(value)) = (cursor.key(), cursor.value()?) else { return Ok(None) };
+    newest_of(key, entry, || Ok(value))
+}
+
 /// Splits a key of the index into the user key and the revision.
 fn split(entry: Value<'_>) -> Result<(Value<'_>, Revision), StoreError> {
     let (len, revision) = parse_index_key(&entry).map(|(key, revision)| (key.len(), revision))?;
     Ok((entry.narrow(0..len), revision))
+}
+
+#[inline]
+fn is_put(page: PageView<'_>, i: usize) -> bool {
+    !matches!(inline_value(page, i).first(), Some(&(TOMBSTONE | TOMBSTONE_FIRST)))
+}
+
+/// Whether [`RUN_CELLS_MIN`] cells from `first` on are versions of one key. Reads no large key.
+#[inline]
+fn is_run(page: PageView<'_>, first: usize) -> bool {
+    let last = first + RUN_CELLS_MIN - 1;
+    page.head(first) == page.head(last)
+        && match page.key(first).1 || page.key(last).1 {
+            true => (first + 1..=last).all(|i| follows_put(inline_value(page, i))),
+            false => page.stem(first) == page.stem(last),
+        }
 }
 
 #[derive(Debug)]
@@ -200,6 +236,8 @@ struct Walk<'a> {
     is_last_leaf: bool,
     /// Whether the leaf has had no live key so far.
     may_skip: bool,
+    /// Whether any version of a live key will do.
+    is_counting: bool,
     /// A buffer for index keys.
     probe: Vec<u8>,
 }
@@ -216,7 +254,11 @@ impl<'a> Walk<'a> {
 
     fn next(&mut self, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
         while *steps > 0 {
-            let found = if let Some(i) = self.next_cell(steps)? {
+            let mut entries = 0;
+            let cell = self.next_cell(&mut entries)?;
+            *steps = steps.saturating_sub(entries.div_ceil(ENTRIES_PER_STEP));
+
+            let found = if let Some(i) = cell {
                 Some(self.pass_cell(i)?)
             } else if let Some(key) = self.edge.take() {
                 self.pass_edge(key, steps)?
@@ -239,69 +281,36 @@ impl<'a> Walk<'a> {
         Ok(None)
     }
 
-    /// Adds up the weights of the entries that the read sees, unless the sums of the index become usable first.
+    /// Counts leaf by leaf, until the sums of the index become usable for the rest.
     fn count(&mut self, steps: &mut usize) -> Result<Option<u64>, StoreError> {
-        if self.is_last_leaf && self.cells.is_empty() {
-            return Ok(Some(0));
-        }
-        if self.try_sums() {
-            return self.count_by_sums(steps);
-        }
+        self.is_counting = true;
+        let mut passed = 0;
+        while !(self.is_last_leaf && self.cells.is_empty()) {
+            if self.try_sums() {
+                return Ok(self.count_by_sums(steps)?.map(|rest| passed + rest));
+            }
+            if self.cells.is_empty() && self.edge.is_none() {
+                self.enter_leaf()?;
+            }
 
-        let (tree, mut to) = (self.view.tree(TreeId::Index).0, Vec::new());
-        let to = self.rest.end.as_ref().map(|end| before(&mut to, end));
-        let mut cursor = self.view.seek(TreeId::Index, before(&mut self.probe, &self.rest.start))?;
-        let mut live = 0;
-        while let Some((leaf, at)) = cursor.path().last() {
-            let (page, last) = (leaf.page(), leaf.page().count() - 1);
-            let end = match to {
-                Some(to) if tree.compare(leaf, last, to)?.is_ge() => tree.lower_bound(leaf, to)?.0,
-                _ => last + 1,
-            };
-            *steps = steps.saturating_sub(end.saturating_sub(*at).div_ceil(ENTRIES_PER_STEP));
+            let mut entries = 0;
+            while self.next_cell(&mut entries)?.is_some() {
+                passed += 1;
+            }
+            *steps = steps.saturating_sub(entries.div_ceil(ENTRIES_PER_STEP));
+            if let Some(key) = self.edge.take() {
+                passed += u64::from(self.pass_edge(key, steps)?.is_some());
+            }
             if *steps == 0 {
                 return Ok(None);
             }
-
-            let mut has_weights = false;
-            for i in *at..end {
-                let weight = weight(inline_value(page, i));
-                if weight != 0 {
-                    live += if self.sees(leaf, i)? { weight } else { 0 };
-                    has_weights = true;
-                }
-            }
-
-            if end <= last {
-                break;
-            } else if self.try_sums() {
-                return self.count_by_sums(steps);
-            } else if has_weights || !follows_put(inline_value(page, last)) {
-                cursor.next_leaf()?;
-                continue;
-            }
-
-            // One key's versions fill the leaf, so the count seeks past them. If the read sees the last one, the key
-            // has been counted, but may be deleted further on.
-            let (key, _) = split(tree.key(leaf, last)?)?;
-            if self.sees(leaf, last)?
-                && !matches!(self.view.newest_at(&key, self.revision, &mut self.probe)?, Some((_, Some(_))))
-            {
-                live -= 1;
-            }
-            codec::index_key_after(&mut self.probe, &key);
-            cursor = self.view.seek(TreeId::Index, &self.probe)?;
-            if let Some((leaf, at)) = cursor.path().last() {
-                // In a damaged tree the seek could lead backwards, and so loop forever.
-                tree.check_follows(leaf, *at, &self.probe)?;
-            }
         }
-        self.checked(live).map(Some)
+        Ok(Some(passed))
     }
 
-    fn checked(&self, live: i64) -> Result<u64, StoreError> {
-        u64::try_from(live)
-            .map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", &self.rest.start))
+    /// Whether a later put shows that its key was live at the read's revision. That saves a count the search.
+    fn was_live(&self, put: Option<Live>) -> bool {
+        put.zip(self.unseen).is_some_and(|(put, unseen)| put.create_revision < unseen.main)
     }
 
     /// Whether the read sees the change of an entry.
@@ -327,7 +336,8 @@ impl<'a> Walk<'a> {
         let Some(live) = self.view.live(Some(from), to, steps)? else { return Ok(None) };
 
         let later = self.since.weights.iter().filter(|(key, _)| self.rest.contains(key));
-        self.checked(later.fold(live, |live, (_, weight)| live - weight)).map(Some)
+        let live = u64::try_from(later.fold(live, |live, (_, weight)| live - weight));
+        live.map(Some).map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", &self.rest.start))
     }
 
     /// Moves over the subtrees that have no live key.
@@ -377,46 +387,80 @@ impl<'a> Walk<'a> {
         let tree = self.view.tree(TreeId::Index).0;
         let leaf_end = if descending { 0 } else { leaf.page().count() };
         let mut end = match self.rest.far() {
-            Some(far) => tree.lower_bound(leaf, before(&mut self.probe, far))?.0,
+            Some(far) => tree.version_bound(leaf, before(&mut self.probe, far))?,
             None => leaf_end,
         };
         (self.is_last_leaf, self.may_skip) = (end != leaf_end, true);
 
         if !self.is_last_leaf {
             let (key, _) = split(tree.key(leaf, leaf_end.saturating_sub(1))?)?;
-            match descending {
-                true => codec::index_key_after(&mut self.probe, &key),
-                false => codec::index_key(&mut self.probe, &key, Revision::default()),
-            }
-            (end, self.edge) = (tree.lower_bound(leaf, &self.probe)?.0, Some(key));
+            let near = if descending { after(&mut self.probe, &key) } else { before(&mut self.probe, &key) };
+            (end, self.edge) = (tree.version_bound(leaf, near)?, Some(key));
         }
         self.cells = if descending { end..at + 1 } else { *at..end };
         Ok(())
     }
 
-    /// Finds the next of `cells` that is the live version of its key.
+    /// Finds the next of `cells` that is the live version of its key. Adds its work to `entries`.
     #[inline]
-    fn next_cell(&mut self, steps: &mut usize) -> Result<Option<usize>, StoreError> {
+    fn next_cell(&mut self, entries: &mut usize) -> Result<Option<usize>, StoreError> {
         let Some((leaf, _)) = self.cursor.as_ref().and_then(|cursor| cursor.path().last()) else {
             return Ok(None);
         };
-        let page = leaf.page();
-        let (mut found, cells) = (None, self.cells.len());
-        while let Some(i) = if self.rest.descending { self.cells.next_back() } else { self.cells.next() } {
-            if matches!(inline_value(page, i).first(), Some(&(TOMBSTONE | TOMBSTONE_FIRST)))
-                || !self.sees(leaf, i)?
+        let (page, descending) = (leaf.page(), self.rest.descending);
+        while let Some(i) = if descending { self.cells.next_back() } else { self.cells.next() } {
+            if self.cells.len() + 1 < RUN_CELLS_MIN
+                || !is_run(page, if descending { i + 1 - RUN_CELLS_MIN } else { i })
             {
+                *entries += 1;
+                if is_put(page, i) && self.sees(leaf, i)? && !self.is_replaced(leaf, i)? {
+                    return Ok(Some(i));
+                }
                 continue;
             }
-            let is_replaced =
-                i + 1 < page.count() && follows_put(inline_value(page, i + 1)) && self.sees(leaf, i + 1)?;
-            if !is_replaced {
-                found = Some(i);
-                break;
+
+            *entries += ENTRIES_PER_STEP;
+            let tree = self.view.tree(TreeId::Index).0;
+            let (key, _) = split(tree.key(leaf, i)?)?;
+            // In a damaged leaf the search could lead backwards.
+            let run = if descending {
+                self.cells.end = tree.version_bound(leaf, before(&mut self.probe, &key))?.min(i);
+                self.cells.end..i + 1
+            } else {
+                self.cells.start = tree.version_bound(leaf, after(&mut self.probe, &key))?.max(i + 1);
+                i..self.cells.start
+            };
+            if let Some(i) = self.search_run(leaf, run)? {
+                return Ok(Some(i));
             }
         }
-        *steps = steps.saturating_sub((cells - self.cells.len()).div_ceil(ENTRIES_PER_STEP));
-        Ok(found)
+        Ok(None)
+    }
+
+    /// Whether the read sees a later version of a put.
+    #[inline]
+    fn is_replaced(&self, leaf: &NodeRef<'a>, i: usize) -> Result<bool, StoreError> {
+        let page = leaf.page();
+        Ok(i + 1 < page.count() && follows_put(inline_value(page, i + 1)) && self.sees(leaf, i + 1)?)
+    }
+
+    /// Finds the live one among versions of a key.
+    fn search_run(&self, leaf: &NodeRef<'a>, run: Range<usize>) -> Result<Option<usize>, StoreError> {
+        let (page, mut low, mut high) = (leaf.page(), run.start, run.end - 1);
+        if self.sees(leaf, high)? {
+            return Ok((is_put(page, high) && !self.is_replaced(leaf, high)?).then_some(high));
+        } else if !self.sees(leaf, low)? {
+            return Ok(None);
+        } else if self.is_counting && self.was_live(Live::parse(inline_value(page, high)).flatten()) {
+            return Ok(Some(high));
+        }
+
+        // The read sees `low`, but not `high`.
+        while low + 1 < high {
+            let middle = (low + high) / 2;
+            (low, high) = if self.sees(leaf, middle)? { (middle, high) } else { (low, middle) };
+        }
+        Ok(is_put(page, low).then_some(low))
     }
 
     /// Decodes a cell that [`Walk::next_cell`] has found.
@@ -434,27 +478,29 @@ impl<'a> Walk<'a> {
 
     /// Leaves the leaf. Returns its last key, if that is live.
     fn pass_edge(&mut self, key: Value<'a>, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
-        *steps = steps.saturating_sub(1);
+        *steps = steps.saturating_sub(EDGE_STEPS);
         self.rest.pass(&key)?;
-        self.cursor = None;
+        let mut cursor = self.cursor.take().expect("the edge was found in the cursor's leaf");
+        let (unseen, descending) = (self.view.end_of(self.revision), self.rest.descending);
 
-        // The way to the next key leads over the last version of this one, which most reads want.
+        // The way to the next key leads over the last version of this one, which is enough for most reads.
         let mut newest = None;
-        if !self.rest.descending {
-            let mut cursor =
-                self.view.seek_before(TreeId::Index, before(&mut self.probe, &self.rest.start))?;
-            if let Some((_, last)) = cursor.key().map(parse_index_key).transpose()?
-                && self.unseen.is_none_or(|unseen| last < unseen)
-            {
-                newest = Some((last, index_value(&cursor)?));
-            }
-            cursor.read_ahead();
-            cursor.next()?;
-            self.cursor = Some(cursor);
+        if !descending && (self.unseen.is_none() || self.is_counting) {
+            let (leaf, _) = cursor.path().last().expect("the cursor has not left its leaf");
+            let sees_first = self.sees(leaf, self.cells.end.min(leaf.page().count() - 1))?;
+            newest = version_before(&mut cursor, &key, after(&mut self.probe, &key))?
+                .filter(|(modified, put)| *modified < unseen || sees_first && self.was_live(*put));
         }
         if newest.is_none() {
-            newest = self.view.newest_at(&key, self.revision, &mut self.probe)?;
+            codec::index_key(&mut self.probe, &key, unseen);
+            newest = version_before(&mut cursor, &key, &self.probe)?;
+            let far = if descending { before(&mut self.probe, &key) } else { after(&mut self.probe, &key) };
+            cursor.move_before(far)?;
         }
+        if !descending {
+            cursor.next()?;
+        }
+        self.cursor = Some(cursor);
         Ok(newest.and_then(|(modified, live)| Some(KeyMeta::new(key, modified, live?))))
     }
 }

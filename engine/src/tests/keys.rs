@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::slice;
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, TempDir};
 
-use super::durable::checkpoint;
+use super::durable::{checkpoint, real_options};
 use super::model::{seed, sim_options};
 use crate::{KeyRange, Keys, Store, StoreError, View};
 
@@ -60,7 +60,8 @@ fn ranges_among_deleted_keys_equal_a_model() {
             let (puts, deletes) = match rng.below(12) {
                 0 => (Vec::from_iter(first..first + 300), first + rng.below(2)..first + 300),
                 1 => (vec![first; rng.below(150)], 0..0),
-                2..8 => (vec![first], 0..0),
+                2..4 => (Vec::from_iter((0..rng.below(60)).map(|i| 500 + i % 4)), 500 + rng.below(9)..504),
+                4..8 => (vec![first], 0..0),
                 _ => (vec![], victim..victim + 1),
             };
             let mut txn = store.txn();
@@ -122,6 +123,48 @@ fn the_head_of_a_queue_costs_a_few_pages_however_many_keys_are_deleted() {
         }
         checkpoint(&mut store);
     }
+}
+
+#[test]
+fn a_key_costs_a_few_steps_and_pages_however_many_versions_it_has() {
+    const KEYS: usize = 50;
+    for versions in [30, 400] {
+        let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+        for _ in 0..versions {
+            let mut txn = store.txn();
+            (0..KEYS).for_each(|n| txn.put(&key(n, 9), b"", 0).unwrap());
+        }
+        checkpoint(&mut store);
+
+        let (view, pages) = (store.view(), &store.state.source.pages_read);
+        for (age, descending) in [(0, false), (0, true), (versions / 2, false), (versions / 2, true)] {
+            let revision = view.revision() - age;
+            pages.store(0, Ordering::Relaxed);
+            let (mut found, mut steps) = (keys(view, ALL, revision, descending), 3 * KEYS);
+            let found = std::iter::from_fn(|| found.next_within(&mut steps).unwrap());
+            assert_eq!(Vec::from_iter(found.map(|meta| meta.modified.main)), [revision; KEYS]);
+            assert!(pages.load(Ordering::Relaxed) < 4 * KEYS as u64, "{pages:?} at age {age}");
+        }
+
+        pages.store(0, Ordering::Relaxed);
+        let count = keys(view, ALL, versions / 2, false).remaining_within(&mut (3 * KEYS));
+        assert_eq!(count.unwrap(), Some(KEYS as u64));
+        assert!(pages.load(Ordering::Relaxed) < 3 * KEYS as u64, "{pages:?}");
+    }
+}
+
+#[test]
+fn a_scan_caches_the_large_keys_that_it_passes() {
+    let dir = TempDir::new("large-keys");
+    let mut store = Store::open(real_options(&dir, true)).unwrap();
+    (0..100).for_each(|n| store.txn().put(&key(n, 2000), b"", 0).unwrap());
+    checkpoint(&mut store);
+    drop(store);
+
+    let store = Store::open(real_options(&dir, true)).unwrap();
+    let scan = || Vec::from_iter(keys(store.view().scanning(), ALL, 0, false).map(|meta| meta.unwrap().key));
+    let (first, second) = (scan(), scan());
+    assert_eq!(first.iter().zip(&second).filter(|(a, b)| a.as_ptr() == b.as_ptr()).count(), 100);
 }
 
 #[test]

@@ -63,16 +63,53 @@ impl<'a> Cursor<'a> {
     /// At the last entry with a key < `key`, or past the beginning.
     pub(crate) fn before(tree: Tree<'a>, root: &'a TreeRoot, key: &[u8]) -> Result<Cursor<'a>, StoreError> {
         let mut cursor = Cursor::descend(tree, root, key)?;
-        let Some((_, i)) = cursor.path.last_mut() else { return Ok(cursor) };
-        cursor.position = Position::At;
-        match *i {
-            0 => cursor.prev()?,
-            _ => {
-                *i -= 1;
-                cursor.load_key()?;
+        cursor.step_before_bound()?;
+        Ok(cursor)
+    }
+
+    /// Moves to the last entry with a key < `key`, or past the beginning. It climbs only as far as needed (a finger
+    /// search), so a near key costs less than a seek. An error leaves the cursor unusable.
+    pub(crate) fn move_before(&mut self, key: &[u8]) -> Result<(), StoreError> {
+        let Some(bottom) = self.path.len().checked_sub(1) else { return Ok(()) };
+        let (tree, mut top) = (self.tree, bottom);
+        while top > 0 && !self.encloses(&self.path[top].0, key)? {
+            top -= 1;
+        }
+
+        let mut has_turned = false;
+        for depth in top..bottom {
+            let (branch, old) = &self.path[depth];
+            let i = tree.covering(branch, key)?;
+            if i > *old {
+                tree.before_child(branch, i);
+            }
+            has_turned |= i != *old;
+            if has_turned {
+                let child = tree.child_within(branch, i, || Some(Bounds::of(&self.path[..depth])))?;
+                (self.path[depth].1, self.path[depth + 1]) = (i, (child, 0));
             }
         }
-        Ok(cursor)
+        self.path[bottom].1 = tree.version_bound(&self.path[bottom].0, key)?;
+        self.step_before_bound()
+    }
+
+    /// Whether a node has keys on both sides of `key`.
+    fn encloses(&self, node: &NodeRef<'a>, key: &[u8]) -> Result<bool, StoreError> {
+        let (first, last) = (node.page().first_keyed(), node.page().count() - 1);
+        Ok(first < last
+            && self.tree.compare(node, last, key)?.is_ge()
+            && self.tree.compare(node, first, key)?.is_lt())
+    }
+
+    /// Moves from the lower bound of a key in its leaf to the entry before.
+    fn step_before_bound(&mut self) -> Result<(), StoreError> {
+        let Some((_, i)) = self.path.last_mut() else { return Ok(()) };
+        self.position = Position::At;
+        if *i == 0 {
+            return self.prev();
+        }
+        *i -= 1;
+        self.load_key()
     }
 
     /// At the last entry of the tree.
@@ -136,13 +173,6 @@ impl<'a> Cursor<'a> {
         if self.position == Position::At { &self.path } else { &[] }
     }
 
-    /// Reads ahead as if the cursor had stepped into its leaf.
-    pub(crate) fn read_ahead(&self) {
-        if let [.., (branch, i), _] = self.path() {
-            self.tree.before_child(branch, *i);
-        }
-    }
-
     /// Key of the entry; None past an end.
     pub fn key(&self) -> Option<&[u8]> {
         let (leaf, i) = self.cell()?;
@@ -173,14 +203,6 @@ impl<'a> Cursor<'a> {
     #[allow(clippy::should_implement_trait)] // `Iterator` cannot lend from itself.
     pub fn next(&mut self) -> Result<(), StoreError> {
         self.step(Position::Before, Position::After)
-    }
-
-    /// Moves from an entry to the first one of the next leaf, or past the end. An error leaves it unusable.
-    pub(crate) fn next_leaf(&mut self) -> Result<(), StoreError> {
-        if let Some((leaf, i)) = self.path.last_mut() {
-            *i = leaf.page().count() - 1;
-        }
-        self.next()
     }
 
     /// Moves to the entry before, or past the beginning.

@@ -5,6 +5,7 @@
 
 use std::cmp::Ordering;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::node::{Node, NodeRef};
@@ -331,7 +332,30 @@ impl<'a> Tree<'a> {
     /// In a leaf: the first entry with a key >= `key`, and whether it is equal.
     #[inline]
     pub(crate) fn lower_bound(&self, node: &NodeRef<'a>, key: &[u8]) -> Result<(usize, bool), StoreError> {
-        let std::ops::Range { start: mut low, end: mut high } = node.page().narrow(key);
+        self.bisect(node, node.page().narrow(key), key)
+    }
+
+    /// Like [`Tree::lower_bound`], for a key that is likely to precede or follow all versions of a user key. Those
+    /// have equal heads, so it tries both ends first.
+    pub(crate) fn version_bound(&self, leaf: &NodeRef<'a>, key: &[u8]) -> Result<usize, StoreError> {
+        let cells = leaf.page().narrow(key);
+        if cells.is_empty() || self.compare(leaf, cells.end - 1, key)?.is_lt() {
+            Ok(cells.end)
+        } else if self.compare(leaf, cells.start, key)?.is_ge() {
+            Ok(cells.start)
+        } else {
+            Ok(self.bisect(leaf, cells.start + 1..cells.end - 1, key)?.0)
+        }
+    }
+
+    #[inline]
+    fn bisect(
+        &self,
+        node: &NodeRef<'a>,
+        cells: Range<usize>,
+        key: &[u8],
+    ) -> Result<(usize, bool), StoreError> {
+        let Range { start: mut low, end: mut high } = cells;
         while low < high {
             let middle = (low + high) / 2;
             match self.compare(node, middle, key)? {
@@ -347,7 +371,7 @@ impl<'a> Tree<'a> {
     #[inline]
     pub(crate) fn covering(&self, node: &NodeRef<'a>, key: &[u8]) -> Result<usize, StoreError> {
         // The first cell has no key: it covers everything before the second.
-        let std::ops::Range { start: mut low, end: mut high } = node.page().narrow(key);
+        let Range { start: mut low, end: mut high } = node.page().narrow(key);
         while low < high {
             let middle = (low + high) / 2;
             if self.compare(node, middle, key)?.is_le() {

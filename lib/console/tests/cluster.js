@@ -96,12 +96,17 @@ export class Cluster {
     }
     this.etcdctl("role", "grant-permission", READER.user, "--prefix", "read", "/registry/configmaps/");
     this.etcdctl("auth", "enable");
-    const login = () => this.call("auth/authenticate", { name: ROOT.user, password: ROOT.password });
-    this.token = (await eventually(login)).token;
+    await this.logIn();
 
     const load = ["kubernetes", "--keys=40", "--resources=pods,nodes", "--phases=load,update", "--seconds=600"];
     const client = [`--endpoints=${this.urls}`, `--user=${ROOT.user}:${ROOT.password}`, "--clients=4"];
     this.spawn("benchmark", [...load, ...client, "--rate=20", "--watchers=1"]);
+  }
+
+  async logIn() {
+    this.token = "";
+    const login = () => this.call("auth/authenticate", { name: ROOT.user, password: ROOT.password });
+    this.token = (await eventually(login)).token;
   }
 
   async fill() {
@@ -124,6 +129,7 @@ export class Cluster {
         await this.put(Array.from({ length: keys }, (_, at) => [key(at), "x".repeat(bytes)]));
       }
     }
+    await this.put([["compact_rev_key", "1"]]);
     await this.put([["/registry/secrets/default/db", object("Secret", { data: { password: "hunter2" } })]]);
     for (const replicas of ["1", "3"]) {
       const content = { metadata: { name: "web" }, data: { replicas, region: "eu-north" } };

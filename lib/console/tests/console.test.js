@@ -97,7 +97,7 @@ test("a user sees only what it may read", async () => {
   await shows(card("Usage"), /etcdctl du \/registry\/configmaps\/default\/ .* Keys 2 /);
   await click("Log out");
   await logIn(ROOT);
-  await shows(card("Children"), /benchmark|registry/);
+  await shows(card("Children"), /(benchmark|pods)\//);
 });
 
 test("the treemap has areas in proportion, and leads into a prefix", async () => {
@@ -113,7 +113,7 @@ test("the treemap has areas in proportion, and leads into a prefix", async () =>
 
 test("the tree loads a level in pages, and obeys the arrow keys", async () => {
   await page.goto(`${CONSOLE}#keys?key=/registry/events/default/1000`);
-  const leaves = () => page.$$eval(".node:not([aria-expanded])", (nodes) => nodes.length);
+  const leaves = () => page.$$eval(".tree .tree .node:not([aria-expanded])", (nodes) => nodes.length);
   await eventually(async () => assert.equal(await leaves(), 200));
   await click("Show more");
   await eventually(async () => assert.equal(await leaves(), 400));
@@ -132,6 +132,15 @@ test("a key has its decoded value, differences and live changes", async () => {
   await cluster.put([["/registry/configmaps/default/new", "12345"]]);
   await shows(card("Live changes"), /put new \d+ 5 B/);
   await screenshot("keys");
+});
+
+test("an open key follows its changes", async () => {
+  const key = "/registry/configmaps/default/new";
+  await page.goto(`${CONSOLE}#keys?key=${key}`);
+  await shows(card("Value"), /12345/);
+  await cluster.put([[key, "changed"]]);
+  await shows(card("Value"), /version 2 .*changed/);
+  await shows(card("History"), /-12345 \+changed/);
 });
 
 test("keys and values with markup stay text", async () => {
@@ -210,23 +219,42 @@ test("etcdctl console needs its token and no login, and forwards only reads", as
   await page.mouse.move(0, 0);
   await cluster.put([["/registry/configmaps/default/forwarded", "1"]]);
   await shows(card("Live changes"), /put forwarded/);
+
+  // A changed password ends all tokens of its user. Only a stream is opened afterwards.
+  await page.goto(CONSOLE);
+  await cluster.call("auth/user/changepw", { name: ROOT.user, password: ROOT.password });
+  await cluster.logIn();
+  cluster.etcdctl(login, "endpoint", "health");
+  const body = JSON.stringify({ create_request: { key: btoa("k") } });
+  const stream = (await fetch(new URL("../v3/watch", url), { method: "POST", body })).body?.getReader();
+  const { result } = JSON.parse(new TextDecoder().decode((await stream?.read())?.value));
+  await stream?.cancel();
+  assert.deepEqual([result.created, result.canceled], [true, undefined]);
+  await logIn(ROOT);
+  await shows("main", /Members/);
 });
 
 test("the cluster's page follows members that are killed", async () => {
   await page.goto(`${CONSOLE}#cluster`);
   await shows("main", /Tolerates 1 failure 3 of 3 voters .*Requests of m1 Reads/);
+  const row = String.raw`reachable [\d,]+ [\d.]+ .?B \d+ (s|min) Trilith \d\S+ commit [^;]+; formats: store \d.*`;
+  await shows(card("Members"), new RegExp(`m1.*${row}m2 .*${row}m3 .*${row}`));
+  await shows(card("Recent elections"), /:\d\d m[123] \d/);
   await screenshot("cluster");
   cluster.processes[2].kill("SIGKILL");
   await shows("main", /Tolerates 0 failures 2 of 3 voters .*m3 follower unreachable/);
+  await shows("aside", /warning Member m3 does not answer/);
   await click("Light");
   await screenshot("killed");
 
   cluster.processes[1].kill("SIGKILL");
   await shows("main", /Tolerates No quorum 1 of 3 voters/);
   await click("Space");
-  await shows("main", /No quorum This is the member's own state.*registry/);
+  await shows("main", /No quorum This is the member's own state.*(registry|benchmark)/);
+  await shows("aside", /critical No quorum: .* 1 of 3 voters are up/);
   await click("Cluster");
   await shows("main", /Members/);
+  await screenshot("no-quorum");
   cluster.processes[0].kill("SIGKILL");
   await shows("main", /The member does not answer.*Members/);
   await screenshot("unreachable");

@@ -1,9 +1,8 @@
 //! Lists and counts the live keys of a range at a revision, in either direction.
 //!
-//! A walk takes the index one leaf at a time. Within a leaf, an entry and its successor tell whether it is the live
-//! version of its key, and a long *run* of one key's versions is searched. Only the key at the far *edge* may go on in
-//! other leaves, so it is looked up, however many versions it has. After a leaf without a live key, the walk skips by
-//! the sums of subtrees.
+//! A walk takes the index one leaf at a time. It divides the leaf into *runs* of one key's versions, and searches each
+//! for the live one. Only the key at the far *edge* may go on in other leaves. It is then looked up, however many
+//! versions it has. After a leaf without a live key, the walk skips by the sums of subtrees.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
@@ -21,15 +20,17 @@ use crate::root::View;
 use crate::tree::cursor::Cursor;
 use crate::tree::node::NodeRef;
 use crate::tree::skip::Skip;
-use crate::tree::sums::{TOMBSTONE, TOMBSTONE_FIRST, follows_put, inline_value};
+use crate::tree::sums::{TOMBSTONE, TOMBSTONE_FIRST, follows_put, inline_value, weight};
 use crate::tree_id::TreeId;
 
-/// Passing this many entries costs as much as returning a key, which is one step.
-const ENTRIES_PER_STEP: usize = 4;
+/// Passing this many runs costs as much as returning a key, which is one step.
+const RUNS_PER_STEP: usize = 2;
 /// The steps for the lookup of an edge.
 const EDGE_STEPS: usize = 2;
-/// From this many versions on, searching them costs less than passing each.
-const RUN_CELLS_MIN: usize = 6;
+/// A count adds up the weights of shorter runs, which costs less than searching them.
+const SEARCHED_RUN_MIN: usize = 10;
+/// Adding up this many weights is one step.
+const WEIGHTS_PER_STEP: usize = 4;
 
 impl<'a> View<'a> {
     /// The live keys of the range at `revision`, in key order. 0 or less means the current revision; inside a
@@ -206,15 +207,22 @@ fn is_put(page: PageView<'_>, i: usize) -> bool {
     !matches!(inline_value(page, i).first(), Some(&(TOMBSTONE | TOMBSTONE_FIRST)))
 }
 
-/// Whether [`RUN_CELLS_MIN`] cells from `first` on are versions of one key. Reads no large key.
+/// The run at one end of some cells: all versions of a key or, if the heads cannot tell, those of one generation.
 #[inline]
-fn is_run(page: PageView<'_>, first: usize) -> bool {
-    let last = first + RUN_CELLS_MIN - 1;
-    page.head(first) == page.head(last)
-        && match page.key(first).1 || page.key(last).1 {
-            true => (first + 1..=last).all(|i| follows_put(inline_value(page, i))),
-            false => page.stem(first) == page.stem(last),
-        }
+fn run_of(page: PageView<'_>, cells: Range<usize>, at_end: bool) -> Range<usize> {
+    let mut starts = (cells.start + 1..cells.end).filter(|i| !follows_put(inline_value(page, *i)));
+    page.equal_stems(cells.clone(), at_end).unwrap_or_else(|| match at_end {
+        true => starts.next_back().unwrap_or(cells.start)..cells.end,
+        false => cells.start..starts.next().unwrap_or(cells.end),
+    })
+}
+
+/// Whether the parent of a cursor's leaf shows that no key goes on in the next leaf of a walk.
+fn ends_between_keys(cursor: &Cursor<'_>, descending: bool) -> bool {
+    let [.., (branch, child), _] = cursor.path() else { return false };
+    let (page, i) = (branch.page(), child + usize::from(!descending));
+    // A separator without a revision lies between two user keys.
+    i < page.count() && matches!(page.key(i), (key, false) if key.ends_with(&[0; codec::INDEX_SUFFIX]))
 }
 
 #[derive(Debug)]
@@ -254,9 +262,9 @@ impl<'a> Walk<'a> {
 
     fn next(&mut self, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
         while *steps > 0 {
-            let mut entries = 0;
-            let cell = self.next_cell(&mut entries)?;
-            *steps = steps.saturating_sub(entries.div_ceil(ENTRIES_PER_STEP));
+            let mut runs = 0;
+            let cell = self.next_cell(&mut runs)?;
+            *steps = steps.saturating_sub(runs.div_ceil(RUNS_PER_STEP));
 
             let found = if let Some(i) = cell {
                 Some(self.pass_cell(i)?)
@@ -293,11 +301,7 @@ impl<'a> Walk<'a> {
                 self.enter_leaf()?;
             }
 
-            let mut entries = 0;
-            while self.next_cell(&mut entries)?.is_some() {
-                passed += 1;
-            }
-            *steps = steps.saturating_sub(entries.div_ceil(ENTRIES_PER_STEP));
+            passed += self.count_cells(steps)?;
             if let Some(key) = self.edge.take() {
                 passed += u64::from(self.pass_edge(key, steps)?.is_some());
             }
@@ -306,6 +310,37 @@ impl<'a> Walk<'a> {
             }
         }
         Ok(Some(passed))
+    }
+
+    /// Passes all `cells`, and counts their live keys.
+    fn count_cells(&mut self, steps: &mut usize) -> Result<u64, StoreError> {
+        let Some((leaf, _)) = self.cursor.as_ref().and_then(|cursor| cursor.path().last()) else {
+            return Ok(0);
+        };
+        let (page, mut cells, mut live) = (leaf.page(), self.cells.clone(), 0);
+        while cells.len() >= SEARCHED_RUN_MIN
+            && let Some(run) =
+                page.equal_stems(cells.clone(), false).filter(|run| run.len() >= SEARCHED_RUN_MIN)
+        {
+            (cells.start, *steps) = (run.end, steps.saturating_sub(1));
+            live += i64::from(self.search_run(leaf, run)?.is_some());
+        }
+
+        *steps = steps.saturating_sub(cells.len().div_ceil(WEIGHTS_PER_STEP));
+        for i in cells {
+            let weight = weight(inline_value(page, i));
+            if weight != 0 && self.sees(leaf, i)? {
+                live += weight;
+            }
+        }
+        let far = if self.rest.descending { self.cells.start } else { self.cells.end };
+        self.cells = far..far;
+        self.checked(live)
+    }
+
+    fn checked(&self, live: i64) -> Result<u64, StoreError> {
+        u64::try_from(live)
+            .map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", &self.rest.start))
     }
 
     /// Whether a later put shows that its key was live at the read's revision. That saves a count the search.
@@ -336,8 +371,7 @@ impl<'a> Walk<'a> {
         let Some(live) = self.view.live(Some(from), to, steps)? else { return Ok(None) };
 
         let later = self.since.weights.iter().filter(|(key, _)| self.rest.contains(key));
-        let live = u64::try_from(later.fold(live, |live, (_, weight)| live - weight));
-        live.map(Some).map_err(|_| inconsistent(TreeId::Index, "wrong count of live keys", &self.rest.start))
+        self.checked(later.fold(live, |live, (_, weight)| live - weight)).map(Some)
     }
 
     /// Moves over the subtrees that have no live key.
@@ -385,51 +419,40 @@ impl<'a> Walk<'a> {
         };
 
         let tree = self.view.tree(TreeId::Index).0;
-        let leaf_end = if descending { 0 } else { leaf.page().count() };
-        let mut end = match self.rest.far() {
-            Some(far) => tree.version_bound(leaf, before(&mut self.probe, far))?,
-            None => leaf_end,
-        };
-        (self.is_last_leaf, self.may_skip) = (end != leaf_end, true);
+        let (page, far) = (leaf.page(), self.rest.far().map(|far| before(&mut self.probe, far)));
+        let last = if descending { 0 } else { page.count() - 1 };
+        self.may_skip = true;
 
-        if !self.is_last_leaf {
-            let (key, _) = split(tree.key(leaf, leaf_end.saturating_sub(1))?)?;
-            let near = if descending { after(&mut self.probe, &key) } else { before(&mut self.probe, &key) };
-            (end, self.edge) = (tree.version_bound(leaf, near)?, Some(key));
-        }
+        let end = if let Some(far) = far
+            && tree.compare(leaf, last, far)?.is_lt() == descending
+        {
+            self.is_last_leaf = true;
+            tree.version_bound(leaf, far)?
+        } else {
+            let key = self.edge.insert(split(tree.key(leaf, last)?)?.0);
+            match (page.equal_stems(0..page.count(), !descending), descending) {
+                (Some(run), true) => run.end,
+                (Some(run), false) => run.start,
+                // In a damaged leaf the search could miss the key.
+                (None, true) => tree.version_bound(leaf, after(&mut self.probe, key))?.max(1),
+                (None, false) => tree.version_bound(leaf, before(&mut self.probe, key))?.min(last),
+            }
+        };
         self.cells = if descending { end..at + 1 } else { *at..end };
         Ok(())
     }
 
-    /// Finds the next of `cells` that is the live version of its key. Adds its work to `entries`.
+    /// Finds the next of `cells` that is the live version of its key. Counts the `runs` that it passes.
     #[inline]
-    fn next_cell(&mut self, entries: &mut usize) -> Result<Option<usize>, StoreError> {
+    fn next_cell(&mut self, runs: &mut usize) -> Result<Option<usize>, StoreError> {
         let Some((leaf, _)) = self.cursor.as_ref().and_then(|cursor| cursor.path().last()) else {
             return Ok(None);
         };
-        let (page, descending) = (leaf.page(), self.rest.descending);
-        while let Some(i) = if descending { self.cells.next_back() } else { self.cells.next() } {
-            if self.cells.len() + 1 < RUN_CELLS_MIN
-                || !is_run(page, if descending { i + 1 - RUN_CELLS_MIN } else { i })
-            {
-                *entries += 1;
-                if is_put(page, i) && self.sees(leaf, i)? && !self.is_replaced(leaf, i)? {
-                    return Ok(Some(i));
-                }
-                continue;
-            }
-
-            *entries += ENTRIES_PER_STEP;
-            let tree = self.view.tree(TreeId::Index).0;
-            let (key, _) = split(tree.key(leaf, i)?)?;
-            // In a damaged leaf the search could lead backwards.
-            let run = if descending {
-                self.cells.end = tree.version_bound(leaf, before(&mut self.probe, &key))?.min(i);
-                self.cells.end..i + 1
-            } else {
-                self.cells.start = tree.version_bound(leaf, after(&mut self.probe, &key))?.max(i + 1);
-                i..self.cells.start
-            };
+        while !self.cells.is_empty() {
+            *runs += 1;
+            let run = run_of(leaf.page(), self.cells.clone(), self.rest.descending);
+            self.cells =
+                if self.rest.descending { self.cells.start..run.start } else { run.end..self.cells.end };
             if let Some(i) = self.search_run(leaf, run)? {
                 return Ok(Some(i));
             }
@@ -437,19 +460,13 @@ impl<'a> Walk<'a> {
         Ok(None)
     }
 
-    /// Whether the read sees a later version of a put.
+    /// Finds the live version in a run, which must not be empty.
     #[inline]
-    fn is_replaced(&self, leaf: &NodeRef<'a>, i: usize) -> Result<bool, StoreError> {
-        let page = leaf.page();
-        Ok(i + 1 < page.count() && follows_put(inline_value(page, i + 1)) && self.sees(leaf, i + 1)?)
-    }
-
-    /// Finds the live one among versions of a key.
     fn search_run(&self, leaf: &NodeRef<'a>, run: Range<usize>) -> Result<Option<usize>, StoreError> {
         let (page, mut low, mut high) = (leaf.page(), run.start, run.end - 1);
         if self.sees(leaf, high)? {
-            return Ok((is_put(page, high) && !self.is_replaced(leaf, high)?).then_some(high));
-        } else if !self.sees(leaf, low)? {
+            return Ok(is_put(page, high).then_some(high));
+        } else if low == high || !self.sees(leaf, low)? {
             return Ok(None);
         } else if self.is_counting && self.was_live(Live::parse(inline_value(page, high)).flatten()) {
             return Ok(Some(high));
@@ -468,9 +485,14 @@ impl<'a> Walk<'a> {
     fn pass_cell(&mut self, i: usize) -> Result<KeyMeta<'a>, StoreError> {
         let cell = self.cursor.as_ref().and_then(|cursor| cursor.path().last());
         let (leaf, _) = cell.expect("the cell was found in the cursor's leaf");
-        let (key, modified) = split(self.view.tree(TreeId::Index).0.key(leaf, i)?)?;
-        self.rest.pass(&key)?;
+        let meta = self.decode(leaf, i)?;
+        self.rest.pass(&meta.key)?;
+        Ok(meta)
+    }
 
+    #[inline]
+    fn decode(&self, leaf: &NodeRef<'a>, i: usize) -> Result<KeyMeta<'a>, StoreError> {
+        let (key, modified) = split(self.view.tree(TreeId::Index).0.key(leaf, i)?)?;
         let live = Live::parse(inline_value(leaf.page(), i)).flatten();
         let live = live.ok_or_else(|| inconsistent(TreeId::Index, "malformed value", &key))?;
         Ok(KeyMeta::new(key, modified, live))
@@ -482,12 +504,19 @@ impl<'a> Walk<'a> {
         self.rest.pass(&key)?;
         let mut cursor = self.cursor.take().expect("the edge was found in the cursor's leaf");
         let (unseen, descending) = (self.view.end_of(self.revision), self.rest.descending);
+        let (leaf, _) = cursor.path().last().expect("the cursor has not left its leaf");
+        let run = if descending { 0..self.cells.start } else { self.cells.end..leaf.page().count() };
+
+        if ends_between_keys(&cursor, descending) {
+            let found = self.search_run(leaf, run)?.map(|i| self.decode(leaf, i)).transpose()?;
+            self.cursor.insert(cursor).leave_leaf(descending)?;
+            return Ok(found);
+        }
 
         // The way to the next key leads over the last version of this one, which is enough for most reads.
         let mut newest = None;
         if !descending && (self.unseen.is_none() || self.is_counting) {
-            let (leaf, _) = cursor.path().last().expect("the cursor has not left its leaf");
-            let sees_first = self.sees(leaf, self.cells.end.min(leaf.page().count() - 1))?;
+            let sees_first = self.sees(leaf, run.start)?;
             newest = version_before(&mut cursor, &key, after(&mut self.probe, &key))?
                 .filter(|(modified, put)| *modified < unseen || sees_first && self.was_live(*put));
         }

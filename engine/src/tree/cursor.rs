@@ -205,6 +205,14 @@ impl<'a> Cursor<'a> {
         self.step(Position::Before, Position::After)
     }
 
+    /// Moves from an entry to the nearest one of a neighbouring leaf, or past an end. An error leaves it unusable.
+    pub(crate) fn leave_leaf(&mut self, descending: bool) -> Result<(), StoreError> {
+        if let Some((leaf, i)) = self.path.last_mut() {
+            *i = if descending { 0 } else { leaf.page().count() - 1 };
+        }
+        if descending { self.prev() } else { self.next() }
+    }
+
     /// Moves to the entry before, or past the beginning.
     pub fn prev(&mut self) -> Result<(), StoreError> {
         self.step(Position::After, Position::Before)

@@ -35,6 +35,8 @@ struct Follower {
     takes_notices: bool,
     /// The highest index that was announced to it. It may have committed up to there.
     announced: u64,
+    /// The commit index in raft's last append for it.
+    commit: u64,
     /// The newest read whose heartbeat it has echoed, by sequence number, and its durable index at that time.
     report: (u64, u64),
 }
@@ -113,7 +115,7 @@ impl FastQuorum {
     }
 
     /// Adds the fast quorum's fields to raft's pending messages, and removes those that a notice has replaced.
-    pub(super) fn amend_messages(&self, raft: &mut Raft<LogStorage>) {
+    pub(super) fn amend_messages(&mut self, raft: &mut Raft<LogStorage>) {
         if self.is_disabled {
             return;
         }
@@ -137,12 +139,16 @@ impl FastQuorum {
 
     /// Whether an append carries only a commit index that its receiver has found by itself. If the notice was lost,
     /// the next heartbeat has that index.
-    fn is_redundant(&self, raft: &Raft<LogStorage>, append: &Message) -> bool {
-        let has_notice = |follower: &Follower| follower.takes_notices && append.commit <= follower.announced;
-        append.entries.is_empty()
-            && append.term == self.term
-            && self.followers.get(&append.to).is_some_and(has_notice)
-            && raft.prs().get(append.to).is_some_and(|progress| progress.matched >= append.index)
+    fn is_redundant(&mut self, raft: &Raft<LogStorage>, append: &Message) -> bool {
+        let follower = self.followers.get_mut(&append.to).filter(|_| append.term == self.term);
+        let Some((follower, progress)) = follower.zip(raft.prs().get(append.to)) else { return false };
+
+        // An empty append that repeats a commit index probes for lost messages, and must be sent.
+        let has_new_commit = std::mem::replace(&mut follower.commit, append.commit) < append.commit;
+        has_new_commit
+            && append.entries.is_empty()
+            && follower.takes_notices
+            && append.commit <= follower.announced.min(progress.matched)
     }
 }
 

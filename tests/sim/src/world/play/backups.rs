@@ -27,6 +27,8 @@ impl World {
     pub(super) fn begin_backup(&mut self, number: u64, after: Duration) {
         let Some(member) = self.members.get(&number) else { return };
         let Some(process) = &member.process else { return };
+        // The job of a long entry may have published a revision, and a paused member takes no step that shows it.
+        self.checker.observe(self.now, number, &process.core, &process.handle, member.damaged);
         let backup = Backup { member: number, start: member.starts, root: process.handle.root() };
         self.schedule(self.now + after, Event::Play(PlayEvent::RestoreBackup(Box::new(backup))));
     }

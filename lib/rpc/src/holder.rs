@@ -47,8 +47,7 @@ impl Holder {
     /// Charges bytes that the caller is about to allocate. Waits for its turn while the budget is full. The caller
     /// must keep polling the future or drop it.
     pub async fn reserve(&self, bytes: usize) -> Reservation {
-        // More might never become free, and would block the queue.
-        let mut memory = self.budget.reserve(bytes.min(self.budget.limit() / 8)).await;
+        let mut memory = self.budget.reserve(bytes.min(self.budget.turn_bytes_max())).await;
         memory.resize(bytes);
         memory.held_by(&self.held)
     }

@@ -13,6 +13,7 @@ pub mod allowance;
 pub mod blocking;
 pub mod credentials;
 pub mod fields;
+mod gate;
 pub mod holder;
 pub mod pool;
 pub mod response;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use crate::gate::Gate;
 use crate::scope;
 use crate::turns::{Ticket, Turns};
 
@@ -87,6 +88,7 @@ pub struct Pool {
     /// A waiter sets this before it reads `used`, and a release reads it after it has lowered `used`.
     may_have_waiters: AtomicBool,
     state: Mutex<State>,
+    uploads: Gate,
 }
 
 #[derive(Debug)]
@@ -102,7 +104,8 @@ impl Pool {
     /// Creates a pool of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Pool> {
         let state = Mutex::new(State { stalled: 0, stalls: 0, waiting: Turns::new() });
-        Arc::new(Pool { limit: limit.into(), used: 0.into(), may_have_waiters: false.into(), state })
+        let (used, may_have_waiters, uploads) = Default::default();
+        Arc::new(Pool { limit: limit.into(), used, may_have_waiters, state, uploads })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -163,6 +166,23 @@ impl Pool {
         Reserve { pool: self.clone(), bytes, ticket: None }
     }
 
+    /// Like [`Pool::reserve`], for the rest of uploads, whose size is asked for when it is their turn. None if it is
+    /// far beyond the free memory.
+    pub async fn reserve_uploads(self: &Arc<Pool>, bytes: impl FnOnce() -> usize) -> Option<Reservation> {
+        let _permit = self.uploads.enter().await;
+        let bytes = bytes();
+        let mut memory = self.reserve(bytes.min(self.turn_bytes_max())).await;
+        (bytes / 2 <= self.headroom().saturating_add(memory.bytes())).then(|| {
+            memory.resize(bytes);
+            memory
+        })
+    }
+
+    /// The most that a waiter should wait for. More might never become free, and would block the queue.
+    pub fn turn_bytes_max(&self) -> usize {
+        self.limit() / 8
+    }
+
     /// Accounts for memory that is already allocated. This may overdraw the pool.
     pub fn charge(self: &Arc<Pool>, bytes: usize) -> Reservation {
         self.used.fetch_add(bytes, SeqCst);
@@ -206,6 +226,13 @@ impl Stall<'_> {
     pub fn must_end(&self, held: usize) -> bool {
         let State { stalled, stalls, .. } = *self.pool.lock();
         self.pool.is_short() && stalled > self.pool.limit() / 4 && held >= stalled / stalls
+    }
+
+    /// Whether a transfer that waits for memory must give up its own: so much is stalled that the rest of the pool
+    /// cannot complete them, and this one has at least the average.
+    pub fn is_deadlocked(&self) -> bool {
+        let State { stalled, stalls, .. } = *self.pool.lock();
+        stalled > self.pool.limit() / 4 * 3 && self.bytes >= stalled / stalls
     }
 }
 

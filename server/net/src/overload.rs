@@ -2,14 +2,20 @@
 //!
 //! None of these timeouts ends a call unless the budget is short.
 
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_rpc::holder::Holder;
+use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::status::{self, Status};
 
 /// A call that has waited this long for memory is refused.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The same for an upload, which may queue behind many times the budget.
+pub(crate) const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A share changes with each charge of any holder, so a holder that waits for its share polls.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -17,6 +23,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// instead of time keeps a server that is itself too busy to send from counting its clients as stalled.
 const STALL_CHECKS: u32 = 6;
 const PROGRESS_BYTES_MIN: usize = 48 << 10;
+/// A grant expires unless its upload uses another of this many parts in each interval.
+const GRANT_PARTS: usize = 8;
+const GRANT_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Waits for memory on behalf of a call that has had no effect yet. Fails if waiting does not help.
 pub async fn wait<F: Future>(memory: F) -> Result<F::Output, Status> {
@@ -27,6 +36,75 @@ pub async fn wait<F: Future>(memory: F) -> Result<F::Output, Status> {
 pub async fn until(is_ready: impl Fn() -> bool) {
     while !is_ready() {
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether an upload needs a [`Grant`] to grow. Uploads that all grew side by side could fill the budget before any
+/// has ended, so they get only its first third in that way. A grant takes no time while the budget has room.
+pub(crate) fn needs_grant(budget: &Pool) -> bool {
+    budget.used() > budget.limit() / 3
+}
+
+/// Like [`wait`], for uploads. What they hold counts as stalled, or a few clients that have stopped could block many
+/// uploads without ever holding enough to be evicted.
+pub(crate) async fn wait_holding(
+    budget: &Pool,
+    held_bytes: impl Fn() -> usize,
+    memory: impl Future<Output = Option<Reservation>>,
+) -> Result<Reservation, Status> {
+    let mut memory = pin!(timeout(UPLOAD_WAIT_MAX, memory));
+    loop {
+        let stall = budget.stall(held_bytes());
+        match timeout(POLL_INTERVAL, &mut memory).await {
+            Ok(memory) => return memory.ok().flatten().ok_or(status::TOO_MANY_REQUESTS),
+            Err(_) if stall.is_deadlocked() => return Err(status::TOO_MANY_REQUESTS),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Memory that is kept free for the rest of an upload. It expires, so a slow client holds only what it has sent.
+#[derive(Debug, Default)]
+pub(crate) struct Grant {
+    memory: Weak<Mutex<Reservation>>,
+    /// Owns the memory. It is a task, because a handler may stop polling its upload.
+    _expiry: Option<JoinSet<()>>,
+}
+
+impl Grant {
+    pub(crate) fn new(memory: Reservation) -> Grant {
+        let (mut bytes, part) = (memory.bytes(), memory.bytes() / GRANT_PARTS);
+        let (owner, mut expiry) = (Arc::new(Mutex::new(memory)), JoinSet::new());
+        let memory = Arc::downgrade(&owner);
+        expiry.spawn(async move {
+            loop {
+                sleep(GRANT_INTERVAL).await;
+                let left = owner.lock().unwrap_or_else(PoisonError::into_inner).bytes();
+                if std::mem::replace(&mut bytes, left) - left <= part {
+                    return;
+                }
+            }
+        });
+        Grant { memory, _expiry: Some(expiry) }
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        self.memory.strong_count() > 0
+    }
+
+    /// Returns the memory beyond the `bytes` that the upload still needs.
+    pub(crate) fn shrink_to(&self, bytes: usize) {
+        if let Some(memory) = self.memory.upgrade() {
+            let memory = &mut *memory.lock().unwrap_or_else(PoisonError::into_inner);
+            memory.resize(memory.bytes().min(bytes));
+        }
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        // The aborted task ends only later.
+        self.shrink_to(0);
     }
 }
 

@@ -72,9 +72,13 @@ impl Frames {
         self.partial.len()
     }
 
-    /// Allocates all of the incomplete message.
-    pub(crate) fn reserve_rest(&mut self) {
-        self.partial.reserve_exact(self.buffer_bytes() + self.missing_bytes() - self.partial.len());
+    /// Makes room for further `bytes` of the incomplete message. The buffer doubles, up to the end of the message.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        let (arrived, buffer) = (self.arrived_bytes(), self.buffer_bytes());
+        if arrived + bytes > buffer {
+            let grown = (arrived + bytes).max(2 * buffer).min(buffer + self.missing_bytes());
+            self.partial.reserve_exact(grown - arrived);
+        }
     }
 
     /// The next whole message, or `None` when more chunks are needed.
@@ -101,10 +105,7 @@ impl Frames {
             return Ok(None);
         }
         let len = self.check_header(&self.partial[..HEADER_BYTES])?;
-        if 2 * (self.partial.len() + self.chunk.len()) >= len {
-            // Further doubling would overshoot the end of the message.
-            self.reserve_rest();
-        }
+        self.reserve(self.chunk.len());
         self.fill_to(HEADER_BYTES + len);
         if self.partial.len() < HEADER_BYTES + len {
             return Ok(None);

@@ -104,6 +104,27 @@ async fn a_stalled_request_gives_way_although_the_waiting_ones_hold_most_of_the_
     assert_eq!(ended, Ok(Err(status::TOO_MANY_REQUESTS)));
 }
 
+#[tokio::test]
+async fn a_new_request_does_not_wait_for_all_stalled_ones() {
+    let pool = Pool::new(4 * JSON_BYTES_MAX);
+    let (readers, newcomer) = ([(); 300].map(|()| reader(&pool)), reader(&pool));
+    let mut bodies: Vec<_> = readers.iter().map(|_| put(100_000, false)).collect();
+    let mut uploads = futures_util::stream::FuturesUnordered::new();
+    for (reader, (body, _)) in readers.iter().zip(&mut bodies) {
+        let mut upload = Box::pin(tokio::task::unconstrained(reader.single(body)));
+        assert!(upload.as_mut().now_or_never().is_none());
+        uploads.push(upload);
+    }
+
+    let mut body = put(100_000, true).0;
+    tokio::select! {
+        biased;
+        read = newcomer.single(&mut body) => assert_eq!(read.map(drop), Ok(())),
+        _ = futures_util::StreamExt::count(&mut uploads) => panic!("all stalled requests went first"),
+    }
+    assert!(uploads.len() > 200, "{}", uploads.len());
+}
+
 #[test]
 fn lasting_reservations_never_make_memory_short() {
     let pool = Pool::new(100);

@@ -5,13 +5,14 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use tokio::time::timeout;
 use trilith_rpc::holder::{FREE_BYTES, Holder};
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status, TOO_MANY_REQUESTS};
 
 use super::request_body::{DRAIN_TIMEOUT, RequestBody};
-use crate::overload::{self, Progress};
+use crate::overload::{self, Grant, Progress};
 
 /// The received part of a body, or of one value of a stream.
 pub(crate) struct Upload<'a> {
@@ -19,6 +20,7 @@ pub(crate) struct Upload<'a> {
     holder: &'a Holder,
     /// Covers the buffer once it exceeds [`FREE_BYTES`].
     memory: Reservation,
+    grant: Grant,
     received_bytes: Rc<Cell<usize>>,
     /// Only a charged buffer has one, so that an idle stream needs no timer.
     eviction: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
@@ -26,8 +28,8 @@ pub(crate) struct Upload<'a> {
 
 impl<'a> Upload<'a> {
     pub(crate) fn new(holder: &'a Holder) -> Upload<'a> {
-        let (buffer, received_bytes, eviction) = Default::default();
-        Upload { buffer, holder, memory: holder.charge(0), received_bytes, eviction }
+        let (buffer, grant, received_bytes, eviction) = Default::default();
+        Upload { buffer, holder, memory: holder.charge(0), grant, received_bytes, eviction }
     }
 
     /// Returns the body, or one message of a WebSocket, with its charge.
@@ -73,18 +75,23 @@ impl<'a> Upload<'a> {
         let (holder, held, len) = (self.holder, self.memory.bytes(), self.buffer.len() + chunk.len());
         if len > held.max(FREE_BYTES) {
             let expected = announced.unwrap_or(2 * len).max(len);
-            let may_grow = || holder.may_receive(held, expected - held);
-            // Waiting would not help: the client may fill the stream's window, which h2 buffers.
-            if matches!(body, RequestBody::Http2(..)) && !may_grow() {
-                return Err(TOO_MANY_REQUESTS);
+            // Without a length, a grant covers only one step.
+            if overload::needs_grant(holder.budget()) && !(announced.is_some() && self.grant.is_valid()) {
+                self.eviction = None;
+                let memory = Box::pin(overload::wait_holding(holder.budget(), || held, async {
+                    overload::until(|| holder.may_receive(held, 0)).await;
+                    holder.budget().reserve_uploads(|| expected - held).await
+                }));
+                self.grant = Grant::new(match body {
+                    // Waiting would not help: the client may fill the stream's window, which h2 buffers.
+                    RequestBody::Http2(..) => memory.now_or_never().ok_or(TOO_MANY_REQUESTS)??,
+                    _ => memory.await?,
+                });
             }
-            // A waiting upload is not evicted. But its memory counts as stalled, or a few clients that have stopped
-            // could block many uploads without ever holding enough to be evicted.
-            let _stall = self.eviction.take().map(|_| holder.budget().stall(held));
-            Box::pin(overload::wait(overload::until(may_grow))).await?;
 
             let (held_bytes, received) = (expected.min(2 * len), Rc::clone(&self.received_bytes));
             self.memory.resize(held_bytes);
+            self.grant.shrink_to(expected - held_bytes);
             let previous = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(held_bytes));
             self.buffer.extend_from_slice(&previous);
             let progress = move || Progress { moved_bytes: received.get(), held_bytes };

@@ -2,7 +2,7 @@
 //!
 //! A call exists before the server can decide on it, so it is charged and never waits. A connection that holds more
 //! than its share of a short budget is not read until its calls have ended. That cannot help if those calls need more
-//! input from the client. New calls and uploads are then refused.
+//! input from the client. New calls are then refused. Large requests wait by themselves (`uploads.rs`).
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -17,6 +17,7 @@ use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::scope::Scope;
 
+use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use crate::overload;
 
 /// The memory of a call beside its messages: its task, its stream in h2, and its proposal or read request.
@@ -34,11 +35,8 @@ const SAMPLE_BYTES: usize = 32 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Input {
     Call,
-    /// The rest of a large message: see [`Holder::may_receive`].
-    Upload {
-        received: usize,
-        missing: usize,
-    },
+    /// The rest of a large message.
+    Upload,
 }
 
 /// Whether the server takes input from a connection that is over its share.
@@ -55,8 +53,9 @@ pub(super) enum Intake {
 pub(super) struct Account {
     /// Names the connection in queues.
     pub(super) id: u64,
-    /// Calls and their requests, which stop growing when the socket is not read.
+    /// Calls and their small requests, which stop growing when the socket is not read.
     pub(super) calls: Holder,
+    pub(super) uploads: Rc<Uploads>,
     /// Unsent responses, which stop growing when no handler runs. If both were one holder, the calls that wait for
     /// its share could be what exceeds it.
     pub(super) responses: Holder,
@@ -64,6 +63,8 @@ pub(super) struct Account {
     pub(super) is_local: Cell<bool>,
     pub(super) intake: Cell<Intake>,
     pub(super) last_input: Cell<Input>,
+    /// The total of the requests that have arrived.
+    pub(super) input_bytes: Cell<usize>,
     /// A long read is charged for its response in advance. Those beyond the connection's threads queue here first.
     pub(super) long_reads: Semaphore,
     /// The total of the small responses that have been written.
@@ -73,7 +74,13 @@ pub(super) struct Account {
     /// Each large response in progress has a clone. It ends only if the client's window updates are read.
     pub(super) downloads: Rc<()>,
     /// Each urgent call beyond the connection's share has a clone.
+    exempt_calls: Rc<()>,
+    /// Each urgent call has a clone.
     urgent_calls: Rc<()>,
+    /// Each call that has received a small request has a clone.
+    small_calls: Rc<()>,
+    /// Each other call has a clone: it has an upload, or no request yet.
+    upload_calls: Rc<()>,
     unsampled_bytes: Cell<usize>,
     /// The handlers that wait until the client has read its responses.
     queue: Mutex<()>,
@@ -84,23 +91,31 @@ pub(super) struct Account {
 pub(super) struct Admission {
     _memory: Reservation,
     _exemption: Option<Rc<()>>,
+    _urgency: Option<Rc<()>>,
+    _kind: Rc<()>,
 }
 
 impl Account {
     pub(super) fn new(budget: &Arc<Pool>) -> Rc<Account> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         Rc::new(Account {
-            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            id,
+            uploads: Uploads::new(id, budget),
             calls: Holder::new(budget),
             responses: Holder::new(budget),
             is_local: Cell::new(false),
             intake: Cell::new(Intake::Open),
             last_input: Cell::new(Input::Call),
+            input_bytes: Cell::new(0),
             long_reads: Semaphore::new(CONNECTION_THREADS_MAX),
             sent_bytes: Cell::new(0),
             evicted: Notify::new(),
             downloads: Rc::default(),
+            exempt_calls: Rc::default(),
             urgent_calls: Rc::default(),
+            small_calls: Rc::default(),
+            upload_calls: Rc::default(),
             unsampled_bytes: Cell::new(0),
             queue: Mutex::default(),
         })
@@ -108,16 +123,34 @@ impl Account {
 
     pub(super) fn has_room(&self, input: Input) -> bool {
         match input {
-            Input::Call => !self.calls.is_over(),
-            Input::Upload { received, missing } => {
-                self.is_local.get() || self.calls.may_receive(received, missing)
+            // A pause does not end calls that need more input, so those get a larger share.
+            Input::Call => {
+                !self.calls.is_over()
+                    || (self.mostly_uploads()
+                        && (self.calls.may_keep(0) || self.calls.held() < self.uploads.incomplete.held()))
             }
+            Input::Upload => !self.uploads.are_blocked(),
         }
     }
 
-    /// Whether the input belongs to the connection's only call, so that a pause delays no other.
-    pub(super) fn is_alone(&self, input: Input) -> bool {
-        matches!(input, Input::Upload { received, .. } if self.calls.held() < received + 2 * CALL_BYTES)
+    fn mostly_uploads(&self) -> bool {
+        Rc::strong_count(&self.upload_calls) > Rc::strong_count(&self.small_calls)
+    }
+
+    /// Whether a pause may last until the uploads of other connections have ended.
+    pub(super) fn may_pause_long(&self, input: Input) -> bool {
+        let fits_full_budget = self.calls.held() < self.calls.budget().turn_bytes_max() / 2;
+        !self.has_urgent_call() && (input == Input::Upload || (self.mostly_uploads() && fits_full_budget))
+    }
+
+    /// Whether a pause may delay lease renewals.
+    fn has_urgent_call(&self) -> bool {
+        Rc::strong_count(&self.urgent_calls) > 1
+    }
+
+    /// Records that a call has received a small request.
+    pub(super) fn count_as_small(&self, admission: &mut Admission) {
+        admission._kind = Rc::clone(&self.small_calls);
     }
 
     /// Whether the calls are likely to end while the socket is not read.
@@ -125,27 +158,45 @@ impl Account {
         Rc::strong_count(&self.downloads) == 1
     }
 
-    /// Pauses the connection if the input has no room. Returns false if it must be refused instead.
-    pub(super) fn accept(&self, input: Input) -> bool {
-        self.last_input.set(input);
-        if !self.has_room(input) {
-            if self.intake.get() == Intake::Refusing || !self.can_pause() {
-                return false;
-            }
-            self.intake.set(Intake::Paused(input));
-        } else if input == Input::Call {
+    /// Pauses the connection if a call has no room. Returns false if it must be refused instead.
+    fn accept_call(&self) -> bool {
+        self.last_input.set(Input::Call);
+        if self.has_room(Input::Call) {
             self.intake.set(Intake::Open);
+        } else if self.intake.get() == Intake::Refusing || !self.can_pause() {
+            return false;
+        } else {
+            self.intake.set(Intake::Paused(Input::Call));
         }
         true
+    }
+
+    /// Pauses the connection if no window stops a waiting upload, which has `withheld_bytes` of input. Returns false
+    /// if the upload must be refused.
+    pub(super) fn accept_waiting(&self, withheld_bytes: usize) -> bool {
+        // Otherwise the connection is read on, to find all uploads of the next batch.
+        let is_alone = Rc::strong_count(&self.upload_calls) <= 2 && !self.has_urgent_call();
+        if (is_alone || withheld_bytes > NARROW_WINDOW_BYTES) && self.intake.get() == Intake::Open {
+            self.intake.set(Intake::Paused(Input::Upload));
+        }
+
+        let (budget, uploads) = (self.calls.budget(), &self.uploads);
+        let is_stuck = self.intake.get() == Intake::Refusing
+            && uploads.are_blocked()
+            && (uploads.complete.is_over() || budget.headroom() == 0);
+        let is_overdrawn = budget.used() / 3 > budget.limit() / 2;
+        !is_stuck && (!is_overdrawn || uploads.incomplete.held() <= 4 * NARROW_WINDOW_BYTES)
     }
 
     /// Charges a new call. None if it must be refused.
     pub(super) fn admit(&self, header_bytes: usize, is_urgent: bool) -> Option<Admission> {
         let _memory = self.calls.charge(CALL_BYTES + header_bytes);
         let is_exempt =
-            is_urgent && self.calls.is_over() && Rc::strong_count(&self.urgent_calls) <= URGENT_CALLS_MAX;
-        let _exemption = is_exempt.then(|| Rc::clone(&self.urgent_calls));
-        (is_exempt || self.accept(Input::Call)).then_some(Admission { _memory, _exemption })
+            is_urgent && self.calls.is_over() && Rc::strong_count(&self.exempt_calls) <= URGENT_CALLS_MAX;
+        let _exemption = is_exempt.then(|| Rc::clone(&self.exempt_calls));
+        let _urgency = is_urgent.then(|| Rc::clone(&self.urgent_calls));
+        let _kind = Rc::clone(&self.upload_calls);
+        (is_exempt || self.accept_call()).then_some(Admission { _memory, _exemption, _urgency, _kind })
     }
 
     /// Counts a small response. If it is to be tracked until it is sent, returns the bytes to charge for it.

@@ -367,10 +367,12 @@ async fn send_parts(
 
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let first = pin!(async {
-        let may_refuse = execution.may_refuse();
+        // Only a few lists of a connection at a time begin the wait that can time out.
+        let _permit = if execution.memory.is_none() { account.long_reads.acquire().await.ok() } else { None };
+        let (may_refuse, bytes) = (execution.may_refuse(), LONG_READ_BYTES.min(message_bytes as usize));
         let (large, memory) = match execution.memory {
             Some(reserved) => *reserved,
-            None => LargeResponse::begin(Rc::clone(&account), LONG_READ_BYTES, may_refuse).await?,
+            None => LargeResponse::begin(Rc::clone(&account), bytes, may_refuse).await?,
         };
         outgoing.borrow_mut().large = Some(Rc::new(large));
         Ok((next_part(&account, parts).await?, memory))

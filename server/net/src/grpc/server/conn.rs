@@ -17,9 +17,11 @@ use super::frame_filter::FrameFilter;
 use super::handlers::Handlers;
 use super::pings::PingPolicy;
 use super::throttle::{Throttled, Turn};
+use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use super::{Call, Options, PlainRequest, Routes, Stop};
 use crate::cork::{Corked, with_corked};
 use crate::grpc::tracing;
+use crate::rope::Rope;
 use crate::tls::Stream;
 
 /// Time limit for the HTTP/2 handshake.
@@ -29,8 +31,11 @@ const VISIT_TIME: Duration = Duration::from_secs(1);
 /// Within these bounds, a stream's window holds the largest request, which then needs no further round trip.
 const WINDOW_BYTES_MIN: usize = 2 << 20;
 const WINDOW_BYTES_MAX: usize = 16 << 20;
-/// The connection's window, in windows of a stream.
-const CONNECTION_WINDOWS: u32 = 8;
+/// The connection's window is the budget divided by this, but 1.5 to 8 windows of a stream. h2 restores it when a
+/// third is used.
+const CONNECTION_WINDOW_DIVISOR: usize = 32;
+/// The memory of small DATA frames in h2 at which it closes the connection. It exceeds what one turn can bring.
+const SMALL_FRAMES_BYTES_MAX: usize = 8 << 20;
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 /// Limits the unsent output that h2 buffers per stream.
 const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -136,7 +141,10 @@ async fn serve_calls<R: Routes>(
     options: &Options,
     shared: &Rc<Connection>,
 ) {
-    let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, builder(options).handshake(io)).await else { return };
+    let (mut windows, uploads) = (Windows::new(options), &shared.account.uploads);
+    let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, builder(options, &windows).handshake(io)).await else {
+        return;
+    };
     let mut connection = match handshake {
         Ok(connection) => connection,
         Err(error) => {
@@ -153,9 +161,19 @@ async fn serve_calls<R: Routes>(
     let mut stopping = false;
 
     loop {
+        let accept = poll_fn(|cx| {
+            windows.announce(uploads, &mut connection);
+            let next = connection.poll_accept(cx);
+            if next.is_pending() {
+                uploads.connection.register(cx.waker());
+                // h2 may just have read the acknowledgement that a change has waited for.
+                windows.announce(uploads, &mut connection);
+            }
+            next
+        });
         let next = tokio::select! {
             biased;
-            next = connection.accept() => next,
+            next = accept => next,
             () = &mut stopped, if !stopping => {
                 stopping = true;
                 connection.graceful_shutdown();
@@ -184,12 +202,51 @@ async fn serve_calls<R: Routes>(
     }
 }
 
-fn builder(options: &Options) -> Builder {
-    let window = options.receive_limit.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) as u32;
+/// The receive windows that h2 has been told.
+struct Windows {
+    stream_bytes: usize,
+    connection_bytes: usize,
+    is_narrow: bool,
+    withheld_bytes: usize,
+}
+
+impl Windows {
+    fn new(options: &Options) -> Windows {
+        let stream_bytes = options.receive_limit.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        let share = options.pools.budget().limit() / CONNECTION_WINDOW_DIVISOR;
+        let connection_bytes = share.clamp(stream_bytes / 2 * 3, 8 * stream_bytes);
+        Windows { stream_bytes, connection_bytes, is_narrow: false, withheld_bytes: 0 }
+    }
+
+    /// Tells h2 the windows that the uploads need now.
+    fn announce(
+        &mut self,
+        uploads: &Uploads,
+        connection: &mut h2::server::Connection<impl AsyncRead + AsyncWrite + Unpin, Rope>,
+    ) {
+        let bytes = if uploads.is_narrow.get() { NARROW_WINDOW_BYTES } else { self.stream_bytes };
+        // Fails until the client has acknowledged the previous settings.
+        if self.is_narrow != uploads.is_narrow.get()
+            && connection.set_initial_window_size(bytes as u32).is_ok()
+        {
+            self.is_narrow = uploads.is_narrow.get();
+            uploads.connection.wake();
+        }
+
+        if self.withheld_bytes != uploads.withheld_bytes.get() {
+            self.withheld_bytes = uploads.withheld_bytes.get();
+            let bytes = (self.connection_bytes + self.withheld_bytes).min(i32::MAX as usize);
+            connection.set_target_window_size(bytes as u32);
+        }
+    }
+}
+
+fn builder(options: &Options, windows: &Windows) -> Builder {
     let mut builder = Builder::new();
     builder
-        .initial_window_size(window)
-        .initial_connection_window_size(CONNECTION_WINDOWS * window)
+        .initial_window_size(windows.stream_bytes as u32)
+        .initial_connection_window_size(windows.connection_bytes as u32)
+        .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)
         .max_pending_accept_reset_streams(RESETS_BEFORE_ACCEPT_MAX);

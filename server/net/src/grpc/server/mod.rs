@@ -11,8 +11,8 @@
 //! All memory of calls is accounted for: [`account`] has the calls themselves, and [`receiver`] their requests. A
 //! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
 //! [`unary`] or other [`large_response`] waits while the budget is full. The [`sender`] of a long-lived stream never
-//! does, and takes smaller steps instead. [`throttle`] slows a client down, and [`crate::overload`] decides when
-//! waiting does not help.
+//! does, and takes smaller steps instead. [`throttle`] and [`uploads`] slow a client down, and [`crate::overload`]
+//! decides when waiting does not help.
 
 mod accept;
 mod account;
@@ -38,6 +38,7 @@ mod threads;
 mod throttle;
 mod txn_size;
 mod unary;
+mod uploads;
 mod wire;
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! No input stays in h2, which would hide it from the budget, and which closes a connection that has many small frames
 //! waiting. Input that the handler is not ready for moves to the call's [`Inbox`]. The client gets new window only for
-//! what the handler takes.
+//! what the handler takes, and none while its upload waits for memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -23,11 +23,19 @@ use trilith_rpc::status::{self, Code, Status};
 
 use super::account::{Account, Admission, Input, Intake};
 use super::gzip;
+use super::uploads::NARROW_WINDOW_BYTES;
 use crate::grpc::frame::Frames;
 use crate::overload::{self, Progress, eviction};
 
 /// A request is held twice: as received, and encoded for the log.
 const COPIES: usize = 2;
+/// A request up to this size can arrive without a grant, so only a pause of its connection holds such requests back.
+const SMALL_BYTES_MAX: usize = 2 * NARROW_WINDOW_BYTES;
+/// Within the budget divided by this, an upload gets its whole buffer at once. Growing it takes a tenth of the CPU of
+/// a put of 1 MB.
+const IDLE_DIVISOR: usize = 32;
+/// A client sends its streams in turn. So the input of the others counts as an upload's progress, up to this much.
+const ROUND_BYTES_MAX: usize = 16 << 20;
 
 /// The input of a stream that its handler has not taken.
 #[derive(Debug)]
@@ -36,40 +44,87 @@ pub(super) struct Inbox {
     account: Rc<Account>,
     unread: VecDeque<u8>,
     _memory: Option<Reservation>,
+    /// The size of the last chunk, until the client gets new window for it.
+    taken_bytes: usize,
+    /// This stream's part of the connection's withheld bytes.
+    withheld_bytes: usize,
 }
 
 impl Inbox {
+    fn stream(&self) -> u32 {
+        self.body.stream_id().as_u32()
+    }
+
     /// Takes over the input that h2 holds. Fails if there is no memory for it.
     fn gather(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
         let before = self.unread.capacity();
         // h2 reports an end or an error again when the handler reads.
         while let Poll::Ready(Some(Ok(chunk))) = self.body.poll_data(cx) {
+            if self.unread.len() + chunk.len() > self.unread.capacity() {
+                // Doubling would waste memory just when it is short.
+                self.unread.reserve_exact(chunk.len().max(self.unread.len() / 4));
+            }
             self.unread.extend(&chunk[..]);
+            self.account.input_bytes.update(|bytes| bytes.wrapping_add(chunk.len()));
+        }
+        if !self.withhold(self.taken_bytes + self.unread.len()) {
+            return Ok(());
         }
 
-        let calls = &self.account.calls;
-        if self.unread.capacity() > before {
+        let Account { calls, uploads, .. } = &*self.account;
+        let has_room = if uploads.is_waiting(self.stream()) {
+            self._memory = Some(uploads.incomplete.charge(self.unread.capacity()));
+            self.account.accept_waiting(self.withheld_bytes)
+        } else {
             self._memory = Some(calls.charge(self.unread.capacity()));
             // Only the stream's own input counts: a watch must not end because of its connection's other calls.
-            if !calls.may_receive(calls.held(), self.unread.len()) {
-                return Err(status::TOO_MANY_REQUESTS);
-            }
+            self.unread.capacity() == before || calls.may_receive(calls.held(), self.unread.len())
+        };
+        if has_room { Ok(()) } else { Err(status::TOO_MANY_REQUESTS) }
+    }
+
+    /// Sets the withheld bytes. Returns whether they have grown.
+    fn withhold(&mut self, bytes: usize) -> bool {
+        let (uploads, before) = (&self.account.uploads, std::mem::replace(&mut self.withheld_bytes, bytes));
+        uploads.withheld_bytes.update(|total| total + bytes - before);
+        if bytes > before {
+            uploads.connection.wake();
         }
-        Ok(())
+        bytes > before
+    }
+
+    /// Gives the client new window for the last chunk.
+    fn release(&mut self) {
+        if self.taken_bytes > 0 {
+            // Fails only on a closed stream, which the next read reports.
+            let _ = self.body.flow_control().release_capacity(std::mem::take(&mut self.taken_bytes));
+            self.withhold(self.unread.len());
+        }
     }
 
     /// The next chunk, or `None` after the client's half-close.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        self.release();
         let chunk = if self.unread.is_empty() {
-            (self.unread, self._memory) = Default::default();
             let Some(chunk) = ready!(self.body.poll_data(cx)?) else { return Poll::Ready(None) };
+            self.account.input_bytes.update(|bytes| bytes.wrapping_add(chunk.len()));
             chunk
         } else {
-            self.unread.copy_to_bytes(self.unread.len().min(FREE_BYTES))
+            self.unread.copy_to_bytes(self.unread.len().min(NARROW_WINDOW_BYTES))
         };
-        // Fails only on a closed stream, which the next read reports.
-        let _ = self.body.flow_control().release_capacity(chunk.len());
+        if self.unread.is_empty() {
+            (self.unread, self._memory) = Default::default();
+        }
+        self.taken_bytes = chunk.len();
         Poll::Ready(Some(Ok(chunk)))
+    }
+}
+
+impl Drop for Inbox {
+    fn drop(&mut self) {
+        // h2 would keep the window until the response has been sent.
+        self.taken_bytes += std::mem::take(&mut self.unread).len();
+        self.release();
     }
 }
 
@@ -88,43 +143,70 @@ pub(super) fn gathering<T>(
 /// A large message on its way. It outlasts a canceled read, as on a watch stream that delivers events meanwhile.
 struct Upload {
     account: Rc<Account>,
-    /// What it has last asked memory for.
-    rest: Input,
+    stream: u32,
+    memory: Reservation,
+    arrived_bytes: usize,
+    /// Has the connection's input at the time of the upload's last frame.
     progress: Rc<Cell<Progress>>,
     eviction: Pin<Box<dyn Future<Output = ()>>>,
 }
 
 impl Upload {
-    fn new(account: &Rc<Account>, rest: Input) -> Box<Upload> {
+    fn new(account: &Rc<Account>, stream: u32) -> Box<Upload> {
         let progress = Rc::new(Cell::new(Progress { moved_bytes: 0, held_bytes: 0 }));
         let (owner, latest) = (Rc::clone(account), Rc::clone(&progress));
         let eviction = Box::pin(async move {
-            let progress = || match owner.intake.get() {
-                Intake::Paused(_) => Progress { held_bytes: 0, ..latest.get() },
-                Intake::Open | Intake::Refusing => latest.get(),
+            let progress = || {
+                let Progress { moved_bytes, held_bytes } = latest.get();
+                Progress {
+                    moved_bytes: owner.input_bytes.get().min(moved_bytes.saturating_add(ROUND_BYTES_MAX)),
+                    held_bytes: if matches!(owner.intake.get(), Intake::Paused(_)) { 0 } else { held_bytes },
+                }
             };
-            eviction(&owner.calls, progress).await;
+            eviction(&owner.uploads.incomplete, progress).await;
         });
-        Box::new(Upload { account: Rc::clone(account), rest, progress, eviction })
+        let memory = account.uploads.incomplete.charge(0);
+        Box::new(Upload { account: Rc::clone(account), stream, memory, arrived_bytes: 0, progress, eviction })
     }
 
-    /// Ends the connection's pause, if that waits for this upload's memory.
-    fn end_pause(&self) {
-        if self.account.intake.get() == Intake::Paused(self.rest) {
-            self.account.intake.set(Intake::Open);
+    /// Charges the incomplete message. Ready once it has room for another frame.
+    fn poll_room(&mut self, frames: &mut Frames, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let (account, arrived) = (&self.account, frames.arrived_bytes());
+        let (buffer, missing) = (frames.buffer_bytes(), frames.missing_bytes());
+        // A message that has all of its buffer is no longer held back, so its copy counts as it arrives.
+        let held_bytes = buffer + if missing == 0 { arrived } else { 0 };
+        self.memory.resize(held_bytes);
+        let has_moved = std::mem::replace(&mut self.arrived_bytes, arrived) != arrived;
+        let moved_bytes = if has_moved { account.input_bytes.get() } else { self.progress.get().moved_bytes };
+        self.progress.set(Progress { moved_bytes, held_bytes });
+        account.last_input.set(Input::Upload);
+        if account.is_local.get() || arrived < NARROW_WINDOW_BYTES {
+            return Poll::Ready(Ok(()));
         }
+
+        let must_grow = missing > 0 && arrived + NARROW_WINDOW_BYTES > buffer;
+        let rest_bytes = COPIES * (buffer + missing) - held_bytes;
+        ready!(account.uploads.poll_continue(self.stream, rest_bytes, must_grow, cx))?;
+        if !must_grow {
+            return Poll::Ready(Ok(()));
+        }
+        // With a spare frame, a client that sends a few bytes cannot ask for grant after grant.
+        let budget = account.calls.budget();
+        let is_idle = budget.used() + missing <= budget.limit() / IDLE_DIVISOR;
+        frames.reserve(if is_idle { buffer + missing } else { 2 * NARROW_WINDOW_BYTES });
+        self.poll_room(frames, cx)
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        self.end_pause();
+        self.account.uploads.remove(self.stream);
     }
 }
 
 impl fmt::Debug for Upload {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.rest.fmt(formatter)
+        self.progress.fmt(formatter)
     }
 }
 
@@ -135,7 +217,7 @@ pub(super) struct RequestReceiver {
     frames: Frames,
     account: Rc<Account>,
     admission: Admission,
-    /// The incomplete message, or else the last one.
+    /// An incomplete small message, or else the last one.
     memory: Reservation,
     upload: Option<Box<Upload>>,
     /// The task that inflates a message. It runs by itself, so that a handler which stops polling does not block the
@@ -150,7 +232,9 @@ impl RequestReceiver {
         account: Rc<Account>,
         admission: Admission,
     ) -> RequestReceiver {
-        let inbox = Inbox { body, account: Rc::clone(&account), unread: VecDeque::new(), _memory: None };
+        let (unread, _memory, taken_bytes, withheld_bytes) = Default::default();
+        let inbox =
+            Inbox { body, account: Rc::clone(&account), unread, _memory, taken_bytes, withheld_bytes };
         let (inbox, memory) = (Rc::new(inbox.into()), account.calls.charge(0));
         RequestReceiver { inbox, frames, account, admission, memory, upload: None, inflating: None }
     }
@@ -160,8 +244,16 @@ impl RequestReceiver {
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.inflating.is_none() {
             let received = self.receive().await;
-            self.upload = None;
+            // It stays charged until the message is.
+            let _upload = self.upload.take();
+            self.inbox.borrow_mut().release();
             let Some(message) = received? else { return Ok(None) };
+            if message.len() > SMALL_BYTES_MAX && !self.account.is_local.get() {
+                self.memory = self.account.uploads.complete.charge(0);
+            } else {
+                self.account.count_as_small(&mut self.admission);
+            }
+
             let plain = match self.frames.is_compressed() {
                 true => self.begin_inflating(message)?,
                 false => Some(message),
@@ -186,12 +278,20 @@ impl RequestReceiver {
 
     /// Returns the next message as the client has sent it. Cancel safe.
     async fn receive(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.memory.bytes() > SMALL_BYTES_MAX {
+            // The last message was charged to the uploads.
+            self.memory = self.account.calls.charge(0);
+        }
         loop {
             if let Some(message) = self.frames.take()? {
                 return Ok(Some(message));
             }
             if self.frames.buffer_bytes() + self.frames.missing_bytes() > FREE_BYTES {
-                self.charge_upload()?;
+                self.memory.resize(0);
+                let upload = self
+                    .upload
+                    .get_or_insert_with(|| Upload::new(&self.account, self.inbox.borrow().stream()));
+                poll_fn(|cx| upload.poll_room(&mut self.frames, cx)).await?;
             } else {
                 self.memory.resize(self.frames.buffer_bytes());
             }
@@ -204,32 +304,6 @@ impl RequestReceiver {
                 None => return Ok(None),
             }
         }
-    }
-
-    /// Charges an incomplete large message. Pauses the connection or fails if the rest has no room.
-    fn charge_upload(&mut self) -> Result<(), Status> {
-        let (account, arrived) = (&self.account, self.frames.arrived_bytes());
-        let (buffer, missing) = (self.frames.buffer_bytes(), self.frames.missing_bytes());
-        // A message that has all of its buffer is no longer held back, so its copy counts as it arrives.
-        let received = buffer + if missing == 0 { arrived } else { 0 };
-        let rest = Input::Upload { received, missing };
-
-        let upload = self.upload.get_or_insert_with(|| Upload::new(account, rest));
-        upload.end_pause();
-        upload.rest = rest;
-        self.memory.resize(received.max(upload.progress.get().held_bytes));
-
-        if missing > 0 && !account.accept(rest) {
-            return Err(status::TOO_MANY_REQUESTS);
-        }
-        if missing > 0 && account.calls.budget().is_short() && account.has_room(rest) {
-            // If all uploads grew side by side, the memory could run out before any has ended. So this one takes all
-            // that it will need. A share is small enough to leave room for the copy.
-            self.frames.reserve_rest();
-            self.memory.resize(COPIES * self.frames.buffer_bytes());
-        }
-        upload.progress.set(Progress { moved_bytes: arrived, held_bytes: self.memory.bytes() });
-        Ok(())
     }
 
     /// The next chunk, or `None` after the client's half-close. Fails if a stalled upload must give up its memory.
@@ -253,17 +327,23 @@ impl RequestReceiver {
 
         self.memory.resize(message.len());
         self.inflating.insert(JoinSet::new()).spawn_local(async move {
-            // Like a long read, the job is charged in advance.
             let _permit = account.long_reads.acquire().await;
-            let reserve = account.calls.reserve(gzip::inflated_bytes_max(message.len(), limit));
-            let mut memory = overload::wait(account.in_turn(reserve)).await?;
-            // The job owns the memory, because it outlasts a canceled call.
-            let job = move || {
-                let plain = gzip::inflate(&message, limit)?;
-                memory.resize(COPIES * plain.len());
-                Ok((plain, memory))
-            };
-            blocking::run(&Tokio, job).await
+            // Each attempt is charged for its buffer. The first is enough unless the message has several parts.
+            let mut bytes = gzip::stated_bytes(&message).min(limit);
+            loop {
+                let memory = overload::wait(account.in_turn(account.calls.reserve(bytes))).await?;
+                let message = message.clone();
+                // The job owns the memory, because it outlasts a canceled call.
+                let job = move || Ok((gzip::inflate(&message, bytes)?, memory));
+                match blocking::run(&Tokio, job).await? {
+                    (Some(plain), mut memory) => {
+                        memory.resize(COPIES * plain.len());
+                        return Ok((plain, memory));
+                    }
+                    (None, _) if bytes == limit => return Err(gzip::too_large(limit)),
+                    (None, _) => bytes = bytes.max(FREE_BYTES).saturating_mul(4).min(limit),
+                }
+            }
         });
         Ok(None)
     }

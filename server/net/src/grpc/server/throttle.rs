@@ -16,13 +16,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::account::{Account, Input, Intake};
-use crate::overload::{POLL_INTERVAL, WAIT_MAX};
+use crate::overload::{POLL_INTERVAL, UPLOAD_WAIT_MAX, needs_grant};
 
 /// The input after which a connection lets the others of its thread run. It bounds the connection's share of a
 /// batch of the log: with 32 KiB, an update of a pod took an eighth more CPU.
 const TURN_BYTES: usize = 256 << 10;
 /// A call counts as this much input besides its bytes.
 pub(super) const CALL_COST_BYTES: usize = 1 << 10;
+/// The limit of a turn while uploads need grants: they ask for one only after the turn.
+const GRANT_TURN_BYTES: usize = 32 << 10;
 /// The limit of a turn while memory is short. It is small, because all calls that one read brings are charged before
 /// the connection can pause.
 const SHORT_TURN_BYTES: usize = 1 << 10;
@@ -106,8 +108,8 @@ impl<S> Throttled<S> {
                 self.pause.get_or_insert_with(|| (Box::pin(sleep(POLL_INTERVAL)), account.calls.held()));
             ready!(timer.as_mut().poll(cx));
             self.idle_checks = if account.calls.held() < *bytes { 0 } else { self.idle_checks + 1 };
-            if self.idle_checks * POLL_INTERVAL >= if account.is_alone(input) { WAIT_MAX } else { PAUSE_MAX }
-            {
+            let limit = if account.may_pause_long(input) { UPLOAD_WAIT_MAX } else { PAUSE_MAX };
+            if self.idle_checks * POLL_INTERVAL >= limit {
                 account.intake.set(Intake::Refusing);
             }
             self.pause = None;
@@ -131,15 +133,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
             return Poll::Pending;
         }
 
-        let is_short = this.account.calls.budget().is_short() && this.account.can_pause();
-        if this.next_turn.is_some() || this.turn.get() >= if is_short { SHORT_TURN_BYTES } else { TURN_BYTES }
-        {
+        let expects_calls = this.account.last_input.get() == Input::Call;
+        let is_short = expects_calls && this.account.calls.budget().is_short() && this.account.can_pause();
+        let turn_bytes = match is_short {
+            true => SHORT_TURN_BYTES,
+            false if needs_grant(this.account.calls.budget()) => GRANT_TURN_BYTES,
+            false => TURN_BYTES,
+        };
+        if this.next_turn.is_some() || this.turn.get() >= turn_bytes {
             ready!(this.poll_next_turn(cx));
         }
 
         let before = buffer.filled().len();
-        let expects_calls = this.account.last_input.get() == Input::Call;
-        let limit = if is_short && expects_calls { SHORT_TURN_BYTES } else { buffer.remaining() };
+        let limit = if is_short { SHORT_TURN_BYTES } else { buffer.remaining() };
         ready!(pin!((&mut this.socket).take(limit as u64)).poll_read(cx, buffer))?;
 
         let read = buffer.filled().len() - before;

@@ -106,3 +106,14 @@ fn a_message_is_inflated_only_when_the_result_has_memory() {
         until(|| pools.budget().used() == 0).await;
     });
 }
+
+#[test]
+fn a_message_needs_memory_only_for_its_inflated_size() {
+    let pools: &Pools = Box::leak(Box::new(Pools::new(32 << 20)));
+    with_options(Options { pools, ..options() }, async |address, _, _| {
+        let _held = pools.budget().charge(pools.budget().limit() - 50_000);
+        let random = messages().swap_remove(2);
+        let outcome = Client::connect(address).await.call("/t.T/Echo", GZIP, compress(&random)).await;
+        assert_eq!(outcome.responses, [random]);
+    });
+}

@@ -14,6 +14,7 @@ const MIB: usize = 1 << 20;
 const MEMORY: usize = 4 * MIB * 16 / 5;
 /// Four such requests make the budget short.
 const LARGE: usize = 400_000;
+const RENEWALS: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 #[derive(Debug, Clone)]
@@ -100,6 +101,7 @@ impl Routes for Service {
                     }
                 })
             }
+            RENEWALS => self.others.route("/t.T/Chat", call),
             STATUS => self.others.route("/t.T/Echo", call),
             _ => self.others.route(path, call),
         }
@@ -208,7 +210,7 @@ fn a_pause_ends_with_its_upload() {
         // A pause that ran to its limit would get the second upload refused.
         let (second, mut waiting) = client.start("/t.T/Echo", &[]).await;
         let (first, mut stream) = client.start("/t.T/Echo", &[("grpc-timeout", "100m")]).await;
-        stream.send_data(message(LARGE).slice(..100), false).unwrap();
+        stream.send_data(message(LARGE).slice(..20_000), false).unwrap();
         assert_eq!(finish(first).await.code, Code::DeadlineExceeded as u16);
 
         let budget = service.pools.budget();
@@ -319,6 +321,8 @@ fn the_large_requests_of_the_largest_holder_are_refused_first() {
     with_service(async |address, service| {
         service.pools.budget().set_limit(16 * MIB);
         let (mut busy, mut quiet) = (connect(address).await, connect(address).await);
+        // Without renewals, the refusal would take half a minute.
+        let _renewals = busy.start(RENEWALS, &[]).await;
         let mut calls = Vec::new();
         while !service.pools.budget().is_short() {
             calls.push(call(&mut busy, "/v3lockpb.Lock/Lock", request(1, LARGE)).await);
@@ -350,6 +354,55 @@ fn uploads_of_many_times_the_budget_take_turns() {
 }
 
 #[test]
+fn interleaved_uploads_beyond_the_budget_all_succeed() {
+    for (connections, uploads) in [(1, 100), (25, 4)] {
+        with_service(async |address, service| {
+            service.pools.budget().set_limit(36 * MIB);
+            let (mut clients, mut calls, body) = (Vec::new(), Vec::new(), request(1, LARGE));
+            for _ in 0..connections {
+                clients.push(connect(address).await);
+            }
+            service.release.add_permits(connections * uploads);
+            for number in 0..connections * uploads {
+                let (response, mut stream) = clients[number % connections].start("/t.T/Hold", &[]).await;
+                let mut rest = body.clone();
+                // Like Go's client, each stream takes only a frame's worth of the connection's window at a time.
+                calls.push(spawn_local(async move {
+                    while !rest.is_empty() {
+                        stream.reserve_capacity(rest.len().min(16 << 10));
+                        let Some(Ok(bytes)) = std::future::poll_fn(|cx| stream.poll_capacity(cx)).await
+                        else {
+                            break;
+                        };
+                        let _ = stream.send_data(rest.split_to(bytes.min(rest.len())), rest.is_empty());
+                    }
+                    finish(response).await
+                }));
+            }
+            assert_all_succeed(calls).await;
+
+            // The windows are wide again.
+            let (_response, mut stream) = clients[0].start("/t.T/Echo", &[]).await;
+            stream.reserve_capacity(LARGE);
+            until(|| stream.capacity() == LARGE).await;
+        });
+    }
+}
+
+#[test]
+fn a_slow_upload_in_a_short_budget_keeps_only_what_it_has_sent() {
+    with_service(async |address, service| {
+        let budget = service.pools.budget();
+        budget.set_limit(16 * MIB);
+        let others = budget.charge(13 * MIB);
+        let (response, mut stream) = begin_upload(address, 60_000).await;
+        until(|| (60_000..130_000).contains(&(budget.used() - others.bytes()))).await;
+        stream.send_data(message(LARGE).slice(60_000..), true).unwrap();
+        assert_eq!(finish(response).await.code, 0);
+    });
+}
+
+#[test]
 fn stalled_uploads_give_way() {
     with_service(async |address, service| {
         let mut stalled = vec![(100, begin_upload(address, 100).await)];
@@ -375,7 +428,7 @@ fn stalled_uploads_give_way() {
 fn a_large_request_that_has_waited_in_vain_is_refused_and_small_ones_pass() {
     with_service(async |address, service| {
         let mut client = connect(address).await;
-        let _other_call = client.start("/t.T/Chat", &[]).await;
+        let _other_call = client.start(RENEWALS, &[]).await;
         let exhausted = service.pools.budget().charge(5 * MIB);
         let large = call(&mut client, "/t.T/Hold", request(2, LARGE)).await;
         assert_eq!(large.await.unwrap(), too_many_requests());

@@ -10,10 +10,11 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::url::Url;
 
@@ -29,6 +30,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How often connections learn that their memory is overdrawn.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
+/// The oldest connection reacts this much later than the newest.
+const SHED_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The memory of an idle connection, and what TLS adds.
 const CONNECTION_BYTES: usize = 24 << 10;
@@ -67,10 +70,18 @@ static OVERDRAWN: Notify = Notify::const_new();
 
 /// Serves a connection until it ends, or until its pool has no headroom. That happens if the limit is lowered, or if
 /// other members grant leases, which this one cannot refuse. Each connection that ends makes room for the others.
+/// The newest go first: they would not have been accepted if the memory had been missing earlier.
 pub(super) async fn unless_shed(pool: &Pool, serving: Pin<&mut impl Future<Output = ()>>) {
+    static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+    let number = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
     let shed = async {
-        while pool.headroom() > 0 {
+        loop {
             OVERDRAWN.notified().await;
+            let age = 1.0 - number as f64 / CONNECTIONS.load(Ordering::Relaxed) as f64;
+            Box::pin(sleep(SHED_DELAY_MAX.mul_f64(age))).await;
+            if pool.headroom() == 0 {
+                return;
+            }
         }
     };
     tokio::select! {
@@ -199,7 +210,7 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
             }
             Err(error) => {
                 log::warn!(error:% = error; "failed to accept a client connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }

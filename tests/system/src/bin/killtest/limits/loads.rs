@@ -246,11 +246,15 @@ pub(super) async fn connections_and_leases(stage: &Stage, sizes: Sizes) -> Resul
         session.drain("KV.Range", all_keys(json!({})), sizes.large_keys() * LARGE_VALUE_BYTES).await
     };
 
+    // A gateway session would need a new connection.
+    let mut earlier = stage.sessions(4, &[stage.leader, stage.follower()]).await?;
+    earlier.retain(Session::is_grpc);
     let before_leases = open_connections(stage, stage.leader, sizes).await?;
     grant_leases(stage, sizes).await?;
     let after_leases = open_connections(stage, stage.follower(), sizes).await?;
 
-    // A member may have closed any connection to make room for the leases. It must take new clients again.
+    // A member closes only its newest connections to make room for the leases. Later it takes new clients again.
+    in_all(&earlier, list).await?;
     drop((before_leases, after_leases));
     let sessions = stage.sessions(4, &[stage.leader, stage.follower()]).await?;
     in_all(&sessions, list).await.map(drop)

@@ -71,7 +71,13 @@ async fn reads(session: &Session, list_bytes: usize) -> Result<()> {
     session.drain("Maintenance.Snapshot", json!({}), list_bytes).await?;
     session.call("Inspect.Usage", json!({ "depth": 3, "largest": 10 })).await?;
     session.call("Inspect.Find", json!({ "text": base64("absent"), "values": true })).await?;
-    for name in ["Inspect.Activity", "Inspect.SlowRequests", "Inspect.Watchers", "Inspect.Overview"] {
+    for name in [
+        "Inspect.Activity",
+        "Inspect.SlowRequests",
+        "Inspect.Watchers",
+        "Inspect.Overview",
+        "Inspect.Diagnose",
+    ] {
         session.call(name, json!({})).await?;
     }
     if session.is_grpc() {

@@ -8,7 +8,7 @@ spec:
   containers:
     - name: etcd
       # Keep Trilith's version as the tag: `kubeadm upgrade` compares it with the version of its own etcd.
-      image: localhost/trilith:0.1.0
+      image: localhost/trilith:0.2.0
       # /livez succeeds during a conversion or a repair. The paths that kubeadm chooses may not, and the kubelet would
       # then restart the member before it has finished.
       startupProbe:

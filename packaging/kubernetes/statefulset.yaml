@@ -1,4 +1,5 @@
 # Three members without TLS. Clients connect to trilith-client:2379.
+# Generated from the Helm chart by packaging/kubernetes/generate.
 apiVersion: v1
 kind: Service
 metadata:
@@ -53,20 +54,31 @@ spec:
       # A service named etcd would otherwise set ETCD_ variables.
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: trilith}}}
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: trilith}}
       containers:
         - name: etcd
-          image: localhost/trilith:0.1.0
+          image: localhost/trilith:0.2.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -74,33 +86,35 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
               value: trilith.$(NAMESPACE).svc
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/etcd}
           command:
             - etcd
             - --name=$(POD)
             - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://$(POD).$(DOMAIN):2379
-            - --listen-peer-urls=http://0.0.0.0:2380
             - --initial-advertise-peer-urls=http://$(POD).$(DOMAIN):2380
             - "--initial-cluster=trilith-0=http://trilith-0.$(DOMAIN):2380,\
               trilith-1=http://trilith-1.$(DOMAIN):2380,\
               trilith-2=http://trilith-2.$(DOMAIN):2380"
-            # A member that has lost its volume joins again. A new cluster begins only if all three volumes are empty.
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --advertise-client-urls=http://$(POD).$(DOMAIN):2379
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            # A member that has lost its volume joins again. A new cluster begins only if all volumes are empty.
             - "--trilith-join=http://trilith-0.$(DOMAIN):2379,\
               http://trilith-1.$(DOMAIN):2379,\
               http://trilith-2.$(DOMAIN):2379"
             - --trilith-bootstrap
-            - --listen-metrics-urls=http://0.0.0.0:2381
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/etcd}
-          resources:
-            requests: {cpu: 250m, memory: 1Gi}
-            # A member sizes its cache to fit this limit.
-            limits: {memory: 1Gi}
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 10
@@ -113,7 +127,3 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 10
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}

@@ -20,7 +20,7 @@ spec:
       hostPath: {path: /etc/kubernetes/pki/etcd, type: Directory}
   containers:
     - name: etcd
-      image: localhost/trilith:0.1.0
+      image: localhost/trilith:0.2.0
       env:
         - name: NODE
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

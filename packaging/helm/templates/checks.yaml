@@ -1,0 +1,46 @@
+{{- /* Refuses values that contradict each other, or the running cluster. Renders nothing. */}}
+{{- $tls := .Values.tls }}
+{{- $restore := .Values.restore }}
+{{- $members := int .Values.members }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" .Release.Name) }}
+  {{- fail "the release's name must begin with a letter, and have at most 52 letters, digits and hyphens" }}
+{{- end }}
+{{- if and (not $tls.enabled) (or $tls.serverSecret $tls.peerSecret $tls.certManager.issuerRef) }}
+  {{- fail "certificates are configured, but TLS is off; set tls.enabled" }}
+{{- end }}
+{{- if and .Values.auth.rootPassword .Values.auth.existingSecret }}
+  {{- fail "set either auth.rootPassword or auth.existingSecret" }}
+{{- end }}
+{{- /* Like etcd's, that etcdctl reports success for a subcommand that it lacks. */}}
+{{- if hasPrefix "0.1." .Values.image.tag }}
+  {{- fail "the chart's jobs need an image of release 0.2.0 or later; change image.tag" }}
+{{- end }}
+{{- if or (and $restore.url $restore.snapshot) (and $restore.toRevision $restore.toTime) }}
+  {{- fail "set only one of restore.url and restore.snapshot, and only one of restore.toRevision and restore.toTime" }}
+{{- end }}
+{{- if and (not $restore.url) (or $restore.toRevision $restore.toTime $restore.chain) }}
+  {{- fail "restore.toRevision, restore.toTime and restore.chain need restore.url" }}
+{{- end }}
+{{- if gt (int .Values.disruptionBudget.maxUnavailable) (div $members 2 | max 1) }}
+  {{- fail "disruptionBudget.maxUnavailable would allow the loss of the quorum; lower it" }}
+{{- end }}
+
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+  {{- $pod := .spec.template.spec }}
+  {{- if ne $tls.enabled (has "--peer-client-cert-auth" (first $pod.containers).command) }}
+    {{- fail "tls.enabled cannot change, because the cluster stores its peer URLs; restore into a new release" }}
+  {{- end }}
+  {{- if and (or $restore.url $restore.snapshot) (not $pod.initContainers) }}
+    {{- fail "a running cluster is never overwritten; restore into a new release" }}
+  {{- end }}
+  {{- range untilStep (include "trilith.currentMembers" $ | int) $members 1 }}
+    {{- if or $restore.url $restore.snapshot }}
+      {{- fail "new members would restore instead of joining; clear restore.url and restore.snapshot" }}
+    {{- end }}
+    {{- range list (print "data-" $.Release.Name "-" .) (print "log-" $.Release.Name "-" .) }}
+      {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace . }}
+        {{- fail (printf "the claim %s has the data of a removed member; delete it first" .) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}

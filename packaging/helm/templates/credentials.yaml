@@ -1,0 +1,38 @@
+{{- with .Values.auth.rootPassword }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $.Release.Name }}-root
+data:
+  {{ quote $.Values.auth.secretKey }}: {{ b64enc . | quote }}
+{{- end }}
+
+{{- with $issuer := .Values.tls.certManager.issuerRef }}
+{{- $name := $.Release.Name }}
+{{- $domain := print $.Release.Namespace ".svc" }}
+{{- range list "server" "peer" }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-{{ . }}
+spec:
+  secretName: {{ include (print "trilith." . "Secret") $ | quote }}
+  issuerRef: {{ toJson $issuer }}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, server auth, client auth]
+  {{- if eq . "peer" }}
+  commonName: {{ include "trilith.peerCommonName" $ | quote }}
+  {{- end }}
+  dnsNames:
+    - "*.{{ $name }}.{{ $domain }}"
+    {{- if eq . "server" }}
+    - "*.{{ $name }}.{{ $domain }}.{{ $.Values.clusterDomain }}"
+    - {{ $name }}-client
+    - {{ $name }}-client.{{ $.Release.Namespace }}
+    - {{ $name }}-client.{{ $domain }}
+    - {{ $name }}-client.{{ $domain }}.{{ $.Values.clusterDomain }}
+    - localhost
+    {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,189 @@
+# shellcheck shell=bash
+# The steps of tests/helm/run, which starts this script in private namespaces.
+
+set -Eeuo pipefail
+[ $$ = 1 ] || { echo "start this script through tests/helm/run" >&2; exit 1; }
+trap 'echo "FAILED: ${BASH_SOURCE[0]}:$LINENO, called from ${BASH_LINENO[*]}: $BASH_COMMAND" >&2' ERR
+trap 'exit 1' INT TERM
+source tests/helm/platform.sh
+umask 022
+cd
+exec 3>&1 >commands.log
+
+MANIFEST=$REPOSITORY/packaging/kubernetes/statefulset.yaml
+# shellcheck disable=SC2016 # neither YAML nor Kubernetes may interpret it
+PASSWORD='open: "$(POD)" #sesame'
+# The Helm release under test, and the flags of its clients.
+NAME=db
+CLIENT=(--cacert=ca.crt --cert=client.crt --key=client.key --user=root "--password=$PASSWORD")
+
+ok() { echo "ok after $SECONDS s: $*" >&3; }
+
+# at N ARGUMENTS...: calls one member.
+at() { etcdctl --endpoints="$NAME-$1.$NAME.test.svc:2379" --{dial,command}-timeout=60s "${CLIENT[@]}" "${@:2}"; }
+
+# refused TEXT COMMAND...: the command fails with this text.
+refused() { ! "${@:2}" >refusal.log 2>&1 && grep -F -- "$1" refusal.log; }
+
+upgrade() { helm upgrade "$NAME" "$CHART" --reuse-values "$@"; }
+
+# has_members COUNT VALUE: exactly these pods are voters, and each has this value.
+has_members() {
+    local n
+    diff <(seq -f " $NAME-%g, false" 0 $(($1 - 1))) <(at 0 member list | cut -d, -f3,6 | sort) || return
+    for n in $(seq 0 $(($1 - 1))); do [ "$(at "$n" get key --print-value-only)" = "$2" ] || return; done
+}
+
+settles() {
+    kubectl rollout status "statefulset/$NAME" --timeout=${WAIT_SECONDS_MAX}s
+    eventually has_members "$@"
+}
+
+check_files() {
+    local release
+    release=$(etcd --version | sed -n 's/^Trilith Version: //p')
+    helm package "$REPOSITORY/packaging/helm" 2>&1
+    CHART=trilith-$release.tgz
+    helm lint --strict "$CHART"
+    "$REPOSITORY/packaging/kubernetes/generate" 2>generate.log | diff "$MANIFEST" -
+    [ "$(grep -rho 'image: localhost/.*' "$REPOSITORY"/packaging/kube* | sort -u)" = \
+        "image: localhost/trilith:$release" ]
+
+    refused members helm template "$CHART" --set members=4
+    refused rootPasword helm template "$CHART" --set auth.rootPasword=x
+    refused toTime helm template "$CHART" --set 'restore.url=s3://b,restore.toTime=1h ago'
+    refused 'set tls.enabled' helm template "$CHART" --set tls.serverSecret=x
+
+    kubectl --namespace default apply --filename "$REPOSITORY/tests/helm/earlier.yaml"
+    kubectl --namespace default apply --filename "$MANIFEST"
+    ok "wrong values are refused, and the plain manifest is current and applies over the earlier one"
+}
+
+install_db() {
+    helm install db "$CHART" --values "$REPOSITORY/tests/helm/values.yaml" \
+        --set "backup.recipients={$(age-keygen -y identity)}" "$@"
+}
+
+first_start() {
+    age-keygen -o identity 2>&1
+    certificate client /CN=client client
+    kubectl create secret generic s3 --from-literal=AWS_ACCESS_KEY_ID=$AWS_ACCESS_KEY_ID \
+        --from-literal=AWS_SECRET_ACCESS_KEY=$AWS_SECRET_ACCESS_KEY
+    install_db --set tls.certManager.issuerRef.name=ca --set-literal "auth.rootPassword=$PASSWORD" &
+    local helm=$!
+    issue db-server
+    issue db-peer
+    wait $helm
+    eventually at 0 put key first
+    settles 3 first
+
+    refused 'permission denied' etcdctl --endpoints=db-client.test.svc:2379 --command-timeout=60s \
+        "${CLIENT[@]:0:3}" get key
+    refused 'authentication failed' at 0 --password=wrong auth init
+    refused 'curl: (' curl -sS --cacert ca.crt https://db-0.db.test.svc:2379/version
+    local peer=(curl -fsS --cacert ca.crt https://db-0.db.test.svc:2380/members)
+    "${peer[@]}" --cert db-peer-tls.crt --key db-peer-tls.key
+    refused 'curl: (' "${peer[@]}" --cert client.crt --key client.key
+    [ "$(cat pod-*.log | grep -c sesame || true)" = 0 ]
+
+    ls "volumes/$(kubectl get pvc log-db-0 --output 'jsonpath={.metadata.uid}')"/wal/*.wal
+    kubectl get prometheusrule/db configmap/db-dashboard podmonitor/db pdb/db --output json | jq -e '.items
+        | .[0].spec.groups[0].rules[0].alert and (.[1].data["trilith.json"] | fromjson).panels
+            and .[2].spec.selector.matchLabels.app == "db" and .[2].spec.selector == .[3].spec.selector'
+    ok "three members start with TLS, a password and a separate log"
+}
+
+resize() {
+    upgrade --set members=5
+    settles 5 first
+    upgrade --set members=3
+    settles 3 first
+    refused 'the claim data-db-3' upgrade --set members=5
+    refused 'never overwritten' upgrade --set restore.url=s3://bucket/db
+    refused 'at least one must stay' at 0 member retire https://db-{0,1,2}.db.test.svc:2380
+    ok "three members become five, and three again"
+}
+
+is_backed_up() { etcdutl backup verify s3://bucket/db --identity identity --to-revision "$1"; }
+has_stopped() { ! grep -qa -- '--name=d[b]-' /proc/[0-9]*/cmdline; }
+revision() { at 0 get key --write-out json | jq .header.revision; }
+
+restore_backup() {
+    local good
+    eventually at 0 put key good
+    good=$(revision)
+    eventually at 0 put key bad
+    eventually is_backed_up "$(revision)"
+    helm uninstall db
+    eventually has_stopped
+    kubectl delete pvc --selector app=db
+
+    # This release takes its certificates and its password from existing secrets.
+    kubectl create secret generic keys --from-file=identity --from-literal="password=$PASSWORD"
+    install_db --set "restore.url=s3://bucket/db,restore.toRevision=$good,restore.identitySecret=keys" \
+        --set auth.existingSecret=keys,tls.serverSecret=db-server-tls,tls.peerSecret=db-peer-tls
+    settles 3 good
+    [ "$(revision)" -gt 1000000000 ]
+    refused 'would restore instead of joining' upgrade --set members=5
+    ok "a new release restores a revision of the encrypted backup"
+}
+
+# The first member returns with a new id. A restore that is still configured must not run again.
+lose_volumes() {
+    local before
+    before=$(at 1 member list)
+    eventually at 0 put key later
+    kubectl delete --ignore-not-found "pvc/"{data,log}"-$NAME-0" "pod/$NAME-0"
+    eventually has_changed "$before"
+    settles 3 later
+    ok "a member of $NAME that has lost its volumes joins again"
+}
+
+has_changed() { at 1 member list >members && [ "$(<members)" != "$1" ]; }
+
+restart_restored() {
+    kubectl delete pod db-1
+    eventually grep 'Not restoring: this member has data' pod-db-1.log
+    settles 3 later
+    ok "a restored member keeps its later writes"
+}
+
+# Removing two of three members works only before their pods stop.
+without_tls() {
+    helm uninstall db
+    NAME=plain CLIENT=()
+    helm install plain "$CHART" --set members=1
+    eventually at 0 put key plain
+    upgrade --set members=3
+    settles 3 plain
+    lose_volumes
+    refused 'cannot change' upgrade --set tls.enabled=true
+    eventually at 2 member list
+    eventually at 0 --endpoints=plain-{1,2}.plain.test.svc:2379 move-leader "$(grep plain-2 attempt.log | cut -d, -f1)"
+    helm rollback plain 1
+    settles 1 later
+    ok "one member becomes three, and a rollback removes two, among them the leader"
+
+    mkdir snapshots
+    at 0 snapshot save snapshots/saved.db 2>&1
+    chmod a+r snapshots/saved.db
+    helm uninstall plain --cascade foreground --wait
+    kubectl delete pvc --selector app=plain
+    kubectl label namespace test pod-security.kubernetes.io/enforce-
+    helm install plain "$CHART" --set restore.snapshot=/snapshots/saved.db \
+        --set "extraVolumes[0].name=snapshots,extraVolumes[0].hostPath.path=$HOME/snapshots" \
+        --set 'extraVolumeMounts[0].name=snapshots,extraVolumeMounts[0].mountPath=/snapshots'
+    settles 3 later
+    upgrade --set restore.snapshot=
+    settles 3 later
+    ok "a new release restores a snapshot"
+}
+
+start_platform
+check_files
+first_start
+resize
+restore_backup
+lose_volumes
+restart_restored
+[ -n "$SHORT" ] || without_tls

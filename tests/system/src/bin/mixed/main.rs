@@ -35,6 +35,9 @@ struct Args {
     /// Test only the rolling upgrade from this server binary, an earlier release of Trilith.
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
+    /// After that upgrade, go back to the earlier release in place. It must have the same formats.
+    #[arg(long, requires = "upgrade_from")]
+    roll_back: bool,
     /// Seed of the run. Default: 1, or as TRILITH_SEED says.
     #[arg(long)]
     seed: Option<u64>,
@@ -53,7 +56,7 @@ enum Scenario {
     /// Converts each member of a cluster to the other kind, with its data directory.
     InPlace { from: Kind, to: Kind },
     /// Restarts each member of an earlier release with the current one.
-    Upgrade,
+    Upgrade { rolls_back: bool },
 }
 
 const SCENARIOS: [(&str, Scenario); 6] = [
@@ -88,8 +91,8 @@ fn main() -> Result<()> {
 
 fn run(args: &Args, setup: &Setup) -> Result<()> {
     let mut passed = 0;
-    let scenarios =
-        if setup.earlier.is_some() { &[("a rolling upgrade", Scenario::Upgrade)][..] } else { &SCENARIOS };
+    let upgrade = [("a rolling upgrade", Scenario::Upgrade { rolls_back: args.roll_back })];
+    let scenarios = if setup.earlier.is_some() { &upgrade[..] } else { &SCENARIOS };
     for (name, scenario) in scenarios.iter().filter(|(name, _)| name.contains(&args.only)) {
         for round in 0..if args.long { LONG_ROUNDS } else { 1 } {
             let started = Instant::now();
@@ -110,7 +113,7 @@ impl Scenario {
     /// Runs the scenario. Returns a summary of the clients' requests.
     async fn run(self, setup: &Setup, dir: &Path, rng: &mut Rng) -> Result<String> {
         match self {
-            Scenario::Upgrade => upgrade::run(setup, dir).await,
+            Scenario::Upgrade { rolls_back } => upgrade::run(setup, dir, rolls_back).await,
             Scenario::Together(kinds) => {
                 let mut group = Group::start(setup, dir, &kinds).await?;
                 for kind in [Etcd, Trilith] {

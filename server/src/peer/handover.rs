@@ -92,8 +92,8 @@ fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
 async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {
     let term = core.status().term;
     let peers: Vec<u64> = registry.link.policy().healthy_peers().collect();
-    let others = join_all(peers.into_iter().map(|id| exchange(registry, core, id, term)));
-    let (own, others) = tokio::join!(pause_writes(core, term), others);
+    let exchange_all = |term| join_all(peers.iter().map(move |id| exchange(registry, core, *id, term)));
+    let (own, others) = tokio::join!(pause_writes(core, term, false), exchange_all(term));
 
     let own = own.map_err(|error| format!("this member did not finish its writes: {error}"));
     let paused = others.into_iter().fold(own, Result::and);
@@ -104,7 +104,9 @@ async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u
         return Err("the cluster has changed meanwhile".to_owned());
     }
     registry.link.policy().begin_cooldown(core.now());
-    core.transfer_leader(successor).await.map_err(|error| error.to_string())
+    // The peers learn of the cooldown at once, since this member may restart before their next probe.
+    let (transfer, _) = tokio::join!(core.transfer_leader(successor), exchange_all(0));
+    transfer.map_err(|error| error.to_string())
 }
 
 /// Exchanges reports with a peer, unless it was removed. With a `pause_term`, the peer first pauses its writes.
@@ -137,16 +139,17 @@ pub(super) async fn respond(
     headers: &HeaderMap,
 ) -> Result<(), Status> {
     registry.link.policy().observe(core.now(), from, Report::from_headers(headers));
-    let status = core.status();
+    let (status, is_candidate) = (core.status(), registry.link.policy().outranks(from));
     match id_in(headers, PAUSE_HEADER).unwrap_or(0) {
         0 => Ok(()),
-        term if (term, from) == (status.term, status.leader) => pause_writes(core, term).await,
+        term if (term, from) == (status.term, status.leader) => pause_writes(core, term, is_candidate).await,
         _ => Err(status::LEADER_CHANGED),
     }
 }
 
-/// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones, and has caught up.
-async fn pause_writes(core: &Handle, term: u64) -> Result<(), Status> {
+/// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones. A candidate for
+/// the leadership must also catch up; the lag of other members must not prevent the handover.
+async fn pause_writes(core: &Handle, term: u64, is_candidate: bool) -> Result<(), Status> {
     let (limit, paused) = (core.limit_writes(0), core.clone());
     tokio::spawn(timeout(PAUSE_MAX, async move {
         while paused.status().term == term {
@@ -156,7 +159,9 @@ async fn pause_writes(core: &Handle, term: u64) -> Result<(), Status> {
     }));
 
     let drained = async {
-        core.read_point().await?;
+        if is_candidate {
+            core.read_point().await?;
+        }
         while core.has_writes_in_flight().await? {
             sleep(POLL_INTERVAL).await;
         }

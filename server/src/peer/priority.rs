@@ -106,7 +106,22 @@ impl Policy {
     fn pin(&mut self, (term, leader): (u64, u64)) {
         if leader == self.own_id {
             self.pinned_term = self.pinned_term.max(term);
+        } else if term == self.pinned_term && self.requested != (term, self.own_id) {
+            // The request was withdrawn, or replaced by one for another member.
+            self.pinned_term = 0;
         }
+    }
+
+    /// Withdraws a `move-leader` that has failed. Its target could otherwise win the next election, and stay.
+    pub(super) fn withdraw_move(&mut self, target: u64) {
+        if self.requested.1 == target {
+            self.requested.1 = 0;
+        }
+    }
+
+    /// Whether this member has a higher priority than `peer`.
+    pub(super) fn outranks(&self, peer: u64) -> bool {
+        self.peers.get(&peer).is_some_and(|report| self.priority > report.priority)
     }
 
     pub(super) fn healthy_peers(&self) -> impl Iterator<Item = u64> {
@@ -202,6 +217,20 @@ mod tests {
         restarted.observe(at(0), 2, Some(second.report(at(100), true)));
         assert_eq!(decisions(&mut restarted, 3, [195, 200]), [CoolingDown, HandOver(3)]);
         assert_eq!(decisions(&mut second, 3, [295, 300]), [CoolingDown, HandOver(3)]);
+    }
+
+    #[test]
+    fn a_failed_move_leader_does_not_hold_for_the_next_election() {
+        let [mut target, mut leader] = [1, 3].map(member);
+        leader.request_move(7, 1);
+        target.observe(at(0), 3, Some(leader.report(at(0), true)));
+        leader.withdraw_move(1);
+        target.observe(at(1), 3, Some(leader.report(at(1), true)));
+        assert_eq!(decisions(&mut target, 8, [1, 6]), [Stay, HandOver(3)]);
+
+        target.request_move(8, 1);
+        target.observe(at(7), 3, Some(leader.report(at(7), true)));
+        assert_eq!(decisions(&mut target, 8, [7, 20]), [Pinned, Pinned]);
     }
 
     #[test]

@@ -257,6 +257,14 @@ impl Transport {
         }
     }
 
+    /// Undoes `announce_move` if this member still leads. The target learns of it by its next probe.
+    pub(crate) fn withdraw_move(&self, core: &Handle, target: u64) {
+        let status = core.status();
+        if status.leader == status.member_id {
+            self.0.link.policy().withdraw_move(target);
+        }
+    }
+
     /// Asks whether a peer can serve clients. Does not need the transport's thread.
     pub(crate) async fn health_of(&self, peer: &Member) -> PeerHealth {
         progress::fetch(&self.0.link, &peer.peer_urls).await

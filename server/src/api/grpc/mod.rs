@@ -219,10 +219,10 @@ fn move_leader(api: &Api, core: Handle, call: Call) {
     let transport = api.transport.clone();
     call.unary(async move |request: MoveLeaderRequest| {
         core.require_root()?;
-        if let Some(transport) = &transport {
-            transport.announce_move(&core, request.target_id).await;
-        }
-        maintenance::move_leader(&core, request).await
+        let Some(transport) = &transport else { return maintenance::move_leader(&core, request).await };
+        let target = request.target_id;
+        transport.announce_move(&core, target).await;
+        maintenance::move_leader(&core, request).await.inspect_err(|_| transport.withdraw_move(&core, target))
     });
 }
 

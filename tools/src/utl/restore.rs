@@ -113,10 +113,25 @@ pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
     } else if running_peers(&member.cluster)?.count() > member.cluster.members.len() / 2 {
         "most members are running; start this one with --trilith-join"
     } else {
+        remove_interrupted(&member);
         return Ok(false);
     };
     print_err(format_args!("Not restoring: {reason}"));
     Ok(true)
+}
+
+/// Removes the files of a restore that was killed, since `--if-needed` runs unattended. Whatever remains makes the
+/// next restore fail with its own error.
+fn remove_interrupted(member: &Destination) {
+    let snap_dir = member.snap_dir();
+    for path in disk().list(&snap_dir).unwrap_or_default() {
+        if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(RESTORING_STORE_NAME)) {
+            let _ = disk().remove(&path);
+        }
+    }
+    for dir in [snap_dir, member.data_dir.join("member")] {
+        let _ = std::fs::remove_dir(dir);
+    }
 }
 
 /// A peer URL of each other member that accepts connections. Nothing is sent, so TLS needs no certificate.

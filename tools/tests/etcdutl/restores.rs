@@ -212,6 +212,13 @@ fn an_interrupted_restore_starts_no_member() {
     host.rename("d/member/snap/db", "d/member/snap/db.restore.import");
     let (code, lines) = host.spawn("").wait();
     assert!(code == Some(1) && lines.last().unwrap().contains("empty d and restore again"), "{lines:#?}");
+
+    host.run(
+        ETCDUTL,
+        &host.restore_line(&format!("snapshot restore {SNAPSHOT} --data-dir d --if-needed")),
+        0,
+    );
+    stop(host.start(""));
 }
 
 #[test]

@@ -5,9 +5,20 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use rustix::fs::OFlags;
+
 /// `mode` is that of a new file.
 pub(super) fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(mode).open(path)
+}
+
+/// Follows only links of this user and of root. Others could point the log at a file that they cannot write.
+fn reopen(path: &Path, mode: u32) -> io::Result<File> {
+    let trusted = [0, rustix::process::geteuid().as_raw()];
+    let is_trusted =
+        path.symlink_metadata().is_ok_and(|link| link.is_symlink() && trusted.contains(&link.uid()));
+    let flags = if is_trusted { OFlags::empty() } else { OFlags::NOFOLLOW };
+    OpenOptions::new().create(true).append(true).mode(mode).custom_flags(flags.bits() as i32).open(path)
 }
 
 /// Opens `path` again if another program has moved, replaced or removed the open file. Returns whether it did.
@@ -20,7 +31,7 @@ pub(super) fn follow(file: &mut File, path: &Path, mode: u32) -> io::Result<bool
         return Ok(false);
     }
 
-    match path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| open_for_append(path, mode)) {
+    match path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| reopen(path, mode & open.mode())) {
         Ok(new) => *file = new,
         Err(_) if open.nlink() > 0 => return Ok(false),
         Err(error) => return Err(error),
@@ -68,7 +79,8 @@ mod tests {
         follow(&mut file, &path, 0o600).unwrap_err();
 
         fs::remove_dir_all(&*dir).unwrap();
-        assert!(follow(&mut file, &path, 0o600).unwrap());
+        assert!(follow(&mut file, &path, 0o666).unwrap());
+        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600, "a private log stays private");
         append_whole(&mut file, b"line").unwrap();
         assert_eq!(fs::read(path).unwrap(), b"line");
     }

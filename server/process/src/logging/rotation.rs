@@ -160,10 +160,14 @@ impl RotatingFile {
         let mut file = self.open.take().map_or_else(|| self.open_existing(), Ok)?;
         match follow(&mut file, &self.path, self.mode) {
             // Another program may have created the file. If it is another user's, its mode cannot change.
-            Ok(true) if self.mode != MODE_DEFAULT => {
+            Ok(true) if self.mode != MODE_DEFAULT && file.metadata()?.is_file() => {
                 _ = file.set_permissions(fs::Permissions::from_mode(self.mode))
             }
             Ok(_) => {}
+            Err(error) if self.path.is_symlink() => {
+                self.open = Some(file);
+                return Err(error);
+            }
             Err(_) => file = self.open_existing()?,
         }
         if file.metadata()?.len() + length > max {

@@ -22,7 +22,7 @@ const DIRECTORY_SUFFIX: &[u8] = b"\0directory";
 /// A write may create each ancestor with two operations, and a transaction has at most 128 by default.
 const DEPTH_MAX: usize = 50;
 /// A transaction names each ancestor four times, which must leave room for a value.
-const PATH_BYTES_MAX: usize = 4096;
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
 
 /// The path of a node. It is kept as the key of the node's record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

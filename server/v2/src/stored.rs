@@ -6,7 +6,7 @@ use bytes::Bytes;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::status::{Code, Status};
 
-use crate::path::{Part, Path};
+use crate::path::{PATH_BYTES_MAX, Part, Path};
 use crate::record::{Header, Node, now};
 
 /// The TTL of a node.
@@ -57,6 +57,10 @@ impl TryFrom<NextEventRequest> for Interest {
 
     fn try_from(NextEventRequest { path, recursive, since }: NextEventRequest) -> Result<Interest, Status> {
         let invalid = |message: String| Status { code: Code::InvalidArgument, message: message.into() };
+        // The proxy sends a resolved path. Parsing a longer one would take many times its size.
+        if path.len() > PATH_BYTES_MAX {
+            return Err(invalid(format!("a path has at most {PATH_BYTES_MAX} bytes")));
+        }
         Ok(Interest { path: Path::parse(&path).map_err(invalid)?, recursive, since })
     }
 }

@@ -137,10 +137,11 @@ impl Account {
         Rc::strong_count(&self.upload_calls) > Rc::strong_count(&self.small_calls)
     }
 
-    /// Whether a pause may last until the uploads of other connections have ended.
+    /// Whether a pause may last until the uploads of other connections have ended. It must not on a connection
+    /// that mostly has watches and small calls: its pings would go unanswered.
     pub(super) fn may_pause_long(&self, input: Input) -> bool {
         let fits_full_budget = self.calls.held() < self.calls.budget().turn_bytes_max() / 2;
-        !self.has_urgent_call() && (input == Input::Upload || (self.mostly_uploads() && fits_full_budget))
+        !self.has_urgent_call() && self.mostly_uploads() && (input == Input::Upload || fits_full_budget)
     }
 
     /// Whether a pause may delay lease renewals.
@@ -175,7 +176,8 @@ impl Account {
     /// if the upload must be refused.
     pub(super) fn accept_waiting(&self, withheld_bytes: usize) -> bool {
         // Otherwise the connection is read on, to find all uploads of the next batch.
-        let is_alone = Rc::strong_count(&self.upload_calls) <= 2 && !self.has_urgent_call();
+        let is_alone =
+            Rc::strong_count(&self.upload_calls) <= 2 && self.mostly_uploads() && !self.has_urgent_call();
         if (is_alone || withheld_bytes > NARROW_WINDOW_BYTES) && self.intake.get() == Intake::Open {
             self.intake.set(Intake::Paused(Input::Upload));
         }

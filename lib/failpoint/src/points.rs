@@ -10,7 +10,7 @@ use crate::term::{Action, Terms};
 
 /// All failpoints, sorted. They have etcd's names where etcd has an equivalent. Names that begin with `bug` are
 /// planted bugs.
-pub(crate) const NAMES: [&str; 68] = [
+pub(crate) const NAMES: [&str; 70] = [
     "afterCommit",
     "afterWritebackBuf",
     "applyAfterOpenSnapshot",
@@ -39,6 +39,8 @@ pub(crate) const NAMES: [&str; 68] = [
     "bugForgetVote",
     "bugHalfSnapshot",
     "bugLoseConfChange",
+    "bugNoticeBeforeSync",
+    "bugReadIgnoresNotices",
     "bugRepeatReadContext",
     "bugReusePagesEarly",
     "bugSkipDamagedEntry",

@@ -60,6 +60,10 @@ const DEFERRED_BYTES_MAX: usize = 4 << 20;
 /// The most changes whose previous pairs are loaded together. Looking them up takes a few milliseconds.
 const PREVIOUS_LOADS_MAX: usize = 1024;
 
+/// While more streams than this catch up, their rounds run on the blocking pool. Even a short round can take a
+/// millisecond, and every other call of its thread would wait for one round of each stream.
+const INLINE_STREAMS_MAX: usize = 64;
+
 /// Distributes applied changes to all watch streams of a member.
 #[derive(Debug)]
 pub struct Hub {
@@ -71,6 +75,8 @@ pub struct Hub {
     /// Published changes that `state` does not have yet, and their size. Its lock is taken after that of `state`.
     deferred: Mutex<(Vec<Change>, usize)>,
     open_streams: AtomicUsize,
+    /// Each stream that is catching up has a clone.
+    catching_up: Arc<()>,
     previous: Arc<PreviousPairs>,
 }
 
@@ -79,8 +85,8 @@ impl Hub {
     pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
-        let (pins, deferred, open_streams, previous) = Default::default();
-        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams, previous })
+        let (pins, deferred, open_streams, catching_up, previous) = Default::default();
+        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams, catching_up, previous })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
@@ -142,7 +148,7 @@ impl Hub {
         self.open_streams.fetch_add(1, Ordering::Relaxed);
         let key = self.lock().open();
         self.lock().set_caller(key, activity::current_caller());
-        Stream { hub: self.clone(), key, long_round: None, is_catching_up: false, owes_progress: false }
+        Stream { hub: self.clone(), key, long_round: None, catching_up: None, owes_progress: false }
     }
 
     /// Loads the previous pairs that these deliveries need concurrently. [`Hub::encode`] would load one at a time.
@@ -248,7 +254,7 @@ pub struct Stream {
     key: u64,
     /// A round of catching up that waits for the disk or runs on another thread, so that it delays no other stream.
     long_round: Option<LongRound>,
-    is_catching_up: bool,
+    catching_up: Option<Arc<()>>,
     /// A progress response for the whole stream is queued.
     owes_progress: bool,
 }
@@ -317,7 +323,7 @@ impl Stream {
 
     /// Whether the last poll worked on a round of catching up.
     pub fn is_catching_up(&self) -> bool {
-        self.is_catching_up
+        self.catching_up.is_some()
     }
 
     /// Queues progress responses for the watchers that requested them and had no changes since the last call.
@@ -330,7 +336,7 @@ impl Stream {
     pub fn poll_deliveries(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>> {
         if self.long_round.is_none() {
             let work = self.hub.lock().take_work(self.key, cx.waker());
-            self.is_catching_up = matches!(work, Work::Round(_));
+            self.catching_up = matches!(work, Work::Round(_)).then(|| Arc::clone(&self.hub.catching_up));
             let round = match work {
                 Work::None => return Poll::Pending,
                 Work::Deliveries(deliveries) => {
@@ -342,7 +348,8 @@ impl Stream {
 
             let (hub, pin) = (Arc::clone(&self.hub), self.hub.pins.pin(&self.hub.reader));
             let root = pin.root();
-            let is_short = round.is_short(root.view().revision());
+            let streams = Arc::strong_count(&hub.catching_up) - 1;
+            let is_short = streams <= INLINE_STREAMS_MAX && round.is_short(root.view().revision());
             // A short round runs here, unless it needs a page from the disk.
             if is_short {
                 match run_round(&round, root.view().nonblocking(), &pin, &hub.pool) {

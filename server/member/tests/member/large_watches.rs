@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::task::{Context, Waker};
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -13,6 +14,7 @@ use trilith_proto::mvccpb::Event;
 use trilith_proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse};
 use trilith_rpc::response::Pieces;
+use trilith_rpc::scope::Scope;
 use trilith_watch::{Delivery, Encoder, Payload, Stream, Transfer};
 
 use crate::harness::{TestNode, config};
@@ -108,6 +110,23 @@ fn a_large_revision_is_one_response_that_outlasts_a_compaction() {
     assert_eq!(responses.len(), 1);
     assert_deletions(&responses[0].events, 0..KEYS);
     assert_eq!(poll(&mut node, &mut stream)[0].events(), 1, "the later put follows");
+}
+
+#[test]
+fn many_streams_catch_up_in_the_queue_of_long_reads() {
+    let mut node = filled(64 << 20);
+    node.put("k", "new");
+    let is_inline = |stream: &mut Stream| {
+        let mut scope = Scope::new(1);
+        scope.defers_long_reads = true;
+        scope.enter(|| stream.poll_deliveries(&mut Context::from_waker(Waker::noop()))).is_ready()
+    };
+
+    let mut streams = [(); 100].map(|()| watch(&node, "k", "", from_last_revision(&node)));
+    assert_eq!(streams.iter_mut().map(is_inline).filter(|is_inline| *is_inline).count(), 64);
+    assert_eq!(poll(&mut node, &mut streams[99])[0].events(), 1);
+    drop(streams);
+    assert!(is_inline(&mut watch(&node, "k", "", from_last_revision(&node))));
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn every_key_sets_its_flag() {
         assert_eq!(flags.string(row.name), text, "{}", row.key);
         count += 1;
     }
-    assert_eq!(count, 122);
+    assert_eq!(count, 124);
 }
 
 #[test]

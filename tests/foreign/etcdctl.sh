@@ -74,14 +74,14 @@ deletions() {
 
 leases() {
     local granted id revision
-    granted=$(ctl lease grant 2)
-    [[ $granted =~ ^lease\ ([0-9a-f]{16})\ granted\ with\ TTL\(2s\)$ ]] || fail "lease grant: $granted"
+    granted=$(ctl lease grant 5)
+    [[ $granted =~ ^lease\ ([0-9a-f]{16})\ granted\ with\ TTL\(5s\)$ ]] || fail "lease grant: $granted"
     id=${BASH_REMATCH[1]}
     expect "lease list" "$(lines "found 1 leases" "$id")" "$(ctl lease list)"
     ctl put leased1 x --lease="$id" >/dev/null
     ctl put leased2 y --lease="$id" >/dev/null
-    expect "keys of a lease" "granted with TTL(2s)" \
-        "$(ctl lease timetolive --keys "$id" | grep -o 'granted with TTL(2s)')"
+    expect "keys of a lease" "granted with TTL(5s)" \
+        "$(ctl lease timetolive --keys "$id" | grep -o 'granted with TTL(5s)')"
     expect "lease expiry" "$(lines DELETE leased1 "" DELETE leased2 "")" \
         "$(revision=$(ctl get leased1 -w json | sed 's/.*"revision":\([0-9]*\).*/\1/') &&
             watched 6 --prefix --rev=$((revision + 1)) leased)"

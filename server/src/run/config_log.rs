@@ -62,7 +62,8 @@ fn log_settings(config: &Config, is_first_start: bool) {
         ("trilith-version", RELEASE.into()),
         ("git-sha", GIT_SHA.into()),
         ("store-format", STORE_FORMAT.into()),
-        ("log-format", LOG_FORMAT.into()),
+        // "log-format" is the flag of that name.
+        ("wal-format", LOG_FORMAT.into()),
         ("backup-format", BACKUP_FORMAT.into()),
         ("go-version", "none".into()),
         ("go-os", std::env::consts::OS.into()),

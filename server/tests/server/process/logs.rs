@@ -59,7 +59,7 @@ fn the_version_the_first_line_and_a_metric_name_the_same_build() {
     let dir = new_data_dir("log-build");
     let member = spawn(&dir, &["--backend-bbolt-freelist-type=array"]);
     let first = json(&member.wait_until_ready()[0]);
-    let names = ["trilith-version", "git-sha", "store-format", "log-format", "backup-format"];
+    let names = ["trilith-version", "git-sha", "store-format", "wal-format", "backup-format"];
     assert_eq!(
         serde_json::json!(names.map(|name| &first[name])),
         serde_json::json!([release, commit, 3, 1, 1])

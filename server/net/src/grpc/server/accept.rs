@@ -32,6 +32,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// The oldest connection reacts this much later than the newest.
 const SHED_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The newest connections free up to the limit divided by this. Without a margin, the leases that arrive during the
+/// delay would close the oldest connections too.
+const SHED_MARGIN_DIVISOR: usize = 16;
 
 /// The memory of an idle connection, and what TLS adds.
 const CONNECTION_BYTES: usize = 24 << 10;
@@ -79,7 +82,7 @@ pub(super) async fn unless_shed(pool: &Pool, serving: Pin<&mut impl Future<Outpu
             OVERDRAWN.notified().await;
             let age = 1.0 - number as f64 / CONNECTIONS.load(Ordering::Relaxed) as f64;
             Box::pin(sleep(SHED_DELAY_MAX.mul_f64(age))).await;
-            if pool.headroom() == 0 {
+            if pool.headroom() as f64 <= (pool.limit() / SHED_MARGIN_DIVISOR) as f64 * (1.0 - age) {
                 return;
             }
         }

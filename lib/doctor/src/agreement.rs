@@ -44,7 +44,7 @@ fn cluster_ids(cluster: &Cluster<'_>) -> Option<Finding> {
     finding(CRITICAL, "cluster-id", "The endpoints belong to different clusters", evidence, &fix)
 }
 
-/// Names and client URLs are left out: a member publishes them anew at each start.
+/// Names and client URLs are left out: a member publishes them again at each start.
 fn member_lists(cluster: &Cluster<'_>) -> Option<Finding> {
     let (_, evidence) = difference(cluster, |member| {
         let entry = |listed: &pb::Member| {

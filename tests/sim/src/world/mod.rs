@@ -304,7 +304,7 @@ impl World {
             }
             return self.begin_startup_repair(number, &error);
         }
-        // Each start chooses anew, so a follower's setting also changes within a term.
+        // The choice is made at each start, so a follower's setting also changes within a term.
         if self.mixes_fast_quorum && self.random.one_in(4) {
             self.disable_fast_quorum(number);
         }

@@ -5,7 +5,7 @@ use trilith_proto::trilithpb::Finding;
 
 use crate::cluster::{Cluster, Member};
 use crate::finding::{CRITICAL, WARNING, finding, shell_word};
-use crate::settings::SHARED;
+use crate::settings::{BACKUP_URL, SHARED};
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let quota = |member: &Member<'_>| {
@@ -15,6 +15,7 @@ pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         cluster_ids(cluster).or_else(|| member_lists(cluster)),
         releases(cluster),
         setting(cluster, "quota-backend-bytes", quota),
+        setting(cluster, BACKUP_URL, |member| member.setting(BACKUP_URL).map(str::to_owned)),
     ];
     findings.extend(
         SHARED.map(|(flag, _)| setting(cluster, flag, |member| member.setting(flag).map(str::to_owned))),
@@ -28,7 +29,9 @@ fn difference(
     value: impl Fn(&Member<'_>) -> Option<String>,
 ) -> Option<(String, Vec<String>)> {
     let values: Vec<_> = cluster.members.iter().filter_map(&value).collect();
-    let common = values.iter().max_by_key(|one| values.iter().filter(|other| other == one).count())?;
+    // An empty value is never the advice: it would turn the backup off.
+    let votes = |one: &&String| (!one.is_empty(), values.iter().filter(|other| other == one).count());
+    let common = values.iter().max_by_key(votes)?;
     values.iter().any(|other| other != common).then(|| (common.clone(), cluster.evidence(value)))
 }
 
@@ -80,5 +83,19 @@ fn setting(
     let (common, evidence) = difference(cluster, value)?;
     let fix =
         format!("# restart the odd members, one at a time, with --{flag}={}", shell_word(common.as_bytes()));
-    finding(WARNING, "settings", &format!("The members differ in --{flag}"), evidence, &[&fix])
+    let caveat = assumed_default(cluster, flag);
+    let fix = Vec::from_iter(caveat.as_deref().into_iter().chain([&*fix]));
+    finding(WARNING, "settings", &format!("The members differ in --{flag}"), evidence, &fix)
+}
+
+/// Warns that an etcd member may only seem to have a flag's default.
+fn assumed_default(cluster: &Cluster<'_>, flag: &str) -> Option<String> {
+    let has_default =
+        |member: &Member<'_>| member.setting(flag).is_some_and(|value| SHARED.contains(&(flag, value)));
+    cluster.members.iter().any(|member| !member.is_trilith() && has_default(member)).then(|| {
+        let variable = flag.to_uppercase().replace('-', "_");
+        format!(
+            "# etcd shows only its flags, so first check whether its members set ETCD_{variable}; if not:"
+        )
+    })
 }

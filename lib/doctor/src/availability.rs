@@ -113,11 +113,18 @@ fn lag(cluster: &Cluster<'_>) -> Option<Finding> {
     finding(WARNING, "lag", "A member lags behind", evidence, &fix)
 }
 
-/// A learner refuses logins, so its metrics are all that it can give.
+/// A learner refuses logins, so its metrics are all that it can give. That is no fault, but without a member list,
+/// no diagnosis is complete.
 fn incomplete(cluster: &Cluster<'_>) -> Option<Finding> {
     let evidence = cluster.evidence(|member| {
         Some(member.report.failure.clone()).filter(|failure| !failure.is_empty() && !member.status.is_learner)
     });
+    if evidence.is_empty() && cluster.list.is_empty() {
+        let evidence = cluster.evidence(|_| Some("gave no member list".to_owned()));
+        let fix = ["# ask a voter, not a learner or a proxy:", "etcdctl doctor --endpoints=CLIENT_URL"];
+        return finding(WARNING, "incomplete", "The other members are unknown", evidence, &fix);
+    }
+
     let fix = ["# read the log of that member; if it asks for a user:", "etcdctl doctor --user=root"];
     finding(WARNING, "incomplete", "A member could be examined only in part", evidence, &fix)
 }

@@ -1,6 +1,7 @@
 //! Arranges reports by member, and derives what several checks need: the member list, the leader, lag and releases.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use trilith_proto::etcdserverpb::{self as pb, StatusResponse};
 use trilith_proto::trilithpb::member_report::Volume;
@@ -78,6 +79,17 @@ impl<'a> Cluster<'a> {
             .iter()
             .filter_map(|member| Some(format!("{}: {}", member.name, describe(member)?)))
             .collect()
+    }
+
+    /// A line for each member that has raised this alarm, even if it is down.
+    pub(crate) fn alarms(&self, kind: &str) -> BTreeSet<String> {
+        let errors = self.members.iter().flat_map(|member| &member.status.errors);
+        let alarms = errors.filter(|error| error.contains(&format!("alarm:{kind}"))).map(|alarm| {
+            let id = alarm.strip_prefix("memberID:").and_then(|rest| rest.split(' ').next()?.parse().ok());
+            let name = id.map_or("the cluster".to_owned(), |id| self.name_of(id));
+            format!("the alarm {kind} is raised for {name}")
+        });
+        alarms.collect()
     }
 
     /// The leader of the highest term that has one.

@@ -109,16 +109,18 @@ fn way_back(cluster: &Cluster<'_>) -> Option<Finding> {
             human_bytes(bytes)
         ),
         match suffices {
-            true => "the current quota suffices".to_owned(),
+            true => "the current quota suffices after an export".to_owned(),
             false => format!("etcd needs a higher quota: --quota-backend-bytes={quota}"),
         },
     ];
     if cluster.members.iter().any(|member| member.setting(V2) == Some("true")) {
         needs.push("etcd 3.7 does not serve the v2 API, which is enabled here".to_owned());
     }
+    let mut volumes = cluster.reports.iter().flat_map(|report| &report.volumes);
+    let log = if volumes.any(|volume| volume.content == "log") { " --wal-dir WAL_DIR" } else { "" };
     let steps = [
         "# one member at a time: stop it, run this, and start etcd without the --trilith flags:",
-        "etcdutl export --in-place --data-dir DIR",
+        &format!("etcdutl export --in-place --data-dir DIR{log}"),
     ];
     finding(NOTE, "way-back", "The way back leads to etcd 3.7", needs, &steps)
 }

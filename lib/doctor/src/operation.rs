@@ -1,5 +1,7 @@
 //! Checks each member for damage, stalls, expiring certificates, a failing backup and lagging watchers.
 
+use std::collections::BTreeSet;
+
 use trilith_gocompat::escape;
 use trilith_proto::trilithpb::Finding;
 
@@ -13,27 +15,31 @@ const BACKUP_AGE_SECONDS_MAX: u64 = 300;
 /// A watcher lags if it is this many revisions behind, or a tenth of that once its queue has overflowed.
 const WATCHER_REVISIONS_MAX: i64 = 1000;
 
+/// What a handshake says about the other side's certificate, and about its own.
+const EXPIRY_ERRORS: [&str; 2] = ["certificate has expired", "expired certificate"];
+const RENEW: [&str; 2] = [
+    "# replace the files of --cert-file or --peer-cert-file, and their keys; no restart is needed",
+    "# with kubeadm: kubeadm certs renew etcd-server && kubeadm certs renew etcd-peer",
+];
+
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let checks = [corruption, damage, stalls, lost_backup, failing_backup, watchers];
+    let checks = [corruption, damage, stalls, lost_backup, failing_backup, watchers, refused_certificates];
     let findings = checks.iter().map(|check| check(cluster));
     findings.chain(cluster.members.iter().map(certificates)).flatten().collect()
 }
 
 fn corruption(cluster: &Cluster<'_>) -> Option<Finding> {
-    let errors = cluster.members.iter().flat_map(|member| &member.status.errors);
-    let alarms = errors.filter(|error| error.contains("alarm:CORRUPT")).map(|alarm| {
-        let id = alarm.strip_prefix("memberID:").and_then(|rest| rest.split(' ').next()?.parse().ok());
-        format!(
-            "the alarm CORRUPT is raised for {}",
-            id.map_or("the cluster".to_owned(), |id| cluster.name_of(id))
-        )
-    });
     let fix = [
         "# stop and replace that member, and only then disarm the alarm:",
         "etcdctl member replace NAME --peer-urls=URL && etcdctl alarm disarm",
     ];
-    let alarms = std::collections::BTreeSet::from_iter(alarms);
-    finding(CRITICAL, "corruption", "A member is corrupt: requests are refused", alarms, &fix)
+    finding(
+        CRITICAL,
+        "corruption",
+        "A member is corrupt: requests are refused",
+        cluster.alarms("CORRUPT"),
+        &fix,
+    )
 }
 
 /// The same line for each member that has this gauge set.
@@ -70,12 +76,22 @@ fn certificates(member: &Member<'_>) -> Option<Finding> {
     }
 
     let state = if has_expired { "has expired" } else { "expires soon" };
-    let fix = [
-        "# replace the files of --cert-file or --peer-cert-file, and their keys; no restart is needed",
-        "# with kubeadm: kubeadm certs renew etcd-server && kubeadm certs renew etcd-peer",
-    ];
     let summary = format!("A certificate of {} {state}", member.name);
-    finding(critical_if(has_expired), "certificate", &summary, evidence, &fix)
+    finding(critical_if(has_expired), "certificate", &summary, evidence, &RENEW)
+}
+
+/// Once a certificate has expired, its member gives no report. Only the failed handshake shows the cause.
+fn refused_certificates(cluster: &Cluster<'_>) -> Option<Finding> {
+    let failures = cluster.reports.iter().map(|report| &report.failure);
+    let expired = failures.filter(|text| EXPIRY_ERRORS.iter().any(|error| text.contains(error)));
+    let fix = [RENEW[0], RENEW[1], "# also check the clocks, and the certificate of etcdctl's --cert"];
+    finding(
+        CRITICAL,
+        "certificate",
+        "A certificate is refused for its dates",
+        BTreeSet::from_iter(expired.cloned()),
+        &fix,
+    )
 }
 
 fn lost_backup(cluster: &Cluster<'_>) -> Option<Finding> {
@@ -86,8 +102,10 @@ fn lost_backup(cluster: &Cluster<'_>) -> Option<Finding> {
         let has_gap = member.increase("trilith_backup_gaps_total") > 0;
         has_gap.then(|| format!("has found a gap or an emptied target {}", member.period()))
     });
-    let fix =
-        ["# read the log of that member, and see what can be restored:", "etcdutl backup list BACKUP_URL"];
+    let fix = [
+        "# this is reported for ten minutes; read the log of that member, and see what can be restored:",
+        "etcdutl backup list BACKUP_URL",
+    ];
     finding(CRITICAL, "backup-gap", "The history of the backup is interrupted", evidence, &fix)
 }
 

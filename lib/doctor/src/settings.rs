@@ -7,6 +7,8 @@ pub(crate) const HEARTBEAT: &str = "heartbeat-interval";
 pub(crate) const ELECTION: &str = "election-timeout";
 pub(crate) const RETENTION: &str = "auto-compaction-retention";
 pub(crate) const V2: &str = "enable-v2";
+/// All members of Trilith should share this flag too. It may be a path, so only root sees it.
+pub const BACKUP_URL: &str = "trilith-backup-url";
 
 /// The flags that all members should share, with etcd's defaults. None of them is a secret.
 pub const SHARED: [(&str, &str); 7] = [

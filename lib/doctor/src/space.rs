@@ -21,6 +21,7 @@ const COMPACTION_AGE_SECONDS_MAX: u64 = 3600;
 const KEY_PERCENT_MIN: u64 = 5;
 /// A longer prefix is cut off in a command, which then covers more keys.
 const PREFIX_BYTES_MAX: usize = 256;
+const COMPACTED: &str = "etcd_debugging_mvcc_compact_revision";
 
 pub(crate) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let usages = cluster.reports.iter().filter_map(|report| report.usage.as_ref());
@@ -43,8 +44,8 @@ fn compact_command(cluster: &Cluster<'_>) -> String {
 }
 
 fn quota(cluster: &Cluster<'_>) -> Option<Finding> {
-    let mut errors = cluster.members.iter().flat_map(|member| &member.status.errors);
-    let has_alarm = errors.any(|error| error.contains("alarm:NOSPACE"));
+    let alarms = cluster.alarms("NOSPACE");
+    let has_alarm = !alarms.is_empty();
     let mut evidence = cluster.evidence(|member| {
         let (file, in_use) =
             (member.status.db_size.unsigned_abs(), member.status.db_size_in_use.unsigned_abs());
@@ -56,14 +57,15 @@ fn quota(cluster: &Cluster<'_>) -> Option<Finding> {
             format!("{share} % of its quota of {quota}; the database has {file}, with {in_use} in use")
         })
     });
-    evidence.extend(has_alarm.then(|| "the alarm NOSPACE is raised".to_owned()));
+    evidence.extend(alarms);
 
     let compact = compact_command(cluster);
-    let mut fix = vec![
-        "# raise --quota-backend-bytes, delete keys, or discard the history:",
-        &compact,
-        "etcdctl defrag --cluster",
-    ];
+    let is_compacted = |member: &Member<'_>| member.metrics.count(COMPACTED) >= member.revision();
+    let mut fix = match cluster.members.iter().all(is_compacted) {
+        true => vec!["# no history is left; raise --quota-backend-bytes, or delete keys and compact; then:"],
+        false => vec!["# raise --quota-backend-bytes, delete keys, or discard the history:", &compact],
+    };
+    fix.push("etcdctl defrag --cluster");
     fix.extend(has_alarm.then_some("etcdctl alarm disarm"));
     let summary =
         if has_alarm { "The quota was exceeded: writes are refused" } else { "The quota is nearly used up" };
@@ -87,7 +89,7 @@ fn disk_space(member: &Member<'_>) -> Option<Finding> {
 fn compaction(cluster: &Cluster<'_>, total: Option<&Usage>) -> Option<Finding> {
     // The member that has run longest knows most about past compactions.
     let member = cluster.members.iter().max_by_key(|member| member.uptime_seconds())?;
-    let compacted = member.metrics.value("etcd_debugging_mvcc_compact_revision")? as u64;
+    let compacted = member.metrics.value(COMPACTED)? as u64;
     let ages = [member.seconds_since("etcd_debugging_mvcc_db_compaction_last"), member.uptime_seconds()];
     let may_be_recent =
         compacted > 0 && ages.into_iter().flatten().any(|age| age < COMPACTION_AGE_SECONDS_MAX);

@@ -78,6 +78,27 @@ fn members_that_are_missing_or_behind() {
 }
 
 #[test]
+fn a_learner_without_a_member_list_is_no_healthy_cluster() {
+    let mut learner = MemberReport { members: Vec::new(), ..healthy().remove(2) };
+    status(&mut learner).is_learner = true;
+    let diagnosis = diagnose(&[learner]);
+    assert_found(&diagnosis.findings, "warning incomplete", "ask a voter");
+    assert_found(&diagnosis.notes[1..], "note migration-blocked", "unknown");
+}
+
+#[test]
+fn a_compacted_store_is_not_compacted_again() {
+    let mut reports = healthy();
+    for report in &mut reports {
+        add(report, "etcd_debugging_mvcc_compact_revision 50");
+        status(report).errors.push("memberID:2 alarm:NOSPACE".to_owned());
+    }
+    let findings = diagnose(&reports).findings;
+    assert_found(&findings, "critical quota", "raised for m2");
+    assert_eq!(findings[0].fix[1..], ["etcdctl defrag --cluster", "etcdctl alarm disarm"]);
+}
+
+#[test]
 fn an_earlier_report_is_not_lag() {
     let mut reports = healthy();
     status(&mut reports[2]).raft_index = 10;
@@ -95,6 +116,7 @@ fn members_that_disagree() {
     stage("warning settings", "--quota-backend-bytes=1000", |m| status(m).db_size_quota = -1);
     for (expected, part, arguments) in [
         ("warning settings", "--max-txn-ops=128", &["-max-txn-ops", "9"][..]),
+        ("warning settings", "set ETCD_MAX_TXN_OPS", &["--max-txn-ops=9"]),
         ("warning settings", "m3: 2h0m0s", &["--auto-compaction-retention=2"]),
         ("warning settings", "m3: true", &["--enable-v2", "--name=a"]),
         ("", "", &["--max-txn-ops=9", "--config-file=a"]),
@@ -158,6 +180,9 @@ fn troubles_of_one_member() {
     stage("", "", |m| add(m, &expiry(15)));
     stage("warning certificate", "peer port expires in 3.0 days", |m| add(m, &expiry(3)));
     stage("critical certificate", "1.0 days ago", |m| add(m, &expiry(-1)));
+    stage("critical certificate, warning member-down", "certs renew", |m| {
+        (m.status, m.failure) = (None, "x509: certificate has expired or is not yet valid".to_owned());
+    });
     stage("critical corruption", "for m2", |m| status(m).errors.push("memberID:2 alarm:CORRUPT".to_owned()));
     stage("warning damage", "m3", |m| add(m, "trilith_store_damaged 1"));
     stage("warning stall", "m3", |m| add(m, "trilith_clients_diverted 1"));
@@ -182,6 +207,8 @@ fn notes_describe_both_directions_of_a_migration() {
         add(report, "trilith_etcd_db_size_bytes 2000");
     }
     assert_found(&diagnose(&reports).notes, "note way-back", "--quota-backend-bytes=5000");
+    reports[1].volumes.push(Volume { content: "log".to_owned(), ..Volume::default() });
+    assert_found(&diagnose(&reports).notes, "note way-back", "--wal-dir");
 }
 
 #[test]

@@ -113,6 +113,7 @@ async fn usage(caller: &Handle, request: UsageRequest) -> Option<UsageResponse> 
 /// Removes what only root may see: log lines, paths, and the key and caller of a watcher.
 fn redact(report: &mut MemberReport) {
     report.errors.clear();
+    report.settings.retain(|setting| setting.flag != trilith_doctor::settings::BACKUP_URL);
     report.volumes.iter_mut().for_each(|volume| volume.path.clear());
     if let Some(watcher) = &mut report.watcher {
         *watcher = Watcher { revisions_behind: watcher.revisions_behind, ..Watcher::default() };

@@ -42,10 +42,11 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(crate) fn new(config: &Config, core: Handle, site: MemberSite) -> Reporter {
         let log = config.member.wal_dir.clone().map(|dir| ("log", dir));
+        let flags = settings::SHARED.iter().map(|(flag, _)| *flag).chain([settings::BACKUP_URL]);
         Reporter {
             core,
             site,
-            settings: settings::SHARED.iter().filter_map(|(flag, _)| setting(config, flag)).collect(),
+            settings: flags.filter_map(|flag| setting(config, flag)).collect(),
             directories: [("data", config.member.data_dir.clone())].into_iter().chain(log).collect(),
             samples: Mutex::new(vec![String::new(); SAMPLES].into()),
             measuring: Arc::new(Semaphore::new(1)),
@@ -125,6 +126,10 @@ fn setting(config: &Config, flag: &str) -> Option<Setting> {
         ("election-timeout", _) => config.member.election.as_millis().to_string(),
         ("auto-compaction-retention", Retention::All) => "0".to_owned(),
         ("auto-compaction-retention", Retention::Revisions(count)) => count.to_string(),
+        (settings::BACKUP_URL, _) => {
+            let url = config.backup.as_ref().map(|backup| backup.location.to_string());
+            url.unwrap_or_default().trim_end_matches('/').to_owned()
+        }
         _ => match &config.effective.iter().find(|(name, _)| *name == flag)?.1 {
             config::Setting::Bool(value) => value.to_string(),
             config::Setting::Number(value) => value.to_string(),

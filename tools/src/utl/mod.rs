@@ -15,6 +15,7 @@ mod export;
 mod files;
 pub(crate) mod for_etcdctl;
 pub(crate) mod for_undo;
+mod gzip;
 mod help;
 mod in_place;
 mod maintenance;

@@ -7,20 +7,21 @@ use std::io::{self, Cursor, IsTerminal, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use flate2::read::MultiGzDecoder;
 use trilith_backup::{DecryptError, Identities, is_encrypted};
 use trilith_disk::{Disk, File, Open, RealDisk};
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_telemetry::log_value::human_bytes;
 
 use super::unnamed::{self, UnnamedDisk};
-use super::zip;
+use super::{gzip, zip};
 use crate::exit::Failure;
-use crate::terminal::progress_bar;
+use crate::terminal::{print_err, progress_bar};
 
 /// Enough to recognise each packing.
 const SIGNATURE_BYTES: u64 = 512;
 const COPY_BYTES: u64 = 1 << 20;
+/// The largest window of `zstd --long`. It takes memory only as far as the content fills it.
+const ZSTD_WINDOW_LOG_MAX: u32 = 31;
 /// An archive can contain itself.
 const LAYERS_MAX: usize = 4;
 /// A member may share the file system of `TMPDIR`. So a copy leaves the free space divided by this, up to a limit.
@@ -71,6 +72,10 @@ pub(super) fn unpack(path: &Path, identities: &Identities) -> Result<(), Failure
     if is_stdin && io::stdin().is_terminal() {
         return Err(Failure::bad_args("standard input is a terminal; name a snapshot file, or pipe one in"));
     }
+    // etcd's tools take it for a file's name, and `snapshot save -` creates such a file.
+    if path == Path::new("-") && !is_stdin {
+        print_err(format_args!("Reading the file named '-'; for standard input, use /dev/stdin"));
+    }
     let source: Box<dyn Read> = match (!is_stdin).then(|| std::fs::File::open(path)) {
         None => Box::new(io::stdin()),
         Some(Ok(file)) if !path.is_dir() => Box::new(file),
@@ -106,8 +111,12 @@ fn unpack_layers(
             None if is_seekable => return Ok(()),
             None => return store_snapshot(path, whole),
             Some(Packing::Age) => Box::new(identities.decrypt(whole)?),
-            Some(Packing::Gzip) => Box::new(MultiGzDecoder::new(whole)),
-            Some(Packing::Zstd) => Box::new(zstd::Decoder::new(whole)?),
+            Some(Packing::Gzip) => Box::new(gzip::Decoder::new(whole)),
+            Some(Packing::Zstd) => {
+                let mut decoder = zstd::Decoder::new(whole)?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+                Box::new(decoder)
+            }
             Some(Packing::Zip) if is_seekable => snapshot_in_zip(&RealDisk.open(path, Open::ReadOnly)?)?,
             Some(Packing::Zip) => {
                 let archive = unnamed::create()?;

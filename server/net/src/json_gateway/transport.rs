@@ -155,7 +155,7 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
             None if name == AUTHORIZATION || name == USER_AGENT => Some(name.clone()),
             _ => None,
         };
-        if let Some(name) = name.filter(|_| value.to_str().is_ok()) {
+        if let Some(name) = name.filter(|name| name == USER_AGENT || value.to_str().is_ok()) {
             metadata.append(name, value.clone());
         }
     }

@@ -53,6 +53,9 @@ check_files() {
     refused rootPasword helm template "$CHART" --set auth.rootPasword=x
     refused toTime helm template "$CHART" --set 'restore.url=s3://b,restore.toTime=1h ago'
     refused 'set tls.enabled' helm template "$CHART" --set tls.serverSecret=x
+    refused issuerRef helm template "$CHART" --set tls.enabled=true,tls.certManager.issuerRef.kind=Issuer
+    refused 'choose another' helm template on "$CHART"
+    helm template "$CHART" --set enabled=true >/dev/null
 
     kubectl --namespace default apply --filename "$REPOSITORY/tests/helm/earlier.yaml"
     kubectl --namespace default apply --filename "$MANIFEST"

@@ -5,6 +5,9 @@
 {{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" .Release.Name) }}
   {{- fail "the release's name must begin with a letter, and have at most 52 letters, digits and hyphens" }}
 {{- end }}
+{{- if not (kindIs "string" (fromYaml (print "name: " .Release.Name)).name) }}
+  {{- fail "YAML takes the release's name for a boolean or null; choose another" }}
+{{- end }}
 {{- if and (not $tls.enabled) (or $tls.serverSecret $tls.peerSecret $tls.certManager.issuerRef) }}
   {{- fail "certificates are configured, but TLS is off; set tls.enabled" }}
 {{- end }}

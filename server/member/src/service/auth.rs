@@ -20,6 +20,25 @@ use trilith_state::auth::{Provider, tokens};
 
 use crate::core::Handle;
 
+/// Proposes a change, and responds when the leader knows of its commit.
+///
+/// A member stamps each write with its own auth revision, and the write fails if that is old. With the fast quorum,
+/// the leader learns of a commit after the follower, whereas etcd's clients can expect it to be first.
+fn change(
+    handle: &Handle,
+    command: &Command,
+) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
+    let (applied, handle) = (handle.propose(command), handle.clone());
+    async move {
+        let response = applied.await?;
+        if handle.witness().is_some_and(|own| own.member != handle.status().leader) {
+            // This request follows the acknowledgement of the entry. If it fails, the change has still happened.
+            let _ = handle.read_point_of_core().await;
+        }
+        Ok(response)
+    }
+}
+
 /// Generates handlers for requests that are proposed unchanged.
 macro_rules! proposed {
     ($($(#[$about:meta])* $name:ident($request:ident) = $command:ident;)*) => {
@@ -29,7 +48,7 @@ macro_rules! proposed {
                 handle: &Handle,
                 request: pb::$request,
             ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
-                handle.propose(&Command::$command(request))
+                change(handle, &Command::$command(request))
             }
         )*
     };
@@ -63,7 +82,7 @@ pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> R
         let password = std::mem::take(&mut request.password);
         request.hashed_password = handle.logins().passwords.hash(password).await?;
     }
-    handle.propose(&Command::AuthUserAdd(request)).await
+    change(handle, &Command::AuthUserAdd(request)).await
 }
 
 /// Changes a user's password.
@@ -76,7 +95,7 @@ pub async fn user_change_password(
         let password = std::mem::take(&mut request.password);
         request.hashed_password = handle.logins().passwords.hash(password).await?;
     }
-    handle.propose(&Command::AuthUserChangePassword(request)).await
+    change(handle, &Command::AuthUserChangePassword(request)).await
 }
 
 /// Logs a user in. The password is checked here, not through the log. If users or roles have changed by the time the

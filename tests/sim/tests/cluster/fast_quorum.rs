@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use trilith_member::config::Config;
 use trilith_member::core::Witness;
-use trilith_member::service::{kv, lease};
-use trilith_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, WatchCreateRequest};
+use trilith_member::service::{auth, kv, lease};
+use trilith_proto::etcdserverpb::{
+    AuthRoleAddRequest, LeaseGrantRequest, LeaseRevokeRequest, WatchCreateRequest,
+};
 use trilith_rpc::status;
 use trilith_sim::{World, small_config};
+use trilith_state::apply::auth::role;
 
 use crate::messages::put;
 
@@ -115,6 +118,15 @@ fn the_leader_knows_of_each_grant_and_revocation_that_a_follower_has_acknowledge
         assert!(leader.leases().contains(&id), "the leader is behind");
         assert_eq!(world.run(granted_ttl()), Ok(0), "{call}");
     }
+}
+
+#[test]
+fn the_leader_has_applied_a_change_of_roles_that_a_follower_has_acknowledged() {
+    let (mut world, [leader, follower, _]) = cluster(3);
+    let (leader, follower) = (world.handle(leader), world.handle(follower));
+    let request = AuthRoleAddRequest { name: "new".into() };
+    assert_eq!(delays(&mut world, auth::role_add(&follower, request)), 4);
+    assert!(role(leader.root().view(), "new").unwrap().is_some());
 }
 
 #[test]

@@ -71,22 +71,32 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
 }
 
 /// A successor is a connected voter without an alarm, which has the log up to `commit`.
+fn is_eligible(registry: &Registry, core: &Handle, commit: u64, id: u64) -> bool {
+    let root = core.root();
+    core.progress().iter().any(|&(peer, matched)| peer == id && matched >= commit)
+        && registry.peer(id).is_some_and(|peer| peer.active_since().is_some())
+        && members::list(root.view())
+            .is_ok_and(|all| all.iter().any(|peer| peer.id == id && !peer.is_learner))
+        && Alarms::restore(root.view()).is_ok_and(|alarms| alarms.list().all(|alarm| alarm.member_id != id))
+}
+
 fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
     let status = core.status();
     if status.leader != status.member_id {
         return Decision::Stay;
     }
+    registry.link.policy().decide(core.now(), status.term, |id| is_eligible(registry, core, commit, id))
+}
 
-    let is_eligible = |id| {
-        let root = core.root();
-        core.progress().iter().any(|&(peer, matched)| peer == id && matched >= commit)
-            && registry.peer(id).is_some_and(|peer| peer.active_since().is_some())
-            && members::list(root.view())
-                .is_ok_and(|all| all.iter().any(|peer| peer.id == id && !peer.is_learner))
-            && Alarms::restore(root.view())
-                .is_ok_and(|alarms| alarms.list().all(|alarm| alarm.member_id != id))
-    };
-    registry.link.policy().decide(core.now(), status.term, is_eligible)
+/// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
+/// chooses the successor.
+pub(super) async fn resign(registry: &Registry, core: &Handle) {
+    let commit = core.status().commit;
+    let successor = registry.link.policy().best_above(0, |id| is_eligible(registry, core, commit, id));
+    if let Some(successor) = successor {
+        log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
+        let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
+    }
 }
 
 async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {

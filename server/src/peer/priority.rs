@@ -16,7 +16,8 @@ pub(super) const HEADER: &str = "x-trilith-leadership";
 const COOLDOWN: Duration = Duration::from_secs(300);
 /// How long a member must be the best candidate. Each peer is probed within this time.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The wait after the members could not pause their writes. Each attempt delays their clients.
+/// The wait after the members could not pause their writes. Each attempt delays their clients, so a second
+/// failure in a row waits for `COOLDOWN`.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// What a member tells its peers.
@@ -128,11 +129,15 @@ impl Policy {
         self.peers.iter().filter(|(_, report)| report.is_healthy).map(|(id, _)| *id)
     }
 
+    /// The healthy, eligible peer with the highest priority, if that exceeds `floor`.
+    pub(super) fn best_above(&self, floor: u32, is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
+        let priority = |id: &u64| self.peers[id].priority;
+        self.healthy_peers().filter(|id| priority(id) > floor && is_eligible(*id)).max_by_key(priority)
+    }
+
     /// Decides for the leader of `term`. `is_eligible` is its own view of a peer.
     pub(super) fn decide(&mut self, now: Duration, term: u64, is_eligible: impl Fn(u64) -> bool) -> Decision {
-        let priority = |id: &u64| self.peers[id].priority;
-        let better = self.healthy_peers().filter(|id| priority(id) > self.priority && is_eligible(*id));
-        let Some(best) = better.max_by_key(priority) else {
+        let Some(best) = self.best_above(self.priority, is_eligible) else {
             self.candidate = None;
             return Decision::Stay;
         };
@@ -158,7 +163,8 @@ impl Policy {
 
     /// Records an attempt that ended before its transfer.
     pub(super) fn postpone(&mut self, now: Duration) {
-        self.retry_at = now + RETRY_DELAY;
+        let is_repeated = !self.retry_at.is_zero() && now < self.retry_at + COOLDOWN;
+        self.retry_at = now + if is_repeated { COOLDOWN } else { RETRY_DELAY };
     }
 }
 
@@ -200,8 +206,10 @@ mod tests {
 
         leader.postpone(at(20));
         assert_eq!(decisions(&mut leader, 2, [49, 50]), [Stay, HandOver(2)]);
-        leader.observe(at(50), 2, None);
-        assert_eq!(decisions(&mut leader, 2, [50, 60]), [Stay, Stay]);
+        leader.postpone(at(50));
+        assert_eq!(decisions(&mut leader, 2, [349, 350]), [Stay, HandOver(2)]);
+        leader.observe(at(350), 2, None);
+        assert_eq!(decisions(&mut leader, 2, [350, 360]), [Stay, Stay]);
     }
 
     #[test]

@@ -248,6 +248,11 @@ impl Transport {
         self.0.link.policy().priority = 0;
     }
 
+    /// Lets a leader that shuts down prefer a successor with a priority.
+    pub(crate) async fn resign(&self, core: &Handle) {
+        handover::resign(&self.0, core).await;
+    }
+
     /// Tells the target of a `move-leader` to keep the leadership. If this fails, its next probe tells it.
     pub(crate) async fn announce_move(&self, core: &Handle, target: u64) {
         let status = core.status();

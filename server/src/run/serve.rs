@@ -107,7 +107,7 @@ async fn run_core(
     let has_own_thread = config.io_threads > 1;
     let run = move || async move {
         let (backup, handle) = (Backup::start(&config, &mut core)?, core.handle());
-        let send = move |outgoing| dispatch::to_peers(&transport, &handle, outgoing);
+        let send = |outgoing| dispatch::to_peers(&transport, &handle, outgoing);
         let shutdown = async {
             // After a failure elsewhere the sender is dropped, and nothing more must be written.
             if stop.await.is_err() {
@@ -117,6 +117,7 @@ async fn run_core(
             if let Some(backup) = backup {
                 backup.stop().await;
             }
+            transport.resign(&handle).await;
         };
         Ok(Box::pin(driver::run(core, send, shutdown)).await?)
     };

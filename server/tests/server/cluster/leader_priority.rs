@@ -51,3 +51,24 @@ fn the_preferred_member_takes_over_once_without_failing_a_write_and_move_leader_
     cluster.kill(leader);
     wait_for(&cluster, 1 - leader, "move-leader has chosen this leader");
 }
+
+#[test]
+fn a_leader_that_shuts_down_hands_over_to_the_highest_priority() {
+    let flags =
+        |priority| [format!("--trilith-leader-priority={priority}"), "--election-timeout=3000".to_owned()];
+    let mut cluster = Cluster::new(new_launches("resign", 3)).start_each(|_| flags(0).into());
+    let leader = block_on(cluster.leader());
+    let id = |at| block_on(cluster.status(at)).header.unwrap().member_id;
+    // This prevents the ordinary handover.
+    let (path, request) =
+        ("/etcdserverpb.Maintenance/MoveLeader", pb::MoveLeaderRequest { target_id: id(leader) });
+    block_on(call::<_, ()>(cluster.client(leader), path, &request)).unwrap();
+
+    // Among equal logs, the core would choose the highest id.
+    let preferred = (0..3).filter(|at| *at != leader).min_by_key(|at| id(*at)).unwrap();
+    cluster.stop(preferred);
+    cluster.restart(preferred, &flags(1).each_ref().map(String::as_str));
+    cluster.members[leader].as_ref().unwrap().wait_for("move-leader has chosen this leader");
+    cluster.stop(leader);
+    assert_eq!(block_on(cluster.leader()), preferred);
+}

@@ -61,11 +61,12 @@ impl World {
         };
         let restored = Store::open(options).expect("the restored store opens");
         let view = restored.view();
-        assert_eq!(
-            (view.revision(), view.hash_kv(0).ok()),
-            (revision, hash),
-            "the restored backup differs from its source"
-        );
+        assert_eq!(view.revision(), revision, "the restored backup differs from its source");
+        match hash {
+            Some(_) => assert_eq!(view.hash_kv(0).ok(), hash, "the restored backup differs from its source"),
+            // A hash also reads the index, which a snapshot does not need.
+            None => assert!(member.damaged, "member {} cannot hash revision {revision}", backup.member),
+        }
         self.check_restored(view);
         self.play.counts.backups_restored += 1;
         self.trace.event(

@@ -218,7 +218,9 @@ impl World {
             return false;
         }
         let voters = cluster.members.iter().filter(|member| !member.is_learner).count();
+        // A member that has not learnt of an addition still needs the majority of the earlier, smaller cluster.
         let healthy = others
+            .filter(|member| member.membership.members.len() == cluster.members.len())
             .filter(|member| cluster.members.iter().any(|m| m.id == member.id && !m.is_learner))
             .count();
         self.members[&number].process.is_some()

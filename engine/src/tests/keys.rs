@@ -66,8 +66,8 @@ fn ranges_among_deleted_keys_equal_a_model() {
             };
             let mut txn = store.txn();
             puts.iter().for_each(|n| txn.put(&key(*n, len), b"", 0).unwrap());
-            let range = KeyRange { start: &key(deletes.start, len), end: Some(&key(deletes.end, len)) };
-            txn.delete_range(range).unwrap();
+            let (start, end) = (key(deletes.start, len), key(deletes.end, len));
+            txn.delete_range(KeyRange { start: &start, end: Some(&end) }).unwrap();
             live.extend(puts.iter().map(|n| (*n, main)));
             live.retain(|n, _| !deletes.contains(n));
             history.insert(store.view().revision(), live.clone());

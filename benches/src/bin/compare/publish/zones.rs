@@ -109,6 +109,7 @@ pub(super) async fn distance(args: &Args, target: &Target, dir: &Path, round: &m
         ("put at a follower", "put", true, 1),
         ("linearizable get at a follower, 50 clients", "range", true, 50),
         ("lease renewal at a follower", "renew", true, 1),
+        ("lease renewal at the leader", "renew", false, 1),
     ] {
         input["groups"] = json!([{
             "name": "A", "kind": kind, "follower": follower, "connections": clients, "callers": 1,

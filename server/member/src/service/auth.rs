@@ -16,6 +16,7 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::auth::{AuthStatus, ROOT, all, role, user};
 use trilith_state::apply::command::Command;
+use trilith_state::apply::members;
 use trilith_state::auth::{Provider, tokens};
 
 use crate::core::Handle;
@@ -31,12 +32,18 @@ fn change(
     let (applied, handle) = (handle.propose(command), handle.clone());
     async move {
         let response = applied.await?;
-        if handle.witness().is_some_and(|own| own.member != handle.status().leader) {
+        if may_be_ahead_of_leader(&handle) {
             // This request follows the acknowledgement of the entry. If it fails, the change has still happened.
             let _ = handle.read_point_of_core().await;
         }
         Ok(response)
     }
+}
+
+fn may_be_ahead_of_leader(handle: &Handle) -> bool {
+    handle.witness().is_some_and(|own| own.member != handle.status().leader)
+        && members::list(handle.root().view())
+            .is_ok_and(|all| all.iter().filter(|member| !member.is_learner).count() == 3)
 }
 
 /// Generates handlers for requests that are proposed unchanged.

@@ -69,6 +69,8 @@ fn five_voters_and_members_without_the_flag_take_the_ordinary_path() {
     const ORDINARY: [u128; 4] = [4, 4, 4, 3];
     let (mut world, [_, follower, _]) = cluster(5);
     assert_eq!(delays_at(&mut world, follower), ORDINARY);
+    let added = auth::role_add(&world.handle(follower), AuthRoleAddRequest { name: "new".into() });
+    assert_eq!(delays(&mut world, added), 4);
 
     let (mut world, [leader, one, other]) = cluster(3);
     world.disable_fast_quorum(one);

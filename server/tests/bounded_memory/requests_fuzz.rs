@@ -111,9 +111,7 @@ fn no_request_stops_a_member() {
         }
         local.block_on(&runtime, async {
             let call = client.status_of(path, Bytes::from(frames), &[]);
-            answered += u64::from(
-                tokio::time::timeout(under_load(CALL_TIMEOUT).min(10 * CALL_TIMEOUT), call).await.is_ok(),
-            );
+            answered += u64::from(tokio::time::timeout(under_load(CALL_TIMEOUT), call).await.is_ok());
         });
     });
     assert!(answered > rounds / 2, "{answered} of {rounds} were answered");

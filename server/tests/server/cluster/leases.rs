@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::grpc::frame;
-use trilith_testkit::under_load;
 
 use crate::proxy::support::ProxyProcess;
 use crate::support::cluster::{Cluster, new_launches, until};
@@ -116,7 +115,7 @@ async fn assert_renews_in_order(address: SocketAddr, last: i64, place: &str) {
         assert!(id == oldest || may_overtake, "{place}: {id} has overtaken {oldest}");
     }
     assert_eq!(response(&mut stream).await, Err("0 ".into()));
-    assert!(began.elapsed() < under_load(SHORT_TTL), "too slow at the {place}: {:?}", began.elapsed());
+    assert!(began.elapsed() < SHORT_TTL, "too slow at the {place}: {:?}", began.elapsed());
     println!("{last} renewals at the {place}: {:?}", began.elapsed());
 }
 

@@ -1,6 +1,7 @@
 //! Finds the commit of a release build, unless `TRILITH_GIT_SHA` gives it.
 //!
-//! A debug build names none. Otherwise each commit would rebuild the server and all its tests.
+//! Cargo compiles the server again whenever this script runs again. So a debug build names no commit, and a release
+//! build keeps its commit until a source of the server changes.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +13,18 @@ const COMMIT_DIGITS: usize = 12;
 /// The repository's root, from this package.
 const ROOT: &str = "..";
 /// The paths that the server is built from.
-const SOURCES: [&str; 8] = ["Cargo.lock", "Cargo.toml", "engine", "lib", "proto", "raft", "server", "wal"];
+const SOURCES: [&str; 10] = [
+    "Cargo.lock",
+    "Cargo.toml",
+    "engine",
+    "lib",
+    "proto",
+    "raft",
+    "server",
+    "wal",
+    ":(exclude)*/tests/*",
+    ":(exclude)*.md",
+];
 
 fn main() {
     println!("cargo:rerun-if-env-changed={VARIABLE}");
@@ -39,8 +51,11 @@ fn checked_out_commit() -> Option<String> {
     let changes = git(&["status", "--porcelain", "--untracked-files=no"], &SOURCES)?;
 
     let mut watched = git(&["ls-files"], &SOURCES)?;
-    for name in ["HEAD", "refs/heads", "reftable"] {
-        watched += &git(&["rev-parse", "--git-path"], &[name])?;
+    // Committing the changes removes the `-dirty`, but touches no source.
+    if !changes.is_empty() {
+        for name in ["HEAD", "refs/heads", "reftable"] {
+            watched += &git(&["rev-parse", "--git-path"], &[name])?;
+        }
     }
     // Cargo would take a missing file for a change at every build.
     for path in watched.lines().map(|path| Path::new(ROOT).join(path)).filter(|path| path.exists()) {

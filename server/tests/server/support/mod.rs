@@ -7,6 +7,7 @@ pub mod io_threads;
 pub mod peers;
 
 use std::path::{Path, PathBuf};
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -81,6 +82,11 @@ pub fn raise_open_file_limit() {
 
 /// Runs a test's client side.
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
+    block_on_dyn(pin!(test))
+}
+
+/// With a trait object, the runtime is compiled once for each kind of result, and not for each of hundreds of tests.
+fn block_on_dyn<T>(test: Pin<&mut dyn Future<Output = T>>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new()
         .block_on(&runtime, async { tokio::time::timeout(TEST_TIMEOUT, test).await.expect("the test ends") })

@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use trilith_disk::sim::SimDisk;
-use trilith_testkit::Rng;
 use trilith_testkit::TempDir;
+use trilith_testkit::{Rng, length};
 
 use super::durable::{checkpoint, real_options};
 use super::model::*;
@@ -86,7 +86,7 @@ fn flipped_bytes_are_noticed_in_a_real_file() {
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ mask], at).unwrap();
     };
-    sweep(&options, 8, model_ops(1500), &flip);
+    sweep(&options, 8, model_ops(length(500, 1500)), &flip);
 }
 
 #[test]

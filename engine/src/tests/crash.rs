@@ -2,7 +2,7 @@
 //! one of the checkpoints, never one older than the last acknowledged one, and can be written to.
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_testkit::{Rng, seeds};
+use trilith_testkit::{Rng, length, seeds};
 
 use super::durable::{begin_any, checkpoint};
 use super::model::*;
@@ -74,7 +74,7 @@ pub(super) fn verify(cut: &SimDisk, points: &[Point], ops: usize, seed: u64) {
 fn every_cut_finds_a_checkpoint() {
     let mut rng = Rng::new(seed(5));
     let disk = SimDisk::new();
-    let points = record(&disk, &mut rng, model_ops(24_000) as u64 / 2000);
+    let points = record(&disk, &mut rng, model_ops(length(14_000, 24_000)) as u64 / 2000);
     for ops in 0..=disk.op_count() {
         for survivors in [
             Survivors::None,

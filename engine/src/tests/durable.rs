@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use trilith_disk::RealDisk;
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_testkit::Rng;
 use trilith_testkit::TempDir;
+use trilith_testkit::{Rng, length};
 
 use super::dictionaries::add_dictionary;
 use super::model::*;
@@ -143,19 +143,19 @@ fn run_model(options: &Options, usual_seed: u64, ops: usize) {
 
 #[test]
 fn checkpoints_on_a_simulated_disk_equal_the_model() {
-    run_model(&sim_options(&SimDisk::new()), 2, model_ops(30_000));
+    run_model(&sim_options(&SimDisk::new()), 2, model_ops(length(12_000, 30_000)));
 }
 
 #[test]
 fn checkpoints_of_a_cached_file_equal_the_model() {
     let dir = TempDir::new("cached");
-    run_model(&real_options(&dir, true), 3, model_ops(40_000));
+    run_model(&real_options(&dir, true), 3, model_ops(length(12_000, 40_000)));
 }
 
 #[test]
 fn checkpoints_with_direct_reads_equal_the_model() {
     let dir = TempDir::new("direct");
-    run_model(&real_options(&dir, false), 4, model_ops(20_000));
+    run_model(&real_options(&dir, false), 4, model_ops(length(8_000, 20_000)));
 }
 
 #[test]

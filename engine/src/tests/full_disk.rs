@@ -2,7 +2,7 @@
 //! Once there is room, checkpoints succeed again without reopening the store.
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_testkit::Rng;
+use trilith_testkit::{Rng, length};
 
 use super::crash::{Point, verify};
 use super::durable::checkpoint;
@@ -36,7 +36,7 @@ fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
     let (mut published, mut frozen, mut durable) = (Model::new(), Model::new(), Model::new());
     let (mut stage, mut pinned) = (Stage::Idle, Vec::<(Root, Model)>::new());
     let (mut abandoned, mut written) = (0, 0);
-    for op in 0..model_ops(30_000) {
+    for op in 0..model_ops(length(15_000, 30_000)) {
         change(&mut rng, &mut store, &mut model, 1500, op / 4000 % 2 == 0);
         if rng.one_in(20) {
             store.publish();
@@ -136,7 +136,9 @@ fn every_cut_of_a_run_with_a_full_disk_finds_a_checkpoint() {
     let disk = SimDisk::new();
     let points = record(&disk, &mut Rng::new(seed(21)));
     for ops in 0..=disk.op_count() {
-        for survivors in [Survivors::None, Survivors::All, Survivors::Random(ops as u64)] {
+        // The short form takes the three kinds in turn.
+        let kinds = [Survivors::None, Survivors::All, Survivors::Random(ops as u64)];
+        for survivors in kinds.into_iter().cycle().skip(ops % 3).take(length(1, 3)) {
             verify(&disk.crash(ops, survivors), &points, ops, ops as u64);
         }
     }

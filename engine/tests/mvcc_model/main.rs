@@ -19,7 +19,7 @@ use trilith_engine::{
     Usage, View,
 };
 use trilith_proto::mvccpb::KeyValue;
-use trilith_testkit::{Rng, TempDir, seed};
+use trilith_testkit::{Rng, TempDir, length, seed};
 
 use model::Model;
 
@@ -47,7 +47,7 @@ enum Piece {
 }
 
 fn operations() -> usize {
-    std::env::var("TRILITH_MODEL_OPS").ok().and_then(|ops| ops.parse().ok()).unwrap_or(50_000)
+    std::env::var("TRILITH_MODEL_OPS").ok().and_then(|ops| ops.parse().ok()).unwrap_or(length(20_000, 50_000))
 }
 
 #[test]

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use trilith_sim::{Case, Report, script, try_run};
+use trilith_testkit::{length, seed};
 
 fn case(seed: u64, members: u64, seconds: u64) -> Case {
     Case { seed, members, seconds, steps: None }
@@ -17,8 +18,9 @@ fn run_or_panic(case: &Case) -> Report {
 /// I8: all members apply every entry with the same result.
 #[test]
 fn invariants_hold_under_random_faults() {
-    let first = trilith_testkit::seed(1);
-    let seeds = std::env::var("TRILITH_SIM_SEEDS").map_or(3, |count| count.parse::<u64>().unwrap());
+    let first = seed(1);
+    let seeds =
+        std::env::var("TRILITH_SIM_SEEDS").map_or(length(1, 3), |count| count.parse::<u64>().unwrap());
     let run = |seed: u64| run_or_panic(&case(seed, if seed.is_multiple_of(3) { 5 } else { 3 }, 40));
     let mut reports: Vec<Report> = (first..first + seeds).map(run).collect();
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
@@ -91,7 +93,7 @@ fn regression_seeds_pass() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in [7, 8, 9] {
+    for seed in length(7..8, 7..10) {
         let [one, two] = [(); 2].map(|()| run_or_panic(&case(seed, 3, 20)).trace);
         assert_eq!(one, two, "seed {seed}");
         assert!(one.1 > 10_000, "{} events", one.1);

@@ -13,6 +13,7 @@ pub mod grpc;
 pub mod http;
 mod http_proxy;
 mod launch;
+mod length;
 #[cfg(feature = "grpc")]
 pub mod links;
 mod machine;
@@ -33,6 +34,7 @@ pub use fuzz::run;
 pub use fuzz::{fuzz, mutate};
 pub use http_proxy::MockHttpProxy;
 pub use launch::{Launcher, member_flags};
+pub use length::length;
 pub use machine::{skip, under_load};
 pub use ports::free_address;
 pub use process::{IO_THREADS, Process, run_tool};

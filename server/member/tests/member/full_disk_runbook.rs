@@ -16,7 +16,7 @@ use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_rpc::status;
-use trilith_testkit::{Rng, seeds};
+use trilith_testkit::{Rng, length, seeds};
 
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, op, put, text, txn};
@@ -194,7 +194,7 @@ fn recover_twice(seed: u64) {
 
 #[test]
 fn the_runbook_recovers_from_random_fillings() {
-    let range = std::env::var("TRILITH_FILLINGS").unwrap_or_else(|_| "0..4".to_owned());
+    let range = std::env::var("TRILITH_FILLINGS").unwrap_or_else(|_| length("0..2", "0..4").to_owned());
     let (from, to) = range.split_once("..").unwrap();
     let fails = |seed: &u64| std::panic::catch_unwind(|| recover_twice(*seed)).is_err();
     let failed: Vec<u64> = seeds(from.parse().unwrap()..to.parse().unwrap()).filter(fails).collect();

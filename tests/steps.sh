@@ -1,6 +1,8 @@
-# Shared by .ci/run and tests/real: shows which step is running, and how long each one took.
+# Shared by .ci/run and tests/real: shows which step is running and how long each one took, and records the checks that
+# pass. A check is a step that gives a verdict. The other steps build or install something, and are never skipped.
 #
-#   STEP_TIMES    the file that gets a line for each finished step; none when it is not set
+#   STEP_TIMES       the file that gets a line for each finished step; none when it is not set
+#   PASSED_CHECKS    the file that names the checks that have passed on TESTED_COMMIT; none when it is not set
 
 STEP=
 # The maximum number of parallel steps.
@@ -31,9 +33,51 @@ took() {
     [ -z "${STEP_TIMES:-}" ] || echo "$line" >>"$STEP_TIMES"
 }
 
-# parallel_step NAME COMMAND...: starts a step in the background; for steps that mostly wait. Its output is printed in
-# one piece when it ends. `end_parallel_steps` waits for all of them.
-parallel_step() {
+# Prints the commit that is checked out. Fails if a file differs from it.
+clean_commit() {
+    local changes
+    changes=$(git --no-optional-locks status --porcelain) && [ -z "$changes" ] && git rev-parse HEAD
+}
+
+# record_checks DIRECTORY KIND [--continue]: from now on, records the checks that pass on this commit in this kind of
+# run. With --continue, the checks that earlier runs have recorded are skipped.
+record_checks() {
+    unset PASSED_CHECKS
+    if ! TESTED_COMMIT=$(clean_commit); then
+        [ -z "${3:-}" ] || { echo "cannot continue a run: commit or remove what 'git status' lists" >&2; exit 1; }
+        echo "This run is not recorded for --continue, because the files differ from the commit."
+        return
+    fi
+    mkdir -p "$1"
+    export TESTED_COMMIT PASSED_CHECKS=$1/$TESTED_COMMIT-$2
+    # A new run forgets the earlier ones. Otherwise a check that passed once would hide a later failure.
+    if [ -n "${3:-}" ]; then touch "$PASSED_CHECKS"; else : >"$PASSED_CHECKS"; fi
+}
+
+# has_passed NAME: whether the check is recorded. If so, reports that it is skipped.
+has_passed() {
+    [ -n "${PASSED_CHECKS:-}" ] && grep -qxF -e "$1" "$PASSED_CHECKS" && echo "=== passed in an earlier run: $1"
+}
+
+# record_pass NAME: a check that ran while the files changed proves nothing about the commit.
+record_pass() {
+    [ -z "${PASSED_CHECKS:-}" ] || [ "$(clean_commit)" != "$TESTED_COMMIT" ] || echo "$1" >>"$PASSED_CHECKS"
+}
+
+# check NAME COMMAND...: runs a check. The command may be a function, which stops at its first failure.
+check() {
+    end_step
+    ! has_passed "$1" || return 0
+    step "$1"
+    "${@:2}"
+    record_pass "$1"
+    end_step
+}
+
+# parallel_check NAME COMMAND...: starts a check in the background; for checks that mostly wait. Its output is printed
+# in one piece when it ends. `end_parallel_checks` waits for all of them.
+parallel_check() {
+    ! has_passed "$1" || return 0
     [ -n "$PARALLEL_DIR" ] || PARALLEL_DIR=$(mktemp -d)
     while [ "$(jobs -pr | wc -l)" -ge "$PARALLEL_MAX" ]; do wait -n || true; done
     # Each step gets its own process group, so that `finish` can kill it with its children.
@@ -50,6 +94,7 @@ parallel_step() {
         echo "=== $1"
         cat "$output"
         took $((SECONDS - began)) "$1"
+        [ "$code" != 0 ] || record_pass "$1"
         [ "$code" = 0 ] || {
             tail -n 40 "$output" | cut -c-300
             echo "=== FAILED: $1"
@@ -58,7 +103,7 @@ parallel_step() {
     set +m
 }
 
-end_parallel_steps() {
+end_parallel_checks() {
     [ -n "$PARALLEL_DIR" ] || return 0
     wait
     # Repeats the last lines of each failed step, because a CI service may keep only the end of the output.

@@ -105,6 +105,10 @@ fn run(args: &Args, setup: &Setup) -> Result<()> {
             passed += 1;
         }
     }
+    if passed == 0 {
+        let names = Vec::from_iter(scenarios.iter().map(|(name, _)| name));
+        return Err(format!("--only {:?} selects no scenario; they are {names:?}", args.only).into());
+    }
     println!("mixed: {passed} scenarios passed; seed {}", setup.seed);
     Ok(())
 }

@@ -9,6 +9,8 @@ STEP=
 PARALLEL_MAX=3
 # The directory for their output, created on first use.
 PARALLEL_DIR=
+# The names of those that have started.
+PARALLEL_STARTED=()
 
 # step NAME: ends the previous step, if any, and starts a new one.
 step() {
@@ -51,7 +53,25 @@ record_checks() {
     mkdir -p "$1"
     export TESTED_COMMIT PASSED_CHECKS=$1/$TESTED_COMMIT-$2
     # A new run forgets the earlier ones. Otherwise a check that passed once would hide a later failure.
-    if [ -n "${3:-}" ]; then touch "$PASSED_CHECKS"; else : >"$PASSED_CHECKS"; fi
+    [ -n "${3:-}" ] || rm -f "$PASSED_CHECKS"{,.seed,.failed}
+    touch "$PASSED_CHECKS"{,.failed}
+}
+
+# Prints a fresh seed. A continuation gets the same one, so that a failure does not vanish with its seed.
+seed_of_run() {
+    local seed=$((RANDOM << 15 | RANDOM))
+    [ -n "${PASSED_CHECKS:-}" ] || { echo $seed && return; }
+    [ -s "$PASSED_CHECKS.seed" ] || echo $seed >"$PASSED_CHECKS.seed"
+    cat "$PASSED_CHECKS.seed"
+}
+
+record_failure() {
+    [ -z "${PASSED_CHECKS:-}" ] || echo "$1" >>"$PASSED_CHECKS.failed"
+}
+
+# A check that passes only when it is repeated may have found a rare bug.
+print_failed_checks() {
+    sed 's/^/failed or was interrupted earlier on this commit: /' "$PASSED_CHECKS.failed"
 }
 
 # has_passed NAME: whether the check is recorded. If so, reports that it is skipped.
@@ -80,12 +100,14 @@ parallel_check() {
     ! has_passed "$1" || return 0
     [ -n "$PARALLEL_DIR" ] || PARALLEL_DIR=$(mktemp -d)
     while [ "$(jobs -pr | wc -l)" -ge "$PARALLEL_MAX" ]; do wait -n || true; done
+    local number=${#PARALLEL_STARTED[@]}
+    PARALLEL_STARTED+=("$1")
     # Each step gets its own process group, so that `finish` can kill it with its children.
     set -m
     (
         trap - EXIT
         began=$SECONDS
-        output=$(mktemp -p "$PARALLEL_DIR")
+        output=$PARALLEL_DIR/output-$number
         code=0
         "${@:2}" >"$output" 2>&1 || code=$?
         exec 9>"$PARALLEL_DIR/lock"
@@ -94,20 +116,28 @@ parallel_check() {
         echo "=== $1"
         cat "$output"
         took $((SECONDS - began)) "$1"
-        [ "$code" != 0 ] || record_pass "$1"
-        [ "$code" = 0 ] || {
-            tail -n 40 "$output" | cut -c-300
-            echo "=== FAILED: $1"
-        } >>"$PARALLEL_DIR/failed"
+        if [ "$code" = 0 ]; then
+            record_pass "$1"
+            touch "$PARALLEL_DIR/passed-$number"
+        else
+            record_failure "$1"
+        fi
     ) </dev/null &
     set +m
 }
 
 end_parallel_checks() {
-    [ -n "$PARALLEL_DIR" ] || return 0
+    local number code=0
     wait
-    # Repeats the last lines of each failed step, because a CI service may keep only the end of the output.
-    [ ! -e "$PARALLEL_DIR/failed" ] || { cat "$PARALLEL_DIR/failed" >&2; exit 1; }
+    for number in "${!PARALLEL_STARTED[@]}"; do
+        # A check that was killed, or that met a full disk, has left no verdict. So a pass needs proof.
+        [ ! -e "$PARALLEL_DIR/passed-$number" ] || continue
+        # Repeats the last lines, because a CI service may keep only the end of the output.
+        tail -n 40 "$PARALLEL_DIR/output-$number" | cut -c-300 >&2 || true
+        echo "=== FAILED: ${PARALLEL_STARTED[number]}" >&2
+        code=1
+    done
+    [ $code = 0 ] || exit $code
 }
 
 finish() {
@@ -115,7 +145,10 @@ finish() {
     for group in $(jobs -pr); do kill -- "-$group" 2>/dev/null || true; done
     [ -z "$PARALLEL_DIR" ] || rm -rf "$PARALLEL_DIR"
     # Names the step that failed, since its output may be long.
-    [ "$code" = 0 ] || [ -z "$STEP" ] || echo "=== FAILED after $((SECONDS - STEP_BEGAN)) s: $STEP" >&2
+    if [ "$code" != 0 ] && [ -n "$STEP" ]; then
+        echo "=== FAILED after $((SECONDS - STEP_BEGAN)) s: $STEP" >&2
+        record_failure "$STEP"
+    fi
     exit "$code"
 }
 trap finish EXIT

@@ -25,11 +25,12 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on a whole test, which only ends one that hangs. Some take half a minute of CPU time.
 const TEST_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// The server under test: cargo's build for this test, unless `TRILITH_PROFILE` names another profile.
+/// The server under test: cargo's build for this test, unless `TRILITH_PROFILE` names another profile. Only
+/// cargo's build can have failpoints, so their tests always use it.
 pub fn etcd_binary() -> PathBuf {
     let built = Path::new(env!("CARGO_BIN_EXE_etcd"));
     match std::env::var_os("TRILITH_PROFILE") {
-        Some(profile) if !cfg!(feature = "failpoints") => {
+        Some(profile) if env!("CARGO_CRATE_NAME") != "failpoints" => {
             built.parent().unwrap().with_file_name(profile).join("etcd")
         }
         _ => built.to_owned(),

@@ -14,12 +14,12 @@ TTL=20
 BIN=$(find /usr/lib/postgresql -name pg_ctl -printf '%h\n' 2>/dev/null | sort -V | tail -n 1)
 [ -n "$BIN" ] || fail "PostgreSQL is missing: install Debian's package postgresql"
 
-# PostgreSQL refuses to run as root, and its user cannot read root's Python. A private IPC namespace frees the shared
-# memory of a killed server.
+# PostgreSQL refuses to run as root, and its user cannot read root's Python, or a clone in root's home. A private IPC
+# namespace frees the shared memory of a killed server.
 AS=()
 PYTHON=python3
 if [ "$(id -u)" = 0 ]; then
-    AS=(unshare --ipc setpriv --reuid=postgres --regid=postgres --init-groups env HOME="$WORK/home")
+    AS=(unshare --ipc setpriv --reuid=postgres --regid=postgres --init-groups env --chdir=/ HOME="$WORK/home")
     PYTHON=/usr/bin/python3
     chmod 755 "$WORK"
 fi
@@ -32,6 +32,9 @@ stop_cluster() {
     for name in "${!PATRONI_PID[@]}"; do
         # Patroni stops its PostgreSQL first.
         kill "${PATRONI_PID[$name]}" 2>/dev/null || true
+        # After a failed bootstrap, it may never exit.
+        timeout 30 tail --pid="${PATRONI_PID[$name]}" --sleep-interval=0.1 --follow /dev/null ||
+            kill -KILL "${PATRONI_PID[$name]}" 2>/dev/null || true
         wait "${PATRONI_PID[$name]}" 2>/dev/null || true
     done
 }

@@ -11,6 +11,8 @@ Json = dict[str, Any]
 # path for an item of another project.
 FOREIGN_PATHS = [
     (r"tokio::.*::AsyncFd", "tokio::io::unix::AsyncFd"),
+    (r"tokio::.*::AbortHandle", "tokio::task::AbortHandle"),
+    (r"rustls::.*::Signer", "rustls::sign::Signer"),
     (r"rustix::.*::Signal", "rustix::process::Signal"),
     (r"rustix::.*::StatVfs", "rustix::fs::StatVfs"),
     (r"(?:core|alloc|std)::(sync::atomic|sync::mpsc|os::fd|\w+)::(?:.*::)?(\w+)", r"std::\1::\2"),

@@ -76,7 +76,8 @@ pub enum StartError {
     )]
     RestoredWithoutLog { data_dir: PathBuf, log_dir: PathBuf },
     #[error(
-        "a restore into {0} is still running or was interrupted; if it has ended, empty {0} and restore again"
+        "a restore into {0} is still running or was interrupted; if it has ended, repeat its command, or \
+         empty {0} and restore again"
     )]
     InterruptedRestore(PathBuf),
     #[error(

@@ -22,7 +22,7 @@ pub mod service;
 mod start;
 mod storage;
 
-pub use start::{history, repair, v2_nodes};
+pub use start::{history, repair, restore, v2_nodes};
 pub use trilith_rpc::{activity, blocking, fields, pool, reply, runtime, scope, status, url};
 pub use trilith_state::{apply, auth, lease, membership};
 pub use trilith_telemetry::{log_value, metrics};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
 
 use trilith_gocompat::quote;
-use trilith_proto::{ids, raftpb};
+use trilith_proto::ids;
 use trilith_rpc::url::Url;
 use trilith_state::apply::members::Member;
 
@@ -63,12 +63,6 @@ impl Cluster {
         members.sort_by_key(|member| member.id);
         let numbers: Vec<u64> = members.iter().map(|member| member.id).collect();
         Ok(Cluster { id: ids::cluster_id(&numbers), own: ids::member_id(own, token, None), members })
-    }
-
-    /// The Raft configuration: all members are voters.
-    pub(super) fn conf_state(&self) -> raftpb::ConfState {
-        let voters = self.members.iter().map(|member| member.id).collect();
-        raftpb::ConfState { voters, auto_leave: Some(false), ..Default::default() }
     }
 }
 
@@ -183,11 +177,6 @@ mod tests {
             String::from_utf8(members::encode(&cluster.members[0])).unwrap(),
             r#"{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"default"}"#
         );
-        let voters = vec![10_276_657_743_932_975_437];
-        assert_eq!(
-            cluster.conf_state(),
-            raftpb::ConfState { voters, auto_leave: Some(false), ..Default::default() }
-        );
     }
 
     #[test]
@@ -236,7 +225,7 @@ mod tests {
         let urls = ["http://h:1".to_owned()];
         let cluster = Cluster::new("a", "a=http://h:1,b=http://h:2,c=http://h:3", "t", &urls).unwrap();
         assert!(cluster.members.is_sorted_by_key(|member| member.id));
-        assert_eq!(cluster.conf_state().voters.len(), 3);
+        assert_eq!(cluster.members.len(), 3);
         let own = cluster.members.iter().find(|member| member.id == cluster.own).unwrap();
         assert_eq!(own.name, "a");
     }

@@ -8,6 +8,7 @@
 mod backup;
 mod cluster;
 mod data_dir;
+mod destination;
 mod disk;
 mod dump;
 pub(crate) mod encrypted;

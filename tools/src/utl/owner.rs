@@ -15,7 +15,7 @@ use crate::terminal::print_err;
 /// The log directory and the store of the one member that a command writes.
 static LOG: OnceLock<(PathBuf, Option<Metadata>)> = OnceLock::new();
 
-/// Names the store that a log belongs to. The log may be on a volume that root owns.
+/// Names the store, or the data directory, that a log belongs to. The log may be on a volume that root owns.
 pub(super) fn pair_log(dir: &Path, store: &Path) {
     LOG.get_or_init(|| (dir.to_owned(), store.metadata().ok()));
 }

@@ -9,7 +9,7 @@ use super::files::disk;
 use crate::exit::Failure;
 
 /// The size of a log segment, as in etcd.
-const SEGMENT_BYTES: u64 = 64_000_000;
+pub(super) const SEGMENT_BYTES: u64 = 64_000_000;
 
 /// The options for logs. Synchronous I/O is sufficient, because the tools write little.
 pub(super) fn log_options(dir: PathBuf) -> trilith_wal::Options {

@@ -116,6 +116,12 @@ fn the_revision_is_bumped_as_in_snapshot_restore() {
         assert!(printed.starts_with("Restored revision=1005 keys=2 "), "{printed}");
         assert_eq!(backup.run(&format!("hashkv {file}")), expected);
     }
+
+    // The bumped snapshot raises the term without further flags.
+    backup.run("snapshot restore bumped --data-dir copied");
+    for dir in ["data", "copied"] {
+        assert!(backup.run(&format!("wal dump {dir}")).contains(" term=1005 "), "{dir}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod restores;
 mod salvage;
 mod shared_target;
 mod undo;
+mod unfinished;
 mod verify;
 
 use std::path::Path;

@@ -37,7 +37,7 @@ impl Host {
     }
 
     /// A host whose member has saved `s.db` with the key `k`, deleted the key, and stopped. `dirs` are its flags.
-    fn after_accident(dirs: &str) -> Host {
+    pub(super) fn after_accident(dirs: &str) -> Host {
         let host = Host::new();
         let member = host.start(dirs);
         for line in ["put k saved", "snapshot save s.db", "del k"] {
@@ -102,7 +102,7 @@ impl Host {
     }
 
     #[track_caller]
-    fn assert_value(&self, dirs: &str, value: &str) {
+    pub(super) fn assert_value(&self, dirs: &str, value: &str) {
         let member = self.start(dirs);
         assert_eq!(self.ctl("get k --print-value-only").trim(), value);
         stop(member);
@@ -397,4 +397,44 @@ fn a_copy_under_load_is_refused_or_equals_the_revision_that_the_restore_names() 
         host.run(ETCDUTL, &format!("verify r{n}"), 0);
     }
     assert!((1..pauses.len()).contains(&refused), "{refused} copies were refused");
+}
+
+/// The term of the hard state in the log of a data directory.
+pub(super) fn logged_term(host: &Host, dir: &str) -> u64 {
+    let log_dir = host.dir.join(dir).join("member/wal");
+    trilith_wal::inspect::dry_run(&RealDisk, &log_dir, 0, 0).unwrap().hard_state.term()
+}
+
+fn served_term(host: &Host) -> u64 {
+    let response: serde_json::Value = serde_json::from_str(&host.ctl("get k -w json")).unwrap();
+    response["header"]["raft_term"].as_u64().unwrap()
+}
+
+#[test]
+fn a_bump_raises_the_term_also_if_the_log_is_moved() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore("--data-dir plain");
+    assert_eq!(logged_term(&host, "plain"), 1);
+
+    host.restore("--data-dir d --bump-revision 1000 --mark-compacted");
+    let _member = host.start("--wal-dir w");
+    assert_eq!(served_term(&host), 1003);
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_raised_term_works_beside_members_that_etcd_has_restored() {
+    let hosts = Host::three();
+    let line = format!("snapshot restore {SNAPSHOT} --data-dir d --bump-revision 1000 --mark-compacted");
+    for host in &hosts[..2] {
+        host.run(real_etcd("etcdutl").unwrap(), &host.restore_line(&line), 0);
+    }
+    let etcd = real_etcd("etcd").unwrap();
+    let _theirs = [&hosts[0], &hosts[1]].map(|host| host.spawn_program(&etcd, "")).map(ready);
+    hosts[0].ctl("put k new");
+
+    hosts[2].run(ETCDUTL, &hosts[2].restore_line(&line), 0);
+    let _ours = hosts[2].start("");
+    assert_eq!(hosts[2].ctl("get k --print-value-only"), "new\n");
+    assert!(hosts.iter().all(|host| served_term(host) > 1285));
 }

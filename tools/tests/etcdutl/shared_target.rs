@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 
 use trilith_testkit::Process;
 
-use super::restores::{Host, ready, stop, wait_until};
+use super::restores::{Host, logged_term, ready, stop, wait_until};
 use super::*;
 
 const TARGET: &str = "--trilith-backup-url backup";
@@ -28,11 +28,11 @@ fn attempt(host: &Host, command: &str, code: i32) -> String {
     host.run(ETCDUTL, &host.restore_line(&format!("{command} --data-dir d --mark-compacted")), code)
 }
 
-/// Returns the restored revision and hash.
-fn restore(host: &Host, command: &str) -> (i64, String) {
+/// Returns the restored revision, hash and term.
+fn restore(host: &Host, command: &str) -> (i64, String, u64) {
     attempt(host, command, 0);
     let line = host.run(ETCDUTL, "hashkv d/member/snap/db", 0);
-    (line.split(", ").nth(1).unwrap().parse().unwrap(), line)
+    (line.split(", ").nth(1).unwrap().parse().unwrap(), line, logged_term(host, "d"))
 }
 
 fn check_late_and_second_restore(source: &str, flag: &str) {
@@ -70,6 +70,7 @@ fn check_late_and_second_restore(source: &str, flag: &str) {
     let second = restore(c, &command);
     drop(members);
     assert_eq!((second.0, &restore(a, &command)), (2006, &second));
+    assert!(second.2 > first.2 + 900, "the term rises with each restore: {first:?}, {second:?}");
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod force_new;
 pub mod history;
 mod old_members;
 pub mod repair;
+pub mod restore;
 mod stale_members;
 mod takeover;
 pub mod v2_nodes;

@@ -34,6 +34,7 @@ mod locks;
 mod older_stores;
 mod quota;
 mod relay;
+mod restore;
 mod shrink;
 mod single_member;
 mod snapshot;

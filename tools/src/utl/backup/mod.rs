@@ -87,7 +87,7 @@ pub(super) fn restore(rest: &Positional, flags: &FlagSet) -> Result<(), Failure>
     let (output, mut archive, flags) = (Output::new(flags)?, open(&rest.args, flags)?, flags.clone());
     with_scratch(move |scratch| {
         let rerun = match output {
-            Output::DataDir(_) => Rerun::detect(&archive, &flags)?,
+            Output::DataDir => Rerun::detect(&archive, &flags)?,
             Output::Snapshot(_) => Rerun::New,
         };
         archive.ignore(|chain| rerun.has_written(chain, &flags));

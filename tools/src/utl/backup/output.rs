@@ -6,8 +6,9 @@ use trilith_engine::Root;
 use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
+use crate::utl::destination::{Destination, check_bump};
 use crate::utl::files::{read_store, save_root_as_bolt};
-use crate::utl::restore::{self, Destination, check_bump, import_bolt};
+use crate::utl::restore::{self, import_bolt};
 use crate::utl::trial::Verified;
 
 const DATA_DIR_FLAGS: [&str; 6] = [
@@ -21,8 +22,7 @@ const DATA_DIR_FLAGS: [&str; 6] = [
 
 pub(super) enum Output {
     Snapshot(PathBuf),
-    /// A data directory, with the path of its store.
-    DataDir(PathBuf),
+    DataDir,
 }
 
 impl Output {
@@ -34,7 +34,7 @@ impl Output {
             ));
         }
         if !flags.changed("snapshot") {
-            return Ok(Output::DataDir(Destination::new(flags)?.snap_dir().join("db")));
+            return Destination::new(flags).map(|_| Output::DataDir);
         }
         check_bump(flags)?;
         if let Some(flag) = DATA_DIR_FLAGS.iter().find(|flag| flags.changed(flag)) {
@@ -72,15 +72,18 @@ impl Output {
                 save_root_as_bolt(store.reader().root(), path)?;
                 Ok(Verified::of(store.view())?)
             }
-            Output::DataDir(db) => {
+            Output::DataDir => {
                 save_root_as_bolt(root, &snapshot)?;
-                restore::create_member(&snapshot, flags, bump)?;
-                let written = Verified::of(read_store(db)?.view())?;
-                if !bumps && written != state {
-                    return Err(Failure::error(format_args!(
-                        "{db:?} has {written} instead of {state}; do not use it"
-                    )));
-                }
+                let mut written = state;
+                restore::create_member(&snapshot, flags, bump, |staged| {
+                    written = Verified::of(read_store(staged)?.view())?;
+                    if !bumps && written != state {
+                        return Err(Failure::error(format_args!(
+                            "the new store has {written} instead of {state}"
+                        )));
+                    }
+                    Ok(())
+                })?;
                 Ok(written)
             }
         }

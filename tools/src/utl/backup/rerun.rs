@@ -7,15 +7,16 @@
 //! majority to write, so at most a minority can be late: no mistake here takes a cluster's revision back.
 
 use trilith_backup::{Chain, ChainId, Goal};
-use trilith_engine::KeyRange;
 use trilith_gocompat::pflag::FlagSet;
+use trilith_member::restore::last_bump;
 use trilith_state::apply::members;
 
 use super::archive::Archive;
 use super::revision;
 use crate::exit::Failure;
 use crate::terminal::print_err;
-use crate::utl::restore::{Destination, requested_bump, running_peers};
+use crate::utl::destination::Destination;
+use crate::utl::restore::{requested_bump, running_peers};
 use crate::utl::unnamed::ScratchDir;
 
 /// How a restore relates to the earlier ones in the backup.
@@ -145,7 +146,5 @@ fn awaited_at(archive: &Archive, chain: &Chain, member_id: u64) -> Result<Option
         return Ok(None);
     }
 
-    // A bump writes the empty key, which no client can change.
-    let bump = root.view().keys(KeyRange { start: b"", end: Some(b"\0") }, 0)?.next().transpose()?;
-    Ok(Some(bump.map_or(0, |found| found.modified.main)))
+    Ok(Some(last_bump(root.view())?))
 }

@@ -86,7 +86,8 @@ pub(in crate::start) fn label_lost_log(config: &Config) -> Result<(), WalError> 
 /// Moves the log of a restore from `member/wal` to the empty log directory. It deletes the original last.
 pub(in crate::start) fn adopt_restored_log(config: &Config) -> Result<(), Fatal> {
     let (disk, from, to) = (config.disk.as_ref(), config.data_dir.join("member/wal"), config.log_dir());
-    let LogStart { metadata, hard_state, marker: Some(marker), is_used: false } = LogStart::read(disk, &from)
+    let LogStart { metadata, hard_state, marker: Some(marker), is_used: false, .. } =
+        LogStart::read(disk, &from)
     else {
         return Err(WalError::Missing { path: from, what: "the log changed while it was read".into() }.into());
     };

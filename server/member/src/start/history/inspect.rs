@@ -15,7 +15,7 @@ use crate::error::FileError;
 use crate::maintenance::staged_store;
 
 /// The term of the entries with which a first start or a restore begins a log. No leader has this term.
-const FIRST_TERM: u64 = 1;
+pub(in crate::start) const FIRST_TERM: u64 = 1;
 
 /// A store, or etcd's database in its place. The default describes an empty one.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,6 +23,8 @@ pub(super) struct StoreFile {
     /// 0 if it has no id.
     pub(super) history: u64,
     pub(super) applied: u64,
+    /// It holds more than the entries that add its first members.
+    pub(super) has_data: bool,
     /// It has data, but has applied only the entries that add its members.
     pub(super) is_just_restored: bool,
     pub(super) is_etcd_database: bool,
@@ -57,7 +59,8 @@ impl StoreFile {
 
     fn of(Header { applied: (applied, term), history, members, has_data }: Header) -> StoreFile {
         let is_just_restored = has_data && term == FIRST_TERM && (1..=members).contains(&applied);
-        StoreFile { history, applied, is_just_restored, ..StoreFile::default() }
+        let has_data = has_data || term > FIRST_TERM;
+        StoreFile { history, applied, has_data, is_just_restored, ..StoreFile::default() }
     }
 
     fn of_etcd(disk: &dyn Disk, path: &Path) -> Result<StoreFile, BoltError> {
@@ -86,13 +89,15 @@ impl StoreFile {
 
 /// The records of a log up to the first one that a leader has caused.
 #[derive(Debug, Default)]
-pub(super) struct LogStart {
+pub(in crate::start) struct LogStart {
     pub(super) metadata: Metadata,
     pub(super) hard_state: raftpb::HardState,
     /// The snapshot marker that a restore writes after the entries that add the members.
     pub(super) marker: Option<walpb::Snapshot>,
     /// More records follow, or the log is damaged or unreadable.
     pub(super) is_used: bool,
+    /// Nothing but an interrupted write follows.
+    pub(super) is_torn: bool,
 }
 
 /// Ends a scan of a log.
@@ -105,7 +110,7 @@ impl From<WalError> for Stop {
 }
 
 impl LogStart {
-    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> LogStart {
+    pub(in crate::start) fn read(disk: &dyn Disk, dir: &Path) -> LogStart {
         let mut start = LogStart::default();
         let scanned = inspect::items(disk, dir, 0, |_, _, item| match start.add_item(item) {
             ControlFlow::Continue(()) => Ok(()),
@@ -121,6 +126,10 @@ impl LogStart {
             Item::Entry(entry) if entry.term() == FIRST_TERM => {}
             Item::Snapshot(marker) if marker.index() == 0 => {}
             Item::Snapshot(marker) if marker.term() == FIRST_TERM => self.marker = Some(marker),
+            Item::TornTail(_) => {
+                self.is_torn = true;
+                return ControlFlow::Break(());
+            }
             _ => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
@@ -129,6 +138,16 @@ impl LogStart {
     /// The applied index of the store that was restored with this log. None if the log does not begin like that.
     pub(super) fn restored_at(&self) -> Option<u64> {
         self.marker.as_ref().map(walpb::Snapshot::index)
+    }
+
+    /// Whether the log provably has no record that a leader has caused.
+    pub(in crate::start) fn has_only_first_term(&self) -> bool {
+        !self.is_used || self.is_torn
+    }
+
+    /// Whether the log ends before the last record of a restore.
+    pub(in crate::start) fn is_cut_short(&self) -> bool {
+        self.marker.is_none() && self.has_only_first_term() && self.hard_state.term() <= FIRST_TERM
     }
 
     pub(super) fn is_just_restored(&self) -> bool {

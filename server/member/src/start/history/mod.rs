@@ -7,7 +7,7 @@
 //! This file decides, and writes nothing. `bind` acts on the decision.
 
 pub(super) mod bind;
-mod inspect;
+pub(super) mod inspect;
 
 use std::path::Path;
 
@@ -68,6 +68,22 @@ pub fn check(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<Pairing
         return Err(StartError::RestoredWithoutLog { data_dir, log_dir }.into());
     }
     Ok(Pairing::SameHistory)
+}
+
+/// Whether the directories hold a cluster's data, from which a member can start or be repaired. Changes nothing.
+///
+/// # Errors
+/// Those of [`check`], if the store has data but the member would refuse it.
+pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool, Fatal> {
+    let store = StoreFile::read(disk, &data_dir.join("member/snap"))?;
+    let pairing = check(disk, data_dir, log_dir);
+    if store.is_some_and(|store| store.has_data) {
+        return pairing.map(|_| true);
+    }
+
+    // The store may be damaged, or still lack its first checkpoint.
+    let log = LogStart::read(disk, log_dir);
+    Ok(pairing.is_ok() && Wal::exists(disk, log_dir) && (log.is_used || log.is_just_restored()))
 }
 
 fn has_interrupted_restore(disk: &dyn Disk, snap_dir: &Path) -> Result<bool, FileError> {

@@ -1,0 +1,71 @@
+//! The same command finishes an interrupted restore, and deletes nothing else. The member's tests cover power cuts.
+
+use rustix::fs::{FlockOperation, flock};
+
+use super::restores::{ETCDCTL, Host};
+use super::*;
+
+const DIRS: &str = "--data-dir d --wal-dir w";
+const STORE: &str = "d/member/snap/db";
+const STAGED: &str = "d/member/snap/db.restore";
+const SEGMENT: &str = "w/0000000000000000-0000000000000000.wal";
+
+#[track_caller]
+fn repeat(host: &Host, program: &str, flag: &str, code: i32) -> String {
+    host.run(program, &host.restore_line(&format!("snapshot restore s.db {DIRS} {flag}")), code)
+}
+
+#[test]
+fn the_same_command_finishes_a_restore() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore(DIRS);
+    let before_last_step = || host.rename(STORE, STAGED);
+    let older_release_on_full_disk = || host.rename(SEGMENT, "w/first.new");
+    let older_release_after_header =
+        || fixture::overwrite(&path_in(&host.dir, SEGMENT), 4096, &[0; 16 << 10]);
+
+    for interrupt in
+        [&before_last_step as &dyn Fn(), &older_release_on_full_disk, &older_release_after_header]
+    {
+        for (program, flag) in [(ETCDUTL, ""), (ETCDUTL, "--if-needed"), (ETCDCTL, "")] {
+            interrupt();
+            assert_eq!(host.spawn(DIRS).wait().0, Some(1));
+            assert!(repeat(&host, program, flag, 0).contains("restored snapshot"));
+        }
+    }
+
+    assert!(repeat(&host, ETCDUTL, "--if-needed", 0).contains("this member has data"));
+    host.assert_value(DIRS, "saved");
+    assert!(repeat(&host, ETCDUTL, "--if-needed", 0).contains("this member has data"));
+}
+
+#[test]
+fn a_restore_keeps_the_files_of_a_running_restore_and_of_the_operator() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore(DIRS);
+    host.rename(STORE, STAGED);
+    let assert_kept = |reason: &str| {
+        assert!(repeat(&host, ETCDUTL, "--if-needed", 1).contains(reason));
+        assert!(host.dir.join(STAGED).exists() && host.dir.join(SEGMENT).exists());
+    };
+
+    for (path, reason) in [("d", "another restore"), ("w", "another restore"), (STAGED, "cannot remove")] {
+        let file = std::fs::File::open(host.dir.join(path)).unwrap();
+        flock(&file, FlockOperation::LockExclusive).unwrap();
+        assert_kept(reason);
+        flock(&file, FlockOperation::Unlock).unwrap();
+    }
+
+    std::fs::write(host.dir.join("d/member/snap/db.restore.mine"), "").unwrap();
+    assert_kept("not empty");
+}
+
+#[test]
+fn a_file_at_the_path_of_the_store_is_not_yet_data() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore("--data-dir d --wal-dir elsewhere");
+    assert!(repeat(&host, ETCDUTL, "--if-needed", 1).contains("the log of that restore is not in"));
+
+    std::fs::write(host.dir.join(STORE), "").unwrap();
+    assert!(repeat(&host, ETCDUTL, "--if-needed", 1).contains("not empty"));
+}

@@ -21,5 +21,5 @@ mod write_log;
 
 pub use error::RaftError;
 pub use node::{AppliedEntries, Node};
-pub use types::{Body, Committed, Config, Fetch, Output, Status};
+pub use types::{Body, Committed, Config, FOUNDING_TERM, Fetch, Output, Status};
 pub use write_log::Log;

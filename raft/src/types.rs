@@ -70,6 +70,9 @@ impl Output {
     }
 }
 
+/// The term of the entries with which a founding or a restore begins a log. No leader has this term.
+pub const FOUNDING_TERM: u64 = 1;
+
 /// A node's role and log positions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Status {

@@ -5,7 +5,7 @@
 //!
 //! | written by | the members' records | which of them exist and vote |
 //! | --- | --- | --- |
-//! | etcd up to 3.5 | the v2 store | raft's configuration |
+//! | etcd up to 3.5; a restore with etcd's tools | the v2 store | raft's configuration |
 //! | later releases, Trilith | the database | raft's configuration |
 //!
 //! etcd up to 3.5 never reads the members in its database. 3.5.1 to 3.5.19 do not update them there, so promoted
@@ -30,15 +30,11 @@ pub fn is_in_v2_store(view: View<'_>) -> Result<bool, StoreError> {
 /// Without a configuration, the members' records are the only source.
 pub fn adopt(store: &mut Store, v2_store: &[u8], raft: Option<&ConfState>) -> Result<(), StoreError> {
     if !v2_store.is_empty() && is_in_v2_store(store.view())? {
-        let invalid = |error| StoreError::Inconsistent(format!("the members in etcd's v2 store: {error}"));
-        let Membership { members, removed } = v2_store::decode(v2_store).map_err(invalid)?;
-        replace(store, &members)?;
-        for id in removed {
-            members::remove(store, id)?;
-        }
+        replace_from_v2_store(store, v2_store)?;
     }
 
     if let Some(raft) = raft.filter(|raft| !raft.voters.is_empty()) {
+        add_missing_records(store, v2_store, raft)?;
         if let Some(id) = align(store, raft)?.first() {
             return Err(StoreError::Inconsistent(format!(
                 "raft's configuration has member {id:x}, but the member list that came with it does not; replace \
@@ -49,6 +45,31 @@ pub fn adopt(store: &mut Store, v2_store: &[u8], raft: Option<&ConfState>) -> Re
         return members::put_conf_state(store, raft);
     }
     derive_conf_state(store)
+}
+
+/// Replaces the members and the removed ids by those in etcd's v2 store.
+pub fn replace_from_v2_store(store: &mut Store, v2_store: &[u8]) -> Result<(), StoreError> {
+    let Membership { members, removed } = decode(v2_store)?;
+    replace(store, &members)?;
+    removed.into_iter().try_for_each(|id| members::remove(store, id))
+}
+
+/// Copies from the v2 store each record that raft's configuration needs and the database lacks.
+pub fn add_missing_records(store: &mut Store, v2_store: &[u8], raft: &ConfState) -> Result<(), StoreError> {
+    for &id in raft.voters.iter().chain(&raft.learners) {
+        if !v2_store.is_empty()
+            && members::get(store.view(), id)?.is_none()
+            && let Some(member) = decode(v2_store)?.members.iter().find(|member| member.id == id)
+        {
+            members::put(store, member)?;
+        }
+    }
+    Ok(())
+}
+
+fn decode(v2_store: &[u8]) -> Result<Membership, StoreError> {
+    v2_store::decode(v2_store)
+        .map_err(|error| StoreError::Inconsistent(format!("the members in etcd's v2 store: {error}")))
 }
 
 /// Makes these the only members that the store has ever had.

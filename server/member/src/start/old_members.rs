@@ -1,7 +1,10 @@
 //! Collects the sources of the membership in a data directory of etcd, for [`membership::adopt`].
 //!
-//! The v2 store and raft's configuration are those in the newest raft snapshot file, plus the changes in the log after
-//! it. If the log does not reach back to that file, only the database is left.
+//! The v2 store is the one in the newest raft snapshot file. Raft's configuration is in that file, or in a newer
+//! snapshot marker of the log. The changes in the log bring both up to date.
+//!
+//! Invariant: a member leaves raft's configuration only by a recorded removal. The database's list may be that of the
+//! cluster before a restore, and a member that counted only those voters could elect itself.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -10,6 +13,7 @@ use prost::Message;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Store, StoreError, View};
 use trilith_proto::{membershippb, raftpb};
+use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::command::{self, Command};
 use trilith_state::apply::conf_change::conf_change;
 use trilith_state::apply::{ApplyError, members, set_member_attributes};
@@ -54,53 +58,102 @@ impl OldMembers {
         applied: u64,
         max_learners: usize,
     ) -> Result<(), TakeoverError> {
-        let raft =
-            self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()?.conf_state.as_ref());
         let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data);
-        let uses_v2_store =
-            membership::is_in_v2_store(store.view())? && !v2_store.is_some_and(<[u8]>::is_empty);
+        let metadata = self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
+        let raft = metadata.and_then(|metadata| metadata.conf_state.as_ref());
+
+        // The restore of etcd 3.4 writes the new members only to the v2 store, whichever release wrote the database.
+        let is_just_restored =
+            self.index == applied && raft.is_some() && metadata.is_some_and(|it| it.term() == FOUNDING_TERM);
+        let uses_v2_store = is_just_restored || membership::is_in_v2_store(store.view())?;
+        if !uses_v2_store || v2_store.is_some_and(<[u8]>::is_empty) {
+            return self.complete_database(store, log, replay, applied);
+        }
 
         let changes = match changes(log, replay, self.index + 1, applied) {
-            Ok(changes) if uses_v2_store => changes,
-            changes => {
-                if let (true, Err(error)) = (uses_v2_store, &changes) {
-                    log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
-                }
-                let raft = conf_state_of_database(store.view(), raft.zip(changes.as_deref().ok()))?;
-                return Ok(membership::adopt(store, &[], Some(&raft))?);
+            Ok(changes) => changes,
+            Err(error) => {
+                log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
+                return self.complete_database(store, log, replay, applied);
             }
         };
 
         match v2_store {
-            Some(v2_store) => membership::adopt(store, v2_store, raft)?,
+            Some(v2_store) => membership::replace_from_v2_store(store, v2_store)?,
             None => membership::replace(store, &[])?,
         }
+        membership::adopt(store, &[], raft)?;
         for entry in &changes {
             apply_entry(store, entry, max_learners)
                 .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
         }
         Ok(membership::derive_conf_state(store)?)
     }
+
+    /// Keeps the database's records, and corrects them by the newest configuration that raft has recorded.
+    fn complete_database(
+        &self,
+        store: &mut Store,
+        log: &Wal,
+        replay: &Replay,
+        applied: u64,
+    ) -> Result<(), TakeoverError> {
+        let in_file = self.snapshot.iter().filter_map(|snapshot| snapshot.metadata.as_ref());
+        let in_file = in_file.filter_map(|metadata| Some((metadata.index(), metadata.conf_state.as_ref()?)));
+        let in_log =
+            replay.snapshots.iter().filter_map(|marker| Some((marker.index(), marker.conf_state.as_ref()?)));
+        let recorded =
+            in_log.chain(in_file).filter(|(index, raft)| *index <= applied && !raft.voters.is_empty());
+
+        let raft = match recorded.max_by_key(|(index, _)| *index) {
+            Some((index, earlier)) => {
+                let changes = changes(log, replay, index + 1, applied).ok();
+                current_conf_state(store.view(), earlier, changes.as_deref())?
+            }
+            None => current_conf_state(store.view(), &raftpb::ConfState::default(), None)?,
+        };
+
+        let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data).unwrap_or_default();
+        membership::add_missing_records(store, v2_store, &raft)?;
+        Ok(membership::adopt(store, &[], Some(&raft))?)
+    }
 }
 
-/// Raft's configuration for the members in a database. `past` is an earlier configuration, with all changes since.
+/// Brings an earlier configuration of raft up to the database. `entries` are all changes since, if the log has them.
 ///
-/// The configuration in the database itself may be missing, or be that of the cluster before a restore. It only proves
-/// promotions, since no voter becomes a learner again.
-fn conf_state_of_database(
+/// The log does not record whether a change was accepted, so the database's list decides that. The configuration in
+/// the database itself may be missing, or be that of the cluster before a restore. It only proves promotions, since no
+/// voter becomes a learner again.
+fn current_conf_state(
     view: View<'_>,
-    past: Option<(&raftpb::ConfState, &[raftpb::Entry])>,
+    earlier: &raftpb::ConfState,
+    entries: Option<&[raftpb::Entry]>,
 ) -> Result<raftpb::ConfState, StoreError> {
-    let (mut list, mut voters) = (members::list(view)?, members::conf_state(view)?.voters);
-    if let Some((earlier, changes)) = past.filter(|(earlier, _)| !earlier.voters.is_empty()) {
-        let changed = changes.iter().filter_map(conf_change_of).map(|change| change.node_id());
-        let ids: Vec<u64> = earlier.voters.iter().chain(&earlier.learners).copied().chain(changed).collect();
-        list.retain(|member| ids.contains(&member.id));
-        voters.extend(&earlier.voters);
+    let earlier_ids = [&earlier.voters[..], &earlier.learners].concat();
+    let mut list = members::list(view)?;
+    let mut removed = members::removed(view)?;
+
+    // With all changes at hand, anything else in the database is left over from the cluster before a restore.
+    if let Some(entries) = entries {
+        let changes: Vec<_> = entries.iter().filter_map(conf_change_of).collect();
+        let was_changed = |id: u64| changes.iter().any(|change| change.node_id() == id);
+        list.retain(|member| earlier_ids.contains(&member.id) || was_changed(member.id));
+
+        let removals =
+            changes.iter().filter(|change| change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode);
+        removed = removals.map(raftpb::ConfChange::node_id).collect();
     }
 
+    for id in earlier_ids {
+        if !removed.contains(&id) && list.iter().all(|member| member.id != id) {
+            list.push(members::Member { id, is_learner: true, ..Default::default() });
+        }
+    }
+    list.sort_by_key(|member| member.id);
+
+    let stored = members::conf_state(view)?;
     for member in &mut list {
-        member.is_learner &= !voters.contains(&member.id);
+        member.is_learner &= !earlier.voters.contains(&member.id) && !stored.voters.contains(&member.id);
     }
     Ok(membership::conf_state_of(&list))
 }

@@ -210,6 +210,32 @@ fn rafts_configuration_corrects_the_database_of_3_6() {
     assert_eq!((&ids, &conf_state.voters), (&raft.voters, &raft.voters));
 }
 
+/// A restore with etcdctl 3.4 leaves the original cluster's members in a database of any release.
+#[test]
+fn a_voter_that_the_database_lacks_keeps_its_vote() {
+    let mut applied = 0;
+    let mut two_members = Vec::new();
+    let mut raft = raftpb::ConfState::default();
+    let (disk, _) = etcd_directory(|store| {
+        applied = store.applied().0;
+        raft.voters = vec![1, members::list(store.view()).unwrap()[0].id];
+        store.insert(TreeId::Meta, b"storageVersion", b"3.7.0").unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        two_members = v2_store::encode(store.view()).unwrap();
+        members::remove(store, 1).unwrap();
+    });
+
+    let restored = disk.fork();
+    snapshot_file_with(&restored, applied, &two_members, Some(raft.clone()));
+    let (ids, conf_state) = membership_at_start(&restored);
+    assert_eq!((&ids, &conf_state.voters), (&raft.voters, &raft.voters));
+
+    // Without any record of the other voter, the member must not run alone.
+    snapshot_file_with(&disk, applied, b"", Some(raft));
+    let error = Core::open(config(&disk)).unwrap_err().to_string();
+    assert!(error.contains("raft's configuration has member 1,"), "{error}");
+}
+
 #[test]
 fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
     let mut node = TestNode::new();

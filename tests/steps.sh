@@ -53,25 +53,29 @@ record_checks() {
     mkdir -p "$1"
     export TESTED_COMMIT PASSED_CHECKS=$1/$TESTED_COMMIT-$2
     # A new run forgets the earlier ones. Otherwise a check that passed once would hide a later failure.
-    [ -n "${3:-}" ] || rm -f "$PASSED_CHECKS"{,.seed,.failed}
-    touch "$PASSED_CHECKS"{,.failed}
+    [ -n "${3:-}" ] || rm -f "$PASSED_CHECKS"{,.seed,.started,.results}
+    touch "$PASSED_CHECKS"{,.started}
 }
 
-# Prints a fresh seed. A continuation gets the same one, so that a failure does not vanish with its seed.
+# seed_of_run [SEED]: prints the seed, which may be `fresh` or empty. A continuation gets that of its first run, so
+# that a failure does not vanish with its seed.
 seed_of_run() {
-    local seed=$((RANDOM << 15 | RANDOM))
-    [ -n "${PASSED_CHECKS:-}" ] || { echo $seed && return; }
-    [ -s "$PASSED_CHECKS.seed" ] || echo $seed >"$PASSED_CHECKS.seed"
+    local seed=${1:-}
+    [ "$seed" != fresh ] || seed=$((RANDOM << 15 | RANDOM))
+    [ -n "${PASSED_CHECKS:-}" ] || { echo "$seed" && return; }
+    [ -s "$PASSED_CHECKS.seed" ] || echo "$seed" >"$PASSED_CHECKS.seed"
     cat "$PASSED_CHECKS.seed"
 }
 
-record_failure() {
-    [ -z "${PASSED_CHECKS:-}" ] || echo "$1" >>"$PASSED_CHECKS.failed"
+# A check that is killed cannot record its failure. So each start is recorded, and one without a pass has failed.
+record_start() {
+    [ -z "${PASSED_CHECKS:-}" ] || echo "$1" >>"$PASSED_CHECKS.started"
 }
 
 # A check that passes only when it is repeated may have found a rare bug.
 print_failed_checks() {
-    sed 's/^/failed or was interrupted earlier on this commit: /' "$PASSED_CHECKS.failed"
+    comm -23 <(sort "$PASSED_CHECKS.started") <(sort "$PASSED_CHECKS") |
+        sed 's/^/failed or was interrupted earlier on this commit: /'
 }
 
 # has_passed NAME: whether the check is recorded. If so, reports that it is skipped.
@@ -89,7 +93,9 @@ check() {
     end_step
     ! has_passed "$1" || return 0
     step "$1"
-    "${@:2}"
+    record_start "$1"
+    # Descriptor 8 is the lock of .ci/in-kept-clone.
+    "${@:2}" 8>&-
     record_pass "$1"
     end_step
 }
@@ -102,6 +108,7 @@ parallel_check() {
     while [ "$(jobs -pr | wc -l)" -ge "$PARALLEL_MAX" ]; do wait -n || true; done
     local number=${#PARALLEL_STARTED[@]}
     PARALLEL_STARTED+=("$1")
+    record_start "$1"
     # Each step gets its own process group, so that `finish` can kill it with its children.
     set -m
     (
@@ -109,7 +116,7 @@ parallel_check() {
         began=$SECONDS
         output=$PARALLEL_DIR/output-$number
         code=0
-        "${@:2}" >"$output" 2>&1 || code=$?
+        "${@:2}" >"$output" 2>&1 8>&- || code=$?
         exec 9>"$PARALLEL_DIR/lock"
         flock 9
         echo
@@ -119,8 +126,6 @@ parallel_check() {
         if [ "$code" = 0 ]; then
             record_pass "$1"
             touch "$PARALLEL_DIR/passed-$number"
-        else
-            record_failure "$1"
         fi
     ) </dev/null &
     set +m
@@ -147,7 +152,6 @@ finish() {
     # Names the step that failed, since its output may be long.
     if [ "$code" != 0 ] && [ -n "$STEP" ]; then
         echo "=== FAILED after $((SECONDS - STEP_BEGAN)) s: $STEP" >&2
-        record_failure "$STEP"
     fi
     exit "$code"
 }

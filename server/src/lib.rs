@@ -7,7 +7,6 @@
 //! | [`api`] | the gRPC methods and HTTP pages of the client ports |
 //! | [`driver`] | steps the member's core and its backup on tokio |
 //! | [`peer`] | the protocol between members |
-//! | `history` | keeps members of different histories apart |
 //! | [`discovery`] | finds the members of a new cluster |
 //! | [`corruption`] | compares the keys of members |
 //! | [`auth`] | signed tokens |
@@ -26,7 +25,6 @@ pub mod config;
 pub mod corruption;
 pub mod discovery;
 pub mod driver;
-mod history;
 pub mod peer;
 mod release;
 pub mod run;

@@ -29,7 +29,7 @@ is_restore() { [[ $1 == @(restore-1|return-to-a-point-in-time-1|from-the-continu
 check_state() {
     case $1 in
     replace-a-member-1 | from-a-surviving-member-1 | from-the-continuous-backup-1) return ;;
-    restore-with-a-separate-log-1) must [ "$(grep -l 'another history' m?.log | wc -l)" = 3 ]; return ;;
+    restore-with-a-separate-log-1) must [ "$(grep -l 'foreign log' m?.log | wc -l)" = 3 ]; return ;;
     from-a-surviving-member-2) must [ "$(ETCDCTL_ENDPOINTS=127.0.0.1:2379 values greeting)" = hello ]; return ;;
     esac
     must [ "$(values greeting)" = hello ]

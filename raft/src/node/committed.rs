@@ -158,6 +158,17 @@ impl<L: Log> Node<L> {
     pub fn is_durable(&self, index: u64) -> bool {
         index <= self.raw.raft.raft_log.persisted
     }
+
+    /// The term of the log's last entry; 0 if the log is empty.
+    pub fn last_term(&self) -> u64 {
+        self.raw.raft.raft_log.last_term()
+    }
+
+    /// The term of the last durable entry; 0 if there is none, or a snapshot is replacing it.
+    pub fn durable_term(&self) -> u64 {
+        let log = &self.raw.raft.raft_log;
+        log.term(log.persisted).unwrap_or(0)
+    }
 }
 
 fn committed(entry: &Entry) -> Result<Committed, RaftError> {

@@ -7,9 +7,8 @@ use trilith_disk::{Disk, Overlay};
 use trilith_rpc::runtime::Inline;
 
 use crate::config::{Config, Peer};
-use crate::core::Core;
+use crate::decision::{Action, Flags, Local, Mode, Peers, decide, inspect};
 use crate::error::{Fatal, StartError};
-use crate::start::repair::StartupRepair;
 
 /// The outcome of a start.
 #[derive(Debug)]
@@ -27,27 +26,27 @@ pub enum StartOutcome {
 /// Predicts a start with default flags. A database of etcd would be converted in memory, so the caller must not pass
 /// one.
 pub fn predict(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> StartOutcome {
-    let config = Config {
-        wal_dir: Some(log_dir.to_owned()),
-        ..Config::new(data_dir.to_owned(), Arc::new(Overlay::new(disk)), &Inline)
+    let decide_with = |initial_cluster| {
+        let config = Config {
+            wal_dir: Some(log_dir.to_owned()),
+            initial_cluster,
+            ..Config::new(data_dir.to_owned(), Arc::new(Overlay::new(disk.clone())), &Inline)
+        };
+        let local = inspect(&config).local;
+        let decision = decide(&Flags::new(&config, Mode::New, Vec::new()), &local, &Peers::default());
+        (decision.action, local)
     };
-    let error = match Core::open(config.clone()) {
-        Ok(_) => return StartOutcome::Starts,
-        // This is a first start, which only the flags decide.
-        Err(Fatal::Start(StartError::NotInInitialCluster(_) | StartError::WrongMember { .. })) => {
-            return StartOutcome::Starts;
-        }
-        Err(error) => error,
-    };
+    let any_peer = Peer { name: "any peer".to_owned(), peer_urls: vec![String::new()] };
 
-    let with_peers =
-        |initial_cluster| StartupRepair::after(&error, &Config { initial_cluster, ..config.clone() });
-    let any_peer = Peer { name: format!("not {}", config.name), peer_urls: vec![String::new()] };
-    if with_peers(Vec::new()).is_some() {
-        StartOutcome::Repairs(error)
-    } else if with_peers(vec![any_peer]).is_some() {
-        StartOutcome::RepairsWithFlags(error)
-    } else {
-        StartOutcome::Refuses(error)
+    match decide_with(Vec::new()) {
+        (Action::Repair, Local::Damaged { error, .. }) => StartOutcome::Repairs(error),
+        (_, Local::Damaged { error, .. }) => match decide_with(vec![any_peer]) {
+            (Action::Repair, _) => StartOutcome::RepairsWithFlags(error),
+            _ => StartOutcome::Refuses(error),
+        },
+        // This continues a first start, which only the flags decide.
+        (_, Local::Unusable(Fatal::Start(StartError::NotInInitialCluster(_)))) => StartOutcome::Starts,
+        (_, Local::Unusable(error)) => StartOutcome::Refuses(error),
+        (_, Local::Empty { .. } | Local::Unreached(_) | Local::Intact) => StartOutcome::Starts,
     }
 }

@@ -59,9 +59,9 @@ pub enum StartError {
     #[error("{store} has applied entry {applied}, but there is no log in {log_dir}; check --wal-dir")]
     MissingLog { store: PathBuf, applied: u64, log_dir: PathBuf },
     #[error(
-        "the log in {log_dir} belongs to another history than the data directory {data_dir}: {mismatch}. Nothing was \
+        "the log in {log_dir} is a foreign log to the data directory {data_dir}: {mismatch}. Nothing was \
          changed. If this member's own log is elsewhere, name it with --wal-dir. If you have just restored or emptied \
-         {data_dir}, move all files out of {log_dir} and start again. To continue the history of that log instead, \
+         {data_dir}, move all files out of {log_dir} and start again. To continue that log instead, \
          put back the data directory that was used with it"
     )]
     OtherHistory { data_dir: PathBuf, log_dir: PathBuf, mismatch: HistoryMismatch },

@@ -11,8 +11,10 @@
 pub mod agreement;
 pub mod config;
 pub mod core;
+pub mod decision;
 pub mod dry_run;
 pub mod error;
+pub mod incarnation;
 pub mod maintenance;
 pub mod pace;
 pub mod quarantine;

@@ -75,6 +75,7 @@ impl<C: Client> Cluster<C> {
     }
 
     /// Whether an endpoint reports a raft message from this member. Members forget that when they restart.
+    #[deprecated(note = "`Member::has_started` says whether a member has run")]
     pub async fn has_heard_from(&self, id: u64) -> bool {
         join_all(self.endpoints.iter().map(|endpoint| endpoint.has_heard_from(id))).await.contains(&true)
     }

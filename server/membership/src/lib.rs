@@ -8,7 +8,7 @@
 //! - A member loses its vote only when its successor has one, or after [`SILENT_ELECTION_TIMEOUTS`] without contact.
 //! - Silence counts only while every round confirms it. Contact, missing evidence or a lost quorum restarts the wait.
 //! - Only a member of this cluster that knows a leader can report that another one is silent.
-//! - A new member begins as a learner, and is promoted only after it has published its name.
+//! - A new member begins as a learner, and is promoted only after it has started.
 #![forbid(unsafe_code)]
 
 mod client;
@@ -16,6 +16,7 @@ mod cluster;
 mod contact;
 mod metrics;
 mod plan;
+pub mod poll;
 
 pub use client::{Client, Obstacle};
 pub use cluster::Cluster;

@@ -77,8 +77,8 @@ impl Planner {
     pub(crate) fn plan(&mut self, old: Option<(u64, Contact)>, new: Option<&Member>) -> Plan {
         let mut steps = match new {
             None => vec![Step::AddLearner, Step::AwaitStart, Step::Promote],
-            Some(new) if new.name.is_empty() && new.is_learner => vec![Step::AwaitStart, Step::Promote],
-            Some(new) if new.name.is_empty() => vec![Step::AwaitStart],
+            Some(new) if !new.has_started() && new.is_learner => vec![Step::AwaitStart, Step::Promote],
+            Some(new) if !new.has_started() => vec![Step::AwaitStart],
             Some(new) if new.is_learner => vec![Step::Promote],
             Some(_) => Vec::new(),
         };
@@ -97,7 +97,7 @@ impl Planner {
             "it keeps its vote until the new member has one"
         };
 
-        let has_successor = new.is_some_and(|new| !new.is_learner && !new.name.is_empty());
+        let has_successor = new.is_some_and(|new| !new.is_learner && new.has_started());
         let is_lost = contact.is_silent() && silence >= self.silence_limit;
         assert!(
             steps[0] != Step::Remove(id) || has_successor || is_lost,

@@ -8,10 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use http::StatusCode;
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use trilith_member::core::Handle;
+use trilith_member::decision::Answer;
 use trilith_member::service::inspect;
 use trilith_proto::trilithpb::{
     DiagnoseRequest, DiagnoseResponse, MemberReport, UsageRequest, UsageResponse, Watcher,
@@ -95,8 +97,17 @@ impl Doctor {
         let (running, failure) = match self.peers.report_of(&peer.peer_urls, PEER_TIMEOUT).await {
             Ok(report) if report.id == peer.id => return report,
             Ok(report) => (false, format!("its peer URL leads to member {:x}", report.id)),
-            Err(PeerError::Refused { code: 404, .. }) => {
-                (true, "it runs etcd or an earlier Trilith, which only etcdctl doctor can ask".to_owned())
+            Err(error @ PeerError::Refused { code, .. }) => {
+                match self.peers.poll(&peer.peer_urls, PEER_TIMEOUT).await {
+                    Answer::Empty => {
+                        (false, "it runs without data, and waits to join; its log says why".to_owned())
+                    }
+                    Answer::Etcd(_) | Answer::Trilith(..) if code == StatusCode::NOT_FOUND => (
+                        true,
+                        "it runs etcd or an earlier Trilith, which only etcdctl doctor can ask".to_owned(),
+                    ),
+                    _ => (false, error.to_string()),
+                }
             }
             Err(error) => (false, error.to_string()),
         };

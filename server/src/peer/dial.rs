@@ -12,13 +12,13 @@ use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_member::core::PeerEvent;
+use trilith_member::incarnation::{Conflict, WAY_OUT};
 use trilith_net::http::client::{Connection, Payload, next_data, read_response};
 
 use super::PeerError;
 use super::codec::{CodecError, Decoder, Frame, Kind};
 use super::headers::{CLUSTER_ID, RAFT_TO, SERVER_VERSION_HEADER, has_id, version_of};
 use super::link::{Link, Peer};
-use crate::history::{Conflict, WAY_OUT};
 
 /// Minimum time between two dials, as in etcd.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +42,7 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
         let mut next_dial = Instant::now() + DIAL_INTERVAL;
         let url = peer.url();
         match dial(&link, &peer, kind, &url).await {
-            Ok((connection, body)) => {
+            Ok((connection, response)) => {
                 peer.activate();
                 log::info!(
                     "stream-reader-type" = kind.title(), "local-member-id" = local_id.as_str(),
@@ -50,7 +50,7 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>, kind: Kind) {
                     "established TCP streaming connection with remote peer"
                 );
 
-                let ended = read(&link, &peer, kind, connection.url(), body).await;
+                let ended = read(&link, &peer, kind, connection.url(), response).await;
                 redial_pause = Some(FIRST_REDIAL_PAUSE);
                 peer.metrics.received_failures.inc();
                 let error = ended.as_ref().map_or_else(ToString::to_string, |()| "EOF".to_owned());
@@ -96,7 +96,7 @@ fn is_port_closed(error: &PeerError) -> bool {
 /// Logs a refusal that may need an operator, unless it repeats the last one. Returns the HTTP status, if the peer
 /// responded.
 fn log_refusal(id: &str, error: &PeerError, last_logged: &mut String) -> Option<u16> {
-    let PeerError::Refused { code, text, .. } = error else { return None };
+    let PeerError::Refused { url, code, text } = error else { return None };
     let description = error.to_string();
     if matches!(*code, PRECONDITION_FAILED | UNKNOWN_MEMBER) && description != *last_logged {
         let what = match text.as_str() {
@@ -109,10 +109,11 @@ fn log_refusal(id: &str, error: &PeerError, last_logged: &mut String) -> Option<
             }
             _ => "request sent was ignored by remote peer",
         };
-        log::warn!("remote-peer-id" = id, error = description.as_str(); "{what}");
+        // Scripts look for etcd's error, which is the bare response.
+        log::warn!("remote-peer-id" = id, "remote-peer-url" = url.as_str(), error = text.as_str(); "{what}");
         if text.ends_with(" mismatch") {
             log::warn!("remote-peer-id" = id;
-                "if this lasts although the peer URLs are right, the peer has another history. {WAY_OUT}");
+                "if this lasts although the peer URLs are right, the peer belongs to another cluster. {WAY_OUT}");
         }
         *last_logged = description;
     }
@@ -120,7 +121,12 @@ fn log_refusal(id: &str, error: &PeerError, last_logged: &mut String) -> Option<
 }
 
 /// Connects and requests a stream.
-async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connection, Incoming), PeerError> {
+async fn dial(
+    link: &Link,
+    peer: &Peer,
+    kind: Kind,
+    url: &str,
+) -> Result<(Connection, Response<Incoming>), PeerError> {
     let mut connection =
         Connection::open(&link.options.dialer, url, link.dial_timeout(), link.options.write_timeout).await?;
 
@@ -130,11 +136,7 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
         let response = connection.send(request, Payload::of(Bytes::new())).await?;
         // An unrelated server may have taken over the peer's address.
         if has_id(response.headers(), CLUSTER_ID, link.options.cluster_id) {
-            let foreign = |conflict| PeerError::Answer {
-                url: url.to_owned(),
-                what: format!("another history: {conflict}"),
-            };
-            read_headers(link, &response).map_err(foreign)?;
+            read_headers(link, &response).map_err(|conflict| other_incarnation(url, conflict))?;
         }
         if response.status().is_success() { Ok(response) } else { refused(url, response).await }
     };
@@ -146,21 +148,25 @@ async fn dial(link: &Link, peer: &Peer, kind: Kind, url: &str) -> Result<(Connec
         let what = format!("version {theirs:?} does not support streams");
         return Err(PeerError::Answer { url: url.to_owned(), what });
     }
-    Ok((connection, response.into_body()))
+    Ok((connection, response))
 }
 
-/// Compares histories, and tells the core if the peer says that this member was removed.
+/// Compares incarnations, and tells the core if the peer says that this member was removed.
 fn read_headers(link: &Link, response: &Response<Incoming>) -> Result<(), Conflict> {
     if response.status().is_success() {
-        return link.accept_history(response.headers());
+        return link.accept_incarnation(response.headers());
     }
 
     // A restore gives out ids again that the old cluster has removed.
-    link.check_history(response.headers())?;
+    link.check_incarnation(response.headers())?;
     if response.status() == StatusCode::GONE {
         link.notify(PeerEvent::Removed);
     }
     Ok(())
+}
+
+fn other_incarnation(url: &str, conflict: Conflict) -> PeerError {
+    PeerError::Answer { url: url.to_owned(), what: format!("another incarnation: {conflict}") }
 }
 
 async fn refused(url: &str, response: Response<Incoming>) -> Result<Response<Incoming>, PeerError> {
@@ -171,7 +177,15 @@ async fn refused(url: &str, response: Response<Incoming>) -> Result<Response<Inc
 }
 
 /// Reads a stream to its end.
-async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incoming) -> Result<(), PeerError> {
+async fn read(
+    link: &Link,
+    peer: &Peer,
+    kind: Kind,
+    url: &str,
+    response: Response<Incoming>,
+) -> Result<(), PeerError> {
+    let (head, mut body) = response.into_parts();
+    let mut checked_version = None;
     let mut decoder = Decoder::new(kind, link.options.member_id, peer.id);
     loop {
         let next = timeout(link.options.read_timeout, next_data(&mut body))
@@ -179,6 +193,13 @@ async fn read(link: &Link, peer: &Peer, kind: Kind, url: &str, mut body: Incomin
             .map_err(|_| PeerError::Timeout { url: url.to_owned() })?
             .map_err(|error| PeerError::Http { url: url.to_owned(), error })?;
         let Some(data) = next else { return Ok(()) };
+
+        // Since this stream opened, another peer may have shown which incarnation this member belongs to.
+        let version = link.incarnation.as_ref().map(|own| own.version());
+        if version != checked_version {
+            link.check_incarnation(&head.headers).map_err(|conflict| other_incarnation(url, conflict))?;
+            checked_version = version;
+        }
 
         // A late pipeline failure may have marked the peer inactive.
         peer.activate();

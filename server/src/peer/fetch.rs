@@ -20,7 +20,6 @@ use super::headers::{CLUSTER_ID, id_in};
 use super::link::Link;
 use super::versions::Versions;
 use super::{PeerError, lease_batch};
-use crate::history::Greeting;
 
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Limits a response that lists the keys of a lease.
@@ -83,22 +82,6 @@ pub async fn fetch_members(
     urls: &[String],
     limit: Duration,
 ) -> Result<(u64, Vec<Member>), PeerError> {
-    fetch_cluster(dialer, urls, limit).await.map(|found| (found.id, found.members))
-}
-
-/// What a peer tells about its cluster.
-pub(crate) struct ClusterInfo {
-    id: u64,
-    pub(crate) members: Vec<Member>,
-    pub(crate) greeting: Option<Greeting>,
-}
-
-/// Like [`fetch_members`], with the peer's history.
-pub(crate) async fn fetch_cluster(
-    dialer: &Connector,
-    urls: &[String],
-    limit: Duration,
-) -> Result<ClusterInfo, PeerError> {
     let mut last = PeerError::NoUrls;
     for url in urls {
         match members_at(dialer, url, limit).await {
@@ -109,13 +92,11 @@ pub(crate) async fn fetch_cluster(
     Err(last)
 }
 
-async fn members_at(dialer: &Connector, url: &str, limit: Duration) -> Result<ClusterInfo, PeerError> {
+async fn members_at(dialer: &Connector, url: &str, limit: Duration) -> Result<(u64, Vec<Member>), PeerError> {
     let (head, body) = call(dialer, url, get("/members"), Bytes::new(), limit, RESPONSE_BYTES_MAX).await?;
     let members: Vec<Member> = json(url, &body)?;
     match id_in(&head.headers, CLUSTER_ID) {
-        Some(id) if !members.is_empty() => {
-            Ok(ClusterInfo { id, members, greeting: Greeting::from_headers(&head.headers) })
-        }
+        Some(id) if !members.is_empty() => Ok((id, members)),
         Some(_) => Err(invalid_response(url, "no members")),
         None => Err(invalid_response(url, "no cluster id")),
     }

@@ -9,6 +9,8 @@ use http::{HeaderMap, HeaderValue, Method, Request};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_member::core::PeerEvent;
+use trilith_member::incarnation::{Conflict, Greeting, Incarnation};
+use trilith_membership::poll::{GREETING_HEADER, greeting_in};
 use trilith_net::http::client::{Pool, call};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
@@ -25,7 +27,6 @@ use super::priority::Policy;
 use super::queue::{PushError, Queue};
 use super::transfer::{StoreReceiver, StoreSender};
 use super::{Options, PeerError, Sink};
-use crate::history::{self, Conflict, Greeting, History};
 
 /// Capacity of each lane of a stream's queue.
 pub(super) const STREAM_QUEUE_MESSAGES: usize = 4096;
@@ -46,7 +47,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Link {
     pub(super) options: Options,
     pub(super) sink: Arc<dyn Sink>,
-    pub(super) history: Option<Arc<History>>,
+    pub(super) incarnation: Option<Arc<Incarnation>>,
     headers: HeaderMap,
     policy: Mutex<Policy>,
     removed: Mutex<HashSet<u64>>,
@@ -78,7 +79,7 @@ pub(super) enum Rejected {
 
 impl Link {
     /// Advertised URLs that are not a valid header value are omitted. Peers then learn them from the membership.
-    pub(super) fn new(options: Options, sink: Arc<dyn Sink>, history: Option<Arc<History>>) -> Link {
+    pub(super) fn new(options: Options, sink: Arc<dyn Sink>, incarnation: Option<Arc<Incarnation>>) -> Link {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             (SERVER_FROM, format!("{:x}", options.member_id)),
@@ -103,7 +104,7 @@ impl Link {
             policy: Mutex::new(Policy::new(options.member_id)),
             options,
             sink,
-            history,
+            incarnation,
             headers,
             removed: Mutex::default(),
             quiet_until: Mutex::default(),
@@ -178,8 +179,8 @@ impl Link {
         if let Some(headers) = builder.headers_mut() {
             *headers = self.headers.clone();
         }
-        match &self.history {
-            Some(own) => builder.header(history::HEADER, own.greeting().to_header()),
+        match &self.incarnation {
+            Some(own) => builder.header(GREETING_HEADER, own.greeting().encode()),
             None => builder,
         }
     }
@@ -196,19 +197,19 @@ impl Link {
         Ok(call(&self.options.dialer, url, head, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await?.1)
     }
 
-    /// This member's history and the one that a peer names in its headers. None if either is missing.
-    fn histories(&self, headers: &HeaderMap) -> Option<(&Arc<History>, Greeting)> {
-        Some((self.history.as_ref()?, Greeting::from_headers(headers)?))
+    /// This member's incarnation and the one that a peer names in its headers. None if either is missing.
+    fn incarnations(&self, headers: &HeaderMap) -> Option<(&Arc<Incarnation>, Greeting)> {
+        Some((self.incarnation.as_ref()?, greeting_in(headers)?))
     }
 
-    /// Checks the history of a sender with this cluster's id, which need not be a member.
-    pub(super) fn check_history(&self, headers: &HeaderMap) -> Result<(), Conflict> {
-        self.histories(headers).map_or(Ok(()), |(own, greeting)| own.check(&greeting))
+    /// Checks the incarnation of a sender with this cluster's id, which need not be a member.
+    pub(super) fn check_incarnation(&self, headers: &HeaderMap) -> Result<(), Conflict> {
+        self.incarnations(headers).map_or(Ok(()), |(own, greeting)| own.check(&greeting))
     }
 
     /// Must succeed before any raft message of the request or stream with these headers is passed on.
-    pub(super) fn accept_history(&self, headers: &HeaderMap) -> Result<(), Conflict> {
-        self.histories(headers).map_or(Ok(()), |(own, greeting)| own.accept(&greeting))
+    pub(super) fn accept_incarnation(&self, headers: &HeaderMap) -> Result<(), Conflict> {
+        self.incarnations(headers).map_or(Ok(()), |(own, greeting)| own.accept(&greeting))
     }
 
     /// Adapts a time limit to the election timeout.

@@ -24,7 +24,7 @@
 //! # Invariants
 //!
 //! - The core gets only messages that are addressed to this member, and whose sender is neither removed nor known to
-//!   have another history.
+//!   belong to another incarnation of the cluster.
 //! - A message is queued only for the member that it names. It may be lost or overtaken. It may also be repeated,
 //!   unless it is a proposal.
 //! - A snapshot message travels only with its database. It never enters a queue, and the core installs one at a time.
@@ -82,9 +82,7 @@ use trilith_telemetry::metrics::Metrics;
 
 use versions::Versions;
 
-pub(crate) use fetch::{ClusterInfo, fetch_cluster};
 pub use fetch::{HashHeader, HashKv, fetch_downgrade_enabled, fetch_hash_kv, fetch_members, fetch_version};
-pub(crate) use no_data::has_no_data;
 pub use port::Listener;
 pub(crate) use repair::StartupRepairClient;
 pub use transport::Transport;

@@ -15,22 +15,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use trilith_membership::poll::{EMPTY_BODY, EMPTY_HEADER};
 use trilith_net::socket::Socket;
 use trilith_net::tls::{Acceptor, Stream};
 
-use super::PeerError;
 use super::headers::SERVER_FROM;
 use super::port::{BUFFER_BYTES, Listener, accept_all};
-use super::response::ErrorResponse;
+use super::response::{ErrorResponse, add};
 
-const NO_DATA: &str = "this member has no data yet, and waits to join its cluster";
 /// Longer than any election timeout, so that the sender's own limit decides.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Whether a request has failed because it reached a member without data.
-pub(crate) fn has_no_data(error: &PeerError) -> bool {
-    matches!(error, PeerError::Refused { text, .. } if text.trim_end() == NO_DATA)
-}
 
 impl Listener {
     /// Completes at the next raft request that [`Listener::refuse_all`] receives. Only a member with data sends one.
@@ -59,7 +53,8 @@ async fn refuse(socket: Socket, acceptor: Option<Acceptor>, dialed: Arc<Notify>)
         if request.headers().contains_key(SERVER_FROM) {
             dialed.notify_waiters();
         }
-        let response = ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, NO_DATA).into_response();
+        let mut response = ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, EMPTY_BODY).into_response();
+        add(&mut response, EMPTY_HEADER, "true");
         ready(Ok::<_, Infallible>(response))
     });
     let mut builder = http1::Builder::new();

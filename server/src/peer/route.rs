@@ -13,7 +13,9 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 use trilith_engine::IMAGE_VERSION;
 use trilith_member::core::{Handle, PeerEvent};
+use trilith_member::incarnation::Conflict;
 use trilith_member::maintenance::RepairCall;
+use trilith_membership::poll::GREETING_HEADER;
 use trilith_process::runtime::Tokio;
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -36,7 +38,6 @@ use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
 use super::{Remote, digest, handover, lease_batch, priority, progress, report, snapshot};
-use crate::history::{self, Conflict};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
@@ -94,8 +95,8 @@ pub(super) async fn respond(
     let mut response = outcome.unwrap_or_else(ErrorResponse::into_response);
     if wants_id && knows_path {
         add(&mut response, CLUSTER_ID, &format!("{:x}", registry.link.options.cluster_id));
-        if let Some(own) = &registry.link.history {
-            add(&mut response, history::HEADER, &own.greeting().to_header());
+        if let Some(own) = &registry.link.incarnation {
+            add(&mut response, GREETING_HEADER, &own.greeting().encode());
         }
         if path.starts_with("/raft/stream/") {
             add(&mut response, SERVER_VERSION_HEADER, ETCD_VERSION);
@@ -109,7 +110,7 @@ fn require_method(request: &Request<Incoming>, method: Method) -> Result<(), Err
     if *request.method() == method { Ok(()) } else { Err(ErrorResponse::method(Some(allow))) }
 }
 
-/// Checks that the sender has a compatible version, this cluster's id and no other history.
+/// Checks that the sender has a compatible version, this cluster's id and no other incarnation.
 fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorResponse> {
     let precondition = |text| Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, text));
     let theirs = version_of(headers, SERVER_VERSION_HEADER);
@@ -119,13 +120,24 @@ fn check_cluster(registry: &Registry, headers: &HeaderMap) -> Result<(), ErrorRe
         return precondition("incompatible version");
     }
     if !has_id(headers, CLUSTER_ID, registry.link.options.cluster_id) {
+        log::warn!(
+            "local-member-id":% = format!("{:x}", registry.link.options.member_id),
+            "local-member-cluster-id":% = format!("{:x}", registry.link.options.cluster_id),
+            "remote-peer-server-name":% = id_for_log(headers, SERVER_FROM),
+            "remote-peer-cluster-id":% = id_for_log(headers, CLUSTER_ID);
+            "request cluster ID mismatch"
+        );
         return precondition("cluster ID mismatch");
     }
-    registry.link.check_history(headers).map_err(other_history)
+    registry.link.check_incarnation(headers).map_err(other_incarnation)
 }
 
-fn other_history(conflict: Conflict) -> ErrorResponse {
-    ErrorResponse::new(StatusCode::PRECONDITION_FAILED, format!("another history: {conflict}"))
+fn id_for_log(headers: &HeaderMap, name: &str) -> String {
+    id_in(headers, name).map_or_else(String::new, |id| format!("{id:x}"))
+}
+
+fn other_incarnation(conflict: Conflict) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::PRECONDITION_FAILED, format!("another incarnation: {conflict}"))
 }
 
 /// Whether the sender is an older Trilith build, which identifies simple tokens by the index of the login entry
@@ -192,7 +204,7 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
 
     let taken = match message.r#type() {
         _ if registry.link.check(&message).is_err() => false,
-        _ if registry.link.accept_history(&head.headers).is_err() => false,
+        _ if registry.link.accept_incarnation(&head.headers).is_err() => false,
         // A snapshot is useless without its database.
         MessageType::MsgSnap => false,
         _ => registry.link.sink.event(PeerEvent::Message(message)).is_ok(),
@@ -244,10 +256,17 @@ fn stream(registry: &Arc<Registry>, request: &Request<Incoming>, rest: &str) -> 
         return Err(missing("error sender not found"));
     };
     if !has_id(request.headers(), RAFT_TO, registry.link.options.member_id) {
+        log::warn!(
+            "local-member-id":% = format!("{:x}", registry.link.options.member_id),
+            "remote-peer-id-header":% = id_for_log(request.headers(), RAFT_TO),
+            "remote-peer-id-from":% = format!("{id:x}"),
+            "cluster-id":% = format!("{:x}", registry.link.options.cluster_id);
+            "ignored streaming request; ID mismatch"
+        );
         return Err(ErrorResponse::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
 
-    registry.link.accept_history(request.headers()).map_err(other_history)?;
+    registry.link.accept_incarnation(request.headers()).map_err(other_incarnation)?;
     registry.link.sink.older_build(id, is_older_build(request.headers()));
     let body = StreamBody::attach(registry.link.clone(), peer, kind);
     Ok(Response::new(ResponseBody::Stream(Box::new(body))))
@@ -298,6 +317,9 @@ async fn startup_repair(
 
 async fn key_digest(registry: &Registry, request: Request<Incoming>) -> Outcome {
     let (handle, _) = check_member(registry, &request)?;
+    // A founder's streams open before it has run. Its peers learn of its directory from these regular requests.
+    registry.link.accept_incarnation(request.headers()).map_err(other_incarnation)?;
+
     let body = read_body(&registry.link, request.into_body(), digest::BODY_BYTES_MAX as u64).await?;
     digest::respond(handle, body).await
 }

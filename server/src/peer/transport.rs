@@ -9,7 +9,10 @@ use std::time::Duration;
 use trilith_engine::Root;
 use trilith_member::agreement;
 use trilith_member::core::{Handle, LeaseCall};
+use trilith_member::decision::Answer;
+use trilith_member::incarnation::Incarnation;
 use trilith_member::maintenance::RepairCall;
+use trilith_membership::poll;
 use trilith_proto::leasepb::LeaseInternalResponse;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_proto::trilithpb::MemberReport;
@@ -24,7 +27,6 @@ use super::versions::Versions;
 use super::{
     Listener, Options, PeerError, Remote, Sink, digest, fetch, handover, lease_batch, port, repair, snapshot,
 };
-use crate::history::History;
 
 /// A handle to the peer transport. It is cheap to clone, usable from any thread, and never blocks.
 #[derive(Clone)]
@@ -43,17 +45,17 @@ impl Transport {
     /// Starts the transport on the current runtime, and serves the port until [`Transport::stop`]. Removes partial
     /// snapshot files that cannot be resumed.
     pub fn start(options: Options, listener: Listener, sink: impl Sink) -> Transport {
-        Transport::start_with_history(options, listener, sink, None)
+        Transport::start_with_incarnation(options, listener, sink, None)
     }
 
-    /// Like [`Transport::start`]. With a history, the transport refuses peers that name another one.
-    pub(crate) fn start_with_history(
+    /// Like [`Transport::start`]. With an incarnation, the transport refuses peers that name another one.
+    pub(crate) fn start_with_incarnation(
         options: Options,
         listener: Listener,
         sink: impl Sink,
-        history: Option<Arc<History>>,
+        incarnation: Option<Arc<Incarnation>>,
     ) -> Transport {
-        let link = Arc::new(Link::new(options, Arc::new(sink), history));
+        let link = Arc::new(Link::new(options, Arc::new(sink), incarnation));
         let registry = Arc::new(Registry::new(link));
         let port = tokio::spawn(port::serve(listener, registry.clone()));
         registry.members().port = Some(port.abort_handle());
@@ -231,6 +233,11 @@ impl Transport {
         let (cluster_id, members) =
             fetch::fetch_members(&options.dialer, &peer.peer_urls, limit).await.ok()?;
         (cluster_id == options.cluster_id).then_some(members)
+    }
+
+    /// Asks what is at these peer URLs.
+    pub(crate) async fn poll(&self, urls: &[String], limit: Duration) -> Answer {
+        poll::ask(&self.0.link.options.dialer, urls, limit).await
     }
 
     /// Sets what this member tells peers that ask for its health.

@@ -1,15 +1,9 @@
-//! Finds the cluster at a first start: through DNS, a discovery service, or the other members.
-
-use trilith_member::config::Join;
-use trilith_member::quarantine::{Cause, Quarantine};
-use trilith_net::tls::Connector;
+//! Finds the initial cluster at a first start: through DNS or a discovery service.
 
 use super::failure::Failure;
-use super::{bootstrap, join};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::discovery::{self, JoinError, directory};
-use crate::peer::{Listener, Remote};
 
 /// Checks the flags that only a first start uses.
 pub(super) fn prepare_first_start(config: &mut Config) -> Result<(), String> {
@@ -70,47 +64,8 @@ async fn discover_by_directory(config: &mut Config) -> Result<(), Failure> {
     Ok(config.verify_bootstrap()?)
 }
 
-/// Checks a first start with the other members. Returns this member's ids and the others if it joins a running
-/// cluster.
-pub(super) async fn contact_peers(
-    config: &mut Config,
-    dialer: &Connector,
-    listener: &Listener,
-    first_start: bool,
-) -> Result<Option<(Join, Vec<Remote>)>, Failure> {
-    if !first_start {
-        return Ok(None);
-    }
-
-    if let Some(options) = &config.join {
-        let joined = tokio::select! {
-            joined = Box::pin(join::enter(config, options, dialer, listener)) => joined?,
-            never = listener.refuse_all() => match never {},
-        };
-        config.member.existing = joined.is_some();
-        return Ok(joined);
-    }
-
+/// Sets --initial-cluster from a discovery service of either kind, if the flags name one.
+pub(super) async fn discover(config: &mut Config) -> Result<(), Failure> {
     discover_by_service(config).await?;
-    discover_by_directory(config).await?;
-    if config.member.existing {
-        tokio::select! {
-            joined = Box::pin(bootstrap::join(config, dialer)) => Ok(Some(joined?)),
-            never = listener.refuse_all() => match never {},
-        }
-    } else {
-        // Members that start together would otherwise wait for each other until their requests time out.
-        let checked = tokio::select! {
-            checked = bootstrap::check_new(config, dialer) => checked,
-            never = listener.refuse_all() => match never {},
-        };
-        let Err(error) = checked else { return Ok(None) };
-        let (disk, snap_dir) = (&*config.member.disk, config.member.snap_dir());
-        if error.is_removed || !disk.exists(&config.member.store_path()) {
-            return Err(error);
-        }
-        // The log was lost before the first checkpoint.
-        Quarantine::impose(disk, &snap_dir, Cause::LostEntries, "the cluster knows it, but it has no log");
-        Ok(None)
-    }
+    discover_by_directory(config).await
 }

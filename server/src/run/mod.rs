@@ -2,21 +2,21 @@
 //!
 //! Every error ends the process with one log line and exit status 1, or 2 if the command line cannot be parsed.
 
-mod bootstrap;
 mod cluster;
+mod cluster_version;
 mod config_log;
 mod data_dir;
 mod default_host;
 mod failure;
 mod join;
-mod lost_voter;
 mod pinned_disk;
 mod ports;
 mod proxy;
-mod repair;
+mod retry;
 mod serve;
 mod stall;
 mod start;
+mod startup;
 pub(crate) mod tls;
 mod v2_history;
 mod v2_ttl;
@@ -121,7 +121,7 @@ fn run(
             Ok(End::Exit(ExitCode::SUCCESS))
         }
         Err(Failure { message: error, .. }) => {
-            log::error!(error; "etcd stopped because of an error");
+            log::error!(target: logging::FATAL, error; "etcd stopped because of an error");
             Err(ExitCode::from(1))
         }
     }

@@ -2,34 +2,31 @@
 //!
 //! The ports are bound before the log and the store are created, so that a wrong address leaves no files behind.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::task::LocalSet;
-use trilith_disk::Disk;
-use trilith_member::config::{Config as MemberConfig, Join, Peer};
-use trilith_member::core::{Core, Handle};
+use trilith_member::core::Handle;
+use trilith_member::decision::{self, Case};
 use trilith_member::error::Fatal;
-use trilith_member::repair::has_run_before;
+use trilith_member::incarnation::Incarnation;
 use trilith_net::grpc::tracing::Exporter;
 use trilith_net::tls::Connector;
 use trilith_process::profiles;
 use trilith_process::runtime::{disable_io_uring, single_threaded};
 use trilith_process::signals::{log_shutdown, shutdown_signal};
-use trilith_rpc::url::Url;
-use trilith_wal::{IoChoice, Wal};
+use trilith_wal::IoChoice;
 
 use super::failure::Failure;
-use super::pinned_disk::{self, PinnedDisk};
+use super::pinned_disk::PinnedDisk;
 use super::ports::Ports;
 use super::serve::serve;
-use super::{cluster, data_dir, join, repair, tls};
+use super::startup::{self, Started, to_strings};
+use super::{cluster, data_dir, tls};
 use crate::api::Phase;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
-use crate::history::History;
 use crate::peer::{self, Transport};
 use crate::{auth, corruption};
 
@@ -102,31 +99,18 @@ async fn open_and_serve(
     let first_start = is_first_start(&config);
     log_opening(&config, first_start);
 
-    ports.set_phase(Phase::Joining);
-    let data_appears = Box::pin(data_appears(config.clone()));
-    let joined = tokio::select! {
-        joined = cluster::contact_peers(&mut config, &tls.dialer, &listener, first_start) => joined?,
-        error = disk.lost() => return Err(error.to_string().into()),
-        error = data_appears, if first_start => return Err(error.into()),
-        signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
-    };
-    let (join, remotes) = joined.unzip();
-    let is_new = first_start && !disk.exists(&config.member.store_path());
-
-    let (core, handle) = tokio::select! {
+    let Started { mut core, handle, case, remotes } = tokio::select! {
         biased;
-        opened = Box::pin(open_core(&config, join, &tls.dialer, &ports)) => opened?,
+        started = Box::pin(startup::open(&mut config, &tls.dialer, &listener, &ports)) => started?,
+        error = disk.lost() => return Err(error.to_string().into()),
         signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
     };
-    if !first_start {
-        tokio::select! {
-            resumed = Box::pin(join::resume(&config, &tls.dialer, &handle)) => resumed?,
-            signal = &mut shutdown => return Ok(Some(log_shutdown(signal))),
-        }
+    if !config.has_fast_quorum() {
+        core.disable_fast_quorum();
     }
     disk.pin_files(&config.member);
-    let history = History::open(&config.member, &handle, is_new);
-    log_opened(&handle, &history);
+    let incarnation = Incarnation::open(&config.member, &handle, case == Case::FirstStart);
+    log_opened(&handle, case, &incarnation);
 
     ports.set_phase(Phase::Comparing);
     if !first_start && config.initial_corrupt_check {
@@ -142,12 +126,13 @@ async fn open_and_serve(
     let exporter = config.tracing.take().map(Exporter::start);
 
     let options = peer_options(&config, &handle, &tls.dialer);
-    let transport = Transport::start_with_history(options, listener, handle.clone(), Some(history.clone()));
-    transport.add_remotes(remotes.unwrap_or_default());
+    let transport =
+        Transport::start_with_incarnation(options, listener, handle.clone(), Some(incarnation.clone()));
+    transport.add_remotes(remotes);
     let outcome = tokio::select! {
         outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)) => outcome,
         error = disk.lost() => Err(error.to_string().into()),
-        quarantine = history.superseded() => Err(Fatal::from(quarantine).into()),
+        quarantine = incarnation.superseded() => Err(Fatal::from(quarantine).into()),
     };
 
     transport.stop().await;
@@ -155,19 +140,6 @@ async fn open_and_serve(
         exporter.stop().await;
     }
     outcome
-}
-
-async fn open_core(
-    config: &Config,
-    join: Option<Join>,
-    dialer: &Connector,
-    ports: &Ports,
-) -> Result<(Core, Handle), String> {
-    let (mut core, handle) = repair::open_core(member_config(config, join), dialer, ports).await?;
-    if !config.has_fast_quorum() {
-        core.disable_fast_quorum();
-    }
-    Ok((core, handle))
 }
 
 fn log_opening(config: &Config, first_start: bool) {
@@ -180,26 +152,16 @@ fn log_opening(config: &Config, first_start: bool) {
     );
 }
 
-fn log_opened(handle: &Handle, history: &History) {
+fn log_opened(handle: &Handle, case: Case, incarnation: &Incarnation) {
     let status = handle.status();
     log::info!(
         "member-id" = format!("{:x}", status.member_id).as_str(),
         "cluster-id" = format!("{:x}", status.cluster_id).as_str(),
         "applied-index" = status.applied,
-        history:% = history.greeting();
+        case:?,
+        incarnation:% = incarnation.greeting();
         "opened the data directory"
     );
-}
-
-/// Completes with an error when a restore or a copy has filled the directory of a member that waits for its cluster.
-async fn data_appears(config: Config) -> String {
-    while is_first_start(&config) {
-        tokio::time::sleep(pinned_disk::CHECK_INTERVAL).await;
-    }
-    let dir = config.member.data_dir.display();
-    format!(
-        "data has appeared in {dir} while this member was waiting; start it again when the data is complete"
-    )
 }
 
 fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::Options {
@@ -219,24 +181,5 @@ fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::O
 }
 
 pub(super) fn is_first_start(config: &Config) -> bool {
-    // A restore without --wal-dir leaves the log in the data directory.
-    let dirs = [config.wal_dir(), config.member.data_dir.join("member/wal")];
-    !dirs.iter().any(|dir| Wal::exists(config.member.disk.as_ref(), dir)) && !has_run_before(&config.member)
-}
-
-/// Completes the member's configuration with the values that are known only at startup.
-fn member_config(config: &Config, join: Option<Join>) -> MemberConfig {
-    let members = config.initial_cluster.iter();
-    let peers = members.map(|(name, urls)| Peer { name: name.clone(), peer_urls: to_strings(urls) });
-    MemberConfig {
-        initial_cluster: peers.collect(),
-        join,
-        seed: RandomState::new().hash_one(std::process::id()),
-        unix_ms: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
-        ..config.member.clone()
-    }
-}
-
-fn to_strings(urls: &[Url]) -> Vec<String> {
-    urls.iter().map(ToString::to_string).collect()
+    !decision::has_data(&config.member)
 }

@@ -53,7 +53,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/process", &["disk", "gocompat", "proto", "rpc", "telemetry"]),
     ("server/net", &["disk", "dns", "gocompat", "json", "process", "proto", "rpc", "telemetry", "tls"]),
     ("server/proxy", &["dns", "gocompat", "net", "process", "proto", "rpc", "tls"]),
-    ("server/membership", &["gocompat", "net", "proto", "state", "tls"]),
+    ("server/membership", &["gocompat", "member", "net", "proto", "state", "tls"]),
     ("server/v2", &["gocompat", "net", "proto", "rpc", "state", "telemetry"]),
     (
         "server",

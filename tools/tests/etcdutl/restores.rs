@@ -139,7 +139,7 @@ pub(super) fn stop(member: Process) {
     assert_eq!(member.wait().0, Some(143));
 }
 
-const OTHER_HISTORY: &str = "belongs to another history";
+const OTHER_HISTORY: &str = "is a foreign log";
 
 #[test]
 fn a_store_accepts_only_the_log_of_its_own_history() {

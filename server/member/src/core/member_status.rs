@@ -40,6 +40,7 @@ pub(super) struct AtomicStatus {
     unapplied_entries: AtomicU64,
     db_size_in_use: AtomicU64,
     earlier_size: AtomicU64,
+    last_term: AtomicU64,
     is_learner: AtomicBool,
 }
 
@@ -71,6 +72,14 @@ impl AtomicStatus {
 
     pub(super) fn set_earlier_size(&self, size: u64) {
         self.earlier_size.store(size, Relaxed);
+    }
+
+    pub(super) fn last_term(&self) -> u64 {
+        self.last_term.load(Relaxed)
+    }
+
+    pub(super) fn set_last_term(&self, term: u64) {
+        self.last_term.store(term, Relaxed);
     }
 
     pub(super) fn is_learner(&self) -> bool {

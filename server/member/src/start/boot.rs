@@ -183,7 +183,11 @@ pub(super) fn initial_ids(config: &Config) -> Result<Ids, StartError> {
         let join = config.join.ok_or(StartError::UnknownMemberId)?;
         return Ok(Ids { member_id: join.member_id, cluster_id: join.cluster_id });
     }
+    founder_ids(config)
+}
 
+/// The ids that this member has as a founder of --initial-cluster.
+pub(crate) fn founder_ids(config: &Config) -> Result<Ids, StartError> {
     let members = initial_members(config);
     let Some(own) = members.iter().find(|member| member.name == config.name) else {
         return Err(StartError::NotInInitialCluster(config.name.clone()));

@@ -10,4 +10,4 @@ mod stale_members;
 mod takeover;
 pub mod v2_nodes;
 
-pub(crate) use boot::{Ids, Opened, open};
+pub(crate) use boot::{Ids, Opened, founder_ids, open};

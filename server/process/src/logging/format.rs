@@ -11,6 +11,9 @@ use trilith_telemetry::log_value::{Timestamp, push_displayed, push_json_string, 
 /// The key that names the component that logged a line. It precedes the caller.
 const LOGGER_KEY: &str = "logger";
 
+/// The target of an error that ends the process. Its line has the level `fatal`, which scripts wait for.
+pub const FATAL: &str = "fatal";
+
 /// A formatted log line.
 #[derive(Debug)]
 pub(super) struct Line {
@@ -32,7 +35,7 @@ fn level_name(level: Level) -> &'static str {
 
 /// Formats one line, including its line feed.
 pub(super) fn line(json: bool, record: &Record<'_>, time: Timestamp) -> String {
-    let level = level_name(record.level());
+    let level = if record.target() == FATAL { FATAL } else { level_name(record.level()) };
     let file = caller(record.file().unwrap_or("?"));
     let number = record.line().unwrap_or(0);
 

@@ -27,6 +27,7 @@ use queue::Queue;
 use sampler::Sampler;
 
 pub use audit::{AuditOptions, start_audit};
+pub use format::FATAL;
 pub use outputs::{Output, read as read_outputs};
 pub use rotation::Rotation;
 

@@ -14,7 +14,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use trilith_engine::IMAGE_VERSION;
 use trilith_member::config::{Config, Join};
 use trilith_member::core::stored_snapshot;
+use trilith_member::incarnation::Greeting;
 use trilith_member::repair::{Entries, Peers};
+use trilith_membership::poll::GREETING_HEADER;
 use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, call, read_response};
 use trilith_net::tls::Connector;
 use trilith_proto::ETCD_VERSION;
@@ -24,7 +26,6 @@ use trilith_state::apply::members::Member;
 use super::{
     CRC_HEADER, IMAGE_HEADER, POSITION_HEADER, STARTUP_PATH_PREFIX, encode_position, number_in, position_in,
 };
-use crate::history::{self, Greeting};
 use crate::peer::codec::MESSAGE_BYTES_MAX;
 use crate::peer::fetch::fetch_members;
 use crate::peer::headers::{
@@ -65,7 +66,7 @@ impl StartupRepairClient<'_> {
             .header(SERVER_FROM, format!("{:x}", ids.member_id))
             .header(SERVER_VERSION_HEADER, ETCD_VERSION)
             .header(MIN_CLUSTER_VERSION_HEADER, MIN_CLUSTER_VERSION)
-            .header(history::HEADER, Greeting::of_damaged_member(self.config, ids.member_id).to_header())
+            .header(GREETING_HEADER, Greeting::of_damaged_member(self.config, ids.member_id).encode())
     }
 
     async fn call<M: Message + Default>(

@@ -1,42 +1,43 @@
-//! The rounds of a joining member. A *predecessor* is a listed member with this member's name or peer URL.
+//! The calls with which a joining member changes its cluster. A *predecessor* is a listed member with this member's
+//! name or peer URL.
 
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use trilith_gocompat::format_duration;
 use trilith_member::config::Join;
-use trilith_membership::{Cluster, Contact, Obstacle, Step};
+use trilith_member::decision::{Answer, PeerView};
+use trilith_membership::{Cluster, Contact, Obstacle, Step, poll};
 use trilith_net::tls::Connector;
 use trilith_state::apply::members::Member;
 
 use super::client::JoinClient;
-use super::peer_ports::{PeerPorts, is_unstarted};
 use crate::config::Config;
 use crate::config::join::Options;
-use crate::peer::{self, Remote};
-use crate::run::bootstrap;
+use crate::run::cluster_version;
 
 const NO_QUORUM: &str = "no member at --trilith-join answers with a quorum";
+/// The time limit of a request to a peer port is an election timeout, but at least this.
+const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-pub(super) struct Joiner {
+pub(in crate::run) struct Joiner {
     cluster: Cluster<JoinClient>,
-    ports: PeerPorts,
+    dialer: Connector,
+    poll_timeout: Duration,
     name: String,
     peer_urls: Vec<String>,
-    /// The peer URLs of the other members of `--initial-cluster`.
-    initial_peer_urls: Vec<String>,
     max_learners: usize,
 }
 
 impl Joiner {
-    pub(super) fn new(config: &Config, options: &Options, dialer: Connector) -> Joiner {
+    pub(in crate::run) fn new(config: &Config, options: &Options, dialer: Connector) -> Joiner {
         let client = JoinClient::new(&options.service, &config.member.client_urls);
-        let others = config.initial_cluster.iter().filter(|(name, _)| *name != config.member.name);
         Joiner {
             cluster: Cluster::new(client, config.member.election),
-            ports: PeerPorts::new(dialer, config.member.election),
+            dialer,
+            poll_timeout: config.member.election.max(POLL_TIMEOUT_MIN),
             name: config.member.name.clone(),
             peer_urls: config.advertise_peer_urls.iter().map(ToString::to_string).collect(),
-            initial_peer_urls: others.flat_map(|(_, urls)| urls).map(ToString::to_string).collect(),
             max_learners: config.member.max_learners,
         }
     }
@@ -49,83 +50,76 @@ impl Joiner {
         (!member.name.is_empty() && member.name == self.name) || self.shares_url(member)
     }
 
-    async fn members(&mut self) -> Result<(u64, Vec<Member>), Obstacle> {
-        self.cluster.members().await.map_err(|error| error.context(NO_QUORUM))
+    /// The cluster, as a quorum confirms it.
+    pub(in crate::run) async fn confirmed_cluster(&mut self) -> Result<PeerView, Obstacle> {
+        let (cluster_id, members) = self.cluster.members().await.map_err(|error| error.context(NO_QUORUM))?;
+        Ok(PeerView { cluster_id, members })
     }
 
+    /// The cluster, as any member that serves clients sees it.
+    pub(in crate::run) async fn unconfirmed_cluster(&mut self) -> Result<PeerView, Obstacle> {
+        let listed = self.cluster.unconfirmed_members().await;
+        let (cluster_id, members) = listed.map_err(|error| error.context(NO_QUORUM))?;
+        Ok(PeerView { cluster_id, members })
+    }
+
+    /// Checks that a member of this cluster answers with data at these peer URLs.
+    async fn reach(&self, cluster_id: u64, urls: &[String]) -> Result<(), String> {
+        match poll::ask(&self.dialer, urls, self.poll_timeout).await {
+            Answer::Unreachable(error) => Err(error),
+            Answer::Empty => Err(format!("{} has no data", urls.join(","))),
+            Answer::Etcd(view) | Answer::Trilith(view, _) if view.cluster_id == cluster_id => Ok(()),
+            _ => Err(format!("{} belongs to another cluster", urls.join(","))),
+        }
+    }
+
+    /// Returns a peer URL at which one of these members answers.
     async fn reach_cluster(&mut self, cluster_id: u64, members: &[Member]) -> Result<String, Obstacle> {
-        self.ports.reach_cluster(cluster_id, members).await.inspect_err(|_| self.cluster.restart_waiting())
-    }
+        let urls = members.iter().flat_map(|member| &member.peer_urls);
+        let attempt = async |url: &String| {
+            self.reach(cluster_id, std::slice::from_ref(url)).await.map(|()| url.clone())
+        };
+        let mut attempts: FuturesUnordered<_> = urls.map(|url| Box::pin(attempt(url))).collect();
 
-    /// Returns this member's ids and the other members. It looks for an id that `member add` has reserved before it
-    /// asks for a quorum, because the quorum may need that id.
-    pub(super) async fn enter(&mut self) -> Result<(Join, Vec<Remote>), Obstacle> {
-        let (listed, outage) = match self.cluster.unconfirmed_members().await {
-            Ok(listed) => (Some(listed), None),
-            Err(error @ Obstacle::Final(_)) => return Err(error),
-            // Without a quorum, a member accepts no login, and after a restart no client at all.
-            Err(error) => {
-                let listed =
-                    peer::fetch_members(&self.ports.dialer, &self.initial_peer_urls, self.ports.limit);
-                (listed.await.ok(), Some(error.context(NO_QUORUM)))
+        let mut errors = Vec::new();
+        while let Some(reached) = attempts.next().await {
+            match reached {
+                Ok(url) => return Ok(url),
+                Err(error) => errors.push(error),
             }
-        };
-        let (cluster_id, members) = listed.unwrap_or_default();
-
-        let mut notes = String::new();
-        for added in members.iter().filter(|member| is_unstarted(member)) {
-            let Err(reason) = self.may_start_as(cluster_id, &members, added).await else {
-                let peer_url = self.reach_cluster(cluster_id, &members).await?;
-                self.check_version(&peer_url, self.ports.limit).await?;
-                log::info!("member-id":% = format!("{:x}", added.id);
-                    "starting as the member that was added with this peer URL");
-                return Ok(joined(cluster_id, added.id, &members));
-            };
-            notes +=
-                &format!("; this member does not start as the unstarted member {:x}: {reason}", added.id);
         }
+        drop(attempts);
 
-        let outcome = match outage {
-            Some(error) => Err(error),
-            None => Box::pin(self.add_learner()).await,
-        };
-        outcome.map_err(|error| match error {
-            Obstacle::Temporary(reason) => Obstacle::Temporary(reason + &notes),
-            other => other,
-        })
+        self.cluster.restart_waiting();
+        errors.sort();
+        Err(Obstacle::Temporary(format!("no member answers at its peer URL: {}", errors.join(", "))))
     }
 
-    /// Under an id that has run before, this member could vote twice, or deny entries that it has acknowledged.
-    async fn may_start_as(&self, cluster_id: u64, members: &[Member], added: &Member) -> Result<(), String> {
-        assert!(is_unstarted(added), "a joiner never takes the id of a member that has published its name");
-        if !self.shares_url(added) {
-            let (urls, id) = (added.peer_urls.join(","), added.id);
-            return Err(format!(
-                "that has the peer URL {urls}; if it is wrong, run 'etcdctl member remove {id:x}'"
-            ));
-        }
-        // A member acknowledges entries before it publishes its name.
-        if self.ports.answers(cluster_id, added).await || self.cluster.has_heard_from(added.id).await {
-            return Err(
-                "that has run before; if the quorum needs it, start it with its data, or restart another \
-                        member with --force-new-cluster"
-                    .to_owned(),
-            );
-        }
-        self.ports.confirm_unstarted(cluster_id, members, added.id).await
+    /// Checks that this member can take part under the ids that `member add` has reserved. Needs no quorum.
+    pub(in crate::run) async fn start_as_added(
+        &mut self,
+        ids: Join,
+        members: &[Member],
+    ) -> Result<(), Obstacle> {
+        let peer_url = self.reach_cluster(ids.cluster_id, members).await?;
+        self.check_version(&peer_url, self.poll_timeout).await?;
+        log::info!("member-id":% = format!("{:x}", ids.member_id);
+            "starting as the member that was added with this peer URL");
+        Ok(())
     }
 
     async fn check_version(&self, peer_url: &str, quorum_timeout: Duration) -> Result<(), Obstacle> {
-        bootstrap::check_version(&self.ports.dialer, peer_url, quorum_timeout).await?.map_err(Obstacle::Final)
+        cluster_version::check_one(&self.dialer, peer_url, quorum_timeout).await?.map_err(Obstacle::Final)
     }
 
-    async fn add_learner(&mut self) -> Result<(Join, Vec<Remote>), Obstacle> {
-        let (cluster_id, members) = self.members().await?;
+    /// Adds this member under a new id, in the place of its predecessors. Returns its ids, and all members.
+    pub(in crate::run) async fn add_learner(&mut self) -> Result<(Join, Vec<Member>), Obstacle> {
+        let PeerView { cluster_id, members } = self.confirmed_cluster().await?;
 
         // A member that could not take part must change nothing. Nor could it tell whether a predecessor is silent.
         let peer_url = self.reach_cluster(cluster_id, &members).await?;
         let lost = self.lost_predecessors(cluster_id, &members).await?;
-        self.check_version(&peer_url, self.ports.dialer.timeout(bootstrap::FETCH_TIMEOUT)).await?;
+        self.check_version(&peer_url, self.dialer.timeout(cluster_version::FETCH_TIMEOUT)).await?;
 
         let learners = members.iter().filter(|member| member.is_learner && !lost.contains(&member.id));
         if learners.count() >= self.max_learners {
@@ -141,7 +135,7 @@ impl Joiner {
             return Err(Obstacle::Temporary("another member has just joined with this name".to_owned()));
         }
         log::info!("member-id":% = format!("{id:x}"); "joined the cluster as a learner");
-        Ok(joined(cluster_id, id, &members))
+        Ok((Join { cluster_id, member_id: id }, members))
     }
 
     /// Returns the predecessors once all of them may be removed. A name may be a mistake, so a joiner never replaces
@@ -151,7 +145,7 @@ impl Joiner {
             members.iter().filter(|member| self.is_predecessor(member)).collect();
         let mut outcome = Ok(predecessors.iter().map(|old| old.id).collect());
         for old in predecessors {
-            let contact = match self.ports.answers(cluster_id, old).await {
+            let contact = match self.reach(cluster_id, &old.peer_urls).await.is_ok() {
                 true => Contact::Answers,
                 false => match self.cluster.contact(cluster_id, members, old.id).await {
                     Contact::Unknown => Contact::NoAnswer,
@@ -182,7 +176,8 @@ impl Joiner {
         for &id in ids {
             self.cluster.remove(id).await?;
             log::warn!("removed-member-id":% = format!("{id:x}");
-                "removed a silent member that had this member's name or peer URL");
+                "removed a silent member that had this member's name or peer URL. Its volume is obsolete: never \
+                 start a member on that volume again");
         }
         Ok(())
     }
@@ -191,7 +186,7 @@ impl Joiner {
     /// least one sees the other. Neither promotes itself while it sees the other, and only one of them gives up.
     /// Beside a voter with its name, a learner waits: `member replace` promotes it.
     pub(super) async fn promote(&mut self, own_id: u64) -> Result<(), Obstacle> {
-        let (cluster_id, mut members) = self.members().await?;
+        let PeerView { cluster_id, mut members } = self.confirmed_cluster().await?;
         if !members.iter().any(|member| member.id == own_id && member.is_learner) {
             return Ok(());
         }
@@ -216,35 +211,7 @@ impl Joiner {
         Ok(())
     }
 
-    /// Removes this member if it is unstarted, and listed with other peer URLs than it advertises now. Returns whether
-    /// the cluster no longer lists it. MemberUpdate is no alternative: etcd then lists a learner as a voter.
-    pub(super) async fn leave_if_misaddressed(&mut self, own: Join) -> Result<bool, Obstacle> {
-        let urls = self.peer_urls.clone();
-        let stays = |(cluster_id, members): &(u64, Vec<Member>)| {
-            let listed = members.iter().find(|member| member.id == own.member_id);
-            let has_urls = |member: &Member| urls.iter().all(|url| member.peer_urls.contains(url));
-            *cluster_id != own.cluster_id
-                || listed.is_some_and(|member| !is_unstarted(member) || has_urls(member))
-        };
-
-        // The quorum may need this member, so only leaving waits for one.
-        if stays(&self.cluster.unconfirmed_members().await?) {
-            return Ok(false);
-        }
-        let confirmed = self.members().await?;
-        if stays(&confirmed) {
-            return Ok(false);
-        }
-
-        if confirmed.1.iter().any(|member| member.id == own.member_id) {
-            self.cluster.remove(own.member_id).await?;
-        }
-        Ok(true)
+    pub(in crate::run) async fn remove(&mut self, id: u64) -> Result<(), Obstacle> {
+        self.cluster.remove(id).await
     }
-}
-
-fn joined(cluster_id: u64, member_id: u64, members: &[Member]) -> (Join, Vec<Remote>) {
-    let others = members.iter().filter(|member| member.id != member_id);
-    let remotes = others.map(|member| Remote { id: member.id, urls: member.peer_urls.clone() });
-    (Join { cluster_id, member_id }, remotes.collect())
 }

@@ -30,6 +30,14 @@ pub struct Member {
     pub client_urls: Vec<String>,
 }
 
+impl Member {
+    /// Whether the member has taken part in its cluster. It publishes its client URLs once a leader has reached it.
+    /// Its name proves nothing, since founders and restored members have one from the beginning.
+    pub fn has_started(&self) -> bool {
+        !self.client_urls.is_empty()
+    }
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct ConfStateJson {

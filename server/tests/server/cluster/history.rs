@@ -1,4 +1,4 @@
-//! Members that have lost acknowledged entries repair themselves, and members with another history stop.
+//! Members that have lost acknowledged entries repair themselves, and members that have diverged stop.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;

@@ -278,6 +278,30 @@ fn a_joiner_starts_as_the_member_that_etcd_added() {
     start_as_added_members(test, Launch { binary, ..new_launch(test, NAMES[0]) });
 }
 
+/// etcd sends a new member its whole log, so the learner has entries before it has met a member of Trilith.
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_founder_accepts_a_learner_that_an_etcd_leader_has_filled() {
+    let test = "join-mixed";
+    let mut launches = new_launches(test, 3);
+    launches[..2].iter_mut().for_each(|launch| launch.binary = real_etcd("etcd").unwrap());
+    let cluster = Cluster::new(launches);
+    let _etcds = [0, 1].map(|at| cluster.spawn(at, &["--strict-reconfig-check=false"]));
+    write(cluster.client(0));
+    let founder = cluster.spawn(2, &[]);
+    founder.wait_until_ready();
+
+    let launch = new_launch(test, "learner");
+    let id = add(&cluster, &launch, true);
+    let members = initial_cluster_of(cluster.launches.iter().chain([&launch]));
+    let is_listed = async |at| member_list(cluster.client(at)).await.iter().any(|member| member.id == id);
+    (0..3).for_each(|at| block_on(until(async || is_listed(at).await.then_some(()))));
+    let learner = launch.spawn_in(&members, &["--initial-cluster-state=existing"]);
+    let lines = learner.wait_for("ready to serve client requests");
+    assert!(!lines.concat().contains("refusing a peer"), "{lines:#?}");
+    assert_kept(cluster.client(2));
+}
+
 #[test]
 fn an_added_member_starts_although_no_client_port_answers_but_only_once() {
     let mut cluster = Cluster::start("join-once", 1, &FAST);
@@ -325,15 +349,16 @@ fn an_outdated_list_does_not_give_a_joiner_an_id_that_has_run() {
     assert_kept(launch.client);
 }
 
-/// The test plays a member that loses its volume after its first response, before it has published its name.
+/// The test plays a member that loses its volume after its first entry, before it has published its name.
 #[test]
-fn a_joiner_does_not_start_as_an_added_member_that_has_responded() {
+fn a_joiner_gives_up_an_added_id_that_has_acknowledged_entries() {
     let (cluster, launch) = (Cluster::start("join-heard", 1, &FAST), new_launch("join-heard", NAMES[1]));
     let id = add(&cluster, &launch, true);
     write(cluster.client(0));
     let header = block_on(cluster.status(0)).header.unwrap();
     let response = raftpb::Message {
-        r#type: Some(raftpb::MessageType::MsgHeartbeatResp.into()),
+        r#type: Some(raftpb::MessageType::MsgAppResp.into()),
+        index: Some(1),
         from: Some(id),
         to: Some(header.member_id),
         term: Some(header.raft_term),
@@ -351,7 +376,7 @@ fn a_joiner_does_not_start_as_an_added_member_that_has_responded() {
     assert_eq!(&status, b"HTTP/1.1 204");
 
     let joiner = spawn_joiner(&launch, &cluster, &[]);
-    joiner.wait_for("that has run before");
+    joiner.wait_for("joining with a new id");
     assert_ne!(voters(cluster.client(0), &NAMES[..2])[1], id);
 }
 

@@ -87,7 +87,7 @@ fn members_of_another_cluster_are_refused() {
     let initial_cluster = initial_cluster_of(&launches);
     let _first = launches[0].spawn_in(&initial_cluster, &[]);
     let second = launches[1].spawn_in(&initial_cluster, &["--initial-cluster-token", "another"]);
-    second.wait_for("cluster ID mismatch");
+    second.wait_for(r#""error":"cluster ID mismatch""#);
 }
 
 #[test]

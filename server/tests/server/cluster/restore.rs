@@ -1,4 +1,4 @@
-//! Restores, lost volumes and deleted directories never mix two histories.
+//! Restores, lost volumes and deleted directories never mix two incarnations of a cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use super::join::{NAMES, voters};
 use crate::support::cluster::{Cluster, TOKEN, get, new_launch, put, until};
 use crate::support::{Member, block_on};
 
-const REFUSAL: &str = "refusing a peer that has another history";
+const REFUSAL: &str = "refusing a peer of another incarnation";
 const READY: &str = "ready to serve client requests";
 const FAILURE: &str = "etcd stopped because of an error";
 
@@ -131,11 +131,79 @@ fn an_old_member_does_not_undo_a_restore() {
 }
 
 #[test]
+fn an_old_member_without_its_identity_stops_when_it_meets_the_restored_cluster() {
+    let mut site = Site::new("restore-converted", 3);
+    // The old cluster gets a later term and more entries than the restored one.
+    for _ in 0..3 {
+        site.stop_all();
+        (0..3).for_each(|at| _ = site.spawn(at, &[]));
+        site.write(2, "accident");
+    }
+    site.stop_all();
+    std::fs::remove_file(site.member_dir(2).join("snap/db.history")).unwrap();
+    for at in 0..2 {
+        site.wipe_and_restore(at);
+        site.spawn(at, &[]);
+    }
+    assert_eq!(site.read(0), "saved");
+
+    assert_says(site.spawn(2, &[]), "this member's data differs");
+    site.wipe_and_restore(2);
+    site.spawn(2, &[]);
+    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+}
+
+#[test]
+fn a_restore_may_be_repeated_before_the_first_election() {
+    let mut site = Site::new("restore-again", 4);
+    (0..4).for_each(|at| site.wipe_and_restore(at));
+    site.spawn(1, &[]);
+    for _ in 0..2 {
+        site.wipe_and_restore(0);
+        let line = first_of(site.spawn(0, &[]), &["refusing a peer", "stream-reader-type"]);
+        assert!(line.contains("stream-reader-type"), "{line}");
+    }
+    site.spawn(2, &[]);
+    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+}
+
+#[test]
+fn a_member_returns_from_etcds_format_without_its_identity() {
+    let mut site = Site::new("restore-tidied", 3);
+    site.cluster.stop(2);
+    run(
+        "etcdutl",
+        &["export", "--in-place", "--data-dir", site.cluster.launches[2].data_dir().to_str().unwrap()],
+    );
+    std::fs::remove_file(site.member_dir(2).join("snap/db.history")).unwrap();
+
+    let line = first_of(site.spawn(2, &[]), &["refusing a peer", READY, FAILURE]);
+    assert!(line.contains(READY), "{line}");
+    assert_eq!(site.read(2), "saved");
+}
+
+#[test]
+fn a_refilled_member_says_that_its_earlier_volume_is_obsolete() {
+    let mut site = Site::new("restore-refill", 3);
+    site.wipe(2);
+    let line = first_of(site.spawn(2, &[]), &[READY, FAILURE]);
+    assert!(
+        line.starts_with(r#"{"level":"fatal""#) && line.contains("has already been bootstrapped"),
+        "{line}"
+    );
+
+    assert_says(site.spawn(2, &["--initial-cluster-state=existing"]), "Its earlier volume is obsolete");
+    assert_eq!(site.read(2), "saved");
+}
+
+#[test]
 fn a_member_that_is_restored_into_a_live_cluster_serves_nothing() {
     let mut site = Site::new("restore-one", 3);
     site.wipe_and_restore(2);
     site.write(0, "newer");
-    assert_says(site.spawn(2, &[]), REFUSAL);
+    let line = first_of(site.spawn(2, &[]), &[REFUSAL, READY, FAILURE]);
+    let awaited_by_bitnami = "established TCP streaming connection with remote peer";
+    assert!(line.contains(REFUSAL) && line.contains(awaited_by_bitnami), "{line}");
     assert_eq!(site.read(1), "newer");
 }
 

@@ -115,6 +115,11 @@ impl Handle {
         self.shared.member_status()
     }
 
+    /// The term of the log's last entry; 0 if the log is empty.
+    pub(crate) fn last_term(&self) -> u64 {
+        self.shared.status.last_term()
+    }
+
     /// The former name of [`Handle::status`].
     #[doc(hidden)]
     pub fn facts(&self) -> MemberStatus {

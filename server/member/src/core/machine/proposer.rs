@@ -217,6 +217,12 @@ impl Proposer {
 
     /// Publishes the member's name and client URLs, once after each start.
     fn propose_attributes(&mut self, replica: &Replica) {
+        // The attributes prove to all peers that this member has run, so its own log must show that first.
+        if self.attributes == Announcement::Done || replica.node.durable_term() <= trilith_raft::FOUNDING_TERM
+        {
+            return;
+        }
+
         // The entry's form depends on the cluster version, which a new member has once it has applied its addition.
         if replica.leadership.knows_leader() && replica.group.is_member() && self.attributes.begin() {
             trilith_failpoint::hit("beforePublishing");

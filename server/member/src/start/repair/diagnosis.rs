@@ -26,6 +26,8 @@ pub(super) struct Diagnosis {
     /// The position of the store, if the member can keep it.
     pub(super) usable_store: Option<SnapshotMetadata>,
     pub(super) log_is_damaged: bool,
+    /// The log has an intact entry.
+    pub(super) has_entries: bool,
     /// The highest index that is known to be committed.
     pub(super) committed: u64,
     /// Empty for the sole member of a cluster.
@@ -124,6 +126,7 @@ impl Diagnosis {
 
     /// Learns from an intact record of the log. `applied` is the store's applied index.
     fn add_item(&mut self, item: Item, applied: u64) {
+        self.has_entries |= matches!(item, Item::Entry(_));
         match item {
             Item::Metadata(owner) if owner.node_id != 0 && self.ids.is_none() => {
                 self.ids = Some(Join { cluster_id: owner.cluster_id, member_id: owner.node_id });

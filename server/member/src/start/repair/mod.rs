@@ -95,7 +95,7 @@ enum AttemptError {
 pub struct StartupRepair {
     config: Config,
     diagnosis: Diagnosis,
-    /// Set once the cluster has shown another history. Further barriers would only hide the evidence.
+    /// Set once the cluster has shown that this member has diverged. Further barriers would hide the evidence.
     divergence: Option<String>,
 }
 
@@ -105,10 +105,32 @@ impl StartupRepair {
         if config.force_new_cluster {
             return None;
         }
-        let diagnosis = Diagnosis::read(config, error).filter(|diagnosis| !diagnosis.peer_urls.is_empty())?;
-        log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
-        config.metrics.damaged_files.inc();
+        let repair = StartupRepair::diagnose(error, config).filter(StartupRepair::has_peers)?;
+        repair.announce(error);
+        Some(repair)
+    }
+
+    /// Examines the files after `Core::open` has failed. None if the error is not damage.
+    pub(crate) fn diagnose(error: &Fatal, config: &Config) -> Option<StartupRepair> {
+        let diagnosis = Diagnosis::read(config, error)?;
         Some(StartupRepair { config: config.clone(), diagnosis, divergence: None })
+    }
+
+    /// Whether the files or the flags name another member.
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.diagnosis.peer_urls.is_empty()
+    }
+
+    /// The member's ids, if they are all that its files hold.
+    pub(crate) fn bare_ids(&self) -> Option<Join> {
+        let is_bare = self.diagnosis.usable_store.is_some() && self.diagnosis.committed == 0;
+        self.diagnosis.ids.filter(|_| is_bare && !self.diagnosis.has_entries)
+    }
+
+    /// Logs and counts the damage. Call it once, before the first attempt.
+    pub fn announce(&self, error: &Fatal) {
+        log::warn!(error:%; "the data directory is damaged; repairing it from a peer");
+        self.config.metrics.damaged_files.inc();
     }
 
     /// Tries each peer once. The error says why each of them could not help.

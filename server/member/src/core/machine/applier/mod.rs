@@ -313,6 +313,7 @@ impl Applier {
         let db_size_in_use = quota::db_size_in_use(&replica.store);
         self.size_samples.record(replica.now, db_size_in_use);
         replica.shared.status.set_earlier_size(self.size_samples.earlier());
+        replica.shared.status.set_last_term(replica.node.last_term());
 
         let member_status = MemberStatus {
             leader: status.leader,

@@ -7,9 +7,9 @@ use std::io;
 use std::path::PathBuf;
 
 use trilith_disk::Open;
-use trilith_member::config::Config;
 
 use super::identity::Identity;
+use crate::config::Config;
 
 /// A longer file was not written by a member, and is not read to its end.
 const FILE_BYTES_MAX: u64 = 16 << 10;
@@ -31,7 +31,7 @@ pub(super) fn load(config: &Config) -> Option<Identity> {
         Ok(identity) => Some(identity),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
-            log::warn!(error:%, path:% = path.display(); "cannot read the cluster's history; learning it again");
+            log::warn!(error:%, path:% = path.display(); "cannot read the cluster's identity; learning it again");
             None
         }
     }
@@ -58,6 +58,6 @@ pub(super) fn save(config: &Config, identity: &Identity) {
         disk.sync_dir(&config.snap_dir())
     };
     if let Err(error) = write() {
-        log::warn!(error:%, path:% = path.display(); "cannot record the cluster's history; the next start retries");
+        log::warn!(error:%, path:% = path.display(); "cannot record the cluster's identity");
     }
 }

@@ -1,0 +1,275 @@
+//! What identifies an incarnation of a cluster, and the proofs that two members belong to different ones.
+//!
+//! A cluster that is restored or founded again has the old one's ids, indexes and terms. Two things differ:
+//!
+//! - Its *origin*, the data that it began with. The same restore gives the same origin on every host.
+//! - The directories of its *founders*, the members that began with a log of their own. Each directory has a random
+//!   id. This separates two foundings, or two restores of one snapshot.
+//!
+//! A directory counts only once it has *run*, which means that its log has an entry of a leader. Until then it has
+//! acknowledged nothing, and the operator may replace it.
+//!
+//! Members learn these facts from each other. Each has one source and never changes, so it needs no consensus. A single
+//! agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two restores of it
+//! apart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Bounds each collection of an identity, and so the header that carries it.
+const IDS_MAX: usize = 64;
+
+/// The data with which an incarnation began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Origin {
+    Empty,
+    /// The revision and a hash of the content.
+    Restored(i64, u32),
+}
+
+/// What a member knows about its directory and its incarnation. Release 0.2 has only the first two fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Identity {
+    /// None if the incarnation began under etcd, or this member has not learned it yet.
+    pub(crate) origin: Option<Origin>,
+    /// The founders that have run, each with the id of its directory.
+    pub(crate) founders: BTreeMap<u64, u64>,
+    /// The members that have run on a directory of unknown beginning, such as one from etcd.
+    pub(crate) converted: BTreeSet<u64>,
+    /// The id of this member's directory.
+    pub(crate) directory: Option<u64>,
+    /// This member was founded or restored in this directory.
+    pub(crate) is_founder: bool,
+    /// The directories of peers that knew a start of this member before this directory had run.
+    pub(crate) predecessors: BTreeSet<u64>,
+}
+
+impl Identity {
+    /// Adds what an accepted peer knows. A peer that has not run may still be replaced, so it teaches nothing.
+    pub(super) fn learn_from(&mut self, peer: &Greeting) {
+        if !peer.has_run {
+            return;
+        }
+
+        // A member that knows its origin cannot verify that converted data shares it.
+        if self.origin.is_none() {
+            self.origin = peer.identity.origin;
+            for &member in &peer.identity.converted {
+                insert_bounded(&mut self.converted, member);
+            }
+        }
+        for (&member, &directory) in &peer.identity.founders {
+            if self.founders.len() < IDS_MAX {
+                self.founders.entry(member).or_insert(directory);
+            }
+        }
+    }
+
+    /// Keeps the proof of [`Greeting::has_lost_its_start`], which ends when this directory runs.
+    pub(super) fn add_predecessor(&mut self, peer: &Greeting) {
+        if let Some(directory) = peer.identity.directory {
+            insert_bounded(&mut self.predecessors, directory);
+        }
+    }
+
+    /// The id of this member's directory, if it is the first that the member has had in its incarnation.
+    pub(super) fn founding_directory(&self) -> Option<u64> {
+        self.directory.filter(|_| self.is_founder)
+    }
+}
+
+fn insert_bounded(ids: &mut BTreeSet<u64>, id: u64) {
+    if ids.len() < IDS_MAX {
+        ids.insert(id);
+    }
+}
+
+/// What a member tells its peers about itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Greeting {
+    pub(crate) identity: Identity,
+    pub(crate) member: u64,
+    /// Its log has an entry of a leader.
+    pub(crate) has_run: bool,
+    /// Its members, and whether each has started. None if its store is unreadable.
+    pub(crate) started: Option<BTreeMap<u64, bool>>,
+    pub(crate) revision: i64,
+    /// The term and the index of its last entry. None from release 0.2, and from a damaged member.
+    pub(crate) log_end: Option<(u64, u64)>,
+}
+
+impl fmt::Display for Greeting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.identity.origin {
+            Some(Origin::Empty) => write!(f, "founded empty")?,
+            Some(Origin::Restored(revision, hash)) => {
+                write!(f, "restored at revision {revision} with hash {hash:08x}")?
+            }
+            None => write!(f, "of unknown origin")?,
+        }
+        write!(f, ", now at revision {}", self.revision)
+    }
+}
+
+/// The proof that two members belong to different incarnations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    /// Their data has differed from the beginning.
+    #[error("they began with different restores or foundings")]
+    Origin,
+    /// This member has acknowledged entries, and has then begun again without them.
+    #[error("one knows member {0:x} from before its data directory was emptied or restored")]
+    Founder(u64),
+}
+
+impl Greeting {
+    /// Encodes the greeting as one line of ASCII.
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("numbers always encode")
+    }
+
+    /// Returns None unless the bytes are a greeting.
+    pub fn decode(bytes: &[u8]) -> Option<Greeting> {
+        serde_json::from_slice(bytes).ok()
+    }
+
+    pub(crate) fn is_restored(&self) -> bool {
+        matches!(self.identity.origin, Some(Origin::Restored(..)))
+    }
+
+    /// Looks for a conflict. The rule is symmetric, and holds however old either greeting is.
+    pub(super) fn compare(&self, other: &Greeting) -> Result<(), Conflict> {
+        let origins = self.identity.origin.zip(other.identity.origin);
+        if origins.is_some_and(|(own, theirs)| own != theirs) {
+            return Err(Conflict::Origin);
+        }
+
+        for (founder, witness) in [(self, other), (other, self)] {
+            if founder.has_begun_again(witness) {
+                return Err(Conflict::Founder(founder.member));
+            }
+        }
+        for (member, directory) in &self.identity.founders {
+            if other.identity.founders.get(member).is_some_and(|theirs| theirs != directory) {
+                return Err(Conflict::Founder(*member));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this member runs on a founding directory, although the witness knows that it has run on another one.
+    pub(super) fn has_begun_again(&self, witness: &Greeting) -> bool {
+        let Some(directory) = self.identity.founding_directory() else { return false };
+        let known = &witness.identity;
+        known.founders.get(&self.member).is_some_and(|earlier| *earlier != directory)
+            || known.converted.contains(&self.member)
+            || known.directory.is_some_and(|theirs| self.identity.predecessors.contains(&theirs))
+    }
+
+    /// Whether the witness lists this founder as started, although its directory has never run.
+    ///
+    /// This greeting must be the newer one, so only the founder itself can apply the rule.
+    pub(super) fn has_lost_its_start(&self, witness: &Greeting) -> bool {
+        let is_listed = witness.started.as_ref().is_some_and(|list| list.get(&self.member) == Some(&true));
+        // A witness that knows the founder's directory has better evidence.
+        let knows_directory = witness.identity.founders.contains_key(&self.member);
+        self.identity.is_founder && !self.has_run && is_listed && !knows_directory
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RESTORED: Option<Origin> = Some(Origin::Restored(5, 77));
+
+    fn founder(member: u64, directory: u64, has_run: bool) -> Greeting {
+        let identity = Identity {
+            origin: RESTORED,
+            founders: has_run.then_some((member, directory)).into_iter().collect(),
+            directory: Some(directory),
+            is_founder: true,
+            ..Identity::default()
+        };
+        Greeting { identity, member, has_run, ..Greeting::default() }
+    }
+
+    fn converted(member: u64) -> Greeting {
+        let identity = Identity { converted: [member].into(), directory: Some(99), ..Identity::default() };
+        Greeting { identity, member, has_run: true, ..Greeting::default() }
+    }
+
+    fn after_meeting(mut own: Greeting, peer: &Greeting) -> Greeting {
+        own.identity.learn_from(peer);
+        own
+    }
+
+    fn compare(one: &Greeting, other: &Greeting) -> Result<(), Conflict> {
+        assert_eq!(one.compare(other), other.compare(one));
+        one.compare(other)
+    }
+
+    #[test]
+    fn different_origins_conflict() {
+        for origin in [Origin::Empty, Origin::Restored(6, 77), Origin::Restored(5, 78)] {
+            let mut other = founder(2, 20, false);
+            other.identity.origin = Some(origin);
+            assert_eq!(compare(&founder(1, 10, false), &other), Err(Conflict::Origin));
+        }
+    }
+
+    #[test]
+    fn a_founder_may_begin_again_only_until_it_has_run() {
+        let again = founder(1, 11, false);
+        for (earlier, expected) in [
+            (founder(1, 10, false), Ok(())),
+            (founder(1, 10, true), Err(Conflict::Founder(1))),
+            (converted(1), Err(Conflict::Founder(1))),
+        ] {
+            assert_eq!(compare(&again, &after_meeting(converted(2), &earlier)), expected, "{earlier:?}");
+        }
+    }
+
+    #[test]
+    fn the_witnesses_of_two_foundings_conflict() {
+        let first = after_meeting(founder(2, 20, true), &founder(1, 10, true));
+        let second = after_meeting(founder(3, 30, true), &founder(1, 11, true));
+        assert_eq!(compare(&first, &second), Err(Conflict::Founder(1)));
+    }
+
+    #[test]
+    fn a_founder_that_returns_from_etcd_without_its_identity_learns_it_again() {
+        let peer = after_meeting(founder(2, 20, true), &founder(1, 10, true));
+        assert_eq!(compare(&converted(1), &peer), Ok(()));
+
+        let returned = after_meeting(converted(1), &peer);
+        assert_eq!(returned.identity.origin, RESTORED);
+        assert_eq!(compare(&returned, &after_meeting(peer, &returned)), Ok(()));
+    }
+
+    #[test]
+    fn a_founder_remembers_a_peer_that_knew_its_earlier_start() {
+        let mut restored = founder(1, 10, false);
+        let awaiting = Greeting { started: Some([(1, false)].into()), ..converted(2) };
+        let old = Greeting { started: Some([(1, true)].into()), ..converted(2) };
+        assert!(!restored.has_lost_its_start(&awaiting));
+        assert!(restored.has_lost_its_start(&old));
+
+        restored.identity.add_predecessor(&old);
+        restored.has_run = true;
+        assert_eq!(compare(&restored, &old), Err(Conflict::Founder(1)));
+    }
+
+    #[test]
+    fn a_greeting_of_release_0_2_keeps_its_meaning() {
+        let old = br#"{"identity":{"origin":{"restored":[5,77]},"founders":{"1":10,"2":20}},
+            "member":2,"has_run":true,"started":{"1":true,"2":true},"revision":9}"#;
+        let old = Greeting::decode(old).unwrap();
+        assert_eq!(compare(&founder(1, 10, true), &old), Ok(()));
+        assert_eq!(compare(&founder(1, 11, false), &old), Err(Conflict::Founder(1)));
+    }
+}

@@ -1,0 +1,252 @@
+//! Keeps members of different incarnations of a cluster from exchanging entries or votes.
+//!
+//! Each founding and each restore begins an *incarnation*. Each raft request and each response carries a [`Greeting`],
+//! which the transport has checked before it passes on any message. A peer is refused only with a proof, a
+//! [`Conflict`]. etcd sends no greeting, and is accepted.
+//!
+//! A member that refuses a peer keeps running, since only the operator knows which incarnation counts. Without a quorum
+//! of its own it serves nothing. The exception is a member that has just founded an empty cluster: it stops when it
+//! meets older data.
+//!
+//! # Invariants
+//!
+//! - A member learns only from a peer that it accepts, and what it knows of the origin or a founder never changes.
+//! - The last write of the file has the newest identity. A member that loses the file is refused by no peer for that.
+
+mod file;
+mod identity;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use trilith_engine::{HISTORY_ID, StoreError, TreeId, View};
+use trilith_raft::FOUNDING_TERM;
+use trilith_state::apply::members;
+
+pub use self::identity::{Conflict, Greeting};
+pub(crate) use self::identity::{Identity, Origin};
+use crate::config::Config;
+use crate::core::Handle;
+use crate::quarantine::{Cause, Quarantine};
+
+/// What to do about members that refuse each other.
+pub const WAY_OUT: &str = "\
+     Stop the members whose data is wrong, and move their data and log directories aside. Then mount their right \
+     volumes, or start them with --trilith-join. If the right members are no majority, first restart one of them \
+     with --force-new-cluster";
+/// The revision of a store that has never had a key.
+const EMPTY_REVISION: i64 = 1;
+/// For this many election timeouts, a new cluster gives way to its predecessor even if clients have written to it.
+/// Later, a forgotten host that boots must not stop it.
+const NEW_CLUSTER_ELECTION_TIMEOUTS: u32 = 30;
+/// A refused peer dials again ten times a second.
+const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Greeting {
+    /// The greeting of a member that cannot open its store or its log.
+    pub fn of_damaged_member(config: &Config, member: u64) -> Greeting {
+        Greeting { identity: file::load(config).unwrap_or_default(), member, ..Greeting::default() }
+    }
+}
+
+/// The incarnation that an open member belongs to.
+#[derive(Debug)]
+pub struct Incarnation {
+    config: Config,
+    handle: Handle,
+    identity: Mutex<Identity>,
+    /// Counts the changes of `identity`.
+    version: AtomicU64,
+    /// Held while the file is written, so that the last write has the newest identity.
+    saving: Mutex<()>,
+    has_founded: bool,
+    met_older_data: Notify,
+    /// Conflicts are not logged before this time of the core.
+    quiet_until: Mutex<Duration>,
+}
+
+impl Incarnation {
+    /// Loads the member's identity, or derives it. The core must not have taken a step yet. `has_founded` says that
+    /// this start has created the member as a founder of an empty cluster.
+    pub fn open(config: &Config, handle: &Handle, has_founded: bool) -> Arc<Incarnation> {
+        // On a full disk the directory may have no id yet.
+        let directory = Some(handle.root().view().counter(HISTORY_ID)).filter(|id| *id != 0);
+
+        // The file may be left over from an earlier member. But a directory that has run also gets a new id when it
+        // returns from etcd.
+        let stored = file::load(config).filter(|stored| has_run(handle) || stored.directory == directory);
+        let mut identity = stored.clone().unwrap_or_else(|| first_identity(handle));
+        identity.directory = identity.directory.or(directory);
+        if stored.as_ref() != Some(&identity) {
+            file::save(config, &identity);
+        }
+
+        Arc::new(Incarnation {
+            config: config.clone(),
+            handle: handle.clone(),
+            identity: Mutex::new(identity),
+            version: AtomicU64::new(0),
+            saving: Mutex::default(),
+            has_founded,
+            met_older_data: Notify::new(),
+            quiet_until: Mutex::default(),
+        })
+    }
+
+    /// What this member tells its peers now.
+    pub fn greeting(&self) -> Greeting {
+        let identity = locked(&self.identity).clone();
+        self.greeting_with(identity)
+    }
+
+    fn greeting_with(&self, mut identity: Identity) -> Greeting {
+        let root = self.handle.root();
+        let status = self.handle.status();
+        let has_run = has_run(&self.handle);
+        if has_run && let Some(directory) = identity.founding_directory() {
+            identity.founders.insert(status.member_id, directory);
+        }
+
+        let members = members::list(root.view()).ok();
+        Greeting {
+            identity,
+            member: status.member_id,
+            has_run,
+            started: members
+                .map(|list| list.iter().map(|member| (member.id, member.has_started())).collect()),
+            revision: root.view().revision(),
+            log_end: Some((self.handle.last_term(), status.last_index)),
+        }
+    }
+
+    /// Changes whenever this member has learned something. The peers of open streams must then be checked again.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Checks the greeting of a sender with this cluster's id.
+    pub fn check(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
+        self.update(|identity| self.compare(identity, peer))
+    }
+
+    /// Checks a peer that is about to exchange messages with this member, and learns what it knows. Both happen under
+    /// one lock, so a joining member accepts only one of two incarnations that reach it at once.
+    pub fn accept(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
+        self.update(|identity| self.compare(identity, peer).map(|()| identity.learn_from(peer)))
+    }
+
+    /// Completes if this member must stop, because it has founded a cluster in the place of one that has data.
+    pub async fn superseded(&self) -> Quarantine {
+        self.met_older_data.notified().await;
+        let reason = "it founded an empty cluster, but a peer has data from another incarnation; if this member's \
+                      volume was not mounted or not restored, do that and start it again";
+        Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), Cause::Diverged, reason)
+    }
+
+    /// Runs `change` on the identity, and saves the identity if it has changed.
+    fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut Identity) -> T) -> T {
+        let mut identity = locked(&self.identity);
+        let before = identity.clone();
+        let outcome = change(&mut identity);
+        if *identity == before {
+            return outcome;
+        }
+        self.version.fetch_add(1, Ordering::Release);
+        drop(identity);
+
+        // The transport may share the core's thread, which must not wait for the disk.
+        let incarnation = Arc::clone(self);
+        self.config.runtime.spawn_blocking(Box::new(move || {
+            let _saving = locked(&incarnation.saving);
+            let identity = locked(&incarnation.identity).clone();
+            file::save(&incarnation.config, &identity);
+        }));
+        outcome
+    }
+
+    fn compare(&self, identity: &mut Identity, peer: &Greeting) -> Result<(), Conflict> {
+        let own = self.greeting_with(identity.clone());
+        let mut verdict = own.compare(peer);
+        if own.has_lost_its_start(peer) {
+            identity.add_predecessor(peer);
+            verdict = verdict.and(Err(Conflict::Founder(own.member)));
+        }
+
+        if let Err(conflict) = verdict {
+            self.log_refusal(&own, peer, conflict);
+            if self.gives_way(&own, peer) {
+                self.met_older_data.notify_one();
+            }
+        }
+        verdict
+    }
+
+    fn log_refusal(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) {
+        let now = self.handle.now();
+        let mut quiet_until = locked(&self.quiet_until);
+        if now < *quiet_until {
+            return;
+        }
+        *quiet_until = now + CONFLICT_LOG_INTERVAL;
+
+        // Bitnami's image waits for one of five phrases. This line has the one that etcd logs in this situation.
+        // After those about a mismatch, the image deletes the data, which may be the right one.
+        log::error!(
+            "remote-peer-id":% = format!("{:x}", peer.member), reason:% = conflict,
+            "local-incarnation":% = own, "remote-incarnation":% = peer;
+            "refusing a peer of another incarnation of this cluster, and closing any established TCP streaming \
+             connection with remote peer. {WAY_OUT}"
+        );
+    }
+
+    /// Whether this member stops after a conflict with this peer.
+    fn gives_way(&self, own: &Greeting, peer: &Greeting) -> bool {
+        if !self.has_founded || peer.revision <= EMPTY_REVISION {
+            return false;
+        }
+        let is_new = self.handle.now() < self.config.election * NEW_CLUSTER_ELECTION_TIMEOUTS;
+        own.revision == EMPTY_REVISION || (is_new && own.has_begun_again(peer))
+    }
+}
+
+fn has_run(handle: &Handle) -> bool {
+    handle.last_term() > FOUNDING_TERM
+}
+
+/// What the store and the log alone tell about their incarnation.
+fn first_identity(handle: &Handle) -> Identity {
+    let root = handle.root();
+    let status = handle.status();
+    let is_joining = status.last_index == 0;
+    let is_at_origin = !has_run(handle) || status.applied_term == FOUNDING_TERM;
+
+    if is_joining {
+        Identity::default()
+    } else if is_at_origin {
+        // A damaged store learns its origin from its peers.
+        Identity { origin: origin_of(root.view()).ok(), is_founder: true, ..Identity::default() }
+    } else {
+        Identity { converted: [status.member_id].into(), ..Identity::default() }
+    }
+}
+
+/// Depends only on the content, so the restores of etcd, of older releases and of this one agree.
+fn origin_of(view: View<'_>) -> Result<Origin, StoreError> {
+    let (mut hash, _, revision) = view.hash_kv(0)?;
+    let mut is_empty = revision == EMPTY_REVISION;
+    for tree in [TreeId::Lease, TreeId::AuthUsers, TreeId::AuthRoles] {
+        let mut cursor = view.seek(tree, b"")?;
+        while let Some(key) = cursor.key() {
+            hash = crc32c::crc32c_append(hash, key);
+            is_empty = false;
+            cursor.next()?;
+        }
+    }
+    Ok(if is_empty { Origin::Empty } else { Origin::Restored(revision, hash) })
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder of this lock panics")
+}

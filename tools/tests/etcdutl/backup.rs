@@ -185,6 +185,19 @@ fn a_state_that_may_be_older_than_expected_is_pointed_out() {
 }
 
 #[test]
+fn a_time_that_a_wrong_clock_has_made_ambiguous_is_refused() {
+    // A second writer's clock was two hours ahead at revision 3.
+    let backup = Backup::new();
+    std::fs::write(backup.piece("000000/000000002-6-6-6-3-1798203112000000.segment"), "").unwrap();
+    backup.assert_fails(
+        "backup restore backup --to-time @1798195917",
+        1,
+        &["a clock was wrong", "--to-revision"],
+    );
+    assert_eq!(backup.run("backup verify backup --to-revision 6"), format!("Verified {AT_6}"));
+}
+
+#[test]
 fn several_histories_need_a_choice() {
     let backup = Backup::new();
     std::fs::create_dir(backup.piece("../chain-1-1")).unwrap();

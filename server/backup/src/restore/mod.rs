@@ -2,6 +2,7 @@
 //!
 //! A restore returns exactly the requested state or fails. It never falls back to an older state by itself.
 
+mod clock;
 mod error;
 mod goal;
 mod history;
@@ -16,6 +17,7 @@ use std::ops::ControlFlow;
 use trilith_engine::{Options, Root};
 use trilith_objects::BackupTarget;
 
+pub use self::clock::ClockStep;
 pub use self::error::{Problem, RestoreError};
 pub use self::goal::{Goal, choose};
 use self::history::History;
@@ -51,7 +53,14 @@ pub struct Restored {
 }
 
 impl Restore<'_> {
-    /// Restores a state of a completely listed chain.
+    /// Finds proof that a clock was wrong, if the samples around this time may be affected.
+    pub fn clock_step(&self, chain: &Chain, micros: u64) -> Option<ClockStep> {
+        let (before, after) = goal::samples_around(self.segments(chain), micros)?;
+        ClockStep::find(self.target, chain, before, after.ok()?)
+    }
+
+    /// Restores a state of a completely listed chain. A time means its first occurrence in the log, which is the state
+    /// of that time only if there is no [`Restore::clock_step`].
     pub fn run(&self, chain: &Chain, goal: Goal) -> Result<Restored, RestoreError> {
         if chain.bases.is_empty() {
             return Err(Problem::NoBase(chain.id).after(None));
@@ -130,7 +139,9 @@ impl Restore<'_> {
         if chain.bases.is_empty() {
             return Ok(vec![Problem::NoBase(chain.id)]);
         }
-        let first = chain.bases.iter().rposition(|base| base.point.micros <= since).unwrap_or(0);
+        // A base from a clock that was behind must not hide the changes before it.
+        let is_in_order = |pair: &&[BaseName]| (pair[0].point.micros..=since).contains(&pair[1].point.micros);
+        let first = chain.bases.windows(2).take_while(is_in_order).count();
         History::new(is_selected, visit).run(&chain.bases[first..], || self.segments(chain), &self.scratch)
     }
 

@@ -162,6 +162,11 @@ impl Fixture {
             .run(choose(&[self.chain()], goal)?, goal)
     }
 
+    pub(crate) fn clock_step(&self, micros: u64) -> Option<ClockStep> {
+        Restore { target: &self.target, scratch: options(), upcoming: &|_| () }
+            .clock_step(&self.chain(), micros)
+    }
+
     pub(crate) fn verify(&self) -> Result<Restored, RestoreError> {
         Restore { target: &self.target, scratch: options(), upcoming: &|_| () }.verify(&self.chain())
     }

@@ -152,6 +152,34 @@ fn a_clock_that_is_set_back_brings_in_no_later_change() {
 }
 
 #[test]
+fn after_a_clock_excursion_each_time_gives_its_state_or_a_clock_step() {
+    const SECOND: u64 = 1_000_000;
+    let true_time = |index: u64| (10_000 + index) * SECOND;
+
+    // Segments end at multiples of 4, so some excursions show in no name.
+    for wrong in [6..=6, 8..=8, 9..=9, 7..=13] {
+        for offset_seconds in [-7200, 7200] {
+            let mut fixture = Fixture::new();
+            for index in 2..=16 {
+                fixture.put("key", b"");
+                let offset = if wrong.contains(&index) { offset_seconds * SECOND as i64 } else { 0 };
+                fixture.log[index as usize].1.point.micros = true_time(index).saturating_add_signed(offset);
+            }
+            for indexes in [2..=4, 5..=8, 9..=12, 13..=16] {
+                fixture.segment(indexes);
+            }
+
+            let certain =
+                Vec::from_iter((2..=16).filter(|index| fixture.clock_step(true_time(*index)).is_none()));
+            assert!(certain.contains(if offset_seconds > 0 { &4 } else { &14 }), "{wrong:?}: {certain:?}");
+            for index in certain {
+                fixture.assert_restores(Goal::Time(true_time(index)), index);
+            }
+        }
+    }
+}
+
+#[test]
 fn a_late_mark_of_an_old_entry_does_not_hide_the_oldest_base() {
     let (mut fixture, _) = Fixture::of_puts();
     fixture.log[1].1.point.micros = 999;

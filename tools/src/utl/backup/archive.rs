@@ -23,6 +23,9 @@ use crate::utl::files::{MEMORY_BYTES, disk, store_options};
 /// How far the clock of a member may be ahead of the local one.
 const CLOCK_SKEW_SECONDS: u64 = 300;
 
+/// A sample that is this far ahead of the local clock shows that one of the clocks was wrong.
+const SAMPLE_LEAD_MICROS_MAX: u64 = 5_000_000;
+
 /// A listed archive.
 pub(super) struct Archive {
     target: ReadAhead,
@@ -118,11 +121,20 @@ impl Archive {
             ));
         }
         self.check_identities(chain)?;
+        if let Goal::Time(micros) = goal
+            && let Some(step) = self.read(scratch, |restore| restore.clock_step(chain, micros))
+        {
+            return Err(report::clock_step(chain, step, micros));
+        }
+
         let restored = self.replay(scratch, |restore| restore.run(chain, goal));
         let restored = restored.map_err(|error| report::failure(&error, Some(chain), &self.chains))?;
         match goal {
             Goal::Newest => report::end(chain),
-            Goal::Time(micros) => report::selected_time(chain, &restored, micros),
+            Goal::Time(micros) => {
+                check_next_sample(&restored, micros)?;
+                report::selected_time(chain, &restored, micros);
+            }
             Goal::Revision(_) => {}
         }
         Ok((chain, restored))
@@ -148,5 +160,17 @@ impl Archive {
         let outcome = run(Restore { target: &self.target, scratch, upcoming: &upcoming });
         bar.finish_and_clear();
         outcome
+    }
+}
+
+/// Fails if a past time is followed by a sample from the future, whose changes may really precede that time. No later
+/// sample reveals such a clock if the cluster has been idle since.
+fn check_next_sample(restored: &Restored, micros: u64) -> Result<(), Failure> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
+    match restored.marks {
+        Some((before, Some(after))) if micros <= now && after.micros > now + SAMPLE_LEAD_MICROS_MAX => {
+            Err(report::future_sample(before, after, micros))
+        }
+        _ => Ok(()),
     }
 }

@@ -1,6 +1,6 @@
 //! What the backup commands print: results on standard output, and warnings and advice on standard error.
 
-use trilith_backup::{BaseName, Chain, PieceError, Point, Problem, RestoreError, Restored, Span};
+use trilith_backup::{BaseName, Chain, ClockStep, PieceError, Point, Problem, RestoreError, Restored, Span};
 use trilith_telemetry::log_value::human_bytes;
 
 use super::time;
@@ -121,6 +121,36 @@ pub(super) fn selected_time(chain: &Chain, restored: &Restored, micros: u64) {
             time::text(micros)
         ));
     }
+}
+
+/// The error for a time that a clock step has made ambiguous.
+pub(super) fn clock_step(chain: &Chain, ClockStep { from, to }: ClockStep, micros: u64) -> Failure {
+    let newest = chain.points().filter(|point| point.micros <= micros).max();
+    let hint = newest.map(|point| format!(". The last piece with an earlier time ends at {}", sample(point)));
+    wrong_clock(
+        micros,
+        &format!("{} is followed by {}{}", sample(from), sample(to), hint.unwrap_or_default()),
+    )
+}
+
+/// The error for a time whose next sample is from the future.
+pub(super) fn future_sample(before: Point, after: Point, micros: u64) -> Failure {
+    wrong_clock(
+        micros,
+        &format!("{} is followed by {}, which is in the future", sample(before), sample(after)),
+    )
+}
+
+fn sample(point: Point) -> String {
+    format!("revision {} from {}", point.revision, time::text(point.micros))
+}
+
+fn wrong_clock(micros: u64, evidence: &str) -> Failure {
+    Failure::error(format_args!(
+        "cannot tell the state at {}, because a clock was wrong: {evidence}.\n\
+         Find the revision with 'etcdutl backup history', and give --to-revision instead",
+        time::text(micros)
+    ))
 }
 
 /// Points to a base beyond the last `complete` revision, so that the operator gives up no more changes than necessary.

@@ -37,6 +37,7 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
         )));
     }
 
+    super::quarantine::warn(&db);
     let store = open_store(&db)?;
     let (applied, _) = store.applied();
     let (log, replay) = open_log(Path::new(data_dir), &wal_dir, applied)?;

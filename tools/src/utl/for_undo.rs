@@ -22,6 +22,7 @@ pub(crate) fn load_backup(flags: &FlagSet) -> Result<(Root, Provenance), Failure
 /// Checks and loads the file in `--snapshot`.
 pub(crate) fn load_snapshot(flags: &FlagSet) -> Result<Root, Failure> {
     let path = Path::new(flags.string("snapshot"));
+    super::quarantine::warn(path);
     unpack::unpack(path, &encrypted::identities(flags)?)?;
     if kind(path)? == Kind::Store {
         return Ok(read_store(path)?.reader().root());

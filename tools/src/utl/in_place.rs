@@ -40,6 +40,8 @@ pub(super) fn export_in_place(data_dir: &str, wal_dir: &Path) -> Result<(), Fail
     let snap_dir = Path::new(data_dir).join("member").join("snap");
     let db = snap_dir.join("db");
     let _lock = lock(Path::new(data_dir), data_dir)?;
+    super::quarantine::refuse_for_etcd(&db)?;
+
     match kind(&db)? {
         Kind::Store => convert(Path::new(data_dir), &snap_dir, &db, wal_dir)?,
         // The directory has already been converted. An etcd member locks only the database.

@@ -22,6 +22,7 @@ mod in_place;
 mod maintenance;
 mod owner;
 mod print;
+mod quarantine;
 mod restore;
 mod salvage;
 mod status;

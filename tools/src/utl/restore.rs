@@ -76,6 +76,7 @@ pub(super) fn requested_bump(flags: &FlagSet) -> u64 {
 
 /// Runs `snapshot restore`. A snapshot cannot tell which revisions came after it, so the user has to compare.
 pub(super) fn restore(snapshot: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
+    super::quarantine::warn(snapshot);
     let revision = create_member(snapshot, flags, bump, |_| Ok(()))?;
     let message = "if clients have seen a higher revision than the restored one, restart them, or restore again with \
                    --mark-compacted and a --bump-revision that exceeds the difference";

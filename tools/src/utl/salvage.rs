@@ -41,6 +41,8 @@ pub(super) fn salvage(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
         Ok(Pairing::SameHistory) | Err(_) => {}
     }
 
+    super::quarantine::warn(&dir.db);
+
     let scratch = ScratchDir::new()?;
     let salvage = Salvage {
         store: store_options(disk(), &dir.db),

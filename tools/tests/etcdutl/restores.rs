@@ -438,3 +438,21 @@ fn a_raised_term_works_beside_members_that_etcd_has_restored() {
     assert_eq!(hosts[2].ctl("get k --print-value-only"), "new\n");
     assert!(hosts.iter().all(|host| served_term(host) > 1285));
 }
+
+#[test]
+fn the_data_of_a_quarantined_member_is_not_handed_on_silently() {
+    for (marker, reason) in [("db.diverged", "data differs"), ("db.incomplete", "has lost log entries")] {
+        let host = Host::after_accident("");
+        std::fs::write(host.dir.join("d/member/snap").join(marker), "").unwrap();
+        assert!(host.run(ETCDUTL, "export --in-place --data-dir d", 1).contains(reason));
+        assert_eq!(kind_of(&RealDisk, &host.dir.join("d/member/snap/db")).unwrap(), Kind::Store);
+
+        for line in [
+            "export exported --data-dir d",
+            "salvage d --output salvaged",
+            "snapshot restore d/member/snap/db --skip-hash-check --data-dir copy",
+        ] {
+            assert!(host.run(ETCDUTL, line, 0).contains(reason), "{line}");
+        }
+    }
+}

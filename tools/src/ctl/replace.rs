@@ -9,6 +9,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
 use trilith_membership::{Cluster, Contact, Obstacle, Plan, Step};
+use trilith_proto::ids;
 use trilith_state::apply::members::Member;
 
 use super::{Session, member};
@@ -143,7 +144,16 @@ impl Replacement {
         }
 
         let old = match named[..] {
-            [] => return self.check_removed(members),
+            [] => {
+                self.check_removed(members)?;
+                if self.successor(members).is_none_or(|new| new.is_learner) {
+                    print_err(format_args!(
+                        "No voter is called {:?}; continuing after its removal",
+                        self.name
+                    ));
+                }
+                return Ok(());
+            }
             [old] => old,
             _ => return Err(format!("several members have the name {:?}; use an ID", self.name)),
         };
@@ -167,21 +177,44 @@ impl Replacement {
         }
     }
 
-    /// The API does not tell a removed member from a misspelt one. A misspelling must not grow a complete cluster.
+    /// Fails unless the members look as they do after the old one's removal. The API does not tell a removed member
+    /// from a misspelt one, and a misspelling must not grow a complete cluster.
     fn check_removed(&self, members: &[Member]) -> Result<(), String> {
-        let voters = members.iter().filter(|member| !member.is_learner).count();
-        match self.successor(members) {
-            Some(new) if new.is_learner || new.name == self.name => Ok(()),
-            None if voters.is_multiple_of(2) || voters == 1 => {
-                print_err(format_args!("No member is called {:?}; continuing after its removal", self.name));
+        let new = self.successor(members);
+        let others: Vec<&Member> =
+            members.iter().filter(|member| !member.is_learner && !self.has_url(member)).collect();
+        let unknown = format!("no member has the name or ID {:?}", self.name);
+
+        // The new member takes the old one's name.
+        if let Some(new) = new.filter(|new| !new.name.is_empty())
+            && let Some(old) = others.iter().find(|other| other.name == new.name)
+        {
+            return Err(format!(
+                "{unknown}; the member at these peer URLs replaces {:?}, so repeat the command with that name",
+                old.name
+            ));
+        }
+
+        // A cluster's id is a hash of its founders' ids.
+        let mut other_ids: Vec<u64> = others.iter().map(|other| other.id).collect();
+        other_ids.sort_unstable();
+        let is_as_founded = ids::cluster_id(&other_ids) == self.cluster_id;
+        let lacks_voter = !is_as_founded && (others.len().is_multiple_of(2) || others.len() == 1);
+
+        // After a replacement by ID, the name of the old member is unknown.
+        let is_id = self.name.len() > 8 && parse_uint(&self.name, 16).is_ok();
+        match new {
+            None if lacks_voter => Ok(()),
+            Some(new) if new.is_learner && (lacks_voter || (new.name == self.name && !is_as_founded)) => {
                 Ok(())
             }
-            // After a replacement by ID, the name of the old member is unknown.
-            Some(_) if self.name.len() > 8 && parse_uint(&self.name, 16).is_ok() => Ok(()),
-            _ => Err(format!(
-                "no member has the name or ID {:?}; see 'member list', or grow the cluster with 'member add'",
-                self.name
+            Some(new) if new.is_learner => Err(format!(
+                "no voter has the name or ID {:?}; see 'member list'. If the old member is gone, start the new one, \
+                 and run 'member promote {:x}'",
+                self.name, new.id
             )),
+            Some(new) if new.name == self.name || (is_id && !is_as_founded) => Ok(()),
+            _ => Err(format!("{unknown}; see 'member list', or grow the cluster with 'member add'")),
         }
     }
 
@@ -267,6 +300,12 @@ impl Replacement {
 
         let id = self.successor(&members).map_or(0, |new| new.id);
         match announced {
+            Some(_) if self.old_id.is_none() => {
+                let voters = members.iter().filter(|member| !member.is_learner).count();
+                print_err(format_args!(
+                    "Done: member {id:x} is a voter, one of {voters}; this run removed no member"
+                ));
+            }
             Some(_) => print_err(format_args!("Done: member {id:x} is a voter")),
             None => print_err(format_args!("Nothing to do: member {id:x} is a voter at these peer URLs")),
         }
@@ -276,6 +315,11 @@ impl Replacement {
     async fn execute(&mut self, step: Step, members: &[Member]) -> Result<(), Obstacle> {
         let new = self.successor(members);
         let new_id = new.map_or(0, |new| new.id);
+
+        // The new member has published its name by now, which may reveal a misspelt argument.
+        if step == Step::Promote && self.old_id.is_none() {
+            self.check_removed(members).map_err(Obstacle::Final)?;
+        }
 
         // The new member may have stopped since it caught up, for example while this command was interrupted.
         let has_vote = new.is_some_and(|new| !new.is_learner && !new.name.is_empty());

@@ -155,3 +155,25 @@ fn a_sole_member_is_moved_through_its_own_endpoint() {
     Process::spawn(replace(&cluster, 0, NAMES[0], &new)).wait_for("Done: member");
     assert_ne!(voters(new.client, &NAMES[..1]), before);
 }
+
+#[test]
+fn a_repetition_with_a_misspelt_name_adds_no_voter() {
+    for size in [1, 2, 3] {
+        let cluster = Cluster::start("replace-misspelt", size, &["--strict-reconfig-check=false"]);
+        let new = new_launch("replace-misspelt", "unused");
+        let assert_refused = |advice: &str| {
+            for misspelt in ["infra9", "123456789abcdef0"] {
+                let text = run(replace(&cluster, 0, misspelt, &new).arg("--dry-run"), 1);
+                assert!(text.contains(advice), "{text}");
+            }
+        };
+        assert_refused("member add");
+
+        Process::spawn(replace(&cluster, 0, NAMES[0], &new)).wait_for("Wait until the new member is started");
+        assert_refused("member promote");
+
+        let _new = start_as_printed(replace(&cluster, 0, NAMES[0], &new), &new);
+        assert_refused(&format!("replaces {:?}", NAMES[0]));
+        run(&mut replace(&cluster, 0, "infra9", &new), 1);
+    }
+}

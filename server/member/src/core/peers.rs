@@ -18,8 +18,8 @@ use crate::error::StartError;
 use crate::maintenance::RepairCall;
 use crate::maintenance::log_truncation::LogTruncation;
 
-/// A member keeps running for this long after applying its own removal, so that its peers learn of the commit.
-const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// A member keeps running for this long after its own removal, so that its peers and its client learn of the commit.
+pub(super) const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A faulty peer may send an invalid message with every heartbeat. Those in between are logged at debug level.
 const INVALID_MESSAGE_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 

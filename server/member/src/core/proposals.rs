@@ -139,6 +139,8 @@ pub(super) struct Proposals {
     waiters: HashMap<u64, (Waiter, Timing), BuildHasherDefault<IdHasher>>,
     backlog: VecDeque<(u64, Payload)>,
     in_flight: InFlight,
+    /// The request id and the member id of each proposed removal. Some may have ended.
+    removals: Vec<(u64, u64)>,
 }
 
 impl Proposals {
@@ -150,6 +152,13 @@ impl Proposals {
         started: Duration,
         stopwatch: Option<Stopwatch>,
     ) {
+        if let Payload::ConfChange(change) = &payload
+            && change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode
+        {
+            self.removals.retain(|(request, _)| self.waiters.contains_key(request));
+            self.removals.push((id, change.node_id()));
+        }
+
         let data_bytes = if let Payload::Request(data) = &payload { data.len() } else { 0 };
         let previous = self
             .waiters
@@ -244,6 +253,12 @@ impl Proposals {
     pub(super) fn take(&mut self, id: u64) -> Option<(Waiter, Timing)> {
         self.in_flight.finish(id);
         self.waiters.remove(&id)
+    }
+
+    /// Removes the proposals that ask for the removal of this member.
+    pub(super) fn take_removals_of(&mut self, member_id: u64) -> Vec<Waiter> {
+        let removals: Vec<_> = self.removals.extract_if(.., |(_, member)| *member == member_id).collect();
+        removals.into_iter().filter_map(|(request, _)| Some(self.take(request)?.0)).collect()
     }
 
     /// Removes the internal proposals that raft has accepted, if `is_wanted` selects their purpose.

@@ -84,7 +84,11 @@ pub async fn member_remove(
         ReconfigCheck::of(handle, peers)?.may_remove(request.id)?;
     }
     propose(handle, ConfChangeType::ConfChangeRemoveNode, request.id, Vec::new()).await?;
-    Ok(Response::of(&pb::MemberRemoveResponse { header: header(handle), members: current_members(handle)? }))
+
+    // A member may learn of its own removal from a peer, and never apply it.
+    let mut members = current_members(handle)?;
+    members.retain(|member| member.id != request.id);
+    Ok(Response::of(&pb::MemberRemoveResponse { header: header(handle), members }))
 }
 
 /// Changes the peer URLs of a member. A learner stays a learner, and malformed URLs are rejected, because the other

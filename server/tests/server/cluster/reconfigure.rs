@@ -56,6 +56,21 @@ fn the_second_member_is_ready_without_waiting_for_a_timeout() {
 }
 
 #[test]
+fn a_member_that_removes_itself_reports_its_success() {
+    let mut cluster = Cluster::start("self-removal", 5, &["--strict-reconfig-check=false"]);
+    let leader = block_on(cluster.leader());
+
+    // Three followers go, and then the leader.
+    for (offset, remaining) in [(1, 4), (2, 3), (3, 2), (0, 1)] {
+        let at = (leader + offset) % 5;
+        let id = cluster.ids[at];
+        let members = block_on(member_remove(cluster.client(at), id)).unwrap().members;
+        assert!(members.len() == remaining && members.iter().all(|member| member.id != id), "{members:?}");
+        assert_eq!(cluster.members[at].take().unwrap().wait().0, Some(0));
+    }
+}
+
+#[test]
 fn a_member_is_added_and_another_removed() {
     let mut cluster = Cluster::start("r6", 3, &[]);
     block_on(async {

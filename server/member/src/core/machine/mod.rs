@@ -410,7 +410,7 @@ fn handle_peer_event(
         PeerEvent::Versions { lowest } => proposer.propose_version(replica, lowest.as_deref()),
         PeerEvent::RepairResponse { id, body } => replica.maintenance.repairer.receive(replica.now, id, body),
         PeerEvent::Downgraded => proposer.propose_end_of_downgrade(replica),
-        PeerEvent::Removed => replica.peers.stop_as_removed(replica.now),
+        PeerEvent::Removed => proposer.stop_as_removed(replica),
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ use crate::config::Config;
 use crate::core::alarm::{self, PendingAlarms};
 use crate::core::forwarded::Forwarded;
 use crate::core::leases::{self, LeaseExpiry};
+use crate::core::peers::REMOVAL_GRACE_PERIOD;
 use crate::core::proposals::{Announcement, Payload, Proposals, Purpose, Timing, Waiter};
 use crate::core::shared::lock;
 use crate::error::Fatal;
@@ -104,6 +105,18 @@ impl Proposer {
     pub(super) fn fail_proposals_before(&mut self, replica: &mut Replica, term: u64) {
         for waiter in self.proposals.take_proposed_before(term) {
             self.fail(replica, waiter, status::TIMEOUT_LEADER_FAIL);
+        }
+    }
+
+    /// Stops the member, because a peer has applied its removal. The leader sends nothing more to a removed member, so
+    /// that report may be the only result for a client that has asked this member to remove itself.
+    pub(super) fn stop_as_removed(&mut self, replica: &mut Replica) {
+        let waiters = self.proposals.take_removals_of(replica.group.own_id);
+        let delay = if waiters.is_empty() { Duration::ZERO } else { REMOVAL_GRACE_PERIOD };
+        replica.peers.stop_as_removed(replica.now + delay);
+
+        for waiter in waiters {
+            self.complete(replica, waiter, Ok(Response::of(&EmptyResponse {})));
         }
     }
 

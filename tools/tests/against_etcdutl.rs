@@ -162,7 +162,14 @@ fn help_texts_and_usage_errors_match_etcd() {
     let dirs = WorkDirs::new("help");
     let theirs = binary("etcdutl");
     let only_ours = ["backup", "db", "disk", "export", "salvage", "verify", "wal"];
-    let our_flags = ["    --bump-from-backup", "    --identity", "    --if-needed"];
+    let our_flags = [
+        "    --bump-from-backup",
+        "    --identity",
+        "    --if-needed",
+        "    --peer-cert-file",
+        "    --peer-key-file",
+        "    --peer-trusted-ca-file",
+    ];
     let is_compared =
         |line: &&str| !only_ours.iter().chain(&our_flags).any(|name| line.starts_with(&format!("  {name} ")));
     let assert_same = |args: &[&str]| {

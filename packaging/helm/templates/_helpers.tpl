@@ -44,6 +44,11 @@
     {{- $pod := print $.Release.Name "-" $n }}
     {{- if $n }}{{ ",\\\n  " }}{{ end }}{{ $pod }}={{ $scheme }}://{{ $pod }}.$(DOMAIN):2380
   {{- end }}"
+{{- if .Values.tls.enabled }}
+- --peer-cert-file=/etc/trilith/peer/tls.crt
+- --peer-key-file=/etc/trilith/peer/tls.key
+- --peer-trusted-ca-file=/etc/trilith/peer/ca.crt
+{{- end }}
 {{- end }}
 
 {{- /* The fields of every pod. */}}

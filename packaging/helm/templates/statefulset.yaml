@@ -77,6 +77,9 @@ spec:
           {{- include "trilith.container" $ | nindent 10 }}
           {{- $dataAccess | nindent 10 }}
             - {name: restore-tmp, mountPath: /tmp}
+            {{- if $.Values.tls.enabled }}
+            - {name: peer-tls, mountPath: /etc/trilith/peer, readOnly: true}
+            {{- end }}
             {{- if .identitySecret }}
             - {name: restore-identity, mountPath: /etc/trilith/age, readOnly: true}
             {{- end }}
@@ -144,9 +147,6 @@ spec:
             - --discovery-cacert=/etc/trilith/server/ca.crt
             - --discovery-cert=/etc/trilith/server/tls.crt
             - --discovery-key=/etc/trilith/server/tls.key
-            - --peer-cert-file=/etc/trilith/peer/tls.crt
-            - --peer-key-file=/etc/trilith/peer/tls.key
-            - --peer-trusted-ca-file=/etc/trilith/peer/ca.crt
             - --peer-client-cert-auth
             # DNS lags behind the address of a new pod.
             - --peer-skip-client-san-verification

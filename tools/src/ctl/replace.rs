@@ -186,7 +186,7 @@ impl Replacement {
         let unknown = format!("no member has the name or ID {:?}", self.name);
 
         // The new member takes the old one's name.
-        if let Some(new) = new.filter(|new| !new.name.is_empty())
+        if let Some(new) = new.filter(|new| new.has_started())
             && let Some(old) = others.iter().find(|other| other.name == new.name)
         {
             return Err(format!(
@@ -322,7 +322,7 @@ impl Replacement {
         }
 
         // The new member may have stopped since it caught up, for example while this command was interrupted.
-        let has_vote = new.is_some_and(|new| !new.is_learner && !new.name.is_empty());
+        let has_vote = new.is_some_and(|new| !new.is_learner && new.has_started());
         if has_vote || step == Step::Promote {
             let contact = self.contact(members, new_id).await;
             if matches!(contact, Contact::LostBy(_)) {

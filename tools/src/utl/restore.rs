@@ -7,22 +7,19 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::timeout;
 use trilith_disk::Open;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_member::restore::{self, NewMember};
-use trilith_net::socket::Socket;
-use trilith_rpc::url::Url;
 
 use super::cluster::Cluster;
 use super::destination::Destination;
 use super::files::{
     disk, import_options, import_with_progress, kind, open_bolt, path_error, read_store, save_as_bolt,
 };
+use super::peers::running_peers;
 use super::wal::SEGMENT_BYTES;
 use crate::exit::Failure;
 use crate::terminal::{column_info as info, print_err};
@@ -30,7 +27,6 @@ use crate::terminal::{column_info as info, print_err};
 const CALLER: &str = "snapshot/v3_snapshot.go";
 /// etcd's error text for a snapshot without a hash.
 const HASH_MISSING: &str = "snapshot missing hash but --skip-hash-check=false";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether `--if-needed` skips this restore. A running majority has its data, so an empty member has to join it: a
 /// second restore of that member would begin another history.
@@ -41,7 +37,7 @@ pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
     let member = Destination::parse(flags)?;
     let reason = if member.has_data()? {
         "this member has data"
-    } else if running_peers(&member.cluster)?.count() > member.cluster.members.len() / 2 {
+    } else if running_peers(&member.cluster, flags)?.len() > member.cluster.members.len() / 2 {
         if member.has_unfinished_restore() {
             // The member can join only with empty directories.
             member.fill(|| Ok(()))?;
@@ -52,21 +48,6 @@ pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
     };
     print_err(format_args!("Not restoring: {reason}"));
     Ok(true)
-}
-
-/// A peer URL of each other member that accepts connections. Nothing is sent, so TLS needs no certificate.
-pub(super) fn running_peers(cluster: &Cluster) -> Result<impl Iterator<Item = &str>, Failure> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::error)?;
-    let accepts = move |url: Url| {
-        runtime.block_on(async { timeout(CONNECT_TIMEOUT, Socket::connect(&url, None)).await? })
-    };
-
-    let others = cluster.members.iter().filter(|member| member.id != cluster.own);
-    Ok(others.filter_map(move |member| {
-        let mut urls = member.peer_urls.iter().map(String::as_str);
-        urls.find(|url| Url::parse(url).is_ok_and(|url| accepts(url).is_ok()))
-    }))
 }
 
 /// The value of `--bump-revision`.

@@ -72,6 +72,11 @@ const MARK_COMPACTED: Flag = flag(
 const IF_NEEDED: Flag =
     flag("if-needed", Bool, "false", "Do nothing if the member has data, or most of --initial-cluster runs");
 const NAME: Flag = flag("name", Str, "default", "Human-readable name for this member");
+const PEER_CERT: Flag =
+    flag("peer-cert-file", Str, "", "Certificate for asking the other members whether they run");
+const PEER_KEY: Flag = flag("peer-key-file", Str, "", "Key of --peer-cert-file");
+const PEER_CA: Flag =
+    flag("peer-trusted-ca-file", Str, "", "CA that verifies the other members (default: no check)");
 const SKIP_HASH_CHECK: Flag = flag(
     "skip-hash-check",
     Bool,
@@ -96,6 +101,9 @@ pub(crate) static RESTORE_FLAGS: &[Flag] = &[
     MAP_SIZE,
     MARK_COMPACTED,
     NAME,
+    PEER_CERT,
+    PEER_KEY,
+    PEER_CA,
     SKIP_HASH_CHECK,
     NEW_WAL_DIR,
 ];
@@ -121,6 +129,9 @@ static BACKUP_RESTORE_FLAGS: &[Flag] = &[
     MAP_SIZE,
     MARK_COMPACTED,
     NAME,
+    PEER_CERT,
+    PEER_KEY,
+    PEER_CA,
     Flag { help: "Has no effect: a backup is always checked", ..SKIP_HASH_CHECK },
     flag("snapshot", Str, "", "Write this snapshot file instead of a data directory"),
     TO_REVISION,

@@ -5,6 +5,7 @@ mod backup;
 mod dump;
 mod encrypted;
 mod fixture;
+mod if_needed;
 mod older_releases;
 mod restores;
 mod salvage;

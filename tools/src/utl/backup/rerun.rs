@@ -16,7 +16,8 @@ use super::revision;
 use crate::exit::Failure;
 use crate::terminal::print_err;
 use crate::utl::destination::Destination;
-use crate::utl::restore::{requested_bump, running_peers};
+use crate::utl::peers::running_peers;
+use crate::utl::restore::requested_bump;
 use crate::utl::unnamed::ScratchDir;
 
 /// How a restore relates to the earlier ones in the backup.
@@ -42,8 +43,11 @@ impl Rerun {
             return Ok(Rerun::New);
         }
 
-        let peer = running_peers(&cluster)?.next();
+        let peers = running_peers(&cluster, flags)?;
+        let peer = peers.first().map(|peer| peer.url.as_str());
         let rerun = match restored {
+            // The backup may lag behind its cluster. One peer alone may be a leftover of the cluster before.
+            _ if peer.is_some() && peers.iter().all(|peer| peer.rules_out_late_host) => Rerun::New,
             Some(chain) if is_relative || peer.is_some() => {
                 Rerun::judge(chain.id, awaited_at(archive, chain, cluster.own), peer, is_relative)
             }
@@ -140,9 +144,8 @@ fn awaited_at(archive: &Archive, chain: &Chain, member_id: u64) -> Result<Option
     let newest = archive.read(&scratch.path("newest"), |restore| restore.run(chain, Goal::Newest));
     let root = newest.map_err(Failure::error)?.root;
 
-    // A member publishes its client URLs when it starts.
     let members = members::list(root.view()).map_err(Failure::error)?;
-    if !members.iter().any(|member| member.id == member_id && member.client_urls.is_empty()) {
+    if !members.iter().any(|member| member.id == member_id && !member.has_started()) {
         return Ok(None);
     }
 

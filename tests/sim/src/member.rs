@@ -11,6 +11,7 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_member::config::{Config, Peer};
 use trilith_member::core::{Core, Handle, Membership, PeerEvent};
 use trilith_member::error::{Fatal, StartError};
+use trilith_member::incarnation::Incarnation;
 use trilith_member::maintenance::{Job, JobKind};
 use trilith_rpc::response::Response;
 use trilith_rpc::runtime::Inline;
@@ -77,6 +78,10 @@ pub struct Member {
     pub lost: bool,
     /// What the wall clock showed at its last start.
     pub(crate) wall_ms: u64,
+    /// It starts through `World::boot`, and compares incarnations with its peers.
+    pub(crate) decides_start: bool,
+    /// It has no data, and tells its peers so while it waits for its cluster.
+    pub(crate) waits_empty: bool,
 }
 
 /// The running process of a member.
@@ -85,6 +90,7 @@ pub struct Process {
     pub core: Core,
     /// The interface for request handlers.
     pub handle: Handle,
+    pub(crate) incarnation: Option<Arc<Incarnation>>,
     /// What the member's clock showed when the process started.
     pub(crate) started_at: Duration,
     pub(crate) calls: Vec<(usize, PendingCall)>,
@@ -177,6 +183,8 @@ impl Member {
             retired: false,
             lost: false,
             wall_ms: 0,
+            decides_start: false,
+            waits_empty: false,
         }
     }
 
@@ -192,11 +200,13 @@ impl Member {
             unix_ms: EPOCH_MS + wall_ms,
             ..self.config.clone()
         };
-        let (core, handle) = Core::open(config)?;
+        let (core, handle) = Core::open(config.clone())?;
+        let incarnation = self.decides_start.then(|| Incarnation::open(&config, &handle, false));
         self.id = handle.status().member_id;
         self.process = Some(Box::new(Process {
             core,
             handle,
+            incarnation,
             started_at: self.clock.at(now),
             calls: Vec::new(),
             lease_calls: Vec::new(),

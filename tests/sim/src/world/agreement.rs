@@ -55,6 +55,8 @@ impl World {
         let handle_of = |number: &u64| Some(self.members.get(number)?.process.as_ref()?.handle.clone());
         let Some(handle) = handle_of(&number) else { return };
         let connected = self.members.keys().filter(|other| self.connects(number, **other));
+        let connected =
+            connected.filter(|other| **other == number || self.accept_each_other(number, **other));
         let peers = Reachable(connected.filter_map(handle_of).collect());
 
         let comparisons = self.comparisons.entry(number).or_default();

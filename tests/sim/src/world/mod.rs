@@ -9,6 +9,7 @@ pub(crate) mod archive;
 mod manual;
 pub(crate) mod play;
 mod repair;
+mod startup;
 mod startup_repair;
 mod transport;
 
@@ -111,7 +112,7 @@ pub struct World {
     pub drops_repair_calls: bool,
     /// Whether snapshots travel as images, or as bbolt files.
     pub sends_images: bool,
-    /// Set by a test: the checker ignores this member, which has another history.
+    /// Set by a test: the checker ignores this member, which has diverged.
     pub unchecked: Option<u64>,
     /// Redirected addresses: the number in an address, and the member that listens there (0 for none).
     pub misrouted: BTreeMap<u64, u64>,
@@ -410,7 +411,7 @@ impl World {
         let now = self.now;
         let Some(member) = self.members.get_mut(&number) else { return };
         let damaged = member.damaged;
-        if self.unchecked != Some(number) {
+        if self.unchecked != Some(number) && !member.decides_start {
             self.checker.observe(now, number, &process.core, &process.handle, damaged);
         }
         self.play.counts.steps_ahead_of_log += u64::from(process.core.is_ahead_of_log());
@@ -500,6 +501,7 @@ impl World {
             Crash::Power(survivors) => member.disk.crash(ops, survivors),
         };
         member.disk_faults.lost_sync = false;
+        member.waits_empty = false;
         self.trace.event(self.now, &[5, number, ops as u64], format_args!("m{number} is down: {end:?}"));
         if matches!(end, Crash::Killed) {
             self.close_streams(number);

@@ -12,6 +12,7 @@ use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_engine::{Image, Root};
 use trilith_member::core::{LeaseCall, Outgoing, PeerEvent, Witness, stored_snapshot};
+use trilith_member::incarnation::Greeting;
 use trilith_proto::raftpb;
 use trilith_rpc::status::Status;
 
@@ -34,6 +35,7 @@ pub(crate) struct Packet {
     from: u64,
     message: raftpb::Message,
     database: Option<Bytes>,
+    greeting: Option<Greeting>,
 }
 
 /// A snapshot that has arrived. Its sender waits until the receiver has installed it.
@@ -60,7 +62,7 @@ impl World {
     }
 
     /// The number of the member that listens at the first of these peer URLs.
-    fn listener(&self, urls: &[String]) -> Option<u64> {
+    pub(super) fn listener(&self, urls: &[String]) -> Option<u64> {
         let address = urls.first()?.strip_prefix("http://m")?;
         let number = address.split(':').next()?.parse().ok()?;
         Some(self.misrouted.get(&number).copied().unwrap_or(number))
@@ -149,12 +151,21 @@ impl World {
         // Connections never duplicate data, and a duplicated proposal would be executed twice. So only messages that
         // raft must tolerate are duplicated.
         if let Some(at) = duplicate.filter(|_| kind != raftpb::MessageType::MsgProp) {
-            let packet = Packet { from, message: message.clone(), database: None };
+            let packet =
+                Packet { from, message: message.clone(), database: None, greeting: self.greeting_of(from) };
             self.schedule(at, Event::Arrive(Box::new(packet)));
         }
         if let Some(at) = first {
             let at = at + self.vote_delay(kind);
-            self.schedule(at, Event::Arrive(Box::new(Packet { from, message, database: None })));
+            self.schedule(
+                at,
+                Event::Arrive(Box::new(Packet {
+                    from,
+                    message,
+                    database: None,
+                    greeting: self.greeting_of(from),
+                })),
+            );
         }
     }
 
@@ -177,7 +188,8 @@ impl World {
             let end = bytes.len().min(at + 4096);
             bytes[at..end].fill(0x5a);
         }
-        let packet = Packet { from, message, database: Some(bytes.freeze()) };
+        let packet =
+            Packet { from, message, database: Some(bytes.freeze()), greeting: self.greeting_of(from) };
         let receiver = self.receiver(from, to).unwrap_or_default();
         self.trigger_steps(from, receiver, raftpb::MessageType::MsgSnap);
         self.schedule(self.net.resumes_at(self.now, from, receiver) + time, Event::Arrive(Box::new(packet)));
@@ -233,13 +245,14 @@ impl World {
 
     /// Delivers a message in its wire format, if the receiver is up.
     pub(crate) fn arrive(&mut self, packet: Packet) {
-        let Packet { from, message, database } = packet;
+        let Packet { from, message, database, greeting } = packet;
         let (id, is_snapshot) = (message.to(), database.is_some());
         let refused = match is_snapshot {
             true => PeerEvent::SnapshotSent { to: id, delivered: false },
             false => PeerEvent::Unreachable(id),
         };
         let to = self.receiver(from, id).filter(|to| self.is_up(*to) && self.reaches(from, *to));
+        let to = to.filter(|to| self.accepts(*to, greeting.as_ref()));
         let Some(to) = to else { return self.notify_later(from, LATENCY, refused) };
         let sender = self.members.get(&from).map_or(0, |member| member.id);
         if self.members[&to].membership.removed.contains(&sender) {

@@ -22,5 +22,6 @@ mod memory;
 mod overload;
 mod repair;
 mod slow_disk;
+mod starts;
 mod startup_repair;
 mod takeover;

@@ -204,8 +204,10 @@ fn a_member_that_gets_a_snapshot_is_soon_ready() {
         sim.add(number, small_config(number, 3, 40));
     }
     let leader = sim.elect();
-    write_past_log(&mut sim, leader, "before");
+    // The new member learns of the commit later than the leader.
+    sim.net.distance = Duration::from_millis(10);
     sim.add(3, small_config(3, 3, 40));
+    sim.disable_fast_quorum(3);
     let (new, old) = (sim.handle(3), sim.handle(leader));
     let is_published = || {
         let member = members::get(old.root().view(), new.facts().member_id).unwrap();
@@ -217,7 +219,9 @@ fn a_member_that_gets_a_snapshot_is_soon_ready() {
     // Messages in flight are lost, and the leader truncates its log after the entry.
     assert_eq!(sim.snapshots_installed, 0);
     sim.isolated = vec![3];
+    sim.net.distance = Duration::ZERO;
     write_past_log(&mut sim, leader, "meanwhile");
+    assert_eq!(sim.poll(Box::pin(new.ready()).as_mut()), None);
     sim.isolated.clear();
     sim.run_for(4 * SECOND);
     assert!(sim.snapshots_installed > 0);

@@ -104,7 +104,7 @@ impl Calls {
 
 /// Tells the cluster service which members are connected.
 #[derive(Debug)]
-struct Connected(Vec<u64>);
+pub(crate) struct Connected(pub(crate) Vec<u64>);
 
 impl Peers for Connected {
     fn active_since(&self, id: u64) -> Option<Duration> {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
+pub(super) use self::calls::Connected;
 use crate::random::Random;
 use crate::script::{Action, Step};
 use crate::world::{Event, World};

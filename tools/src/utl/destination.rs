@@ -82,16 +82,14 @@ impl Destination {
         let mut new_dirs = vec![&self.wal_dir, &snap_dir, &member_dir, &self.data_dir];
         new_dirs.retain(|dir| !dir.exists());
 
-        // A member takes the same lock.
+        // A member that waits for this restore holds the lock of the data directory itself.
         let mut locks = Vec::new();
-        create_and_lock(&self.data_dir, &mut locks)?;
+        create_and_lock(&snap_dir, &mut locks)?;
         super::owner::pair_log(&self.wal_dir, &self.data_dir);
         create_and_lock(&self.wal_dir, &mut locks)?;
 
         self.discard_unfinished()?;
-        let created =
-            disk().create_dir_all(&snap_dir).map_err(|error| path_error("mkdir", &snap_dir, &error));
-        let outcome = created.and_then(|()| work());
+        let outcome = work();
         if outcome.is_err() {
             // This frees the space. The first error matters more, and the next attempt tries again.
             let _ = self.discard_unfinished();
@@ -170,7 +168,7 @@ fn create_and_lock(dir: &Path, locks: &mut Vec<File>) -> Result<(), Failure> {
         let file = File::open(dir).map_err(|error| path_error("open", dir, &error))?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
             Errno::WOULDBLOCK => Failure::error(format_args!(
-                "{} is in use by a member or by another restore; stop that process, or wait until it has ended",
+                "{} is in use by another restore; stop that process, or wait until it has ended",
                 quoted(dir)
             )),
             error => path_error("lock", dir, &error.into()),

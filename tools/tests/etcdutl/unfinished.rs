@@ -49,7 +49,9 @@ fn a_restore_keeps_the_files_of_a_running_restore_and_of_the_operator() {
         assert!(host.dir.join(STAGED).exists() && host.dir.join(SEGMENT).exists());
     };
 
-    for (path, reason) in [("d", "another restore"), ("w", "another restore"), (STAGED, "cannot remove")] {
+    for (path, reason) in
+        [("d/member/snap", "another restore"), ("w", "another restore"), (STAGED, "cannot remove")]
+    {
         let file = std::fs::File::open(host.dir.join(path)).unwrap();
         flock(&file, FlockOperation::LockExclusive).unwrap();
         assert_kept(reason);

@@ -181,5 +181,5 @@ fn peer_options(config: &Config, handle: &Handle, dialer: &Connector) -> peer::O
 }
 
 pub(super) fn is_first_start(config: &Config) -> bool {
-    !decision::has_data(&config.member)
+    !decision::has_files(&config.member)
 }

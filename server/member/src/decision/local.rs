@@ -51,7 +51,7 @@ pub struct Inspection {
 }
 
 /// Whether the directories hold a log, or a store that has applied entries. Changes nothing.
-pub fn has_data(config: &Config) -> bool {
+pub fn has_files(config: &Config) -> bool {
     // A restore without --wal-dir leaves the log in the data directory.
     let log_dirs = [config.log_dir(), config.data_dir.join("member/wal")];
     log_dirs.iter().any(|dir| Wal::exists(&*config.disk, dir)) || has_run_before(config)
@@ -60,7 +60,7 @@ pub fn has_data(config: &Config) -> bool {
 /// Examines the directories. Blocks while it reads the log.
 pub fn inspect(config: &Config) -> Inspection {
     let disk = &*config.disk;
-    if !has_data(config) && Quarantine::find(disk, &config.snap_dir()).is_none() {
+    if !has_files(config) && Quarantine::find(disk, &config.snap_dir()).is_none() {
         let local = match history::check(disk, &config.data_dir, &config.log_dir()) {
             Ok(_) => Local::Empty { has_store: disk.exists(&config.store_path()) },
             Err(error) => Local::Unusable(error),

@@ -27,6 +27,6 @@ mod tests;
 
 pub use flags::{Flags, Mode};
 pub use initial_cluster::Resolved;
-pub use local::{Inspection, Local, forget_id, has_data, inspect, is_unreached, record_lost_log};
+pub use local::{Inspection, Local, forget_id, has_files, inspect, is_unreached, record_lost_log};
 pub use peers::{Answer, PeerView, Peers};
 pub use table::{Action, Case, Decision, Joining, decide};

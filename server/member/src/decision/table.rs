@@ -151,8 +151,14 @@ fn found(flags: &Flags, has_store: bool, peers: &Peers) -> (Case, Action) {
 /// The rows of --initial-cluster-state=existing.
 fn join_as_listed(flags: &Flags, peers: &Peers) -> (Case, Action) {
     let Some(cluster) = &peers.cluster else {
-        let reason = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs";
+        let reason = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given \
+                      URLs. Check that the other members run and are reachable, and then start it again";
         return (Case::NoCluster, Action::Refuse(reason.to_owned()));
+    };
+    let refuse = |reason| {
+        Action::Refuse(format!(
+            "{reason}. Compare this member's flags with 'etcdctl member list', and start it again"
+        ))
     };
     let wait = |doubts| {
         Action::Wait(format!(
@@ -163,7 +169,7 @@ fn join_as_listed(flags: &Flags, peers: &Peers) -> (Case, Action) {
     };
 
     match evidence::listed_ids(flags, peers, cluster) {
-        Err(reason) => (Case::WrongMemberList, Action::Refuse(reason)),
+        Err(reason) => (Case::WrongMemberList, refuse(reason)),
         Ok(ids) if !peers.know_start_of(ids.member_id) => (Case::Added, Action::Join(Joining::As(ids))),
         Ok(ids) => match evidence::check_refill(peers, cluster, ids.member_id) {
             Ok(()) => (Case::Refill, Action::Join(Joining::As(ids))),

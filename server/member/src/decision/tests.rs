@@ -246,8 +246,11 @@ fn peer_j5_too_many_learners_are_refused() {
     peers.cluster.as_mut().unwrap().members[0].is_learner = true;
     assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::Added);
 
-    let refusal = Action::Refuse("membership: too many learner members in cluster".to_owned());
-    assert_eq!(decide(&Flags { max_learners: 0, ..flags }, &EMPTY, &peers).action, refusal);
+    let action = decide(&Flags { max_learners: 0, ..flags }, &EMPTY, &peers).action;
+    assert!(
+        matches!(&action, Action::Refuse(reason) if reason.contains("too many learner members")),
+        "{action:?}"
+    );
 }
 
 #[test]

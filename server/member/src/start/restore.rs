@@ -10,12 +10,13 @@ use prost::Message;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Header, KeyRange, Store, StoreError, View};
 use trilith_proto::{raftpb, walpb};
+use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::members::{self, Member};
 use trilith_state::membership;
 use trilith_wal::label::{Label, Origin};
 use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
 
-use super::history::inspect::{FIRST_TERM, LogStart};
+use super::history::inspect::LogStart;
 use super::history::{self, RESTORING_STORE_NAME};
 use crate::error::{Fatal, FileError};
 
@@ -77,7 +78,7 @@ pub fn complete(disk: &Arc<dyn Disk>, member: &NewMember<'_>) -> Result<i64, Fat
 
     let history = member.history.max(1);
     membership::replace(&mut store, member.members)?;
-    store.set_applied(member.members.len() as u64, FIRST_TERM);
+    store.set_applied(member.members.len() as u64, FOUNDING_TERM);
     history::set_id(&mut store, history)?;
     drop(store);
 
@@ -102,7 +103,7 @@ fn starting_term(store: &Store, bump: u64) -> Result<u64, StoreError> {
     // The snapshot itself may have been written with a bump.
     let revision = store.view().revision();
     if bump == 0 && last_bump(store.view())? != revision {
-        return Ok(FIRST_TERM);
+        return Ok(FOUNDING_TERM);
     }
 
     // With the revision as a floor, a restore that outbids the revision of an earlier one also outbids its term.
@@ -127,7 +128,7 @@ fn create_log(disk: &Arc<dyn Disk>, member: &NewMember<'_>, term: u64) -> Result
     let changes: Vec<Vec<u8>> = member.members.iter().map(encode_addition).collect();
     let entries = (1..).zip(&changes).map(|(index, data)| EntryRef {
         kind: raftpb::EntryType::EntryConfChange,
-        term: FIRST_TERM,
+        term: FOUNDING_TERM,
         index,
         data,
     });
@@ -137,7 +138,7 @@ fn create_log(disk: &Arc<dyn Disk>, member: &NewMember<'_>, term: u64) -> Result
     log.append(entries, Some(&hard_state), true);
 
     let conf_state = Some(raftpb::ConfState { voters, auto_leave: Some(false), ..Default::default() });
-    log.append_snapshot(&walpb::Snapshot { index: commit, term: Some(FIRST_TERM), conf_state });
+    log.append_snapshot(&walpb::Snapshot { index: commit, term: Some(FOUNDING_TERM), conf_state });
     log.flush()?;
     Ok(())
 }
@@ -244,7 +245,8 @@ fn unused_store_id(disk: &dyn Disk, path: &Path) -> Result<Option<u64>, FileErro
         return Ok(None);
     }
     let header = Header::read(disk, path).map_err(FileError::at(path))?;
-    let is_unused = |header: &Header| header.history == 0 || header.applied == (header.members, FIRST_TERM);
+    let is_unused =
+        |header: &Header| header.history == 0 || header.applied == (header.members, FOUNDING_TERM);
     Ok(header.filter(is_unused).map(|header| header.history))
 }
 

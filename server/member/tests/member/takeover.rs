@@ -97,7 +97,7 @@ fn snapshot_file(disk: &SimDisk, index: u64, document: &[u8]) {
 }
 
 fn snapshot_file_with(disk: &SimDisk, index: u64, document: &[u8], conf_state: Option<raftpb::ConfState>) {
-    let metadata = raftpb::SnapshotMetadata { index: Some(index), term: Some(1), conf_state };
+    let metadata = raftpb::SnapshotMetadata { index: Some(index), term: Some(2), conf_state };
     let snapshot = raftpb::Snapshot { data: Some(document.to_vec().into()), metadata: Some(metadata) };
     let file = disk.open(Path::new(&snapshot_name(index)), Open::CreateNew).unwrap();
     file.write_all_at(&snapshot_file::encode(&snapshot), 0).unwrap();
@@ -105,7 +105,7 @@ fn snapshot_file_with(disk: &SimDisk, index: u64, document: &[u8], conf_state: O
 }
 
 fn snapshot_name(index: u64) -> String {
-    format!("data/member/snap/{}", snapshot_file::name(1, index))
+    format!("data/member/snap/{}", snapshot_file::name(2, index))
 }
 
 /// The members and the conf state after a start. A member of a larger cluster does not become ready on its own.

@@ -12,7 +12,7 @@ use trilith_telemetry::log_value::{Timestamp, push_displayed, push_json_string, 
 const LOGGER_KEY: &str = "logger";
 
 /// The target of an error that ends the process. Its line has the level `fatal`, which scripts wait for.
-pub const FATAL: &str = "fatal";
+pub const FATAL: &str = "trilith_fatal";
 
 /// A formatted log line.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ fn level_name(level: Level) -> &'static str {
 
 /// Formats one line, including its line feed.
 pub(super) fn line(json: bool, record: &Record<'_>, time: Timestamp) -> String {
-    let level = if record.target() == FATAL { FATAL } else { level_name(record.level()) };
+    let level = if record.target() == FATAL { "fatal" } else { level_name(record.level()) };
     let file = caller(record.file().unwrap_or("?"));
     let number = record.line().unwrap_or(0);
 

@@ -119,7 +119,7 @@ async fn settle_while_empty(
 
 /// Completes with an error when a restore or a copy has filled the directory of a member that waits for its cluster.
 async fn data_appears(config: &MemberConfig) -> String {
-    while !decision::has_data(config) {
+    while !decision::has_files(config) {
         tokio::time::sleep(pinned_disk::CHECK_INTERVAL).await;
     }
     let dir = config.data_dir.display();

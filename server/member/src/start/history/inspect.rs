@@ -8,14 +8,12 @@ use trilith_disk::Disk;
 use trilith_engine::Header;
 use trilith_engine::bolt::{BoltError, BoltFile, Kind, kind_of};
 use trilith_proto::{raftpb, walpb};
+use trilith_raft::FOUNDING_TERM;
 use trilith_wal::inspect::{self, Item};
 use trilith_wal::{Metadata, WalError, snapshot_file};
 
 use crate::error::FileError;
 use crate::maintenance::staged_store;
-
-/// The term of the entries with which a first start or a restore begins a log. No leader has this term.
-pub(in crate::start) const FIRST_TERM: u64 = 1;
 
 /// A store, or etcd's database in its place. The default describes an empty one.
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,8 +56,8 @@ impl StoreFile {
     }
 
     fn of(Header { applied: (applied, term), history, members, has_data }: Header) -> StoreFile {
-        let is_just_restored = has_data && term == FIRST_TERM && (1..=members).contains(&applied);
-        let has_data = has_data || term > FIRST_TERM;
+        let is_just_restored = has_data && term == FOUNDING_TERM && (1..=members).contains(&applied);
+        let has_data = has_data || term > FOUNDING_TERM;
         StoreFile { history, applied, has_data, is_just_restored, ..StoreFile::default() }
     }
 
@@ -74,13 +72,15 @@ impl StoreFile {
             Ok::<u64, BoltError>(count)
         };
 
-        // Before 3.5, a restore records the term only in the name of its snapshot file.
+        // Before 3.5, a restore records the term only in the name of its snapshot file, and leaves the original
+        // cluster's members in the database.
         let (applied, term) = file.applied()?;
-        let has_snapshot_file = disk.exists(&path.with_file_name(snapshot_file::name(FIRST_TERM, applied)));
+        let has_snapshot_file =
+            disk.exists(&path.with_file_name(snapshot_file::name(FOUNDING_TERM, applied)));
         let header = Header {
-            applied: (applied, if has_snapshot_file { FIRST_TERM } else { term }),
+            applied: (applied, if has_snapshot_file { FOUNDING_TERM } else { term }),
             history: 0,
-            members: count(b"members", u64::MAX)?,
+            members: if has_snapshot_file { applied } else { count(b"members", u64::MAX)? },
             has_data: count(b"key", 1)? + count(b"cluster", 1)? > 0,
         };
         Ok(StoreFile { is_etcd_database: true, ..StoreFile::of(header) })
@@ -123,9 +123,9 @@ impl LogStart {
         match item {
             Item::Metadata(metadata) => self.metadata = metadata,
             Item::HardState(state) => self.hard_state = state,
-            Item::Entry(entry) if entry.term() == FIRST_TERM => {}
+            Item::Entry(entry) if entry.term() == FOUNDING_TERM => {}
             Item::Snapshot(marker) if marker.index() == 0 => {}
-            Item::Snapshot(marker) if marker.term() == FIRST_TERM => self.marker = Some(marker),
+            Item::Snapshot(marker) if marker.term() == FOUNDING_TERM => self.marker = Some(marker),
             Item::TornTail(_) => {
                 self.is_torn = true;
                 return ControlFlow::Break(());
@@ -147,7 +147,7 @@ impl LogStart {
 
     /// Whether the log ends before the last record of a restore.
     pub(in crate::start) fn is_cut_short(&self) -> bool {
-        self.marker.is_none() && self.has_only_first_term() && self.hard_state.term() <= FIRST_TERM
+        self.marker.is_none() && self.has_only_first_term() && self.hard_state.term() <= FOUNDING_TERM
     }
 
     pub(super) fn is_just_restored(&self) -> bool {

@@ -98,7 +98,8 @@ pub(super) fn check_first_start(flags: &Flags, peers: &Peers) -> Result<(), Stri
     peers.later_member.clone().map_or(Ok(()), Err)
 }
 
-/// Makes etcd's checks of --initial-cluster-state=existing, and returns the ids that the cluster lists for this member.
+/// Makes etcd's checks of --initial-cluster-state=existing, and returns the ids that the cluster lists for this
+/// member.
 pub(super) fn listed_ids(flags: &Flags, peers: &Peers, cluster: &PeerView) -> Result<Join, String> {
     let PeerView { cluster_id, ref members } = *cluster;
     let member_id =

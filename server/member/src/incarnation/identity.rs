@@ -9,9 +9,9 @@
 //! A directory counts only once it has *run*, which means that its log has an entry of a leader. Until then it has
 //! acknowledged nothing, and the operator may replace it.
 //!
-//! Members learn these facts from each other. Each has one source and never changes, so it needs no consensus. A single
-//! agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two restores of it
-//! apart.
+//! Members learn these facts from each other. Each has one source and never changes, so it needs no consensus. A
+//! single agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two
+//! restores of it apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

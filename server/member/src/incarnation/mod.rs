@@ -4,9 +4,9 @@
 //! which the transport has checked before it passes on any message. A peer is refused only with a proof, a
 //! [`Conflict`]. etcd sends no greeting, and is accepted.
 //!
-//! A member that refuses a peer keeps running, since only the operator knows which incarnation counts. Without a quorum
-//! of its own it serves nothing. The exception is a member that has just founded an empty cluster: it stops when it
-//! meets older data.
+//! A member that refuses a peer keeps running, since only the operator knows which incarnation counts. Without a
+//! quorum of its own it serves nothing. The exception is a member that has just founded an empty cluster: it stops
+//! when it meets older data.
 //!
 //! # Invariants
 //!

@@ -3,10 +3,15 @@
 import re
 import time
 
+import membership
+import snapshots
 from cluster import ELECTION_SECONDS, Cluster
-from host import DEADLINE_SECONDS, REMOVED, Host
-from oracle import History, Keys, Violation, Volume
-from plan import Step
+from host import REFUSED_PEER, REMOVED, Host
+from oracle import History, Violation, Volume
+from plan import BACKUP_TOOL, Step
+from programs import ETCD, TRILITH
+from security import PASSWORD
+from snapshots import Method, Snapshot
 
 EARLIER_BACKUP = "the backup holds earlier data"
 
@@ -17,34 +22,43 @@ class Operator:
         self.hosts = cluster.hosts
         # The history of the first start, or of the last intended restore.
         self.intended: History | None = None
-        self.snapshot = ""
-        self.snapshot_keys: Keys = frozenset()
+        self.snapshot = Snapshot("", frozenset())
         self.checked_histories = 1
 
-    def run(self, steps: list[Step]) -> None:
+    def found(self) -> None:
         cluster = self.cluster
+        deployment = cluster.deployment
+        for host in self.hosts[: deployment.etcd_founders]:
+            host.server = ETCD
+
         for host in self.hosts:
             cluster.start(host)
+            if deployment.founds_twice and host.number == cluster.majority - 1:
+                cluster.watch(1)
+                cluster.stop(self.hosts[:1])
+                cluster.wipe(self.hosts[0])
+                cluster.start(self.hosts[0])
+            if host.number == deployment.etcd_founders >= cluster.majority:
+                cluster.wait("etcd has the leader", lambda: cluster.serving)
         cluster.wait_until_whole("the first start")
+        cluster.is_founded = True
         self.intended = self.hosts[0].volume.history
-        cluster.wait("a snapshot is saved", lambda: self.save_from(self.hosts[0]))
-        if cluster.deployment.backup:
-            cluster.wait("the backup has a write", self.backup_has_data)
 
-        for number, step in enumerate(steps, 1):
-            cluster.trace(f"step {number}: {step}")
-            getattr(self, step.action)(step, [self.hosts[n - 1] for n in step.order[: step.count]])
-            cluster.watch(1 + 5 * step.delay)
-            cluster.check_refusals()
-            self.check_backup_warning()
-        cluster.trace("the end: recover")
+        if deployment.auth:
+            cluster.change("already exists", "user", "add", f"root:{PASSWORD}")
+            cluster.change(None, "user", "grant-role", "root", "root")
+            cluster.change(None, "auth", "enable")
+        self.save_whole_cluster()
+
+    def perform(self, number: int, step: Step) -> None:
+        self.cluster.trace(f"step {number}: {step}")
+        getattr(self, step.action)(step, [self.hosts[n - 1] for n in step.order[: step.count]])
+
+    def finish(self) -> None:
+        self.cluster.trace("the end: recover")
         self.make_whole()
         if exits := [report for host in self.hosts for report in sorted(host.unexplained_exits)]:
             raise Violation("\n".join(exits))
-
-    def backup_has_data(self) -> bool:
-        metrics = "".join(host.request(2381, "/metrics")[1] for host in self.hosts)
-        return any(float(revision) > 1 for revision in re.findall(r"\ntrilith_backup_revision (\S+)", metrics))
 
     def check_backup_warning(self) -> None:
         """An empty cluster that --trilith-bootstrap has just founded must mention the data in its backup."""
@@ -56,7 +70,7 @@ class Operator:
             members = [host for host in cluster.serving if host.volume.history in founded]
             return not members or any(host.has_logged(EARLIER_BACKUP) for host in self.hosts)
 
-        if founded and cluster.deployment.backup and cluster.deployment.flags != "static":
+        if founded and cluster.deployment.backup and cluster.deployment.flags in ("statefulset", "grown"):
             cluster.wait("the empty cluster warns that its backup has data", has_warned)
 
     # Processes and volumes
@@ -111,7 +125,9 @@ class Operator:
         hosts = [host for host in hosts if host.unmounted]
         self.before_change(step, hosts)
         for host in hosts:
-            self.attach(host, host.unmounted[-1][0])
+            # The stop may have shown that the earlier volumes are obsolete.
+            if host.unmounted:
+                self.attach(host, host.unmounted[-1][0])
         self.after_change(step, hosts)
 
     def detach(self, host: Host) -> None:
@@ -132,61 +148,30 @@ class Operator:
 
     # Snapshots
 
-    def save(self, _: Step, hosts: list[Host]) -> None:
-        self.save_from(hosts[0])
+    def save(self, step: Step, hosts: list[Host]) -> None:
+        if step.variant == "a point in the backup":
+            self.make_whole()
+            self.save_whole_cluster()
+        elif hosts[0].volume.history is self.intended and (snapshot := snapshots.try_save(self.cluster, hosts[0])):
+            self.keep(snapshot)
 
-    def save_from(self, host: Host) -> bool:
-        cluster, keys = self.cluster, host.read()
-        if keys is None or host.volume.history is not self.intended:
-            return False
-        path = f"{cluster.root}/{next(cluster.numbers)}.db"
-        if cluster.run_tool("etcdctl", "snapshot", "save", path, f"--endpoints={host.client_url}") is not None:
-            return False
-        self.snapshot, self.snapshot_keys = path, keys & cluster.oracle.acknowledged
+    def save_whole_cluster(self) -> None:
+        if self.cluster.deployment.backup:
+            self.keep(snapshots.save_from_backup(self.cluster))
+        else:
+            self.keep(snapshots.save(self.cluster, self.hosts[0]))
+
+    def keep(self, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
         # A later write tells the snapshot from its source.
-        history = host.volume.history
-        cluster.wait("a write follows the snapshot", lambda: history and history.keys != self.snapshot_keys)
-        return True
+        history = self.intended
+        self.cluster.wait("a write follows the snapshot", lambda: history and history.keys != snapshot.keys)
 
-    def restore_host(self, host: Host, bump: bool, variant: str = "", delay: float = 0) -> None:
-        cluster = self.cluster
-        keeps_log = variant == "beside the old log" and any(host.wal_dir.glob("*"))
-        command = [
-            *["etcdutl", "snapshot", "restore", self.snapshot, f"--name={host.name}", f"--data-dir={host.data_dir}"],
-            *[f"--initial-cluster={cluster.initial_cluster}", f"--initial-advertise-peer-urls={host.peer_url}"],
-            *["--bump-revision=1000000000", "--mark-compacted"] * bump,
-            *[f"--bump-from-backup={cluster.backup}"] * (bump and cluster.deployment.backup),
-            *[f"--wal-dir={host.wal_dir}"] * (cluster.deployment.wal_dir and not keeps_log and delay > 0.5),
-        ]
-        host.erase(host.data_dir if keeps_log else host.mount)
-        cluster.new_volume(host, self.snapshot_keys)
-        host.volume.intact = not keeps_log and variant != "interrupted"
-
-        if variant in ("interrupted", "repeated"):
-            process, _ = cluster.spawn_tool(*command)
-            # Progress is measured in files, so that the interruption does not depend on the machine's speed.
-            end = time.monotonic() + DEADLINE_SECONDS
-            while process.poll() is None and time.monotonic() < end and host.count_files() < 1 + 6 * delay:
-                time.sleep(0.002)
-            process.kill()
-            process.wait()
-            if variant == "interrupted":
-                return
-
-        error = cluster.run_tool(*command)
-        if error and variant == "repeated" and re.search("not empty|exists", error):
-            host.erase(host.mount)
-            error = cluster.run_tool(*command)
-        # The first hosts may still be writing their base. If they were stopped before that, it never arrives.
-        end = time.monotonic() + DEADLINE_SECONDS / 3
-        while error and "repeat this command once" in error and time.monotonic() < end:
-            time.sleep(1)
-            error = cluster.run_tool(*command)
-        if advice := re.search(r"omit --bump-from-backup, and give --bump-revision (\d+)", error or ""):
-            command = [word for word in command if not word.startswith("--bump-")]
-            error = cluster.run_tool(*command, f"--bump-revision={advice[1]}")
-        if error is not None:
-            raise Violation(f"the restore of {host.name} failed:\n{error}")
+    def restore_host(self, host: Host, step: Step) -> None:
+        # All hosts need the same bump, and etcd's tools cannot read the backup.
+        from_backup = step.bump and self.cluster.deployment.backup and set(step.tools) <= {TRILITH, BACKUP_TOOL}
+        method = Method(step.tools[host.number - 1], step.bump, from_backup, step.variant, step.delay)
+        snapshots.restore(self.cluster, host, self.snapshot, method)
 
     def restore(self, step: Step, hosts: list[Host]) -> None:
         """Restores some hosts in turn, whatever the others do."""
@@ -197,7 +182,7 @@ class Operator:
             self.cluster.wipe(host)
         for host in hosts:
             self.before_change(step, [host])
-            self.restore_host(host, step.bump, step.variant, step.delay)
+            self.restore_host(host, step)
             self.after_change(step, [*emptied, host] if host is hosts[0] else [host])
             self.cluster.watch(2)
 
@@ -208,12 +193,16 @@ class Operator:
         is_old = last.volume.intact and last.volume.history and last.volume.history.all_have_met
         keeps_running = is_old and last.has_served and step.variant == "an old member runs"
         cluster.stop(hosts[:-1] if keeps_running else hosts)
-        pieces = {chain: set(chain.rglob("*")) for chain in cluster.backup.glob("chain-*")}
+        pieces = cluster.backup_pieces()
 
-        for host in hosts:
+        turns = list(hosts)
+        if step.variant == "a host twice":
+            # No majority has run yet, so no member can have a leader's entry.
+            turns.insert(cluster.majority - 1, hosts[0])
+        for host in turns:
             if not keeps_running:
                 cluster.stop([host])
-            self.restore_host(host, step.bump, step.variant, step.delay)
+            self.restore_host(host, step)
             self.expect_exit(host)
             if is_old and step.variant == "an old member boots" and host is hosts[0]:
                 cluster.start(last)
@@ -222,7 +211,7 @@ class Operator:
                 cluster.watch(4)
 
         # The tool warns that an old member's uploads change the bump, and advises to begin again.
-        has_uploaded = any(set(chain.rglob("*")) != before for chain, before in pieces.items())
+        has_uploaded = any(cluster.backup_pieces().get(chain) != before for chain, before in pieces.items())
         if step.bump and step.variant.startswith("an old member") and has_uploaded:
             self.restore_together()
         else:
@@ -230,8 +219,9 @@ class Operator:
 
     def restore_together(self) -> None:
         self.cluster.stop(self.hosts)
+        method = Method(self.cluster.release, bump=True, from_backup=self.cluster.deployment.backup)
         for host in self.hosts:
-            self.restore_host(host, bump=True)
+            snapshots.restore(self.cluster, host, self.snapshot, method)
         self.finish_restore(self.hosts)
 
     def finish_restore(self, hosts: list[Host]) -> None:
@@ -243,20 +233,30 @@ class Operator:
     # Membership
 
     def join(self, step: Step, hosts: list[Host]) -> None:
-        cluster, host = self.cluster, hosts[0]
-        if step.variant == "after member add":
-            self.make_whole()
-        old_id = host.volume.member_id
-        cluster.stop([host])
-        self.detach(host)
-
-        if step.variant == "after member add":
-            self.change_members("not found", "remove", f"{old_id:x}")
-            self.change_members("already exists", "add", host.name, f"--peer-urls={host.peer_url}")
-            cluster.start(host, cluster.join_flag)
-            cluster.wait_until_whole("member add")
+        cluster = self.cluster
+        host = hosts[0]
+        if step.variant in ("by itself", "repeated"):
+            self.join_by_itself(step, host)
             return
 
+        self.make_whole()
+        cluster.stop([host])
+        self.detach(host)
+        membership.remove(cluster, host)
+        if step.variant == "as a learner":
+            membership.add_and_start(cluster, host, learner=True)
+            membership.promote(cluster, host)
+        elif host.server == TRILITH and step.boot:
+            membership.add(cluster, host, learner=False)
+            cluster.start(host, cluster.join_flag)
+        else:
+            membership.add_and_start(cluster, host, learner=False)
+        cluster.wait_until_whole("member add")
+
+    def join_by_itself(self, step: Step, host: Host) -> None:
+        cluster = self.cluster
+        cluster.stop([host])
+        self.detach(host)
         cluster.start(host, cluster.join_flag)
         end = time.monotonic() + 40 * ELECTION_SECONDS
         cluster.wait("time has passed", lambda: host.members() or not cluster.serving or time.monotonic() > end)
@@ -264,12 +264,32 @@ class Operator:
             cluster.stop([host], kill=True)
             cluster.start(host, cluster.join_flag)
 
-    def change_members(self, error_if_done: str, *arguments: str) -> None:
-        def attempt() -> bool:
-            error = self.cluster.run_tool("etcdctl", "member", *arguments, f"--endpoints={self.cluster.endpoints}")
-            return error is None or error_if_done in error
+    def learner(self, step: Step, _: list[Host]) -> None:
+        """Adds a further member as a learner, and removes it again."""
+        cluster = self.cluster
+        learner = cluster.spare
+        self.make_whole()
+        cluster.wipe(learner)
+        membership.add_and_start(cluster, learner, learner=True)
+        cluster.watch(2)
+        for host in self.hosts:
+            host.expect_running("the start of a learner")
+        if learner.has_logged(REFUSED_PEER):
+            raise Violation(f"the learner {learner.name} has refused a member of the cluster that added it")
 
-        self.cluster.wait(f"member {arguments[0]} succeeds", attempt)
+        if step.variant == "all restart":
+            cluster.stop([learner, *self.hosts], kill=step.delay < 0.5)
+            cluster.start(learner, usual=False)
+            for number in step.order:
+                cluster.start(self.hosts[number - 1])
+        if step.variant == "in a snapshot":
+            self.keep(snapshots.save(cluster, self.hosts[0]))
+        else:
+            membership.promote(cluster, learner)
+
+        cluster.stop([learner])
+        membership.remove(cluster, learner)
+        cluster.wait_until_whole("the removal of a learner")
 
     def replace(self, step: Step, hosts: list[Host]) -> None:
         cluster, host = self.cluster, hosts[0]
@@ -320,6 +340,34 @@ class Operator:
         if old is not new:
             cluster.stop([old])
 
+    # Migration
+
+    def migrate(self, step: Step, hosts: list[Host]) -> None:
+        cluster = self.cluster
+        self.make_whole()
+        for host in hosts:
+            cluster.stop([host], kill=step.delay < 0.3)
+            self.change_server(step, host)
+            cluster.start(host)
+            cluster.wait_until_whole(f"the migration of {host.name}")
+
+    def change_server(self, step: Step, host: Host) -> None:
+        server = TRILITH if step.variant == "to Trilith" else ETCD
+        if host.server == TRILITH and server == ETCD:
+            directories = [
+                f"--data-dir={host.data_dir}",
+                *[f"--wal-dir={host.wal_dir}"] * self.cluster.deployment.wal_dir,
+            ]
+            if error := self.cluster.run_tool("etcdutl", "export", "--in-place", *directories):
+                raise Violation(f"the export of {host.name} failed:\n{error}")
+        host.server = server
+
+        if step.variant == "to etcd, tidied":
+            for path in list(host.mount.rglob("*")):
+                if path.is_file() and path.name != "db" and path.suffix not in (".wal", ".snap", ".db"):
+                    self.cluster.trace(f"  delete {path.relative_to(self.cluster.root)}")
+                    path.unlink()
+
     # The way out
 
     def recover(self, _: Step, __: list[Host]) -> None:
@@ -361,15 +409,18 @@ class Operator:
         """Stops all other members, and returns the hosts that have a volume of the intended history."""
         right = []
         for host in self.hosts:
-            volumes = [v for v in [host.volume, *dict(host.unmounted)] if v.intact and v.history is self.intended]
-            newest = max(volumes, key=lambda volume: len(volume.served), default=None)
-            if newest is not host.volume:
+            if self.right_volume(host) is not host.volume:
                 self.cluster.stop([host])
-                if newest:
-                    self.attach(host, newest)
-            if newest:
+            # The stop may have shown that the earlier volumes are obsolete.
+            if volume := self.right_volume(host):
+                if volume is not host.volume:
+                    self.attach(host, volume)
                 right.append(host)
         return right
+
+    def right_volume(self, host: Host) -> Volume | None:
+        volumes = [v for v in [host.volume, *dict(host.unmounted)] if v.intact and v.history is self.intended]
+        return max(volumes, key=lambda volume: len(volume.served), default=None)
 
     def force(self, survivor: Host) -> None:
         """Continues from one member. It may lack the newest writes, but none that it had at a clean shutdown."""

@@ -1,33 +1,54 @@
 """Starts members and tools, and shows the oracle what clients see. Every wait keeps reading and writing."""
 
 import itertools
+import os
+import re
 import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TypeVar
 
 from host import ADVICE, DEADLINE_SECONDS, Host
-from oracle import MAJORITY, Keys, Oracle, Violation, Volume
+from oracle import Keys, Oracle, Violation, Volume
 from plan import Deployment
+from programs import TRILITH, Programs
+from security import Security
 
 # Half the default, because replacing a member takes 30 election timeouts.
 ELECTION_SECONDS = 0.5
 POLL_SECONDS = 0.4
+EXISTING = "--initial-cluster-state=existing"
+
+Result = TypeVar("Result")
 
 
 class Cluster:
-    def __init__(self, deployment: Deployment, binaries: Path, root: Path, subnet: str) -> None:
-        self.deployment, self.binaries, self.root = deployment, binaries, root
-        self.hosts = [Host(number, subnet, root) for number in (1, 2, 3)]
-        # Runs only while a member is moved.
-        self.spare = Host(4, subnet, root)
+    # The release of the servers and tools, unless a step chooses another one.
+    release = TRILITH
+    deadline_seconds = DEADLINE_SECONDS
+
+    def __init__(self, deployment: Deployment, programs: Programs, root: Path, subnet: str) -> None:
+        root.mkdir(exist_ok=True)
+        self.deployment = deployment
+        self.programs = programs
+        self.root = root
+        addresses = [f"{subnet}.{number}" for number in range(1, deployment.members + 2)]
+        self.security = Security(deployment.tls, deployment.auth, root, addresses)
+        hosts = [Host(n, address, root, self.security, self.release) for n, address in enumerate(addresses, 1)]
+        self.hosts = hosts[:-1]
+        # Runs only within a step: as a learner, or while a member is moved.
+        self.spare = hosts[-1]
+        self.is_founded = False
         self.initial_cluster = ",".join(f"{host.name}={host.peer_url}" for host in self.hosts)
         self.endpoints = ",".join(host.client_url for host in self.hosts)
         self.join_flag = f"--trilith-join={self.endpoints}"
         self.backup = root / "backup"
-        self.oracle = Oracle(1 if deployment.flags == "grown" else MAJORITY, volumes=[h.volume for h in self.hosts])
+        self.majority = deployment.members // 2 + 1
+        founders_min = 1 if deployment.flags == "grown" else self.majority
+        self.oracle = Oracle(deployment.members, founders_min, volumes=[host.volume for host in self.hosts])
         self.serving: list[Host] = []
         self.numbers = itertools.count(1)
         self.tools: list[subprocess.Popen[bytes]] = []
@@ -42,7 +63,9 @@ class Cluster:
             print(f"{datetime.now(UTC):%T.%f}"[:-3], line, file=file)
 
     def usual_flags(self, host: Host) -> list[str]:
-        if self.deployment.flags == "static":
+        if self.deployment.flags == "existing" and self.is_founded:
+            return [f"--initial-cluster={self.initial_cluster}", EXISTING]
+        if self.deployment.flags in ("static", "existing") or host.server != TRILITH:
             return [f"--initial-cluster={self.initial_cluster}"]
         if self.deployment.flags == "statefulset":
             return [f"--initial-cluster={self.initial_cluster}", self.join_flag, "--trilith-bootstrap"]
@@ -53,11 +76,20 @@ class Cluster:
     def start(self, host: Host, *extra: str, usual: bool = True, wait: bool = True) -> None:
         if host.is_running():
             return
-        self.trace(f"  start {host.name} {' '.join(flag.split('=')[0] for flag in extra)}")
+        self.trace(f"  start {host.name} ({host.server}) {' '.join(flag.split('=')[0] for flag in extra)}")
+        flags = list(dict.fromkeys([*self.usual_flags(host) * usual, *extra]))
+        if host.server == TRILITH:
+            flags += [f"--trilith-io-threads={self.deployment.io_threads}"]
+            flags += [f"--trilith-backup-url={self.backup}"] * self.deployment.backup
+            flags += self.security.join_flags * (self.join_flag in flags)
+
+        if usual and EXISTING in flags and self.join_flag not in flags and not host.volume.has_data():
+            host.volume.refills = True
         self.note_founders([host])
+        self.oracle.note_running([other.volume for other in [*self.running(), host]])
         host.spawn(
             [
-                str(self.binaries / "etcd"),
+                str(self.programs.path(host.server, "etcd")),
                 f"--name={host.name}",
                 f"--data-dir={host.data_dir}",
                 f"--listen-client-urls={host.client_url}",
@@ -66,10 +98,9 @@ class Cluster:
                 f"--initial-advertise-peer-urls={host.peer_url}",
                 f"--listen-metrics-urls=http://{host.address}:2381",
                 f"--election-timeout={ELECTION_SECONDS * 1000:.0f}",
-                f"--trilith-io-threads={self.deployment.io_threads}",
                 *[f"--wal-dir={host.wal_dir}"] * self.deployment.wal_dir,
-                *[f"--trilith-backup-url={self.backup}"] * self.deployment.backup,
-                *dict.fromkeys([*self.usual_flags(host) * usual, *extra]),
+                *self.security.server_flags,
+                *flags,
             ]
         )
         # The order of starts should not depend on the machine's speed. The oracle does not rely on it.
@@ -105,25 +136,50 @@ class Cluster:
                 continue
             if volume.origin:
                 volume.may_found = True
+            elif self.deployment.flags == "existing":
+                volume.may_found = not self.is_founded
             elif self.deployment.flags == "statefulset":
                 # These founders wait for each other, so even a stopped member's data is in reach.
                 volume.may_found = not with_data
             elif self.deployment.flags == "static" or host.number == 1:
                 volume.may_found = not any(other.lists(host) for other in with_data)
 
-    def spawn_tool(self, program: str, *arguments: str) -> tuple[subprocess.Popen[bytes], Path]:
+    def backup_pieces(self) -> dict[str, set[str]]:
+        """The names of the files in each chain."""
+        chains = self.backup.glob("chain-*")
+        return {chain.name: {name for _, _, names in os.walk(chain) for name in names} for chain in chains}
+
+    def spawn_tool(self, program: str, *arguments: str, release: str = "") -> tuple[subprocess.Popen[bytes], Path]:
         output = self.root / f"{program}-{len(self.tools)}.log"
         self.trace(f"  {program} {' '.join(arguments[:4])} >{output.name}".replace(f"{self.root}/", ""))
+        command = [str(self.programs.path(release or self.release, program)), *arguments]
+        command += self.security.client_flags * (program == "etcdctl")
         with output.open("w") as file:
-            self.tools.append(
-                subprocess.Popen([self.binaries / program, *arguments], stdout=file, stderr=file, env={})
-            )
+            self.tools.append(subprocess.Popen(command, stdout=file, stderr=file, env={}))
         return self.tools[-1], output
 
-    def run_tool(self, program: str, *arguments: str) -> str | None:
+    def run_tool(self, program: str, *arguments: str, release: str = "") -> str | None:
         """Returns the output if the tool fails."""
-        process, output = self.spawn_tool(program, *arguments)
-        return output.read_text() if process.wait(DEADLINE_SECONDS) else None
+        process, output = self.spawn_tool(program, *arguments, release=release)
+        code = process.wait(self.deadline_seconds)
+        return f"exit code {code}: {output.read_text()}" if code else None
+
+    def change(self, error_if_done: str | None, *arguments: str) -> None:
+        """Repeats an etcdctl command until it succeeds, or its error shows that an earlier attempt has."""
+
+        def attempt() -> bool:
+            endpoints = ",".join(host.client_url for host in self.serving) or self.endpoints
+            error = self.run_tool("etcdctl", *arguments, f"--endpoints={endpoints}")
+            return error is None or bool(error_if_done and re.search(error_if_done, error))
+
+        self.wait(f"{' '.join(arguments[:2])} succeeds", attempt)
+
+    def check_read(self, host: Host, keys: Keys) -> bool:
+        """Returns whether the member counts as serving."""
+        if not self.oracle.follow_survivors(host.volume, keys, [other.volume for other in self.hosts]):
+            return False
+        self.oracle.check_read(host.volume, keys)
+        return True
 
     def observe(self) -> None:
         """Checks a read at every member, and then writes to each history that is served."""
@@ -131,14 +187,13 @@ class Cluster:
         with ThreadPoolExecutor() as pool:
             responses = zip(running, pool.map(Host.read, running), strict=True)
             reads = {host: keys & self.oracle.acknowledged for host, keys in responses if keys is not None}
+
+        self.note_founders(running)
+        reads = {host: keys for host, keys in reads.items() if self.check_read(host, keys)}
         if list(reads) != self.serving:
             self.trace(f"  serving: {', '.join(f'{h.name} {len(keys)} keys' for h, keys in reads.items()) or 'none'}")
         self.serving = list(reads)
-
-        self.note_founders(running)
-        for host, keys in reads.items():
-            self.oracle.check_read(host.volume, keys)
-        for host in self.hosts:
+        for host in [*self.hosts, self.spare]:
             host.check_exit()
 
         for keys in set(reads.values()):
@@ -150,13 +205,13 @@ class Cluster:
             if (history is None or history.all_have_met) and host.write(key):
                 self.oracle.record_write(host.volume, keys, key)
 
-    def wait(self, what: str, is_done: Callable[[], object], observe: bool = True) -> None:
-        end = time.monotonic() + DEADLINE_SECONDS
+    def wait(self, what: str, is_done: Callable[[], Result | None], observe: bool = True) -> Result:
+        end = time.monotonic() + self.deadline_seconds
         while True:
             if observe:
                 self.observe()
-            if is_done():
-                return
+            if result := is_done():
+                return result
             if time.monotonic() > end:
                 raise Violation(f"waited in vain until {what}")
             time.sleep(POLL_SECONDS)
@@ -176,8 +231,7 @@ class Cluster:
     def wait_until_whole(self, after: str) -> None:
         self.wait(f"all members serve after {after}", lambda: self.is_whole() or self.running() != self.hosts)
         for host in self.hosts:
-            if not host.is_running():
-                raise Violation(f"{host.name} exited after {after}:\n{host.exit_reason()}")
+            host.expect_running(after)
 
     def check_refusals(self) -> None:
         """A member may silently lack a quorum only while another is stopped, or says what to do."""

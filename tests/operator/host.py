@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from oracle import Keys, Violation, Volume
+from programs import TRILITH
+from security import PASSWORD, Security
 
 # The limit for anything that must happen. Only a failing run waits that long.
 DEADLINE_SECONDS = 180
@@ -23,6 +25,8 @@ ADVICE = re.compile(
     re.IGNORECASE,
 )
 REMOVED = r"removed from (the|its) cluster"
+NEEDS_LOGIN = "user name is empty|permission denied|invalid auth token|revision of auth store"
+REFUSED_PEER = "refusing a peer"
 
 
 def encode(key: str) -> str:
@@ -30,12 +34,15 @@ def encode(key: str) -> str:
 
 
 class Host:
-    def __init__(self, number: int, subnet: str, root: Path) -> None:
+    def __init__(self, number: int, address: str, root: Path, security: Security, server: str) -> None:
         self.number = number
         self.name = f"m{number}"
-        self.address = f"{subnet}.{number}"
-        self.client_url = f"http://{self.address}:2379"
-        self.peer_url = f"http://{self.address}:2380"
+        self.address = address
+        self.security = security
+        # The release that the next start runs.
+        self.server = server
+        self.client_url = f"{security.scheme}://{address}:2379"
+        self.peer_url = f"{security.scheme}://{address}:2380"
         self.mount = root / self.name
         self.data_dir = self.mount / "data"
         self.wal_dir = self.mount / "wal"
@@ -45,6 +52,9 @@ class Host:
         # None if the operator has stopped the member. A process that has exited by itself stays here.
         self.process: subprocess.Popen[bytes] | None = None
         self.has_served = False
+        self.token = ""
+        # The revision of the latest read.
+        self.revision = 0
         self.log_path = root / f"{self.name}.log"
         self.log_start = 0
         # These fail the seed at its end, so that they do not hide a loss of data.
@@ -53,12 +63,18 @@ class Host:
     def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
+    def expect_running(self, after: str) -> None:
+        if not self.is_running():
+            raise Violation(f"{self.name} exited after {after}:\n{self.exit_reason()}")
+
     def spawn(self, command: list[str]) -> None:
         self.check_exit()
         self.wal_dir.mkdir(parents=True, exist_ok=True)
         with self.log_path.open("a") as log:
             print("===", *command, file=log, flush=True)
-            self.log_start, self.has_served = log.tell(), False
+            self.log_start = log.tell()
+            self.has_served = False
+            self.token = ""
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env={})
 
     def stop(self, kill: bool = False) -> None:
@@ -68,6 +84,12 @@ class Host:
             if self.process.wait(DEADLINE_SECONDS) in (0, -15) and self.has_served:
                 self.volume.durable = self.volume.served
         self.process = None
+        self.discard_obsolete_volumes()
+
+    def discard_obsolete_volumes(self) -> None:
+        """Follows the manual: once a member is refilled under its old id, its earlier volumes must never return."""
+        if self.volume.refills and (self.data_dir / "member/snap/db").exists():
+            self.unmounted.clear()
 
     def erase(self, directory: Path) -> None:
         # A running member may create a file during the first pass.
@@ -91,7 +113,7 @@ class Host:
         return lines[-1] if lines else ""
 
     def check_exit(self) -> None:
-        if self.process is None or self.is_running():
+        if self.process is None or self.is_running() or self.server != TRILITH:
             return
         last = self.exit_reason()
         if self.process.returncode < 0 or self.has_logged("panicked"):
@@ -102,8 +124,13 @@ class Host:
     def request(self, port: int, path: str, body: object = None, seconds: float = REQUEST_SECONDS) -> tuple[int, str]:
         """The status is 0 without a response."""
         connection = http.client.HTTPConnection(self.address, port, timeout=seconds)
+        if self.security.context and port != 2381:
+            connection = http.client.HTTPSConnection(
+                self.address, port, timeout=seconds, context=self.security.context
+            )
+        headers = {"Authorization": self.token} if self.token and port == 2379 else {}
         try:
-            connection.request("POST" if body else "GET", path, json.dumps(body).encode() if body else None)
+            connection.request("POST" if body else "GET", path, json.dumps(body).encode() if body else None, headers)
             response = connection.getresponse()
             return response.status, response.read().decode()
         except (OSError, http.client.HTTPException):
@@ -111,17 +138,30 @@ class Host:
         finally:
             connection.close()
 
+    def call(self, method: str, body: object, seconds: float = REQUEST_SECONDS) -> dict[str, Any] | None:
+        """Calls the JSON gateway. It logs in only on demand, because a cluster that was founded again has no users."""
+        status, response = self.request(2379, f"/v3/{method}", body, seconds)
+        if self.security.auth and re.search(NEEDS_LOGIN, response):
+            self.token = ""
+            status, response = self.request(2379, "/v3/auth/authenticate", {"name": "root", "password": PASSWORD}, 10)
+            if status == 200:
+                self.token = json.loads(response)["token"]
+                status, response = self.request(2379, f"/v3/{method}", body, seconds)
+        return json.loads(response) if status == 200 else None
+
     def read(self) -> Keys | None:
         """All keys, from a linearizable read."""
-        status, body = self.request(2379, "/v3/kv/range", {"key": encode("\0"), "range_end": encode("\0")})
-        if status != 200:
+        response = self.call("kv/range", {"key": encode("\0"), "range_end": encode("\0")})
+        if response is None:
             return None
-        response = json.loads(body)
-        self.has_served, self.volume.member_id = True, int(response["header"]["member_id"])
+        self.has_served = True
+        self.revision = int(response["header"]["revision"])
+        self.volume.member_id = int(response["header"]["member_id"])
+        self.discard_obsolete_volumes()
         return frozenset(int(base64.b64decode(pair["key"])) for pair in response.get("kvs", []))
 
-    def write(self, key: int) -> bool:
-        return self.request(2379, "/v3/kv/put", {"key": encode(str(key))}, seconds=10)[0] == 200
+    def write(self, key: int, seconds: float = 10) -> bool:
+        return self.call("kv/put", {"key": encode(str(key))}, seconds) is not None
 
     def members(self) -> list[dict[str, Any]]:
         """The member's own list, which needs no quorum. It is empty unless the member has opened its data."""

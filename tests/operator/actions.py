@@ -241,7 +241,10 @@ class Operator:
 
         self.make_whole()
         cluster.stop([host])
-        self.detach(host)
+        if host.server == cluster.release:
+            self.detach(host)
+        else:
+            cluster.wipe(host)
         membership.remove(cluster, host)
         if step.variant == "as a learner":
             membership.add_and_start(cluster, host, learner=True)

@@ -70,7 +70,7 @@ def judge(cluster: Cluster, host: Host) -> str | None:
     if host.process is None or host.has_logged(REMOVED) or is_replacing_a_member(cluster):
         return NOT_COMPARABLE
 
-    running = [other.volume for other in cluster.running()]
+    running = {other.volume: other.log_end() for other in cluster.running()}
     excuse = cluster.oracle.excuse(host.volume, running)
     return f"excused: {excuse.value}" if excuse else None
 

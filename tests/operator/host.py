@@ -121,13 +121,14 @@ class Host:
         if not ADVICE.search(last):
             self.unexplained_exits.add(f"{self.name} exited without naming the way out:\n{last}")
 
+    def connect(self, port: int, seconds: float) -> http.client.HTTPConnection:
+        if self.security.context and port != 2381:
+            return http.client.HTTPSConnection(self.address, port, timeout=seconds, context=self.security.context)
+        return http.client.HTTPConnection(self.address, port, timeout=seconds)
+
     def request(self, port: int, path: str, body: object = None, seconds: float = REQUEST_SECONDS) -> tuple[int, str]:
         """The status is 0 without a response."""
-        connection = http.client.HTTPConnection(self.address, port, timeout=seconds)
-        if self.security.context and port != 2381:
-            connection = http.client.HTTPSConnection(
-                self.address, port, timeout=seconds, context=self.security.context
-            )
+        connection = self.connect(port, seconds)
         headers = {"Authorization": self.token} if self.token and port == 2379 else {}
         try:
             connection.request("POST" if body else "GET", path, json.dumps(body).encode() if body else None, headers)
@@ -167,6 +168,18 @@ class Host:
         """The member's own list, which needs no quorum. It is empty unless the member has opened its data."""
         status, body = self.request(2380, "/members")
         return json.loads(body) if status == 200 else []
+
+    def log_end(self) -> tuple[int, ...]:
+        """The term and index of the last entry, as the member tells them to its peers. Empty if they are unknown."""
+        connection = self.connect(2380, REQUEST_SECONDS)
+        try:
+            connection.request("GET", "/members")
+            greeting = json.loads(connection.getresponse().getheader("x-trilith-history", "{}"))
+            return tuple(greeting.get("log_end") or ())
+        except (OSError, http.client.HTTPException):
+            return ()
+        finally:
+            connection.close()
 
     def voters(self) -> set[int]:
         return {member["id"] for member in self.members() if not member.get("isLearner")}

@@ -16,6 +16,8 @@ Only these cases are excused, because no member can know better:
 7. An old member that writes to the backup during a restore changes the bump of later hosts (`Operator.restore_all`).
 8. A majority loses its volumes, and is refilled under its old ids. That loses the writes that all survivors lack.
 9. The earlier volume of a refilled member is an older copy. It never returns (`Host.discard_obsolete_volumes`).
+10. etcd and its directories name no history. So a mixed cluster is spared all mistakes (`Step.is_safe_with_etcd`), and
+    the volume of a removed etcd member never returns (`Operator.join`).
 
 A member must serve wherever etcd serves all acknowledged writes after the same steps. `Excuse` lists the exceptions.
 """
@@ -40,6 +42,8 @@ class Excuse(Enum):
     EMPTIED = "it was emptied, and lacks --initial-cluster-state=existing"
     # The silent member may have the only copy of a write, and the empty one would vote for a member without it.
     SILENT_PEER = "it was emptied, the others have no quorum, and one is silent"
+    # The empty members could elect the one with the shorter log.
+    LAGGING_PEER = "a majority was emptied, and the logs of the others end at different entries"
     # It may have entries of one side, which the other's log contradicts.
     TWO_SIDES = "it was emptied, and has met members whose data differs"
     # That founder has forgotten entries and votes, so two logs may differ at the same index and term.
@@ -200,7 +204,8 @@ class Oracle:
             if self.is_majority(len(peers)) or any(peer.may_have_entries for peer in peers):
                 volume.may_have_entries = True
 
-    def excuse(self, volume: Volume, running: list[Volume]) -> Excuse | None:
+    def excuse(self, volume: Volume, running: dict[Volume, tuple[int, ...]]) -> Excuse | None:
+        """`running` has the volumes of the running members, each with the end of its log if that is known."""
         if excuse := self.own_excuse(volume):
             return excuse
 
@@ -214,7 +219,8 @@ class Oracle:
         # If all members answer, the empty ones can see every copy that is left.
         empty = [other for other in usable if other in running and not other.has_data()]
         if with_data and len(with_data) + len(empty) == self.members:
-            return None
+            log_ends = {running[other] for other in with_data if running.get(other)}
+            return Excuse.LAGGING_PEER if len(log_ends) > 1 else None
         return Excuse.SILENT_PEER if with_data and not volume.has_data() else Excuse.NO_QUORUM
 
     def own_excuse(self, volume: Volume) -> Excuse | None:

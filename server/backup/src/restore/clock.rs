@@ -52,7 +52,11 @@ impl ClockStep {
         let earlier = points.iter().rev().map(|&from| ClockStep { from, to: before });
         let later = points.iter().filter_map(|&to| Some(ClockStep { from: after?, to }));
         let is_intact = |point| !is_damaged_base(target, chain, point);
-        earlier.chain(later).find(|step| step.goes_back() && (step.to == before || is_intact(step.to)))
+        let ahead = after.and_then(|after| end_of_lead(&points, after));
+        earlier
+            .chain(later)
+            .chain(ahead)
+            .find(|step| step.goes_back() && (step.to == before || is_intact(step.to)))
     }
 
     fn goes_back(&self) -> bool {
@@ -60,8 +64,36 @@ impl ClockStep {
     }
 }
 
+/// The step that ends a lead of the clock, if `sample` may lie within that lead. A lead begins with a jump that is at
+/// least as long as its final step back. It may last longer than that, so its early samples contradict no others.
+fn end_of_lead(points: &[Point], sample: Point) -> Option<ClockStep> {
+    points.windows(2).enumerate().find_map(|(at, pair)| {
+        let step = ClockStep { from: pair[0], to: pair[1] };
+        if !step.goes_back() || step.from.index < sample.index {
+            return None;
+        }
+        let lead = step.from.micros - step.to.micros;
+        let jump =
+            points[..=at].windows(2).rfind(|pair| pair[1].micros.saturating_sub(pair[0].micros) >= lead)?;
+        (jump[1].index <= sample.index).then_some(step)
+    })
+}
+
 /// Only the checksum of a base vouches for the time in its name.
 fn is_damaged_base(target: &dyn BackupTarget, chain: &Chain, point: Point) -> bool {
     let base = chain.bases.iter().find(|base| base.point == point);
     base.is_some_and(|name| matches!(Base::open(target, name), Err(PieceError::Damaged { .. })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lead_that_outlasts_its_error_affects_all_its_samples() {
+        let point = |(index, seconds): (u64, u64)| Point { index, revision: 1, micros: seconds * 1_000_000 };
+        let points: Vec<Point> = (0..).zip([0, 2, 12, 14, 16, 18, 20, 22, 16, 18]).map(point).collect();
+        let affected = points.iter().filter(|sample| end_of_lead(&points, **sample).is_some());
+        assert_eq!(affected.map(|sample| sample.index).collect::<Vec<_>>(), [2, 3, 4, 5, 6, 7]);
+    }
 }

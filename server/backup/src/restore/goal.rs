@@ -21,15 +21,12 @@ struct Extent<'c> {
     chain: &'c Chain,
     from: Point,
     to: Point,
-    /// The latest time of any sample. It differs from that of `to` if a clock was set back.
-    latest_micros: u64,
 }
 
 impl Extent<'_> {
     fn of(chain: &Chain) -> Option<Extent<'_>> {
         let from = chain.bases.first().map(|base| base.point).or_else(|| chain.points().min())?;
-        let latest_micros = chain.points().map(|point| point.micros).max()?;
-        Some(Extent { chain, from, to: chain.points().max()?, latest_micros })
+        Some(Extent { chain, from, to: chain.points().max()? })
     }
 
     /// Whether this chain begins after the other one's end. Time alone does not decide, and neither do the ends: a
@@ -70,9 +67,8 @@ impl Extent<'_> {
             // An idle cluster writes nothing, so its chain stays valid until it writes to another one.
             Goal::Time(micros) => {
                 let mut own = all.iter().filter(|other| other.chain.id.cluster == self.chain.id.cluster);
-                let is_last =
-                    own.all(|other| other.chain.id == self.chain.id || other.latest_micros <= to.micros);
-                from.micros <= micros && (micros <= to.micros || is_last)
+                from.micros <= micros
+                    && (micros <= to.micros || own.all(|other| other.to.micros <= to.micros))
             }
         }
     }

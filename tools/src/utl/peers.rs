@@ -25,12 +25,26 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Another member that runs on data, or may do so.
 pub(super) struct RunningPeer {
     pub(super) url: String,
-    /// It says that it belongs to another cluster, or that the member being restored has started in its own.
+    /// It says that it belongs to another cluster, or that the member being restored has started in its own, or has
+    /// left it.
     pub(super) rules_out_late_host: bool,
 }
 
+/// The result of asking the other members.
+#[derive(Default)]
+pub(super) struct Poll {
+    pub(super) running: Vec<RunningPeer>,
+    /// How many have neither answered nor refused in time. Each may be a stalled member.
+    pub(super) stalled: usize,
+}
+
+enum PeerState {
+    Running(RunningPeer),
+    Stalled,
+}
+
 /// Asks all other members at once.
-pub(super) fn running_peers(cluster: &Cluster, flags: &FlagSet) -> Result<Vec<RunningPeer>, Failure> {
+pub(super) fn poll_peers(cluster: &Cluster, flags: &FlagSet) -> Result<Poll, Failure> {
     let settings = Settings {
         cert_file: flags.string("peer-cert-file").into(),
         key_file: flags.string("peer-key-file").into(),
@@ -49,31 +63,45 @@ pub(super) fn running_peers(cluster: &Cluster, flags: &FlagSet) -> Result<Vec<Ru
 
         let others = cluster.members.iter().filter(|member| member.id != cluster.own);
         let peers = join_all(others.map(|member| ask(&dialer, cluster, member))).await;
-        Ok(peers.into_iter().flatten().collect())
+
+        let mut poll = Poll::default();
+        for state in peers.into_iter().flatten() {
+            match state {
+                PeerState::Running(peer) => poll.running.push(peer),
+                PeerState::Stalled => poll.stalled += 1,
+            }
+        }
+        Ok(poll)
     })
 }
 
-async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<RunningPeer> {
+async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<PeerState> {
+    let mut has_timed_out = false;
     let mut refusal = None;
     for url in &member.peer_urls {
         match try_ask(dialer, std::slice::from_ref(url), ANSWER_TIMEOUT).await {
             Ok(answer) => {
+                let view = answer.view()?;
+                let has_removed_it = view.members.iter().any(Member::has_started)
+                    && view.members.iter().all(|listed| listed.id != cluster.own);
                 let rules_out_late_host =
-                    answer.view()?.cluster_id != cluster.id || answer.knows_start_of(cluster.own);
-                return Some(RunningPeer { url: url.clone(), rules_out_late_host });
+                    view.cluster_id != cluster.id || has_removed_it || answer.knows_start_of(cluster.own);
+                return Some(PeerState::Running(RunningPeer { url: url.clone(), rules_out_late_host }));
             }
             Err(error) if is_from_tls_server(&error) => refusal = Some((url, error)),
+            Err(RequestError::Timeout { .. }) => has_timed_out = true,
+            Err(RequestError::Connect { error, .. }) => has_timed_out |= error.kind() == ErrorKind::TimedOut,
             Err(_) => {}
         }
     }
 
-    let (url, error) = refusal?;
+    let Some((url, error)) = refusal else { return has_timed_out.then_some(PeerState::Stalled) };
     print_err(format_args!(
         "Warning: member {} counts as running, since a TLS server is at its peer URL. Whether that is a member with \
          data is unknown: {error}. Give this member's --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
         member.name
     ));
-    Some(RunningPeer { url: url.clone(), rules_out_late_host: false })
+    Some(PeerState::Running(RunningPeer { url: url.clone(), rules_out_late_host: false }))
 }
 
 fn is_from_tls_server(error: &RequestError) -> bool {
@@ -86,5 +114,43 @@ fn is_from_tls_server(error: &RequestError) -> bool {
         // With TLS 1.3, a server refuses a certificate after the client has completed its handshake.
         RequestError::Http { url, .. } => Url::parse(url).is_ok_and(|url| url.is_tls()),
         _ => false,
+    }
+}
+
+impl Poll {
+    /// Whether most of the `members` run.
+    ///
+    /// # Errors
+    /// That depends on the stalled ones, and a running member would refuse this restore.
+    pub(super) fn has_majority(&self, members: usize) -> Result<bool, Failure> {
+        if self.running.len() > members / 2 {
+            return Ok(true);
+        }
+        match self.running.iter().find(|peer| peer.rules_out_late_host) {
+            Some(peer) if self.running.len() + self.stalled > members / 2 => {
+                Err(Failure::error(format_args!(
+                    "cannot tell whether a restore is needed: the cluster at {} does not await it, and other members \
+                 have not answered in time. Repeat the command, or stop all members for a new restore",
+                    peer.url
+                )))
+            }
+            _ => Ok(false),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_peer_of_a_live_cluster_leaves_the_majority_unknown() {
+        for (rules_out_late_host, stalled, expected) in
+            [(true, 1, None), (true, 0, Some(false)), (false, 1, Some(false))]
+        {
+            let poll =
+                Poll { running: vec![RunningPeer { url: String::new(), rules_out_late_host }], stalled };
+            assert_eq!(poll.has_majority(3).ok(), expected);
+        }
     }
 }

@@ -19,7 +19,7 @@ use super::destination::Destination;
 use super::files::{
     disk, import_options, import_with_progress, kind, open_bolt, path_error, read_store, save_as_bolt,
 };
-use super::peers::running_peers;
+use super::peers::poll_peers;
 use super::wal::SEGMENT_BYTES;
 use crate::exit::Failure;
 use crate::terminal::{column_info as info, print_err};
@@ -29,7 +29,7 @@ const CALLER: &str = "snapshot/v3_snapshot.go";
 const HASH_MISSING: &str = "snapshot missing hash but --skip-hash-check=false";
 
 /// Whether `--if-needed` skips this restore. A running majority has its data, so an empty member has to join it: a
-/// second restore of that member would begin another history.
+/// second restore of that member would begin another incarnation.
 pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
     if !flags.bool("if-needed") {
         return Ok(false);
@@ -37,7 +37,7 @@ pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
     let member = Destination::parse(flags)?;
     let reason = if member.has_data()? {
         "this member has data"
-    } else if running_peers(&member.cluster, flags)?.len() > member.cluster.members.len() / 2 {
+    } else if poll_peers(&member.cluster, flags)?.has_majority(member.cluster.members.len())? {
         if member.has_unfinished_restore() {
             // The member can join only with empty directories.
             member.fill(|| Ok(()))?;

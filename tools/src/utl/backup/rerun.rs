@@ -16,7 +16,7 @@ use super::revision;
 use crate::exit::Failure;
 use crate::terminal::print_err;
 use crate::utl::destination::Destination;
-use crate::utl::peers::running_peers;
+use crate::utl::peers::poll_peers;
 use crate::utl::restore::requested_bump;
 use crate::utl::unnamed::ScratchDir;
 
@@ -43,7 +43,7 @@ impl Rerun {
             return Ok(Rerun::New);
         }
 
-        let peers = running_peers(&cluster, flags)?;
+        let peers = poll_peers(&cluster, flags)?.running;
         let peer = peers.first().map(|peer| peer.url.as_str());
         let rerun = match restored {
             // The backup may lag behind its cluster. One peer alone may be a leftover of the cluster before.

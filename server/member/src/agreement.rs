@@ -77,9 +77,6 @@ pub struct Digest {
     last_index: u64,
     #[prost(uint64, tag = "6")]
     member_id: u64,
-    /// A quorum has confirmed that the member has every committed entry.
-    #[prost(bool, tag = "7")]
-    is_confirmed: bool,
 }
 
 impl Digest {
@@ -106,24 +103,10 @@ pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, 
     if handle.is_damaged() {
         return Err(status::CORRUPT);
     }
-
-    // A peer with more entries and a later term either has a newer leader, or entries that this cluster never had.
-    let before = handle.status();
-    let is_leader = before.leader == before.member_id;
-    let is_outrun = is_leader && before.last_index < peer.index && before.term < peer.term;
-    let is_confirmed = is_outrun && handle.read_point().await.is_ok();
-
-    let root = handle.root();
-    let status = handle.status();
+    let (root, status) = (handle.root(), handle.status());
     let digest = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer)?)).await?;
     let leader_term = if status.leader == status.member_id { status.term } else { 0 };
-    Ok(Digest {
-        is_confirmed,
-        leader_term,
-        last_index: status.last_index,
-        member_id: status.member_id,
-        ..digest
-    })
+    Ok(Digest { leader_term, last_index: status.last_index, member_id: status.member_id, ..digest })
 }
 
 /// Requests to other members. None stands for any failure.
@@ -208,8 +191,7 @@ impl Agreement {
                 continue;
             };
             // A leader has every entry that was committed in its term or before.
-            let is_complete = digest.is_confirmed || digest.leader_term >= status.term.max(1);
-            if is_complete && digest.last_index < own.index {
+            if digest.leader_term >= status.term.max(1) && digest.last_index < own.index {
                 let (leader, last_index) = (member.id, digest.last_index);
                 return Ok(Some(Divergence::AheadOfLeader { applied: own.index, leader, last_index }));
             }

@@ -150,7 +150,7 @@ fn run_member_or_proxy(config: Config) -> Result<Option<Signal>, Failure> {
 fn config_error(error: &str) -> ExitCode {
     // The default options only fail if a logger is installed already, which then logs the error.
     let _ = logging::init(&logging::Options::default());
-    log::error!(error; "failed to verify flags");
+    log::error!(target: logging::FATAL, error; "failed to verify flags");
     ExitCode::from(1)
 }
 

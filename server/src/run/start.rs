@@ -110,7 +110,7 @@ async fn open_and_serve(
     }
     disk.pin_files(&config.member);
     let incarnation = Incarnation::open(&config.member, &handle, case == Case::FirstStart);
-    log_opened(&handle, case, &incarnation);
+    log_opened(&handle, &incarnation);
 
     ports.set_phase(Phase::Comparing);
     if !first_start && config.initial_corrupt_check {
@@ -152,13 +152,12 @@ fn log_opening(config: &Config, first_start: bool) {
     );
 }
 
-fn log_opened(handle: &Handle, case: Case, incarnation: &Incarnation) {
+fn log_opened(handle: &Handle, incarnation: &Incarnation) {
     let status = handle.status();
     log::info!(
         "member-id" = format!("{:x}", status.member_id).as_str(),
         "cluster-id" = format!("{:x}", status.cluster_id).as_str(),
         "applied-index" = status.applied,
-        case:?,
         incarnation:% = incarnation.greeting();
         "opened the data directory"
     );

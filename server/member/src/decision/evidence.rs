@@ -66,7 +66,7 @@ pub(super) fn objection<'a>(flags: &Flags, peers: &'a Peers) -> Option<(&'a str,
             Objection::Removed
         } else if answer.knows_start_of(own.member_id) {
             Objection::Started(own.member_id)
-        } else if answer.greeting().is_some_and(Greeting::is_restored) {
+        } else if view.cluster_id == own.cluster_id && answer.greeting().is_some_and(Greeting::is_restored) {
             Objection::Restored
         } else {
             return None;
@@ -181,9 +181,8 @@ fn check_reserved(flags: &Flags, peers: &Peers, cluster: &PeerView, added: &Memb
         );
     }
 
-    // A learner may have been promoted, so the rule applies to it too.
+    // A learner may have been promoted, so the rule applies to it too. An empty voter may have forgotten the start.
     let witnesses = other_voters(peers, cluster, id).into_iter().map(|(voter, answer)| match answer {
-        Some(Answer::Empty) => Witness::Empty,
         Some(answer) if answer.view().is_some_and(|view| view.member(id).is_some()) => Witness::Vouches,
         _ => Witness::Doubtful(format!("{voter:x}")),
     });

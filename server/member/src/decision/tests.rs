@@ -120,6 +120,10 @@ fn expected(mode: Mode, has_store: bool, others: &[Other]) -> Case {
     let has_started = others.iter().any(knows_start);
     let may_have_run = has_majority_with(others, |other| matches!(other, Silent | HasRemoved));
 
+    let empty_as_silent: Vec<Other> =
+        others.iter().map(|&it| if it == Empty { Silent } else { it }).collect();
+    let may_be_forgotten = has_majority_with(&empty_as_silent, |other| matches!(other, Silent | HasRemoved));
+
     let logs: Vec<Other> = others
         .iter()
         .filter(|other| **other != Empty)
@@ -143,7 +147,7 @@ fn expected(mode: Mode, has_store: bool, others: &[Other]) -> Case {
         (Mode::Existing, _) => Case::Refill,
 
         (Mode::FoundOrJoin, None) if !may_have_run => Case::FirstStart,
-        _ if first_list == Some(&Reserves) && !has_started && !may_have_run => Case::Added,
+        _ if first_list == Some(&Reserves) && !has_started && !may_be_forgotten => Case::Added,
         _ if others.contains(&Serves) => Case::NewMember,
         _ => Case::NoQuorum,
     }
@@ -274,4 +278,12 @@ fn a_learner_is_refilled_without_a_quorum() {
     let mut peers = peers(&flags, &[Lags, Silent]);
     peers.cluster.as_mut().unwrap().members[2].is_learner = true;
     assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::Refill);
+}
+
+#[test]
+fn a_restored_peer_of_another_cluster_does_not_object() {
+    let flags = flags(Mode::New, 2);
+    let foreign = answer(Join { cluster_id: 7, member_id: 8 }, Restored, 2);
+    let peers = Peers { answers: vec![(founder(1), foreign)], ..Peers::default() };
+    assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::FirstStart);
 }

@@ -124,6 +124,10 @@ pub enum Conflict {
     /// This member has acknowledged entries, and has then begun again without them.
     #[error("one knows member {0:x} from before its data directory was emptied or restored")]
     Founder(u64),
+    /// This member has started in a cluster of unknown origin, and the other's log has no such start. The conflict
+    /// ends by itself if that log was merely behind.
+    #[error("member {0:x} has started under etcd or an older release, but not in the other's cluster")]
+    UnknownStart(u64),
 }
 
 impl Greeting {
@@ -141,7 +145,7 @@ impl Greeting {
         matches!(self.identity.origin, Some(Origin::Restored(..)))
     }
 
-    /// Looks for a conflict. The rule is symmetric, and holds however old either greeting is.
+    /// Looks for a conflict. The rule is symmetric.
     pub(super) fn compare(&self, other: &Greeting) -> Result<(), Conflict> {
         let origins = self.identity.origin.zip(other.identity.origin);
         if origins.is_some_and(|(own, theirs)| own != theirs) {
@@ -158,7 +162,29 @@ impl Greeting {
                 return Err(Conflict::Founder(*member));
             }
         }
+        for (converted, witness) in [(self, other), (other, self)] {
+            if converted.has_started_elsewhere(witness) {
+                return Err(Conflict::UnknownStart(converted.member));
+            }
+        }
         Ok(())
+    }
+
+    pub(super) fn lists_as_started(&self, member: u64) -> bool {
+        self.started.as_ref().is_some_and(|list| list.get(&member) == Some(&true))
+    }
+
+    /// Whether this member brings converted data, with a start that the witness's cluster does not have. Such data has
+    /// no origin to compare, and its longer log would win an election and undo a restore.
+    fn has_started_elsewhere(&self, witness: &Greeting) -> bool {
+        let is_unverified = self.identity.origin.is_none() && self.identity.converted.contains(&self.member);
+        let is_known =
+            witness.lists_as_started(self.member) || witness.identity.founders.contains_key(&self.member);
+
+        // A late founder knows no start at all until it has caught up.
+        let has_started = witness.lists_as_started(witness.member) || self.lists_as_started(witness.member);
+        let can_testify = witness.identity.origin.is_some() && witness.has_run && has_started;
+        is_unverified && self.lists_as_started(self.member) && can_testify && !is_known
     }
 
     /// Whether this member runs on a founding directory, although the witness knows that it has run on another one.
@@ -174,7 +200,7 @@ impl Greeting {
     ///
     /// This greeting must be the newer one, so only the founder itself can apply the rule.
     pub(super) fn has_lost_its_start(&self, witness: &Greeting) -> bool {
-        let is_listed = witness.started.as_ref().is_some_and(|list| list.get(&self.member) == Some(&true));
+        let is_listed = witness.lists_as_started(self.member);
         // A witness that knows the founder's directory has better evidence.
         let knows_directory = witness.identity.founders.contains_key(&self.member);
         self.identity.is_founder && !self.has_run && is_listed && !knows_directory
@@ -262,6 +288,21 @@ mod tests {
         restored.identity.add_predecessor(&old);
         restored.has_run = true;
         assert_eq!(compare(&restored, &old), Err(Conflict::Founder(1)));
+    }
+
+    #[test]
+    fn converted_data_is_refused_until_its_start_is_known() {
+        let listing = |first, second| Some([(1, first), (2, second)].into());
+        let old = Greeting { started: listing(true, true), ..converted(2) };
+        let restored = |started| Greeting { started, ..founder(1, 10, true) };
+        assert_eq!(compare(&old, &restored(listing(true, false))), Err(Conflict::UnknownStart(2)));
+        assert_eq!(compare(&old, &restored(listing(false, false))), Err(Conflict::UnknownStart(2)));
+        assert_eq!(compare(&old, &restored(listing(true, true))), Ok(()));
+
+        let awaiting = Greeting { started: listing(false, true), ..converted(2) };
+        assert_eq!(compare(&awaiting, &restored(listing(false, false))), Ok(()));
+        let joined = Greeting { identity: Identity::default(), ..old };
+        assert_eq!(compare(&joined, &restored(listing(true, false))), Ok(()));
     }
 
     #[test]

@@ -176,7 +176,7 @@ impl Incarnation {
 
         if let Err(conflict) = verdict {
             self.log_refusal(&own, peer, conflict);
-            if self.gives_way(&own, peer) {
+            if self.gives_way(&own, peer, conflict) {
                 self.met_older_data.notify_one();
             }
         }
@@ -202,12 +202,20 @@ impl Incarnation {
     }
 
     /// Whether this member stops after a conflict with this peer.
-    fn gives_way(&self, own: &Greeting, peer: &Greeting) -> bool {
+    fn gives_way(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) -> bool {
         if !self.has_founded || peer.revision <= EMPTY_REVISION {
             return false;
         }
+
+        // Once this member has applied its own start, it has all earlier ones too.
+        let is_unknown = matches!(conflict, Conflict::UnknownStart(_));
+        if is_unknown && !own.lists_as_started(own.member) {
+            return false;
+        }
+
+        let is_predecessor = is_unknown || own.has_begun_again(peer);
         let is_new = self.handle.now() < self.config.election * NEW_CLUSTER_ELECTION_TIMEOUTS;
-        own.revision == EMPTY_REVISION || (is_new && own.has_begun_again(peer))
+        own.revision == EMPTY_REVISION || (is_new && is_predecessor)
     }
 }
 

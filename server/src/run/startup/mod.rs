@@ -177,6 +177,7 @@ impl<'a> Startup<'a> {
         let mut retry = Retry::new(self.config, "waiting to join the cluster");
         let mut peers = Peers::default();
         let mut rounds = 0;
+        let mut last_case = None;
         loop {
             // Without facts about its peers, a member keeps the id that it has.
             rounds += 1;
@@ -186,6 +187,10 @@ impl<'a> Startup<'a> {
             };
 
             let Decision { case, action } = decide(&self.flags, local, &peers);
+            if last_case.replace(case) != Some(case) {
+                log::info!(case:?; "decided how to start");
+            }
+
             let outcome = match action {
                 Action::Found => Ok(Next::Found),
                 Action::Resume => Ok(Next::Resume),
@@ -202,9 +207,8 @@ impl<'a> Startup<'a> {
 
             match outcome {
                 Ok(next) => return Ok((case, next)),
-                Err(Obstacle::Temporary(reason)) => retry.pause(format!("{case:?}: {reason}")).await,
+                Err(Obstacle::Temporary(reason)) => retry.pause(reason).await,
                 Err(Obstacle::Final(reason)) => {
-                    log::info!(case:?; "this member does not start");
                     return Err(Failure { is_removed: case == Case::RemovedFounder, ..reason.into() });
                 }
             }

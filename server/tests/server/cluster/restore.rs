@@ -131,7 +131,7 @@ fn an_old_member_does_not_undo_a_restore() {
 }
 
 #[test]
-fn an_old_member_without_its_identity_stops_when_it_meets_the_restored_cluster() {
+fn an_old_member_without_its_identity_is_refused_by_a_restored_member_without_a_leader() {
     let mut site = Site::new("restore-converted", 3);
     // The old cluster gets a later term and more entries than the restored one.
     for _ in 0..3 {
@@ -147,7 +147,9 @@ fn an_old_member_without_its_identity_stops_when_it_meets_the_restored_cluster()
     }
     assert_eq!(site.read(0), "saved");
 
-    assert_says(site.spawn(2, &[]), "this member's data differs");
+    site.cluster.kill(1);
+    assert_says(site.spawn(2, &[]), REFUSAL);
+    site.spawn(1, &[]);
     site.wipe_and_restore(2);
     site.spawn(2, &[]);
     (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));

@@ -1,6 +1,6 @@
 //! Collects the sources of the membership in a data directory of etcd, for [`membership::adopt`].
 //!
-//! The v2 store is the one in the newest raft snapshot file. Raft's configuration is in that file, or in a newer
+//! The v2 store is the one in the newest raft snapshot file. Raft's configuration is in that file, or else in a
 //! snapshot marker of the log. The changes in the log bring both up to date.
 //!
 //! Invariant: a member leaves raft's configuration only by a recorded removal. The database's list may be that of the
@@ -90,7 +90,7 @@ impl OldMembers {
         Ok(membership::derive_conf_state(store)?)
     }
 
-    /// Keeps the database's records, and corrects them by the newest configuration that raft has recorded.
+    /// Keeps the database's records, and corrects them by the configuration that raft has recorded.
     fn complete_database(
         &self,
         store: &mut Store,
@@ -98,19 +98,18 @@ impl OldMembers {
         replay: &Replay,
         applied: u64,
     ) -> Result<(), TakeoverError> {
-        let in_file = self.snapshot.iter().filter_map(|snapshot| snapshot.metadata.as_ref());
-        let in_file = in_file.filter_map(|metadata| Some((metadata.index(), metadata.conf_state.as_ref()?)));
-        let in_log =
-            replay.snapshots.iter().filter_map(|marker| Some((marker.index(), marker.conf_state.as_ref()?)));
-        let recorded =
-            in_log.chain(in_file).filter(|(index, raft)| *index <= applied && !raft.voters.is_empty());
-
-        let raft = match recorded.max_by_key(|(index, _)| *index) {
-            Some((index, earlier)) => {
-                let changes = changes(log, replay, index + 1, applied).ok();
+        let in_file =
+            self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()?.conf_state.as_ref());
+        let raft = match in_file.filter(|raft| !raft.voters.is_empty()) {
+            Some(earlier) => {
+                let changes = changes(log, replay, self.index + 1, applied).ok();
                 current_conf_state(store.view(), earlier, changes.as_deref())?
             }
-            None => current_conf_state(store.view(), &raftpb::ConfState::default(), None)?,
+            None => {
+                let marker = replay.snapshots.iter().rfind(|marker| marker.index() <= applied);
+                let earlier = marker.and_then(|marker| marker.conf_state.clone()).unwrap_or_default();
+                current_conf_state(store.view(), &earlier, None)?
+            }
         };
 
         let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data).unwrap_or_default();

@@ -361,10 +361,30 @@ fn replaying_a_long_log_restores_the_state() {
 }
 
 /// The leaders to which a new member sends proposals while it hears from 2 and then from 3.
-fn recipients_of_proposals(config: Config) -> Vec<u64> {
+fn recipients_of_proposals(config: Config, gets_entry: bool) -> Vec<u64> {
     let (mut core, handle) = Core::open(config).unwrap();
     let mut recipients = Vec::new();
     core.step(Duration::ZERO).unwrap();
+    if gets_entry {
+        let status = handle.status();
+        let entry = trilith_proto::raftpb::Entry {
+            term: Some(2),
+            index: Some(status.last_index + 1),
+            ..Default::default()
+        };
+        let append = Message {
+            r#type: Some(MessageType::MsgApp.into()),
+            from: Some(2),
+            to: Some(status.member_id),
+            term: Some(2),
+            index: Some(status.last_index),
+            log_term: Some(u64::from(status.last_index > 0)),
+            entries: vec![entry],
+            ..Message::default()
+        };
+        handle.peer_event(PeerEvent::Message(append)).unwrap();
+    }
+
     for (leader, term) in [(2, 2), (2, 2), (3, 3), (3, 3)] {
         let to = Some(handle.status().member_id);
         let mut heartbeat = Message { from: Some(leader), to, term: Some(term), ..Message::default() };
@@ -386,12 +406,19 @@ fn a_starting_member_publishes_its_attributes_to_each_new_leader() {
     let mut config = config(&SimDisk::new());
     let peer = |name: &str| Peer { name: name.into(), peer_urls: vec![format!("http://{name}:2380")] };
     config.initial_cluster.extend(["second", "third"].map(peer));
-    assert_eq!(recipients_of_proposals(config), [2, 3]);
+    assert_eq!(recipients_of_proposals(config.clone(), true), [2, 3]);
+
+    // Its peers would list it as started, while its own log said that it had never run.
+    config.disk = std::sync::Arc::new(SimDisk::new());
+    assert_eq!(recipients_of_proposals(config, false), [0; 0]);
 }
 
 /// Until then it does not know the cluster version, and etcd 3.4 panics at the attributes of a later one.
 #[test]
 fn a_joining_member_proposes_nothing_before_it_has_applied_its_addition() {
     let join = Some(Join { cluster_id: 9, member_id: 1 });
-    assert_eq!(recipients_of_proposals(Config { existing: true, join, ..config(&SimDisk::new()) }), [0; 0]);
+    assert_eq!(
+        recipients_of_proposals(Config { existing: true, join, ..config(&SimDisk::new()) }, true),
+        [0; 0]
+    );
 }

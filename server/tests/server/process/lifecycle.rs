@@ -12,6 +12,12 @@ use crate::support::{
     Client, Member, WAIT_TIMEOUT, block_on, new_data_dir, spawn, spawn_command, spawn_with, start,
 };
 
+const FATAL: &str = r#"{"level":"fatal""#;
+
+fn is_error(line: &str) -> bool {
+    line.starts_with(FATAL) || line.starts_with(r#"{"level":"error""#)
+}
+
 fn etcd(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
     // The server must not depend on any environment variable.
@@ -61,8 +67,8 @@ fn wrong_configurations_exit_with_1_and_one_line() {
     ] {
         let (code, out, err) = run(args);
         assert_eq!((code, &*out), (1, ""), "{args:?}: {err}");
-        let errors: Vec<_> = err.lines().filter(|line| line.starts_with("{\"level\":\"error\"")).collect();
-        assert!(errors.len() == 1 && errors[0].contains(error), "{err}");
+        let errors: Vec<_> = err.lines().filter(|line| is_error(line)).collect();
+        assert!(errors.len() == 1 && errors[0].starts_with(FATAL) && errors[0].contains(error), "{err}");
     }
     let output = etcd(&["--name=a"]).env("ETCD_NAME", "b").output().unwrap();
     assert_eq!(output.status.code(), Some(1));
@@ -239,9 +245,9 @@ fn startup_errors_name_the_cause() {
         (&[&url], "bind: "),
     ] {
         let (code, lines) = spawn(&dir, flags).wait();
-        let errors: Vec<_> = lines.iter().filter(|line| line.starts_with("{\"level\":\"error\"")).collect();
+        let errors: Vec<_> = lines.iter().filter(|line| is_error(line)).collect();
         assert_eq!((code, errors.len()), (Some(1), 1), "{lines:#?}");
-        assert!(errors[0].contains(error), "{errors:?}");
+        assert!(errors[0].starts_with(FATAL) && errors[0].contains(error), "{errors:?}");
     }
 }
 

@@ -180,6 +180,9 @@ impl Operator {
         self.undone.extend(self.acknowledged.difference(&self.snapshot.1).cloned());
         self.acknowledged = self.snapshot.1.clone();
 
+        // The restored cluster uses the old one's indexes for other entries.
+        self.world.checker = Default::default();
+
         let bump = *self.random.pick(&[0, 0, 1000]);
         for (done, &number) in hosts.iter().enumerate() {
             let has_no_quorum = done <= hosts.len() / 2;

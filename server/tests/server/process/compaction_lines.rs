@@ -45,12 +45,18 @@ fn check_lines(start: impl Fn(&Path, &[&str]) -> Member) {
          current-db-size-in-use-bytes current-db-size-in-use"
     );
     let stored = fields(&member, "storing new hash");
+
+    // etcd logs that line before it stores the hash, and HashKV computes another one until then.
+    let is_stored = || {
+        assert_eq!(keys(&fields(&member, "starting compact hash check")), "local-member-id timeout");
+        fields(&member, "finished compaction hash check") == json!({"number-of-hashes-checked": 1})
+    };
+    assert!((0..100).any(|_| is_stored()), "no check has covered the hash");
+
     let hash = block_on(hash(member.address, 5));
     assert_eq!(stored, json!({"hash": hash, "revision": 5, "compact-revision": -1}));
     let values = ["compact-revision", "number-of-keys-compacted", "hash"].map(|key| finished[key].as_u64());
     assert_eq!(values, [5, 3, hash.into()].map(Some));
-    assert_eq!(keys(&fields(&member, "starting compact hash check")), "local-member-id timeout");
-    assert_eq!(fields(&member, "finished compaction hash check"), json!({"number-of-hashes-checked": 1}));
 
     let dir = new_data_dir("auto-compaction-lines");
     let member = start(&dir, &["--auto-compaction-retention=1s"]);

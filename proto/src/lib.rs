@@ -70,3 +70,9 @@ pub fn api_version() -> &'static str {
 
 /// The compiled descriptors of every .proto file, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// Whether a member that is listed with these client URLs has taken part in its cluster. It publishes them once a
+/// leader has reached it. Its name proves nothing, since founders and restored members have one from the beginning.
+pub fn has_started(client_urls: &[String]) -> bool {
+    !client_urls.is_empty()
+}

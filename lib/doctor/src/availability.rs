@@ -59,10 +59,15 @@ fn quorum(cluster: &Cluster<'_>) -> Option<Finding> {
 
 fn member_down(cluster: &Cluster<'_>, silent: &Silent<'_>) -> Option<Finding> {
     let (id, urls) = (silent.listed.id, shell_word(silent.listed.peer_ur_ls.join(",").as_bytes()));
-    let (state, command) = match silent.listed.name.is_empty() {
-        true => ("was added, but has never started", format!("etcdctl member remove {id:x}")),
-        false => ("does not answer", format!("etcdctl member replace {id:x} --peer-urls={urls}")),
+    let replace = format!("etcdctl member replace {id:x} --peer-urls={urls}");
+    let (state, command) = if trilith_proto::has_started(&silent.listed.client_ur_ls) {
+        ("does not answer", replace)
+    } else if silent.listed.name.is_empty() {
+        ("was added, but has never started", format!("etcdctl member remove {id:x}"))
+    } else {
+        ("has not started since the cluster was founded or restored", replace)
     };
+
     let behind = cluster.entries_behind(id).filter(|entries| *entries > 0);
     let behind = behind.map(|entries| format!("it lags {entries} entries behind the leader"));
     let evidence = [Some(silent.failure.to_owned()), votes(cluster).map(|(_, text)| text), behind];

@@ -13,7 +13,12 @@ const PROBES: &str = "etcd_network_peer_round_trip_time_seconds_bucket{To=\"1\",
 
 /// Three members of etcd, which the first one leads.
 fn healthy() -> Vec<MemberReport> {
-    let listed = |id| Member { id, name: format!("m{id}"), ..Member::default() };
+    let listed = |id| Member {
+        id,
+        name: format!("m{id}"),
+        client_ur_ls: vec![format!("http://m{id}:2379")],
+        ..Member::default()
+    };
     let report = |id| MemberReport {
         id,
         unix_seconds: NOW,

@@ -4,6 +4,9 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
+/// The message for a peer that does not speak TLS.
+pub const NOT_A_HANDSHAKE: &str = "tls: first record does not look like a TLS handshake";
+
 /// The message for a failed handshake, as Go's library words it.
 pub fn error_text(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
@@ -17,9 +20,7 @@ fn tls(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
-        Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "tls: first record does not look like a TLS handshake".to_owned()
-        }
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => NOT_A_HANDSHAKE.to_owned(),
         Error::InvalidCertificate(CertificateError::NotValidForName) => {
             "client certificate authentication failed".to_owned()
         }

@@ -24,7 +24,7 @@ mod verify;
 
 pub use certificate::{CertificateInfo, not_after};
 pub use error::Error;
-pub use error_text::error_text;
+pub use error_text::{NOT_A_HANDSHAKE, error_text};
 pub use keys::signer;
 pub use limits::Limits;
 pub use signature::is_rsa_signature;

@@ -13,7 +13,7 @@ use trilith_net::http::client::RequestError;
 use trilith_net::tls::{Connector, Handshakes};
 use trilith_rpc::url::Url;
 use trilith_state::apply::members::Member;
-use trilith_tls::Settings;
+use trilith_tls::{NOT_A_HANDSHAKE, Settings};
 
 use super::cluster::Cluster;
 use crate::exit::Failure;
@@ -108,8 +108,7 @@ fn is_from_tls_server(error: &RequestError) -> bool {
     match error {
         // A proxy may reply in plain text. The connector reports that only in the words of Go's library.
         RequestError::Connect { error, .. } => {
-            error.kind() == ErrorKind::InvalidData
-                && !error.to_string().contains("does not look like a TLS handshake")
+            error.kind() == ErrorKind::InvalidData && !error.to_string().contains(NOT_A_HANDSHAKE)
         }
         // With TLS 1.3, a server refuses a certificate after the client has completed its handshake.
         RequestError::Http { url, .. } => Url::parse(url).is_ok_and(|url| url.is_tls()),

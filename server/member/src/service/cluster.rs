@@ -229,7 +229,8 @@ fn may_promote(progress: &[(u64, u64)], leader: u64, id: u64) -> Result<(), Stat
     if u128::from(learner) * 10 >= leader * 9 { Ok(()) } else { Err(status::LEARNER_NOT_READY) }
 }
 
-fn is_started(member: &Member) -> bool {
+/// etcd's checks of a reconfiguration also count a founder that has never run.
+fn counts_as_started(member: &Member) -> bool {
     !member.name.is_empty()
 }
 
@@ -243,7 +244,7 @@ fn has_quorum_after_promotion(present: &[Member]) -> bool {
     let (mut all, mut started) = (1, 1);
     for voter in voters {
         all += 1;
-        started += usize::from(is_started(voter));
+        started += usize::from(counts_as_started(voter));
     }
     started >= quorum(all)
 }
@@ -281,7 +282,7 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
     fn may_add(&self, learner: bool) -> Result<(), Status> {
         let voters = self.voters().count();
         if !learner {
-            let started = self.voters().filter(|voter| is_started(voter)).count();
+            let started = self.voters().filter(|voter| counts_as_started(voter)).count();
             let first_pair = started == 1 && voters == 1;
             if !first_pair && started < quorum(voters + 1) {
                 return Err(status::MEMBER_NOT_ENOUGH_STARTED);
@@ -304,7 +305,7 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         let (mut others, mut started) = (0, 0);
         for voter in self.voters().filter(|voter| voter.id != id) {
             others += 1;
-            started += usize::from(is_started(voter));
+            started += usize::from(counts_as_started(voter));
         }
         if started < quorum(others) {
             return Err(status::MEMBER_NOT_ENOUGH_STARTED);

@@ -31,10 +31,9 @@ pub struct Member {
 }
 
 impl Member {
-    /// Whether the member has taken part in its cluster. It publishes its client URLs once a leader has reached it.
-    /// Its name proves nothing, since founders and restored members have one from the beginning.
+    /// Whether the member has taken part in its cluster.
     pub fn has_started(&self) -> bool {
-        !self.client_urls.is_empty()
+        trilith_proto::has_started(&self.client_urls)
     }
 }
 

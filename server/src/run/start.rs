@@ -130,16 +130,25 @@ async fn open_and_serve(
         Transport::start_with_incarnation(options, listener, handle.clone(), Some(incarnation.clone()));
     transport.add_remotes(remotes);
     let outcome = tokio::select! {
-        outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)) => outcome,
-        error = disk.lost() => Err(error.to_string().into()),
-        quarantine = incarnation.superseded() => Err(Fatal::from(quarantine).into()),
+        outcome = Box::pin(serve(&config, core, handle, ports, &transport, tls.dialer, shutdown)) => Some(outcome),
+        error = disk.lost() => Some(Err(error.to_string().into())),
+        () = superseded(&incarnation) => None,
     };
 
     transport.stop().await;
+    let outcome = outcome.unwrap_or_else(|| Err(Fatal::from(incarnation.give_way()).into()));
     if let Some(exporter) = exporter {
         exporter.stop().await;
     }
     outcome
+}
+
+/// Completes if this member has founded a cluster in the place of one that has data.
+async fn superseded(incarnation: &Arc<Incarnation>) {
+    tokio::select! {
+        () = incarnation.check_founding() => incarnation.superseded().await,
+        () = incarnation.superseded() => {}
+    }
 }
 
 fn log_opening(config: &Config, first_start: bool) {

@@ -42,6 +42,7 @@ pub(super) struct AtomicStatus {
     earlier_size: AtomicU64,
     last_term: AtomicU64,
     is_learner: AtomicBool,
+    is_refilled: AtomicBool,
 }
 
 impl AtomicStatus {
@@ -80,6 +81,14 @@ impl AtomicStatus {
 
     pub(super) fn set_last_term(&self, term: u64) {
         self.last_term.store(term, Relaxed);
+    }
+
+    pub(super) fn is_refilled(&self) -> bool {
+        self.is_refilled.load(Relaxed)
+    }
+
+    pub(super) fn set_refilled(&self) {
+        self.is_refilled.store(true, Relaxed);
     }
 
     pub(super) fn is_learner(&self) -> bool {

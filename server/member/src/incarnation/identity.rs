@@ -196,6 +196,12 @@ impl Greeting {
             || known.directory.is_some_and(|theirs| self.identity.predecessors.contains(&theirs))
     }
 
+    /// Whether this member holds nothing but a founding, and the witness knows that it has run before.
+    pub(super) fn has_founded_prematurely(&self, witness: &Greeting) -> bool {
+        let is_blank = !self.has_run && self.identity.origin == Some(Origin::Empty);
+        is_blank && (self.has_begun_again(witness) || self.has_lost_its_start(witness))
+    }
+
     /// Whether the witness lists this founder as started, although its directory has never run.
     ///
     /// This greeting must be the newer one, so only the founder itself can apply the rule.

@@ -6,7 +6,7 @@
 //!
 //! A member that refuses a peer keeps running, since only the operator knows which incarnation counts. Without a
 //! quorum of its own it serves nothing. The exception is a member that has just founded an empty cluster: it stops
-//! when it meets older data.
+//! when it meets older data. If no leader has reached it yet, it has nothing to lose, and its peers repair it.
 //!
 //! # Invariants
 //!
@@ -16,7 +16,7 @@
 mod file;
 mod identity;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -36,6 +36,10 @@ pub const WAY_OUT: &str = "\
      Stop the members whose data is wrong, and move their data and log directories aside. Then mount their right \
      volumes, or start them with --trilith-join. If the right members are no majority, first restart one of them \
      with --force-new-cluster";
+/// The warning for a member that gets its data from its peers under an id that has started.
+pub const OBSOLETE_VOLUME: &str = "\
+     this member has run before, and its peers refill its empty data directory. Its earlier volume is obsolete: \
+     never start it on that volume again, since that can undo acknowledged writes";
 /// The revision of a store that has never had a key.
 const EMPTY_REVISION: i64 = 1;
 /// For this many election timeouts, a new cluster gives way to its predecessor even if clients have written to it.
@@ -51,6 +55,11 @@ impl Greeting {
     }
 }
 
+/// Withdraws a stopped member's claim to be a founder, so that its peers agree to repair it.
+pub fn forget_founding(config: &Config) {
+    file::save(config, &Identity::default());
+}
+
 /// The incarnation that an open member belongs to.
 #[derive(Debug)]
 pub struct Incarnation {
@@ -63,6 +72,8 @@ pub struct Incarnation {
     saving: Mutex<()>,
     has_founded: bool,
     met_older_data: Notify,
+    /// A peer has known an earlier start of this member.
+    has_met_witness: AtomicBool,
     /// Conflicts are not logged before this time of the core.
     quiet_until: Mutex<Duration>,
 }
@@ -91,6 +102,7 @@ impl Incarnation {
             saving: Mutex::default(),
             has_founded,
             met_older_data: Notify::new(),
+            has_met_witness: AtomicBool::new(false),
             quiet_until: Mutex::default(),
         })
     }
@@ -137,9 +149,34 @@ impl Incarnation {
         self.update(|identity| self.compare(identity, peer).map(|()| identity.learn_from(peer)))
     }
 
-    /// Completes if this member must stop, because it has founded a cluster in the place of one that has data.
-    pub async fn superseded(&self) -> Quarantine {
+    /// Waits until the member is ready. A founder whose leader has sent it its own earlier start has not begun a new
+    /// incarnation after all. Only a leader that runs etcd accepts such a founder.
+    pub async fn check_founding(self: &Arc<Self>) {
+        let is_refilled = self.handle.ready().await && self.handle.is_refilled();
+        if is_refilled && self.update(|identity| std::mem::take(&mut identity.is_founder)) {
+            log::warn!("{OBSOLETE_VOLUME}");
+        }
+    }
+
+    /// Completes if this member must [give way](Incarnation::give_way), because it has founded a cluster in the place
+    /// of one that has data.
+    pub async fn superseded(&self) {
         self.met_older_data.notified().await;
+    }
+
+    /// Records why a superseded member has stopped. It must no longer receive entries.
+    pub fn give_way(&self) -> Quarantine {
+        if !has_run(&self.handle) && self.has_met_witness.load(Ordering::Acquire) {
+            let reason = "it started without its data, before the peers that know it. If its volume was not mounted, \
+                          mount it and start it again";
+            return Quarantine::impose(
+                &*self.config.disk,
+                &self.config.snap_dir(),
+                Cause::LostEntries,
+                reason,
+            );
+        }
+
         let reason = "it founded an empty cluster, but a peer has data from another incarnation; if this member's \
                       volume was not mounted or not restored, do that and start it again";
         Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), Cause::Diverged, reason)
@@ -176,7 +213,9 @@ impl Incarnation {
 
         if let Err(conflict) = verdict {
             self.log_refusal(&own, peer, conflict);
-            if self.gives_way(&own, peer, conflict) {
+            let is_premature = own.has_founded_prematurely(peer);
+            self.has_met_witness.fetch_or(is_premature, Ordering::Release);
+            if is_premature || self.gives_way(&own, peer, conflict) {
                 self.met_older_data.notify_one();
             }
         }
@@ -207,13 +246,12 @@ impl Incarnation {
             return false;
         }
 
-        // Once this member has applied its own start, it has all earlier ones too.
-        let is_unknown = matches!(conflict, Conflict::UnknownStart(_));
-        if is_unknown && !own.lists_as_started(own.member) {
+        // Once this member is ready, it has applied all earlier starts, and knows whether its own is among them.
+        if own.has_run && (!self.handle.is_ready() || self.handle.is_refilled()) {
             return false;
         }
 
-        let is_predecessor = is_unknown || own.has_begun_again(peer);
+        let is_predecessor = matches!(conflict, Conflict::UnknownStart(_)) || own.has_begun_again(peer);
         let is_new = self.handle.now() < self.config.election * NEW_CLUSTER_ELECTION_TIMEOUTS;
         own.revision == EMPTY_REVISION || (is_new && is_predecessor)
     }

@@ -15,6 +15,7 @@ use trilith_member::core::{Core, Handle};
 use trilith_member::decision::{
     self, Action, Case, Decision, Flags, Inspection, Joining, Local, Mode, Peers, decide,
 };
+use trilith_member::incarnation::OBSOLETE_VOLUME;
 use trilith_membership::Obstacle;
 use trilith_net::tls::Connector;
 use trilith_rpc::url::Url;
@@ -135,9 +136,7 @@ fn create(config: &Config, case: Case, join: Option<Join>, members: Vec<Member>)
 
     let own_id = handle.status().member_id;
     if case == Case::Refill {
-        log::warn!("member-id":% = format!("{own_id:x}");
-            "this member has run before, and its peers now refill its empty data directory. Its earlier volume is \
-             obsolete: never start it on that volume again, since that can undo acknowledged writes");
+        log::warn!("member-id":% = format!("{own_id:x}"); "{OBSOLETE_VOLUME}");
     }
 
     let others = members.into_iter().filter(|member| member.id != own_id);

@@ -3,6 +3,7 @@
 use tokio::time::{Instant, sleep};
 use trilith_member::config::Config;
 use trilith_member::error::Fatal;
+use trilith_member::incarnation::{OBSOLETE_VOLUME, forget_founding};
 use trilith_member::repair::StartupRepair;
 use trilith_net::tls::Connector;
 
@@ -19,6 +20,10 @@ pub(super) async fn run(
     dialer: &Connector,
 ) -> Result<(), String> {
     repair.announce(damage);
+    if repair.replaces_founding() {
+        forget_founding(config);
+    }
+
     let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
     while let Err(reasons) = repair.attempt(&StartupRepairClient { config, dialer }).await {
         if Instant::now() >= deadline {
@@ -30,6 +35,10 @@ pub(super) async fn run(
         }
         log::warn!(error = reasons.as_str(); "no peer can repair the data directory yet; retrying");
         sleep(config.election).await;
+    }
+
+    if repair.replaces_founding() {
+        log::warn!("{OBSOLETE_VOLUME}");
     }
     Ok(())
 }

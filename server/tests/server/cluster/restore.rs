@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::Signal;
-use trilith_testkit::{TempDir, free_address};
+use trilith_testkit::{TempDir, free_address, real_etcd};
 
 use super::join::{NAMES, voters};
-use crate::support::cluster::{Cluster, TOKEN, get, new_launch, put, until};
+use crate::support::cluster::{Cluster, TOKEN, get, new_launch, new_launches, put, until};
 use crate::support::{Member, block_on};
 
 const REFUSAL: &str = "refusing a peer of another incarnation";
@@ -196,6 +196,47 @@ fn a_refilled_member_says_that_its_earlier_volume_is_obsolete() {
 
     assert_says(site.spawn(2, &["--initial-cluster-state=existing"]), "Its earlier volume is obsolete");
     assert_eq!(site.read(2), "saved");
+}
+
+#[test]
+fn an_emptied_founder_that_starts_first_is_refilled() {
+    let mut site = Site::new("restore-early", 3);
+    // In the second round, the key is in no entry.
+    for is_restored in [false, true] {
+        if is_restored {
+            (0..3).for_each(|at| site.wipe_and_restore(at));
+            (0..3).for_each(|at| _ = site.spawn(at, &[]));
+            (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+        }
+        site.stop_all();
+        site.wipe(2);
+
+        site.spawn(2, &[]).wait_for("opened the data directory");
+        (0..2).for_each(|at| _ = site.spawn(at, &[]));
+        assert_says(site.cluster.members[2].as_ref().unwrap(), "Its earlier volume is obsolete");
+        assert_eq!(site.read(2), "saved");
+    }
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_founder_that_an_etcd_leader_has_refilled_is_accepted() {
+    let mut launches = new_launches("restore-etcd-refill", 3);
+    launches[0].binary = real_etcd("etcd").unwrap();
+    let mut site = Site { cluster: Cluster::start_with(launches, &[]), files: TempDir::new("unused") };
+    site.write(2, "saved");
+    // A new stream tells the second member the directory of the third.
+    site.spawn(1, &[]).wait_until_ready();
+    site.stop_all();
+    site.wipe(2);
+
+    site.spawn(2, &[]).wait_for("opened the data directory");
+    site.spawn(0, &[]);
+    site.cluster.members[2].as_ref().unwrap().wait_for("Its earlier volume is obsolete");
+
+    site.cluster.kill(0);
+    site.spawn(1, &[]);
+    (1..3).for_each(|at| assert_eq!(site.read(at), "saved"));
 }
 
 #[test]

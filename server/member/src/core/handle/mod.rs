@@ -120,6 +120,12 @@ impl Handle {
         self.shared.status.last_term()
     }
 
+    /// Whether this process began as a founder, and has then received an earlier start of itself from a leader.
+    /// This is known once the member is ready.
+    pub(crate) fn is_refilled(&self) -> bool {
+        self.shared.status.is_refilled()
+    }
+
     /// The former name of [`Handle::status`].
     #[doc(hidden)]
     pub fn facts(&self) -> MemberStatus {

@@ -36,6 +36,8 @@ pub(super) struct Proposer {
     // The member's own duties.
     pub(super) alarms: PendingAlarms,
     attributes: Announcement,
+    /// The log began with only the entries of a founding, and the attributes have not been proposed yet.
+    is_new_founder: bool,
     lease_expiry: LeaseExpiry,
 }
 
@@ -47,6 +49,7 @@ impl Proposer {
             responses: ResponseQueue::default(),
             alarms: PendingAlarms::load(config),
             attributes: Announcement::Needed,
+            is_new_founder: false,
             lease_expiry: LeaseExpiry::default(),
         }
     }
@@ -230,10 +233,29 @@ impl Proposer {
 
     /// Publishes the member's name and client URLs, once after each start.
     fn propose_attributes(&mut self, replica: &Replica) {
-        // The attributes prove to all peers that this member has run, so its own log must show that first.
-        if self.attributes == Announcement::Done || replica.node.durable_term() <= trilith_raft::FOUNDING_TERM
-        {
+        if self.attributes == Announcement::Done {
             return;
+        }
+
+        // The attributes prove to all peers that this member has run, so its own log must show that first.
+        let durable_term = replica.node.durable_term();
+        if durable_term <= trilith_raft::FOUNDING_TERM {
+            self.is_new_founder = replica.group.is_member();
+            return;
+        }
+
+        // Only before its own attributes can a founder see whether the cluster has earlier ones.
+        if self.is_new_founder {
+            let (_, applied_term) = replica.store.applied();
+            if applied_term < replica.node.status().term {
+                return;
+            }
+            self.is_new_founder = false;
+
+            let listed = members::get(replica.store.view(), replica.group.own_id);
+            if listed.ok().flatten().is_some_and(|own| own.has_started()) {
+                replica.shared.status.set_refilled();
+            }
         }
 
         // The entry's form depends on the cluster version, which a new member has once it has applied its addition.

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use trilith_engine::StoreError;
+use trilith_engine::{Header, StoreError};
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, SnapshotMetadata};
-use trilith_raft::RaftError;
+use trilith_raft::{FOUNDING_TERM, RaftError};
 use trilith_state::apply::ApplyError;
 use trilith_state::apply::members::{self, Member};
 use trilith_wal::inspect::Item;
@@ -28,6 +28,10 @@ pub(super) struct Diagnosis {
     pub(super) log_is_damaged: bool,
     /// The log has an intact entry.
     pub(super) has_entries: bool,
+    /// The files hold only the founding of an empty cluster, although the member has acknowledged more.
+    pub(super) has_only_founding: bool,
+    /// The log has an intact entry of a leader.
+    has_leaders_entry: bool,
     /// The highest index that is known to be committed.
     pub(super) committed: u64,
     /// Empty for the sole member of a cluster.
@@ -116,6 +120,13 @@ impl Diagnosis {
         }
         diagnosis.log_is_damaged = has_wrong_checksum || damaged != DamagedFile::Store;
 
+        // The cluster may have been restored, and no entry has that data.
+        let is_founded = (applied > 0 || diagnosis.has_entries) && !diagnosis.has_leaders_entry;
+        if matches!(error, Fatal::Quarantine(_)) && is_founded && has_blank_store(config) {
+            diagnosis.has_only_founding = true;
+            diagnosis.usable_store = None;
+        }
+
         // After --force-new-cluster, the flags may still name the former cluster, which has the same id.
         let is_alone = diagnosis.group.len() == 1 && (applied > 0 || !diagnosis.log_is_damaged);
         if !is_alone {
@@ -127,6 +138,7 @@ impl Diagnosis {
     /// Learns from an intact record of the log. `applied` is the store's applied index.
     fn add_item(&mut self, item: Item, applied: u64) {
         self.has_entries |= matches!(item, Item::Entry(_));
+        self.has_leaders_entry |= matches!(&item, Item::Entry(entry) if entry.term() > FOUNDING_TERM);
         match item {
             Item::Metadata(owner) if owner.node_id != 0 && self.ids.is_none() => {
                 self.ids = Some(Join { cluster_id: owner.cluster_id, member_id: owner.node_id });
@@ -185,6 +197,11 @@ impl Diagnosis {
         };
         is_confirmed.then_some(Join { cluster_id, member_id: own.id })
     }
+}
+
+fn has_blank_store(config: &Config) -> bool {
+    let header = Header::read(&*config.disk, &config.store_path()).ok().flatten();
+    header.is_some_and(|header| !header.has_data && header.applied.1 <= FOUNDING_TERM)
 }
 
 fn read_store(config: &Config) -> Result<(SnapshotMetadata, Vec<Member>), StoreError> {

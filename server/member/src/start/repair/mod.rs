@@ -121,6 +121,11 @@ impl StartupRepair {
         !self.diagnosis.peer_urls.is_empty()
     }
 
+    /// Whether the member has founded an empty cluster in place of its lost data, and has received no entry since.
+    pub fn replaces_founding(&self) -> bool {
+        self.diagnosis.has_only_founding
+    }
+
     /// The member's ids, if they are all that its files hold.
     pub(crate) fn bare_ids(&self) -> Option<Join> {
         let is_bare = self.diagnosis.usable_store.is_some() && self.diagnosis.committed == 0;

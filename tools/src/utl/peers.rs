@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use trilith_gocompat::pflag::FlagSet;
+use trilith_member::incarnation::Greeting;
 use trilith_membership::poll::try_ask;
 use trilith_net::http::client::RequestError;
 use trilith_net::tls::{Connector, Handshakes};
@@ -23,11 +24,14 @@ use crate::terminal::print_err;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Another member that runs on data, or may do so.
+#[derive(Default)]
 pub(super) struct RunningPeer {
     pub(super) url: String,
     /// It says that it belongs to another cluster, or that the member being restored has started in its own, or has
     /// left it.
     pub(super) rules_out_late_host: bool,
+    /// The revision to which its cluster was restored, if it says so.
+    pub(super) restored_revision: Option<i64>,
 }
 
 /// The result of asking the other members.
@@ -86,7 +90,9 @@ async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<P
                     && view.members.iter().all(|listed| listed.id != cluster.own);
                 let rules_out_late_host =
                     view.cluster_id != cluster.id || has_removed_it || answer.knows_start_of(cluster.own);
-                return Some(PeerState::Running(RunningPeer { url: url.clone(), rules_out_late_host }));
+                let restored_revision = answer.greeting().and_then(Greeting::restored_revision);
+                let peer = RunningPeer { url: url.clone(), rules_out_late_host, restored_revision };
+                return Some(PeerState::Running(peer));
             }
             Err(error) if is_from_tls_server(&error) => refusal = Some((url, error)),
             Err(RequestError::Timeout { .. }) => has_timed_out = true,
@@ -101,7 +107,7 @@ async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<P
          data is unknown: {error}. Give this member's --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
         member.name
     ));
-    Some(PeerState::Running(RunningPeer { url: url.clone(), rules_out_late_host: false }))
+    Some(PeerState::Running(RunningPeer { url: url.clone(), ..RunningPeer::default() }))
 }
 
 fn is_from_tls_server(error: &RequestError) -> bool {
@@ -147,8 +153,10 @@ mod tests {
         for (rules_out_late_host, stalled, expected) in
             [(true, 1, None), (true, 0, Some(false)), (false, 1, Some(false))]
         {
-            let poll =
-                Poll { running: vec![RunningPeer { url: String::new(), rules_out_late_host }], stalled };
+            let poll = Poll {
+                running: vec![RunningPeer { rules_out_late_host, ..RunningPeer::default() }],
+                stalled,
+            };
             assert_eq!(poll.has_majority(3).ok(), expected);
         }
     }

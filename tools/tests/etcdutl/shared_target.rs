@@ -83,6 +83,30 @@ fn a_late_host_restores_the_backup_like_the_first_and_a_second_restore_goes_high
     check_late_and_second_restore("backup restore backup", "--bump-from-highest");
 }
 
+#[test]
+fn a_host_that_has_missed_one_restore_takes_part_in_the_next() {
+    let hosts = Host::three();
+    let shared = TempDir::new("utl-target");
+    let [a, b, c] = &hosts;
+    hosts.iter().for_each(|host| symlink(&*shared, host.dir.join("backup")).unwrap());
+    let members = start(&hosts);
+    write(a);
+    a.ctl("snapshot save backup/s.db");
+    drop(members);
+
+    let command = "snapshot restore backup/s.db --bump-from-backup backup --bump-revision 1000";
+    assert_eq!(restore(a, command), restore(b, command));
+    let members = start(&hosts[..2]);
+    write(a);
+    drop(members);
+
+    // Without a quorum, the first host of the second restore writes no chain.
+    let second = restore(a, command);
+    let member = a.spawn(TARGET);
+    member.wait_for("opened the data directory");
+    assert_eq!(restore(c, command), second);
+}
+
 fn metric(host: &Host, name: &str) -> i64 {
     let (mut stream, mut page) = (TcpStream::connect(host.client).unwrap(), String::new());
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();

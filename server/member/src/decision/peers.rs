@@ -53,7 +53,8 @@ impl Answer {
         }
     }
 
-    pub(super) fn greeting(&self) -> Option<&Greeting> {
+    /// None unless a member of Trilith with data has answered.
+    pub fn greeting(&self) -> Option<&Greeting> {
         match self {
             Answer::Trilith(_, greeting) => Some(greeting),
             _ => None,

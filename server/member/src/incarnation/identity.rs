@@ -141,8 +141,16 @@ impl Greeting {
         serde_json::from_slice(bytes).ok()
     }
 
+    /// The revision with which the member's incarnation began, if that was a restore.
+    pub fn restored_revision(&self) -> Option<i64> {
+        match self.identity.origin? {
+            Origin::Restored(revision, _) => Some(revision),
+            Origin::Empty => None,
+        }
+    }
+
     pub(crate) fn is_restored(&self) -> bool {
-        matches!(self.identity.origin, Some(Origin::Restored(..)))
+        self.restored_revision().is_some()
     }
 
     /// Looks for a conflict. The rule is symmetric.

@@ -16,7 +16,7 @@ use super::revision;
 use crate::exit::Failure;
 use crate::terminal::print_err;
 use crate::utl::destination::Destination;
-use crate::utl::peers::poll_peers;
+use crate::utl::peers::{RunningPeer, poll_peers};
 use crate::utl::restore::requested_bump;
 use crate::utl::unnamed::ScratchDir;
 
@@ -48,6 +48,8 @@ impl Rerun {
         let rerun = match restored {
             // The backup may lag behind its cluster. One peer alone may be a leftover of the cluster before.
             _ if peer.is_some() && peers.iter().all(|peer| peer.rules_out_late_host) => Rerun::New,
+            // The first hosts have exceeded this chain, and have not written their own yet.
+            Some(chain) if peers.iter().any(|peer| was_restored_after(peer, chain)) => return Ok(Rerun::New),
             Some(chain) if is_relative || peer.is_some() => {
                 Rerun::judge(chain.id, awaited_at(archive, chain, cluster.own), peer, is_relative)
             }
@@ -127,6 +129,12 @@ impl Rerun {
             ))),
         }
     }
+}
+
+/// Whether a peer awaits this member in a cluster that began above a revision of this chain, and so did not write it.
+fn was_restored_after(peer: &RunningPeer, chain: &Chain) -> bool {
+    let is_above_chain = |origin| chain.bases.iter().any(|base| base.point.revision < origin);
+    !peer.rules_out_late_host && peer.restored_revision.is_some_and(is_above_chain)
 }
 
 /// The given flag that makes the bump count from the backup's highest revision.

@@ -71,3 +71,20 @@ fn a_file_at_the_path_of_the_store_is_not_yet_data() {
     std::fs::write(host.dir.join(STORE), "").unwrap();
     assert!(repeat(&host, ETCDUTL, "--if-needed", 1).contains("not empty"));
 }
+
+#[test]
+fn a_database_of_etcd_without_a_log_is_not_a_restore() {
+    let host = Host::after_accident("--data-dir old");
+    std::fs::create_dir_all(host.dir.join("d/member/snap")).unwrap();
+    std::fs::copy(host.dir.join("s.db"), host.dir.join(STORE)).unwrap();
+    let output = repeat(&host, ETCDUTL, "--if-needed", 1);
+    assert!(output.contains("cannot be taken over"), "{output}");
+}
+
+#[test]
+fn a_damaged_member_is_left_to_its_repair() {
+    let host = Host::after_accident(DIRS);
+    std::fs::write(host.dir.join(STORE), "").unwrap();
+    std::fs::remove_dir_all(host.dir.join("w")).unwrap();
+    assert!(repeat(&host, ETCDUTL, "--if-needed", 0).contains("this member has data"));
+}

@@ -10,12 +10,13 @@ use trilith_disk::Open;
 
 use super::identity::Identity;
 use crate::config::Config;
+use crate::start::history::IDENTITY_FILE_NAME;
 
 /// A longer file was not written by a member, and is not read to its end.
 const FILE_BYTES_MAX: u64 = 16 << 10;
 
 fn path(config: &Config) -> PathBuf {
-    config.snap_dir().join("db.history")
+    config.snap_dir().join(IDENTITY_FILE_NAME)
 }
 
 /// Returns None if the file is missing or damaged.

@@ -16,11 +16,13 @@ use trilith_wal::Wal;
 use trilith_wal::label::{Label, Origin};
 
 use self::inspect::{LogStart, StoreFile};
-use crate::error::{Fatal, FileError, HistoryMismatch, StartError};
+use crate::error::{Fatal, FileError, HistoryMismatch, StartError, TakeoverError};
 pub use crate::storage::set_history_id as set_id;
 
 /// The name of a store in `member/snap` until its restore is complete.
 pub const RESTORING_STORE_NAME: &str = "db.restore";
+/// The name of the file in `member/snap` that a member writes at its first start.
+pub(crate) const IDENTITY_FILE_NAME: &str = "db.history";
 
 /// What a start does with a data directory and a log directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,11 +75,21 @@ pub fn check(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<Pairing
 /// Whether the directories hold a cluster's data, from which a member can start or be repaired. Changes nothing.
 ///
 /// # Errors
-/// Those of [`check`], if the store has data but the member would refuse it.
+/// The store has data, but the member would refuse it.
 pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool, Fatal> {
-    let store = StoreFile::read(disk, &data_dir.join("member/snap"))?;
+    let snap_dir = data_dir.join("member/snap");
+    let store = StoreFile::read(disk, &snap_dir)?.unwrap_or_default();
     let pairing = check(disk, data_dir, log_dir);
-    if store.is_some_and(|store| store.has_data) {
+
+    // An interrupted restore by etcd's tool leaves this.
+    if store.is_etcd_database && matches!(pairing, Ok(Pairing::SameHistory)) && !Wal::exists(disk, log_dir) {
+        let error = Box::new(TakeoverError::MissingLog(log_dir.to_owned()));
+        return Err(StartError::Takeover { database: snap_dir.join("db"), error }.into());
+    }
+
+    // That tool may also leave an unreadable file, but no member has started on it.
+    let is_damaged = store.is_unreadable && disk.exists(&snap_dir.join(IDENTITY_FILE_NAME));
+    if store.has_data || is_damaged {
         return pairing.map(|_| true);
     }
 

@@ -56,6 +56,7 @@ impl ClockStep {
         earlier
             .chain(later)
             .chain(ahead)
+            .chain(start_of_lag(&points, before))
             .find(|step| step.goes_back() && (step.to == before || is_intact(step.to)))
     }
 
@@ -79,6 +80,20 @@ fn end_of_lead(points: &[Point], sample: Point) -> Option<ClockStep> {
     })
 }
 
+/// The step that begins a lag of the clock, if `sample` may lie within that lag. It mirrors [`end_of_lead`].
+fn start_of_lag(points: &[Point], sample: Point) -> Option<ClockStep> {
+    points.windows(2).enumerate().find_map(|(at, pair)| {
+        let step = ClockStep { from: pair[0], to: pair[1] };
+        if !step.goes_back() || step.to.index > sample.index {
+            return None;
+        }
+        let lag = step.from.micros - step.to.micros;
+        let jump =
+            points[at + 1..].windows(2).find(|pair| pair[1].micros.saturating_sub(pair[0].micros) >= lag)?;
+        (sample.index <= jump[0].index).then_some(step)
+    })
+}
+
 /// Only the checksum of a base vouches for the time in its name.
 fn is_damaged_base(target: &dyn BackupTarget, chain: &Chain, point: Point) -> bool {
     let base = chain.bases.iter().find(|base| base.point == point);
@@ -89,11 +104,20 @@ fn is_damaged_base(target: &dyn BackupTarget, chain: &Chain, point: Point) -> bo
 mod tests {
     use super::*;
 
+    /// The indexes of the samples, given in seconds, for which `find` returns a step.
+    fn affected(seconds: &[u64], find: fn(&[Point], Point) -> Option<ClockStep>) -> Vec<u64> {
+        let point = |(index, seconds): (u64, &u64)| Point { index, revision: 1, micros: seconds * 1_000_000 };
+        let points: Vec<Point> = (0..).zip(seconds).map(point).collect();
+        points.iter().filter(|sample| find(&points, **sample).is_some()).map(|sample| sample.index).collect()
+    }
+
     #[test]
     fn a_lead_that_outlasts_its_error_affects_all_its_samples() {
-        let point = |(index, seconds): (u64, u64)| Point { index, revision: 1, micros: seconds * 1_000_000 };
-        let points: Vec<Point> = (0..).zip([0, 2, 12, 14, 16, 18, 20, 22, 16, 18]).map(point).collect();
-        let affected = points.iter().filter(|sample| end_of_lead(&points, **sample).is_some());
-        assert_eq!(affected.map(|sample| sample.index).collect::<Vec<_>>(), [2, 3, 4, 5, 6, 7]);
+        assert_eq!(affected(&[0, 2, 12, 14, 16, 18, 20, 22, 16, 18], end_of_lead), [2, 3, 4, 5, 6, 7]);
+    }
+
+    #[test]
+    fn a_lag_that_outlasts_its_error_affects_all_its_samples() {
+        assert_eq!(affected(&[10, 12, 6, 8, 10, 12, 14, 16, 26, 28], start_of_lag), [2, 3, 4, 5, 6, 7]);
     }
 }

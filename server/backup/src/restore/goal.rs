@@ -54,6 +54,15 @@ impl Extent<'_> {
             && self.to.revision >= other.to.revision
     }
 
+    /// Whether this chain was still written after the other one's end. An older chain needs more proof than its last
+    /// time, which may come from a clock that was ahead.
+    fn outlasts(&self, other: &Extent<'_>) -> bool {
+        let lifetime = other.from.micros..=other.to.micros;
+        let ran_beside = || self.chain.points().any(|point| lifetime.contains(&point.micros));
+        self.to.micros > other.to.micros
+            && (self.chain.id > other.chain.id || self.resumes_after(other) || ran_beside())
+    }
+
     fn covers(&self, goal: Goal, all: &[Extent<'_>]) -> bool {
         let Extent { from, to, .. } = self;
         let is_newest = !all.iter().any(|other| other.supersedes(self));
@@ -67,8 +76,7 @@ impl Extent<'_> {
             // An idle cluster writes nothing, so its chain stays valid until it writes to another one.
             Goal::Time(micros) => {
                 let mut own = all.iter().filter(|other| other.chain.id.cluster == self.chain.id.cluster);
-                from.micros <= micros
-                    && (micros <= to.micros || own.all(|other| other.to.micros <= to.micros))
+                from.micros <= micros && (micros <= to.micros || !own.any(|other| other.outlasts(self)))
             }
         }
     }

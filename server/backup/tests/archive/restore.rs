@@ -239,6 +239,7 @@ fn a_chain_is_chosen_only_if_no_other_history_matches() {
         ("wiped", chain(CHAIN.cluster, 2, [(1, 300), (20, 400)]), "??-1-2"),
         ("wiped and busy", chain(CHAIN.cluster, 2, [(1, 300), (70, 400)]), "??21-2"),
         ("a running copy", chain(CHAIN.cluster, 2, [(51, 120), (70, 400)]), "?12?22"),
+        ("after a clock that was ahead", chain(CHAIN.cluster, 2, [(60, 120), (70, 140)]), "?1-???"),
         ("another cluster", chain(0xff, 2, [(51, 120), (70, 400)]), "?12???"),
         ("encrypted member by member", encrypted(chain(CHAIN.cluster, 2, [(45, 180), (70, 400)])), "212122"),
         ("wiped and encrypted", encrypted(chain(CHAIN.cluster, 2, [(1, 300), (70, 400)])), "??21-2"),

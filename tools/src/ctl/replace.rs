@@ -77,6 +77,16 @@ pub(super) async fn connect(session: &Session) -> Result<Cluster<LazyClient>, Fa
     Ok(Cluster::new(client, ELECTION_TIMEOUT))
 }
 
+/// Whether the voters lack one, if none of them has the given name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Vacancy {
+    /// They are exactly the founders.
+    None,
+    /// Their number is even, or one.
+    Likely,
+    Unknown,
+}
+
 struct Replacement {
     cluster: Cluster<LazyClient>,
     cluster_id: u64,
@@ -177,17 +187,32 @@ impl Replacement {
         }
     }
 
+    fn other_voters<'m>(&self, members: &'m [Member]) -> Vec<&'m Member> {
+        members.iter().filter(|member| !member.is_learner && !self.has_url(member)).collect()
+    }
+
+    fn vacancy(&self, members: &[Member]) -> Vacancy {
+        // A cluster's id is a hash of its founders' ids.
+        let mut other_ids: Vec<u64> = self.other_voters(members).iter().map(|other| other.id).collect();
+        other_ids.sort_unstable();
+        if ids::cluster_id(&other_ids) == self.cluster_id {
+            Vacancy::None
+        } else if other_ids.len().is_multiple_of(2) || other_ids.len() == 1 {
+            Vacancy::Likely
+        } else {
+            Vacancy::Unknown
+        }
+    }
+
     /// Fails unless the members look as they do after the old one's removal. The API does not tell a removed member
     /// from a misspelt one, and a misspelling must not grow a complete cluster.
     fn check_removed(&self, members: &[Member]) -> Result<(), String> {
         let new = self.successor(members);
-        let others: Vec<&Member> =
-            members.iter().filter(|member| !member.is_learner && !self.has_url(member)).collect();
         let unknown = format!("no member has the name or ID {:?}", self.name);
 
         // The new member takes the old one's name.
         if let Some(new) = new.filter(|new| new.has_started())
-            && let Some(old) = others.iter().find(|other| other.name == new.name)
+            && let Some(old) = self.other_voters(members).iter().find(|other| other.name == new.name)
         {
             return Err(format!(
                 "{unknown}; the member at these peer URLs replaces {:?}, so repeat the command with that name",
@@ -195,25 +220,23 @@ impl Replacement {
             ));
         }
 
-        // A cluster's id is a hash of its founders' ids.
-        let mut other_ids: Vec<u64> = others.iter().map(|other| other.id).collect();
-        other_ids.sort_unstable();
-        let is_as_founded = ids::cluster_id(&other_ids) == self.cluster_id;
-        let lacks_voter = !is_as_founded && (others.len().is_multiple_of(2) || others.len() == 1);
-
         // After a replacement by ID, the name of the old member is unknown.
         let is_id = self.name.len() > 8 && parse_uint(&self.name, 16).is_ok();
-        match new {
-            None if lacks_voter => Ok(()),
-            Some(new) if new.is_learner && (lacks_voter || (new.name == self.name && !is_as_founded)) => {
+        match (new, self.vacancy(members)) {
+            (None, Vacancy::Likely) => Ok(()),
+            (Some(new), Vacancy::Likely) if new.is_learner => Ok(()),
+            // The name with which the learner starts decides, before its promotion.
+            (Some(new), Vacancy::Unknown)
+                if new.is_learner && (!new.has_started() || new.name == self.name) =>
+            {
                 Ok(())
             }
-            Some(new) if new.is_learner => Err(format!(
+            (Some(new), _) if new.is_learner => Err(format!(
                 "no voter has the name or ID {:?}; see 'member list'. If the old member is gone, start the new one, \
                  and run 'member promote {:x}'",
                 self.name, new.id
             )),
-            Some(new) if new.name == self.name || (is_id && !is_as_founded) => Ok(()),
+            (Some(new), vacancy) if new.name == self.name || (is_id && vacancy != Vacancy::None) => Ok(()),
             _ => Err(format!("{unknown}; see 'member list', or grow the cluster with 'member add'")),
         }
     }
@@ -343,6 +366,15 @@ impl Replacement {
 
     /// `--initial-cluster` needs distinct names, but matches the other members only by their URLs.
     fn print_settings(&self, members: &[Member]) -> Result<(), Failure> {
+        // A learner that started with a misspelt name would confirm the misspelling.
+        if self.old_id.is_none() && self.vacancy(members) == Vacancy::Unknown {
+            print_err(format_args!(
+                "  Use the settings that the first run has printed. It is promoted only if it is called {:?}",
+                self.name
+            ));
+            return Ok(());
+        }
+
         let new_id = self.successor(members).map(|new| new.id);
         let mut parts = Vec::new();
         for member in members {

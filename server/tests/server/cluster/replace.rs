@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use trilith_testkit::{Process, free_address, real_etcd};
 
 use super::join::{NAMES, join_flag, voters};
-use crate::support::cluster::{Cluster, Launch, get, new_launch, put, until};
+use crate::support::cluster::{Cluster, Launch, get, member_list, member_remove, new_launch, put, until};
 use crate::support::{Member, block_on, etcd_binary, spawn_command};
 
 fn replace(cluster: &Cluster, endpoint: usize, old: &str, new: &Launch) -> Command {
@@ -176,4 +176,28 @@ fn a_repetition_with_a_misspelt_name_adds_no_voter() {
         assert_refused(&format!("replaces {:?}", NAMES[0]));
         run(&mut replace(&cluster, 0, "infra9", &new), 1);
     }
+}
+
+#[test]
+fn among_four_voters_the_name_of_the_learner_decides_a_repetition() {
+    let cluster = Cluster::start("replace-four", 4, &["--strict-reconfig-check=false"]);
+    let old_name = &cluster.launches[3].name;
+    let new = new_launch("replace-four-new", old_name);
+    let awaits_start = "Wait until the new member is started";
+    Process::spawn(replace(&cluster, 0, old_name, &new)).wait_for(awaits_start);
+
+    let listed = block_on(member_list(cluster.client(0)));
+    let old = listed.iter().find(|member| member.name == *old_name).unwrap();
+    block_on(member_remove(cluster.client(0), old.id)).unwrap();
+    block_on(until(async || put(cluster.client(0), "key", "value").await.ok()));
+
+    let plan = run(replace(&cluster, 0, old_name, &new).arg("--dry-run"), 0);
+    assert!(plan.contains(awaits_start), "{plan}");
+    let misspelt = Process::spawn(replace(&cluster, 0, "infra9", &new));
+    misspelt.wait_for("Use the settings that the first run has printed");
+
+    let members = cluster.initial_cluster().replace(&cluster.launches[3].peer_url(), &new.peer_url());
+    let _new = new.spawn_with(&["--initial-cluster", &members, "--initial-cluster-state=existing"]);
+    assert_eq!(misspelt.wait().0, Some(1));
+    assert!(run(&mut replace(&cluster, 0, old_name, &new), 0).contains("one of 4"));
 }

@@ -70,6 +70,14 @@ fn stage(expected: &str, part: &str, change: impl FnOnce(&mut MemberReport)) {
 }
 
 #[test]
+fn a_name_does_not_prove_a_start() {
+    let mut reports = healthy();
+    reports[2].status = None;
+    reports.iter_mut().for_each(|report| report.members[2].client_ur_ls.clear());
+    assert_found(&diagnose(&reports).findings, "warning member-down", "has not started since");
+}
+
+#[test]
 fn members_that_are_missing_or_behind() {
     stage("", "", |_| {});
     stage("warning member-down", "2 of 3 voters", |m| m.status = None);

@@ -104,6 +104,8 @@ class Operator:
             self.cluster.stop([host])
 
     def wipe(self, step: Step, hosts: list[Host]) -> None:
+        later = self.cluster.running() if step.variant == "before the others start" else []
+        self.cluster.stop(later)
         self.before_change(step, hosts)
         for host in hosts:
             if self.cluster.deployment.wal_dir and step.variant.startswith("only"):
@@ -114,6 +116,8 @@ class Operator:
             else:
                 self.cluster.wipe(host)
         self.after_change(step, hosts)
+        for host in later:
+            self.cluster.start(host)
 
     def unmount(self, step: Step, hosts: list[Host]) -> None:
         self.before_change(step, hosts)

@@ -85,6 +85,8 @@ class Cluster:
 
         if usual and EXISTING in flags and self.join_flag not in flags and not host.volume.has_data():
             host.volume.refills = True
+        if usual and wait and self.deployment.flags == "static" and not (extra or self.running() or host.volume.met):
+            host.volume.started_first = True
         self.note_founders([host])
         self.oracle.note_running([other.volume for other in [*self.running(), host]])
         host.spawn(

@@ -26,6 +26,7 @@ ADVICE = re.compile(
 )
 REMOVED = r"removed from (the|its) cluster"
 NEEDS_LOGIN = "user name is empty|permission denied|invalid auth token|revision of auth store"
+OBSOLETE = "volume is obsolete"
 REFUSED_PEER = "refusing a peer"
 
 
@@ -83,12 +84,14 @@ class Host:
             (self.process.kill if kill else self.process.terminate)()
             if self.process.wait(DEADLINE_SECONDS) in (0, -15) and self.has_served:
                 self.volume.durable = self.volume.served
-        self.process = None
         self.discard_obsolete_volumes()
+        self.process = None
 
     def discard_obsolete_volumes(self) -> None:
         """Follows the manual: once a member is refilled under its old id, its earlier volumes must never return."""
         if self.volume.refills and (self.data_dir / "member/snap/db").exists():
+            self.unmounted.clear()
+        if self.unmounted and self.process and self.has_logged(OBSOLETE):
             self.unmounted.clear()
 
     def erase(self, directory: Path) -> None:

@@ -38,7 +38,7 @@ class Excuse(Enum):
     # The peer has acknowledged writes that the new cluster lacks.
     FOUNDED_AGAIN = "it founded an empty cluster, and has met a member with other data"
     # It would begin a second log under an id that has acknowledged entries, or whose log began with a snapshot.
-    # With --trilith-join it waits for a new id instead, which is no step of etcd.
+    # With --trilith-join it waits for a new id instead, which is no step of etcd. See `can_be_repaired`.
     EMPTIED = "it was emptied, and lacks --initial-cluster-state=existing"
     # The silent member may have the only copy of a write, and the empty one would vote for a member without it.
     SILENT_PEER = "it was emptied, the others have no quorum, and one is silent"
@@ -81,6 +81,8 @@ class Volume:
     may_found: bool = False
     # It was started without data under its old id, with --initial-cluster-state=existing.
     refills: bool = False
+    # Its first start had --initial-cluster-state=new, and no other member was running.
+    started_first: bool = False
     # The volumes that have run at the same time, including itself.
     met: set["Volume"] = field(default_factory=set)
     # It has run while a leader was possible.
@@ -206,6 +208,8 @@ class Oracle:
 
     def excuse(self, volume: Volume, running: dict[Volume, tuple[int, ...]]) -> Excuse | None:
         """`running` has the volumes of the running members, each with the end of its log if that is known."""
+        if self.can_be_repaired(volume, list(running)):
+            return None
         if excuse := self.own_excuse(volume):
             return excuse
 
@@ -222,6 +226,14 @@ class Oracle:
             log_ends = {running[other] for other in with_data if running.get(other)}
             return Excuse.LAGGING_PEER if len(log_ends) > 1 else None
         return Excuse.SILENT_PEER if with_data and not volume.has_data() else Excuse.NO_QUORUM
+
+    def can_be_repaired(self, volume: Volume, running: list[Volume]) -> bool:
+        """Whether an emptied founder that started first has met only one complete cluster, which has a quorum."""
+        if not (volume.started_first and volume.intact) or volume.has_data():
+            return False
+        histories = {other.history for other in volume.met - {volume}}
+        is_one_cluster = len(histories) == 1 and all(history and history.all_have_met for history in histories)
+        return is_one_cluster and self.is_majority(sum(not self.own_excuse(other) for other in running))
 
     def own_excuse(self, volume: Volume) -> Excuse | None:
         """The excuses that hold whichever members are running now."""

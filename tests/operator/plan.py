@@ -11,7 +11,7 @@ BACKUP_TOOL = "backup"
 ACTIONS = {
     "start": (4, ["one by one", "at once"]),
     "stop": (3, ["gracefully", "killed"]),
-    "wipe": (4, ["stopped", "stopped", "running", "only the data", "only the log"]),
+    "wipe": (4, ["stopped", "before the others start", "running", "only the data", "only the log"]),
     "unmount": (4, ["stopped", "stopped", "running"]),
     "remount": (4, ["stopped", "stopped", "running"]),
     "save": (2, ["a snapshot", "a point in the backup"]),

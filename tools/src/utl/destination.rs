@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use trilith_gocompat::pflag::FlagSet;
 use trilith_gocompat::quote;
 use trilith_member::history;
-use trilith_member::restore::Unfinished;
+use trilith_member::restore::{self, Unfinished};
 
 use super::cluster::Cluster;
 use super::files::{disk, path_error};
@@ -88,11 +88,20 @@ impl Destination {
         super::owner::pair_log(&self.wal_dir, &self.data_dir);
         create_and_lock(&self.wal_dir, &mut locks)?;
 
+        let is_repetition = self.check_unused()?.paths().next().is_some();
+        restore::mark(&*disk(), &self.data_dir).map_err(Failure::error)?;
         self.discard_unfinished()?;
+
         let outcome = work();
+        let has_imported = restore::staged_path(&self.data_dir).exists();
         if outcome.is_err() {
             // This frees the space. The first error matters more, and the next attempt tries again.
             let _ = self.discard_unfinished();
+        }
+
+        // A failed import leaves the directories as they were. After a later failure, no member may start empty.
+        if outcome.is_ok() || !(is_repetition || has_imported) {
+            restore::unmark(&*disk(), &self.data_dir).map_err(Failure::error)?;
         }
 
         // Only empty directories go. etcd's tool would refuse them.

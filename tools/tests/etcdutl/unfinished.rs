@@ -88,3 +88,26 @@ fn a_damaged_member_is_left_to_its_repair() {
     std::fs::remove_dir_all(host.dir.join("w")).unwrap();
     assert!(repeat(&host, ETCDUTL, "--if-needed", 0).contains("this member has data"));
 }
+
+#[test]
+fn a_member_that_has_moved_the_log_of_its_restore_has_data() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore("--data-dir d");
+    drop(host.start(DIRS));
+    let line = host.restore_line("snapshot restore s.db --data-dir d --if-needed");
+    assert!(host.run(ETCDUTL, &line, 0).contains("this member has data"));
+}
+
+#[test]
+fn no_member_starts_empty_after_a_repetition_has_failed_too() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore(DIRS);
+    host.rename(STORE, STAGED);
+    std::fs::write(host.dir.join("cut.db"), &std::fs::read(host.dir.join("s.db")).unwrap()[..8192]).unwrap();
+    host.run(ETCDUTL, &host.restore_line(&format!("snapshot restore cut.db {DIRS}")), 1);
+    assert_eq!(file_names(&path_in(&host.dir, "d/member/snap")), ["db.restore.begun"]);
+    assert_eq!(host.spawn(DIRS).wait().0, Some(1));
+
+    assert!(repeat(&host, ETCDUTL, "--if-needed", 0).contains("restored snapshot"));
+    host.assert_value(DIRS, "saved");
+}

@@ -26,6 +26,8 @@ const STORE_MEMORY_BYTES: usize = 8 << 20;
 const TERM_MAX: u64 = 1 << 62;
 /// How the names of the temporary files from which a staged store is built begin.
 const IMPORT_PREFIXES: [&str; 2] = ["db.restore.import", "db.restore.exported"];
+/// An empty file that keeps a member from starting while a restore has no other files.
+const MARKER_NAME: &str = "db.restore.begun";
 /// The files of a new log, besides its label.
 const NEW_LOG_FILES: [&str; 3] = ["0000000000000000-0000000000000000.wal", "first.new", "0.tmp"];
 
@@ -57,6 +59,20 @@ pub fn staged_path(data_dir: &Path) -> PathBuf {
 
 fn snap_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("member/snap")
+}
+
+/// Durably records that a restore has begun. No member starts until [`unmark`].
+pub fn mark(disk: &dyn Disk, data_dir: &Path) -> Result<(), FileError> {
+    let marker = snap_dir(data_dir).join(MARKER_NAME);
+    disk.open(&marker, Open::OpenOrCreate).map_err(FileError::at(&marker))?;
+    sync_parent(disk, &marker)
+}
+
+/// Durably removes the record of [`mark`].
+pub fn unmark(disk: &dyn Disk, data_dir: &Path) -> Result<(), FileError> {
+    let marker = snap_dir(data_dir).join(MARKER_NAME);
+    disk.remove(&marker).map_err(FileError::at(&marker))?;
+    sync_parent(disk, &marker)
 }
 
 /// Durably makes a member of the staged store, and returns its revision. The log directory must hold no log.
@@ -161,6 +177,8 @@ pub struct Unfinished {
     files: Vec<PathBuf>,
     /// A store that an older release has given its final name before it failed to create the log.
     early_store: Option<PathBuf>,
+    /// The file of [`mark`], which outlasts the others.
+    marker: Option<PathBuf>,
 }
 
 impl Unfinished {
@@ -169,8 +187,10 @@ impl Unfinished {
         let staged = staged_path(data_dir);
         let store = staged.with_file_name("db");
         let inner_log_dir = data_dir.join("member/wal");
+        let marker = Some(staged.with_file_name(MARKER_NAME)).filter(|marker| disk.exists(marker));
         if disk.exists(&store) {
-            return Unfinished::of_older_release(disk, store, log_dir, &inner_log_dir);
+            let older = Unfinished::of_older_release(disk, store, log_dir, &inner_log_dir)?;
+            return Ok(Unfinished { marker, ..older });
         }
 
         // The earlier attempt may have been made without --wal-dir.
@@ -190,7 +210,7 @@ impl Unfinished {
 
         files.extend(files_with_prefix(disk, &snap_dir(data_dir), &IMPORT_PREFIXES)?);
         files.extend(history.map(|_| staged));
-        Ok(Unfinished { files, early_store: None })
+        Ok(Unfinished { files, early_store: None, marker })
     }
 
     /// Only the label proves that the log was to be in `log_dir`. Without it, the log may be complete, and elsewhere.
@@ -212,15 +232,15 @@ impl Unfinished {
 
         let mut files = log_files(disk, log_dir)?;
         files.push(staged);
-        Ok(Unfinished { files, early_store: Some(store) })
+        Ok(Unfinished { files, early_store: Some(store), marker: None })
     }
 
-    /// The paths that [`Unfinished::discard`] frees. There are none unless a restore is unfinished.
+    /// All its paths. There are none unless a restore is unfinished.
     pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        self.early_store.iter().chain(&self.files)
+        self.early_store.iter().chain(&self.files).chain(&self.marker)
     }
 
-    /// Durably removes the files. After a crash in between, the rest is found again.
+    /// Durably removes the files, except that of [`mark`]. After a crash in between, the rest is found again.
     pub fn discard(self, disk: &dyn Disk) -> Result<(), FileError> {
         // A running restore of an older release locks its files, but not the directories.
         for path in self.paths().filter(|path| disk.exists(path)) {

@@ -87,9 +87,14 @@ pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool
         return Err(StartError::Takeover { database: snap_dir.join("db"), error }.into());
     }
 
-    // That tool may also leave an unreadable file, but no member has started on it.
-    let is_damaged = store.is_unreadable && disk.exists(&snap_dir.join(IDENTITY_FILE_NAME));
-    if store.has_data || is_damaged {
+    // A member that has started may have moved the log of its restore to a --wal-dir that the caller does not know.
+    let has_started = disk.exists(&snap_dir.join(IDENTITY_FILE_NAME));
+    if has_started && matches!(pairing, Err(Fatal::Start(StartError::RestoredWithoutLog { .. }))) {
+        return Ok(true);
+    }
+
+    // etcd's tool may also leave an unreadable file, but no member has started on it.
+    if store.has_data || (store.is_unreadable && has_started) {
         return pairing.map(|_| true);
     }
 

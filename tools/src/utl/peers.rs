@@ -30,6 +30,8 @@ pub(super) struct RunningPeer {
     /// It says that it belongs to another cluster, or that the member being restored has started in its own, or has
     /// left it.
     pub(super) rules_out_late_host: bool,
+    /// It has refused the question, so the other fields say nothing.
+    is_unproven: bool,
     /// The revision to which its cluster was restored, if it says so.
     pub(super) restored_revision: Option<i64>,
 }
@@ -60,7 +62,8 @@ pub(super) fn poll_peers(cluster: &Cluster, flags: &FlagSet) -> Result<Poll, Fai
     };
 
     block_on(async {
-        let dialer = Connector::new(settings, Handshakes::default());
+        // A proxy in the tool's environment is meant for the backup, and its refusal says nothing about a member.
+        let dialer = Connector::new(settings, Handshakes::default()).direct();
         dialer
             .check()
             .map_err(|error| Failure::error(format_args!("cannot load the peer certificates: {error}")))?;
@@ -91,7 +94,12 @@ async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<P
                 let rules_out_late_host =
                     view.cluster_id != cluster.id || has_removed_it || answer.knows_start_of(cluster.own);
                 let restored_revision = answer.greeting().and_then(Greeting::restored_revision);
-                let peer = RunningPeer { url: url.clone(), rules_out_late_host, restored_revision };
+                let peer = RunningPeer {
+                    url: url.clone(),
+                    rules_out_late_host,
+                    is_unproven: false,
+                    restored_revision,
+                };
                 return Some(PeerState::Running(peer));
             }
             Err(error) if is_from_tls_server(&error) => refusal = Some((url, error)),
@@ -101,13 +109,22 @@ async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<P
         }
     }
 
-    let Some((url, error)) = refusal else { return has_timed_out.then_some(PeerState::Stalled) };
+    if has_timed_out && refusal.is_none() {
+        print_err(format_args!(
+            "Warning: member {} has not answered in time, so it does not count as running. If it runs, empty this \
+             member's directories, and repeat the command when it answers",
+            member.name
+        ));
+        return Some(PeerState::Stalled);
+    }
+
+    let (url, error) = refusal?;
     print_err(format_args!(
         "Warning: member {} counts as running, since a TLS server is at its peer URL. Whether that is a member with \
          data is unknown: {error}. Give this member's --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
         member.name
     ));
-    Some(PeerState::Running(RunningPeer { url: url.clone(), ..RunningPeer::default() }))
+    Some(PeerState::Running(RunningPeer { url: url.clone(), is_unproven: true, ..RunningPeer::default() }))
 }
 
 fn is_from_tls_server(error: &RequestError) -> bool {
@@ -126,21 +143,27 @@ impl Poll {
     /// Whether most of the `members` run.
     ///
     /// # Errors
-    /// That depends on the stalled ones, and a running member would refuse this restore.
+    /// That depends on the stalled ones, and a running member may refuse this restore.
     pub(super) fn has_majority(&self, members: usize) -> Result<bool, Failure> {
         if self.running.len() > members / 2 {
             return Ok(true);
         }
-        match self.running.iter().find(|peer| peer.rules_out_late_host) {
-            Some(peer) if self.running.len() + self.stalled > members / 2 => {
-                Err(Failure::error(format_args!(
-                    "cannot tell whether a restore is needed: the cluster at {} does not await it, and other members \
-                 have not answered in time. Repeat the command, or stop all members for a new restore",
-                    peer.url
-                )))
-            }
-            _ => Ok(false),
+        let objector = self.running.iter().find(|peer| peer.rules_out_late_host || peer.is_unproven);
+        let Some(RunningPeer { url, rules_out_late_host, .. }) = objector else { return Ok(false) };
+
+        if self.running.len() + self.stalled > members / 2 {
+            return Err(Failure::error(format_args!(
+                "cannot tell whether a restore is needed: {url} runs, and other members have not answered in time. \
+                 Repeat the command, or stop all members for a new restore"
+            )));
         }
+        if *rules_out_late_host {
+            print_err(format_args!(
+                "Warning: {url} runs with other data, and will refuse this member. Restore all members, or empty \
+                 this one and start it with --trilith-join"
+            ));
+        }
+        Ok(false)
     }
 }
 

@@ -67,5 +67,13 @@ fn members_that_want_a_certificate_count_with_and_without_one() {
                 .all(|dir| file_names(&path_in(&host.dir, dir)).is_empty())
         );
     }
+
+    // The kernel accepts connections for a stalled member.
+    let stalled = TcpListener::bind("127.0.0.1:0").unwrap();
+    let peers = [urls[0].clone(), format!("https://{}", stalled.local_addr().unwrap())];
+    for flags in [tls.as_str(), ""] {
+        let output = restore_beside(&host, &peers, flags, 1);
+        assert!(output.contains("cannot tell whether a restore is needed"), "{output}");
+    }
     assert!(restore_beside(&host, &urls, "--peer-trusted-ca-file absent", 1).contains("cannot load"));
 }

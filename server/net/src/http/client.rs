@@ -130,7 +130,7 @@ impl Connection {
     ) -> Result<Connection, RequestError> {
         let parsed = Url::parse(url).map_err(RequestError::Url)?;
         let connect = |error| RequestError::Connect { url: url.to_owned(), error };
-        let proxy = proxy.or_else(|| proxy_for_http(&parsed));
+        let proxy = proxy.or_else(|| proxy_for_http(&parsed).filter(|_| !dialer.is_direct));
         let stream = dialer.dial(&parsed, proxy.as_ref(), limit, stall).await.map_err(connect)?;
 
         let http = |error| RequestError::Http { url: url.to_owned(), error };

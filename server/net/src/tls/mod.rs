@@ -265,6 +265,8 @@ pub struct Connector {
     server_name: Option<Arc<str>>,
     /// Zero unless the connector dials the peers of a member.
     election_timeout: Duration,
+    /// Its HTTP requests ignore the proxy that the environment selects.
+    pub(crate) is_direct: bool,
 }
 
 #[derive(Debug, Default)]
@@ -292,7 +294,13 @@ impl Connector {
     /// Creates a connector. The certificate files are read on first use.
     pub fn new(settings: Settings, handshakes: Handshakes) -> Connector {
         let state = Arc::new(ConnectorState { settings, source: OnceLock::new(), handshakes });
-        Connector { state, from: None, server_name: None, election_timeout: Duration::ZERO }
+        Connector { state, from: None, server_name: None, election_timeout: Duration::ZERO, is_direct: false }
+    }
+
+    /// Makes HTTP requests ignore the proxy that the environment selects.
+    #[must_use]
+    pub fn direct(self) -> Connector {
+        Connector { is_direct: true, ..self }
     }
 
     /// Sets the source address.

@@ -16,7 +16,7 @@ use super::revision;
 use crate::exit::Failure;
 use crate::terminal::print_err;
 use crate::utl::destination::Destination;
-use crate::utl::peers::{RunningPeer, poll_peers};
+use crate::utl::peers::{Poll, RunningPeer, poll_peers};
 use crate::utl::restore::requested_bump;
 use crate::utl::unnamed::ScratchDir;
 
@@ -43,7 +43,7 @@ impl Rerun {
             return Ok(Rerun::New);
         }
 
-        let peers = poll_peers(&cluster, flags)?.running;
+        let Poll { running: peers, stalled } = poll_peers(&cluster, flags)?;
         let peer = peers.first().map(|peer| peer.url.as_str());
         let rerun = match restored {
             // The backup may lag behind its cluster. One peer alone may be a leftover of the cluster before.
@@ -52,6 +52,13 @@ impl Rerun {
             Some(chain) if peers.iter().any(|peer| was_restored_after(peer, chain)) => return Ok(Rerun::New),
             Some(chain) if is_relative || peer.is_some() => {
                 Rerun::judge(chain.id, awaited_at(archive, chain, cluster.own), peer, is_relative)
+            }
+            Some(chain) if stalled > 0 && matches!(awaited_at(archive, chain, cluster.own), Ok(Some(_))) => {
+                return Err(Failure::error(format_args!(
+                    "cannot tell whether this completes the restore that began {}: its members have not answered in \
+                     time. Repeat the command, or give --chain for a new restore",
+                    chain.id
+                )));
             }
             _ => Rerun::New,
         };

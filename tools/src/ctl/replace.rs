@@ -227,7 +227,7 @@ impl Replacement {
             (Some(new), Vacancy::Likely) if new.is_learner => Ok(()),
             // The name with which the learner starts decides, before its promotion.
             (Some(new), Vacancy::Unknown)
-                if new.is_learner && (!new.has_started() || new.name == self.name) =>
+                if new.is_learner && (!new.has_started() || new.name == self.name || is_id) =>
             {
                 Ok(())
             }
@@ -368,10 +368,7 @@ impl Replacement {
     fn print_settings(&self, members: &[Member]) -> Result<(), Failure> {
         // A learner that started with a misspelt name would confirm the misspelling.
         if self.old_id.is_none() && self.vacancy(members) == Vacancy::Unknown {
-            print_err(format_args!(
-                "  Use the settings that the first run has printed. It is promoted only if it is called {:?}",
-                self.name
-            ));
+            print_err(format_args!("  Use the settings that the first run has printed"));
             return Ok(());
         }
 

@@ -199,5 +199,6 @@ fn among_four_voters_the_name_of_the_learner_decides_a_repetition() {
     let members = cluster.initial_cluster().replace(&cluster.launches[3].peer_url(), &new.peer_url());
     let _new = new.spawn_with(&["--initial-cluster", &members, "--initial-cluster-state=existing"]);
     assert_eq!(misspelt.wait().0, Some(1));
+    run(replace(&cluster, 0, &format!("{:x}", old.id), &new).arg("--dry-run"), 0);
     assert!(run(&mut replace(&cluster, 0, old_name, &new), 0).contains("one of 4"));
 }

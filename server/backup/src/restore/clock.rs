@@ -40,14 +40,7 @@ impl ClockStep {
             points.extend(segment.marks.iter().map(|sample| sample.point));
         }
 
-        // Outside the spans, a member that replayed its log may have stamped old entries with the present time.
-        let spans = chain.spans();
-        points.retain(|point| {
-            spans
-                .iter()
-                .any(|span| *point == span.from || (span.from.index + 1..=span.last).contains(&point.index))
-        });
-        points.sort_unstable();
+        let points = restorable(chain, points);
 
         let earlier = points.iter().rev().map(|&from| ClockStep { from, to: before });
         let later = points.iter().filter_map(|&to| Some(ClockStep { from: after?, to }));
@@ -60,9 +53,29 @@ impl ClockStep {
             .find(|step| step.goes_back() && (step.to == before || is_intact(step.to)))
     }
 
+    /// The largest step that the names in a chain show. Nothing proves for how long that clock was wrong.
+    pub fn largest(chain: &Chain) -> Option<ClockStep> {
+        let points = restorable(chain, chain.points().collect());
+        let steps = points.windows(2).map(|pair| ClockStep { from: pair[0], to: pair[1] });
+        steps.filter(ClockStep::goes_back).max_by_key(|step| step.from.micros - step.to.micros)
+    }
+
     fn goes_back(&self) -> bool {
         self.from.index < self.to.index && self.from.micros.saturating_sub(self.to.micros) > SKEW_MICROS_MAX
     }
+}
+
+/// Sorts the samples of a chain, and drops those that cannot be restored.
+fn restorable(chain: &Chain, mut points: Vec<Point>) -> Vec<Point> {
+    // Outside the spans, a member that replayed its log may have stamped old entries with the present time.
+    let spans = chain.spans();
+    points.retain(|point| {
+        spans
+            .iter()
+            .any(|span| *point == span.from || (span.from.index + 1..=span.last).contains(&point.index))
+    });
+    points.sort_unstable();
+    points
 }
 
 /// The step that ends a lead of the clock, if `sample` may lie within that lead. A lead begins with a jump that is at

@@ -169,6 +169,9 @@ fn after_a_clock_excursion_each_time_gives_its_state_or_a_clock_step() {
                 fixture.segment(indexes);
             }
 
+            let step = trilith_backup::ClockStep::largest(&fixture.chain());
+            assert_eq!(step.is_some(), wrong.contains(&8), "{wrong:?}");
+
             let certain =
                 Vec::from_iter((2..=16).filter(|index| fixture.clock_step(true_time(*index)).is_none()));
             assert!(certain.contains(if offset_seconds > 0 { &4 } else { &14 }), "{wrong:?}: {certain:?}");

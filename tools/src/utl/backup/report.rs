@@ -114,6 +114,15 @@ pub(super) fn selected_time(chain: &Chain, restored: &Restored, micros: u64) {
         }
         _ => {}
     }
+
+    if let Some(ClockStep { from, to }) = ClockStep::largest(chain) {
+        print_err(format_args!(
+            "Warning: {} is followed by {}. If that clock was also wrong at the requested time, this state is off by \
+             as much; check it with 'etcdutl backup history'",
+            sample(from),
+            sample(to)
+        ));
+    }
     let is_left_out = |point: &Point| point.revision > revision && point.micros <= micros;
     if let Some(Point { revision, micros, .. }) = chain.points().filter(is_left_out).max() {
         print_err(format_args!(

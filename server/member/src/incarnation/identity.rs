@@ -69,6 +69,17 @@ impl Identity {
         }
     }
 
+    /// Adapts the identity of a member that has run to a restart.
+    pub(super) fn restart(&mut self, member: u64) {
+        // It has stopped before it could confirm its founding. An etcd leader may have been refilling it.
+        self.is_founder &= self.founders.get(&member) == self.directory.as_ref();
+
+        // A member that has joined a cluster of unknown origin has data of unknown origin too.
+        if self.origin.is_none() {
+            insert_bounded(&mut self.converted, member);
+        }
+    }
+
     /// Keeps the proof of [`Greeting::has_lost_its_start`], which ends when this directory runs.
     pub(super) fn add_predecessor(&mut self, peer: &Greeting) {
         if let Some(directory) = peer.identity.directory {
@@ -178,7 +189,11 @@ impl Greeting {
         Ok(())
     }
 
-    pub(super) fn lists_as_started(&self, member: u64) -> bool {
+    pub(super) fn lists(&self, member: u64) -> bool {
+        self.started.as_ref().is_some_and(|list| list.contains_key(&member))
+    }
+
+    fn lists_as_started(&self, member: u64) -> bool {
         self.started.as_ref().is_some_and(|list| list.get(&member) == Some(&true))
     }
 
@@ -317,6 +332,25 @@ mod tests {
         assert_eq!(compare(&awaiting, &restored(listing(false, false))), Ok(()));
         let joined = Greeting { identity: Identity::default(), ..old };
         assert_eq!(compare(&joined, &restored(listing(true, false))), Ok(()));
+    }
+
+    #[test]
+    fn a_joined_member_without_an_origin_is_unverified_after_a_restart() {
+        let restored = Greeting { started: Some([(1, true)].into()), ..founder(1, 10, true) };
+        let started = Some([(1, true), (2, true)].into());
+        let mut joined = Greeting { identity: Identity::default(), started, ..converted(2) };
+        joined.identity.restart(2);
+        assert_eq!(compare(&joined, &restored), Err(Conflict::UnknownStart(2)));
+    }
+
+    #[test]
+    fn only_a_confirmed_founding_outlasts_a_restart() {
+        let witness = after_meeting(founder(2, 20, true), &founder(1, 10, true));
+        for (is_confirmed, expected) in [(true, Err(Conflict::Founder(1))), (false, Ok(()))] {
+            let mut again = Greeting { has_run: true, ..founder(1, 11, is_confirmed) };
+            again.identity.restart(1);
+            assert_eq!(compare(&again, &witness), expected);
+        }
     }
 
     #[test]

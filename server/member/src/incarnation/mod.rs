@@ -10,17 +10,18 @@
 //!
 //! # Invariants
 //!
-//! - A member learns only from a peer that it accepts, and what it knows of the origin or a founder never changes.
+//! - A member learns only from a peer that it accepts, and what it has learned never changes. It withdraws only
+//!   its own founding, when that turns out to be a refill.
 //! - The last write of the file has the newest identity. A member that loses the file is refused by no peer for that.
 
 mod file;
 mod identity;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use trilith_engine::{HISTORY_ID, StoreError, TreeId, View};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::members;
@@ -60,6 +61,17 @@ pub fn forget_founding(config: &Config) {
     file::save(config, &Identity::default());
 }
 
+/// How a founder of an empty cluster has met older data, from the weakest evidence to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum OlderData {
+    /// It knows no start of the peer with this id, but may merely lag.
+    Suspected(u64),
+    /// A peer has keys of another incarnation.
+    Proven,
+    /// A peer knew an earlier start of it before any leader had reached it.
+    OwnStart,
+}
+
 /// The incarnation that an open member belongs to.
 #[derive(Debug)]
 pub struct Incarnation {
@@ -71,9 +83,8 @@ pub struct Incarnation {
     /// Held while the file is written, so that the last write has the newest identity.
     saving: Mutex<()>,
     has_founded: bool,
-    met_older_data: Notify,
-    /// A peer has known an earlier start of this member.
-    has_met_witness: AtomicBool,
+    /// The strongest reason so far for this member to stop.
+    older_data: watch::Sender<Option<OlderData>>,
     /// Conflicts are not logged before this time of the core.
     quiet_until: Mutex<Duration>,
 }
@@ -90,6 +101,9 @@ impl Incarnation {
         let stored = file::load(config).filter(|stored| has_run(handle) || stored.directory == directory);
         let mut identity = stored.clone().unwrap_or_else(|| first_identity(handle));
         identity.directory = identity.directory.or(directory);
+        if stored.is_some() && has_run(handle) {
+            identity.restart(handle.status().member_id);
+        }
         if stored.as_ref() != Some(&identity) {
             file::save(config, &identity);
         }
@@ -101,8 +115,7 @@ impl Incarnation {
             version: AtomicU64::new(0),
             saving: Mutex::default(),
             has_founded,
-            met_older_data: Notify::new(),
-            has_met_witness: AtomicBool::new(false),
+            older_data: watch::Sender::new(None),
             quiet_until: Mutex::default(),
         })
     }
@@ -149,24 +162,61 @@ impl Incarnation {
         self.update(|identity| self.compare(identity, peer).map(|()| identity.learn_from(peer)))
     }
 
-    /// Waits until the member is ready. A founder whose leader has sent it its own earlier start has not begun a new
-    /// incarnation after all. Only a leader that runs etcd accepts such a founder.
+    /// Confirms or withdraws this member's founding, once it is ready. A founder whose leader has sent it its own
+    /// earlier start has not begun a new incarnation after all. Only a leader that runs etcd accepts such a founder.
     pub async fn check_founding(self: &Arc<Self>) {
-        let is_refilled = self.handle.ready().await && self.handle.is_refilled();
-        if is_refilled && self.update(|identity| std::mem::take(&mut identity.is_founder)) {
-            log::warn!("{OBSOLETE_VOLUME}");
+        if !self.handle.ready().await {
+            return;
         }
+        self.update(|identity| {
+            let Some(directory) = identity.founding_directory() else { return };
+            if !self.handle.is_refilled() {
+                identity.founders.insert(self.handle.status().member_id, directory);
+                return;
+            }
+
+            log::warn!("{OBSOLETE_VOLUME}");
+            identity.is_founder = false;
+            // Entries alone do not bring the data of a restore, so the origins must then still agree.
+            if self.handle.has_replaced_store() {
+                identity.origin = None;
+            }
+        });
     }
 
     /// Completes if this member must [give way](Incarnation::give_way), because it has founded a cluster in the place
     /// of one that has data.
     pub async fn superseded(&self) {
-        self.met_older_data.notified().await;
+        let mut reports = self.older_data.subscribe();
+        loop {
+            let report = *reports.borrow_and_update();
+            let is_proven = match report {
+                Some(OlderData::Suspected(peer)) => self.lacks_start_of(peer).await,
+                report => report.is_some(),
+            };
+            if is_proven {
+                return;
+            }
+            reports.changed().await.expect("the sender lives as long as this call");
+        }
+    }
+
+    /// Whether a linearizable read shows that the cluster has neither a start nor a removal of this member.
+    async fn lacks_start_of(&self, member: u64) -> bool {
+        if self.handle.read_point().await.is_err() {
+            return false;
+        }
+        let listed = members::get(self.handle.root().view(), member);
+        listed.is_ok_and(|listed| listed.is_none_or(|it| !it.has_started())) && !self.has_removed(member)
+    }
+
+    fn has_removed(&self, member: u64) -> bool {
+        members::is_removed(self.handle.root().view(), member).unwrap_or(false)
     }
 
     /// Records why a superseded member has stopped. It must no longer receive entries.
     pub fn give_way(&self) -> Quarantine {
-        if !has_run(&self.handle) && self.has_met_witness.load(Ordering::Acquire) {
+        if !has_run(&self.handle) && *self.older_data.borrow() == Some(OlderData::OwnStart) {
             let reason = "it started without its data, before the peers that know it. If its volume was not mounted, \
                           mount it and start it again";
             return Quarantine::impose(
@@ -206,6 +256,13 @@ impl Incarnation {
     fn compare(&self, identity: &mut Identity, peer: &Greeting) -> Result<(), Conflict> {
         let own = self.greeting_with(identity.clone());
         let mut verdict = own.compare(peer);
+
+        // A removed member must learn of its removal. Only the witness can tell it from one that it has never had.
+        if let Err(Conflict::UnknownStart(member)) = verdict
+            && (self.has_removed(member) || (member == own.member && !peer.lists(member)))
+        {
+            verdict = Ok(());
+        }
         if own.has_lost_its_start(peer) {
             identity.add_predecessor(peer);
             verdict = verdict.and(Err(Conflict::Founder(own.member)));
@@ -213,10 +270,8 @@ impl Incarnation {
 
         if let Err(conflict) = verdict {
             self.log_refusal(&own, peer, conflict);
-            let is_premature = own.has_founded_prematurely(peer);
-            self.has_met_witness.fetch_or(is_premature, Ordering::Release);
-            if is_premature || self.gives_way(&own, peer, conflict) {
-                self.met_older_data.notify_one();
+            if let Some(found) = self.reason_to_stop(&own, peer, conflict) {
+                self.older_data.send_modify(|strongest| *strongest = Some(found).max(*strongest));
             }
         }
         verdict
@@ -240,20 +295,26 @@ impl Incarnation {
         );
     }
 
-    /// Whether this member stops after a conflict with this peer.
-    fn gives_way(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) -> bool {
+    /// Why this member stops after a conflict with this peer, if it does.
+    fn reason_to_stop(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) -> Option<OlderData> {
+        if own.has_founded_prematurely(peer) {
+            return Some(OlderData::OwnStart);
+        }
         if !self.has_founded || peer.revision <= EMPTY_REVISION {
-            return false;
+            return None;
         }
 
-        // Once this member is ready, it has applied all earlier starts, and knows whether its own is among them.
+        // Only a member that is ready knows whether a leader has refilled it.
         if own.has_run && (!self.handle.is_ready() || self.handle.is_refilled()) {
-            return false;
+            return None;
         }
 
-        let is_predecessor = matches!(conflict, Conflict::UnknownStart(_)) || own.has_begun_again(peer);
+        let is_unused = own.revision == EMPTY_REVISION;
         let is_new = self.handle.now() < self.config.election * NEW_CLUSTER_ELECTION_TIMEOUTS;
-        own.revision == EMPTY_REVISION || (is_new && is_predecessor)
+        match conflict {
+            Conflict::UnknownStart(member) => (is_unused || is_new).then_some(OlderData::Suspected(member)),
+            _ => (is_unused || (is_new && own.has_begun_again(peer))).then_some(OlderData::Proven),
+        }
     }
 }
 

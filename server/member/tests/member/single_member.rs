@@ -380,6 +380,7 @@ fn recipients_of_proposals(config: Config, gets_entry: bool) -> Vec<u64> {
             index: Some(status.last_index),
             log_term: Some(u64::from(status.last_index > 0)),
             entries: vec![entry],
+            commit: Some(status.last_index + 1),
             ..Message::default()
         };
         handle.peer_event(PeerEvent::Message(append)).unwrap();

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use trilith_testkit::{TempDir, free_address, real_etcd};
 
 use super::join::{NAMES, voters};
-use crate::support::cluster::{Cluster, TOKEN, get, new_launch, new_launches, put, until};
+use crate::support::cluster::{Cluster, TOKEN, get, member_remove, new_launch, new_launches, put, until};
 use crate::support::{Member, block_on};
 
 const REFUSAL: &str = "refusing a peer of another incarnation";
@@ -182,6 +182,27 @@ fn a_member_returns_from_etcds_format_without_its_identity() {
     let line = first_of(site.spawn(2, &[]), &["refusing a peer", READY, FAILURE]);
     assert!(line.contains(READY), "{line}");
     assert_eq!(site.read(2), "saved");
+}
+
+#[test]
+fn a_removed_member_with_converted_data_learns_of_its_removal() {
+    let mut site = Site::new("restore-gone", 3);
+    let id = voters(site.cluster.client(0), &NAMES)[2];
+    site.cluster.stop(2);
+    block_on(until(async || member_remove(site.cluster.client(0), id).await.ok()));
+    site.stop_all();
+
+    // The others know their origin, but not the directory of the third, as if that had run etcd.
+    let path = |at| site.member_dir(at).join("snap/db.history");
+    let identity = r#"{"origin":"empty"}"#;
+    let line = format!("{:08x} {identity}", crc32c::crc32c(identity.as_bytes()));
+    (0..2).for_each(|at| std::fs::write(path(at), &line).unwrap());
+    std::fs::remove_file(path(2)).unwrap();
+    (0..2).for_each(|at| _ = site.spawn(at, &[]));
+    (0..2).for_each(|at| assert_eq!(site.read(at), "saved"));
+
+    let line = first_of(site.spawn(2, &[]), &[REFUSAL, "permanently removed"]);
+    assert!(line.contains("permanently removed"), "{line}");
 }
 
 #[test]

@@ -105,7 +105,7 @@ pub fn record_lost_log(config: &Config) -> Result<(), Quarantine> {
     if config.disk.exists(&quarantine.marker) { Ok(()) } else { Err(quarantine) }
 }
 
-/// Deletes a log without entries, after the cluster has removed its id. The next inspection finds no data.
+/// Deletes a log without entries. The next inspection finds no data.
 pub fn forget_id(config: &Config) -> io::Result<()> {
     let disk = &*config.disk;
     Quarantine::lift(disk, &config.snap_dir())?;

@@ -16,6 +16,8 @@ pub enum Case {
     WrongPeerUrl,
     /// The member lost its volume during its first catch-up, and the leader counts on entries that are gone.
     LostCatchUp,
+    /// The member was being refilled, and the leader counts on the entries of its earlier volume.
+    EarlyRefill,
     /// The files are damaged or lack entries, and the member has peers.
     Damaged,
     /// The files are damaged, and the member has no peers or is to drop them.
@@ -97,6 +99,7 @@ pub struct Decision {
 /// Decides how a member starts.
 pub fn decide(flags: &Flags, local: &Local, peers: &Peers) -> Decision {
     let may_leave = flags.mode.changes_membership() && !flags.force_new_cluster;
+    let may_refill = flags.mode == Mode::Existing && !flags.force_new_cluster;
     let (case, action) = match local {
         Local::Unreached(ids) if may_leave && evidence::is_misaddressed(flags, peers, *ids) => {
             (Case::WrongPeerUrl, Action::Join(Joining::Again(*ids)))
@@ -105,6 +108,9 @@ pub fn decide(flags: &Flags, local: &Local, peers: &Peers) -> Decision {
 
         Local::Damaged { bare_ids: Some(ids), .. } if may_leave && evidence::is_unstarted(peers, *ids) => {
             (Case::LostCatchUp, Action::Join(Joining::Again(*ids)))
+        }
+        Local::Damaged { bare_ids: Some(_), has_peers: true, .. } if may_refill => {
+            (Case::EarlyRefill, Action::Repair)
         }
         Local::Damaged { has_peers: true, .. } if !flags.force_new_cluster => (Case::Damaged, Action::Repair),
         Local::Damaged { error, .. } => (Case::DamagedAlone, Action::Refuse(error.with_advice())),

@@ -21,6 +21,7 @@ use trilith_net::tls::Connector;
 use trilith_rpc::url::Url;
 use trilith_state::apply::members::Member;
 
+use self::repair::{REFILL_ELECTION_TIMEOUTS, WAIT_ELECTION_TIMEOUTS};
 use super::failure::Failure;
 use super::join::{self, Joiner};
 use super::ports::Ports;
@@ -88,8 +89,14 @@ pub(super) async fn open(
             (Local::Damaged { error, .. }, _) if repairs > REPAIRS_MAX => {
                 return Err(error.with_advice().into());
             }
+            (Local::Damaged { error, .. }, Some(plan)) if case == Case::EarlyRefill => {
+                let repair = repair::run(plan, &error, &config.member, dialer, REFILL_ELECTION_TIMEOUTS);
+                let advice = "the leader counts on this member's lost entries, and no peer can repair it. The next \
+                              leader refills it; if this repeats, run 'etcdctl move-leader'";
+                Box::pin(repair).await.map_err(|_| restart_empty(config, advice.to_owned()))?;
+            }
             (Local::Damaged { error, .. }, Some(plan)) => {
-                Box::pin(repair::run(plan, &error, &config.member, dialer)).await?;
+                Box::pin(repair::run(plan, &error, &config.member, dialer, WAIT_ELECTION_TIMEOUTS)).await?;
             }
             _ => decision::record_lost_log(&config.member).map_err(|lost| lost.to_string())?,
         }
@@ -255,15 +262,20 @@ impl<'a> Startup<'a> {
         Ok(())
     }
 
-    /// Deletes the log, which has no entry. The files may be open, so the next decision needs a new process.
     fn restart_without_id(&self, ids: Join) -> Failure {
-        if let Err(error) = decision::forget_id(&self.config.member) {
-            return format!("cannot delete the empty log in {}: {error}", self.config.wal_dir().display())
-                .into();
-        }
         let message =
             format!("member {:x} has no entries, and has left; joining with a new id", ids.member_id);
-        Failure { needs_restart: true, ..message.into() }
+        restart_empty(self.config, message)
+    }
+}
+
+/// Deletes the log, which has no entry. The files may be open, so the next decision needs a new process.
+fn restart_empty(config: &Config, message: String) -> Failure {
+    match decision::forget_id(&config.member) {
+        Ok(()) => Failure { needs_restart: true, ..message.into() },
+        Err(error) => {
+            format!("cannot delete the empty log in {}: {error}", config.wal_dir().display()).into()
+        }
     }
 }
 

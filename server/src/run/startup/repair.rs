@@ -9,22 +9,25 @@ use trilith_net::tls::Connector;
 
 use crate::peer::StartupRepairClient;
 
-/// No attempt begins after this many election timeouts. The peers may be starting too, or electing a leader.
-const WAIT_ELECTION_TIMEOUTS: u32 = 30;
+/// How long a damaged member tries. The peers may be starting too, or electing a leader.
+pub(super) const WAIT_ELECTION_TIMEOUTS: u32 = 30;
+/// How long an empty member tries before it asks for a refill again. A leader without a quorum steps down sooner.
+pub(super) const REFILL_ELECTION_TIMEOUTS: u32 = 3;
 
-/// `damage` is the error that has kept the files from opening.
+/// `damage` is the error that has kept the files from opening. No attempt begins after `election_timeouts`.
 pub(super) async fn run(
     mut repair: StartupRepair,
     damage: &Fatal,
     config: &Config,
     dialer: &Connector,
+    election_timeouts: u32,
 ) -> Result<(), String> {
     repair.announce(damage);
     if repair.replaces_founding() {
         forget_founding(config);
     }
 
-    let deadline = Instant::now() + config.election * WAIT_ELECTION_TIMEOUTS;
+    let deadline = Instant::now() + config.election * election_timeouts;
     while let Err(reasons) = repair.attempt(&StartupRepairClient { config, dialer }).await {
         if Instant::now() >= deadline {
             return Err(format!(

@@ -220,6 +220,16 @@ fn a_refilled_member_says_that_its_earlier_volume_is_obsolete() {
 }
 
 #[test]
+fn one_of_two_voters_is_refilled_although_the_leader_remembers_its_entries() {
+    let mut site = Site::new("restore-two", 2);
+    let follower = 1 - block_on(site.cluster.leader());
+    site.wipe(follower);
+    let line = first_of(site.spawn(follower, &["--initial-cluster-state=existing"]), &[READY, FAILURE]);
+    assert!(line.contains(READY), "{line}");
+    assert_eq!(site.read(follower), "saved");
+}
+
+#[test]
 fn an_emptied_founder_that_starts_first_is_refilled() {
     let mut site = Site::new("restore-early", 3);
     // In the second round, the key is in no entry.

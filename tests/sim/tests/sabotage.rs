@@ -127,7 +127,7 @@ fn ask_twice_for_one_vote(seed: u64) {
 /// A fixed scenario, since this bug shows in few random runs.
 #[test]
 fn finds_a_forgotten_vote() {
-    const SEEDS: RangeInclusive<u64> = 1..=20;
+    const SEEDS: RangeInclusive<u64> = 1..=100;
     SEEDS.for_each(ask_twice_for_one_vote);
     trilith_failpoint::start(None, Some("bugForgetVote=return")).unwrap();
     let found = catch_unwind(|| SEEDS.for_each(ask_twice_for_one_vote)).unwrap_err();

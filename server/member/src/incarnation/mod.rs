@@ -99,6 +99,8 @@ impl Incarnation {
         // The file may be left over from an earlier member. But a directory that has run also gets a new id when it
         // returns from etcd.
         let stored = file::load(config).filter(|stored| has_run(handle) || stored.directory == directory);
+        // A member without entries belongs to no incarnation yet, whichever peer it has met.
+        let stored = stored.filter(|_| handle.status().last_index > 0);
         let mut identity = stored.clone().unwrap_or_else(|| first_identity(handle));
         identity.directory = identity.directory.or(directory);
         if stored.is_some() && has_run(handle) {

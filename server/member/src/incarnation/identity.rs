@@ -73,11 +73,6 @@ impl Identity {
     pub(super) fn restart(&mut self, member: u64) {
         // It has stopped before it could confirm its founding. An etcd leader may have been refilling it.
         self.is_founder &= self.founders.get(&member) == self.directory.as_ref();
-
-        // A member that has joined a cluster of unknown origin has data of unknown origin too.
-        if self.origin.is_none() {
-            insert_bounded(&mut self.converted, member);
-        }
     }
 
     /// Keeps the proof of [`Greeting::has_lost_its_start`], which ends when this directory runs.
@@ -197,10 +192,10 @@ impl Greeting {
         self.started.as_ref().is_some_and(|list| list.get(&member) == Some(&true))
     }
 
-    /// Whether this member brings converted data, with a start that the witness's cluster does not have. Such data has
+    /// Whether this member brings data from etcd, with a start that the witness's cluster does not have. Such data has
     /// no origin to compare, and its longer log would win an election and undo a restore.
     fn has_started_elsewhere(&self, witness: &Greeting) -> bool {
-        let is_unverified = self.identity.origin.is_none() && self.identity.converted.contains(&self.member);
+        let is_unverified = self.identity.origin.is_none();
         let is_known =
             witness.lists_as_started(self.member) || witness.identity.founders.contains_key(&self.member);
 
@@ -330,16 +325,15 @@ mod tests {
 
         let awaiting = Greeting { started: listing(false, true), ..converted(2) };
         assert_eq!(compare(&awaiting, &restored(listing(false, false))), Ok(()));
-        let joined = Greeting { identity: Identity::default(), ..old };
+        let joined = Greeting { identity: Identity::default(), started: listing(true, false), ..old };
         assert_eq!(compare(&joined, &restored(listing(true, false))), Ok(()));
     }
 
     #[test]
-    fn a_joined_member_without_an_origin_is_unverified_after_a_restart() {
+    fn a_joined_member_without_an_origin_is_unverified() {
         let restored = Greeting { started: Some([(1, true)].into()), ..founder(1, 10, true) };
         let started = Some([(1, true), (2, true)].into());
-        let mut joined = Greeting { identity: Identity::default(), started, ..converted(2) };
-        joined.identity.restart(2);
+        let joined = Greeting { identity: Identity::default(), started, ..converted(2) };
         assert_eq!(compare(&joined, &restored), Err(Conflict::UnknownStart(2)));
     }
 

@@ -155,6 +155,14 @@ impl Incarnation {
 
     /// Checks the greeting of a sender with this cluster's id.
     pub fn check(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
+        // A removed member must learn of its removal. Only the witness can tell it from one that it has never had.
+        // Neither side may accept the other meanwhile: a learned origin would end the conflict.
+        let own = self.greeting();
+        if let Err(Conflict::UnknownStart(member)) = own.compare(peer)
+            && (self.has_removed(member) || (member == own.member && !peer.lists(member)))
+        {
+            return Ok(());
+        }
         self.update(|identity| self.compare(identity, peer))
     }
 
@@ -172,16 +180,20 @@ impl Incarnation {
         }
         self.update(|identity| {
             let Some(directory) = identity.founding_directory() else { return };
-            if !self.handle.is_refilled() {
-                identity.founders.insert(self.handle.status().member_id, directory);
-                return;
-            }
 
-            log::warn!("{OBSOLETE_VOLUME}");
-            identity.is_founder = false;
-            // Entries alone do not bring the data of a restore, so the origins must then still agree.
-            if self.handle.has_replaced_store() {
+            // A snapshot from etcd has any origin. Entries alone do not bring the data of a restore, so after those
+            // the origins must still agree.
+            let is_unconfirmed = identity.origin == Some(Origin::Empty) && identity.founders.is_empty();
+            if is_unconfirmed && self.handle.has_replaced_store() {
                 identity.origin = None;
+                identity.is_founder = false;
+            }
+            if self.handle.is_refilled() {
+                log::warn!("{OBSOLETE_VOLUME}");
+                identity.is_founder = false;
+            }
+            if identity.is_founder {
+                identity.founders.insert(self.handle.status().member_id, directory);
             }
         });
     }
@@ -258,13 +270,6 @@ impl Incarnation {
     fn compare(&self, identity: &mut Identity, peer: &Greeting) -> Result<(), Conflict> {
         let own = self.greeting_with(identity.clone());
         let mut verdict = own.compare(peer);
-
-        // A removed member must learn of its removal. Only the witness can tell it from one that it has never had.
-        if let Err(Conflict::UnknownStart(member)) = verdict
-            && (self.has_removed(member) || (member == own.member && !peer.lists(member)))
-        {
-            verdict = Ok(());
-        }
         if own.has_lost_its_start(peer) {
             identity.add_predecessor(peer);
             verdict = verdict.and(Err(Conflict::Founder(own.member)));

@@ -6,6 +6,8 @@
 use std::io;
 
 use trilith_wal::Wal;
+use trilith_wal::inspect::Item;
+use trilith_wal::repair::survey;
 
 use crate::config::{Config, Join};
 use crate::core::{Core, Handle};
@@ -106,11 +108,19 @@ pub fn record_lost_log(config: &Config) -> Result<(), Quarantine> {
 }
 
 /// Deletes a log without entries. The next inspection finds no data.
+///
+/// # Errors
+/// A file cannot be deleted, or data has appeared since the inspection.
 pub fn forget_id(config: &Config) -> io::Result<()> {
     let disk = &*config.disk;
-    Quarantine::lift(disk, &config.snap_dir())?;
-
     let log_dir = config.log_dir();
+    let mut has_entries = false;
+    survey(disk, &log_dir, |item| has_entries |= matches!(item, Item::Entry(_))).map_err(io::Error::other)?;
+    if has_entries || has_run_before(config) {
+        return Err(io::Error::other("data has appeared; start the member again when the data is complete"));
+    }
+
+    Quarantine::lift(disk, &config.snap_dir())?;
     for path in disk.list(&log_dir)?.iter().rev() {
         if path.extension().is_some_and(|extension| extension == "wal") {
             disk.remove(path)?;

@@ -119,3 +119,11 @@ fn files_that_may_belong_to_a_complete_restore_are_not_unfinished() {
         assert_eq!(unfinished(&disk).paths().next(), None);
     }
 }
+
+#[test]
+fn a_member_that_gives_up_its_id_keeps_a_log_that_has_appeared() {
+    let disk = SimDisk::new();
+    run_restore(&disk, 7).unwrap();
+    assert!(trilith_member::decision::forget_id(&member_config(&disk)).is_err());
+    assert!(disk.exists(SEGMENT.as_ref()));
+}

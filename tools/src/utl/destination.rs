@@ -85,11 +85,11 @@ impl Destination {
         // A member that waits for this restore holds the lock of the data directory itself.
         let mut locks = Vec::new();
         create_and_lock(&snap_dir, &mut locks)?;
-        super::owner::pair_log(&self.wal_dir, &self.data_dir);
-        create_and_lock(&self.wal_dir, &mut locks)?;
-
         let is_repetition = self.check_unused()?.paths().next().is_some();
         restore::mark(&*disk(), &self.data_dir).map_err(Failure::error)?;
+
+        super::owner::pair_log(&self.wal_dir, &self.data_dir);
+        create_and_lock(&self.wal_dir, &mut locks)?;
         self.discard_unfinished()?;
 
         let outcome = work();

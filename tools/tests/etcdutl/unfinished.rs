@@ -111,3 +111,10 @@ fn no_member_starts_empty_after_a_repetition_has_failed_too() {
     assert!(repeat(&host, ETCDUTL, "--if-needed", 0).contains("restored snapshot"));
     host.assert_value(DIRS, "saved");
 }
+
+#[test]
+fn no_member_starts_empty_if_the_log_directory_could_not_be_created() {
+    let host = Host::after_accident("--data-dir old");
+    host.run(ETCDUTL, &host.restore_line("snapshot restore s.db --data-dir d --wal-dir s.db/w"), 1);
+    assert_eq!(host.spawn(DIRS).wait().0, Some(1));
+}

@@ -79,7 +79,11 @@ pub(super) fn objection<'a>(flags: &Flags, peers: &'a Peers) -> Option<(&'a str,
 pub(super) fn check_first_start(flags: &Flags, peers: &Peers) -> Result<(), String> {
     let own = flags.founder.ok_or("--initial-cluster does not list this member")?;
     if let Some((name, objection)) = objection(flags, peers) {
-        return Err(format!("{name} has the data of an existing one: {objection}"));
+        return Err(match objection {
+            // This member is about to get a new id, so the advice for a removed one would mislead.
+            Objection::Removed => format!("{name} has the data of an existing one"),
+            _ => format!("{name} has the data of an existing one: {objection}"),
+        });
     }
 
     let witnesses = flags.other_founders().into_iter().map(|peer| match peers.answer_at(&peer.peer_urls) {

@@ -290,3 +290,11 @@ fn a_restored_peer_of_another_cluster_does_not_object() {
     let peers = Peers { answers: vec![(founder(1), foreign)], ..Peers::default() };
     assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::FirstStart);
 }
+
+#[test]
+fn a_joiner_that_waits_does_not_call_itself_removed() {
+    let flags = flags(Mode::FoundOrJoin, 2);
+    let action = decide(&flags, &EMPTY, &peers(&flags, &[HasRemoved, Silent])).action;
+    let reason = "no quorum; it does not create a cluster either: m1 has the data of an existing one";
+    assert_eq!(action, Action::Wait(reason.to_owned()));
+}

@@ -42,11 +42,13 @@ pub(super) struct Poll {
     pub(super) running: Vec<RunningPeer>,
     /// How many have neither answered nor refused in time. Each may be a stalled member.
     pub(super) stalled: usize,
+    /// How many of those have accepted the connection. The others' hosts may be off.
+    connected: usize,
 }
 
 enum PeerState {
     Running(RunningPeer),
-    Stalled,
+    Stalled { is_connected: bool },
 }
 
 /// Asks all other members at once.
@@ -75,7 +77,10 @@ pub(super) fn poll_peers(cluster: &Cluster, flags: &FlagSet) -> Result<Poll, Fai
         for state in peers.into_iter().flatten() {
             match state {
                 PeerState::Running(peer) => poll.running.push(peer),
-                PeerState::Stalled => poll.stalled += 1,
+                PeerState::Stalled { is_connected } => {
+                    poll.stalled += 1;
+                    poll.connected += usize::from(is_connected);
+                }
             }
         }
         Ok(poll)
@@ -84,6 +89,7 @@ pub(super) fn poll_peers(cluster: &Cluster, flags: &FlagSet) -> Result<Poll, Fai
 
 async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<PeerState> {
     let mut has_timed_out = false;
+    let mut is_connected = false;
     let mut refusal = None;
     for url in &member.peer_urls {
         match try_ask(dialer, std::slice::from_ref(url), ANSWER_TIMEOUT).await {
@@ -103,19 +109,19 @@ async fn ask(dialer: &Connector, cluster: &Cluster, member: &Member) -> Option<P
                 return Some(PeerState::Running(peer));
             }
             Err(error) if is_from_tls_server(&error) => refusal = Some((url, error)),
-            Err(RequestError::Timeout { .. }) => has_timed_out = true,
+            Err(RequestError::Timeout { .. }) => is_connected = true,
             Err(RequestError::Connect { error, .. }) => has_timed_out |= error.kind() == ErrorKind::TimedOut,
             Err(_) => {}
         }
     }
 
-    if has_timed_out && refusal.is_none() {
+    if (has_timed_out || is_connected) && refusal.is_none() {
         print_err(format_args!(
-            "Warning: member {} has not answered in time, so it does not count as running. If it runs, empty this \
-             member's directories, and repeat the command when it answers",
+            "Warning: member {} has not answered in time, so it does not count as running. If it runs, repeat \
+             this restore into empty directories when it answers",
             member.name
         ));
-        return Some(PeerState::Stalled);
+        return Some(PeerState::Stalled { is_connected });
     }
 
     let (url, error) = refusal?;
@@ -151,7 +157,9 @@ impl Poll {
         let objector = self.running.iter().find(|peer| peer.rules_out_late_host || peer.is_unproven);
         let Some(RunningPeer { url, rules_out_late_host, .. }) = objector else { return Ok(false) };
 
-        if self.running.len() + self.stalled > members / 2 {
+        // An unproven peer may well await this restore, which a host that is off must not block.
+        let doubtful = if *rules_out_late_host { self.stalled } else { self.connected };
+        if self.running.len() + doubtful > members / 2 {
             return Err(Failure::error(format_args!(
                 "cannot tell whether a restore is needed: {url} runs, and other members have not answered in time. \
                  Repeat the command, or stop all members for a new restore"
@@ -179,8 +187,15 @@ mod tests {
             let poll = Poll {
                 running: vec![RunningPeer { rules_out_late_host, ..RunningPeer::default() }],
                 stalled,
+                connected: 0,
             };
             assert_eq!(poll.has_majority(3).ok(), expected);
         }
+    }
+
+    #[test]
+    fn a_host_that_is_off_does_not_block_a_restore_beside_an_unproven_peer() {
+        let running = vec![RunningPeer { is_unproven: true, ..RunningPeer::default() }];
+        assert_eq!(Poll { running, stalled: 1, connected: 0 }.has_majority(3).ok(), Some(false));
     }
 }

@@ -43,7 +43,7 @@ impl Rerun {
             return Ok(Rerun::New);
         }
 
-        let Poll { running: peers, stalled } = poll_peers(&cluster, flags)?;
+        let Poll { running: peers, stalled, .. } = poll_peers(&cluster, flags)?;
         let peer = peers.first().map(|peer| peer.url.as_str());
         let rerun = match restored {
             // The backup may lag behind its cluster. One peer alone may be a leftover of the cluster before.

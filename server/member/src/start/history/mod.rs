@@ -87,9 +87,9 @@ pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool
         return Err(StartError::Takeover { database: snap_dir.join("db"), error }.into());
     }
 
-    // A member that has started may have moved the log of its restore to a --wal-dir that the caller does not know.
+    // A member that has started may keep its log in a --wal-dir that the caller does not know.
     let has_started = disk.exists(&snap_dir.join(IDENTITY_FILE_NAME));
-    if has_started && matches!(pairing, Err(Fatal::Start(StartError::RestoredWithoutLog { .. }))) {
+    if has_started && store.history != 0 && !Wal::exists(disk, log_dir) {
         return Ok(true);
     }
 

@@ -69,6 +69,14 @@ impl Identity {
         }
     }
 
+    /// Records an accepted peer on converted data, once this member's own list confirms its start in this cluster.
+    pub(super) fn confirm_converted(&mut self, own: &Greeting, peer: &Greeting) {
+        if peer.identity.converted.contains(&peer.member) && own.has_run && own.lists_as_started(peer.member)
+        {
+            insert_bounded(&mut self.converted, peer.member);
+        }
+    }
+
     /// Adapts the identity of a member that has run to a restart.
     pub(super) fn restart(&mut self, member: u64) {
         // It has stopped before it could confirm its founding. An etcd leader may have been refilling it.
@@ -335,6 +343,16 @@ mod tests {
         let started = Some([(1, true), (2, true)].into());
         let joined = Greeting { identity: Identity::default(), started, ..converted(2) };
         assert_eq!(compare(&joined, &restored), Err(Conflict::UnknownStart(2)));
+    }
+
+    #[test]
+    fn a_founder_remembers_a_migrated_peer_that_has_started_beside_it() {
+        for (has_started, expected) in [(true, Err(Conflict::Founder(2))), (false, Ok(()))] {
+            let own = Greeting { started: Some([(2, has_started)].into()), ..founder(1, 10, true) };
+            let mut later = own.clone();
+            later.identity.confirm_converted(&own, &converted(2));
+            assert_eq!(compare(&later, &founder(2, 21, true)), expected);
+        }
     }
 
     #[test]

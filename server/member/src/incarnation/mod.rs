@@ -169,7 +169,13 @@ impl Incarnation {
     /// Checks a peer that is about to exchange messages with this member, and learns what it knows. Both happen under
     /// one lock, so a joining member accepts only one of two incarnations that reach it at once.
     pub fn accept(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
-        self.update(|identity| self.compare(identity, peer).map(|()| identity.learn_from(peer)))
+        let own = self.greeting();
+        self.update(|identity| {
+            self.compare(identity, peer)?;
+            identity.learn_from(peer);
+            identity.confirm_converted(&own, peer);
+            Ok(())
+        })
     }
 
     /// Confirms or withdraws this member's founding, once it is ready. A founder whose leader has sent it its own

@@ -5,9 +5,9 @@
 
 use std::io;
 
-use trilith_wal::Wal;
 use trilith_wal::inspect::Item;
 use trilith_wal::repair::survey;
+use trilith_wal::{Wal, WalError};
 
 use crate::config::{Config, Join};
 use crate::core::{Core, Handle};
@@ -115,7 +115,11 @@ pub fn forget_id(config: &Config) -> io::Result<()> {
     let disk = &*config.disk;
     let log_dir = config.log_dir();
     let mut has_entries = false;
-    survey(disk, &log_dir, |item| has_entries |= matches!(item, Item::Entry(_))).map_err(io::Error::other)?;
+    match survey(disk, &log_dir, |item| has_entries |= matches!(item, Item::Entry(_))) {
+        // The caller holds the lock if the inspection has opened the member.
+        Ok(_) | Err(WalError::Locked { .. }) => {}
+        Err(error) => return Err(io::Error::other(error)),
+    }
     if has_entries || has_run_before(config) {
         return Err(io::Error::other("data has appeared; start the member again when the data is complete"));
     }

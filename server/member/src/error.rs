@@ -136,7 +136,7 @@ pub enum TakeoverError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Wal(#[from] WalError),
-    #[error("there is no log in {0}")]
+    #[error("there is no log in {0}; check --wal-dir")]
     MissingLog(PathBuf),
     #[error("{database} ends at entry {applied}, but the log starts after entry {log_after}")]
     Gap { database: PathBuf, applied: u64, log_after: u64 },

@@ -28,6 +28,20 @@ pub(super) struct Destination {
     pub(super) wal_dir: PathBuf,
 }
 
+/// Why a restore has not filled its directories.
+pub(super) enum FillError {
+    /// The source is invalid, so the directories stay as they were.
+    Rejected(Failure),
+    /// A repetition may succeed. Until then, no member may start empty in the directories.
+    Interrupted(Failure),
+}
+
+impl From<FillError> for Failure {
+    fn from((FillError::Rejected(failure) | FillError::Interrupted(failure)): FillError) -> Failure {
+        failure
+    }
+}
+
 impl Destination {
     pub(super) fn parse(flags: &FlagSet) -> Result<Destination, Failure> {
         check_bump(flags)?;
@@ -76,7 +90,7 @@ impl Destination {
     }
 
     /// Runs `work` on locked and empty directories. Afterwards they hold a complete restore, or none.
-    pub(super) fn fill<T>(&self, work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+    pub(super) fn fill<T>(&self, work: impl FnOnce() -> Result<T, FillError>) -> Result<T, Failure> {
         let snap_dir = self.snap_dir();
         let member_dir = self.data_dir.join("member");
         let mut new_dirs = vec![&self.wal_dir, &snap_dir, &member_dir, &self.data_dir];
@@ -93,14 +107,13 @@ impl Destination {
         self.discard_unfinished()?;
 
         let outcome = work();
-        let has_imported = restore::staged_path(&self.data_dir).exists();
         if outcome.is_err() {
             // This frees the space. The first error matters more, and the next attempt tries again.
             let _ = self.discard_unfinished();
         }
 
-        // A failed import leaves the directories as they were. After a later failure, no member may start empty.
-        if outcome.is_ok() || !(is_repetition || has_imported) {
+        let has_never_begun = matches!(outcome, Err(FillError::Rejected(_))) && !is_repetition;
+        if outcome.is_ok() || has_never_begun {
             restore::unmark(&*disk(), &self.data_dir).map_err(Failure::error)?;
         }
 
@@ -108,7 +121,7 @@ impl Destination {
         for dir in new_dirs {
             let _ = disk().remove_dir(dir);
         }
-        outcome
+        Ok(outcome?)
     }
 
     fn discard_unfinished(&self) -> Result<(), Failure> {

@@ -10,12 +10,13 @@ use std::path::Path;
 
 use serde_json::json;
 use trilith_disk::Open;
+use trilith_engine::StoreError;
 use trilith_engine::bolt::{BoltError, Import, Kind};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_member::restore::{self, NewMember};
 
 use super::cluster::Cluster;
-use super::destination::Destination;
+use super::destination::{Destination, FillError};
 use super::files::{
     disk, import_options, import_with_progress, kind, open_bolt, path_error, read_store, save_as_bolt,
 };
@@ -112,8 +113,8 @@ pub(super) fn create_member(
 
     let revision = destination.fill(|| {
         create_store(snapshot, &staged, flags, bump)?;
-        check(&staged)?;
-        restore::complete(&disk(), &member).map_err(Failure::error)
+        check(&staged).map_err(FillError::Interrupted)?;
+        restore::complete(&disk(), &member).map_err(|error| FillError::Interrupted(Failure::error(error)))
     })?;
 
     log_members(cluster);
@@ -140,12 +141,12 @@ fn log_members(cluster: &Cluster) {
 
 /// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of
 /// etcd's database, it has no hash, so it needs `--skip-hash-check`.
-fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
-    if kind(snapshot)? != Kind::Store {
+fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), FillError> {
+    if kind(snapshot).map_err(FillError::Rejected)? != Kind::Store {
         return import_bolt(snapshot, db, flags, bump);
     }
     if !flags.bool("skip-hash-check") {
-        return Err(Failure::error(HASH_MISSING));
+        return Err(FillError::Rejected(Failure::error(HASH_MISSING)));
     }
 
     // Each reference has the checksum of its page. So a copy that mixes two checkpoints fails here or in the export.
@@ -155,17 +156,18 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
             failure.text
         ))
     };
-    let store = read_store(snapshot).map_err(with_advice)?;
+    let store = read_store(snapshot).map_err(with_advice).map_err(FillError::Rejected)?;
     if store.applied().0 == 0 {
-        return Err(Failure::error(format_args!(
+        return Err(FillError::Rejected(Failure::error(format_args!(
             "{} is empty: its member stopped before the first checkpoint, so its data is only in its log, member/wal",
             snapshot.display()
-        )));
+        ))));
     }
 
     let exported = db.with_extension("restore.exported");
     let created = save_as_bolt(&store, &exported)
         .map_err(with_advice)
+        .map_err(FillError::Interrupted)
         .and_then(|()| import_bolt(&exported, db, flags, bump));
     // A leftover file does no harm: members ignore it.
     let _ = disk().remove(&exported);
@@ -179,13 +181,16 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
     Ok(())
 }
 
-pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
+pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), FillError> {
     let options =
         Import { skip_hash_check: flags.bool("skip-hash-check"), bump_revision: bump, ..import_options(db) };
     let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, &options));
     let imported = imported.map_err(|error| match error {
-        BoltError::HashMissing { .. } => Failure::error(HASH_MISSING),
-        error => Failure::error(error),
+        BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
+        BoltError::Store(StoreError::Io { .. } | StoreError::Full { .. }) => {
+            FillError::Interrupted(Failure::error(error))
+        }
+        error => FillError::Rejected(Failure::error(error)),
     })?;
     for bucket in imported.skipped_buckets {
         info(CALLER, "skipped an unknown bucket", json!({"bucket": bucket}));

@@ -39,6 +39,20 @@ fn a_proxy_that_accepts_connections_is_not_a_running_member() {
 }
 
 #[test]
+fn the_question_to_the_peers_ignores_the_proxy_of_the_environment() {
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.set_nonblocking(true).unwrap();
+
+    // Go never uses a proxy for a loopback address. This one reaches the same host.
+    let port = free_address().port();
+    let cluster = format!("default=http://localhost:2380,one=http://0.0.0.0:{port}");
+    let variable = format!("NO_PROXY= no_proxy= HTTP_PROXY=http://{}", proxy.local_addr().unwrap());
+    let line = format!("snapshot restore {SNAPSHOT} --if-needed --data-dir d --initial-cluster {cluster}");
+    Host::new().run("/usr/bin/env", &format!("{variable} {ETCDUTL} {line}"), 0);
+    assert_eq!(proxy.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+}
+
+#[test]
 fn members_that_want_a_certificate_count_with_and_without_one() {
     let host = Host::new();
     let pair = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();

@@ -118,3 +118,26 @@ fn no_member_starts_empty_if_the_log_directory_could_not_be_created() {
     host.run(ETCDUTL, &host.restore_line("snapshot restore s.db --data-dir d --wal-dir s.db/w"), 1);
     assert_eq!(host.spawn(DIRS).wait().0, Some(1));
 }
+
+#[test]
+fn no_member_starts_empty_if_the_store_could_not_be_written() {
+    let host = Host::after_accident("--data-dir old");
+    let line = host.restore_line(&format!("snapshot restore s.db {DIRS}"));
+    std::fs::write(host.dir.join("limited"), "trap '' XFSZ; ulimit -f 8; exec \"$@\"").unwrap();
+    host.run("/bin/sh", &format!("limited {ETCDUTL} {line}"), 1);
+    assert_eq!(file_names(&path_in(&host.dir, "d/member/snap")), ["db.restore.begun"]);
+    assert_eq!(host.spawn(DIRS).wait().0, Some(1));
+
+    repeat(&host, ETCDUTL, "", 0);
+    host.assert_value(DIRS, "saved");
+}
+
+#[test]
+fn a_start_removes_the_marker_of_a_restore_that_was_killed_after_its_last_step() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore(DIRS);
+    let marker = host.dir.join("d/member/snap/db.restore.begun");
+    std::fs::write(&marker, "").unwrap();
+    host.assert_value(DIRS, "saved");
+    assert!(!marker.exists());
+}

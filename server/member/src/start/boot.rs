@@ -1,18 +1,18 @@
 //! Opens the store and the log, and creates or restarts raft on them.
 //!
 //! The store is created before the log, so a directory with a log always has a store. A member is new if it has no
-//! log, or a log without any commit or vote.
+//! log, or a log without any commit or vote. Such a log has a term only if its member has joined a cluster.
 
 use bytes::Bytes;
 use trilith_engine::Store;
 use trilith_proto::{ids, raftpb};
-use trilith_raft::Node;
+use trilith_raft::{FOUNDING_TERM, Node};
 use trilith_state::apply::members::{self, Member};
 use trilith_state::membership;
 use trilith_wal::{Metadata, Replay, Wal};
 
 use super::history::{self, Pairing, bind};
-use super::{force_new, stale_members, takeover};
+use super::{force_new, restore, stale_members, takeover};
 use crate::config::{Config, Peer};
 use crate::error::{Fatal, FileError, StartError};
 use crate::maintenance::staged_store;
@@ -57,6 +57,8 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     opened.node.log().reserve_second_segment();
     // After --force-new-cluster, this member's history is the cluster's.
     Quarantine::lift(disk, &snap_dir).map_err(FileError::at(&snap_dir))?;
+    // A restore may have been killed after its last step.
+    restore::unmark(disk, &config.data_dir)?;
 
     if config.lock_memory {
         opened.store.lock_in_memory().map_err(|error| StartError::LockMemory { store: path, error })?;
@@ -96,8 +98,10 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
 
     if applied == 0 && was_never_used(&replay) {
         // A joining member got its id from the cluster before it created the log, and does not ask again.
-        let (found, expected) = (ids.member_id, initial_ids(config).map(|ids| ids.member_id));
-        let has_joined = config.existing || (config.may_join && expected.as_ref().ok() != Some(&found));
+        let found = ids.member_id;
+        let expected = initial_ids(config).map(|ids| ids.member_id);
+        let flags_say_so = config.existing || (config.may_join && expected.as_ref().ok() != Some(&found));
+        let has_joined = replay.hard_state.term() > 0 || flags_say_so;
         if !has_joined {
             let expected = expected?;
             if found != expected {
@@ -143,9 +147,16 @@ fn was_never_used(replay: &Replay) -> bool {
 
 /// Creates raft for the first start. All members of a new cluster begin with identical bootstrap entries. A joining
 /// member begins with an empty log and an empty conf state.
-fn new_node(config: &Config, wal: Wal, replay: Replay, ids: Ids, joins: bool) -> Result<Node, Fatal> {
+fn new_node(config: &Config, mut wal: Wal, mut replay: Replay, ids: Ids, joins: bool) -> Result<Node, Fatal> {
     let raft = raft_config(config, ids.member_id);
     if joins {
+        // The term records the join. Otherwise a restart with a founder's flags would found a cluster unasked.
+        if replay.hard_state.term() == 0 {
+            replay.hard_state =
+                raftpb::HardState { term: Some(FOUNDING_TERM), vote: Some(0), commit: Some(0) };
+            wal.append([], Some(&replay.hard_state), true);
+            wal.flush()?;
+        }
         return Ok(Node::restart(raft, wal, replay, 0, 0, raftpb::ConfState::default())?);
     }
 

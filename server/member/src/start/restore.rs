@@ -68,9 +68,12 @@ pub fn mark(disk: &dyn Disk, data_dir: &Path) -> Result<(), FileError> {
     sync_parent(disk, &marker)
 }
 
-/// Durably removes the record of [`mark`].
+/// Durably removes the record of [`mark`], if there is one.
 pub fn unmark(disk: &dyn Disk, data_dir: &Path) -> Result<(), FileError> {
     let marker = snap_dir(data_dir).join(MARKER_NAME);
+    if !disk.exists(&marker) {
+        return Ok(());
+    }
     disk.remove(&marker).map_err(FileError::at(&marker))?;
     sync_parent(disk, &marker)
 }

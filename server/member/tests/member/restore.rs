@@ -6,7 +6,7 @@ use std::sync::Arc;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
 use trilith_engine::bolt::{BoltFile, Import, import};
-use trilith_member::config::Config;
+use trilith_member::config::{Config, Join};
 use trilith_member::core::Core;
 use trilith_member::error::{Fatal, StartError};
 use trilith_member::history;
@@ -126,4 +126,19 @@ fn a_member_that_gives_up_its_id_keeps_a_log_that_has_appeared() {
     run_restore(&disk, 7).unwrap();
     assert!(trilith_member::decision::forget_id(&member_config(&disk)).is_err());
     assert!(disk.exists(SEGMENT.as_ref()));
+}
+
+#[test]
+fn a_member_that_has_joined_never_founds_whatever_its_later_flags() {
+    let (_, founder) = Core::open(config(&SimDisk::new())).unwrap();
+    let founder = founder.status();
+    for member_id in [founder.member_id, 7] {
+        let disk = SimDisk::new();
+        let join = Some(Join { cluster_id: founder.cluster_id, member_id });
+        drop(Core::open(Config { existing: true, join, ..config(&disk) }).unwrap());
+
+        let (_, handle) = Core::open(config(&disk.crash(disk.op_count(), Survivors::None))).unwrap();
+        assert_eq!(handle.status().member_id, member_id);
+        assert_eq!(handle.status().last_index, 0);
+    }
 }

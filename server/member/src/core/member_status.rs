@@ -43,7 +43,6 @@ pub(super) struct AtomicStatus {
     last_term: AtomicU64,
     is_learner: AtomicBool,
     is_refilled: AtomicBool,
-    has_replaced_store: AtomicBool,
 }
 
 impl AtomicStatus {
@@ -90,14 +89,6 @@ impl AtomicStatus {
 
     pub(super) fn set_refilled(&self) {
         self.is_refilled.store(true, Relaxed);
-    }
-
-    pub(super) fn has_replaced_store(&self) -> bool {
-        self.has_replaced_store.load(Relaxed)
-    }
-
-    pub(super) fn set_replaced_store(&self) {
-        self.has_replaced_store.store(true, Relaxed);
     }
 
     pub(super) fn is_learner(&self) -> bool {

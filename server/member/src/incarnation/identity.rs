@@ -77,10 +77,19 @@ impl Identity {
         }
     }
 
-    /// Adapts the identity of a member that has run to a restart.
-    pub(super) fn restart(&mut self, member: u64) {
+    /// Adapts the identity of a member that has run to a restart. Returns whether that withdraws its founding.
+    pub(super) fn restart(&mut self, member: u64) -> bool {
         // It has stopped before it could confirm its founding. An etcd leader may have been refilling it.
-        self.is_founder &= self.founders.get(&member) == self.directory.as_ref();
+        let is_unconfirmed = self.is_founder && self.founders.get(&member) != self.directory.as_ref();
+        self.is_founder &= !is_unconfirmed;
+        is_unconfirmed
+    }
+
+    /// Forgets an empty origin that nothing has confirmed, since a snapshot from etcd may have any. Entries alone do
+    /// not bring the data of a restore, so they leave the origin as it is. Returns whether the identity has changed.
+    pub(super) fn withdraw_empty_origin(&mut self) -> bool {
+        let is_unconfirmed = self.is_founder && self.founders.is_empty();
+        self.origin.take_if(|origin| *origin == Origin::Empty && is_unconfirmed).is_some()
     }
 
     /// Keeps the proof of [`Greeting::has_lost_its_start`], which ends when this directory runs.

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use trilith_engine::{HISTORY_ID, StoreError, TreeId, View};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::members;
@@ -41,6 +41,10 @@ pub const WAY_OUT: &str = "\
 pub const OBSOLETE_VOLUME: &str = "\
      this member has run before, and its peers refill its empty data directory. Its earlier volume is obsolete: \
      never start it on that volume again, since that can undo acknowledged writes";
+/// The warning for a founder that cannot tell any more whether a leader was refilling it.
+const UNCONFIRMED_FOUNDING: &str = "\
+     this member's first start in this directory was interrupted. If it had run on another volume before, that \
+     volume is obsolete: never start it on that volume again";
 /// The revision of a store that has never had a key.
 const EMPTY_REVISION: i64 = 1;
 /// For this many election timeouts, a new cluster gives way to its predecessor even if clients have written to it.
@@ -103,8 +107,12 @@ impl Incarnation {
         let stored = stored.filter(|_| handle.status().last_index > 0);
         let mut identity = stored.clone().unwrap_or_else(|| first_identity(handle));
         identity.directory = identity.directory.or(directory);
-        if stored.is_some() && has_run(handle) {
-            identity.restart(handle.status().member_id);
+        if stored.is_some() && has_run(handle) && identity.restart(handle.status().member_id) {
+            log::warn!("{UNCONFIRMED_FOUNDING}");
+        }
+        if identity.is_founder && !has_run(handle) && identity.origin.is_none() {
+            // It has stopped before the snapshot for which it withdrew its origin.
+            identity.origin = origin_of(handle.root().view()).ok();
         }
         if stored.as_ref() != Some(&identity) {
             file::save(config, &identity);
@@ -155,27 +163,36 @@ impl Incarnation {
 
     /// Checks the greeting of a sender with this cluster's id.
     pub fn check(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
-        // A removed member must learn of its removal. Only the witness can tell it from one that it has never had.
-        // Neither side may accept the other meanwhile: a learned origin would end the conflict.
-        let own = self.greeting();
-        if let Err(Conflict::UnknownStart(member)) = own.compare(peer)
-            && (self.has_removed(member) || (member == own.member && !peer.lists(member)))
-        {
-            return Ok(());
-        }
-        self.update(|identity| self.compare(identity, peer))
+        self.update(|identity| {
+            // A removed member must learn of its removal. Only the witness can tell it from one that it has never had.
+            // Neither side may accept the other meanwhile: a learned origin would end the conflict.
+            let own = self.greeting_with(identity.clone());
+            if let Err(Conflict::UnknownStart(member)) = own.compare(peer)
+                && (self.has_removed(member) || (member == own.member && !peer.lists(member)))
+            {
+                return Ok(());
+            }
+            self.compare(identity, &own, peer)
+        })
     }
 
     /// Checks a peer that is about to exchange messages with this member, and learns what it knows. Both happen under
     /// one lock, so a joining member accepts only one of two incarnations that reach it at once.
     pub fn accept(self: &Arc<Self>, peer: &Greeting) -> Result<(), Conflict> {
-        let own = self.greeting();
         self.update(|identity| {
-            self.compare(identity, peer)?;
+            let own = self.greeting_with(identity.clone());
+            self.compare(identity, &own, peer)?;
             identity.learn_from(peer);
             identity.confirm_converted(&own, peer);
             Ok(())
         })
+    }
+
+    /// Must complete before a peer's snapshot replaces the store, so that no crash leaves it with the wrong origin.
+    pub async fn prepare_for_snapshot(self: &Arc<Self>) {
+        if self.update(Identity::withdraw_empty_origin) {
+            let _ = self.save().await;
+        }
     }
 
     /// Confirms or withdraws this member's founding, once it is ready. A founder whose leader has sent it its own
@@ -187,18 +204,10 @@ impl Incarnation {
         self.update(|identity| {
             let Some(directory) = identity.founding_directory() else { return };
 
-            // A snapshot from etcd has any origin. Entries alone do not bring the data of a restore, so after those
-            // the origins must still agree.
-            let is_unconfirmed = identity.origin == Some(Origin::Empty) && identity.founders.is_empty();
-            if is_unconfirmed && self.handle.has_replaced_store() {
-                identity.origin = None;
-                identity.is_founder = false;
-            }
             if self.handle.is_refilled() {
                 log::warn!("{OBSOLETE_VOLUME}");
                 identity.is_founder = false;
-            }
-            if identity.is_founder {
+            } else {
                 identity.founders.insert(self.handle.status().member_id, directory);
             }
         });
@@ -263,18 +272,25 @@ impl Incarnation {
         self.version.fetch_add(1, Ordering::Release);
         drop(identity);
 
-        // The transport may share the core's thread, which must not wait for the disk.
+        drop(self.save());
+        outcome
+    }
+
+    /// Writes the identity in the background: the transport may share the core's thread, which must not wait for the
+    /// disk. The receiver completes after the write.
+    fn save(self: &Arc<Self>) -> oneshot::Receiver<()> {
+        let (done, saved) = oneshot::channel();
         let incarnation = Arc::clone(self);
         self.config.runtime.spawn_blocking(Box::new(move || {
             let _saving = locked(&incarnation.saving);
             let identity = locked(&incarnation.identity).clone();
             file::save(&incarnation.config, &identity);
+            let _ = done.send(());
         }));
-        outcome
+        saved
     }
 
-    fn compare(&self, identity: &mut Identity, peer: &Greeting) -> Result<(), Conflict> {
-        let own = self.greeting_with(identity.clone());
+    fn compare(&self, identity: &mut Identity, own: &Greeting, peer: &Greeting) -> Result<(), Conflict> {
         let mut verdict = own.compare(peer);
         if own.has_lost_its_start(peer) {
             identity.add_predecessor(peer);
@@ -282,8 +298,8 @@ impl Incarnation {
         }
 
         if let Err(conflict) = verdict {
-            self.log_refusal(&own, peer, conflict);
-            if let Some(found) = self.reason_to_stop(&own, peer, conflict) {
+            self.log_refusal(own, peer, conflict);
+            if let Some(found) = self.reason_to_stop(own, peer, conflict) {
                 self.older_data.send_modify(|strongest| *strongest = Some(found).max(*strongest));
             }
         }

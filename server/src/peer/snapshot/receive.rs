@@ -78,6 +78,9 @@ pub(in crate::peer) async fn receive(
     transfer.arrived();
 
     let installing = link.installing.clone().lock_owned().await;
+    if let Some(incarnation) = &link.incarnation {
+        incarnation.prepare_for_snapshot().await;
+    }
     let installed = link.sink.install_snapshot(message);
     // A separate task holds the lock until the core is done, even if the sender disconnects.
     let installed = tokio::spawn(async move {

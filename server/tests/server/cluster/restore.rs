@@ -220,6 +220,25 @@ fn a_refilled_member_says_that_its_earlier_volume_is_obsolete() {
 }
 
 #[test]
+fn a_founder_that_catches_up_with_a_snapshot_is_not_taken_for_a_refilled_one() {
+    let short_log = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+    let cluster = Cluster::start("restore-lagging", 3, &short_log);
+    let mut site = Site { cluster, files: TempDir::new("unused") };
+    site.cluster.stop(2);
+    (0..20).for_each(|_| site.write(0, "saved"));
+    site.stop_all();
+
+    (0..3).for_each(|at| _ = site.spawn(at, &short_log));
+    assert_says(site.cluster.members[2].as_ref().unwrap(), "applied snapshot");
+    assert_eq!(site.read(2), "saved");
+
+    let member = site.cluster.members[2].take().unwrap();
+    member.signal(Signal::TERM);
+    let (_, log) = member.wait();
+    assert!(!log.concat().contains("is obsolete"), "{log:?}");
+}
+
+#[test]
 fn one_of_two_voters_is_refilled_although_the_leader_remembers_its_entries() {
     let mut site = Site::new("restore-two", 2);
     let follower = 1 - block_on(site.cluster.leader());
@@ -265,6 +284,32 @@ fn a_founder_that_an_etcd_leader_has_refilled_is_accepted() {
     site.spawn(0, &[]);
     site.cluster.members[2].as_ref().unwrap().wait_for("Its earlier volume is obsolete");
 
+    site.cluster.kill(0);
+    site.spawn(1, &[]);
+    (1..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_founder_gives_up_its_origin_before_it_installs_a_snapshot_of_etcd() {
+    let mut launches = new_launches("restore-etcd-snapshot", 3);
+    launches[0].binary = real_etcd("etcd").unwrap();
+    let mut site = Site { cluster: Cluster::start_with(launches, &[]), files: TempDir::new("unused") };
+    let short_log = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+    site.spawn(0, &short_log);
+    (0..20).for_each(|_| site.write(0, "saved"));
+    site.stop_all();
+    site.wipe(2);
+
+    site.spawn(2, &[]).wait_for("opened the data directory");
+    site.spawn(0, &short_log);
+    assert_says(site.cluster.members[2].as_ref().unwrap(), "applying snapshot");
+    site.cluster.kill(2);
+    let identity = std::fs::read_to_string(site.member_dir(2).join("snap/db.history")).unwrap();
+    assert!(identity.contains(r#""origin":null"#), "{identity}");
+
+    site.spawn(2, &[]);
+    assert_eq!(site.read(2), "saved");
     site.cluster.kill(0);
     site.spawn(1, &[]);
     (1..3).for_each(|at| assert_eq!(site.read(at), "saved"));

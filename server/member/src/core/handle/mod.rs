@@ -126,11 +126,6 @@ impl Handle {
         self.shared.status.is_refilled()
     }
 
-    /// Whether this process has installed a peer's snapshot.
-    pub(crate) fn has_replaced_store(&self) -> bool {
-        self.shared.status.has_replaced_store()
-    }
-
     /// The former name of [`Handle::status`].
     #[doc(hidden)]
     pub fn facts(&self) -> MemberStatus {

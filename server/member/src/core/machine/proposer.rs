@@ -240,7 +240,8 @@ impl Proposer {
         // The attributes prove to all peers that this member has run, so its own log must show that first.
         let durable_term = replica.node.durable_term();
         if durable_term <= trilith_raft::FOUNDING_TERM {
-            self.is_new_founder = replica.group.is_member();
+            // The term is 0 while a snapshot replaces the log, which says nothing about a founding.
+            self.is_new_founder |= durable_term == trilith_raft::FOUNDING_TERM && replica.group.is_member();
             return;
         }
 

@@ -366,7 +366,6 @@ impl Applier {
         assert!(self.batch.is_empty(), "the store is replaced between batches");
         self.long_entry.reset();
         replica.replace_store(index, *store)?;
-        replica.shared.status.set_replaced_store();
         self.end_batch(proposer, index);
 
         // The skipped entries may include internal proposals. Those that are still needed are proposed again.

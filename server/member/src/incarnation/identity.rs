@@ -218,7 +218,10 @@ impl Greeting {
 
         // A late founder knows no start at all until it has caught up.
         let has_started = witness.lists_as_started(witness.member) || self.lists_as_started(witness.member);
-        let can_testify = witness.identity.origin.is_some() && witness.has_run && has_started;
+        // A restore gives out ids again that the old cluster has removed. Its member must not hear of that removal.
+        let is_reissued = witness.is_restored() && witness.identity.is_founder && !self.lists(witness.member);
+        let can_testify =
+            is_reissued || (witness.identity.origin.is_some() && witness.has_run && has_started);
         is_unverified && self.lists_as_started(self.member) && can_testify && !is_known
     }
 
@@ -344,6 +347,13 @@ mod tests {
         assert_eq!(compare(&awaiting, &restored(listing(false, false))), Ok(()));
         let joined = Greeting { identity: Identity::default(), started: listing(true, false), ..old };
         assert_eq!(compare(&joined, &restored(listing(true, false))), Ok(()));
+    }
+
+    #[test]
+    fn a_restored_founder_refuses_converted_data_that_has_removed_its_id() {
+        let old = Greeting { started: Some([(2, true), (4, true)].into()), ..converted(2) };
+        let restored = Greeting { started: Some([(1, false), (2, false)].into()), ..founder(1, 10, false) };
+        assert_eq!(compare(&old, &restored), Err(Conflict::UnknownStart(2)));
     }
 
     #[test]

@@ -88,9 +88,33 @@ gateway() {
     done
 }
 
+# member SCHEME NUMBER [FLAG]...
+member() {
+    local scheme=$1 name=$2 peer=$((2380 + 10 * $2)) client=$((2379 + 10 * $2))
+    env -i PATH="$PATH" "$SERVER" --name="infra$name" --data-dir="$WORK/infra$name" --discovery-srv=example.com \
+        --initial-cluster-token=r5 --initial-advertise-peer-urls="$scheme://infra$name.example.com:$peer" \
+        --listen-peer-urls="$scheme://127.0.0.1:$peer" --listen-client-urls="$scheme://127.0.0.1:$client" \
+        --advertise-client-urls="$scheme://infra$name.example.com:$client" "${@:3}" \
+        >"$WORK/infra$name.log" 2>&1 &
+    PIDS+=($!)
+}
+
+# Empties the first member while the leader counts on its entries. Only the records name the peers for its repair.
+refill() {
+    local state found
+    for state in new existing; do
+        member http 1 --initial-cluster-state=$state
+        found=$("${CTLS[0]}" --endpoints=127.0.0.1:2389 --dial-timeout=30s --command-timeout=30s put k v) || true
+        [ "$found" = OK ] || { tail -n 5 "$WORK/infra1.log" >&2; fail "the member does not serve with state=$state"; }
+        kill "${PIDS[-1]}"
+        wait "${PIDS[-1]}" || true
+        rm -r "$WORK/infra1"
+    done
+}
+
 # session SCHEME SUFFIX: SUFFIX is -ssl for the TLS records.
 session() {
-    local scheme=$1 suffix=$2 name peer client flags=() trust=() found
+    local scheme=$1 suffix=$2 name flags=() trust=() found
     rm -rf "$WORK"/infra*
     : >"$WORK/zone.new"
     if [ "$scheme" = https ]; then
@@ -104,13 +128,7 @@ session() {
     done
     mv "$WORK/zone.new" "$WORK/zone"
     for name in 1 2 3; do
-        peer=$((2380 + 10 * name)) client=$((2379 + 10 * name))
-        env -i PATH="$PATH" "$SERVER" --name="infra$name" --data-dir="$WORK/infra$name" --discovery-srv=example.com \
-            --initial-cluster-token=r5 --initial-advertise-peer-urls="$scheme://infra$name.example.com:$peer" \
-            --listen-peer-urls="$scheme://127.0.0.1:$peer" --listen-client-urls="$scheme://127.0.0.1:$client" \
-            --advertise-client-urls="$scheme://infra$name.example.com:$client" "${flags[@]}" \
-            >"$WORK/infra$name.log" 2>&1 &
-        PIDS+=($!)
+        member "$scheme" "$name" "${flags[@]}"
     done
     for ctl in "${CTLS[@]}"; do
         for _ in $(seq 60); do
@@ -139,6 +157,8 @@ session() {
     PIDS+=($!)
     curl --silent --fail --output /dev/null --retry 30 --retry-delay 1 --retry-connrefused \
         http://127.0.0.1:23792/v2/keys/ || { cat "$WORK/v2.log" >&2; fail "$scheme: the v2 proxy does not serve"; }
+    # etcd would panic.
+    if [[ $scheme = http && $("$SERVER" --version) = *Trilith* ]]; then refill; fi
     stop_members
     echo "DNS SRV, $scheme: ok"
 }

@@ -21,7 +21,7 @@ pub(super) fn prepare_first_start(config: &mut Config) -> Result<(), String> {
 }
 
 /// Looks up the initial cluster in DNS, if --discovery-srv asks for that.
-fn discover_by_dns(config: &mut Config) -> Result<(), String> {
+pub(super) fn discover_by_dns(config: &mut Config) -> Result<(), String> {
     let srv = match &config.discovery {
         Discovery::Srv(srv) => srv,
         Discovery::Service(_) | Discovery::Directory(_) if config.member.existing => {

@@ -109,9 +109,7 @@ pub fn decide(flags: &Flags, local: &Local, peers: &Peers) -> Decision {
         Local::Damaged { bare_ids: Some(ids), .. } if may_leave && evidence::is_unstarted(peers, *ids) => {
             (Case::LostCatchUp, Action::Join(Joining::Again(*ids)))
         }
-        Local::Damaged { bare_ids: Some(_), has_peers: true, .. } if may_refill => {
-            (Case::EarlyRefill, Action::Repair)
-        }
+        Local::Damaged { bare_ids: Some(_), .. } if may_refill => (Case::EarlyRefill, Action::Repair),
         Local::Damaged { has_peers: true, .. } if !flags.force_new_cluster => (Case::Damaged, Action::Repair),
         Local::Damaged { error, .. } => (Case::DamagedAlone, Action::Refuse(error.with_advice())),
         Local::Unusable(error) => (unusable(error), Action::Refuse(error.with_advice())),

@@ -228,7 +228,7 @@ fn every_situation_has_the_case_that_the_manual_gives() {
                 for (local, cases) in &locals {
                     let departure = expected_departure(local, &others)
                         .filter(|_| mode.changes_membership() && !is_forced);
-                    let is_bare = matches!(local, Local::Damaged { bare_ids: Some(_), has_peers: true, .. });
+                    let is_bare = matches!(local, Local::Damaged { bare_ids: Some(_), .. });
                     let refill =
                         (is_bare && mode == Mode::Existing && !is_forced).then_some(Case::EarlyRefill);
                     check(&flags, local, departure.or(refill).unwrap_or(cases[usize::from(is_forced)]));

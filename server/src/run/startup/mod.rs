@@ -29,6 +29,7 @@ use super::retry::Retry;
 use super::{cluster, cluster_version, pinned_disk};
 use crate::api::Phase;
 use crate::config::Config;
+use crate::config::discovery::Discovery;
 use crate::peer::{Listener, Remote};
 
 /// A repair of the log can uncover damage in the store, and a lost log is recorded before it is repaired.
@@ -65,7 +66,7 @@ pub(super) async fn open(
     loop {
         let is_etcds = matches!(kind_of(&*config.member.disk, &config.member.store_path()), Ok(Kind::Bolt));
         ports.set_phase(if is_etcds { Phase::Converting } else { Phase::Opening });
-        let Inspection { local, opened, repair } = decision::inspect(&member_config(config));
+        let Inspection { local, opened, repair } = inspect(config);
 
         let (case, next) = if matches!(local, Local::Empty { .. }) {
             ports.set_phase(Phase::Joining);
@@ -101,6 +102,20 @@ pub(super) async fn open(
             _ => decision::record_lost_log(&config.member).map_err(|lost| lost.to_string())?,
         }
     }
+}
+
+/// Examines the directories. If they are damaged and name no peer, --discovery-srv may still do so.
+fn inspect(config: &mut Config) -> Inspection {
+    let inspection = decision::inspect(&member_config(config));
+    let lacks_peers = matches!(inspection.local, Local::Damaged { has_peers: false, .. });
+    if !lacks_peers || !matches!(config.discovery, Discovery::Srv(_)) {
+        return inspection;
+    }
+
+    if let Err(error) = cluster::discover_by_dns(config) {
+        log::warn!(error; "cannot look up the peers that could repair this member");
+    }
+    decision::inspect(&member_config(config))
 }
 
 /// Settles the start of a member without data. Meanwhile its peer port tells the others that it is empty.

@@ -30,11 +30,18 @@ pub(super) async fn run(
     let deadline = Instant::now() + config.election * election_timeouts;
     while let Err(reasons) = repair.attempt(&StartupRepairClient { config, dialer }).await {
         if Instant::now() >= deadline {
-            return Err(format!(
+            let mut error = format!(
                 "{}. No peer could repair this member ({reasons}). It repairs itself if it is started \
-                 while the other members have a quorum",
+                 while the other members have a quorum, and one of them runs Trilith",
                 damage.with_advice()
-            ));
+            );
+            if repair.replaces_founding() {
+                error.push_str(
+                    ". Otherwise, if its volume is lost, empty its directories again, and start it with \
+                     --initial-cluster-state=existing",
+                );
+            }
+            return Err(error);
         }
         log::warn!(error = reasons.as_str(); "no peer can repair the data directory yet; retrying");
         sleep(config.election).await;

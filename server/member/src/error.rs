@@ -151,7 +151,7 @@ pub enum TakeoverError {
     Entry { index: u64, error: ApplyError },
     #[error("member {0:x} was removed from the cluster; add it again, with an empty data directory")]
     Removed(u64),
-    #[error("it lists no members")]
+    #[error("it lists no members; if a restore was interrupted, repeat it into empty directories")]
     NoMembers,
     #[error(
         "etcd's v2 store holds {0}, which the conversion would lose. Start etcd again with --enable-v2, stop its v2 \

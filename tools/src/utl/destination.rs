@@ -20,6 +20,8 @@ use crate::exit::Failure;
 
 /// The directory that a new file system has at its root.
 const LOST_AND_FOUND: &str = "lost+found";
+/// The directory for the certificates of --auto-tls. A member creates it even if it then waits or refuses to start.
+const AUTO_TLS_DIR: &str = "fixtures";
 
 /// The member that a restore creates.
 pub(super) struct Destination {
@@ -154,13 +156,14 @@ impl Destination {
         Ok(unfinished)
     }
 
-    /// Whether a directory holds no more than a new volume, the files of a disk check, the `leftovers`, and the ways
-    /// to the member's directories, which may be mounted or linked there.
+    /// Whether a directory holds no more than a new volume, the files of a disk check or of --auto-tls, the
+    /// `leftovers`, and the ways to the member's directories, which may be mounted or linked there.
     fn is_empty(&self, dir: &Path, leftovers: &[PathBuf]) -> bool {
         let own_dirs = [self.wal_dir.clone(), self.snap_dir(), self.data_dir.join("member/wal")];
         let is_expected = |path: &PathBuf| {
             trilith_wal::disk_check::FILES.iter().any(|name| path.ends_with(name))
                 || path.ends_with(LOST_AND_FOUND)
+                || *path == self.data_dir.join(AUTO_TLS_DIR)
                 || path.canonicalize().is_ok_and(|path| leftovers.contains(&path))
                 || (own_dirs.iter().any(|own| leads_to(dir, path, own)) && self.is_empty(path, leftovers))
         };

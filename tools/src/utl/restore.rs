@@ -187,7 +187,7 @@ pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64
     let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, &options));
     let imported = imported.map_err(|error| match error {
         BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
-        BoltError::Store(StoreError::Io { .. } | StoreError::Full { .. }) => {
+        BoltError::Io { .. } | BoltError::Store(StoreError::Io { .. } | StoreError::Full { .. }) => {
             FillError::Interrupted(Failure::error(error))
         }
         error => FillError::Rejected(Failure::error(error)),

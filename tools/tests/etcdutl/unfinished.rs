@@ -141,3 +141,25 @@ fn a_start_removes_the_marker_of_a_restore_that_was_killed_after_its_last_step()
     host.assert_value(DIRS, "saved");
     assert!(!marker.exists());
 }
+
+#[test]
+fn the_certificates_of_a_refused_start_do_not_hinder_the_repetition() {
+    let host = Host::after_accident("--data-dir old");
+    host.restore(DIRS);
+    host.rename(STORE, STAGED);
+    assert_eq!(host.spawn(&format!("{DIRS} --peer-auto-tls")).wait().0, Some(1));
+    assert!(host.dir.join("d/fixtures").exists());
+
+    repeat(&host, ETCDUTL, "", 0);
+    host.assert_value(DIRS, "saved");
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_member_starts_beside_the_blank_database_of_a_failed_etcd() {
+    let host = Host::new();
+    let etcd = trilith_testkit::real_etcd("etcd").unwrap();
+    assert_eq!(host.spawn_program(&etcd, "--initial-cluster-state=existing").wait().0, Some(1));
+    assert!(host.dir.join(STORE).exists());
+    host.assert_value("", "");
+}

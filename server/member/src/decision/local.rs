@@ -64,6 +64,9 @@ pub fn inspect(config: &Config) -> Inspection {
     let disk = &*config.disk;
     if !has_files(config) && Quarantine::find(disk, &config.snap_dir()).is_none() {
         let local = match history::check(disk, &config.data_dir, &config.log_dir()) {
+            Ok(_) if history::has_blank_database(disk, &config.snap_dir()) => {
+                Local::Empty { has_store: false }
+            }
             Ok(_) => Local::Empty { has_store: disk.exists(&config.store_path()) },
             Err(error) => Local::Unusable(error),
         };

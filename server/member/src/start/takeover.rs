@@ -15,6 +15,7 @@ use trilith_engine::bolt::{BoltError, BoltFile, Imported, Kind, kind_of};
 use trilith_state::apply::members;
 use trilith_wal::{Replay, Wal};
 
+use super::history::has_blank_database;
 use super::old_members::OldMembers;
 use super::v2_nodes::V2Nodes;
 use crate::config::Config;
@@ -48,6 +49,11 @@ pub(super) fn convert_if_needed(config: &Config) -> Result<(), Fatal> {
     database.lock().map_err(FileError::at(path))?;
 
     let backup = unused_backup_path(config);
+    if !Wal::exists(disk, &config.log_dir()) && has_blank_database(disk, &config.snap_dir()) {
+        log::info!("kept-as":% = backup.display(); "setting aside the blank database of a failed start of etcd");
+        return Ok(storage::rename(config, path, &backup)?);
+    }
+
     log::info!(
         database:% = path.display(), "kept-as":% = backup.display();
         "converting etcd's database to Trilith's format; the original is kept"

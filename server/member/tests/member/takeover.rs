@@ -304,3 +304,16 @@ fn auth_stays_enabled_after_a_takeover() {
     // The log has ten more keys, but their entries name no user, so they are rejected.
     assert_eq!(node.handle.root().view().keys(all, 0).unwrap().count(), 20);
 }
+
+#[test]
+fn a_restore_by_etcds_tool_that_has_not_finished_its_log_is_refused() {
+    let (disk, _) = etcd_directory(|store| trilith_state::membership::replace(store, &[]).unwrap());
+    let log_dir = Path::new("data/member/wal");
+    disk.list(log_dir).unwrap().iter().for_each(|path| disk.remove(path).unwrap());
+    drop(Wal::create(log_options(&disk), trilith_wal::Metadata { node_id: 1, cluster_id: 2 }).unwrap());
+
+    let error = trilith_member::history::has_data(&disk, "data".as_ref(), log_dir).unwrap_err();
+    assert!(error.to_string().contains("it lists no members"), "{error}");
+    let error = Core::open(config(&disk)).unwrap_err();
+    assert!(error.to_string().contains("it lists no members"), "{error}");
+}

@@ -25,6 +25,7 @@ pub(super) struct StoreFile {
     pub(super) has_data: bool,
     /// It has data, but has applied only the entries that add its members.
     pub(super) is_just_restored: bool,
+    pub(super) lists_members: bool,
     pub(super) is_etcd_database: bool,
     /// It is too damaged to open, so it will replay nothing.
     pub(super) is_unreadable: bool,
@@ -58,7 +59,14 @@ impl StoreFile {
     fn of(Header { applied: (applied, term), history, members, has_data }: Header) -> StoreFile {
         let is_just_restored = has_data && term == FOUNDING_TERM && (1..=members).contains(&applied);
         let has_data = has_data || term > FOUNDING_TERM;
-        StoreFile { history, applied, has_data, is_just_restored, ..StoreFile::default() }
+        StoreFile {
+            history,
+            applied,
+            has_data,
+            is_just_restored,
+            lists_members: members > 0,
+            ..StoreFile::default()
+        }
     }
 
     fn of_etcd(disk: &dyn Disk, path: &Path) -> Result<StoreFile, BoltError> {

@@ -54,6 +54,12 @@ pub fn check(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<Pairing
     };
 
     if Wal::exists(disk, log_dir) {
+        // etcd's restore first deletes the members, and sets the applied index only after it has written the log.
+        let lacks_members = store.is_etcd_database && store.has_data && !store.lists_members;
+        if lacks_members && LogStart::read(disk, log_dir).is_cut_short() {
+            let error = Box::new(TakeoverError::NoMembers);
+            return Err(StartError::Takeover { database: snap_dir.join("db"), error }.into());
+        }
         if let Some(mismatch) = dirs.mismatch(store, log_dir)? {
             let (data_dir, log_dir) = (data_dir.to_owned(), log_dir.to_owned());
             return Err(StartError::OtherHistory { data_dir, log_dir, mismatch }.into());
@@ -101,6 +107,12 @@ pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool
     // The store may be damaged, or still lack its first checkpoint.
     let log = LogStart::read(disk, log_dir);
     Ok(pairing.is_ok() && Wal::exists(disk, log_dir) && (log.is_used || log.is_just_restored()))
+}
+
+/// Whether the store's place is taken by the blank database that a failed first start of etcd leaves.
+pub(crate) fn has_blank_database(disk: &dyn Disk, snap_dir: &Path) -> bool {
+    let store = StoreFile::read(disk, snap_dir).ok().flatten().unwrap_or_default();
+    store.is_etcd_database && store.applied == 0 && !store.has_data && !store.lists_members
 }
 
 fn has_interrupted_restore(disk: &dyn Disk, snap_dir: &Path) -> Result<bool, FileError> {

@@ -34,7 +34,7 @@ use crate::config::{Config, Join};
 use crate::error::{Fatal, FileError, InstallError};
 use crate::maintenance::staged_store;
 use crate::quarantine::Quarantine;
-use crate::start::history::bind;
+use crate::start::history::{bind, has_blank_database};
 use crate::storage;
 
 /// The name under which a replaced store is kept.
@@ -271,7 +271,9 @@ impl StartupRepair {
 pub fn has_run_before(config: &Config) -> bool {
     let path = config.store_path();
     let is_empty = |header: Option<Header>| header.is_some_and(|header| header.applied.0 == 0);
-    config.disk.exists(&path) && !Header::read(&*config.disk, &path).is_ok_and(is_empty)
+    config.disk.exists(&path)
+        && !Header::read(&*config.disk, &path).is_ok_and(is_empty)
+        && !has_blank_database(&*config.disk, &config.snap_dir())
 }
 
 /// Whether a log that ends at `index` has every entry that this member may have acknowledged.

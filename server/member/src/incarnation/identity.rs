@@ -38,7 +38,7 @@ pub(crate) struct Identity {
     pub(crate) origin: Option<Origin>,
     /// The founders that have run, each with the id of its directory.
     pub(crate) founders: BTreeMap<u64, u64>,
-    /// The members that have run on a directory of unknown beginning, such as one from etcd.
+    /// The members that have run on a directory without a known founding: one from etcd, or one that a leader filled.
     pub(crate) converted: BTreeSet<u64>,
     /// The id of this member's directory.
     pub(crate) directory: Option<u64>,
@@ -69,10 +69,14 @@ impl Identity {
         }
     }
 
-    /// Records an accepted peer on converted data, once this member's own list confirms its start in this cluster.
+    /// Records an accepted peer on converted data or on a refilled directory, once this member's own list confirms its
+    /// start in this cluster. A later founding under that id is then a conflict.
     pub(super) fn confirm_converted(&mut self, own: &Greeting, peer: &Greeting) {
-        if peer.identity.converted.contains(&peer.member) && own.has_run && own.lists_as_started(peer.member)
-        {
+        let is_converted = peer.identity.converted.contains(&peer.member);
+        // Release 0.2 sends no directory, and does not say whether it is a founder.
+        let has_joined = peer.has_run && peer.identity.directory.is_some() && !peer.identity.is_founder;
+        let is_unrecorded = has_joined && !self.founders.contains_key(&peer.member);
+        if (is_converted || is_unrecorded) && own.has_run && own.lists_as_started(peer.member) {
             insert_bounded(&mut self.converted, peer.member);
         }
     }
@@ -372,6 +376,18 @@ mod tests {
             later.identity.confirm_converted(&own, &converted(2));
             assert_eq!(compare(&later, &founder(2, 21, true)), expected);
         }
+    }
+
+    #[test]
+    fn a_founder_remembers_a_peer_that_has_joined_in_place_of_its_restore() {
+        let identity = Identity { origin: RESTORED, directory: Some(20), ..Identity::default() };
+        let joined = Greeting { identity, ..converted(2) };
+        let own = Greeting { started: Some([(2, true)].into()), ..founder(1, 10, true) };
+
+        let mut later = own.clone();
+        later.identity.confirm_converted(&own, &joined);
+        assert_eq!(compare(&later, &joined), Ok(()));
+        assert_eq!(compare(&later, &founder(2, 21, true)), Err(Conflict::Founder(2)));
     }
 
     #[test]

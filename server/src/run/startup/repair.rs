@@ -37,8 +37,8 @@ pub(super) async fn run(
             );
             if repair.replaces_founding() {
                 error.push_str(
-                    ". Otherwise, if its volume is lost, empty its directories again, and start it with \
-                     --initial-cluster-state=existing",
+                    ". Check that --initial-cluster lists the present members. If that does not help, and its volume \
+                     is lost, empty its directories again, and start it with --initial-cluster-state=existing",
                 );
             }
             return Err(error);

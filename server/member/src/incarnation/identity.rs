@@ -57,7 +57,7 @@ impl Identity {
 
         // A member that knows its origin cannot verify that converted data shares it.
         if self.origin.is_none() {
-            self.origin = peer.identity.origin;
+            self.origin = peer.identity.origin.filter(|_| !peer.identity.is_presumed_empty());
             for &member in &peer.identity.converted {
                 insert_bounded(&mut self.converted, member);
             }
@@ -92,8 +92,13 @@ impl Identity {
     /// Forgets an empty origin that nothing has confirmed, since a snapshot from etcd may have any. Entries alone do
     /// not bring the data of a restore, so they leave the origin as it is. Returns whether the identity has changed.
     pub(super) fn withdraw_empty_origin(&mut self) -> bool {
-        let is_unconfirmed = self.is_founder && self.founders.is_empty();
-        self.origin.take_if(|origin| *origin == Origin::Empty && is_unconfirmed).is_some()
+        let is_withdrawn = self.is_founder && self.is_presumed_empty();
+        self.origin.take_if(|_| is_withdrawn).is_some()
+    }
+
+    /// Whether this member began empty, but knows no founder that has confirmed the same of the cluster.
+    pub(super) fn is_presumed_empty(&self) -> bool {
+        self.origin == Some(Origin::Empty) && self.founders.is_empty()
     }
 
     /// Keeps the proof of [`Greeting::has_lost_its_start`], which ends when this directory runs.
@@ -388,6 +393,16 @@ mod tests {
         later.identity.confirm_converted(&own, &joined);
         assert_eq!(compare(&later, &joined), Ok(()));
         assert_eq!(compare(&later, &founder(2, 21, true)), Err(Conflict::Founder(2)));
+    }
+
+    #[test]
+    fn an_empty_origin_is_learned_only_with_a_founder_that_has_run() {
+        let mut peer = founder(1, 10, true);
+        peer.identity.origin = Some(Origin::Empty);
+        assert_eq!(after_meeting(converted(2), &peer).identity.origin, Some(Origin::Empty));
+
+        peer.identity.founders.clear();
+        assert_eq!(after_meeting(converted(2), &peer).identity.origin, None);
     }
 
     #[test]

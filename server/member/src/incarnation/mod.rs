@@ -299,7 +299,7 @@ impl Incarnation {
 
         if let Err(conflict) = verdict {
             self.log_refusal(own, peer, conflict);
-            if let Some(found) = self.reason_to_stop(own, peer, conflict) {
+            if let Some(found) = self.reason_to_stop(identity, own, peer, conflict) {
                 self.older_data.send_modify(|strongest| *strongest = Some(found).max(*strongest));
             }
         }
@@ -325,9 +325,19 @@ impl Incarnation {
     }
 
     /// Why this member stops after a conflict with this peer, if it does.
-    fn reason_to_stop(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) -> Option<OlderData> {
+    fn reason_to_stop(
+        &self,
+        identity: &Identity,
+        own: &Greeting,
+        peer: &Greeting,
+        conflict: Conflict,
+    ) -> Option<OlderData> {
         if own.has_founded_prematurely(peer) {
             return Some(OlderData::OwnStart);
+        }
+        // An etcd leader sends an empty founder only entries, which lack the keys of a restore.
+        if conflict == Conflict::Origin && identity.is_presumed_empty() && own.has_run && peer.has_run {
+            return Some(OlderData::Proven);
         }
         if !self.has_founded || peer.revision <= EMPTY_REVISION {
             return None;

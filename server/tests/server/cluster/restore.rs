@@ -14,7 +14,7 @@ const REFUSAL: &str = "refusing a peer of another incarnation";
 const READY: &str = "ready to serve client requests";
 const FAILURE: &str = "etcd stopped because of an error";
 
-/// Runs a tool that `cargo test --workspace` builds beside the server.
+/// Runs a tool that `cargo test --workspace` builds beside the server, or the one at an absolute path.
 fn run(tool: &str, args: &[&str]) {
     let program = Path::new(env!("CARGO_BIN_EXE_etcd")).with_file_name(tool);
     let output = Command::new(program).env_clear().args(args).output().unwrap();
@@ -91,12 +91,16 @@ impl Site {
     }
 
     fn restore(&self, at: usize, flags: &[&str]) {
+        self.restore_with("etcdutl", at, flags);
+    }
+
+    fn restore_with(&self, tool: &str, at: usize, flags: &[&str]) {
         let (launch, snapshot) = (&self.cluster.launches[at], self.snapshot());
         let member = ["--name", &launch.name, "--initial-advertise-peer-urls", &launch.peer_url()];
         let cluster = ["--initial-cluster", self.cluster.initial_cluster(), "--initial-cluster-token", TOKEN];
         let dir = launch.data_dir();
         let command = ["snapshot", "restore", &snapshot, "--data-dir", dir.to_str().unwrap()];
-        run("etcdutl", &[&command[..], &member, &cluster, flags].concat());
+        run(tool, &[&command[..], &member, &cluster, flags].concat());
     }
 
     fn wipe_and_restore(&mut self, at: usize) {
@@ -229,12 +233,12 @@ fn a_founder_that_catches_up_with_a_snapshot_is_not_taken_for_a_refilled_one() {
     site.stop_all();
 
     (0..3).for_each(|at| _ = site.spawn(at, &short_log));
-    assert_says(site.cluster.members[2].as_ref().unwrap(), "applied snapshot");
     assert_eq!(site.read(2), "saved");
 
     let member = site.cluster.members[2].take().unwrap();
     member.signal(Signal::TERM);
     let (_, log) = member.wait();
+    assert!(log.concat().contains("applied snapshot"), "{log:?}");
     assert!(!log.concat().contains("is obsolete"), "{log:?}");
 }
 
@@ -287,6 +291,30 @@ fn a_founder_that_an_etcd_leader_has_refilled_is_accepted() {
     site.cluster.kill(0);
     site.spawn(1, &[]);
     (1..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_founder_that_etcd_has_refilled_without_the_restored_keys_stops() {
+    let mut site = Site::new("restore-etcd-entries", 3);
+    site.stop_all();
+    site.cluster.launches[0].binary = real_etcd("etcd").unwrap();
+    (1..3).for_each(|at| site.wipe_and_restore(at));
+    site.wipe(0);
+    site.restore_with(real_etcd("etcdutl").unwrap().to_str().unwrap(), 0, &[]);
+    (0..3).for_each(|at| _ = site.spawn(at, &[]));
+    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+    site.stop_all();
+    site.wipe(2);
+
+    site.spawn(2, &[]).wait_for("opened the data directory");
+    site.spawn(0, &[]);
+    site.write(0, "later");
+    site.spawn(1, &[]);
+    let refilled = site.cluster.members[2].as_ref().unwrap();
+    refilled.wait_for(REFUSAL);
+    let line = first_of(refilled, &[REFUSAL, FAILURE]);
+    assert!(line.contains("it founded an empty cluster"), "{line}");
 }
 
 #[test]

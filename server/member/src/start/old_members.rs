@@ -62,9 +62,12 @@ impl OldMembers {
         let metadata = self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let raft = metadata.and_then(|metadata| metadata.conf_state.as_ref());
 
-        // The restore of etcd 3.4 writes the new members only to the v2 store, whichever release wrote the database.
-        let is_just_restored =
-            self.index == applied && raft.is_some() && metadata.is_some_and(|it| it.term() == FOUNDING_TERM);
+        // The restore of etcd 3.4 writes the new members only to the log and then to the v2 store, whichever release
+        // wrote the database.
+        let is_just_restored = match metadata {
+            Some(metadata) => self.index == applied && raft.is_some() && metadata.term() == FOUNDING_TERM,
+            None => term_in_log(replay, applied) == Some(FOUNDING_TERM),
+        };
         let uses_v2_store = is_just_restored || membership::is_in_v2_store(store.view())?;
         if !uses_v2_store || v2_store.is_some_and(<[u8]>::is_empty) {
             return self.complete_database(store, log, replay, applied);
@@ -230,4 +233,12 @@ pub(super) fn apply_entry(
             "skipped a conf change that etcd had rejected");
     }
     Ok(())
+}
+
+/// The term of an entry. etcd before 3.5 does not maintain the term in its database, so the value there may come from
+/// another cluster.
+pub(super) fn term_in_log(replay: &Replay, index: u64) -> Option<u64> {
+    let entry = replay.entries.iter().find(|entry| entry.index == Some(index)).and_then(|entry| entry.term);
+    let marker = || replay.snapshots.iter().find(|marker| marker.index == Some(index))?.term;
+    if index == 0 { Some(0) } else { entry.or_else(marker) }
 }

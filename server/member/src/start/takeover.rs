@@ -16,7 +16,7 @@ use trilith_state::apply::members;
 use trilith_wal::{Replay, Wal};
 
 use super::history::has_blank_database;
-use super::old_members::OldMembers;
+use super::old_members::{OldMembers, term_in_log};
 use super::v2_nodes::V2Nodes;
 use crate::config::Config;
 use crate::error::{Fatal, FileError, StartError, TakeoverError};
@@ -168,12 +168,4 @@ fn import_with_progress(config: &Config, from: &Path, to: &Path) -> Result<Impor
             log::info!("converting etcd's database: {}%", tenths * 10);
         }
     })
-}
-
-/// The term of an entry. etcd before 3.5 does not maintain the term in its database, so the value there may come from
-/// another cluster.
-fn term_in_log(replay: &Replay, index: u64) -> Option<u64> {
-    let entry = replay.entries.iter().find(|entry| entry.index == Some(index)).and_then(|entry| entry.term);
-    let marker = || replay.snapshots.iter().find(|marker| marker.index == Some(index))?.term;
-    if index == 0 { Some(0) } else { entry.or_else(marker) }
 }

@@ -317,3 +317,16 @@ fn a_restore_by_etcds_tool_that_has_not_finished_its_log_is_refused() {
     let error = Core::open(config(&disk)).unwrap_err();
     assert!(error.to_string().contains("it lists no members"), "{error}");
 }
+
+#[test]
+fn a_restore_without_its_snapshot_file_has_the_founders_of_its_log() {
+    let mut founder = 0;
+    let (disk, _) = etcd_directory(|store| {
+        founder = members::list(store.view()).unwrap()[0].id;
+        store.insert(TreeId::Meta, b"storageVersion", b"3.7.0").unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        store.set_applied(1, 0);
+    });
+    let (ids, conf_state) = membership_at_start(&disk);
+    assert_eq!((ids, conf_state.voters), (vec![founder], vec![founder]));
+}

@@ -185,13 +185,15 @@ pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64
     let options =
         Import { skip_hash_check: flags.bool("skip-hash-check"), bump_revision: bump, ..import_options(db) };
     let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, &options));
-    let imported = imported.map_err(|error| match error {
-        BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
-        BoltError::Io { .. } | BoltError::Store(StoreError::Io { .. } | StoreError::Full { .. }) => {
-            FillError::Interrupted(Failure::error(error))
-        }
-        error => FillError::Rejected(Failure::error(error)),
-    })?;
+    let imported =
+        imported.map_err(|error| match error {
+            BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
+            BoltError::Io { .. }
+            | BoltError::Store(
+                StoreError::Io { .. } | StoreError::Unreadable { .. } | StoreError::Full { .. },
+            ) => FillError::Interrupted(Failure::error(error)),
+            error => FillError::Rejected(Failure::error(error)),
+        })?;
     for bucket in imported.skipped_buckets {
         info(CALLER, "skipped an unknown bucket", json!({"bucket": bucket}));
     }

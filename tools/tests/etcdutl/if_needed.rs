@@ -91,3 +91,16 @@ fn members_that_want_a_certificate_count_with_and_without_one() {
     }
     assert!(restore_beside(&host, &urls, "--peer-trusted-ca-file absent", 1).contains("cannot load"));
 }
+
+#[test]
+fn an_empty_founder_that_has_never_had_a_leader_has_no_data() {
+    let [host, ..] = Host::three();
+    let member = host.spawn("");
+    member.wait_for("opened the data directory");
+    member.signal(rustix::process::Signal::TERM);
+    member.wait();
+
+    let line = host.restore_line(&format!("snapshot restore {SNAPSHOT} --if-needed --data-dir d"));
+    let output = host.run(ETCDUTL, &line, 1);
+    assert!(output.contains("not empty"), "{output}");
+}

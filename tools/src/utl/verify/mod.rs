@@ -13,7 +13,7 @@ use std::path::Path;
 use trilith_gocompat::pflag::FlagSet;
 use trilith_member::error::Fatal;
 use trilith_member::history::{self, Pairing};
-use trilith_wal::snapshot_file;
+use trilith_wal::{Wal, snapshot_file};
 
 use super::data_dir::DataDir;
 use super::files::{disk, path_error};
@@ -29,6 +29,14 @@ const SNAP_FILE_BYTES_MAX: u64 = 256 << 20;
 pub(super) fn verify(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let json = wants_json(flags)?;
     let mut dir = DataDir::open(dir, flags)?;
+    if !Wal::exists(&*disk(), &dir.wal) && history::has_blank_database(&*disk(), &dir.snap) {
+        return Err(Failure::error(format_args!(
+            "nothing to verify: {} is the blank database of a failed start of etcd, and a member starts as if its \
+             directory were empty",
+            dir.db.display()
+        )));
+    }
+
     let (start, obstacle) = Start::predict(&dir);
     let mut report = Report::new(start);
 

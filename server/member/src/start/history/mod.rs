@@ -87,8 +87,11 @@ pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool
     let store = StoreFile::read(disk, &snap_dir)?.unwrap_or_default();
     let pairing = check(disk, data_dir, log_dir);
 
-    // An interrupted restore by etcd's tool leaves this.
     if store.is_etcd_database && matches!(pairing, Ok(Pairing::SameHistory)) && !Wal::exists(disk, log_dir) {
+        if has_blank_database(disk, &snap_dir) {
+            return Ok(false);
+        }
+        // An interrupted restore by etcd's tool leaves this.
         let error = Box::new(TakeoverError::MissingLog(log_dir.to_owned()));
         return Err(StartError::Takeover { database: snap_dir.join("db"), error }.into());
     }
@@ -104,13 +107,18 @@ pub fn has_data(disk: &dyn Disk, data_dir: &Path, log_dir: &Path) -> Result<bool
         return pairing.map(|_| true);
     }
 
-    // The store may be damaged, or still lack its first checkpoint.
+    if pairing.is_err() || !Wal::exists(disk, log_dir) {
+        return Ok(false);
+    }
+
+    // The store may be damaged, or still lack its first checkpoint. An empty founder's log begins like a restored one.
     let log = LogStart::read(disk, log_dir);
-    Ok(pairing.is_ok() && Wal::exists(disk, log_dir) && (log.is_used || log.is_just_restored()))
+    let began_empty = Label::list(disk, log_dir)?.iter().any(|label| label.origin == Origin::New);
+    Ok(log.is_used || (log.is_just_restored() && !began_empty))
 }
 
 /// Whether the store's place is taken by the blank database that a failed first start of etcd leaves.
-pub(crate) fn has_blank_database(disk: &dyn Disk, snap_dir: &Path) -> bool {
+pub fn has_blank_database(disk: &dyn Disk, snap_dir: &Path) -> bool {
     let store = StoreFile::read(disk, snap_dir).ok().flatten().unwrap_or_default();
     store.is_etcd_database && store.applied == 0 && !store.has_data && !store.lists_members
 }

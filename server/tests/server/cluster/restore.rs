@@ -230,9 +230,10 @@ fn a_founder_that_catches_up_with_a_snapshot_is_not_taken_for_a_refilled_one() {
     let mut site = Site { cluster, files: TempDir::new("unused") };
     site.cluster.stop(2);
     (0..20).for_each(|_| site.write(0, "saved"));
-    site.stop_all();
 
-    (0..3).for_each(|at| _ = site.spawn(at, &short_log));
+    // The founder cannot announce itself without a leader. A peer that has restarted might still send it entries.
+    site.cluster.stop(1);
+    site.spawn(2, &short_log);
     assert_eq!(site.read(2), "saved");
 
     let member = site.cluster.members[2].take().unwrap();

@@ -50,14 +50,14 @@ pub(crate) struct Identity {
 
 impl Identity {
     /// Adds what an accepted peer knows. A peer that has not run may still be replaced, so it teaches nothing.
-    pub(super) fn learn_from(&mut self, peer: &Greeting) {
+    pub(super) fn learn_from(&mut self, own: &Greeting, peer: &Greeting) {
         if !peer.has_run {
             return;
         }
 
         // A member that knows its origin cannot verify that converted data shares it.
-        if self.origin.is_none() {
-            self.origin = peer.identity.origin.filter(|_| !peer.identity.is_presumed_empty());
+        if own.origin_beside(peer).is_none() {
+            self.origin = peer.identity.origin;
             for &member in &peer.identity.converted {
                 insert_bounded(&mut self.converted, member);
             }
@@ -185,9 +185,17 @@ impl Greeting {
         self.restored_revision().is_some()
     }
 
+    /// The origin that this member can hold against a peer. On converted data, an empty one does not disprove a
+    /// restore: it may come from a host that the restore has missed, and that etcd has accepted.
+    fn origin_beside(&self, peer: &Greeting) -> Option<Origin> {
+        let is_converted = self.identity.converted.contains(&self.member);
+        let is_unproven = is_converted && !self.is_restored() && peer.is_restored();
+        self.identity.origin.filter(|_| !is_unproven)
+    }
+
     /// Looks for a conflict. The rule is symmetric.
     pub(super) fn compare(&self, other: &Greeting) -> Result<(), Conflict> {
-        let origins = self.identity.origin.zip(other.identity.origin);
+        let origins = self.origin_beside(other).zip(other.origin_beside(self));
         if origins.is_some_and(|(own, theirs)| own != theirs) {
             return Err(Conflict::Origin);
         }
@@ -221,7 +229,7 @@ impl Greeting {
     /// Whether this member brings data from etcd, with a start that the witness's cluster does not have. Such data has
     /// no origin to compare, and its longer log would win an election and undo a restore.
     fn has_started_elsewhere(&self, witness: &Greeting) -> bool {
-        let is_unverified = self.identity.origin.is_none();
+        let is_unverified = self.origin_beside(witness).is_none();
         let is_known =
             witness.lists_as_started(self.member) || witness.identity.founders.contains_key(&self.member);
 
@@ -283,7 +291,7 @@ mod tests {
     }
 
     fn after_meeting(mut own: Greeting, peer: &Greeting) -> Greeting {
-        own.identity.learn_from(peer);
+        own.identity.learn_from(&own.clone(), peer);
         own
     }
 
@@ -396,13 +404,18 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_origin_is_learned_only_with_a_founder_that_has_run() {
-        let mut peer = founder(1, 10, true);
-        peer.identity.origin = Some(Origin::Empty);
-        assert_eq!(after_meeting(converted(2), &peer).identity.origin, Some(Origin::Empty));
+    fn an_empty_origin_that_converted_data_has_learned_does_not_disprove_a_restore() {
+        let mut missed = founder(1, 10, true);
+        missed.identity.origin = Some(Origin::Empty);
+        let listing = |has_started| Some([(2, has_started), (3, true)].into());
+        let migrated = Greeting { started: listing(true), ..after_meeting(converted(2), &missed) };
 
-        peer.identity.founders.clear();
-        assert_eq!(after_meeting(converted(2), &peer).identity.origin, None);
+        let later_restore = Greeting { started: listing(false), ..founder(3, 30, true) };
+        assert_eq!(compare(&migrated, &later_restore), Err(Conflict::UnknownStart(2)));
+
+        let own_restore = Greeting { started: listing(true), ..founder(3, 30, true) };
+        assert_eq!(compare(&migrated, &own_restore), Ok(()));
+        assert_eq!(compare(&after_meeting(migrated, &own_restore), &missed), Err(Conflict::Origin));
     }
 
     #[test]

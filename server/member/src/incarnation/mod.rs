@@ -10,8 +10,8 @@
 //!
 //! # Invariants
 //!
-//! - A member learns only from a peer that it accepts, and what it has learned never changes. It withdraws only
-//!   its own founding, when that turns out to be a refill.
+//! - A member learns only from a peer that it accepts, and what is proven never changes. It withdraws only its own
+//!   founding, when that turns out to be a refill, and an empty origin that it could not verify.
 //! - The last write of the file has the newest identity. A member that loses the file is refused by no peer for that.
 
 mod file;
@@ -105,7 +105,7 @@ impl Incarnation {
         let stored = file::load(config).filter(|stored| has_run(handle) || stored.directory == directory);
         // A member without entries belongs to no incarnation yet, whichever peer it has met.
         let stored = stored.filter(|_| handle.status().last_index > 0);
-        let mut identity = stored.clone().unwrap_or_else(|| first_identity(handle));
+        let mut identity = stored.clone().unwrap_or_else(|| first_identity(config, handle));
         identity.directory = identity.directory.or(directory);
         if stored.is_some() && has_run(handle) && identity.restart(handle.status().member_id) {
             log::warn!("{UNCONFIRMED_FOUNDING}");
@@ -182,7 +182,7 @@ impl Incarnation {
         self.update(|identity| {
             let own = self.greeting_with(identity.clone());
             self.compare(identity, &own, peer)?;
-            identity.learn_from(peer);
+            identity.learn_from(&own, peer);
             identity.confirm_converted(&own, peer);
             Ok(())
         })
@@ -257,7 +257,8 @@ impl Incarnation {
         }
 
         let reason = "it founded an empty cluster, but a peer has data from another incarnation; if this member's \
-                      volume was not mounted or not restored, do that and start it again";
+                      volume was not mounted or not restored, do that and start it again. If the peer's cluster \
+                      lists it as started, replace it instead of restoring it";
         Quarantine::impose(&*self.config.disk, &self.config.snap_dir(), Cause::Diverged, reason)
     }
 
@@ -335,12 +336,14 @@ impl Incarnation {
         if own.has_founded_prematurely(peer) {
             return Some(OlderData::OwnStart);
         }
-        // An etcd leader sends an empty founder only entries, which lack the keys of a restore.
-        if conflict == Conflict::Origin && identity.is_presumed_empty() && own.has_run && peer.has_run {
-            return Some(OlderData::Proven);
-        }
         if !self.has_founded || peer.revision <= EMPTY_REVISION {
             return None;
+        }
+
+        // An etcd leader sends an empty founder only entries, which lack the keys of a restore.
+        let runs_on_restore = conflict == Conflict::Origin && peer.has_run && !peer.has_begun_again(own);
+        if runs_on_restore && own.has_run && identity.is_presumed_empty() {
+            return Some(OlderData::Proven);
         }
 
         // Only a member that is ready knows whether a leader has refilled it.
@@ -362,11 +365,14 @@ fn has_run(handle: &Handle) -> bool {
 }
 
 /// What the store and the log alone tell about their incarnation.
-fn first_identity(handle: &Handle) -> Identity {
+fn first_identity(config: &Config, handle: &Handle) -> Identity {
     let root = handle.root();
     let status = handle.status();
     let is_joining = status.last_index == 0;
-    let is_at_origin = !has_run(handle) || status.applied_term == FOUNDING_TERM;
+    // A forced start has appended entries of its own. After a leader's, the applied index proves nothing: etcd 3.4
+    // changes leases and compacts without moving it.
+    let is_forced_restore = config.force_new_cluster && status.applied_term == FOUNDING_TERM;
+    let is_at_origin = !has_run(handle) || is_forced_restore;
 
     if is_joining {
         Identity::default()

@@ -244,6 +244,27 @@ fn a_founder_that_catches_up_with_a_snapshot_is_not_taken_for_a_refilled_one() {
 }
 
 #[test]
+fn a_store_shows_its_origin_only_before_its_log_has_had_a_leader() {
+    let mut site = Site::new("restore-origin", 2);
+    site.stop_all();
+    site.wipe_and_restore(0);
+    let store = site.member_dir(0).join("snap/db");
+    let restored = std::fs::read(&store).unwrap();
+    let identity = store.with_extension("history");
+
+    site.spawn(0, &["--force-new-cluster"]).wait_until_ready();
+    site.stop_all();
+    assert!(std::fs::read_to_string(&identity).unwrap().contains(r#""origin":{"restored""#));
+
+    // Like a directory of etcd 3.4 in which no key has changed.
+    std::fs::write(&store, restored).unwrap();
+    std::fs::remove_file(&identity).unwrap();
+    site.spawn(0, &[]).wait_until_ready();
+    site.stop_all();
+    assert!(std::fs::read_to_string(&identity).unwrap().contains(r#""origin":null"#));
+}
+
+#[test]
 fn one_of_two_voters_is_refilled_although_the_leader_remembers_its_entries() {
     let mut site = Site::new("restore-two", 2);
     let follower = 1 - block_on(site.cluster.leader());

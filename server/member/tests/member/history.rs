@@ -205,6 +205,11 @@ fn a_lost_store_is_rebuilt_only_from_a_log_that_began_empty() {
     let disk = restored(INNER_LOG, 5);
     disk.remove(DB.as_ref()).unwrap();
     assert_eq!(mismatch(&disk, INNER_LOG), HistoryMismatch::RestoredLog);
+
+    // The log of a restore by etcd's tool has no label.
+    let files = disk.list(INNER_LOG.as_ref()).unwrap();
+    files.iter().filter(|path| path.extension().is_none()).for_each(|label| disk.remove(label).unwrap());
+    assert_eq!(mismatch(&disk, INNER_LOG), HistoryMismatch::RestoredLog);
 }
 
 #[test]

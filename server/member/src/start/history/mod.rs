@@ -154,8 +154,15 @@ impl Dirs<'_> {
             _ => return Ok(Some(HistoryMismatch::MergedLogs)),
         };
 
+        // The keys of a restore are in no entry, whichever tool has made it.
+        let is_blank = store.history == 0 && store.applied == 0 && !store.has_data;
+        let began_empty = label.is_some_and(|label| label.origin == Origin::New);
+        let lacks_restore =
+            is_blank && !began_empty && LogStart::read(self.disk, dir).restored_at().is_some();
+
         Ok(match label {
             _ if store.is_unreadable => None,
+            _ if lacks_restore => Some(HistoryMismatch::RestoredLog),
             Some(label) if label.history == store.history => None,
             Some(label) if store.history != 0 => {
                 Some(HistoryMismatch::Ids { store: store.history, log: label.history })

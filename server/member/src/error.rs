@@ -61,7 +61,8 @@ pub enum StartError {
     #[error(
         "the log in {log_dir} is a foreign log to the data directory {data_dir}: {mismatch}. Nothing was \
          changed. If this member's own log is elsewhere, name it with --wal-dir. If you have just restored or emptied \
-         {data_dir}, move all files out of {log_dir} and start again. To continue that log instead, \
+         {data_dir}, move all files out of {log_dir} and start again; but if you have copied a restore over old \
+         files, repeat it into empty directories. To continue that log instead, \
          put back the data directory that was used with it"
     )]
     OtherHistory { data_dir: PathBuf, log_dir: PathBuf, mismatch: HistoryMismatch },

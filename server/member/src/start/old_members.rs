@@ -6,6 +6,7 @@
 //! Invariant: a member leaves raft's configuration only by a recorded removal. The database's list may be that of the
 //! cluster before a restore, and a member that counted only those voters could elect itself.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
@@ -18,7 +19,8 @@ use trilith_state::apply::command::{self, Command};
 use trilith_state::apply::conf_change::conf_change;
 use trilith_state::apply::{ApplyError, members, set_member_attributes};
 use trilith_state::membership;
-use trilith_wal::{Replay, Wal, snapshot_file};
+use trilith_wal::inspect::{self, Item};
+use trilith_wal::{Replay, Wal, WalError, snapshot_file};
 
 use crate::error::{FileError, TakeoverError};
 
@@ -36,8 +38,15 @@ pub(super) struct OldMembers {
 
 impl OldMembers {
     /// Reads the newest readable snapshot file whose index is at most `applied`.
-    pub(super) fn find(disk: &dyn Disk, dir: &Path, applied: u64) -> Result<OldMembers, FileError> {
-        for (index, path) in snapshot_files(disk, dir)?.into_iter().filter(|(index, _)| *index <= applied) {
+    pub(super) fn find(
+        disk: &dyn Disk,
+        dir: &Path,
+        log_dir: &Path,
+        applied: u64,
+    ) -> Result<OldMembers, TakeoverError> {
+        for (index, path) in
+            snapshot_files(disk, dir, log_dir)?.into_iter().filter(|(index, _)| *index <= applied)
+        {
             match read_snapshot_file(disk, &path) {
                 Ok(snapshot) => return Ok(OldMembers { index, snapshot: Some(snapshot) }),
                 // Fall back to an older file, as etcd does. The log may not reach back that far.
@@ -201,11 +210,34 @@ fn attributes(entry: &raftpb::Entry) -> Option<membershippb::ClusterMemberAttrSe
 }
 
 /// etcd's snapshot files with their indexes, the newest first.
-pub(super) fn snapshot_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, FileError> {
+///
+/// Like etcd, it leaves out a file that the log does not record: that may be left from the cluster before a restore.
+/// A file from before the log's first entry comes last, since its marker may have been purged.
+pub(super) fn snapshot_files(
+    disk: &dyn Disk,
+    dir: &Path,
+    log_dir: &Path,
+) -> Result<Vec<(u64, PathBuf)>, TakeoverError> {
     let paths = disk.list(dir).map_err(FileError::at(dir))?;
     let mut files: Vec<_> =
         paths.into_iter().filter_map(|path| Some((snapshot_file::parse_name(&path)?, path))).collect();
-    files.sort();
+    if files.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut markers = BTreeSet::new();
+    let mut first_index = u64::MAX;
+    inspect::items(disk, log_dir, 0, |_, _, item| {
+        match item {
+            Item::Snapshot(marker) => _ = markers.insert((marker.term(), marker.index())),
+            Item::Entry(entry) => first_index = first_index.min(entry.index()),
+            _ => {}
+        }
+        Ok::<_, WalError>(())
+    })?;
+
+    files.retain(|&((term, index), _)| index < first_index || markers.contains(&(term, index)));
+    files.sort_by_key(|&((term, index), _)| (markers.contains(&(term, index)), term, index));
     Ok(files.into_iter().rev().map(|((_, index), path)| (index, path)).collect())
 }
 

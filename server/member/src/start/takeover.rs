@@ -126,7 +126,7 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
     check_v2_store(config)?;
 
     let (applied, _) = BoltFile::open(disk, &database)?.applied()?;
-    let old_members = OldMembers::find(disk, &snap_dir, applied)?;
+    let old_members = OldMembers::find(disk, &snap_dir, &config.log_dir(), applied)?;
     let (log, replay) = storage::open_log(config, applied, applied - old_members.index)?;
     let log_after = replay.after;
     if log_after <= applied {
@@ -139,7 +139,7 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
     }
     log::info!(database:% = snapshot.display();
         "etcd was stopped while it installed a snapshot; converting the snapshot's database instead");
-    let old_members = OldMembers::find(disk, &snap_dir, log_after)?;
+    let old_members = OldMembers::find(disk, &snap_dir, &config.log_dir(), log_after)?;
     Ok(Source { log, replay, database: snapshot, old_members })
 }
 

@@ -37,7 +37,7 @@ pub struct V2Nodes {
 impl V2Nodes {
     /// Reads the snapshot files in `snap_dir` and the log in `log_dir`.
     pub fn read(disk: &dyn Disk, snap_dir: &Path, log_dir: &Path) -> Result<V2Nodes, TakeoverError> {
-        let mut files = snapshot_files(disk, snap_dir)?.into_iter();
+        let mut files = snapshot_files(disk, snap_dir, log_dir)?.into_iter();
         let snapshot = files.find_map(|(index, path)| Some((index, read_snapshot_file(disk, &path).ok()?)));
         let (after, snapshot) = snapshot.unwrap_or_default();
         let mut tree = Tree(v2_store::client_paths(snapshot.data()).map(|path| (path, NEVER)).collect());

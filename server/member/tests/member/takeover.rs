@@ -10,7 +10,7 @@ use trilith_engine::{KeyRange, Store, TreeId};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service;
-use trilith_proto::{etcdserverpb as pb, raftpb};
+use trilith_proto::{etcdserverpb as pb, raftpb, walpb};
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::status;
 use trilith_state::apply::members::{self, Member};
@@ -97,15 +97,38 @@ fn snapshot_file(disk: &SimDisk, index: u64, document: &[u8]) {
 }
 
 fn snapshot_file_with(disk: &SimDisk, index: u64, document: &[u8], conf_state: Option<raftpb::ConfState>) {
-    let metadata = raftpb::SnapshotMetadata { index: Some(index), term: Some(2), conf_state };
+    let (mut log, _) = Wal::open(log_options(disk), index).unwrap();
+    let marker = walpb::Snapshot {
+        index: Some(index),
+        term: Some(term_at(disk, index)),
+        conf_state: Some(Default::default()),
+    };
+    log.append_snapshot(&marker);
+    log.flush().unwrap();
+    unrecorded_snapshot_file(disk, index, document, conf_state);
+}
+
+fn unrecorded_snapshot_file(
+    disk: &SimDisk,
+    index: u64,
+    document: &[u8],
+    conf_state: Option<raftpb::ConfState>,
+) {
+    let metadata =
+        raftpb::SnapshotMetadata { index: Some(index), term: Some(term_at(disk, index)), conf_state };
     let snapshot = raftpb::Snapshot { data: Some(document.to_vec().into()), metadata: Some(metadata) };
-    let file = disk.open(Path::new(&snapshot_name(index)), Open::CreateNew).unwrap();
+    let file = disk.open(Path::new(&snapshot_name(disk, index)), Open::CreateNew).unwrap();
     file.write_all_at(&snapshot_file::encode(&snapshot), 0).unwrap();
     file.sync_data().unwrap();
 }
 
-fn snapshot_name(index: u64) -> String {
-    format!("data/member/snap/{}", snapshot_file::name(2, index))
+fn term_at(disk: &SimDisk, index: u64) -> u64 {
+    let replay = trilith_wal::inspect::dry_run(disk, &log_options(disk).dir, 0, 0).unwrap();
+    replay.entries[index as usize - 1].term()
+}
+
+fn snapshot_name(disk: &SimDisk, index: u64) -> String {
+    format!("data/member/snap/{}", snapshot_file::name(term_at(disk, index), index))
 }
 
 /// The members and the conf state after a start. A member of a larger cluster does not become ready on its own.
@@ -158,7 +181,7 @@ fn membership_comes_from_the_newest_readable_snapshot_file() {
     assert_eq!(members(&mut TestNode::on(disk.fork())).len(), 1);
 
     // A damaged snapshot file is ignored, and the one before it is used.
-    let file = disk.open(Path::new(&snapshot_name(applied)), Open::Existing).unwrap();
+    let file = disk.open(Path::new(&snapshot_name(&disk, applied)), Open::Existing).unwrap();
     file.write_all_at(b"!", file.len().unwrap() - 1).unwrap();
     file.sync_data().unwrap();
     assert_eq!(membership_at_start(&disk).0.len(), 2);
@@ -329,4 +352,15 @@ fn a_restore_without_its_snapshot_file_has_the_founders_of_its_log() {
     });
     let (ids, conf_state) = membership_at_start(&disk);
     assert_eq!((ids, conf_state.voters), (vec![founder], vec![founder]));
+}
+
+#[test]
+fn a_snapshot_file_that_the_log_does_not_record_is_ignored() {
+    let mut applied = 0;
+    let (disk, _) = etcd_directory(|store| applied = store.applied().0);
+    let expected = membership_at_start(&disk.fork());
+
+    let earlier_cluster = raftpb::ConfState { voters: vec![1], ..Default::default() };
+    unrecorded_snapshot_file(&disk, applied - 1, b"", Some(earlier_cluster));
+    assert_eq!(membership_at_start(&disk), expected);
 }

@@ -75,7 +75,8 @@ fn probes_are_answered_during_a_conversion() {
         std::fs::write(dir.join(&name), content).unwrap();
     }
     // The conversion blocks when it opens this pipe as etcd's newest snapshot file.
-    let pipe = dir.join("member/snap/0000000000000009-0000000000000001.snap");
+    let pipe = dir.join("member/snap/0000000000000003-00000000000000ca.snap");
+    std::fs::remove_file(&pipe).unwrap();
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).unwrap();
     let monitoring = free_address();
     let member = spawn(&dir, &[&format!("--listen-metrics-urls=http://{monitoring}")]);

@@ -131,10 +131,15 @@ pub(super) fn check_refill(peers: &Peers, cluster: &PeerView, id: u64) -> Result
         return Ok(());
     }
     let voters = other_voters(peers, cluster, id);
+    if voters.iter().all(|(_, answer)| matches!(answer, Some(Answer::Empty))) {
+        return Err("no other voter has data".to_owned());
+    }
 
-    // No voter lags if only one can have data, or if all logs end with the same entry.
-    let with_data = voters.iter().filter(|(_, answer)| !matches!(answer, Some(Answer::Empty)));
-    let log_ends: Vec<_> = with_data.map(|(_, answer)| (*answer)?.greeting()?.log_end).collect();
+    // Among the voters that answer, none lags if only one has data, or if all logs end with the same entry. The quorum
+    // rule ensures that each committed entry has reached one of them.
+    let answers = voters.iter().filter_map(|(_, answer)| *answer);
+    let with_data = answers.filter(|answer| !matches!(answer, Answer::Empty));
+    let log_ends: Vec<_> = with_data.map(|answer| answer.greeting()?.log_end).collect();
     let none_lags = log_ends.windows(2).all(|pair| pair[0].is_some() && pair[0] == pair[1]);
 
     let witnesses = voters.iter().map(|(id, answer)| match answer {

@@ -126,10 +126,11 @@ fn expected(mode: Mode, has_store: bool, others: &[Other]) -> Case {
 
     let logs: Vec<Other> = others
         .iter()
-        .filter(|other| **other != Empty)
+        .filter(|other| !matches!(other, Empty | Silent))
         .map(|&it| if it == Serves { Complete } else { it })
         .collect();
     let are_level = logs.len() == 1 || logs.iter().all(|log| *log == logs[0] && *log != Etcd);
+    let may_lag = |other| other == Silent || (!are_level && other != Serves);
 
     match (mode, objector) {
         (Mode::New, None) => Case::FirstStart,
@@ -141,9 +142,7 @@ fn expected(mode: Mode, has_store: bool, others: &[Other]) -> Case {
         (Mode::Existing, _) if first_list.is_none() => Case::NoCluster,
         (Mode::Existing, _) if first_list == Some(&HasRemoved) => Case::WrongMemberList,
         (Mode::Existing, _) if !has_started => Case::Added,
-        (Mode::Existing, _) if !are_level && has_majority_with(others, |other| other != Serves) => {
-            Case::UnsafeRefill
-        }
+        (Mode::Existing, _) if has_majority_with(others, may_lag) => Case::UnsafeRefill,
         (Mode::Existing, _) => Case::Refill,
 
         (Mode::FoundOrJoin, None) if !may_have_run => Case::FirstStart,
@@ -297,4 +296,12 @@ fn a_joiner_that_waits_does_not_call_itself_removed() {
     let action = decide(&flags, &EMPTY, &peers(&flags, &[HasRemoved, Silent])).action;
     let reason = "no quorum; it does not create a cluster either: m1 has the data of an existing one";
     assert_eq!(action, Action::Wait(reason.to_owned()));
+}
+
+#[test]
+fn a_voter_waits_for_its_volume_if_only_a_learner_has_data() {
+    let flags = flags(Mode::Existing, 3);
+    let mut peers = peers(&flags, &[Complete, Empty, Empty]);
+    peers.cluster.as_mut().unwrap().members[0].is_learner = true;
+    assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::UnsafeRefill);
 }

@@ -140,7 +140,12 @@ impl Incarnation {
         let root = self.handle.root();
         let status = self.handle.status();
         let has_run = has_run(&self.handle);
-        if has_run && let Some(directory) = identity.founding_directory() {
+        // Peers never forget a founding. An empty one may still turn out to be a refill, so it waits for its check.
+        let is_restored = matches!(identity.origin, Some(Origin::Restored(..)));
+        if has_run
+            && is_restored
+            && let Some(directory) = identity.founding_directory()
+        {
             identity.founders.insert(status.member_id, directory);
         }
 
@@ -300,7 +305,7 @@ impl Incarnation {
 
         if let Err(conflict) = verdict {
             self.log_refusal(own, peer, conflict);
-            if let Some(found) = self.reason_to_stop(identity, own, peer, conflict) {
+            if let Some(found) = self.reason_to_stop(own, peer, conflict) {
                 self.older_data.send_modify(|strongest| *strongest = Some(found).max(*strongest));
             }
         }
@@ -326,13 +331,7 @@ impl Incarnation {
     }
 
     /// Why this member stops after a conflict with this peer, if it does.
-    fn reason_to_stop(
-        &self,
-        identity: &Identity,
-        own: &Greeting,
-        peer: &Greeting,
-        conflict: Conflict,
-    ) -> Option<OlderData> {
+    fn reason_to_stop(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) -> Option<OlderData> {
         if own.has_founded_prematurely(peer) {
             return Some(OlderData::OwnStart);
         }
@@ -342,7 +341,7 @@ impl Incarnation {
 
         // An etcd leader sends an empty founder only entries, which lack the keys of a restore.
         let runs_on_restore = conflict == Conflict::Origin && peer.has_run && !peer.has_begun_again(own);
-        if runs_on_restore && own.has_run && identity.is_presumed_empty() {
+        if runs_on_restore && own.has_run && own.identity.is_presumed_empty() {
             return Some(OlderData::Proven);
         }
 

@@ -79,6 +79,11 @@ impl TestNode {
 
     pub(crate) fn with(config: Config, disk: SimDisk) -> Result<TestNode, Fatal> {
         let (core, handle) = Core::open(config)?;
+        TestNode::of_core(core, handle, disk)
+    }
+
+    /// Runs an open member until it is ready.
+    pub(crate) fn of_core(core: Core, handle: Handle, disk: SimDisk) -> Result<TestNode, Fatal> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let slice_time = Duration::from_micros(100);
         let mut node = TestNode { core, handle, disk, now: Duration::ZERO, slice_time, runtime };

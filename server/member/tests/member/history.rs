@@ -11,6 +11,7 @@ use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::error::{Fatal, HistoryMismatch, StartError};
 use trilith_member::history::set_id;
+use trilith_member::incarnation::Incarnation;
 use trilith_proto::{raftpb, walpb};
 use trilith_state::apply::members;
 use trilith_wal::label::{Label, Origin};
@@ -259,4 +260,18 @@ fn a_quiet_member_has_everything_in_its_store_and_a_trickle_causes_no_checkpoint
     let checkpoint = open_store(&disk.fork()).checkpoint_number();
     node.advance(Duration::from_secs(60));
     assert_eq!(open_store(&disk.fork()).checkpoint_number(), checkpoint);
+}
+
+#[test]
+fn an_empty_founder_announces_its_founding_only_after_confirming_it() {
+    let disk = SimDisk::new();
+    let (core, handle) = Core::open(config(&disk)).unwrap();
+    let incarnation = Incarnation::open(&config(&disk), &handle, true);
+    let mut node = TestNode::of_core(core, handle, disk).unwrap();
+    let names_founder = || !incarnation.greeting().encode().contains(r#""founders":{}"#);
+    assert!(!names_founder());
+
+    let founder = Arc::clone(&incarnation);
+    node.try_run(async move { founder.check_founding().await }).unwrap();
+    assert!(names_founder());
 }

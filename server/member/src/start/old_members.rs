@@ -20,12 +20,11 @@ use trilith_state::apply::conf_change::conf_change;
 use trilith_state::apply::{ApplyError, members, set_member_attributes};
 use trilith_state::membership;
 use trilith_wal::inspect::{self, Item};
-use trilith_wal::{Replay, Wal, WalError, snapshot_file};
+use trilith_wal::repair::survey;
+use trilith_wal::{Replay, WalError, snapshot_file};
 
+use crate::config::Config;
 use crate::error::{FileError, TakeoverError};
-
-/// How much of the log is read at a time.
-const LOG_READ_BYTES: usize = 4 << 20;
 
 /// The members as of an entry.
 #[derive(Debug, Default)]
@@ -62,10 +61,9 @@ impl OldMembers {
     pub(super) fn replay_into(
         self,
         store: &mut Store,
-        log: &Wal,
+        config: &Config,
         replay: &Replay,
         applied: u64,
-        max_learners: usize,
     ) -> Result<(), TakeoverError> {
         let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data);
         let metadata = self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
@@ -79,14 +77,14 @@ impl OldMembers {
         };
         let uses_v2_store = is_just_restored || membership::is_in_v2_store(store.view())?;
         if !uses_v2_store || v2_store.is_some_and(<[u8]>::is_empty) {
-            return self.complete_database(store, log, replay, applied);
+            return self.complete_database(store, config, replay, applied);
         }
 
-        let changes = match changes(log, replay, self.index + 1, applied) {
+        let changes = match changes(config, self.index + 1, applied) {
             Ok(changes) => changes,
             Err(error) => {
                 log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
-                return self.complete_database(store, log, replay, applied);
+                return self.complete_database(store, config, replay, applied);
             }
         };
 
@@ -96,7 +94,7 @@ impl OldMembers {
         }
         membership::adopt(store, &[], raft)?;
         for entry in &changes {
-            apply_entry(store, entry, max_learners)
+            apply_entry(store, entry, config.max_learners)
                 .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
         }
         Ok(membership::derive_conf_state(store)?)
@@ -106,7 +104,7 @@ impl OldMembers {
     fn complete_database(
         &self,
         store: &mut Store,
-        log: &Wal,
+        config: &Config,
         replay: &Replay,
         applied: u64,
     ) -> Result<(), TakeoverError> {
@@ -114,7 +112,7 @@ impl OldMembers {
             self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()?.conf_state.as_ref());
         let raft = match in_file.filter(|raft| !raft.voters.is_empty()) {
             Some(earlier) => {
-                let changes = changes(log, replay, self.index + 1, applied).ok();
+                let changes = changes(config, self.index + 1, applied).ok();
                 current_conf_state(store.view(), earlier, changes.as_deref())?
             }
             None => {
@@ -176,23 +174,28 @@ pub(super) fn conf_change_of(entry: &raftpb::Entry) -> Option<raftpb::ConfChange
     raftpb::ConfChange::decode(entry.data()).ok()
 }
 
-/// The entries in `from..=applied` that change the membership.
-fn changes(log: &Wal, replay: &Replay, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
-    let mut found = Vec::new();
-    let mut next = from;
+/// The entries in `from..=applied` that change the membership. The log must be closed.
+fn changes(config: &Config, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
+    let mut found = Vec::<raftpb::Entry>::new();
+    // The indexes that the log has had without a gap so far.
+    let mut present = 1..1;
+    survey(&*config.disk, &config.log_dir(), |item| {
+        let Item::Entry(entry) = item else { return };
+        let index = entry.index();
+        present.start = if index > present.end { index } else { present.start.min(index) };
+        present.end = index.saturating_add(1);
 
-    // The replay begins after `replay.after`. Earlier entries come from the log's files.
-    while next <= replay.after.min(applied) {
-        let reader = log.entry_reader(next, replay.after + 1, replay.earlier.clone(), LOG_READ_BYTES);
-        let reader = reader.ok_or(TakeoverError::MissingEntry(next))?;
-        let entries = reader.run()?;
-        next += entries.len() as u64;
-        found.extend(entries.into_iter().filter(changes_membership));
+        // The last record of an index counts: etcd's --force-new-cluster replaces entries within their term.
+        while found.pop_if(|earlier| earlier.index() >= index).is_some() {}
+        if (from..=applied).contains(&index) && changes_membership(&entry) {
+            found.push(entry);
+        }
+    })?;
+
+    match [from, applied].into_iter().find(|index| !present.contains(index)) {
+        Some(missing) if from <= applied => Err(TakeoverError::MissingEntry(missing)),
+        _ => Ok(found),
     }
-
-    let rest = replay.entries.iter().filter(|entry| (next..=applied).contains(&entry.index()));
-    found.extend(rest.filter(|entry| changes_membership(entry)).cloned());
-    Ok(found)
 }
 
 /// Whether an entry is a conf change or publishes attributes. The effects of all other entries are already in the

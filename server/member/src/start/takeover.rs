@@ -80,7 +80,6 @@ fn unused_backup_path(config: &Config) -> PathBuf {
 
 /// etcd's log, and the database from which it continues.
 struct Source {
-    log: Wal,
     replay: Replay,
     database: PathBuf,
     old_members: OldMembers,
@@ -89,7 +88,7 @@ struct Source {
 /// Builds a durable store at `path`. Returns its applied index and its revision.
 fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError> {
     storage::remove_if_exists(config.disk.as_ref(), path)?;
-    let Source { log, replay, database, old_members } = open_source(config)?;
+    let Source { replay, database, old_members } = open_source(config)?;
     let Imported { applied: (applied, stored_term), revision, .. } =
         import_with_progress(config, &database, path)?;
     if applied < replay.after {
@@ -97,8 +96,7 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
     }
 
     let mut store = Store::open(storage::store_options(config, path))?;
-    old_members.replay_into(&mut store, &log, &replay, applied, config.max_learners)?;
-    drop(log);
+    old_members.replay_into(&mut store, config, &replay, applied)?;
 
     let term = term_in_log(&replay, applied).or(Some(stored_term).filter(|term| *term > 0));
     let term = term.ok_or(TakeoverError::MissingEntry(applied))?;
@@ -115,7 +113,7 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
     Ok((applied, revision))
 }
 
-/// Opens the log and finds its database. If etcd stopped right after it logged a leader's snapshot, that is the
+/// Reads the log and finds its database. If etcd stopped right after it logged a leader's snapshot, that is the
 /// snapshot's database, which has not replaced the old one yet.
 fn open_source(config: &Config) -> Result<Source, TakeoverError> {
     let (disk, snap_dir, database) = (config.disk.as_ref(), config.snap_dir(), config.store_path());
@@ -127,10 +125,10 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
 
     let (applied, _) = BoltFile::open(disk, &database)?.applied()?;
     let old_members = OldMembers::find(disk, &snap_dir, &config.log_dir(), applied)?;
-    let (log, replay) = storage::open_log(config, applied, applied - old_members.index)?;
+    let (_, replay) = storage::open_log(config, applied, applied - old_members.index)?;
     let log_after = replay.after;
     if log_after <= applied {
-        return Ok(Source { log, replay, database, old_members });
+        return Ok(Source { replay, database, old_members });
     }
 
     let snapshot = stored_snapshot(&snap_dir, log_after);
@@ -140,7 +138,7 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
     log::info!(database:% = snapshot.display();
         "etcd was stopped while it installed a snapshot; converting the snapshot's database instead");
     let old_members = OldMembers::find(disk, &snap_dir, &config.log_dir(), log_after)?;
-    Ok(Source { log, replay, database: snapshot, old_members })
+    Ok(Source { replay, database: snapshot, old_members })
 }
 
 /// Refuses to leave the data of v2 clients behind, unless the operator has allowed that.

@@ -15,7 +15,7 @@ use trilith_rpc::credentials::Caller;
 use trilith_rpc::status;
 use trilith_state::apply::members::{self, Member};
 use trilith_state::apply::v2_store;
-use trilith_wal::{Wal, snapshot_file};
+use trilith_wal::{EntryRef, Wal, snapshot_file};
 
 use crate::etcd_dir::{as_of_3_4, log_options, names, replace_by_database};
 use crate::harness::{TestNode, config};
@@ -363,4 +363,25 @@ fn a_snapshot_file_that_the_log_does_not_record_is_ignored() {
     let earlier_cluster = raftpb::ConfState { voters: vec![1], ..Default::default() };
     unrecorded_snapshot_file(&disk, applied - 1, b"", Some(earlier_cluster));
     assert_eq!(membership_at_start(&disk), expected);
+}
+
+/// etcd's --force-new-cluster writes such a log.
+#[test]
+fn a_change_that_replaces_an_entry_within_its_term_counts() {
+    let (disk, _) = etcd_directory(|_| ());
+    let last = Wal::open(log_options(&disk), 0).unwrap().1.entries.pop().unwrap();
+    let index = last.index() + 1;
+    let (disk, _) = etcd_directory(|store| store.set_applied(index, 0));
+
+    let context = Some(OTHER_MEMBER_JSON.to_vec().into());
+    let addition = raftpb::ConfChange { node_id: Some(1), context, ..Default::default() }.encode_to_vec();
+    let replaced = EntryRef { kind: raftpb::EntryType::EntryNormal, term: last.term(), index, data: b"" };
+    let change = EntryRef { kind: raftpb::EntryType::EntryConfChange, data: &addition, ..replaced };
+    let (mut log, _) = Wal::open(log_options(&disk), 0).unwrap();
+    for entry in [replaced, change] {
+        log.append([entry], None, true);
+        log.flush().unwrap();
+    }
+    drop(log);
+    assert_eq!(membership_at_start(&disk).1.voters.len(), 2);
 }

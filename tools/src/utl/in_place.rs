@@ -24,7 +24,7 @@ use trilith_state::apply::{members, v2_store};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, snapshot_file};
 
-use super::files::{disk, kind, open_store, path_error, save_for_etcd};
+use super::files::{disk, kind, open_bolt, open_store, path_error, save_for_etcd};
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::terminal::print_out;
@@ -45,7 +45,10 @@ pub(super) fn export_in_place(data_dir: &str, wal_dir: &Path) -> Result<(), Fail
     match kind(&db)? {
         Kind::Store => convert(Path::new(data_dir), &snap_dir, &db, wal_dir)?,
         // The directory has already been converted. An etcd member locks only the database.
-        _ => drop(lock(&db, data_dir)?),
+        _ => {
+            drop(lock(&db, data_dir)?);
+            open_bolt(&db).map_err(Failure::error)?;
+        }
     }
     remove(&snap_dir, |name| name == RECEIVED_STORE_FILE)?;
     print_out(format!("{data_dir} is a data directory of etcd now\n").as_bytes())

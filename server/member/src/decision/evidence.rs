@@ -127,7 +127,10 @@ fn other_voters<'a>(peers: &'a Peers, cluster: &PeerView, own_id: u64) -> Vec<(u
 
 /// Checks that an empty member may start under an id that has started. Its vote must not elect a lagging voter.
 pub(super) fn check_refill(peers: &Peers, cluster: &PeerView, id: u64) -> Result<(), String> {
-    if cluster.member(id).is_some_and(|own| own.is_learner) {
+    // A peer may have missed the promotion.
+    let mut views = peers.views().filter(|view| view.cluster_id == cluster.cluster_id);
+    let is_promoted = views.any(|view| view.member(id).is_some_and(|own| !own.is_learner));
+    if !is_promoted && cluster.member(id).is_some_and(|own| own.is_learner) {
         return Ok(());
     }
     let voters = other_voters(peers, cluster, id);

@@ -279,6 +279,9 @@ fn a_learner_is_refilled_without_a_quorum() {
     let flags = flags(Mode::Existing, 2);
     let mut peers = peers(&flags, &[Lags, Silent]);
     peers.cluster.as_mut().unwrap().members[2].is_learner = true;
+    assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::UnsafeRefill, "a peer knows of a promotion");
+
+    peers.answers[0].1 = Answer::Etcd(peers.cluster.clone().unwrap());
     assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::Refill);
 }
 

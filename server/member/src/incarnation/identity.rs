@@ -85,8 +85,14 @@ impl Identity {
     pub(super) fn restart(&mut self, member: u64) -> bool {
         // It has stopped before it could confirm its founding. An etcd leader may have been refilling it.
         let is_unconfirmed = self.is_founder && self.founders.get(&member) != self.directory.as_ref();
-        self.is_founder &= !is_unconfirmed;
-        is_unconfirmed
+        let is_withdrawn = is_unconfirmed && !self.is_restored();
+        self.is_founder &= !is_withdrawn;
+        is_withdrawn
+    }
+
+    /// A restored founder never counts as refilled: a leader of the old cluster would replay its log onto those keys.
+    pub(super) fn is_restored(&self) -> bool {
+        matches!(self.origin, Some(Origin::Restored(..)))
     }
 
     /// Forgets an empty origin that nothing has confirmed, since a snapshot from etcd may have any. Entries alone do
@@ -182,7 +188,7 @@ impl Greeting {
     }
 
     pub(crate) fn is_restored(&self) -> bool {
-        self.restored_revision().is_some()
+        self.identity.is_restored()
     }
 
     /// The origin that this member can hold against a peer. On converted data, an empty one does not disprove a
@@ -419,10 +425,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_confirmed_founding_outlasts_a_restart() {
+    fn only_a_confirmed_or_restored_founding_outlasts_a_restart() {
         let witness = after_meeting(founder(2, 20, true), &founder(1, 10, true));
-        for (is_confirmed, expected) in [(true, Err(Conflict::Founder(1))), (false, Ok(()))] {
+        let refused = Err(Conflict::Founder(1));
+        for (origin, is_confirmed, expected) in
+            [(None, true, refused), (None, false, Ok(())), (RESTORED, false, refused)]
+        {
             let mut again = Greeting { has_run: true, ..founder(1, 11, is_confirmed) };
+            again.identity.origin = origin;
             again.identity.restart(1);
             assert_eq!(compare(&again, &witness), expected);
         }

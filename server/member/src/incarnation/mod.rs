@@ -141,9 +141,8 @@ impl Incarnation {
         let status = self.handle.status();
         let has_run = has_run(&self.handle);
         // Peers never forget a founding. An empty one may still turn out to be a refill, so it waits for its check.
-        let is_restored = matches!(identity.origin, Some(Origin::Restored(..)));
         if has_run
-            && is_restored
+            && identity.is_restored()
             && let Some(directory) = identity.founding_directory()
         {
             identity.founders.insert(status.member_id, directory);
@@ -209,7 +208,7 @@ impl Incarnation {
         self.update(|identity| {
             let Some(directory) = identity.founding_directory() else { return };
 
-            if self.handle.is_refilled() {
+            if self.handle.is_refilled() && !identity.is_restored() {
                 log::warn!("{OBSOLETE_VOLUME}");
                 identity.is_founder = false;
             } else {

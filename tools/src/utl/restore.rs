@@ -43,7 +43,7 @@ pub(super) fn is_skipped(flags: &FlagSet) -> Result<bool, Failure> {
             // The member can join only with empty directories.
             member.fill(|| Ok(()))?;
         }
-        "most members are running; start this one with --trilith-join, and empty its directories if they refuse it"
+        "most members are running; start this one with --trilith-join. If they refuse it, move its files aside"
     } else {
         return Ok(false);
     };

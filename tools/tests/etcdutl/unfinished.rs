@@ -162,7 +162,8 @@ fn a_member_starts_beside_the_blank_database_of_a_failed_etcd() {
     assert_eq!(host.spawn_program(&etcd, "--initial-cluster-state=existing").wait().0, Some(1));
     assert!(host.dir.join(STORE).exists());
 
-    let (data_dir, log_dir) = (host.dir.join("d"), host.dir.join("d/member/wal"));
+    let data_dir = host.dir.join("d");
+    let log_dir = data_dir.join("member/wal");
     assert!(!trilith_member::history::has_data(&trilith_disk::RealDisk, &data_dir, &log_dir).unwrap());
     assert!(host.run(ETCDUTL, "verify d", 1).contains("blank database"));
     host.assert_value("", "");

@@ -7,7 +7,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
@@ -87,7 +87,10 @@ impl Process {
     /// included.
     pub fn wait_for(&self, text: &str) -> Vec<String> {
         let mut seen = Vec::new();
+        // Other lines must not keep a failing test waiting for ever.
+        let deadline = Instant::now() + 3 * LINE_TIMEOUT;
         loop {
+            assert!(Instant::now() < deadline, "no line with {text:?} among {seen:#?}");
             let line = self.lines.recv_timeout(LINE_TIMEOUT);
             let line = line.unwrap_or_else(|why| match why {
                 RecvTimeoutError::Timeout => panic!("no line with {text:?} after {seen:#?}"),

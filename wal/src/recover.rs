@@ -33,6 +33,7 @@
 //! sector is rewritten with the same leading bytes, and case E never applies.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -439,10 +440,17 @@ struct History {
     terms: Vec<(u64, u64)>,
     /// Index after the last entry.
     next: u64,
+    /// The entries that were replaced within their term, with that term. Reading back would find their old records.
+    replaced: Vec<(Range<u64>, u64)>,
 }
 
 impl History {
     fn push(&mut self, index: u64, term: u64) {
+        // etcd's --force-new-cluster replaces entries within their term.
+        if self.term_of(index) == Some(term) {
+            self.replaced.push((index..self.next, term));
+        }
+
         if index > self.next {
             self.terms.clear();
         }
@@ -459,9 +467,17 @@ impl History {
         at.checked_sub(1).filter(|_| index < self.next).map(|at| self.terms[at].1)
     }
 
-    /// Returns the terms if the run ends at `index`, and otherwise none.
+    /// Returns the terms of the entries that can be read back if the run ends at `index`, and otherwise none.
     fn up_to(self, index: u64) -> Vec<(u64, u64)> {
-        if self.next == index.saturating_add(1) { self.terms } else { Vec::new() }
+        if self.next != index.saturating_add(1) {
+            return Vec::new();
+        }
+
+        let ambiguous = self.replaced.iter().filter(|(range, term)| self.term_of(range.start) == Some(*term));
+        let unique_from = ambiguous.map(|(range, _)| range.end).max().unwrap_or(0);
+        let oldest = self.term_of(unique_from).map(|term| (unique_from, term));
+        let later = self.terms.iter().copied().filter(|(first, _)| *first > unique_from);
+        oldest.into_iter().chain(later).collect()
     }
 }
 

@@ -65,6 +65,22 @@ fn overwritten_entries_are_never_returned() {
     assert_eq!(read(&wal, 12, 31, &terms, 1), [(12, 2)]);
 }
 
+/// etcd's --force-new-cluster writes such a log.
+#[test]
+fn entries_that_were_replaced_within_their_term_are_not_offered() {
+    let disk = SimDisk::new();
+    let options = sim_options(&disk, SEGMENT_BYTES);
+    let mut wal = Wal::create(options.clone(), OWNER).unwrap();
+    for (term, from, to) in [(1, 1, 6), (1, 4, 5), (2, 6, 8), (3, 9, 10)] {
+        (from..=to).for_each(|index| append(&mut wal, term, index, 10));
+    }
+    wal.flush().unwrap();
+    drop(wal);
+
+    let (_, replay) = Wal::open_with_history(options, 10, 10).unwrap();
+    assert_eq!(replay.earlier, [(7, 2), (9, 3)]);
+}
+
 #[test]
 fn damage_is_an_error() {
     let disk = SimDisk::new();

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
@@ -25,6 +26,9 @@ use trilith_wal::{Replay, WalError, snapshot_file};
 
 use crate::config::Config;
 use crate::error::{FileError, TakeoverError};
+
+/// The fixed limit of etcd 3.4 and 3.5.
+const OLD_LEARNERS_MAX: usize = 1;
 
 /// The members as of an entry.
 #[derive(Debug, Default)]
@@ -88,13 +92,19 @@ impl OldMembers {
             }
         };
 
+        let mut accepted = members::removed(store.view())?;
+        accepted.extend(members::list(store.view())?.iter().map(|member| member.id));
+
         match v2_store {
             Some(v2_store) => membership::replace_from_v2_store(store, v2_store)?,
             None => membership::replace(store, &[])?,
         }
         membership::adopt(store, &[], raft)?;
         for entry in &changes {
-            apply_entry(store, entry, config.max_learners)
+            // Today's --max-learners says nothing about the limit at the time.
+            let was_accepted =
+                conf_change_of(entry).is_some_and(|change| accepted.contains(&change.node_id()));
+            apply_entry(store, entry, if was_accepted { usize::MAX } else { OLD_LEARNERS_MAX })
                 .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
         }
         Ok(membership::derive_conf_state(store)?)
@@ -110,22 +120,37 @@ impl OldMembers {
     ) -> Result<(), TakeoverError> {
         let in_file =
             self.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()?.conf_state.as_ref());
-        let raft = match in_file.filter(|raft| !raft.voters.is_empty()) {
-            Some(earlier) => {
-                let changes = changes(config, self.index + 1, applied).ok();
-                current_conf_state(store.view(), earlier, changes.as_deref())?
-            }
+        let (index, earlier) = match in_file.filter(|raft| !raft.voters.is_empty()) {
+            Some(earlier) => (self.index, earlier.clone()),
             None => {
                 let marker = replay.snapshots.iter().rfind(|marker| marker.index() <= applied);
-                let earlier = marker.and_then(|marker| marker.conf_state.clone()).unwrap_or_default();
-                current_conf_state(store.view(), &earlier, None)?
+                let marker = marker.cloned().unwrap_or_default();
+                (marker.index(), marker.conf_state.unwrap_or_default())
             }
         };
+
+        // A marker of etcd 3.4 has no configuration, and the log's beginning needs none.
+        let mut changes =
+            changes(config, index + 1, applied).ok().filter(|_| index == 0 || !earlier.voters.is_empty());
+        if lacks_founder(store.view(), changes.as_deref().unwrap_or_default())? {
+            changes = None;
+        }
+        let raft = current_conf_state(store.view(), &earlier, changes.as_deref())?;
 
         let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data).unwrap_or_default();
         membership::add_missing_records(store, v2_store, &raft)?;
         Ok(membership::adopt(store, &[], Some(&raft))?)
     }
+}
+
+/// Whether the database has missed a founding entry. Its list then cannot tell which changes were accepted.
+fn lacks_founder(view: View<'_>, entries: &[raftpb::Entry]) -> Result<bool, StoreError> {
+    for change in entries.iter().filter(|entry| entry.term() == FOUNDING_TERM).filter_map(conf_change_of) {
+        if !members::is_known(view, change.node_id())? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Brings an earlier configuration of raft up to the database. `entries` are all changes since, if the log has them.
@@ -174,33 +199,45 @@ pub(super) fn conf_change_of(entry: &raftpb::Entry) -> Option<raftpb::ConfChange
     raftpb::ConfChange::decode(entry.data()).ok()
 }
 
-/// The entries in `from..=applied` that change the membership. The log must be closed.
+/// All entries in `from..=applied` that change the membership. The log must be closed.
 fn changes(config: &Config, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
-    let mut found = Vec::<raftpb::Entry>::new();
-    // The indexes that the log has had without a gap so far.
-    let mut present = 1..1;
-    survey(&*config.disk, &config.log_dir(), |item| {
-        let Item::Entry(entry) = item else { return };
-        let index = entry.index();
-        present.start = if index > present.end { index } else { present.start.min(index) };
-        present.end = index.saturating_add(1);
-
-        // The last record of an index counts: etcd's --force-new-cluster replaces entries within their term.
-        while found.pop_if(|earlier| earlier.index() >= index).is_some() {}
-        if (from..=applied).contains(&index) && changes_membership(&entry) {
-            found.push(entry);
-        }
-    })?;
-
+    let (mut found, present) = applied_changes(config, applied)?;
+    found.retain(|entry| entry.index() >= from);
     match [from, applied].into_iter().find(|index| !present.contains(index)) {
         Some(missing) if from <= applied => Err(TakeoverError::MissingEntry(missing)),
         _ => Ok(found),
     }
 }
 
+/// The entries up to `applied` that change the membership, and the indexes that the log has without a gap.
+pub(super) fn applied_changes(
+    config: &Config,
+    applied: u64,
+) -> Result<(Vec<raftpb::Entry>, Range<u64>), WalError> {
+    let mut found = Vec::<raftpb::Entry>::new();
+    let mut present = 1..1;
+    survey(&*config.disk, &config.log_dir(), |item| match item {
+        // The entries before a leader's snapshot may never have been committed.
+        Item::Snapshot(marker) if (present.end..=applied).contains(&marker.index()) => found.clear(),
+        Item::Entry(entry) => {
+            let index = entry.index();
+            present.start = if index > present.end { index } else { present.start.min(index) };
+            present.end = index.saturating_add(1);
+
+            // The last record of an index counts: etcd's --force-new-cluster replaces entries within their term.
+            while found.pop_if(|earlier| earlier.index() >= index).is_some() {}
+            if index <= applied && changes_membership(&entry) {
+                found.push(entry);
+            }
+        }
+        _ => {}
+    })?;
+    Ok((found, present))
+}
+
 /// Whether an entry is a conf change or publishes attributes. The effects of all other entries are already in the
 /// database, including those that cannot be decoded.
-pub(super) fn changes_membership(entry: &raftpb::Entry) -> bool {
+fn changes_membership(entry: &raftpb::Entry) -> bool {
     entry.r#type() != raftpb::EntryType::EntryNormal || attributes(entry).is_some()
 }
 

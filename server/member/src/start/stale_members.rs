@@ -17,11 +17,8 @@ use trilith_proto::raftpb::{ConfChangeType, Entry};
 use trilith_state::apply::conf_change::is_promotion;
 use trilith_state::apply::members;
 use trilith_state::membership;
-use trilith_wal::WalError;
-use trilith_wal::inspect::Item;
-use trilith_wal::repair::survey;
 
-use super::old_members::{apply_entry, changes_membership, conf_change_of};
+use super::old_members::{applied_changes, apply_entry, conf_change_of};
 use crate::config::Config;
 use crate::error::Fatal;
 
@@ -45,7 +42,7 @@ pub(super) fn correct(config: &Config, store: &mut Store) -> Result<(), Fatal> {
     let ((applied, _), raft) = (store.applied(), members::conf_state(store.view())?);
     let agrees = membership::agrees(store.view(), &raft)?;
     let mut missing = BTreeSet::from_iter(membership::align(store, &raft)?);
-    let entries = applied_changes(config, applied)?;
+    let (entries, _) = applied_changes(config, applied)?;
     for change in entries.iter().filter_map(conf_change_of).filter(is_promotion) {
         if !members::is_known(store.view(), change.node_id())? {
             missing.insert(change.node_id());
@@ -63,25 +60,6 @@ pub(super) fn correct(config: &Config, store: &mut Store) -> Result<(), Fatal> {
     }
     store.publish();
     Ok(())
-}
-
-/// The entries up to `applied` that change the membership, since the last snapshot from a leader.
-fn applied_changes(config: &Config, applied: u64) -> Result<Vec<Entry>, WalError> {
-    let (mut entries, mut last) = (Vec::<Entry>::new(), 0);
-    survey(config.disk.as_ref(), &config.log_dir(), |item| match item {
-        // The entries before it may never have been committed.
-        Item::Snapshot(marker) if marker.index() > last => entries.clear(),
-        Item::Entry(entry) => {
-            last = entry.index();
-            // A new leader may have replaced the end of the log.
-            while entries.pop_if(|earlier| earlier.index() >= last).is_some() {}
-            if last <= applied && changes_membership(&entry) {
-                entries.push(entry);
-            }
-        }
-        _ => {}
-    })?;
-    Ok(entries)
 }
 
 /// Applies the changes of the missing members again, and all removals and attributes.

@@ -97,6 +97,12 @@ fn snapshot_file(disk: &SimDisk, index: u64, document: &[u8]) {
 }
 
 fn snapshot_file_with(disk: &SimDisk, index: u64, document: &[u8], conf_state: Option<raftpb::ConfState>) {
+    marker_without_members(disk, index);
+    unrecorded_snapshot_file(disk, index, document, conf_state);
+}
+
+/// Records a snapshot as etcd 3.4 does, so that the log does not show raft's configuration.
+fn marker_without_members(disk: &SimDisk, index: u64) {
     let (mut log, _) = Wal::open(log_options(disk), index).unwrap();
     let marker = walpb::Snapshot {
         index: Some(index),
@@ -105,7 +111,6 @@ fn snapshot_file_with(disk: &SimDisk, index: u64, document: &[u8], conf_state: O
     };
     log.append_snapshot(&marker);
     log.flush().unwrap();
-    unrecorded_snapshot_file(disk, index, document, conf_state);
 }
 
 fn unrecorded_snapshot_file(
@@ -266,10 +271,13 @@ fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
         node.put("long", &"v".repeat(100 << 10));
     }
     let disk = node.restart().disk.fork();
+    let mut applied = 0;
     replace_by_database(&disk, |store| {
+        applied = store.applied().0;
         as_of_3_4(store);
         store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
     });
+    marker_without_members(&disk, applied);
     let segments = disk.list(Path::new("data/member/wal")).unwrap();
     let first = segments.iter().find(|path| path.to_string_lossy().ends_with(".wal")).unwrap();
     assert!(segments.len() > 2, "{segments:?}");
@@ -304,11 +312,14 @@ fn log_entries(disk: &SimDisk) -> Vec<raftpb::Entry> {
 fn a_removed_member_fails_to_start_and_keeps_its_files() {
     let (disk, _) = etcd_directory(|_| ());
     let own = membership_at_start(&disk.fork()).0[0];
+    let mut applied = 0;
     let (disk, _) = etcd_directory(|store| {
+        applied = store.applied().0;
         store.insert(TreeId::Meta, b"storageVersion", b"3.7.0").unwrap();
         store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
         members::remove(store, own).unwrap();
     });
+    marker_without_members(&disk, applied);
     let before = names(&disk);
     let error = TestNode::try_on(disk.clone()).err().expect("the start fails").to_string();
     assert!(error.contains(&format!("member {own:x} was removed from the cluster")), "{error}");
@@ -384,4 +395,46 @@ fn a_change_that_replaces_an_entry_within_its_term_counts() {
     }
     drop(log);
     assert_eq!(membership_at_start(&disk).1.voters.len(), 2);
+}
+
+#[test]
+fn a_learner_that_etcd_has_rejected_stays_rejected_under_a_higher_limit() {
+    let learner =
+        |id| Member { id, peer_urls: vec![format!("http://a:{id}")], is_learner: true, ..Member::default() };
+    let last = log_entries(&etcd_directory(|_| ()).0).pop().unwrap();
+
+    for (accepted, max_learners) in [(vec![1], 3), (vec![1, 2], 1)] {
+        let (disk, _) = etcd_directory(|store| {
+            accepted.iter().for_each(|id| members::put(store, &learner(*id)).unwrap());
+            store.set_applied(last.index() + 2, 0);
+        });
+        let (mut log, _) = Wal::open(log_options(&disk), 0).unwrap();
+        for id in 1..=2 {
+            let addition = raftpb::ConfChange {
+                r#type: Some(raftpb::ConfChangeType::ConfChangeAddLearnerNode.into()),
+                node_id: Some(id),
+                context: Some(members::encode(&learner(id)).into()),
+                ..Default::default()
+            };
+            let kind = raftpb::EntryType::EntryConfChange;
+            let data = &addition.encode_to_vec();
+            log.append([EntryRef { kind, term: last.term(), index: last.index() + id, data }], None, true);
+        }
+        log.flush().unwrap();
+        drop(log);
+
+        let (_core, handle) = Core::open(Config { max_learners, ..config(&disk) }).unwrap();
+        assert_eq!(members::conf_state(handle.root().view()).unwrap().learners, accepted);
+    }
+}
+
+/// etcd founds such a log beside a restored database if the restore had no --wal-dir.
+#[test]
+fn a_member_of_the_database_that_a_complete_log_never_adds_has_no_vote() {
+    let expected = membership_at_start(&etcd_directory(|_| ()).0);
+    let (disk, _) = etcd_directory(|store| {
+        store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+    });
+    assert_eq!(membership_at_start(&disk), expected);
 }

@@ -184,6 +184,7 @@ impl Agreement {
 
         let digests = peers.digests(&others, own).await;
         let (mut differing, mut unknown) = (Vec::new(), Vec::new());
+        let mut lowest_revision = own.revision;
         for (member, digest) in others.iter().zip(digests) {
             // A member's URL may lead to another member, which must not count twice.
             let Some(digest) = digest.filter(|digest| digest.member_id == member.id) else {
@@ -197,6 +198,7 @@ impl Agreement {
             }
             if !agrees(handle, &root, digest).await? {
                 differing.push(member.id);
+                lowest_revision = lowest_revision.min(digest.position.revision);
             }
         }
         if differing.is_empty() {
@@ -206,7 +208,7 @@ impl Agreement {
         // HashKV makes etcd read its whole database, so etcd members are asked only to settle a difference.
         let mut silent = 0;
         for member in unknown {
-            match has_same_hash_kv(handle, &root, peers, member).await? {
+            match has_same_keys(handle, &root, peers, member, lowest_revision).await? {
                 Some(true) => {}
                 Some(false) => differing.push(member.id),
                 None => silent += 1,
@@ -262,14 +264,37 @@ async fn agrees(handle: &Handle, root: &Root, peer: Digest) -> Result<bool, Stat
     Ok(own.agrees_with(&peer) && Position::of(&handle.root()).fits(&peer.position))
 }
 
+/// Whether a member without a digest has this member's keys, if that can be known. A peer that differs is at
+/// `disputed_revision`.
+async fn has_same_keys(
+    handle: &Handle,
+    root: &Root,
+    peers: &impl Peers,
+    member: &Member,
+    disputed_revision: i64,
+) -> Result<Option<bool>, Status> {
+    let revision = root.view().revision();
+    let is_same = has_same_hash_kv(handle, root, peers, member, revision).await?;
+    if is_same.is_some() || !(root.view().compact_revision() + 1..revision).contains(&disputed_revision) {
+        return Ok(is_same);
+    }
+
+    // The member may lack this revision. That alone may be lag, except that a refilled founder is expected to be ahead
+    // if its leader has replayed the log onto restored keys.
+    let was_same = has_same_hash_kv(handle, root, peers, member, disputed_revision).await?;
+    let differs = was_same.is_some_and(|was_same| !was_same || handle.is_refilled());
+    Ok(differs.then_some(false))
+}
+
 /// Whether a member's HashKV equals this member's. None if it does not respond, or its hash covers other revisions.
 async fn has_same_hash_kv(
     handle: &Handle,
     root: &Root,
     peers: &impl Peers,
     member: &Member,
+    revision: i64,
 ) -> Result<Option<bool>, Status> {
-    let (root, revision) = (root.clone(), root.view().revision());
+    let root = root.clone();
     let Some((hash, compacted)) = peers.hash_kv(member, revision).await else { return Ok(None) };
     let own = blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
     Ok((own.1 == compacted).then_some(own.0 == hash))

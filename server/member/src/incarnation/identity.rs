@@ -9,6 +9,10 @@
 //! A directory counts only once it has *run*, which means that its log has an entry of a leader. Until then it has
 //! acknowledged nothing, and the operator may replace it.
 //!
+//! A leader that runs etcd accepts any founder, also into an older incarnation. So a founding counts only once it is
+//! *confirmed*: the founder has caught up, and has found no earlier start of itself. An origin without a confirmed
+//! founder describes only its own member, and no peer adopts it. This is the same for empty and restored founders.
+//!
 //! Members learn these facts from each other. Each has one source and never changes, so it needs no consensus. A
 //! single agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two
 //! restores of it apart.
@@ -36,7 +40,7 @@ pub(crate) enum Origin {
 pub(crate) struct Identity {
     /// None if the incarnation began under etcd, or this member has not learned it yet.
     pub(crate) origin: Option<Origin>,
-    /// The founders that have run, each with the id of its directory.
+    /// The confirmed founders, each with the id of its directory.
     pub(crate) founders: BTreeMap<u64, u64>,
     /// The members that have run on a directory without a known founding: one from etcd, or one that a leader filled.
     pub(crate) converted: BTreeSet<u64>,
@@ -57,10 +61,15 @@ impl Identity {
 
         // A member that knows its origin cannot verify that converted data shares it.
         if own.origin_beside(peer).is_none() {
-            self.origin = peer.identity.origin;
+            self.origin = peer.identity.origin.filter(|_| peer.identity.is_confirmed()).or(self.origin);
             for &member in &peer.identity.converted {
                 insert_bounded(&mut self.converted, member);
             }
+        }
+
+        // Founders confirm an origin, so they must not pass to a member with another one.
+        if self.origin != peer.identity.origin {
+            return;
         }
         for (&member, &directory) in &peer.identity.founders {
             if self.founders.len() < IDS_MAX {
@@ -85,26 +94,24 @@ impl Identity {
     pub(super) fn restart(&mut self, member: u64) -> bool {
         // It has stopped before it could confirm its founding. An etcd leader may have been refilling it.
         let is_unconfirmed = self.is_founder && self.founders.get(&member) != self.directory.as_ref();
-        let is_withdrawn = is_unconfirmed && !self.is_restored();
-        self.is_founder &= !is_withdrawn;
-        is_withdrawn
+        self.is_founder &= !is_unconfirmed;
+        is_unconfirmed
     }
 
-    /// A restored founder never counts as refilled: a leader of the old cluster would replay its log onto those keys.
-    pub(super) fn is_restored(&self) -> bool {
-        matches!(self.origin, Some(Origin::Restored(..)))
+    /// Whether this member knows a confirmed founding of its incarnation.
+    fn is_confirmed(&self) -> bool {
+        !self.founders.is_empty()
     }
 
-    /// Forgets an empty origin that nothing has confirmed, since a snapshot from etcd may have any. Entries alone do
-    /// not bring the data of a restore, so they leave the origin as it is. Returns whether the identity has changed.
-    pub(super) fn withdraw_empty_origin(&mut self) -> bool {
-        let is_withdrawn = self.is_founder && self.is_presumed_empty();
-        self.origin.take_if(|_| is_withdrawn).is_some()
+    /// Forgets an origin that nothing has confirmed, since a snapshot from etcd may have any. Entries only add to the
+    /// store, so they leave the origin as it is. Returns whether the identity has changed.
+    pub(super) fn withdraw_unconfirmed_origin(&mut self) -> bool {
+        !self.is_confirmed() && self.origin.take().is_some()
     }
 
     /// Whether this member began empty, but knows no founder that has confirmed the same of the cluster.
     pub(super) fn is_presumed_empty(&self) -> bool {
-        self.origin == Some(Origin::Empty) && self.founders.is_empty()
+        self.origin == Some(Origin::Empty) && !self.is_confirmed()
     }
 
     /// Keeps the proof of [`Greeting::has_lost_its_start`], which ends when this directory runs.
@@ -188,7 +195,7 @@ impl Greeting {
     }
 
     pub(crate) fn is_restored(&self) -> bool {
-        self.identity.is_restored()
+        self.restored_revision().is_some()
     }
 
     /// The origin that this member can hold against a peer. On converted data, an empty one does not disprove a
@@ -235,7 +242,8 @@ impl Greeting {
     /// Whether this member brings data from etcd, with a start that the witness's cluster does not have. Such data has
     /// no origin to compare, and its longer log would win an election and undo a restore.
     fn has_started_elsewhere(&self, witness: &Greeting) -> bool {
-        let is_unverified = self.origin_beside(witness).is_none();
+        let is_refilled = !self.identity.is_founder && !self.identity.is_confirmed();
+        let is_unverified = is_refilled || self.origin_beside(witness).is_none();
         let is_known =
             witness.lists_as_started(self.member) || witness.identity.founders.contains_key(&self.member);
 
@@ -425,16 +433,51 @@ mod tests {
     }
 
     #[test]
-    fn only_a_confirmed_or_restored_founding_outlasts_a_restart() {
+    fn only_a_confirmed_founding_outlasts_a_restart() {
         let witness = after_meeting(founder(2, 20, true), &founder(1, 10, true));
         let refused = Err(Conflict::Founder(1));
-        for (origin, is_confirmed, expected) in
-            [(None, true, refused), (None, false, Ok(())), (RESTORED, false, refused)]
-        {
+        for (origin, is_confirmed, expected) in [
+            (None, true, refused),
+            (None, false, Ok(())),
+            (RESTORED, true, refused),
+            (RESTORED, false, Ok(())),
+        ] {
             let mut again = Greeting { has_run: true, ..founder(1, 11, is_confirmed) };
             again.identity.origin = origin;
             again.identity.restart(1);
             assert_eq!(compare(&again, &witness), expected);
+        }
+    }
+
+    #[test]
+    fn an_unconfirmed_origin_teaches_and_verifies_nothing() {
+        let started = Some([(1, true), (2, true)].into());
+        let mut refilled = Greeting { has_run: true, started, ..founder(2, 20, false) };
+        assert_eq!(after_meeting(converted(3), &refilled).identity.origin, None);
+
+        refilled.identity.is_founder = false;
+        let restored = Greeting { started: Some([(1, true), (2, false)].into()), ..founder(1, 10, true) };
+        assert_eq!(compare(&refilled, &restored), Err(Conflict::UnknownStart(2)));
+    }
+
+    #[test]
+    fn a_wrongly_restored_host_never_separates_the_others() {
+        const MEETINGS: u32 = 5;
+        let pairs = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
+        let mut members = [founder(1, 10, true), converted(2), founder(3, 30, false)];
+        members[0].identity.origin = Some(Origin::Empty);
+        members[2].identity.is_founder = false;
+        members[2].has_run = true;
+
+        for order in 0..pairs.len().pow(MEETINGS) {
+            let mut members = members.clone();
+            for meeting in 0..MEETINGS {
+                let (own, peer) = pairs[order / pairs.len().pow(meeting) % pairs.len()];
+                if compare(&members[own], &members[peer]).is_ok() {
+                    members[own] = after_meeting(members[own].clone(), &members[peer]);
+                }
+            }
+            assert_eq!(compare(&members[0], &members[1]), Ok(()), "order {order}");
         }
     }
 

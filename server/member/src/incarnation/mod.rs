@@ -11,15 +11,15 @@
 //! # Invariants
 //!
 //! - A member learns only from a peer that it accepts, and what is proven never changes. It withdraws only its own
-//!   founding, when that turns out to be a refill, and an empty origin that it could not verify.
+//!   founding, when that turns out to be a refill, and an origin that it could not verify.
 //! - The last write of the file has the newest identity. A member that loses the file is refused by no peer for that.
 
 mod file;
 mod identity;
+mod log_limit;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use trilith_engine::{HISTORY_ID, StoreError, TreeId, View};
@@ -28,6 +28,7 @@ use trilith_state::apply::members;
 
 pub use self::identity::{Conflict, Greeting};
 pub(crate) use self::identity::{Identity, Origin};
+use self::log_limit::LogLimit;
 use crate::config::Config;
 use crate::core::Handle;
 use crate::quarantine::{Cause, Quarantine};
@@ -50,8 +51,6 @@ const EMPTY_REVISION: i64 = 1;
 /// For this many election timeouts, a new cluster gives way to its predecessor even if clients have written to it.
 /// Later, a forgotten host that boots must not stop it.
 const NEW_CLUSTER_ELECTION_TIMEOUTS: u32 = 30;
-/// A refused peer dials again ten times a second.
-const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Greeting {
     /// The greeting of a member that cannot open its store or its log.
@@ -89,8 +88,7 @@ pub struct Incarnation {
     has_founded: bool,
     /// The strongest reason so far for this member to stop.
     older_data: watch::Sender<Option<OlderData>>,
-    /// Conflicts are not logged before this time of the core.
-    quiet_until: Mutex<Duration>,
+    log_limit: Mutex<LogLimit>,
 }
 
 impl Incarnation {
@@ -126,7 +124,7 @@ impl Incarnation {
             saving: Mutex::default(),
             has_founded,
             older_data: watch::Sender::new(None),
-            quiet_until: Mutex::default(),
+            log_limit: Mutex::default(),
         })
     }
 
@@ -136,23 +134,14 @@ impl Incarnation {
         self.greeting_with(identity)
     }
 
-    fn greeting_with(&self, mut identity: Identity) -> Greeting {
+    fn greeting_with(&self, identity: Identity) -> Greeting {
         let root = self.handle.root();
         let status = self.handle.status();
-        let has_run = has_run(&self.handle);
-        // Peers never forget a founding. An empty one may still turn out to be a refill, so it waits for its check.
-        if has_run
-            && identity.is_restored()
-            && let Some(directory) = identity.founding_directory()
-        {
-            identity.founders.insert(status.member_id, directory);
-        }
-
         let members = members::list(root.view()).ok();
         Greeting {
             identity,
             member: status.member_id,
-            has_run,
+            has_run: has_run(&self.handle),
             started: members
                 .map(|list| list.iter().map(|member| (member.id, member.has_started())).collect()),
             revision: root.view().revision(),
@@ -194,7 +183,7 @@ impl Incarnation {
 
     /// Must complete before a peer's snapshot replaces the store, so that no crash leaves it with the wrong origin.
     pub async fn prepare_for_snapshot(self: &Arc<Self>) {
-        if self.update(Identity::withdraw_empty_origin) {
+        if self.update(Identity::withdraw_unconfirmed_origin) {
             let _ = self.save().await;
         }
     }
@@ -208,7 +197,7 @@ impl Incarnation {
         self.update(|identity| {
             let Some(directory) = identity.founding_directory() else { return };
 
-            if self.handle.is_refilled() && !identity.is_restored() {
+            if self.handle.is_refilled() {
                 log::warn!("{OBSOLETE_VOLUME}");
                 identity.is_founder = false;
             } else {
@@ -312,12 +301,9 @@ impl Incarnation {
     }
 
     fn log_refusal(&self, own: &Greeting, peer: &Greeting, conflict: Conflict) {
-        let now = self.handle.now();
-        let mut quiet_until = locked(&self.quiet_until);
-        if now < *quiet_until {
+        if !locked(&self.log_limit).admits(conflict, self.handle.now()) {
             return;
         }
-        *quiet_until = now + CONFLICT_LOG_INTERVAL;
 
         // Bitnami's image waits for one of five phrases. This line has the one that etcd logs in this situation.
         // After those about a mismatch, the image deletes the data, which may be the right one.

@@ -366,6 +366,57 @@ fn a_founder_gives_up_its_origin_before_it_installs_a_snapshot_of_etcd() {
 }
 
 #[test]
+#[ignore = "needs a real etcd"]
+fn a_host_that_is_restored_alone_under_an_etcd_leader_stops() {
+    let mut site = Site::new("restore-etcd-alone", 3);
+    let trilith = site.cluster.launches[0].binary.clone();
+    (0..3).for_each(|at| site.wipe(at));
+    for at in 0..3 {
+        site.cluster.launches[at].binary = real_etcd("etcd").unwrap();
+        site.spawn(at, &[]);
+    }
+    site.write(0, "saved");
+    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+    (0..3).for_each(|at| site.cluster.kill(at));
+    (1..3).for_each(|at| site.cluster.launches[at].binary = trilith.clone());
+
+    // etcd replays the write onto the restored key, so this member's revision is ahead.
+    site.wipe_and_restore(2);
+    site.spawn(0, &[]);
+    site.spawn(2, &[]).wait_until_ready();
+    site.spawn(1, &[]).wait_until_ready();
+    site.cluster.members[2].as_ref().unwrap().wait_for("its keys differ");
+
+    site.spawn(0, &[]);
+    site.write(1, "later");
+    let identity = std::fs::read_to_string(site.member_dir(1).join("snap/db.history")).unwrap();
+    assert!(identity.contains(r#""origin":null"#), "{identity}");
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_repeated_restore_that_an_etcd_leader_has_refilled_is_accepted() {
+    let mut site = Site::new("restore-etcd-again", 3);
+    site.stop_all();
+    site.cluster.launches[0].binary = real_etcd("etcd").unwrap();
+    (1..3).for_each(|at| site.wipe_and_restore(at));
+    site.wipe(0);
+    site.restore_with(real_etcd("etcdutl").unwrap().to_str().unwrap(), 0, &[]);
+    (0..3).for_each(|at| _ = site.spawn(at, &[]));
+    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+    // A new stream tells the second member the directory of the third.
+    site.spawn(1, &[]).wait_until_ready();
+    site.stop_all();
+
+    site.wipe_and_restore(2);
+    site.spawn(0, &[]);
+    site.spawn(2, &[]).wait_for("Its earlier volume is obsolete");
+    site.cluster.kill(0);
+    site.spawn(1, &[]);
+    (1..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+}
+
+#[test]
 fn a_member_that_is_restored_into_a_live_cluster_serves_nothing() {
     let mut site = Site::new("restore-one", 3);
     site.wipe_and_restore(2);

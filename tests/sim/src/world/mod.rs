@@ -397,6 +397,7 @@ impl World {
         if let Some(outgoing) = outgoing {
             self.send(number, outgoing);
         }
+        self.check_founding(number);
         self.compare_with_peers(number);
     }
 

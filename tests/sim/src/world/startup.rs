@@ -161,6 +161,14 @@ impl World {
         Some(Join { cluster_id: leader.status().cluster_id, member_id: added.id })
     }
 
+    /// Has a member confirm its founding if it is ready.
+    pub(super) fn check_founding(&self, number: u64) {
+        let process = self.members[&number].process.as_ref();
+        if let Some(incarnation) = process.and_then(|process| process.incarnation.as_ref()) {
+            poll(pin!(incarnation.check_founding()));
+        }
+    }
+
     /// What a running member tells its peers, if it compares incarnations.
     pub(super) fn greeting_of(&self, number: u64) -> Option<Greeting> {
         Some(self.members.get(&number)?.process.as_ref()?.incarnation.as_ref()?.greeting())

@@ -456,3 +456,11 @@ fn the_data_of_a_quarantined_member_is_not_handed_on_silently() {
         }
     }
 }
+
+#[test]
+fn an_unrecognisable_store_is_not_exported() {
+    let host = Host::after_accident("");
+    std::fs::write(host.dir.join("d/member/snap/db"), [0; 1 << 16]).unwrap();
+    let output = host.run(ETCDUTL, "export --in-place --data-dir d", 1);
+    assert!(!output.contains("is a data directory of etcd now"), "{output}");
+}

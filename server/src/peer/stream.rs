@@ -49,6 +49,8 @@ impl StreamBody {
         if peer.attach(kind, queue.clone()) {
             link.unreachable(peer.id);
         }
+        peer.activate();
+
         let (local_id, id) = (format!("{:x}", link.options.member_id), format!("{:x}", peer.id));
         log::info!(
             "stream-writer-type" = kind.title(), "local-member-id" = local_id.as_str(),

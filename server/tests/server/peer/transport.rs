@@ -123,6 +123,23 @@ fn a_remote_that_becomes_a_peer_keeps_its_queued_messages() {
 }
 
 #[test]
+fn a_peer_is_active_as_soon_as_it_opens_a_stream() {
+    block_on(async {
+        let a = Node::new(1);
+        let b = Node::new(2);
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = vec![url_of(silent.local_addr().unwrap())];
+        a.transport.set_members(vec![a.remote(), Remote { id: 2, urls }], []);
+        b.transport.set_members(vec![a.remote(), b.remote()], []);
+
+        while b.transport.active_since(1).is_none() {
+            tokio::task::yield_now().await;
+        }
+        assert!(a.transport.active_since(2).is_some());
+    });
+}
+
+#[test]
 fn peers_are_added_updated_and_removed() {
     block_on(async {
         let (mut a, mut b) = (Node::new(1), Node::new(2));

@@ -17,7 +17,7 @@ use trilith_engine::{Store, StoreError, View};
 use trilith_proto::{membershippb, raftpb};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::command::{self, Command};
-use trilith_state::apply::conf_change::conf_change;
+use trilith_state::apply::conf_change::{conf_change, is_promotion};
 use trilith_state::apply::{ApplyError, members, set_member_attributes};
 use trilith_state::membership;
 use trilith_wal::inspect::{self, Item};
@@ -94,6 +94,7 @@ impl OldMembers {
 
         let mut accepted = members::removed(store.view())?;
         accepted.extend(members::list(store.view())?.iter().map(|member| member.id));
+        let learners = members::conf_state(store.view())?.learners;
 
         match v2_store {
             Some(v2_store) => membership::replace_from_v2_store(store, v2_store)?,
@@ -101,6 +102,12 @@ impl OldMembers {
         }
         membership::adopt(store, &[], raft)?;
         for entry in &changes {
+            // Early releases of 3.5 reject the promotion of a learner whose peer URLs have been updated.
+            let promotion = conf_change_of(entry).filter(is_promotion);
+            if promotion.is_some_and(|change| learners.contains(&change.node_id())) {
+                continue;
+            }
+
             // Today's --max-learners says nothing about the limit at the time.
             let was_accepted =
                 conf_change_of(entry).is_some_and(|change| accepted.contains(&change.node_id()));
@@ -156,8 +163,8 @@ fn lacks_founder(view: View<'_>, entries: &[raftpb::Entry]) -> Result<bool, Stor
 /// Brings an earlier configuration of raft up to the database. `entries` are all changes since, if the log has them.
 ///
 /// The log does not record whether a change was accepted, so the database's list decides that. The configuration in
-/// the database itself may be missing, or be that of the cluster before a restore. It only proves promotions, since no
-/// voter becomes a learner again.
+/// the database itself may be missing, or be that of the cluster before a restore. It only proves roles, since no
+/// voter becomes a learner again, and no restore keeps a learner's id.
 fn current_conf_state(
     view: View<'_>,
     earlier: &raftpb::ConfState,
@@ -176,6 +183,13 @@ fn current_conf_state(
         let removals =
             changes.iter().filter(|change| change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode);
         removed = removals.map(raftpb::ConfChange::node_id).collect();
+        list.retain(|member| !removed.contains(&member.id));
+
+        for member in &mut list {
+            let is_promoted =
+                changes.iter().any(|change| change.node_id() == member.id && is_promotion(change));
+            member.is_learner |= earlier.learners.contains(&member.id) && !is_promoted;
+        }
     }
 
     for id in earlier_ids {
@@ -187,6 +201,7 @@ fn current_conf_state(
 
     let stored = members::conf_state(view)?;
     for member in &mut list {
+        member.is_learner |= stored.learners.contains(&member.id);
         member.is_learner &= !earlier.voters.contains(&member.id) && !stored.voters.contains(&member.id);
     }
     Ok(membership::conf_state_of(&list))

@@ -10,9 +10,13 @@ use trilith_engine::{KeyRange, Store, TreeId};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service;
+use trilith_proto::raftpb::ConfChangeType::{
+    ConfChangeAddLearnerNode as AddLearner, ConfChangeAddNode as Promote, ConfChangeRemoveNode as Remove,
+};
 use trilith_proto::{etcdserverpb as pb, raftpb, walpb};
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::status;
+use trilith_state::apply::conf_change::promotion;
 use trilith_state::apply::members::{self, Member};
 use trilith_state::apply::v2_store;
 use trilith_wal::{EntryRef, Wal, snapshot_file};
@@ -397,35 +401,68 @@ fn a_change_that_replaces_an_entry_within_its_term_counts() {
     assert_eq!(membership_at_start(&disk).1.voters.len(), 2);
 }
 
+fn learner(id: u64) -> Member {
+    Member { id, peer_urls: vec![format!("http://a:{id}")], is_learner: true, ..Member::default() }
+}
+
+/// A directory of etcd whose log ends with these changes of learners. `outcome` writes what etcd has made of them.
+fn directory_after(changes: &[(raftpb::ConfChangeType, u64)], outcome: impl FnOnce(&mut Store)) -> SimDisk {
+    let last = log_entries(&etcd_directory(|_| ()).0).pop().unwrap();
+    let (disk, _) = etcd_directory(|store| {
+        outcome(store);
+        store.set_applied(last.index() + changes.len() as u64, 0);
+    });
+
+    let (mut log, _) = Wal::open(log_options(&disk), 0).unwrap();
+    for (index, &(kind, id)) in (last.index() + 1..).zip(changes) {
+        let context = if kind == Promote { promotion(id) } else { members::encode(&learner(id)) };
+        let change = raftpb::ConfChange {
+            r#type: Some(kind.into()),
+            node_id: Some(id),
+            context: Some(context.into()),
+            ..Default::default()
+        };
+        let kind = raftpb::EntryType::EntryConfChange;
+        log.append([EntryRef { kind, term: last.term(), index, data: &change.encode_to_vec() }], None, true);
+    }
+    log.flush().unwrap();
+    disk
+}
+
 #[test]
 fn a_learner_that_etcd_has_rejected_stays_rejected_under_a_higher_limit() {
-    let learner =
-        |id| Member { id, peer_urls: vec![format!("http://a:{id}")], is_learner: true, ..Member::default() };
-    let last = log_entries(&etcd_directory(|_| ()).0).pop().unwrap();
-
     for (accepted, max_learners) in [(vec![1], 3), (vec![1, 2], 1)] {
-        let (disk, _) = etcd_directory(|store| {
+        let disk = directory_after(&[(AddLearner, 1), (AddLearner, 2)], |store| {
             accepted.iter().for_each(|id| members::put(store, &learner(*id)).unwrap());
-            store.set_applied(last.index() + 2, 0);
         });
-        let (mut log, _) = Wal::open(log_options(&disk), 0).unwrap();
-        for id in 1..=2 {
-            let addition = raftpb::ConfChange {
-                r#type: Some(raftpb::ConfChangeType::ConfChangeAddLearnerNode.into()),
-                node_id: Some(id),
-                context: Some(members::encode(&learner(id)).into()),
-                ..Default::default()
-            };
-            let kind = raftpb::EntryType::EntryConfChange;
-            let data = &addition.encode_to_vec();
-            log.append([EntryRef { kind, term: last.term(), index: last.index() + id, data }], None, true);
-        }
-        log.flush().unwrap();
-        drop(log);
-
         let (_core, handle) = Core::open(Config { max_learners, ..config(&disk) }).unwrap();
         assert_eq!(members::conf_state(handle.root().view()).unwrap().learners, accepted);
     }
+}
+
+/// After `member update`, etcd 3.5.16 lists a learner as a voter, and rejects its promotion.
+#[test]
+fn a_learner_of_rafts_configuration_gets_no_vote() {
+    for is_upgraded in [false, true] {
+        let disk = directory_after(&[(AddLearner, 1), (Promote, 1)], |store| {
+            members::put(store, &learner(1)).unwrap();
+            trilith_state::membership::derive_conf_state(store).unwrap();
+            members::put(store, &Member { is_learner: false, ..learner(1) }).unwrap();
+            if is_upgraded {
+                store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+            }
+        });
+        assert_eq!(membership_at_start(&disk).1.learners, [1]);
+    }
+}
+
+#[test]
+fn a_removal_in_the_log_counts_although_the_database_has_missed_it() {
+    let disk = directory_after(&[(AddLearner, 1), (Remove, 1)], |store| {
+        store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+        members::put(store, &learner(1)).unwrap();
+    });
+    assert_eq!(membership_at_start(&disk), membership_at_start(&etcd_directory(|_| ()).0));
 }
 
 /// etcd founds such a log beside a restored database if the restore had no --wal-dir.

@@ -121,8 +121,11 @@ pub trait Peers {
 /// Why this member must stop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Divergence {
-    /// Most voters have other keys.
-    #[error("at revision {revision}, its keys differ from those of the majority (members {})", list(.others))]
+    /// Most voters have other keys, or do not confirm those of a suspect member.
+    #[error(
+        "at revision {revision}, its keys differ from those of the majority, as far as it can be asked (members {})",
+        list(.others)
+    )]
     Majority {
         /// This member's revision.
         revision: i64,
@@ -161,9 +164,15 @@ fn list(ids: &[u64]) -> String {
 #[derive(Debug, Default)]
 pub struct Agreement {
     checks_without_majority: u32,
+    is_suspect: bool,
 }
 
 impl Agreement {
+    /// After a difference, a suspect member needs a majority on its side. Any other needs none against it.
+    pub fn set_suspect(&mut self, is_suspect: bool) {
+        self.is_suspect = is_suspect;
+    }
+
     /// Compares this member with the other voters once.
     ///
     /// # Errors
@@ -215,12 +224,12 @@ impl Agreement {
             }
         }
 
-        if differing.len() > voters / 2 {
+        let lacks_majority = voters - differing.len() - silent <= voters / 2;
+        if differing.len() > voters / 2 || (self.is_suspect && lacks_majority) {
             return Ok(Some(Divergence::Majority { revision: own.revision, others: differing }));
         }
 
-        // The leader differs, and the voters that agree with this member are no majority.
-        if differing.contains(&status.leader) && voters - differing.len() - silent <= voters / 2 {
+        if differing.contains(&status.leader) && lacks_majority {
             self.checks_without_majority = earlier_checks + 1;
         }
         let gives_way = self.checks_without_majority >= CHECKS_WITHOUT_MAJORITY_MAX;
@@ -279,11 +288,9 @@ async fn has_same_keys(
         return Ok(is_same);
     }
 
-    // The member may lack this revision. That alone may be lag, except that a refilled founder is expected to be ahead
-    // if its leader has replayed the log onto restored keys.
+    // The member may lack this revision. At an earlier one, only a difference proves anything.
     let was_same = has_same_hash_kv(handle, root, peers, member, disputed_revision).await?;
-    let differs = was_same.is_some_and(|was_same| !was_same || handle.is_refilled());
-    Ok(differs.then_some(false))
+    Ok(was_same.filter(|was_same| !was_same))
 }
 
 /// Whether a member's HashKV equals this member's. None if it does not respond, or its hash covers other revisions.

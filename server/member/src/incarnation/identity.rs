@@ -10,8 +10,12 @@
 //! acknowledged nothing, and the operator may replace it.
 //!
 //! A leader that runs etcd accepts any founder, also into an older incarnation. So a founding counts only once it is
-//! *confirmed*: the founder has caught up, and has found no earlier start of itself. An origin without a confirmed
-//! founder describes only its own member, and no peer adopts it. This is the same for empty and restored founders.
+//! *confirmed*: the founder has caught up, and has found no earlier start of itself. This is the same for empty and
+//! restored founders.
+//!
+//! Data that etcd has written or sent is *converted*. It may have any origin, so its member only *assumes* one. So
+//! does a new member that has its origin from a converted or unconfirmed peer. An assumption is no proof of a
+//! conflict.
 //!
 //! Members learn these facts from each other. Each has one source and never changes, so it needs no consensus. A
 //! single agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two
@@ -61,7 +65,13 @@ impl Identity {
 
         // A member that knows its origin cannot verify that converted data shares it.
         if own.origin_beside(peer).is_none() {
-            self.origin = peer.identity.origin.filter(|_| peer.identity.is_confirmed()).or(self.origin);
+            if peer.identity.is_confirmed() && !peer.is_converted() {
+                self.origin = peer.identity.origin.or(self.origin);
+            } else if peer.identity.origin.is_some() && !own.is_converted() && !self.is_founder {
+                // A new member can know no more about its data than the peer from which it may get it.
+                self.origin = peer.identity.origin;
+                self.converted.insert(own.member);
+            }
             for &member in &peer.identity.converted {
                 insert_bounded(&mut self.converted, member);
             }
@@ -81,11 +91,10 @@ impl Identity {
     /// Records an accepted peer on converted data or on a refilled directory, once this member's own list confirms its
     /// start in this cluster. A later founding under that id is then a conflict.
     pub(super) fn confirm_converted(&mut self, own: &Greeting, peer: &Greeting) {
-        let is_converted = peer.identity.converted.contains(&peer.member);
         // Release 0.2 sends no directory, and does not say whether it is a founder.
         let has_joined = peer.has_run && peer.identity.directory.is_some() && !peer.identity.is_founder;
         let is_unrecorded = has_joined && !self.founders.contains_key(&peer.member);
-        if (is_converted || is_unrecorded) && own.has_run && own.lists_as_started(peer.member) {
+        if (peer.is_converted() || is_unrecorded) && own.has_run && own.lists_as_started(peer.member) {
             insert_bounded(&mut self.converted, peer.member);
         }
     }
@@ -103,10 +112,17 @@ impl Identity {
         !self.founders.is_empty()
     }
 
-    /// Forgets an origin that nothing has confirmed, since a snapshot from etcd may have any. Entries only add to the
-    /// store, so they leave the origin as it is. Returns whether the identity has changed.
-    pub(super) fn withdraw_unconfirmed_origin(&mut self) -> bool {
-        !self.is_confirmed() && self.origin.take().is_some()
+    /// Turns an origin that nothing has confirmed into an assumption, since a snapshot from etcd may have any. Entries
+    /// only add to the store, so they leave the origin as it is. Returns whether the identity has changed.
+    pub(super) fn expect_snapshot(&mut self, member: u64) -> bool {
+        let is_unconfirmed = self.origin.is_some() && !self.is_confirmed();
+        self.is_founder &= !is_unconfirmed;
+        is_unconfirmed && self.converted.insert(member)
+    }
+
+    /// Whether etcd may have replayed its log onto other data than the cluster began with.
+    pub(super) fn is_suspect(&self, member: u64) -> bool {
+        self.origin.is_some() && !self.is_founder && !self.is_confirmed() && !self.converted.contains(&member)
     }
 
     /// Whether this member began empty, but knows no founder that has confirmed the same of the cluster.
@@ -198,12 +214,13 @@ impl Greeting {
         self.restored_revision().is_some()
     }
 
-    /// The origin that this member can hold against a peer. On converted data, an empty one does not disprove a
-    /// restore: it may come from a host that the restore has missed, and that etcd has accepted.
+    fn is_converted(&self) -> bool {
+        self.identity.converted.contains(&self.member)
+    }
+
+    /// This member's origin, unless it is only assumed and the peer does not share it.
     fn origin_beside(&self, peer: &Greeting) -> Option<Origin> {
-        let is_converted = self.identity.converted.contains(&self.member);
-        let is_unproven = is_converted && !self.is_restored() && peer.is_restored();
-        self.identity.origin.filter(|_| !is_unproven)
+        self.identity.origin.filter(|origin| !self.is_converted() || peer.identity.origin == Some(*origin))
     }
 
     /// Looks for a conflict. The rule is symmetric.
@@ -242,8 +259,7 @@ impl Greeting {
     /// Whether this member brings data from etcd, with a start that the witness's cluster does not have. Such data has
     /// no origin to compare, and its longer log would win an election and undo a restore.
     fn has_started_elsewhere(&self, witness: &Greeting) -> bool {
-        let is_refilled = !self.identity.is_founder && !self.identity.is_confirmed();
-        let is_unverified = is_refilled || self.origin_beside(witness).is_none();
+        let is_unverified = self.origin_beside(witness).is_none();
         let is_known =
             witness.lists_as_started(self.member) || witness.identity.founders.contains_key(&self.member);
 
@@ -251,8 +267,10 @@ impl Greeting {
         let has_started = witness.lists_as_started(witness.member) || self.lists_as_started(witness.member);
         // A restore gives out ids again that the old cluster has removed. Its member must not hear of that removal.
         let is_reissued = witness.is_restored() && witness.identity.is_founder && !self.lists(witness.member);
-        let can_testify =
-            is_reissued || (witness.identity.origin.is_some() && witness.has_run && has_started);
+        // Converted data does not adopt the origin of a refilled founder, so the lack of it means nothing.
+        let known = &witness.identity;
+        let knows_origin = known.origin.is_some() && (known.is_founder || known.is_confirmed());
+        let can_testify = is_reissued || (knows_origin && witness.has_run && has_started);
         is_unverified && self.lists_as_started(self.member) && can_testify && !is_known
     }
 
@@ -429,7 +447,7 @@ mod tests {
 
         let own_restore = Greeting { started: listing(true), ..founder(3, 30, true) };
         assert_eq!(compare(&migrated, &own_restore), Ok(()));
-        assert_eq!(compare(&after_meeting(migrated, &own_restore), &missed), Err(Conflict::Origin));
+        assert_eq!(after_meeting(migrated, &own_restore).identity.origin, RESTORED);
     }
 
     #[test]
@@ -450,34 +468,57 @@ mod tests {
     }
 
     #[test]
-    fn an_unconfirmed_origin_teaches_and_verifies_nothing() {
+    fn a_late_founder_still_belongs_to_its_restore_after_a_snapshot() {
         let started = Some([(1, true), (2, true)].into());
-        let mut refilled = Greeting { has_run: true, started, ..founder(2, 20, false) };
-        assert_eq!(after_meeting(converted(3), &refilled).identity.origin, None);
+        let mut late = Greeting { has_run: true, started, ..founder(2, 20, false) };
+        assert!(late.identity.expect_snapshot(2));
 
+        let mut lagging = Greeting { started: Some([(1, true), (2, false)].into()), ..founder(1, 10, true) };
+        assert_eq!(compare(&late, &lagging), Ok(()));
+        lagging.identity.origin = Some(Origin::Restored(6, 78));
+        assert_eq!(compare(&late, &lagging), Err(Conflict::UnknownStart(2)));
+    }
+
+    #[test]
+    fn a_new_member_is_accepted_by_a_founder_that_has_missed_its_start() {
+        let started = Some([(1, true), (3, false)].into());
+        let confirmed = Greeting { started, ..founder(1, 10, true) };
+        let mut refilled = confirmed.clone();
         refilled.identity.is_founder = false;
-        let restored = Greeting { started: Some([(1, true), (2, false)].into()), ..founder(1, 10, true) };
-        assert_eq!(compare(&refilled, &restored), Err(Conflict::UnknownStart(2)));
+        refilled.identity.founders.clear();
+
+        for witness in [confirmed, refilled] {
+            let migrated = after_meeting(converted(2), &witness);
+            let joined = after_meeting(Greeting { member: 3, ..Greeting::default() }, &migrated);
+            let joined = Greeting { has_run: true, started: Some([(1, true), (3, true)].into()), ..joined };
+            assert_eq!(compare(&joined, &witness), Ok(()));
+        }
     }
 
     #[test]
     fn a_wrongly_restored_host_never_separates_the_others() {
         const MEETINGS: u32 = 5;
         let pairs = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
-        let mut members = [founder(1, 10, true), converted(2), founder(3, 30, false)];
-        members[0].identity.origin = Some(Origin::Empty);
-        members[2].identity.is_founder = false;
-        members[2].has_run = true;
+        for (origin, is_confirmed) in [(Origin::Empty, false), (Origin::Restored(6, 78), true)] {
+            let mut members = [founder(1, 10, true), converted(2), founder(3, 30, is_confirmed)];
+            members[0].identity.origin = Some(origin);
+            members[2].identity.is_founder = is_confirmed;
+            members[2].has_run = true;
 
-        for order in 0..pairs.len().pow(MEETINGS) {
-            let mut members = members.clone();
-            for meeting in 0..MEETINGS {
-                let (own, peer) = pairs[order / pairs.len().pow(meeting) % pairs.len()];
-                if compare(&members[own], &members[peer]).is_ok() {
-                    members[own] = after_meeting(members[own].clone(), &members[peer]);
+            for order in 0..pairs.len().pow(MEETINGS) {
+                let mut members = members.clone();
+                for meeting in 0..MEETINGS {
+                    let (own, peer) = pairs[order / pairs.len().pow(meeting) % pairs.len()];
+                    if compare(&members[own], &members[peer]).is_ok() {
+                        members[own] = after_meeting(members[own].clone(), &members[peer]);
+                    }
                 }
+
+                let successor = after_meeting(Greeting { member: 4, ..Greeting::default() }, &members[1]);
+                assert_eq!(compare(&members[0], &members[1]), Ok(()), "order {order}");
+                assert_eq!(compare(&members[0], &successor), Ok(()), "order {order}");
+                assert_eq!(members[2].identity.is_suspect(3), !is_confirmed, "order {order}");
             }
-            assert_eq!(compare(&members[0], &members[1]), Ok(()), "order {order}");
         }
     }
 

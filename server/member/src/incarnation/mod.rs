@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! - A member learns only from a peer that it accepts, and what is proven never changes. It withdraws only its own
-//!   founding, when that turns out to be a refill, and an origin that it could not verify.
+//!   founding, when that may be a refill.
 //! - The last write of the file has the newest identity. A member that loses the file is refused by no peer for that.
 
 mod file;
@@ -103,14 +103,13 @@ impl Incarnation {
         let stored = file::load(config).filter(|stored| has_run(handle) || stored.directory == directory);
         // A member without entries belongs to no incarnation yet, whichever peer it has met.
         let stored = stored.filter(|_| handle.status().last_index > 0);
+        // A founder may have stopped before the snapshot for which it gave up its founding.
+        let member = handle.status().member_id;
+        let stored = stored.filter(|stored| has_run(handle) || stored.converted != [member].into());
         let mut identity = stored.clone().unwrap_or_else(|| first_identity(config, handle));
         identity.directory = identity.directory.or(directory);
-        if stored.is_some() && has_run(handle) && identity.restart(handle.status().member_id) {
+        if stored.is_some() && has_run(handle) && identity.restart(member) {
             log::warn!("{UNCONFIRMED_FOUNDING}");
-        }
-        if identity.is_founder && !has_run(handle) && identity.origin.is_none() {
-            // It has stopped before the snapshot for which it withdrew its origin.
-            identity.origin = origin_of(handle.root().view()).ok();
         }
         if stored.as_ref() != Some(&identity) {
             file::save(config, &identity);
@@ -183,7 +182,7 @@ impl Incarnation {
 
     /// Must complete before a peer's snapshot replaces the store, so that no crash leaves it with the wrong origin.
     pub async fn prepare_for_snapshot(self: &Arc<Self>) {
-        if self.update(Identity::withdraw_unconfirmed_origin) {
+        if self.update(|identity| identity.expect_snapshot(self.handle.status().member_id)) {
             let _ = self.save().await;
         }
     }
@@ -195,15 +194,18 @@ impl Incarnation {
             return;
         }
         self.update(|identity| {
-            let Some(directory) = identity.founding_directory() else { return };
-
             if self.handle.is_refilled() {
                 log::warn!("{OBSOLETE_VOLUME}");
                 identity.is_founder = false;
-            } else {
+            } else if let Some(directory) = identity.founding_directory() {
                 identity.founders.insert(self.handle.status().member_id, directory);
             }
         });
+    }
+
+    /// Whether etcd may have refilled this founder, and no peer has confirmed its origin since.
+    pub fn is_suspect(&self) -> bool {
+        locked(&self.identity).is_suspect(self.handle.status().member_id)
     }
 
     /// Completes if this member must [give way](Incarnation::give_way), because it has founded a cluster in the place

@@ -341,7 +341,7 @@ fn a_founder_that_etcd_has_refilled_without_the_restored_keys_stops() {
 
 #[test]
 #[ignore = "needs a real etcd"]
-fn a_founder_gives_up_its_origin_before_it_installs_a_snapshot_of_etcd() {
+fn a_founder_gives_up_its_founding_before_it_installs_a_snapshot_of_etcd() {
     let mut launches = new_launches("restore-etcd-snapshot", 3);
     launches[0].binary = real_etcd("etcd").unwrap();
     let mut site = Site { cluster: Cluster::start_with(launches, &[]), files: TempDir::new("unused") };
@@ -356,7 +356,8 @@ fn a_founder_gives_up_its_origin_before_it_installs_a_snapshot_of_etcd() {
     assert_says(site.cluster.members[2].as_ref().unwrap(), "applying snapshot");
     site.cluster.kill(2);
     let identity = std::fs::read_to_string(site.member_dir(2).join("snap/db.history")).unwrap();
-    assert!(identity.contains(r#""origin":null"#), "{identity}");
+    assert!(identity.contains(r#""is_founder":false"#), "{identity}");
+    assert!(!identity.contains(r#""converted":[]"#), "{identity}");
 
     site.spawn(2, &[]);
     assert_eq!(site.read(2), "saved");
@@ -380,10 +381,11 @@ fn a_host_that_is_restored_alone_under_an_etcd_leader_stops() {
     (0..3).for_each(|at| site.cluster.kill(at));
     (1..3).for_each(|at| site.cluster.launches[at].binary = trilith.clone());
 
-    // etcd replays the write onto the restored key, so this member's revision is ahead.
-    site.wipe_and_restore(2);
+    // etcd has no revision in common with this member, so it cannot settle the difference.
+    site.wipe(2);
+    site.restore(2, &["--mark-compacted", "--bump-revision=100"]);
     site.spawn(0, &[]);
-    site.spawn(2, &[]).wait_until_ready();
+    (0..2).for_each(|_| _ = site.spawn(2, &[]).wait_until_ready());
     site.spawn(1, &[]).wait_until_ready();
     site.cluster.members[2].as_ref().unwrap().wait_for("its keys differ");
 

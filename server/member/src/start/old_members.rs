@@ -94,7 +94,6 @@ impl OldMembers {
 
         let mut accepted = members::removed(store.view())?;
         accepted.extend(members::list(store.view())?.iter().map(|member| member.id));
-        let learners = members::conf_state(store.view())?.learners;
 
         match v2_store {
             Some(v2_store) => membership::replace_from_v2_store(store, v2_store)?,
@@ -102,12 +101,6 @@ impl OldMembers {
         }
         membership::adopt(store, &[], raft)?;
         for entry in &changes {
-            // Early releases of 3.5 reject the promotion of a learner whose peer URLs have been updated.
-            let promotion = conf_change_of(entry).filter(is_promotion);
-            if promotion.is_some_and(|change| learners.contains(&change.node_id())) {
-                continue;
-            }
-
             // Today's --max-learners says nothing about the limit at the time.
             let was_accepted =
                 conf_change_of(entry).is_some_and(|change| accepted.contains(&change.node_id()));
@@ -163,8 +156,8 @@ fn lacks_founder(view: View<'_>, entries: &[raftpb::Entry]) -> Result<bool, Stor
 /// Brings an earlier configuration of raft up to the database. `entries` are all changes since, if the log has them.
 ///
 /// The log does not record whether a change was accepted, so the database's list decides that. The configuration in
-/// the database itself may be missing, or be that of the cluster before a restore. It only proves roles, since no
-/// voter becomes a learner again, and no restore keeps a learner's id.
+/// the database itself may be missing, or be that of the cluster before a restore. It may also lag. Its voters are
+/// certain, since no voter becomes a learner again. Its learners count only if the log has no promotion.
 fn current_conf_state(
     view: View<'_>,
     earlier: &raftpb::ConfState,
@@ -173,6 +166,7 @@ fn current_conf_state(
     let earlier_ids = [&earlier.voters[..], &earlier.learners].concat();
     let mut list = members::list(view)?;
     let mut removed = members::removed(view)?;
+    let stored = members::conf_state(view)?;
 
     // With all changes at hand, anything else in the database is left over from the cluster before a restore.
     if let Some(entries) = entries {
@@ -188,7 +182,8 @@ fn current_conf_state(
         for member in &mut list {
             let is_promoted =
                 changes.iter().any(|change| change.node_id() == member.id && is_promotion(change));
-            member.is_learner |= earlier.learners.contains(&member.id) && !is_promoted;
+            let was_learner = earlier.learners.contains(&member.id) || stored.learners.contains(&member.id);
+            member.is_learner |= was_learner && !is_promoted;
         }
     }
 
@@ -199,9 +194,7 @@ fn current_conf_state(
     }
     list.sort_by_key(|member| member.id);
 
-    let stored = members::conf_state(view)?;
     for member in &mut list {
-        member.is_learner |= stored.learners.contains(&member.id);
         member.is_learner &= !earlier.voters.contains(&member.id) && !stored.voters.contains(&member.id);
     }
     Ok(membership::conf_state_of(&list))

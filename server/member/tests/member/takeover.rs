@@ -440,19 +440,22 @@ fn a_learner_that_etcd_has_rejected_stays_rejected_under_a_higher_limit() {
     }
 }
 
-/// After `member update`, etcd 3.5.16 lists a learner as a voter, and rejects its promotion.
+/// After `member update`, etcd 3.5.16 lists a learner as a voter. etcd 3.4 never updates the stored configuration.
 #[test]
-fn a_learner_of_rafts_configuration_gets_no_vote() {
+fn a_learner_gets_a_vote_only_by_a_promotion_in_the_log() {
+    let changes = [(AddLearner, 1), (Promote, 1)];
     for is_upgraded in [false, true] {
-        let disk = directory_after(&[(AddLearner, 1), (Promote, 1)], |store| {
-            members::put(store, &learner(1)).unwrap();
-            trilith_state::membership::derive_conf_state(store).unwrap();
-            members::put(store, &Member { is_learner: false, ..learner(1) }).unwrap();
-            if is_upgraded {
-                store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
-            }
-        });
-        assert_eq!(membership_at_start(&disk).1.learners, [1]);
+        for (logged, learners) in [(1, vec![1]), (2, vec![])] {
+            let disk = directory_after(&changes[..logged], |store| {
+                members::put(store, &learner(1)).unwrap();
+                trilith_state::membership::derive_conf_state(store).unwrap();
+                members::put(store, &Member { is_learner: false, ..learner(1) }).unwrap();
+                if is_upgraded {
+                    store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+                }
+            });
+            assert_eq!(membership_at_start(&disk).1.learners, learners);
+        }
     }
 }
 

@@ -65,9 +65,11 @@ impl Identity {
 
         // A member that knows its origin cannot verify that converted data shares it.
         if own.origin_beside(peer).is_none() {
-            if peer.identity.is_confirmed() && !peer.is_converted() {
+            let only_assumes = own.is_converted() && self.origin.is_none();
+            let is_new = !own.is_converted() && !self.is_founder && !self.is_confirmed();
+            if peer.identity.is_confirmed() && (only_assumes || !peer.is_converted()) {
                 self.origin = peer.identity.origin.or(self.origin);
-            } else if peer.identity.origin.is_some() && !own.is_converted() && !self.is_founder {
+            } else if peer.identity.origin.is_some() && is_new {
                 // A new member can know no more about its data than the peer from which it may get it.
                 self.origin = peer.identity.origin;
                 self.converted.insert(own.member);
@@ -120,9 +122,10 @@ impl Identity {
         is_unconfirmed && self.converted.insert(member)
     }
 
-    /// Whether etcd may have replayed its log onto other data than the cluster began with.
+    /// Whether etcd may have replayed its log onto restored keys that the cluster did not begin with.
     pub(super) fn is_suspect(&self, member: u64) -> bool {
-        self.origin.is_some() && !self.is_founder && !self.is_confirmed() && !self.converted.contains(&member)
+        let is_restored = matches!(self.origin, Some(Origin::Restored(..)));
+        is_restored && !self.is_founder && !self.is_confirmed() && !self.converted.contains(&member)
     }
 
     /// Whether this member began empty, but knows no founder that has confirmed the same of the cluster.
@@ -220,7 +223,11 @@ impl Greeting {
 
     /// This member's origin, unless it is only assumed and the peer does not share it.
     fn origin_beside(&self, peer: &Greeting) -> Option<Origin> {
-        self.identity.origin.filter(|origin| !self.is_converted() || peer.identity.origin == Some(*origin))
+        // Until a founder has run, the operator can still repeat its restore from the right snapshot.
+        let is_late_founder = peer.identity.is_founder && !peer.has_run;
+        let counts =
+            !self.is_converted() || (is_late_founder && self.is_restored() && self.identity.is_confirmed());
+        self.identity.origin.filter(|origin| counts || peer.identity.origin == Some(*origin))
     }
 
     /// Looks for a conflict. The rule is symmetric.
@@ -267,9 +274,12 @@ impl Greeting {
         let has_started = witness.lists_as_started(witness.member) || self.lists_as_started(witness.member);
         // A restore gives out ids again that the old cluster has removed. Its member must not hear of that removal.
         let is_reissued = witness.is_restored() && witness.identity.is_founder && !self.lists(witness.member);
-        // Converted data does not adopt the origin of a refilled founder, so the lack of it means nothing.
+        // Converted data does not adopt the origin of a refilled founder, so the lack of it means little. But
+        // a restore must be defended even if its first start was interrupted.
         let known = &witness.identity;
-        let knows_origin = known.origin.is_some() && (known.is_founder || known.is_confirmed());
+        let holds_restore = witness.is_restored() && !witness.is_converted();
+        let knows_origin =
+            known.origin.is_some() && (holds_restore || known.is_founder || known.is_confirmed());
         let can_testify = is_reissued || (knows_origin && witness.has_run && has_started);
         is_unverified && self.lists_as_started(self.member) && can_testify && !is_known
     }
@@ -486,6 +496,7 @@ mod tests {
         let mut refilled = confirmed.clone();
         refilled.identity.is_founder = false;
         refilled.identity.founders.clear();
+        refilled.identity.origin = Some(Origin::Empty);
 
         for witness in [confirmed, refilled] {
             let migrated = after_meeting(converted(2), &witness);
@@ -493,6 +504,20 @@ mod tests {
             let joined = Greeting { has_run: true, started: Some([(1, true), (3, true)].into()), ..joined };
             assert_eq!(compare(&joined, &witness), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_restore_is_defended_after_an_interrupted_start_and_by_converted_data() {
+        let started = Some([(1, true), (2, false)].into());
+        let mut interrupted = Greeting { has_run: true, started, ..founder(1, 10, false) };
+        assert!(interrupted.identity.restart(1));
+        let missed = Greeting { started: Some([(1, true), (2, true)].into()), ..converted(2) };
+        assert_eq!(compare(&missed, &interrupted), Err(Conflict::UnknownStart(2)));
+
+        let migrated = after_meeting(converted(4), &after_meeting(converted(2), &founder(1, 10, true)));
+        let mut wrong = founder(3, 30, false);
+        wrong.identity.origin = Some(Origin::Restored(6, 78));
+        assert_eq!(compare(&migrated, &wrong), Err(Conflict::Origin));
     }
 
     #[test]

@@ -38,11 +38,15 @@ port_in_use() {
     (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null
 }
 
+# Prints an unused port. It never repeats one, because the caller may not have bound it yet.
 free_port() {
     local port
     for _ in $(seq 100); do
         port=$((20000 + RANDOM % 12000))
-        port_in_use "$port" || { echo "$port"; return; }
+        if ! port_in_use "$port" && ! grep -qsx "$port" "$WORK/.ports"; then
+            echo "$port" | tee -a "$WORK/.ports"
+            return
+        fi
     done
     fail "no free port in 100 tries"
 }

@@ -26,19 +26,12 @@ stop() {
 }
 trap 'stop "${!PID[@]}"; cleanup' EXIT
 
-# Prints a free port that no member of this script has.
-new_port() {
-    local port
-    while port=$(free_port) && [[ "${URL[*]} ${PEER[*]}" == *":$port"* ]]; do :; done
-    echo "$port"
-}
-
 # allocate SCHEME NAME...
 allocate() {
     local name
     for name in "${@:2}"; do
-        URL[$name]=$1://127.0.0.1:$(new_port)
-        PEER[$name]=http://127.0.0.1:$(new_port)
+        URL[$name]=$1://127.0.0.1:$(free_port)
+        PEER[$name]=http://127.0.0.1:$(free_port)
     done
 }
 

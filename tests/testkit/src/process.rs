@@ -87,7 +87,7 @@ impl Process {
     /// included.
     pub fn wait_for(&self, text: &str) -> Vec<String> {
         let mut seen = Vec::new();
-        // Other lines must not keep a failing test waiting for ever.
+        // A process that keeps logging never reaches the timeout for a single line.
         let deadline = Instant::now() + 3 * LINE_TIMEOUT;
         loop {
             assert!(Instant::now() < deadline, "no line with {text:?} among {seen:#?}");

@@ -27,7 +27,7 @@ use trilith_wal::{Replay, snapshot_file};
 use super::files::{disk, kind, open_bolt, open_store, path_error, save_for_etcd};
 use super::wal::open_log;
 use crate::exit::Failure;
-use crate::terminal::print_out;
+use crate::terminal::{print_err, print_out};
 
 /// The name of the new database until it replaces the store.
 const EXPORT_FILE: &str = "db.export";
@@ -98,7 +98,18 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
     }
     let renamed = disk().rename(&new, db).and_then(|()| disk().sync_dir(snap_dir));
     renamed.map_err(|error| path_error("rename", &new, &error))?;
-    Ok(Label::remove_all(&*disk(), wal_dir)?)
+    Label::remove_all(&*disk(), wal_dir)?;
+
+    // After a crash, the recorded commit index may lack acknowledged writes.
+    let commit = replay.hard_state.commit().max(index);
+    if replay.last_index > commit {
+        print_err(format_args!(
+            "Warning: the log does not record whether the entries after {commit} are committed. A normal start of \
+             etcd is safe, but its --force-new-cluster would drop them. If you need that flag, start Trilith with \
+             it, and then export again"
+        ));
+    }
+    Ok(())
 }
 
 /// Opens the store that was received from the leader, if the log continues after it. The member was stopped before it

@@ -464,3 +464,19 @@ fn an_unrecognisable_store_is_not_exported() {
     let output = host.run(ETCDUTL, "export --in-place --data-dir d", 1);
     assert!(!output.contains("is a data directory of etcd now"), "{output}");
 }
+
+#[test]
+fn an_export_warns_of_entries_that_a_forced_etcd_would_drop() {
+    for (commit, warns) in [(1, true), (2, false)] {
+        let host = Host::new();
+        host.run(ETCDUTL, &format!("snapshot restore {SNAPSHOT} --data-dir d"), 0);
+        let (mut log, _) = open_log(&path_in(&host.dir, "d/member/wal"));
+        let entry = EntryRef { kind: EntryType::EntryNormal, term: 2, index: 2, data: b"a write" };
+        log.append([entry], Some(&HardState { term: Some(2), vote: Some(0), commit: Some(commit) }), true);
+        log.flush().unwrap();
+        drop(log);
+
+        let output = host.run(ETCDUTL, "export --in-place --data-dir d", 0);
+        assert_eq!(output.contains("--force-new-cluster would drop"), warns, "{output}");
+    }
+}

@@ -21,8 +21,10 @@ use trilith_engine::Store;
 use trilith_engine::bolt::Kind;
 use trilith_proto::{raftpb, walpb};
 use trilith_state::apply::{members, v2_store};
+use trilith_wal::inspect::Item;
 use trilith_wal::label::Label;
-use trilith_wal::{Replay, snapshot_file};
+use trilith_wal::repair::{NewLog, survey};
+use trilith_wal::{Replay, Wal, WalError, snapshot_file};
 
 use super::files::{disk, kind, open_bolt, open_store, path_error, save_for_etcd};
 use super::wal::open_log;
@@ -68,7 +70,7 @@ fn lock(path: &Path, data_dir: &str) -> Result<Arc<dyn File>, Failure> {
 
 fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
     let mut store = open_store(db)?;
-    let (mut log, replay) = open_log(data_dir, wal_dir, store.applied().0)?;
+    let (log, replay) = open_log(data_dir, wal_dir, store.applied().0)?;
     if store.applied().0 < replay.after {
         store = open_received_store(snap_dir, &replay)?;
     }
@@ -79,15 +81,12 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
         let stored = members::conf_state(store.view()).map_err(Failure::error)?;
         let conf_state = raftpb::ConfState { auto_leave: Some(false), ..stored };
         save_snapshot_file(snap_dir, &store, &conf_state)?;
-        log.append([], Some(&hard_state(&replay, index, term)), true);
-        log.append_snapshot(&walpb::Snapshot {
-            index: Some(index),
-            term: Some(term),
-            conf_state: Some(conf_state),
-        });
-        log.flush().map_err(Failure::error)?;
+        let marker = walpb::Snapshot { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
+        close_with_marker(log, wal_dir, &replay, marker)?;
+    } else {
+        drop(log);
     }
-    drop(log);
+
     // etcd would reuse these files for its next log segments, and read their old content as log entries.
     remove(wal_dir, |name| name.ends_with(".tmp"))?;
     remove(snap_dir, |name| name.ends_with(ETCD_RECEIVED_SUFFIX))?;
@@ -110,6 +109,37 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
         ));
     }
     Ok(())
+}
+
+/// Records the snapshot that etcd starts from.
+///
+/// etcd skips the entries up to that snapshot, and so misses that they have replaced a longer tail. Unless a later
+/// entry replaces that tail again, etcd would revive it. The store then has everything, and gets a new log.
+fn close_with_marker(
+    mut log: Wal,
+    dir: &Path,
+    replay: &Replay,
+    marker: walpb::Snapshot,
+) -> Result<(), WalError> {
+    let index = marker.index();
+    let hard_state = hard_state(replay, index, marker.term());
+    log.append([], Some(&hard_state), true);
+    log.append_snapshot(&marker);
+    log.flush()?;
+    drop(log);
+
+    if replay.last_index <= index && has_record_after(dir, index)? {
+        let new = NewLog { metadata: replay.metadata, marker, entries: Vec::new(), hard_state };
+        new.replace(&*disk(), dir, false)?;
+    }
+    Ok(())
+}
+
+/// Whether the log's files hold an entry after this index, even a replaced one.
+fn has_record_after(dir: &Path, index: u64) -> Result<bool, WalError> {
+    let mut is_found = false;
+    survey(&*disk(), dir, |item| is_found |= matches!(item, Item::Entry(entry) if entry.index() > index))?;
+    Ok(is_found)
 }
 
 /// Opens the store that was received from the leader, if the log continues after it. The member was stopped before it

@@ -480,3 +480,33 @@ fn an_export_warns_of_entries_that_a_forced_etcd_would_drop() {
         assert_eq!(output.contains("--force-new-cluster would drop"), warns, "{output}");
     }
 }
+
+#[test]
+fn an_export_leaves_no_replaced_entries_beyond_the_store() {
+    let host = Host::new();
+    let wal = path_in(&host.dir, "d/member/wal");
+    host.run(ETCDUTL, &format!("snapshot restore {SNAPSHOT} --data-dir d"), 0);
+    let (mut log, _) = open_log(&wal);
+    let entry = |(term, index)| EntryRef { kind: EntryType::EntryNormal, term, index, data: b"" };
+    log.append((2..50).map(|index| entry((2, index))), None, true);
+    log.append([entry((3, 2))], Some(&HardState { term: Some(3), vote: Some(0), commit: Some(2) }), true);
+    log.flush().unwrap();
+    drop(log);
+    let member = ready(host.spawn(""));
+    host.ctl("put k kept");
+    member.signal(Signal::TERM);
+    member.wait();
+    let (_, before) = open_log(&wal);
+
+    host.run(ETCDUTL, "export --in-place --data-dir d", 0);
+    let (_, after) = open_log(&wal);
+    assert_eq!(after.hard_state, HardState { commit: Some(before.last_index), ..before.hard_state });
+    assert_eq!(after.snapshots.last().unwrap().index(), before.last_index);
+    trilith_wal::repair::survey(&RealDisk, Path::new(&wal), |item| {
+        if let trilith_wal::inspect::Item::Entry(entry) = item {
+            assert!(entry.index() <= before.last_index, "etcd would revive {entry:?}");
+        }
+    })
+    .unwrap();
+    host.assert_value("--data-dir d", "kept");
+}

@@ -23,7 +23,11 @@ const _: () = assert!(HISTORY_ID < VERIFIED && VERIFIED < COUNTERS, "each counte
 
 /// Whether the release that wrote this store takes its members from the v2 store.
 pub fn is_in_v2_store(view: View<'_>) -> Result<bool, StoreError> {
-    Ok(members::storage_version(view)?.is_none())
+    // etcd 3.4 and 3.5.16 keep the storage version that they find in a snapshot of a later release. A cluster has
+    // version 3.0 until all its founders have started.
+    let version = members::cluster_version(view)?;
+    let is_old_cluster = matches!(version.as_deref(), Some("3.0.0" | "3.4.0" | "3.5.0"));
+    Ok(is_old_cluster || members::storage_version(view)?.is_none())
 }
 
 /// Sets the membership of a store that came with this v2 store, which may be empty, and this configuration of raft.

@@ -226,6 +226,29 @@ fn membership_comes_from_the_database_since_3_6() {
     assert_eq!((conf_state.voters, conf_state.learners), (vec![1, ids[2]], vec![2]));
 }
 
+/// etcd 3.5.16 runs on the snapshot of a later release, and never updates the members in that database.
+#[test]
+fn a_leftover_storage_version_does_not_hide_the_v2_store() {
+    for version in ["3.0.0", "3.5.0"] {
+        let mut applied = 0;
+        let mut current = Vec::new();
+        let stale_urls = vec!["http://stale:1".to_owned()];
+        let (disk, _) = etcd_directory(|store| {
+            applied = store.applied().0;
+            members::put_cluster_version(store, "3.6.0").unwrap();
+            members::put_cluster_version(store, version).unwrap();
+            current = v2_store::encode(store.view()).unwrap();
+            let own = members::list(store.view()).unwrap().remove(0);
+            members::put(store, &Member { peer_urls: stale_urls, ..own }).unwrap();
+        });
+        snapshot_file(&disk, applied, &current);
+
+        let (_core, handle) = Core::open(config(&disk)).unwrap();
+        let expected = v2_store::decode(&current).unwrap().members;
+        assert_eq!(members::list(handle.root().view()).unwrap(), expected);
+    }
+}
+
 /// An upgrade to 3.6 keeps the false learners of 3.5, and the former members that a restore with 3.4 has left.
 #[test]
 fn rafts_configuration_corrects_the_database_of_3_6() {

@@ -17,7 +17,7 @@ use trilith_engine::{Store, StoreError, View};
 use trilith_proto::{membershippb, raftpb};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::command::{self, Command};
-use trilith_state::apply::conf_change::{conf_change, is_promotion};
+use trilith_state::apply::conf_change::conf_change;
 use trilith_state::apply::{ApplyError, members, set_member_attributes};
 use trilith_state::membership;
 use trilith_wal::inspect::{self, Item};
@@ -157,7 +157,8 @@ fn lacks_founder(view: View<'_>, entries: &[raftpb::Entry]) -> Result<bool, Stor
 ///
 /// The log does not record whether a change was accepted, so the database's list decides that. The configuration in
 /// the database itself may be missing, or be that of the cluster before a restore. It may also lag. Its voters are
-/// certain, since no voter becomes a learner again. Its learners count only if the log has no promotion.
+/// certain, since no voter becomes a learner again. Its learners are not: a restart of etcd 3.6 can record a
+/// promoted member as a learner, there and in later snapshots.
 fn current_conf_state(
     view: View<'_>,
     earlier: &raftpb::ConfState,
@@ -178,13 +179,6 @@ fn current_conf_state(
             changes.iter().filter(|change| change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode);
         removed = removals.map(raftpb::ConfChange::node_id).collect();
         list.retain(|member| !removed.contains(&member.id));
-
-        for member in &mut list {
-            let is_promoted =
-                changes.iter().any(|change| change.node_id() == member.id && is_promotion(change));
-            let was_learner = earlier.learners.contains(&member.id) || stored.learners.contains(&member.id);
-            member.is_learner |= was_learner && !is_promoted;
-        }
     }
 
     for id in earlier_ids {

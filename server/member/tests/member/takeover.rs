@@ -463,22 +463,33 @@ fn a_learner_that_etcd_has_rejected_stays_rejected_under_a_higher_limit() {
     }
 }
 
+/// The list has member 1 as a voter, and the stored configuration has it as a learner.
+fn store_disputed_learner(store: &mut Store) {
+    members::put(store, &learner(1)).unwrap();
+    trilith_state::membership::derive_conf_state(store).unwrap();
+    members::put(store, &Member { is_learner: false, ..learner(1) }).unwrap();
+}
+
 /// After `member update`, etcd 3.5.16 lists a learner as a voter. etcd 3.4 never updates the stored configuration.
 #[test]
-fn a_learner_gets_a_vote_only_by_a_promotion_in_the_log() {
+fn before_3_6_a_learner_gets_a_vote_only_by_a_promotion_in_the_log() {
     let changes = [(AddLearner, 1), (Promote, 1)];
-    for is_upgraded in [false, true] {
-        for (logged, learners) in [(1, vec![1]), (2, vec![])] {
-            let disk = directory_after(&changes[..logged], |store| {
-                members::put(store, &learner(1)).unwrap();
-                trilith_state::membership::derive_conf_state(store).unwrap();
-                members::put(store, &Member { is_learner: false, ..learner(1) }).unwrap();
-                if is_upgraded {
-                    store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
-                }
-            });
-            assert_eq!(membership_at_start(&disk).1.learners, learners);
-        }
+    for (logged, learners) in [(1, vec![1]), (2, vec![])] {
+        let disk = directory_after(&changes[..logged], store_disputed_learner);
+        assert_eq!(membership_at_start(&disk).1.learners, learners);
+    }
+}
+
+/// The promotion may have left the log. etcd 3.7 counts this voter too.
+#[test]
+fn since_3_6_a_listed_voter_keeps_its_vote() {
+    let changes = [(AddLearner, 1), (Promote, 1)];
+    for logged in [1, 2] {
+        let disk = directory_after(&changes[..logged], |store| {
+            store_disputed_learner(store);
+            store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+        });
+        assert!(membership_at_start(&disk).1.voters.contains(&1));
     }
 }
 

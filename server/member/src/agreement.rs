@@ -6,6 +6,9 @@
 //!
 //! Each member judges only itself. Two digests are compared over the revisions that both members have, so lag and
 //! running compactions never look like a difference.
+//!
+//! While no majority is on either side, a member gives way to a leader with other keys. It may be the right one, but
+//! that leader would otherwise overwrite it.
 
 use trilith_engine::{Root, StoreError};
 use trilith_rpc::blocking;
@@ -17,6 +20,9 @@ use crate::core::Handle;
 /// Without a majority, a member accepts that it differs after this many checks in a row. Until then a silent voter may
 /// still show that the leader is the one that differs.
 const CHECKS_WITHOUT_MAJORITY_MAX: u32 = 3;
+
+/// While a difference lasts, the pause between two requests for HashKV doubles, up to this many checks.
+const HASH_KV_PAUSE_CHECKS_MAX: u64 = 16;
 
 /// The applied entry and the revisions of a store. Along one history, no field decreases.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -121,11 +127,8 @@ pub trait Peers {
 /// Why this member must stop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Divergence {
-    /// Most voters have other keys, or do not confirm those of a suspect member.
-    #[error(
-        "at revision {revision}, its keys differ from those of the majority, as far as it can be asked (members {})",
-        list(.others)
-    )]
+    /// Most voters have other keys.
+    #[error("at revision {revision}, its keys differ from those of the majority (members {})", list(.others))]
     Majority {
         /// This member's revision.
         revision: i64,
@@ -163,22 +166,19 @@ fn list(ids: &[u64]) -> String {
 /// The checks of one running member.
 #[derive(Debug, Default)]
 pub struct Agreement {
+    /// How many checks in a row have found a difference.
+    checks_with_difference: u64,
+    /// How many of the last ones have found the leader, and no majority, on the other side.
     checks_without_majority: u32,
-    is_suspect: bool,
 }
 
 impl Agreement {
-    /// After a difference, a suspect member needs a majority on its side. Any other needs none against it.
-    pub fn set_suspect(&mut self, is_suspect: bool) {
-        self.is_suspect = is_suspect;
-    }
-
     /// Compares this member with the other voters once.
     ///
     /// # Errors
     /// This member cannot read its own store.
     pub async fn check(&mut self, handle: &Handle, peers: &impl Peers) -> Result<Option<Divergence>, Status> {
-        let earlier_checks = std::mem::take(&mut self.checks_without_majority);
+        let earlier = std::mem::take(self);
         // A repair may leave out revisions that the peers have compacted.
         if handle.is_damaged() {
             return Ok(None);
@@ -193,7 +193,7 @@ impl Agreement {
 
         let digests = peers.digests(&others, own).await;
         let (mut differing, mut unknown) = (Vec::new(), Vec::new());
-        let mut lowest_revision = own.revision;
+        let mut dissenter = None;
         for (member, digest) in others.iter().zip(digests) {
             // A member's URL may lead to another member, which must not count twice.
             let Some(digest) = digest.filter(|digest| digest.member_id == member.id) else {
@@ -207,7 +207,9 @@ impl Agreement {
             }
             if !agrees(handle, &root, digest).await? {
                 differing.push(member.id);
-                lowest_revision = lowest_revision.min(digest.position.revision);
+                if digest.position.revision < own.revision {
+                    dissenter = Some(Dissenter { member, revision: digest.position.revision });
+                }
             }
         }
         if differing.is_empty() {
@@ -215,22 +217,34 @@ impl Agreement {
         }
 
         // HashKV makes etcd read its whole database, so etcd members are asked only to settle a difference.
-        let mut silent = 0;
-        for member in unknown {
-            match has_same_keys(handle, &root, peers, member, lowest_revision).await? {
-                Some(true) => {}
-                Some(false) => differing.push(member.id),
-                None => silent += 1,
+        let checks = earlier.checks_with_difference + 1;
+        self.checks_with_difference = checks;
+        let asks_all = earlier.checks_without_majority > 0
+            || checks.is_power_of_two()
+            || checks.is_multiple_of(HASH_KV_PAUSE_CHECKS_MAX);
+        let mut silent = Vec::new();
+        if asks_all {
+            for member in unknown {
+                match has_same_keys(handle, &root, peers, member, dissenter).await? {
+                    Some(true) => {}
+                    Some(false) => differing.push(member.id),
+                    None => silent.push(member.id),
+                }
             }
         }
 
-        let lacks_majority = voters - differing.len() - silent <= voters / 2;
-        if differing.len() > voters / 2 || (self.is_suspect && lacks_majority) {
+        if 2 * differing.len() > voters {
             return Ok(Some(Divergence::Majority { revision: own.revision, others: differing }));
         }
-
-        if differing.contains(&status.leader) && lacks_majority {
-            self.checks_without_majority = earlier_checks + 1;
+        if asks_all && 2 * (differing.len() + silent.len()) >= voters {
+            log::error!(
+                "differing-members":% = list(&differing), "uncompared-members":% = list(&silent);
+                "members have different keys, and no majority shows which are right; save a snapshot of each side, \
+                 and replace the member that is wrong"
+            );
+            if differing.contains(&status.leader) {
+                self.checks_without_majority = earlier.checks_without_majority + 1;
+            }
         }
         let gives_way = self.checks_without_majority >= CHECKS_WITHOUT_MAJORITY_MAX;
         Ok(gives_way.then_some(Divergence::Leader { revision: own.revision, leader: status.leader }))
@@ -273,36 +287,47 @@ async fn agrees(handle: &Handle, root: &Root, peer: Digest) -> Result<bool, Stat
     Ok(own.agrees_with(&peer) && Position::of(&handle.root()).fits(&peer.position))
 }
 
-/// Whether a member without a digest has this member's keys, if that can be known. A peer that differs is at
-/// `disputed_revision`.
+/// A peer whose digest differs from this member's, and whose revision is lower.
+#[derive(Debug, Clone, Copy)]
+struct Dissenter<'a> {
+    member: &'a Member,
+    revision: i64,
+}
+
+/// Whether a member without a digest has this member's keys, if that can be known.
 async fn has_same_keys(
     handle: &Handle,
     root: &Root,
     peers: &impl Peers,
     member: &Member,
-    disputed_revision: i64,
+    dissenter: Option<Dissenter<'_>>,
 ) -> Result<Option<bool>, Status> {
     let revision = root.view().revision();
-    let is_same = has_same_hash_kv(handle, root, peers, member, revision).await?;
-    if is_same.is_some() || !(root.view().compact_revision() + 1..revision).contains(&disputed_revision) {
-        return Ok(is_same);
+    if let Some(hash) = peers.hash_kv(member, revision).await {
+        return is_own_hash_kv(handle, root, hash, revision).await;
     }
 
     // The member may lack this revision. At an earlier one, only a difference proves anything.
-    let was_same = has_same_hash_kv(handle, root, peers, member, disputed_revision).await?;
-    Ok(was_same.filter(|was_same| !was_same))
+    let Some(dissenter) = dissenter else { return Ok(None) };
+    let Some(hash) = peers.hash_kv(member, dissenter.revision).await else { return Ok(None) };
+    let differs = if dissenter.revision >= root.view().compact_revision() {
+        is_own_hash_kv(handle, root, hash, dissenter.revision).await? == Some(false)
+    } else {
+        // After a restore with a bump, this member has no revision in common with either. They can still be compared
+        // with each other.
+        Some(hash) == peers.hash_kv(dissenter.member, dissenter.revision).await
+    };
+    Ok(differs.then_some(false))
 }
 
-/// Whether a member's HashKV equals this member's. None if it does not respond, or its hash covers other revisions.
-async fn has_same_hash_kv(
+/// Whether a peer's HashKV equals this member's. None if it covers other revisions.
+async fn is_own_hash_kv(
     handle: &Handle,
     root: &Root,
-    peers: &impl Peers,
-    member: &Member,
+    (hash, compacted): (u32, i64),
     revision: i64,
 ) -> Result<Option<bool>, Status> {
     let root = root.clone();
-    let Some((hash, compacted)) = peers.hash_kv(member, revision).await else { return Ok(None) };
     let own = blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
     Ok((own.1 == compacted).then_some(own.0 == hash))
 }

@@ -77,7 +77,6 @@ impl Monitor {
     }
 
     async fn compare(&mut self, limit: Duration) -> Option<Divergence> {
-        self.agreement.set_suspect(self.transport.incarnation().is_some_and(|own| own.is_suspect()));
         let outcome = self.agreement.check(&self.handle, &self.transport.digests(limit)).await;
         outcome.unwrap_or_else(|error| {
             log::debug!(error:%; "cannot compare this member's keys with the other members'");

@@ -186,10 +186,6 @@ impl Transport {
         Some(self.0.peer(id)?.active_since()?.elapsed())
     }
 
-    pub(crate) fn incarnation(&self) -> Option<&Incarnation> {
-        self.0.link.incarnation.as_deref()
-    }
-
     /// [`Transport::active_since`] as a function that the member can hold. Its reference is weak: a cycle would keep
     /// the store open and locked after a shutdown, for as long as the kernel blocks any thread of the process.
     pub(crate) fn peer_uptime(&self) -> impl Fn(u64) -> Option<Duration> + Send + Sync + use<> {

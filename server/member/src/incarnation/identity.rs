@@ -15,7 +15,7 @@
 //!
 //! Data that etcd has written or sent is *converted*. It may have any origin, so its member only *assumes* one. So
 //! does a new member that has its origin from a converted or unconfirmed peer. An assumption is no proof of a
-//! conflict.
+//! conflict, unless the member has joined a founder itself, and the origin has been confirmed since.
 //!
 //! Members learn these facts from each other. Each has one source and never changes, so it needs no consensus. A
 //! single agreed id would need a new kind of log entry, and an id derived from the snapshot could not tell two
@@ -52,6 +52,10 @@ pub(crate) struct Identity {
     pub(crate) directory: Option<u64>,
     /// This member was founded or restored in this directory.
     pub(crate) is_founder: bool,
+    /// This member began as a founder, but an etcd leader has then sent it its own earlier start.
+    pub(crate) is_refilled: bool,
+    /// This member began empty, and has its origin from a founder that was not confirmed yet.
+    pub(crate) has_joined_founder: bool,
     /// The directories of peers that knew a start of this member before this directory had run.
     pub(crate) predecessors: BTreeSet<u64>,
 }
@@ -73,6 +77,7 @@ impl Identity {
                 // A new member can know no more about its data than the peer from which it may get it.
                 self.origin = peer.identity.origin;
                 self.converted.insert(own.member);
+                self.has_joined_founder = peer.identity.is_founder;
             }
             for &member in &peer.identity.converted {
                 insert_bounded(&mut self.converted, member);
@@ -120,12 +125,6 @@ impl Identity {
         let is_unconfirmed = self.origin.is_some() && !self.is_confirmed();
         self.is_founder &= !is_unconfirmed;
         is_unconfirmed && self.converted.insert(member)
-    }
-
-    /// Whether etcd may have replayed its log onto restored keys that the cluster did not begin with.
-    pub(super) fn is_suspect(&self, member: u64) -> bool {
-        let is_restored = matches!(self.origin, Some(Origin::Restored(..)));
-        is_restored && !self.is_founder && !self.is_confirmed() && !self.converted.contains(&member)
     }
 
     /// Whether this member began empty, but knows no founder that has confirmed the same of the cluster.
@@ -225,8 +224,9 @@ impl Greeting {
     fn origin_beside(&self, peer: &Greeting) -> Option<Origin> {
         // Until a founder has run, the operator can still repeat its restore from the right snapshot.
         let is_late_founder = peer.identity.is_founder && !peer.has_run;
-        let counts =
-            !self.is_converted() || (is_late_founder && self.is_restored() && self.identity.is_confirmed());
+        let holds_restore =
+            self.identity.has_joined_founder && self.is_restored() && self.identity.is_confirmed();
+        let counts = !self.is_converted() || (is_late_founder && holds_restore);
         self.identity.origin.filter(|origin| counts || peer.identity.origin == Some(*origin))
     }
 
@@ -277,7 +277,7 @@ impl Greeting {
         // Converted data does not adopt the origin of a refilled founder, so the lack of it means little. But
         // a restore must be defended even if its first start was interrupted.
         let known = &witness.identity;
-        let holds_restore = witness.is_restored() && !witness.is_converted();
+        let holds_restore = witness.is_restored() && !witness.is_converted() && !known.is_refilled;
         let knows_origin =
             known.origin.is_some() && (holds_restore || known.is_founder || known.is_confirmed());
         let can_testify = is_reissued || (knows_origin && witness.has_run && has_started);
@@ -507,17 +507,31 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_is_defended_after_an_interrupted_start_and_by_converted_data() {
+    fn a_restore_is_defended_after_an_interrupted_start_but_not_after_a_refill() {
         let started = Some([(1, true), (2, false)].into());
         let mut interrupted = Greeting { has_run: true, started, ..founder(1, 10, false) };
         assert!(interrupted.identity.restart(1));
         let missed = Greeting { started: Some([(1, true), (2, true)].into()), ..converted(2) };
         assert_eq!(compare(&missed, &interrupted), Err(Conflict::UnknownStart(2)));
 
+        interrupted.identity.is_refilled = true;
+        assert_eq!(compare(&missed, &interrupted), Ok(()));
+    }
+
+    #[test]
+    fn only_a_member_that_has_joined_a_founder_refuses_a_late_one_for_its_assumed_origin() {
         let migrated = after_meeting(converted(4), &after_meeting(converted(2), &founder(1, 10, true)));
-        let mut wrong = founder(3, 30, false);
-        wrong.identity.origin = Some(Origin::Restored(6, 78));
-        assert_eq!(compare(&migrated, &wrong), Err(Conflict::Origin));
+        assert_eq!(migrated.identity.origin, RESTORED);
+
+        // The first founder may be the one with the wrong snapshot.
+        let mut late = founder(3, 30, false);
+        late.identity.origin = Some(Origin::Restored(6, 78));
+        assert_eq!(compare(&migrated, &late), Ok(()));
+
+        let unconfirmed = Greeting { has_run: true, ..founder(1, 10, false) };
+        let joined = after_meeting(Greeting { member: 2, ..Greeting::default() }, &unconfirmed);
+        assert_eq!(compare(&joined, &late), Ok(()));
+        assert_eq!(compare(&after_meeting(joined, &founder(1, 10, true)), &late), Err(Conflict::Origin));
     }
 
     #[test]
@@ -542,7 +556,6 @@ mod tests {
                 let successor = after_meeting(Greeting { member: 4, ..Greeting::default() }, &members[1]);
                 assert_eq!(compare(&members[0], &members[1]), Ok(()), "order {order}");
                 assert_eq!(compare(&members[0], &successor), Ok(()), "order {order}");
-                assert_eq!(members[2].identity.is_suspect(3), !is_confirmed, "order {order}");
             }
         }
     }

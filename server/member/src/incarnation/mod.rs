@@ -196,16 +196,12 @@ impl Incarnation {
         self.update(|identity| {
             if self.handle.is_refilled() {
                 log::warn!("{OBSOLETE_VOLUME}");
+                identity.is_refilled |= identity.is_founder;
                 identity.is_founder = false;
             } else if let Some(directory) = identity.founding_directory() {
                 identity.founders.insert(self.handle.status().member_id, directory);
             }
         });
-    }
-
-    /// Whether etcd may have refilled this founder, and no peer has confirmed its origin since.
-    pub fn is_suspect(&self) -> bool {
-        locked(&self.identity).is_suspect(self.handle.status().member_id)
     }
 
     /// Completes if this member must [give way](Incarnation::give_way), because it has founded a cluster in the place

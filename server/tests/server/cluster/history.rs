@@ -12,6 +12,7 @@ use crate::support::block_on;
 use crate::support::cluster::{Cluster, alarms, alter_value, get, hash, put, store_options, until};
 
 const READY: &str = "ready to serve client requests";
+const UNDECIDED: &str = "members have different keys";
 
 fn write(cluster: &Cluster, at: usize, value: &str) -> i64 {
     block_on(until(async || put(cluster.client(at), "key", value).await.ok()))
@@ -57,6 +58,18 @@ fn assert_diverges(cluster: &Cluster, at: usize, reason: &str) {
         assert_eq!(member.wait().0, Some(1));
     }
     assert!(matches!(predict(&cluster.launches[at].data_dir()), StartOutcome::Refuses(_)));
+}
+
+/// Stops all members, and then changes a value in the first one's store.
+fn stopped_cluster_with_altered_value(test: &str, count: usize) -> Cluster {
+    let mut cluster = Cluster::start(test, count, &[]);
+    write(&cluster, 0, "value");
+    for at in 1..count {
+        block_on(until(async || get(cluster.client(at), "key").await.ok()));
+    }
+    (0..count).for_each(|at| stop(&mut cluster, at));
+    alter_value(&cluster.launches[0].data_dir(), "key");
+    cluster
 }
 
 #[test]
@@ -131,16 +144,9 @@ fn the_member_with_the_only_copy_of_a_write_stops_and_keeps_it() {
 
 #[test]
 fn a_member_with_an_altered_value_stops_without_an_alarm() {
-    let mut cluster = Cluster::start("history-altered", 3, &[]);
-    write(&cluster, 0, "value");
-    for at in 1..3 {
-        block_on(until(async || get(cluster.client(at), "key").await.ok()));
-    }
-    stop(&mut cluster, 0);
-    alter_value(&cluster.launches[0].data_dir(), "key");
+    let mut cluster = stopped_cluster_with_altered_value("history-altered", 3);
 
     // Its peers are down when it starts, so only a later comparison can find the difference.
-    (1..3).for_each(|at| stop(&mut cluster, at));
     let altered = cluster.spawn(0, &[]);
     altered.wait_for("opened the data directory");
     for at in 1..3 {
@@ -151,4 +157,19 @@ fn a_member_with_an_altered_value_stops_without_an_alarm() {
     assert_diverges(&cluster, 0, "its keys differ from those of the majority");
     write(&cluster, 1, "the others go on");
     assert!(block_on(alarms(cluster.client(1))).is_empty());
+}
+
+#[test]
+fn one_of_two_voters_with_different_keys_stops() {
+    let cluster = stopped_cluster_with_altered_value("history-tie", 2);
+    let members = [0, 1].map(|at| cluster.spawn(at, &[]));
+    for member in &members {
+        member.wait_for(UNDECIDED);
+    }
+    let reason_of = |at: usize| {
+        let reason = std::fs::read_to_string(cluster.launches[at].data_dir().join("member/snap/db.diverged"));
+        reason.ok().filter(|reason| !reason.is_empty())
+    };
+    let reason = block_on(until(async || reason_of(0).xor(reason_of(1))));
+    assert!(reason.contains("its keys differ from those of the leader"), "{reason}");
 }

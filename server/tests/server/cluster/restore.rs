@@ -52,6 +52,19 @@ impl Site {
         site
     }
 
+    /// Three restored members, of which the first runs etcd.
+    fn restored_beside_etcd(test: &str) -> Site {
+        let mut site = Site::new(test, 3);
+        site.stop_all();
+        site.cluster.launches[0].binary = real_etcd("etcd").unwrap();
+        (1..3).for_each(|at| site.wipe_and_restore(at));
+        site.wipe(0);
+        site.restore_with(real_etcd("etcdutl").unwrap().to_str().unwrap(), 0, &[]);
+        (0..3).for_each(|at| _ = site.spawn(at, &[]));
+        (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+        site
+    }
+
     fn snapshot(&self) -> String {
         self.files.join("snapshot").display().to_string()
     }
@@ -318,14 +331,7 @@ fn a_founder_that_an_etcd_leader_has_refilled_is_accepted() {
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_founder_that_etcd_has_refilled_without_the_restored_keys_stops() {
-    let mut site = Site::new("restore-etcd-entries", 3);
-    site.stop_all();
-    site.cluster.launches[0].binary = real_etcd("etcd").unwrap();
-    (1..3).for_each(|at| site.wipe_and_restore(at));
-    site.wipe(0);
-    site.restore_with(real_etcd("etcdutl").unwrap().to_str().unwrap(), 0, &[]);
-    (0..3).for_each(|at| _ = site.spawn(at, &[]));
-    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+    let mut site = Site::restored_beside_etcd("restore-etcd-entries");
     site.stop_all();
     site.wipe(2);
 
@@ -366,10 +372,10 @@ fn a_founder_gives_up_its_founding_before_it_installs_a_snapshot_of_etcd() {
     (1..3).for_each(|at| assert_eq!(site.read(at), "saved"));
 }
 
-#[test]
-#[ignore = "needs a real etcd"]
-fn a_host_that_is_restored_alone_under_an_etcd_leader_stops() {
-    let mut site = Site::new("restore-etcd-alone", 3);
+/// etcd has founded this cluster, and still runs on the first host. The second is migrated. Only the third is
+/// restored, with these flags.
+fn restored_alone_under_etcd(test: &str, flags: &[&str]) -> Site {
+    let mut site = Site::new(test, 3);
     let trilith = site.cluster.launches[0].binary.clone();
     (0..3).for_each(|at| site.wipe(at));
     for at in 0..3 {
@@ -377,17 +383,33 @@ fn a_host_that_is_restored_alone_under_an_etcd_leader_stops() {
         site.spawn(at, &[]);
     }
     site.write(0, "saved");
-    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+    site.write(0, "newer");
+    (0..3).for_each(|at| assert_eq!(site.read(at), "newer"));
     (0..3).for_each(|at| site.cluster.kill(at));
     (1..3).for_each(|at| site.cluster.launches[at].binary = trilith.clone());
 
-    // etcd has no revision in common with this member, so it cannot settle the difference.
     site.wipe(2);
-    site.restore(2, &["--mark-compacted", "--bump-revision=100"]);
+    site.restore(2, flags);
     site.spawn(0, &[]);
     (0..2).for_each(|_| _ = site.spawn(2, &[]).wait_until_ready());
     site.spawn(1, &[]).wait_until_ready();
-    site.cluster.members[2].as_ref().unwrap().wait_for("its keys differ");
+    site
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_host_that_is_restored_alone_stops_although_etcd_lacks_its_revision() {
+    let site = restored_alone_under_etcd("restore-etcd-ahead", &[]);
+    site.cluster.members[2].as_ref().unwrap().wait_for("its keys differ from those of the majority");
+    site.write(1, "later");
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_host_that_is_restored_alone_stops_although_it_has_no_revision_in_common_with_etcd() {
+    let mut site =
+        restored_alone_under_etcd("restore-etcd-alone", &["--mark-compacted", "--bump-revision=100"]);
+    site.cluster.members[2].as_ref().unwrap().wait_for("its keys differ from those of the majority");
 
     site.spawn(0, &[]);
     site.write(1, "later");
@@ -398,14 +420,7 @@ fn a_host_that_is_restored_alone_under_an_etcd_leader_stops() {
 #[test]
 #[ignore = "needs a real etcd"]
 fn a_repeated_restore_that_an_etcd_leader_has_refilled_is_accepted() {
-    let mut site = Site::new("restore-etcd-again", 3);
-    site.stop_all();
-    site.cluster.launches[0].binary = real_etcd("etcd").unwrap();
-    (1..3).for_each(|at| site.wipe_and_restore(at));
-    site.wipe(0);
-    site.restore_with(real_etcd("etcdutl").unwrap().to_str().unwrap(), 0, &[]);
-    (0..3).for_each(|at| _ = site.spawn(at, &[]));
-    (0..3).for_each(|at| assert_eq!(site.read(at), "saved"));
+    let mut site = Site::restored_beside_etcd("restore-etcd-again");
     // A new stream tells the second member the directory of the third.
     site.spawn(1, &[]).wait_until_ready();
     site.stop_all();

@@ -48,19 +48,22 @@ impl Position {
     }
 
     fn may_precede(&self, later: &Position) -> bool {
-        self.index <= later.index
-            && self.term <= later.term
-            && self.revision <= later.revision
-            && self.compacted <= later.compacted
+        self.index <= later.index && self.term <= later.term && self.revision <= later.revision
     }
 
-    /// Whether both positions can lie on one history.
+    /// Whether both positions can lie on one history, apart from compactions.
     fn fits(&self, other: &Position) -> bool {
         if self.index == other.index {
-            self == other
+            (self.term, self.revision) == (other.term, other.revision)
         } else {
             self.may_precede(other) || other.may_precede(self)
         }
+    }
+
+    /// Whether this store has skipped a compaction of the other, whose log ends at `last_index`. etcd 3.4 compacts
+    /// without advancing its applied index, so the compaction may be any entry of that log.
+    fn has_missed_compaction(&self, other: &Position, last_index: u64) -> bool {
+        self.compacted < other.compacted && self.index >= other.index.max(last_index)
     }
 }
 
@@ -205,7 +208,7 @@ impl Agreement {
                 let (leader, last_index) = (member.id, digest.last_index);
                 return Ok(Some(Divergence::AheadOfLeader { applied: own.index, leader, last_index }));
             }
-            if !agrees(handle, &root, digest).await? {
+            if !agrees(handle, &root, status.last_index, digest).await? {
                 differing.push(member.id);
                 if digest.position.revision < own.revision {
                     dissenter = Some(Dissenter { member, revision: digest.position.revision });
@@ -280,11 +283,16 @@ pub async fn missed_member(
     Ok(None)
 }
 
-async fn agrees(handle: &Handle, root: &Root, peer: Digest) -> Result<bool, Status> {
+/// `root` and `last_index` are this member's, from before it asked for the digest.
+async fn agrees(handle: &Handle, root: &Root, last_index: u64, peer: Digest) -> Result<bool, Status> {
     let root = root.clone();
     let own = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer.position)?)).await?;
     // Under load the peer is ahead of the root that was taken before the request, which hides a missed compaction.
-    Ok(own.agrees_with(&peer) && Position::of(&handle.root()).fits(&peer.position))
+    let current = Position::of(&handle.root());
+    Ok(own.agrees_with(&peer)
+        && current.fits(&peer.position)
+        && !current.has_missed_compaction(&peer.position, peer.last_index)
+        && !peer.position.has_missed_compaction(&own.position, last_index))
 }
 
 /// A peer whose digest differs from this member's, and whose revision is lower.
@@ -330,4 +338,20 @@ async fn is_own_hash_kv(
     let root = root.clone();
     let own = blocking::run(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
     Ok((own.1 == compacted).then_some(own.0 == hash))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compaction_is_missed_only_by_a_member_that_has_applied_the_others_whole_log() {
+        let compacted = Position { index: 10, term: 2, revision: 5, compacted: 4 };
+        for (index, is_missed) in [(9, false), (10, false), (11, false), (12, true), (13, true)] {
+            let own = Position { index, compacted: 0, ..compacted };
+            assert!(own.fits(&compacted), "{index}");
+            assert_eq!(own.has_missed_compaction(&compacted, 12), is_missed, "{index}");
+            assert!(!compacted.has_missed_compaction(&own, index), "{index}");
+        }
+    }
 }

@@ -254,6 +254,20 @@ impl Agreement {
     }
 }
 
+/// Whether the host at a member's URLs proves to be that member, with this member's keys. etcd cannot prove it.
+///
+/// # Errors
+/// This member cannot read its own store.
+pub async fn is_proven_peer(handle: &Handle, peers: &impl Peers, member: &Member) -> Result<bool, Status> {
+    let root = handle.root();
+    let last_index = handle.status().last_index;
+    let digests = peers.digests(std::slice::from_ref(member), Position::of(&root)).await;
+    match digests.into_iter().flatten().find(|digest| digest.member_id == member.id) {
+        Some(digest) => agrees(handle, &root, last_index, digest).await,
+        None => Ok(false),
+    }
+}
+
 /// Finds a member in a peer's list whose addition this member has rejected, so that it counts the wrong quorums.
 ///
 /// # Errors

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trilith_member::agreement::{Agreement, Divergence, missed_member};
+use trilith_member::agreement::{Agreement, Divergence, is_proven_peer, missed_member};
 use trilith_member::config::Config;
 use trilith_member::core::Handle;
 use trilith_member::quarantine::{Cause, Quarantine};
@@ -105,6 +105,16 @@ async fn compare_members(handle: Handle, transport: Transport, config: Config) -
         for peer in peers.iter().filter(|peer| peer.id != handle.status().member_id) {
             let listed = transport.members_of(peer, limit).await.unwrap_or_default();
             if let Ok(Some(missed)) = missed_member(&handle, &transport.digests(limit), listed).await {
+                // A host that has missed a restore or a forced start has the same cluster id, and an obsolete list.
+                if !is_proven_peer(&handle, &transport.digests(limit), peer).await.unwrap_or(false) {
+                    log::warn!(
+                        "peer-urls":% = peer.peer_urls.join(","),
+                        "unknown-member-id":% = format_args!("{:x}", missed.id);
+                        "a peer lists a running member that this member does not know; compare `etcdctl member \
+                         list` on all hosts, and replace the one that differs"
+                    );
+                    continue;
+                }
                 let reason = format!(
                     "its member list lacks member {:x}, which member {:x} has added; --max-learners must be the \
                      same on all members",

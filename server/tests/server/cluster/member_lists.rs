@@ -77,6 +77,24 @@ fn a_member_stops_if_only_its_peers_know_a_running_member() {
     block_on(until(async || put(cluster.client(1), "key", "value").await.ok()));
 }
 
+/// The second host has missed a recovery, after which it was added again under a new id.
+#[test]
+fn the_list_of_a_host_with_an_obsolete_id_stops_nobody() {
+    let mut cluster = Cluster::start("obsolete-list", 2, &[]);
+    block_on(member_list(cluster.client(0)));
+    let id = cluster.ids[1];
+    change_store(&mut cluster, |store| {
+        let former = members::list(store.view()).unwrap().into_iter().find(|member| member.id == id).unwrap();
+        forget(store, id);
+        members::put(store, &Member { id: 7, is_learner: true, ..former }).unwrap();
+        trilith_state::membership::derive_conf_state(store).unwrap();
+    });
+
+    let member = cluster.spawn(0, &[]);
+    member.wait_for("a peer lists a running member that this member does not know");
+    block_on(until(async || put(cluster.client(0), "key", "value").await.ok()));
+}
+
 #[test]
 fn a_voter_without_a_record_refuses_the_start_unless_it_is_forced() {
     let mut cluster = Cluster::start("no-record", 1, &[]);

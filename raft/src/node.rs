@@ -611,6 +611,11 @@ impl<L: Log> Node<L> {
         true
     }
 
+    /// The configuration by which raft counts votes.
+    pub fn conf_state(&self) -> raftpb::ConfState {
+        transcode::conf_state_out(self.raw.raft.prs().conf().to_conf_state())
+    }
+
     /// Applies a committed membership change and returns the resulting configuration. Pass None for a rejected change.
     /// If raft cannot apply it, as when it removes the last voter, the next `poll` fails.
     pub fn apply_conf_change(&mut self, change: Option<&raftpb::ConfChange>) -> raftpb::ConfState {

@@ -51,6 +51,34 @@ pub fn adopt(store: &mut Store, v2_store: &[u8], raft: Option<&ConfState>) -> Re
     derive_conf_state(store)
 }
 
+/// A recorded configuration without the members that the store has removed.
+///
+/// After an upgrade, a restart of etcd 3.6 can lose changes from raft's configuration, but not from its list.
+pub fn without_removed(view: View<'_>, raft: &ConfState) -> Result<ConfState, StoreError> {
+    let list = members::list(view)?;
+    let mut removed = members::removed(view)?;
+    // A restored cluster can reuse an id that the original cluster had removed.
+    removed.retain(|id| list.iter().all(|member| member.id != *id));
+
+    let mut raft = raft.clone();
+    raft.voters.retain(|id| !removed.contains(id));
+    raft.learners.retain(|id| !removed.contains(id));
+    Ok(raft)
+}
+
+/// Like [`adopt`], for a snapshot whose configuration may still have removed members.
+pub fn adopt_snapshot(
+    store: &mut Store,
+    v2_store: &[u8],
+    raft: Option<&ConfState>,
+) -> Result<(), StoreError> {
+    let Some(raft) = raft else { return adopt(store, v2_store, None) };
+    // A member that the v2 store has is not removed, whatever the database says.
+    add_missing_records(store, v2_store, raft)?;
+    let raft = without_removed(store.view(), raft)?;
+    adopt(store, v2_store, Some(&raft))
+}
+
 /// Replaces the members and the removed ids by those in etcd's v2 store.
 pub fn replace_from_v2_store(store: &mut Store, v2_store: &[u8]) -> Result<(), StoreError> {
     let Membership { members, removed } = decode(v2_store)?;

@@ -55,7 +55,7 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Res
         return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
     }
 
-    membership::adopt(&mut store, v2_store, snapshot.conf_state.as_ref())?;
+    membership::adopt_snapshot(&mut store, v2_store, snapshot.conf_state.as_ref())?;
     // The database may lack the term. This also leaves the store with two complete checkpoints.
     Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?)
 }

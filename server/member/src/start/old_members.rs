@@ -99,7 +99,7 @@ impl OldMembers {
             Some(v2_store) => membership::replace_from_v2_store(store, v2_store)?,
             None => membership::replace(store, &[])?,
         }
-        membership::adopt(store, &[], raft)?;
+        membership::adopt_snapshot(store, &[], raft)?;
         for entry in &changes {
             // Today's --max-learners says nothing about the limit at the time.
             let was_accepted =
@@ -129,13 +129,22 @@ impl OldMembers {
             }
         };
 
+        let (mut entries, present) = applied_changes(config, applied).unwrap_or_default();
+        // If the record and the list agree on a voter, an older entry adds nothing. It may have been rejected.
+        let mut agreed = Vec::from_iter(members::list(store.view())?.iter().map(|member| member.id));
+        agreed.retain(|id| earlier.voters.contains(id));
+        entries.retain(|entry| {
+            entry.index() > index || subject_of(entry).is_none_or(|id| !agreed.contains(&id))
+        });
+
+        let later = &entries[entries.partition_point(|entry| entry.index() <= index)..];
         // A marker of etcd 3.4 has no configuration, and the log's beginning needs none.
-        let mut changes =
-            changes(config, index + 1, applied).ok().filter(|_| index == 0 || !earlier.voters.is_empty());
-        if lacks_founder(store.view(), changes.as_deref().unwrap_or_default())? {
-            changes = None;
-        }
-        let raft = current_conf_state(store.view(), &earlier, changes.as_deref())?;
+        let is_conclusive = missing_entry(&present, index + 1, applied).is_none()
+            && (index == 0 || !earlier.voters.is_empty())
+            && !lacks_founder(store.view(), later)?
+            && (missing_entry(&present, 1, applied).is_none()
+                || !is_superseded(store.view(), &earlier, &entries)?);
+        let raft = current_conf_state(store.view(), &earlier, is_conclusive.then_some(&entries))?;
 
         let v2_store = self.snapshot.as_ref().map(raftpb::Snapshot::data).unwrap_or_default();
         membership::add_missing_records(store, v2_store, &raft)?;
@@ -153,7 +162,35 @@ fn lacks_founder(view: View<'_>, entries: &[raftpb::Entry]) -> Result<bool, Stor
     Ok(false)
 }
 
-/// Brings an earlier configuration of raft up to the database. `entries` are all changes since, if the log has them.
+/// Whether the database's list overrules a recorded configuration that the log is too short to verify. etcd 3.7 counts
+/// votes by that list alone. Under 3.6, the record is outdated if it has a member whose removal is older than the log.
+fn is_superseded(
+    view: View<'_>,
+    recorded: &raftpb::ConfState,
+    entries: &[raftpb::Entry],
+) -> Result<bool, StoreError> {
+    let remaining = membership::without_removed(view, recorded)?;
+    let explained = [remaining.voters, remaining.learners, removals(entries)].concat();
+    let is_outdated = recorded.voters.iter().chain(&recorded.learners).any(|id| !explained.contains(id));
+    Ok(is_outdated || members::storage_version(view)?.as_deref() == Some("3.7.0"))
+}
+
+fn removals(entries: &[raftpb::Entry]) -> Vec<u64> {
+    let changes = entries.iter().filter_map(conf_change_of);
+    let removals = changes.filter(|change| change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode);
+    removals.map(|change| change.node_id()).collect()
+}
+
+/// The member that an entry changes, or that publishes its attributes in it.
+fn subject_of(entry: &raftpb::Entry) -> Option<u64> {
+    match conf_change_of(entry) {
+        Some(change) => Some(change.node_id()),
+        None => attributes(entry).map(|set| set.member_id),
+    }
+}
+
+/// Brings an earlier configuration of raft up to the database. `entries` are the log's changes, if it has all since.
+/// Older ones count too, because a restart of etcd 3.6 can lose them from raft's configuration.
 ///
 /// The log does not record whether a change was accepted, so the database's list decides that. The configuration in
 /// the database itself may be missing, or be that of the cluster before a restore. It may also lag. Its voters are
@@ -171,13 +208,10 @@ fn current_conf_state(
 
     // With all changes at hand, anything else in the database is left over from the cluster before a restore.
     if let Some(entries) = entries {
-        let changes: Vec<_> = entries.iter().filter_map(conf_change_of).collect();
-        let was_changed = |id: u64| changes.iter().any(|change| change.node_id() == id);
-        list.retain(|member| earlier_ids.contains(&member.id) || was_changed(member.id));
+        let mentioned: BTreeSet<_> = entries.iter().filter_map(subject_of).collect();
+        list.retain(|member| earlier_ids.contains(&member.id) || mentioned.contains(&member.id));
 
-        let removals =
-            changes.iter().filter(|change| change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode);
-        removed = removals.map(raftpb::ConfChange::node_id).collect();
+        removed = removals(entries);
         list.retain(|member| !removed.contains(&member.id));
     }
 
@@ -205,10 +239,15 @@ pub(super) fn conf_change_of(entry: &raftpb::Entry) -> Option<raftpb::ConfChange
 fn changes(config: &Config, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
     let (mut found, present) = applied_changes(config, applied)?;
     found.retain(|entry| entry.index() >= from);
-    match [from, applied].into_iter().find(|index| !present.contains(index)) {
-        Some(missing) if from <= applied => Err(TakeoverError::MissingEntry(missing)),
-        _ => Ok(found),
+    match missing_entry(&present, from, applied) {
+        Some(missing) => Err(TakeoverError::MissingEntry(missing)),
+        None => Ok(found),
     }
+}
+
+/// An index in `from..=to` that is not present.
+fn missing_entry(present: &Range<u64>, from: u64, to: u64) -> Option<u64> {
+    [from, to].into_iter().find(|index| from <= to && !present.contains(index))
 }
 
 /// The entries up to `applied` that change the membership, and the indexes that the log has without a gap.

@@ -291,13 +291,24 @@ fn a_voter_that_the_database_lacks_keeps_its_vote() {
     assert!(error.contains("raft's configuration has member 1,"), "{error}");
 }
 
-#[test]
-fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
+fn disk_with_several_segments() -> SimDisk {
     let mut node = TestNode::new();
     for _ in 0..8 {
         node.put("long", &"v".repeat(100 << 10));
     }
-    let disk = node.restart().disk.fork();
+    node.restart().disk.fork()
+}
+
+fn purge_first_segment(disk: &SimDisk) {
+    let segments = disk.list(Path::new("data/member/wal")).unwrap();
+    let first = segments.iter().find(|path| path.to_string_lossy().ends_with(".wal")).unwrap();
+    assert!(segments.len() > 2, "{segments:?}");
+    disk.remove(first).unwrap();
+}
+
+#[test]
+fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
+    let disk = disk_with_several_segments();
     let mut applied = 0;
     replace_by_database(&disk, |store| {
         applied = store.applied().0;
@@ -305,10 +316,7 @@ fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
         store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
     });
     marker_without_members(&disk, applied);
-    let segments = disk.list(Path::new("data/member/wal")).unwrap();
-    let first = segments.iter().find(|path| path.to_string_lossy().ends_with(".wal")).unwrap();
-    assert!(segments.len() > 2, "{segments:?}");
-    disk.remove(first).unwrap();
+    purge_first_segment(&disk);
     assert_eq!(membership_at_start(&disk).0.len(), 2);
 }
 
@@ -511,4 +519,60 @@ fn a_member_of_the_database_that_a_complete_log_never_adds_has_no_vote() {
         store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
     });
     assert_eq!(membership_at_start(&disk), expected);
+}
+
+/// After an upgrade, a restart of etcd 3.6 can leave these changes out of all later snapshots.
+#[test]
+fn changes_in_the_log_count_although_a_later_snapshot_lacks_them() {
+    let mut own = 0;
+    let disk = directory_after(&[(AddLearner, 1), (Promote, 1), (Remove, 2)], |store| {
+        own = members::list(store.view()).unwrap()[0].id;
+        store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+        members::put(store, &Member { is_learner: false, ..learner(1) }).unwrap();
+        members::remove(store, 2).unwrap();
+    });
+    let applied = log_entries(&disk).pop().unwrap().index();
+    let stale = raftpb::ConfState { voters: vec![2, own], ..Default::default() };
+    snapshot_file_with(&disk, applied, b"", Some(stale));
+    assert_eq!(membership_at_start(&disk).1.voters, [1, own]);
+}
+
+#[test]
+fn after_a_purge_the_list_counts_under_3_7_or_if_the_snapshot_has_a_removed_member() {
+    for (version, removed_voter, is_kept) in
+        [("3.7.0", None, true), ("3.6.0", Some(2), true), ("3.6.0", None, false)]
+    {
+        let disk = disk_with_several_segments();
+        let mut applied = 0;
+        let mut own = 0;
+        replace_by_database(&disk, |store| {
+            applied = store.applied().0;
+            own = members::list(store.view()).unwrap()[0].id;
+            store.insert(TreeId::Meta, b"storageVersion", version.as_bytes()).unwrap();
+            store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+            members::remove(store, 2).unwrap();
+        });
+        let voters = removed_voter.into_iter().chain([own]).collect();
+        snapshot_file_with(&disk, applied, b"", Some(raftpb::ConfState { voters, ..Default::default() }));
+        purge_first_segment(&disk);
+
+        let expected = if is_kept { vec![1, own] } else { vec![own] };
+        assert_eq!(membership_at_start(&disk).1.voters, expected, "{version}, {removed_voter:?}");
+    }
+}
+
+/// etcd 3.6 writes its current members into the last snapshot file of 3.5.
+#[test]
+fn a_v2_store_may_be_newer_than_its_snapshot() {
+    let mut own = 0;
+    let mut current = Vec::new();
+    let disk = directory_after(&[(Remove, 2)], |store| {
+        own = members::list(store.view()).unwrap()[0].id;
+        members::remove(store, 2).unwrap();
+        current = v2_store::encode(store.view()).unwrap();
+    });
+    let before_removal = log_entries(&disk).pop().unwrap().index() - 1;
+    let raft = raftpb::ConfState { voters: vec![2, own], ..Default::default() };
+    snapshot_file_with(&disk, before_removal, &current, Some(raft));
+    assert_eq!(membership_at_start(&disk).1.voters, [own]);
 }

@@ -9,9 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use trilith_engine::{CheckpointDone, Store, StoreError};
 use trilith_proto::etcdserverpb::AlarmType;
-use trilith_proto::raftpb::{
-    ConfChange, ConfChangeType, ConfState, Message, MessageType, Snapshot, SnapshotMetadata,
-};
+use trilith_proto::raftpb::{ConfChange, ConfChangeType, Message, MessageType, Snapshot, SnapshotMetadata};
 use trilith_raft::{Node, Output};
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::alarm::Alarms;
@@ -294,11 +292,8 @@ impl Replica {
         store.publish_to(&self.store.reader());
         self.maintenance.installer.retire(std::mem::replace(&mut self.store, store));
 
-        let old_conf_state = self.group.conf_state.clone();
         self.reload_from_store()?;
-        if !self.node.is_installing_snapshot() {
-            self.catch_up_conf_state(&old_conf_state);
-        }
+        self.catch_up_conf_state();
         self.node.applied(index);
         Ok(())
     }
@@ -328,8 +323,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Gives raft the effect of the conf changes that a store has skipped without raft installing it as a snapshot.
-    fn catch_up_conf_state(&mut self, old: &ConfState) {
+    /// Gives raft the conf changes that a new store has. Raft lacks them if it has not installed the store as a
+    /// snapshot, or if the snapshot came with an outdated configuration.
+    fn catch_up_conf_state(&mut self) {
+        let old = self.node.conf_state();
         let new = &self.group.conf_state;
         let voters = new.voters.iter().filter(|id| !old.voters.contains(id));
         let learners = new.learners.iter().filter(|id| !old.learners.contains(id));

@@ -96,6 +96,11 @@ impl Digest {
         Ok(Digest { position, shared_hash, kept_hash: view.hash_of_kept()?, ..Digest::default() })
     }
 
+    /// A member that is far behind agrees with any history, because nothing is left to compare.
+    fn keeps_up_with(&self, other: &Position) -> bool {
+        self.last_index >= other.index && self.position.revision >= other.compacted
+    }
+
     fn agrees_with(&self, other: &Digest) -> bool {
         let kept = self
             .kept_hash
@@ -254,15 +259,20 @@ impl Agreement {
     }
 }
 
-/// Whether the host at a member's URLs proves to be that member, with this member's keys. etcd cannot prove it.
+/// Whether the host at a member's URLs proves to be that member, up to date and with the same keys. etcd cannot.
 ///
 /// # Errors
 /// This member cannot read its own store.
 pub async fn is_proven_peer(handle: &Handle, peers: &impl Peers, member: &Member) -> Result<bool, Status> {
     let root = handle.root();
     let last_index = handle.status().last_index;
-    let digests = peers.digests(std::slice::from_ref(member), Position::of(&root)).await;
-    match digests.into_iter().flatten().find(|digest| digest.member_id == member.id) {
+    let own = Position::of(&root);
+    let digests = peers.digests(std::slice::from_ref(member), own).await;
+    match digests
+        .into_iter()
+        .flatten()
+        .find(|digest| digest.member_id == member.id && digest.keeps_up_with(&own))
+    {
         Some(digest) => agrees(handle, &root, last_index, digest).await,
         None => Ok(false),
     }
@@ -357,6 +367,15 @@ async fn is_own_hash_kv(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_keeps_up_only_with_all_entries_and_a_revision_in_common() {
+        let own = Position { index: 100, term: 2, revision: 90, compacted: 80 };
+        for (last_index, revision, keeps_up) in [(100, 89, true), (99, 89, false), (100, 79, false)] {
+            let peer = Digest { position: Position { revision, ..own }, last_index, ..Digest::default() };
+            assert_eq!(peer.keeps_up_with(&own), keeps_up, "{last_index}, {revision}");
+        }
+    }
 
     #[test]
     fn a_compaction_is_missed_only_by_a_member_that_has_applied_the_others_whole_log() {

@@ -103,10 +103,12 @@ async fn compare_members(handle: Handle, transport: Transport, config: Config) -
     loop {
         let peers = members::list(handle.root().view()).unwrap_or_default();
         for peer in peers.iter().filter(|peer| peer.id != handle.status().member_id) {
+            // A host that has missed a restore or a forced start has the same cluster id, and an obsolete list. The
+            // proof comes first, because a snapshot may replace that host's store at any time.
+            let is_proven = is_proven_peer(&handle, &transport.digests(limit), peer).await.unwrap_or(false);
             let listed = transport.members_of(peer, limit).await.unwrap_or_default();
             if let Ok(Some(missed)) = missed_member(&handle, &transport.digests(limit), listed).await {
-                // A host that has missed a restore or a forced start has the same cluster id, and an obsolete list.
-                if !is_proven_peer(&handle, &transport.digests(limit), peer).await.unwrap_or(false) {
+                if !is_proven {
                     log::warn!(
                         "peer-urls":% = peer.peer_urls.join(","),
                         "unknown-member-id":% = format_args!("{:x}", missed.id);

@@ -21,9 +21,6 @@ use crate::core::Handle;
 /// still show that the leader is the one that differs.
 const CHECKS_WITHOUT_MAJORITY_MAX: u32 = 3;
 
-/// While a difference lasts, the pause between two requests for HashKV doubles, up to this many checks.
-const HASH_KV_PAUSE_CHECKS_MAX: u64 = 16;
-
 /// The applied entry and the revisions of a store. Along one history, no field decreases.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Position {
@@ -174,9 +171,6 @@ fn list(ids: &[u64]) -> String {
 /// The checks of one running member.
 #[derive(Debug, Default)]
 pub struct Agreement {
-    /// How many checks in a row have found a difference.
-    checks_with_difference: u64,
-    /// How many of the last ones have found the leader, and no majority, on the other side.
     checks_without_majority: u32,
 }
 
@@ -186,7 +180,7 @@ impl Agreement {
     /// # Errors
     /// This member cannot read its own store.
     pub async fn check(&mut self, handle: &Handle, peers: &impl Peers) -> Result<Option<Divergence>, Status> {
-        let earlier = std::mem::take(self);
+        let earlier_checks = std::mem::take(&mut self.checks_without_majority);
         // A repair may leave out revisions that the peers have compacted.
         if handle.is_damaged() {
             return Ok(None);
@@ -225,33 +219,26 @@ impl Agreement {
         }
 
         // HashKV makes etcd read its whole database, so etcd members are asked only to settle a difference.
-        let checks = earlier.checks_with_difference + 1;
-        self.checks_with_difference = checks;
-        let asks_all = earlier.checks_without_majority > 0
-            || checks.is_power_of_two()
-            || checks.is_multiple_of(HASH_KV_PAUSE_CHECKS_MAX);
         let mut silent = Vec::new();
-        if asks_all {
-            for member in unknown {
-                match has_same_keys(handle, &root, peers, member, dissenter).await? {
-                    Some(true) => {}
-                    Some(false) => differing.push(member.id),
-                    None => silent.push(member.id),
-                }
+        for member in unknown {
+            match has_same_keys(handle, &root, peers, member, dissenter).await? {
+                Some(true) => {}
+                Some(false) => differing.push(member.id),
+                None => silent.push(member.id),
             }
         }
 
         if 2 * differing.len() > voters {
             return Ok(Some(Divergence::Majority { revision: own.revision, others: differing }));
         }
-        if asks_all && 2 * (differing.len() + silent.len()) >= voters {
+        if 2 * (differing.len() + silent.len()) >= voters {
             log::error!(
                 "differing-members":% = list(&differing), "uncompared-members":% = list(&silent);
                 "members have different keys, and no majority shows which are right; save a snapshot of each side, \
                  and replace the member that is wrong"
             );
             if differing.contains(&status.leader) {
-                self.checks_without_majority = earlier.checks_without_majority + 1;
+                self.checks_without_majority = earlier_checks + 1;
             }
         }
         let gives_way = self.checks_without_majority >= CHECKS_WITHOUT_MAJORITY_MAX;

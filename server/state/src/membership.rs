@@ -75,8 +75,16 @@ pub fn adopt_snapshot(
     let Some(raft) = raft else { return adopt(store, v2_store, None) };
     // A member that the v2 store has is not removed, whatever the database says.
     add_missing_records(store, v2_store, raft)?;
-    let raft = without_removed(store.view(), raft)?;
-    adopt(store, v2_store, Some(&raft))
+    let mut current = without_removed(store.view(), raft)?;
+    if current != *raft {
+        // The configuration is outdated, so it may also lack their successors.
+        let mut list = members::list(store.view())?;
+        list.retain(|member| is_learner(raft, member.id).is_none());
+        let added = conf_state_of(&list);
+        current.voters.extend(added.voters);
+        current.learners.extend(added.learners);
+    }
+    adopt(store, v2_store, Some(&current))
 }
 
 /// Replaces the members and the removed ids by those in etcd's v2 store.

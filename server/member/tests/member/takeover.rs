@@ -576,3 +576,16 @@ fn a_v2_store_may_be_newer_than_its_snapshot() {
     snapshot_file_with(&disk, before_removal, &current, Some(raft));
     assert_eq!(membership_at_start(&disk).1.voters, [own]);
 }
+
+#[test]
+fn a_snapshot_that_has_missed_a_replacement_keeps_the_successor() {
+    etcd_directory(|store| {
+        let own = members::list(store.view()).unwrap()[0].id;
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        members::remove(store, 2).unwrap();
+
+        let stale = raftpb::ConfState { voters: vec![2, own], ..Default::default() };
+        trilith_state::membership::adopt_snapshot(store, b"", Some(&stale)).unwrap();
+        assert_eq!(members::conf_state(store.view()).unwrap().voters, [own, 1]);
+    });
+}

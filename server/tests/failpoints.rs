@@ -447,8 +447,10 @@ fn an_interrupted_checkpoint_loses_nothing() {
         ("raftBeforeWALSaveSnaphot", true),
         ("raftAfterWALRelease", true),
     ];
+    // A first start writes a checkpoint of its own.
+    start(&dir, &[], "").0.stop();
     for (round, (name, is_written)) in names.into_iter().enumerate() {
-        let before = if round == 0 { 0 } else { applied(&dir) };
+        let before = applied(&dir);
         let (member, failpoints) = start(&dir, &[], "");
         block_on(async {
             let client = Client::connect(member.address).await;

@@ -245,6 +245,15 @@ fn a_log_that_is_nowhere_is_reported_as_missing() {
 }
 
 #[test]
+fn the_store_shows_at_once_that_its_member_has_run() {
+    let disk = SimDisk::new();
+    let rarely = Config { checkpoint_interval: Duration::from_secs(30), ..config(&disk) };
+    let mut node = TestNode::with(rarely, disk.clone()).unwrap();
+    node.put("k", "v");
+    assert!(trilith_member::repair::has_run_before(&config(&disk.fork())));
+}
+
+#[test]
 fn a_quiet_member_has_everything_in_its_store_and_a_trickle_causes_no_checkpoints() {
     let disk = SimDisk::new();
     let rarely = Config { checkpoint_interval: Duration::from_secs(30), ..config(&disk) };

@@ -343,6 +343,7 @@ fn replaying_a_long_log_restores_the_state() {
     let disk = SimDisk::new();
     let limits = Config { checkpoint_log_bytes: 1 << 30, wal_segment_bytes: 32 << 20, ..config(&disk) };
     let mut node = TestNode::with(limits.clone(), disk).unwrap();
+    node.put("unwritten", "value");
     // No other checkpoint begins while this one is unfinished, so everything has to be replayed.
     let _checkpoint = node.core.begin_last_checkpoint().unwrap();
     for n in 0..60 {

@@ -6,6 +6,7 @@ use trilith_member::error::Fatal;
 use trilith_member::incarnation::{OBSOLETE_VOLUME, forget_founding};
 use trilith_member::repair::StartupRepair;
 use trilith_net::tls::Connector;
+use trilith_wal::Wal;
 
 use crate::peer::StartupRepairClient;
 
@@ -27,6 +28,7 @@ pub(super) async fn run(
         forget_founding(config);
     }
 
+    let has_log = Wal::exists(&*config.disk, &config.log_dir());
     let deadline = Instant::now() + config.election * election_timeouts;
     while let Err(reasons) = repair.attempt(&StartupRepairClient { config, dialer }).await {
         if Instant::now() >= deadline {
@@ -49,6 +51,10 @@ pub(super) async fn run(
 
     if repair.replaces_founding() {
         log::warn!("{OBSOLETE_VOLUME}");
+    } else if !has_log {
+        log::warn!("wal-dir":% = config.log_dir().display();
+            "this member had no log, and has written a new one. Its earlier log is obsolete: never mount it over the \
+             new one, since that can undo acknowledged writes");
     }
     Ok(())
 }

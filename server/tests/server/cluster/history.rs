@@ -37,9 +37,11 @@ fn predict(dir: &Path) -> StartOutcome {
 
 /// Starts a member, which must repair itself in that one process.
 fn assert_repairs(cluster: &mut Cluster, at: usize) {
+    let has_log = cluster.launches[at].data_dir().join("member/wal").exists();
     let member = cluster.spawn(at, &[]);
     member.wait_for("repaired the data directory from a peer");
-    member.wait_for(READY);
+    let lines = member.wait_for(READY);
+    assert_eq!(lines.iter().any(|line| line.contains("is obsolete")), !has_log, "{lines:#?}");
     cluster.members[at] = Some(member);
     let (revision, other) = (write(cluster, at, "after"), (at + 1) % 3);
     block_on(async {

@@ -66,7 +66,7 @@ pub fn without_removed(view: View<'_>, raft: &ConfState) -> Result<ConfState, St
     Ok(raft)
 }
 
-/// Like [`adopt`], for a snapshot whose configuration may still have removed members.
+/// Like [`adopt`], for a snapshot whose configuration may be outdated.
 pub fn adopt_snapshot(
     store: &mut Store,
     v2_store: &[u8],
@@ -83,6 +83,12 @@ pub fn adopt_snapshot(
         let added = conf_state_of(&list);
         current.voters.extend(added.voters);
         current.learners.extend(added.learners);
+    }
+
+    // It may also lack a promotion. As at a start of etcd 3.7, a listed voter keeps its vote.
+    if !is_in_v2_store(store.view())? {
+        let listed = conf_state_of(&members::list(store.view())?).voters;
+        current.voters.extend(current.learners.extract_if(.., |id| listed.contains(id)));
     }
     adopt(store, v2_store, Some(&current))
 }

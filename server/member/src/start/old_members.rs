@@ -17,8 +17,8 @@ use trilith_engine::{Store, StoreError, View};
 use trilith_proto::{membershippb, raftpb};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::command::{self, Command};
-use trilith_state::apply::conf_change::conf_change;
-use trilith_state::apply::{ApplyError, members, set_member_attributes};
+use trilith_state::apply::conf_change::{conf_change, is_promotion};
+use trilith_state::apply::{ApplyError, members, set_member_attributes, v2_store};
 use trilith_state::membership;
 use trilith_wal::inspect::{self, Item};
 use trilith_wal::repair::survey;
@@ -91,6 +91,9 @@ impl OldMembers {
                 return self.complete_database(store, config, replay, applied);
             }
         };
+        if v2_store.zip(raft).is_some_and(|(v2_store, raft)| is_newer(v2_store, raft, &changes)) {
+            return self.complete_database(store, config, replay, applied);
+        }
 
         let mut accepted = members::removed(store.view())?;
         accepted.extend(members::list(store.view())?.iter().map(|member| member.id));
@@ -99,7 +102,7 @@ impl OldMembers {
             Some(v2_store) => membership::replace_from_v2_store(store, v2_store)?,
             None => membership::replace(store, &[])?,
         }
-        membership::adopt_snapshot(store, &[], raft)?;
+        membership::adopt(store, &[], raft)?;
         for entry in &changes {
             // Today's --max-learners says nothing about the limit at the time.
             let was_accepted =
@@ -150,6 +153,22 @@ impl OldMembers {
         membership::add_missing_records(store, v2_store, &raft)?;
         Ok(membership::adopt(store, &[], Some(&raft))?)
     }
+}
+
+/// Whether a snapshot's v2 store is newer than its configuration. Only etcd 3.6 writes such a file, from its
+/// database's current list, and it does so before the cluster's version shows the upgrade.
+fn is_newer(document: &[u8], raft: &raftpb::ConfState, later: &[raftpb::Entry]) -> bool {
+    use raftpb::ConfChangeType::{ConfChangeAddLearnerNode, ConfChangeAddNode};
+
+    let Ok(stored) = v2_store::decode(document) else { return false };
+    let listed: BTreeSet<_> = stored.members.iter().map(|member| member.id).collect();
+    let ids: BTreeSet<_> = raft.voters.iter().chain(&raft.learners).copied().collect();
+    let has_removed_a_later_member = later.iter().filter_map(conf_change_of).any(|change| {
+        let adds =
+            matches!(change.r#type(), ConfChangeAddNode | ConfChangeAddLearnerNode) && !is_promotion(&change);
+        adds && stored.removed.contains(&change.node_id())
+    });
+    !ids.is_empty() && (listed != ids || has_removed_a_later_member)
 }
 
 /// Whether the database has missed a founding entry. Its list then cannot tell which changes were accepted.

@@ -566,15 +566,20 @@ fn after_a_purge_the_list_counts_under_3_7_or_if_the_snapshot_has_a_removed_memb
 fn a_v2_store_may_be_newer_than_its_snapshot() {
     let mut own = 0;
     let mut current = Vec::new();
-    let disk = directory_after(&[(Remove, 2)], |store| {
+    // The second addition was rejected, which the newer v2 store cannot show.
+    let disk = directory_after(&[(AddLearner, 2), (AddLearner, 3), (Remove, 2)], |store| {
         own = members::list(store.view()).unwrap()[0].id;
         members::remove(store, 2).unwrap();
         current = v2_store::encode(store.view()).unwrap();
     });
-    let before_removal = log_entries(&disk).pop().unwrap().index() - 1;
-    let raft = raftpb::ConfState { voters: vec![2, own], ..Default::default() };
-    snapshot_file_with(&disk, before_removal, &current, Some(raft));
-    assert_eq!(membership_at_start(&disk).1.voters, [own]);
+    let applied = log_entries(&disk).pop().unwrap().index();
+    for (index, learners) in [(applied - 3, vec![]), (applied - 2, vec![2])] {
+        let disk = disk.fork();
+        let raft = raftpb::ConfState { voters: vec![own], learners, ..Default::default() };
+        snapshot_file_with(&disk, index, &current, Some(raft));
+        let (ids, conf_state) = membership_at_start(&disk);
+        assert_eq!((ids, conf_state.voters), (vec![own], vec![own]));
+    }
 }
 
 #[test]
@@ -585,6 +590,19 @@ fn a_snapshot_that_has_missed_a_replacement_keeps_the_successor() {
         members::remove(store, 2).unwrap();
 
         let stale = raftpb::ConfState { voters: vec![2, own], ..Default::default() };
+        trilith_state::membership::adopt_snapshot(store, b"", Some(&stale)).unwrap();
+        assert_eq!(members::conf_state(store.view()).unwrap().voters, [own, 1]);
+    });
+}
+
+#[test]
+fn a_snapshot_of_3_6_that_has_missed_a_promotion_keeps_the_voter() {
+    etcd_directory(|store| {
+        let own = members::list(store.view()).unwrap()[0].id;
+        store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
+        store_disputed_learner(store);
+
+        let stale = members::conf_state(store.view()).unwrap();
         trilith_state::membership::adopt_snapshot(store, b"", Some(&stale)).unwrap();
         assert_eq!(members::conf_state(store.view()).unwrap().voters, [own, 1]);
     });

@@ -40,7 +40,11 @@ impl Monitor {
         // Every start waits this long for a peer whose host is down.
         match self.compare(self.config.election / 2).await {
             Some(divergence) if self.must_stop(&divergence) => Err(self.quarantine(&divergence)),
-            _ => Ok(()),
+            Some(divergence) => {
+                log::error!("this member's data differs from its cluster's: {divergence}");
+                Ok(())
+            }
+            None => Ok(()),
         }
     }
 

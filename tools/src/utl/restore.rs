@@ -10,8 +10,8 @@ use std::path::Path;
 
 use serde_json::json;
 use trilith_disk::Open;
-use trilith_engine::StoreError;
 use trilith_engine::bolt::{BoltError, Import, Kind};
+use trilith_engine::{Header, StoreError};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_member::restore::{self, NewMember};
 
@@ -157,7 +157,10 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
         ))
     };
     let store = read_store(snapshot).map_err(with_advice).map_err(FillError::Rejected)?;
-    if store.applied().0 == 0 {
+    // A new member writes one checkpoint before it serves clients. A restored store has two.
+    let is_unused = store.checkpoint_info().previous_applied_index == 0
+        && matches!(Header::read(&*disk(), snapshot), Ok(Some(header)) if !header.has_data);
+    if store.applied().0 == 0 || is_unused {
         return Err(FillError::Rejected(Failure::error(format_args!(
             "{} is empty: its member stopped before the first checkpoint, so its data is only in its log, member/wal",
             snapshot.display()

@@ -242,6 +242,20 @@ fn a_copy_of_a_store_can_be_restored() {
     assert_eq!(std::fs::read(&copy).unwrap(), bytes);
 }
 
+#[test]
+fn a_store_with_only_its_founding_is_refused() {
+    let dir = TempDir::new("utl-founded");
+    let path = path_in(&dir, "store");
+    let mut store = open(&path);
+    store.set_applied(2, 2);
+    store.checkpoint().unwrap();
+    drop(store);
+
+    let (_, error) =
+        error_of(&["snapshot", "restore", &path, "--skip-hash-check", "--data-dir", &path_in(&dir, "data")]);
+    assert!(error.contains("its data is only in its log"), "{error}");
+}
+
 /// A member that is killed in its first seconds leaves such a store. A cluster restored from it would be empty.
 #[test]
 fn a_store_without_a_checkpoint_is_refused() {

@@ -76,7 +76,10 @@ impl Extent<'_> {
             // An idle cluster writes nothing, so its chain stays valid until it writes to another one.
             Goal::Time(micros) => {
                 let mut own = all.iter().filter(|other| other.chain.id.cluster == self.chain.id.cluster);
-                from.micros <= micros && (micros <= to.micros || !own.any(|other| other.outlasts(self)))
+                // The first sample may come from a clock that was ahead.
+                let has_begun =
+                    self.chain.points().any(|point| point.index >= from.index && point.micros <= micros);
+                has_begun && (micros <= to.micros || !own.any(|other| other.outlasts(self)))
             }
         }
     }

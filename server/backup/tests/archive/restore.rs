@@ -270,3 +270,19 @@ fn a_history_has_each_change_once_and_continues_after_a_lost_segment() {
     let bridged = vec![timed(3), timed(10), (17, None), (24, None), timed(31), timed(38)];
     assert_eq!(fixture.history("key-3", 0), (bridged, 1));
 }
+
+#[test]
+fn a_clock_that_was_ahead_at_the_start_of_a_chain_does_not_select_another_cluster() {
+    let chain = |cluster, points: [(u64, u64); 2]| {
+        let id = ChainId { cluster, id: cluster, is_encrypted: false };
+        let base = |(index, micros)| BaseName {
+            chain: id,
+            point: Point { index, revision: 1, micros },
+            recipients: 0,
+        };
+        Chain { id, bases: points.map(base).into(), segments: Vec::new(), groups: Vec::new(), bytes: 0 }
+    };
+    let chains = [chain(1, [(1, 100), (2, 200)]), chain(2, [(1, 9000), (2, 400)])];
+    assert_eq!(choose(&chains, Goal::Time(150)).unwrap().id.cluster, 1);
+    assert!(matches!(choose(&chains, Goal::Time(500)), Err(RestoreError::Ambiguous(_))));
+}

@@ -64,6 +64,7 @@ pub struct Node<L: Log = Wal> {
     durable: Ticket,
     campaign_due: bool,
     failover: Failover,
+    has_outdated_voters: bool,
     fast_quorum: FastQuorum,
     /// The oldest batch that is not durable, and for how many ticks it has been the oldest.
     oldest_write: (Ticket, usize),
@@ -165,6 +166,7 @@ impl<L: Log> Node<L> {
             durable: Ticket::default(),
             campaign_due: false,
             failover: Failover::default(),
+            has_outdated_voters: false,
             fast_quorum: FastQuorum::default(),
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
@@ -246,16 +248,28 @@ impl<L: Log> Node<L> {
         if self.may_campaign() {
             self.raw.tick();
             self.reseed_election_timeout();
+        } else if self.has_outdated_voters {
+            // A silent leader must still expire, or this member would ignore all requests for its vote.
+            self.raw.raft.election_elapsed += 1;
         }
         self.retry_full_log();
+    }
+
+    /// Records whether the owner has proof of voters that raft does not know yet. The member then never campaigns.
+    pub fn set_outdated_voters(&mut self, is_outdated: bool) {
+        self.has_outdated_voters = is_outdated;
     }
 
     /// Whether none of these obstacles exists:
     /// - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
     /// - A member with a stalled disk cannot serve as leader.
     /// - During a snapshot installation, a candidate would read entries that were discarded.
+    /// - A majority of outdated voters may be no quorum.
     fn may_campaign(&self) -> bool {
-        !self.is_single_voter_with_unsynced_log() && !self.is_disk_stalled() && !self.is_installing_snapshot()
+        !self.has_outdated_voters
+            && !self.is_single_voter_with_unsynced_log()
+            && !self.is_disk_stalled()
+            && !self.is_installing_snapshot()
     }
 
     /// Steps down if a log write has stalled for an election timeout. A leader can run ahead of its disk only so far,

@@ -164,6 +164,11 @@ impl<L: Log> Node<L> {
         self.raw.raft.raft_log.last_term()
     }
 
+    /// Whether this member has voted for itself in the current term.
+    pub fn has_own_vote(&self) -> bool {
+        self.raw.raft.vote == self.raw.raft.id
+    }
+
     /// The term of the last durable entry; 0 if there is none, or a snapshot is replacing it.
     pub fn durable_term(&self) -> u64 {
         let log = &self.raw.raft.raft_log;

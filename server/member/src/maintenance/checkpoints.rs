@@ -5,6 +5,9 @@
 //!
 //! A member that has been quiet for two seconds has all its entries in the file, because backup scripts copy it.
 //!
+//! A start without the log learns from the file whether the member has run, and who its peers are. So a change of the
+//! members is written at once, but the founding entries only with the first entry of a leader.
+//!
 //! The store may have applied entries that the local log is still writing, and a restart refuses a store that is ahead
 //! of its log. So a checkpoint first freezes the store, and its job is held until the log has caught up with that
 //! state. Waiting before the freeze would starve a busy member whose disk always lags.
@@ -13,7 +16,7 @@ use std::time::Duration;
 
 use trilith_engine::{CheckpointJob, Store};
 use trilith_proto::raftpb::ConfState;
-use trilith_raft::Node;
+use trilith_raft::{FOUNDING_TERM, Node};
 
 /// Warn when old readers pin at least this much of the file.
 const PINNED_WARNING_BYTES: u64 = 64 << 20;
@@ -58,6 +61,8 @@ pub(crate) struct Checkpoints {
     overlap_bytes: u64,
     /// The store has changes that no full checkpoint covers.
     dirty: bool,
+    /// The members have changed since the latest checkpoint began.
+    has_changed_members: bool,
     /// When the last entry was applied, unless a checkpoint has it.
     unwritten_entry_at: Option<Duration>,
     /// The amount named in the last warning about old readers.
@@ -77,8 +82,20 @@ impl Checkpoints {
         self.applied_bytes += bytes as u64;
     }
 
-    pub(crate) fn entries_published(&mut self, now: Duration) {
-        (self.dirty, self.unwritten_entry_at) = (true, Some(now));
+    /// `term` is that of the last entry.
+    pub(crate) fn entries_published(&mut self, now: Duration, term: u64) {
+        if term > FOUNDING_TERM {
+            (self.dirty, self.unwritten_entry_at) = (true, Some(now));
+        }
+    }
+
+    pub(crate) fn members_changed(&mut self) {
+        self.has_changed_members = true;
+    }
+
+    /// Whether the file lacks a change of the members that a start without the log would need.
+    pub(super) fn lacks_members(&self) -> bool {
+        self.has_changed_members && self.unwritten_entry_at.is_some()
     }
 
     pub(crate) fn mark_dirty(&mut self) {
@@ -155,6 +172,7 @@ impl Checkpoints {
         (self.began_at, self.is_optional) = (now, kind == CheckpointKind::Optional);
         self.log_bytes_at_begin = log_bytes;
         self.applied_bytes = 0;
+        self.has_changed_members = false;
         self.unwritten_entry_at = None;
         // Only a full one is sure to write the index, and lets the file give up its room for copies.
         self.dirty = kind != CheckpointKind::Full;

@@ -25,7 +25,7 @@ pub(crate) mod staged_store;
 use std::time::Duration;
 
 use trilith_engine::{DefragmentProgress, Store, StoreError};
-use trilith_raft::{FOUNDING_TERM, Node, RaftError};
+use trilith_raft::{Node, RaftError};
 
 use self::auto_compaction::AutoCompaction;
 use self::checkpoints::{CheckpointKind, Checkpoints};
@@ -117,9 +117,7 @@ impl Maintenance {
         }
 
         let age = self.checkpoints.age(now);
-        // Until the file has an entry, a start without the log's volume looks like a first start.
-        let is_first = store.checkpoint_info().applied_index == 0 && store.applied().1 > FOUNDING_TERM;
-        if is_first
+        if self.checkpoints.lacks_members()
             || self.checkpoints.is_stale(now)
             || self.shrinker.wants_checkpoint(store, age)
             || self.log_scrubber.wants_checkpoint(store.applied().0, age)

@@ -82,11 +82,21 @@ impl TestNode {
         TestNode::of_core(core, handle, disk)
     }
 
-    /// Runs an open member until it is ready.
-    pub(crate) fn of_core(core: Core, handle: Handle, disk: SimDisk) -> Result<TestNode, Fatal> {
+    /// Opens the member without a step.
+    pub(crate) fn unready(config: Config, disk: SimDisk) -> TestNode {
+        let (core, handle) = Core::open(config).unwrap();
+        TestNode::around(core, handle, disk)
+    }
+
+    fn around(core: Core, handle: Handle, disk: SimDisk) -> TestNode {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let slice_time = Duration::from_micros(100);
-        let mut node = TestNode { core, handle, disk, now: Duration::ZERO, slice_time, runtime };
+        TestNode { core, handle, disk, now: Duration::ZERO, slice_time, runtime }
+    }
+
+    /// Runs an open member until it is ready.
+    pub(crate) fn of_core(core: Core, handle: Handle, disk: SimDisk) -> Result<TestNode, Fatal> {
+        let mut node = TestNode::around(core, handle, disk);
         let handle = node.handle.clone();
         assert!(node.try_run(async move { handle.ready().await })?);
         Ok(node)
@@ -120,6 +130,7 @@ impl TestNode {
             JobKind::MigrationScan,
             JobKind::CompactionScan,
             JobKind::LongEntry,
+            JobKind::Install,
         ] {
             if let Some(job) = self.core.begin_job(kind)? {
                 self.core.finish_job(job.run())?;

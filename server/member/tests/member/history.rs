@@ -7,7 +7,7 @@ use std::time::Duration;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
 use trilith_engine::{Header, Options, Store};
-use trilith_member::config::Config;
+use trilith_member::config::{Config, Peer};
 use trilith_member::core::Core;
 use trilith_member::error::{Fatal, HistoryMismatch, StartError};
 use trilith_member::history::set_id;
@@ -251,6 +251,22 @@ fn the_store_shows_at_once_that_its_member_has_run() {
     let mut node = TestNode::with(rarely, disk.clone()).unwrap();
     node.put("k", "v");
     assert!(trilith_member::repair::has_run_before(&config(&disk.fork())));
+}
+
+#[test]
+fn a_founder_that_never_had_a_leader_needs_no_log() {
+    let disk = SimDisk::new();
+    let mut founder = with_log(&disk, "log");
+    founder.initial_cluster.push(Peer { name: "b".into(), peer_urls: vec!["http://b:2380".into()] });
+    let mut node = TestNode::unready(founder.clone(), disk);
+    node.advance(Duration::from_secs(10));
+    assert_eq!(node.handle.status().applied, 2);
+    node.core.close(node.now).unwrap();
+    assert!(node.core.begin_last_checkpoint().is_none());
+    drop(node);
+
+    assert!(!trilith_member::repair::has_run_before(&founder));
+    Core::open(Config { wal_dir: Some("empty".into()), ..founder }).unwrap();
 }
 
 #[test]

@@ -38,4 +38,5 @@ mod restore;
 mod shrink;
 mod single_member;
 mod snapshot;
+mod sole_voter;
 mod takeover;

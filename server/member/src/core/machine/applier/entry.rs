@@ -178,6 +178,7 @@ fn apply_conf_change(
     members::put_conf_state(&mut replica.store, &replica.group.conf_state)?;
     if outcome.is_ok() {
         replica.reload_membership()?;
+        replica.maintenance.checkpoints.members_changed();
     }
 
     replica.group.conf_state = replica.node.apply_conf_change(change_for_raft(change, &outcome));

@@ -272,7 +272,7 @@ impl Applier {
         replica.node.applied(index);
         self.long_entry.queue_advanced();
         replica.maintenance.truncation.truncate_if_due(replica.now, index, &mut replica.node);
-        replica.maintenance.checkpoints.entries_published(replica.now);
+        replica.maintenance.checkpoints.entries_published(replica.now, replica.store.applied().1);
 
         // Before the root, so that no read of the new root can bypass authentication.
         replica.shared.set_auth(replica.auth.switch());

@@ -1,0 +1,100 @@
+//! The first member of a grown cluster counts itself as the sole voter while it is refilled. It must not lead.
+
+use std::time::Duration;
+
+use prost::Message as _;
+use trilith_member::config::Config;
+use trilith_member::core::PeerEvent;
+use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType};
+use trilith_state::apply::members::{self, Member};
+
+use crate::harness::{TestNode, config};
+
+const LEADER: u64 = 2;
+const TERM: u64 = 5;
+
+/// A message that continues the member's log.
+fn message(node: &TestNode, kind: MessageType, from: u64, term: u64) -> Message {
+    let status = node.handle.status();
+    Message {
+        r#type: Some(kind.into()),
+        from: Some(from),
+        to: Some(status.member_id),
+        term: Some(term),
+        index: Some(status.last_index),
+        log_term: Some(status.applied_term),
+        ..Message::default()
+    }
+}
+
+fn deliver(node: &mut TestNode, event: PeerEvent) {
+    node.handle.peer_event(event).unwrap();
+    node.advance(Duration::from_millis(150));
+}
+
+fn commit(node: &mut TestNode, entry: Entry) {
+    let mut append = message(node, MessageType::MsgApp, LEADER, TERM);
+    append.commit = Some(append.index() + 1);
+    append.entries.push(Entry { index: append.commit, term: Some(TERM), ..entry });
+    deliver(node, PeerEvent::Message(append));
+}
+
+fn change_of_leader(kind: ConfChangeType) -> Entry {
+    let member = Member { id: LEADER, peer_urls: vec!["http://b:2380".into()], ..Member::default() };
+    let context = Some(members::encode(&member).into());
+    let change = ConfChange { r#type: Some(kind.into()), node_id: Some(LEADER), context, id: None };
+    let data = Some(change.encode_to_vec().into());
+    Entry { r#type: Some(EntryType::EntryConfChange.into()), data, ..Entry::default() }
+}
+
+/// A member that follows a leader whose addition it has not received yet.
+fn half_refilled() -> TestNode {
+    let mut node = TestNode::new();
+    commit(&mut node, Entry::default());
+    assert_eq!(node.handle.status().leader, LEADER);
+    node
+}
+
+#[test]
+fn it_votes_but_never_campaigns_when_its_leader_fails() {
+    for is_reported in [false, true] {
+        let mut node = half_refilled();
+        if is_reported {
+            deliver(&mut node, PeerEvent::Down(LEADER));
+        }
+        node.advance(Duration::from_secs(5));
+        assert!(!node.core.is_leader());
+
+        let request = message(&node, MessageType::MsgVote, 3, TERM + 1);
+        deliver(&mut node, PeerEvent::Message(request));
+        let sent = node.core.take_outgoing().unwrap().messages;
+        assert!(sent.iter().any(|message| message.r#type() == MessageType::MsgVoteResp && !message.reject()));
+        assert!(!node.core.is_leader());
+    }
+}
+
+#[test]
+fn it_leads_once_its_leader_is_removed() {
+    let mut node = half_refilled();
+    commit(&mut node, change_of_leader(ConfChangeType::ConfChangeAddNode));
+    commit(&mut node, change_of_leader(ConfChangeType::ConfChangeRemoveNode));
+    node.advance(Duration::from_secs(3));
+    assert!(node.core.is_leader());
+}
+
+#[test]
+fn after_a_restart_it_waits_for_its_leader_for_an_election_timeout() {
+    let disk = half_refilled().disk.fork();
+    let mut node = TestNode::unready(Config { fast_first_election: true, ..config(&disk) }, disk);
+    node.advance(Duration::from_millis(800));
+    assert!(!node.core.is_leader());
+}
+
+#[test]
+fn its_store_has_a_new_member_at_once() {
+    let mut node = half_refilled();
+    commit(&mut node, change_of_leader(ConfChangeType::ConfChangeAddNode));
+    let disk = node.disk.fork();
+    let header = trilith_engine::Header::read(&disk, &config(&disk).store_path()).unwrap().unwrap();
+    assert_eq!(header.members, 2);
+}

@@ -80,7 +80,7 @@ impl Installer {
     /// Starts to install a snapshot. Responds at once if it is rejected or not needed.
     pub(crate) fn receive(
         &mut self,
-        snapshot: ReceivedSnapshot,
+        mut snapshot: ReceivedSnapshot,
         is_requested: bool,
         node: &mut Node,
         config: &Config,
@@ -91,6 +91,7 @@ impl Installer {
         let result = match node.needs_snapshot(&snapshot.message) {
             Ok(is_needed) if (is_needed || is_repair) && self.is_idle() => {
                 self.is_repair = is_repair;
+                keep_votes(&mut snapshot.message, &node.conf_state().voters);
                 log::info!(index, from:% = format!("{:x}", snapshot.message.from()); "applying snapshot");
                 self.stage = Stage::Received(Box::new(snapshot));
                 return Ok(());
@@ -269,6 +270,14 @@ impl Installer {
 
 fn metadata(message: &Message) -> SnapshotMetadata {
     message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.clone()).unwrap_or_default()
+}
+
+/// No voter becomes a learner again. A snapshot that says so is from an etcd 3.6 whose restart has lost the promotion.
+fn keep_votes(message: &mut Message, voters: &[u64]) {
+    let metadata = message.snapshot.as_mut().and_then(|snapshot| snapshot.metadata.as_mut());
+    if let Some(raft) = metadata.and_then(|metadata| metadata.conf_state.as_mut()) {
+        raft.voters.extend(raft.learners.extract_if(.., |id| voters.contains(id)));
+    }
 }
 
 /// Passes a snapshot to raft. An invalid one is the peer's fault, and not fatal.

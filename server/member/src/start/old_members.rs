@@ -84,15 +84,19 @@ impl OldMembers {
             return self.complete_database(store, config, replay, applied);
         }
 
-        let changes = match changes(config, self.index + 1, applied) {
+        let mut earlier = match changes(config, self.index + 1, applied) {
             Ok(changes) => changes,
             Err(error) => {
                 log::warn!(error:%; "taking the list of members from etcd's database, not from its log");
                 return self.complete_database(store, config, replay, applied);
             }
         };
-        if v2_store.zip(raft).is_some_and(|(v2_store, raft)| is_newer(v2_store, raft, &changes)) {
-            return self.complete_database(store, config, replay, applied);
+        let changes = earlier.split_off(earlier.partition_point(|entry| entry.index() <= self.index));
+        if let Some((v2_store, raft)) = v2_store.zip(raft)
+            && is_newer(v2_store, raft, &earlier, &changes)
+        {
+            self.complete_database(store, config, replay, applied)?;
+            return repeat_updates(store, &changes);
         }
 
         let mut accepted = members::removed(store.view())?;
@@ -157,7 +161,12 @@ impl OldMembers {
 
 /// Whether a snapshot's v2 store is newer than its configuration. Only etcd 3.6 writes such a file, from its
 /// database's current list, and it does so before the cluster's version shows the upgrade.
-fn is_newer(document: &[u8], raft: &raftpb::ConfState, later: &[raftpb::Entry]) -> bool {
+fn is_newer(
+    document: &[u8],
+    raft: &raftpb::ConfState,
+    earlier: &[raftpb::Entry],
+    later: &[raftpb::Entry],
+) -> bool {
     use raftpb::ConfChangeType::{ConfChangeAddLearnerNode, ConfChangeAddNode};
 
     let Ok(stored) = v2_store::decode(document) else { return false };
@@ -168,7 +177,20 @@ fn is_newer(document: &[u8], raft: &raftpb::ConfState, later: &[raftpb::Entry]) 
             matches!(change.r#type(), ConfChangeAddNode | ConfChangeAddLearnerNode) && !is_promotion(&change);
         adds && stored.removed.contains(&change.node_id())
     });
-    !ids.is_empty() && (listed != ids || has_removed_a_later_member)
+    let mut promotions = earlier.iter().filter_map(conf_change_of).filter(is_promotion);
+    let has_lost_a_promotion = promotions.any(|change| raft.learners.contains(&change.node_id()));
+    !ids.is_empty() && (listed != ids || has_removed_a_later_member || has_lost_a_promotion)
+}
+
+/// Repeats the changes of peer URLs, which etcd 3.5.1 to 3.5.19 leave out of the database.
+fn repeat_updates(store: &mut Store, entries: &[raftpb::Entry]) -> Result<(), TakeoverError> {
+    let is_update =
+        |change: raftpb::ConfChange| change.r#type() == raftpb::ConfChangeType::ConfChangeUpdateNode;
+    for entry in entries.iter().filter(|entry| conf_change_of(entry).is_some_and(is_update)) {
+        apply_entry(store, entry, usize::MAX)
+            .map_err(|error| TakeoverError::Entry { index: entry.index(), error })?;
+    }
+    Ok(())
 }
 
 /// Whether the database has missed a founding entry. Its list then cannot tell which changes were accepted.
@@ -254,10 +276,9 @@ pub(super) fn conf_change_of(entry: &raftpb::Entry) -> Option<raftpb::ConfChange
     raftpb::ConfChange::decode(entry.data()).ok()
 }
 
-/// All entries in `from..=applied` that change the membership. The log must be closed.
+/// The entries up to `applied` that change the membership. The log must be closed, and complete from `from` on.
 fn changes(config: &Config, from: u64, applied: u64) -> Result<Vec<raftpb::Entry>, TakeoverError> {
-    let (mut found, present) = applied_changes(config, applied)?;
-    found.retain(|entry| entry.index() >= from);
+    let (found, present) = applied_changes(config, applied)?;
     match missing_entry(&present, from, applied) {
         Some(missing) => Err(TakeoverError::MissingEntry(missing)),
         None => Ok(found),

@@ -8,10 +8,11 @@ use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, Open};
 use trilith_engine::{KeyRange, Store, TreeId};
 use trilith_member::config::Config;
-use trilith_member::core::Core;
+use trilith_member::core::{Core, PeerEvent};
 use trilith_member::service;
 use trilith_proto::raftpb::ConfChangeType::{
     ConfChangeAddLearnerNode as AddLearner, ConfChangeAddNode as Promote, ConfChangeRemoveNode as Remove,
+    ConfChangeUpdateNode as Update,
 };
 use trilith_proto::{etcdserverpb as pb, raftpb, walpb};
 use trilith_rpc::credentials::Caller;
@@ -606,4 +607,53 @@ fn a_snapshot_of_3_6_that_has_missed_a_promotion_keeps_the_voter() {
         trilith_state::membership::adopt_snapshot(store, b"", Some(&stale)).unwrap();
         assert_eq!(members::conf_state(store.view()).unwrap().voters, [own, 1]);
     });
+}
+
+/// The database still has an outdated URL from 3.5.16, and the configuration has lost a promotion under 3.6.
+#[test]
+fn an_unfinished_upgrade_keeps_promotions_and_updated_urls() {
+    let voter = Member { is_learner: false, ..learner(1) };
+    let mut own = 0;
+    let mut current = Vec::new();
+    let disk = directory_after(&[(AddLearner, 1), (Promote, 1), (Update, 1)], |store| {
+        own = members::list(store.view()).unwrap()[0].id;
+        members::put(store, &Member { peer_urls: vec!["http://old:1".into()], ..voter.clone() }).unwrap();
+        current = v2_store::encode(store.view()).unwrap();
+    });
+    let applied = log_entries(&disk).pop().unwrap().index();
+    for (index, learners) in [(applied - 3, vec![]), (applied - 1, vec![1])] {
+        let disk = disk.fork();
+        let raft = raftpb::ConfState { voters: vec![own], learners, ..Default::default() };
+        snapshot_file_with(&disk, index, &current, Some(raft));
+        let (_core, handle) = Core::open(config(&disk)).unwrap();
+        assert_eq!(members::get(handle.root().view(), 1).unwrap().unwrap(), voter);
+    }
+}
+
+#[test]
+fn a_snapshot_never_turns_a_voter_into_a_learner() {
+    let (sender, _) = etcd_directory(|store| {
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        store.set_applied(0x100, 5);
+    });
+    let file = sender.open(Path::new("data/member/snap/db"), Open::ReadOnly).unwrap();
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+
+    let mut node = TestNode::new();
+    let received = Path::new("data/member/snap/0000000000000100.snap.db");
+    node.disk.open(received, Open::CreateNew).unwrap().write_all_at(&bytes, 0).unwrap();
+    let handle = node.handle.clone();
+    let own = handle.status().member_id;
+    let conf_state = Some(raftpb::ConfState { voters: vec![1], learners: vec![own], ..Default::default() });
+    let metadata = Some(raftpb::SnapshotMetadata { index: Some(0x100), term: Some(5), conf_state });
+
+    let mut message = raftpb::Message { from: Some(1), to: Some(own), term: Some(5), ..Default::default() };
+    message.set_type(raftpb::MessageType::MsgHeartbeat);
+    handle.peer_event(PeerEvent::Message(message.clone())).unwrap();
+    message.set_type(raftpb::MessageType::MsgSnap);
+    message.snapshot = Some(raftpb::Snapshot { metadata, data: None });
+    node.run(handle.install_snapshot(message)).unwrap();
+    node.advance(std::time::Duration::from_millis(500));
+    assert_eq!(members::conf_state(handle.root().view()).unwrap().voters, [1, own]);
 }

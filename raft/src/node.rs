@@ -362,6 +362,7 @@ impl<L: Log> Node<L> {
         } else if raft.promotable()
             && raft.raft_log.applied >= raft.raft_log.committed
             && !self.is_single_voter_with_unsynced_log()
+            && !self.has_outdated_voters
         {
             self.campaign_due = false;
             let result = self.raw.campaign();
@@ -405,12 +406,25 @@ impl<L: Log> Node<L> {
         self.observe_vote_request(&message);
         let (from, kind) = (message.from, message.msg_type as i32);
         let result = self.raw.step(message);
+        self.vote_for_unknown_leader();
         self.reseed_election_timeout();
         match result {
             // `StepPeerNotFound` is a response from a removed member.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
             Err(raft::Error::ProposalDropped) => Err(RaftError::Dropped),
             Err(error) => Err(RaftError::Message { from, kind, reason: error.to_string() }),
+        }
+    }
+
+    /// Gives an unused vote to a leader that is no known voter, so that a restart still knows of that member. The
+    /// term's election is over, so the vote has no other effect.
+    fn vote_for_unknown_leader(&mut self) {
+        let raft = &mut self.raw.raft;
+        if raft.vote == 0
+            && raft.raft_log.last_index() > 0
+            && !raft.prs().conf().voters().contains(raft.leader_id)
+        {
+            raft.vote = raft.leader_id;
         }
     }
 

@@ -164,9 +164,9 @@ impl<L: Log> Node<L> {
         self.raw.raft.raft_log.last_term()
     }
 
-    /// Whether this member has voted for itself in the current term.
-    pub fn has_own_vote(&self) -> bool {
-        self.raw.raft.vote == self.raw.raft.id
+    /// The member that has this member's vote in the current term; 0 if none has.
+    pub fn vote(&self) -> u64 {
+        self.raw.raft.vote
     }
 
     /// The term of the last durable entry; 0 if there is none, or a snapshot is replacing it.

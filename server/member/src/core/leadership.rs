@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trilith_engine::View;
 use trilith_gocompat::format_duration;
-use trilith_raft::{FOUNDING_TERM, Node, RaftError, Status as RaftStatus};
+use trilith_raft::{Node, RaftError, Status as RaftStatus};
 use trilith_state::apply::members;
 use trilith_telemetry::metrics::Metrics;
 
@@ -38,8 +38,6 @@ pub(super) struct Leadership {
     late_heartbeat_warning: Timer,
     /// 0 if no leader is known.
     leader: u64,
-    /// The latest leader since the start; 0 before the first.
-    latest_leader: u64,
     /// When the latest leader was first seen.
     elected_at: Option<Duration>,
     leaderless_since: Option<Duration>,
@@ -48,7 +46,9 @@ pub(super) struct Leadership {
     /// The term of the last applied entry.
     applied_term: u64,
     has_campaigned: bool,
-    is_forced_new_cluster: bool,
+    has_outdated_voters: bool,
+    /// With --force-new-cluster, the operator has declared the other members lost.
+    ignores_other_voters: bool,
     /// The ticks to skip before the first election. None once that is no longer allowed.
     ticks_to_skip: Option<usize>,
 }
@@ -59,7 +59,7 @@ impl Leadership {
         Leadership {
             heartbeat_interval: config.heartbeat,
             election_timeout: config.election,
-            is_forced_new_cluster: config.force_new_cluster,
+            ignores_other_voters: config.force_new_cluster,
             leaderless_since: Some(Duration::ZERO),
             ticks_to_skip: config.fast_first_election.then_some(ticks_to_skip),
             ..Leadership::default()
@@ -109,7 +109,6 @@ impl Leadership {
         if status.leader == 0 {
             return false;
         }
-        self.latest_leader = status.leader;
         metrics.observe_leader(status.term, status.leader);
         self.elected_at.replace(now).is_some()
     }
@@ -158,12 +157,20 @@ impl Leadership {
         node.tick();
     }
 
-    /// Whether this member counts itself as the sole voter, although another member has led it and was not removed.
-    /// The first member of a grown cluster is in that state while it is refilled from the log's beginning.
-    pub(super) fn has_outdated_voters(&self, group: &Group, view: View<'_>) -> bool {
-        group.is_sole_voter()
-            && ![0, group.own_id].contains(&self.latest_leader)
-            && matches!(members::is_removed(view, self.latest_leader), Ok(false))
+    /// Keeps a sole voter from campaigning if its vote is with another member that was never removed. The first member
+    /// of a grown cluster is in that state while it is refilled from the log's beginning.
+    pub(super) fn observe_voters(&mut self, node: &mut Node, group: &Group, view: View<'_>) {
+        let vote = node.vote();
+        let is_outdated = group.is_sole_voter()
+            && !self.ignores_other_voters
+            && ![0, group.own_id].contains(&vote)
+            && matches!(members::is_removed(view, vote), Ok(false));
+        if is_outdated && !self.has_outdated_voters {
+            log::warn!("known-voter":% = format!("{vote:x}");
+                "this member has only the beginning of its cluster's log, and waits for a leader to send the rest");
+        }
+        self.has_outdated_voters = is_outdated;
+        node.set_outdated_voters(is_outdated);
     }
 
     /// A sole voter need not wait for its election timeout. Returns whether an election began.
@@ -175,13 +182,6 @@ impl Leadership {
     ) -> Result<bool, RaftError> {
         let status = node.status();
         if self.has_campaigned || status.leader != 0 || status.commit != applied || !group.is_sole_voter() {
-            return Ok(false);
-        }
-
-        // A former follower may have stopped during a refill. Its leader gets a whole timeout to reach it.
-        let was_follower = node.last_term() > FOUNDING_TERM && !node.has_own_vote();
-        if self.has_ever_seen_leader() || (was_follower && !self.is_forced_new_cluster) {
-            self.ticks_to_skip = None;
             return Ok(false);
         }
         self.has_campaigned = true;

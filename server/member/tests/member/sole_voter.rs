@@ -83,11 +83,14 @@ fn it_leads_once_its_leader_is_removed() {
 }
 
 #[test]
-fn after_a_restart_it_waits_for_its_leader_for_an_election_timeout() {
-    let disk = half_refilled().disk.fork();
-    let mut node = TestNode::unready(Config { fast_first_election: true, ..config(&disk) }, disk);
-    node.advance(Duration::from_millis(800));
-    assert!(!node.core.is_leader());
+fn after_a_restart_it_leads_only_by_force() {
+    for force_new_cluster in [false, true] {
+        let disk = half_refilled().disk.fork();
+        let mut node =
+            TestNode::unready(Config { force_new_cluster, fast_first_election: true, ..config(&disk) }, disk);
+        node.advance(Duration::from_secs(5));
+        assert_eq!(node.core.is_leader(), force_new_cluster);
+    }
 }
 
 #[test]

@@ -149,8 +149,7 @@ impl Core {
 
         let Core { replica, proposer, applier, reads, .. } = self;
         applier.release_reads(replica, reads);
-        let is_outdated = replica.leadership.has_outdated_voters(&replica.group, replica.store.view());
-        replica.node.set_outdated_voters(is_outdated);
+        replica.leadership.observe_voters(&mut replica.node, &replica.group, replica.store.view());
         let (applied, _) = replica.store.applied();
         let campaigned =
             replica.leadership.campaign_if_sole_voter(&mut replica.node, &replica.group, applied)?;

@@ -15,6 +15,7 @@ mod damaged_log;
 mod failover;
 mod fast_quorum;
 mod forwarded;
+mod lag;
 mod lost_entries;
 mod reads;
 
@@ -34,6 +35,7 @@ pub use self::damaged_log::AppliedEntries;
 use self::failover::Failover;
 use self::fast_quorum::FastQuorum;
 use self::forwarded::DeferredChanges;
+use self::lag::Lag;
 use self::reads::DeferredReads;
 use crate::error::RaftError;
 use crate::flow::{MAX_MESSAGE_BYTES, WINDOW_SLOTS, Windows};
@@ -64,7 +66,7 @@ pub struct Node<L: Log = Wal> {
     durable: Ticket,
     campaign_due: bool,
     failover: Failover,
-    has_outdated_voters: bool,
+    lag: Lag,
     fast_quorum: FastQuorum,
     /// The oldest batch that is not durable, and for how many ticks it has been the oldest.
     oldest_write: (Ticket, usize),
@@ -166,7 +168,7 @@ impl<L: Log> Node<L> {
             durable: Ticket::default(),
             campaign_due: false,
             failover: Failover::default(),
-            has_outdated_voters: false,
+            lag: Lag::default(),
             fast_quorum: FastQuorum::default(),
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
@@ -248,25 +250,19 @@ impl<L: Log> Node<L> {
         if self.may_campaign() {
             self.raw.tick();
             self.reseed_election_timeout();
-        } else if self.has_outdated_voters {
-            // A silent leader must still expire, or this member would ignore all requests for its vote.
-            self.raw.raft.election_elapsed += 1;
+        } else if self.is_behind() && !self.is_installing_snapshot() {
+            self.expire_leader();
         }
         self.retry_full_log();
-    }
-
-    /// Records whether the owner has proof of voters that raft does not know yet. The member then never campaigns.
-    pub fn set_outdated_voters(&mut self, is_outdated: bool) {
-        self.has_outdated_voters = is_outdated;
     }
 
     /// Whether none of these obstacles exists:
     /// - A single voter wins at once, but raft asserts that a new leader's whole log is durable.
     /// - A member with a stalled disk cannot serve as leader.
     /// - During a snapshot installation, a candidate would read entries that were discarded.
-    /// - A majority of outdated voters may be no quorum.
+    /// - A member that is behind could win only with the votes of emptied members.
     fn may_campaign(&self) -> bool {
-        !self.has_outdated_voters
+        !self.is_behind()
             && !self.is_single_voter_with_unsynced_log()
             && !self.is_disk_stalled()
             && !self.is_installing_snapshot()
@@ -362,7 +358,7 @@ impl<L: Log> Node<L> {
         } else if raft.promotable()
             && raft.raft_log.applied >= raft.raft_log.committed
             && !self.is_single_voter_with_unsynced_log()
-            && !self.has_outdated_voters
+            && !self.is_behind()
         {
             self.campaign_due = false;
             let result = self.raw.campaign();
@@ -405,26 +401,13 @@ impl<L: Log> Node<L> {
 
         self.observe_vote_request(&message);
         let (from, kind) = (message.from, message.msg_type as i32);
-        let result = self.raw.step(message);
-        self.vote_for_unknown_leader();
+        let result = self.step_and_observe_lag(message);
         self.reseed_election_timeout();
         match result {
             // `StepPeerNotFound` is a response from a removed member.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
             Err(raft::Error::ProposalDropped) => Err(RaftError::Dropped),
             Err(error) => Err(RaftError::Message { from, kind, reason: error.to_string() }),
-        }
-    }
-
-    /// Gives an unused vote to a leader that is no known voter, so that a restart still knows of that member. The
-    /// term's election is over, so the vote has no other effect.
-    fn vote_for_unknown_leader(&mut self) {
-        let raft = &mut self.raw.raft;
-        if raft.vote == 0
-            && raft.raft_log.last_index() > 0
-            && !raft.prs().conf().voters().contains(raft.leader_id)
-        {
-            raft.vote = raft.leader_id;
         }
     }
 

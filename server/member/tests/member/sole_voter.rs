@@ -33,9 +33,14 @@ fn deliver(node: &mut TestNode, event: PeerEvent) {
 }
 
 fn commit(node: &mut TestNode, entry: Entry) {
+    commit_with_lag(node, entry, 0);
+}
+
+/// The leader has committed `missing` further entries.
+fn commit_with_lag(node: &mut TestNode, entry: Entry, missing: u64) {
     let mut append = message(node, MessageType::MsgApp, LEADER, TERM);
-    append.commit = Some(append.index() + 1);
-    append.entries.push(Entry { index: append.commit, term: Some(TERM), ..entry });
+    append.commit = Some(append.index() + 1 + missing);
+    append.entries.push(Entry { index: Some(append.index() + 1), term: Some(TERM), ..entry });
     deliver(node, PeerEvent::Message(append));
 }
 
@@ -100,4 +105,18 @@ fn its_store_has_a_new_member_at_once() {
     let disk = node.disk.fork();
     let header = trilith_engine::Header::read(&disk, &config(&disk).store_path()).unwrap().unwrap();
     assert_eq!(header.members, 2);
+}
+
+/// Another emptied member would give it a majority of that old configuration.
+#[test]
+fn beside_other_voters_it_campaigns_only_with_all_committed_entries() {
+    for missing in [0, 1] {
+        let mut node = half_refilled();
+        commit_with_lag(&mut node, change_of_leader(ConfChangeType::ConfChangeAddNode), missing);
+        node.advance(Duration::from_secs(5));
+
+        let sent = node.core.take_outgoing().unwrap().messages;
+        assert_eq!(sent.iter().any(|message| message.r#type() == MessageType::MsgPreVote), missing == 0);
+        assert_eq!(node.handle.status().leader, 0);
+    }
 }

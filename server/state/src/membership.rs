@@ -12,7 +12,7 @@
 //! members stay learners, and a restore with 3.4 leaves those of the original cluster. Upgrades inherit both faults.
 
 use trilith_engine::{COUNTERS, HISTORY_ID, Store, StoreError, TreeId, View};
-use trilith_proto::raftpb::ConfState;
+use trilith_proto::raftpb::{ConfState, Snapshot};
 
 use crate::apply::members::{self, Member};
 use crate::apply::v2_store::{self, Membership};
@@ -66,6 +66,28 @@ pub fn without_removed(view: View<'_>, raft: &ConfState) -> Result<ConfState, St
     Ok(raft)
 }
 
+/// Adds to a leader's snapshot the members that a restart of etcd 3.6 has lost from its configuration.
+///
+/// The snapshot's v2 store is the leader's current list, which may also have leftovers of a restore. So a listed
+/// member counts only if the receiver's `own` configuration has it too, or if the receiver has joined with that list.
+pub fn restore_lost_changes(snapshot: &mut Snapshot, own: &ConfState) {
+    // The installation reports an unreadable list.
+    let Ok(listed) = v2_store::decode(snapshot.data()) else { return };
+    let Some(raft) = snapshot.metadata.as_mut().and_then(|metadata| metadata.conf_state.as_mut()) else {
+        return;
+    };
+
+    for Member { id, is_learner: is_listed_learner, .. } in listed.members {
+        let is_confirmed = own.voters.is_empty() || is_learner(own, id).is_some();
+        if is_confirmed && is_learner(raft, id).is_none() {
+            let role = if is_listed_learner { &mut raft.learners } else { &mut raft.voters };
+            role.push(id);
+        }
+    }
+    // No voter becomes a learner again.
+    raft.voters.extend(raft.learners.extract_if(.., |id| own.voters.contains(id)));
+}
+
 /// Like [`adopt`], for a snapshot whose configuration may be outdated.
 pub fn adopt_snapshot(
     store: &mut Store,
@@ -86,10 +108,8 @@ pub fn adopt_snapshot(
     }
 
     // It may also lack a promotion. As at a start of etcd 3.7, a listed voter keeps its vote.
-    if !is_in_v2_store(store.view())? {
-        let listed = conf_state_of(&members::list(store.view())?).voters;
-        current.voters.extend(current.learners.extract_if(.., |id| listed.contains(id)));
-    }
+    let listed = conf_state_of(&members::list(store.view())?).voters;
+    current.voters.extend(current.learners.extract_if(.., |id| listed.contains(id)));
     adopt(store, v2_store, Some(&current))
 }
 

@@ -25,6 +25,7 @@ use trilith_engine::Store;
 use trilith_proto::raftpb::{Message, MessageType, SnapshotMetadata};
 use trilith_raft::{Node, Output, RaftError};
 use trilith_rpc::status::Status;
+use trilith_state::membership;
 
 use super::staged_store;
 use crate::config::Config;
@@ -85,13 +86,15 @@ impl Installer {
         node: &mut Node,
         config: &Config,
     ) -> Result<(), RaftError> {
+        if let Some(received) = &mut snapshot.message.snapshot {
+            membership::restore_lost_changes(received, &node.conf_state());
+        }
         let index = metadata(&snapshot.message).index();
         let is_repair = is_requested && index >= node.status().applied;
 
         let result = match node.needs_snapshot(&snapshot.message) {
             Ok(is_needed) if (is_needed || is_repair) && self.is_idle() => {
                 self.is_repair = is_repair;
-                keep_votes(&mut snapshot.message, &node.conf_state().voters);
                 log::info!(index, from:% = format!("{:x}", snapshot.message.from()); "applying snapshot");
                 self.stage = Stage::Received(Box::new(snapshot));
                 return Ok(());
@@ -270,14 +273,6 @@ impl Installer {
 
 fn metadata(message: &Message) -> SnapshotMetadata {
     message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.clone()).unwrap_or_default()
-}
-
-/// No voter becomes a learner again. A snapshot that says so is from an etcd 3.6 whose restart has lost the promotion.
-fn keep_votes(message: &mut Message, voters: &[u64]) {
-    let metadata = message.snapshot.as_mut().and_then(|snapshot| snapshot.metadata.as_mut());
-    if let Some(raft) = metadata.and_then(|metadata| metadata.conf_state.as_mut()) {
-        raft.voters.extend(raft.learners.extract_if(.., |id| voters.contains(id)));
-    }
 }
 
 /// Passes a snapshot to raft. An invalid one is the peer's fault, and not fatal.

@@ -96,7 +96,7 @@ impl OldMembers {
             && is_newer(v2_store, raft, &earlier, &changes)
         {
             self.complete_database(store, config, replay, applied)?;
-            return repeat_updates(store, &changes);
+            return restore_peer_urls(store, v2_store, &changes);
         }
 
         let mut accepted = members::removed(store.view())?;
@@ -182,8 +182,18 @@ fn is_newer(
     !ids.is_empty() && (listed != ids || has_removed_a_later_member || has_lost_a_promotion)
 }
 
-/// Repeats the changes of peer URLs, which etcd 3.5.1 to 3.5.19 leave out of the database.
-fn repeat_updates(store: &mut Store, entries: &[raftpb::Entry]) -> Result<(), TakeoverError> {
+/// Takes the peer URLs from a v2 store and the entries after it. etcd 3.5.1 to 3.5.19 do not update the database's.
+fn restore_peer_urls(
+    store: &mut Store,
+    document: &[u8],
+    entries: &[raftpb::Entry],
+) -> Result<(), TakeoverError> {
+    for listed in v2_store::decode(document).into_iter().flat_map(|stored| stored.members) {
+        if let Some(member) = members::get(store.view(), listed.id)? {
+            members::put(store, &members::Member { peer_urls: listed.peer_urls, ..member })?;
+        }
+    }
+
     let is_update =
         |change: raftpb::ConfChange| change.r#type() == raftpb::ConfChangeType::ConfChangeUpdateNode;
     for entry in entries.iter().filter(|entry| conf_change_of(entry).is_some_and(is_update)) {

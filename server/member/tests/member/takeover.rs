@@ -600,7 +600,6 @@ fn a_snapshot_that_has_missed_a_replacement_keeps_the_successor() {
 fn a_snapshot_of_3_6_that_has_missed_a_promotion_keeps_the_voter() {
     etcd_directory(|store| {
         let own = members::list(store.view()).unwrap()[0].id;
-        store.insert(TreeId::Meta, b"storageVersion", b"3.6.0").unwrap();
         store_disputed_learner(store);
 
         let stale = members::conf_state(store.view()).unwrap();
@@ -631,9 +630,18 @@ fn an_unfinished_upgrade_keeps_promotions_and_updated_urls() {
 }
 
 #[test]
-fn a_snapshot_never_turns_a_voter_into_a_learner() {
+fn a_snapshot_never_takes_the_vote_of_a_listed_member() {
+    check_snapshot_without_own_vote(|own| vec![own]);
+    check_snapshot_without_own_vote(|_| Vec::new());
+}
+
+fn check_snapshot_without_own_vote(learners: fn(u64) -> Vec<u64>) {
+    let mut list = Vec::new();
     let (sender, _) = etcd_directory(|store| {
         store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        let leftover = Member { is_learner: false, ..learner(2) };
+        members::put(store, &leftover).unwrap();
+        list = v2_store::encode(store.view()).unwrap();
         store.set_applied(0x100, 5);
     });
     let file = sender.open(Path::new("data/member/snap/db"), Open::ReadOnly).unwrap();
@@ -645,15 +653,52 @@ fn a_snapshot_never_turns_a_voter_into_a_learner() {
     node.disk.open(received, Open::CreateNew).unwrap().write_all_at(&bytes, 0).unwrap();
     let handle = node.handle.clone();
     let own = handle.status().member_id;
-    let conf_state = Some(raftpb::ConfState { voters: vec![1], learners: vec![own], ..Default::default() });
+    let conf_state =
+        Some(raftpb::ConfState { voters: vec![1], learners: learners(own), ..Default::default() });
     let metadata = Some(raftpb::SnapshotMetadata { index: Some(0x100), term: Some(5), conf_state });
 
     let mut message = raftpb::Message { from: Some(1), to: Some(own), term: Some(5), ..Default::default() };
     message.set_type(raftpb::MessageType::MsgHeartbeat);
     handle.peer_event(PeerEvent::Message(message.clone())).unwrap();
     message.set_type(raftpb::MessageType::MsgSnap);
-    message.snapshot = Some(raftpb::Snapshot { metadata, data: None });
+    message.snapshot = Some(raftpb::Snapshot { metadata, data: Some(list.into()) });
     node.run(handle.install_snapshot(message)).unwrap();
     node.advance(std::time::Duration::from_millis(500));
     assert_eq!(members::conf_state(handle.root().view()).unwrap().voters, [1, own]);
+}
+
+#[test]
+fn a_new_member_counts_every_voter_that_its_leader_lists() {
+    etcd_directory(|store| {
+        let stale = trilith_state::membership::conf_state_of(&members::list(store.view()).unwrap());
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        let data = Some(v2_store::encode(store.view()).unwrap().into());
+        let metadata =
+            Some(raftpb::SnapshotMetadata { conf_state: Some(stale.clone()), ..Default::default() });
+
+        let mut snapshot = raftpb::Snapshot { data, metadata };
+        trilith_state::membership::restore_lost_changes(&mut snapshot, &raftpb::ConfState::default());
+        assert_eq!(snapshot.metadata.unwrap().conf_state.unwrap().voters, [stale.voters[0], 1]);
+    });
+}
+
+#[test]
+fn an_unfinished_upgrade_keeps_a_url_that_only_the_v2_store_has() {
+    let mut own = 0;
+    let mut current = Vec::new();
+    let disk = directory_after(&[(AddLearner, 1)], |store| {
+        own = members::list(store.view()).unwrap()[0].id;
+        members::put(store, &learner(1)).unwrap();
+        current = v2_store::encode(store.view()).unwrap();
+        members::put(store, &Member { peer_urls: vec!["http://old:1".into()], ..learner(1) }).unwrap();
+    });
+    let applied = log_entries(&disk).pop().unwrap().index();
+    snapshot_file_with(
+        &disk,
+        applied - 1,
+        &current,
+        Some(raftpb::ConfState { voters: vec![own], ..Default::default() }),
+    );
+    let (_core, handle) = Core::open(config(&disk)).unwrap();
+    assert_eq!(members::get(handle.root().view(), 1).unwrap().unwrap(), learner(1));
 }

@@ -1,11 +1,12 @@
-//! Keeps a member from campaigning while it has proof that it lacks committed entries.
+//! Keeps a member from campaigning until its log is refilled.
 //!
-//! In raft, such a member cannot win anyway. But an emptied member that is refilled from the log's beginning passes
-//! through old configurations. In one of those it may be a majority, alone or with another emptied member.
+//! A member that is refilled from the log's beginning passes through old configurations. In one of those it may be a
+//! majority, alone or with another emptied member. A member that merely lags still campaigns: after the loss of a
+//! majority, it may have the best log that is left.
 //!
 //! | proof | covers | lasts |
 //! | --- | --- | --- |
-//! | a leader's commit index beyond the log | every member | until a restart |
+//! | the log ends before the commit index that came with its first entries | every member | until a restart |
 //! | a vote for a member that is neither a voter nor removed | a sole voter | across restarts |
 
 use raft::StateRole;
@@ -16,7 +17,7 @@ use crate::write_log::Log;
 
 #[derive(Debug, Default)]
 pub(super) struct Lag {
-    /// The highest commit index of a leader that has extended this log.
+    /// The leader's commit index when this log got its first entries. 0 if that was before this start.
     leader_commit: u64,
     has_outdated_voters: bool,
 }
@@ -36,13 +37,13 @@ impl<L: Log> Node<L> {
     /// Passes a message to raft, and keeps what it proves.
     pub(super) fn step_and_observe_lag(&mut self, message: Message) -> raft::Result<()> {
         let commit = if message.msg_type == MessageType::MsgAppend { message.commit } else { 0 };
-        let last_index = self.raw.raft.raft_log.last_index();
+        let was_empty = self.raw.raft.raft_log.last_index() == 0;
         self.raw.step(message)?;
 
         // A rejected append proves nothing: its sender may have missed a restore.
         let raft = &mut self.raw.raft;
-        if raft.raft_log.last_index() > last_index {
-            self.lag.leader_commit = self.lag.leader_commit.max(commit);
+        if was_empty && raft.raft_log.last_index() > 0 {
+            self.lag.leader_commit = commit;
         }
 
         // An unused vote records an unknown leader. The term's election is over, so the vote has no other effect.
@@ -59,7 +60,10 @@ impl<L: Log> Node<L> {
     pub(super) fn expire_leader(&mut self) {
         let raft = &mut self.raw.raft;
         raft.election_elapsed += 1;
-        if raft.promotable() && raft.pass_election_timeout() {
+        if raft.leader_id != 0 && raft.promotable() && raft.pass_election_timeout() {
+            log::warn!(
+                "not campaigning: this member has only the beginning of its cluster's log; start the others"
+            );
             raft.leader_id = 0;
         }
     }

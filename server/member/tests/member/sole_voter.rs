@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use trilith_member::config::Config;
+use trilith_disk::sim::SimDisk;
+use trilith_member::config::{Config, Join};
 use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType};
 use trilith_state::apply::members::{self, Member};
@@ -44,10 +45,10 @@ fn commit_with_lag(node: &mut TestNode, entry: Entry, missing: u64) {
     deliver(node, PeerEvent::Message(append));
 }
 
-fn change_of_leader(kind: ConfChangeType) -> Entry {
-    let member = Member { id: LEADER, peer_urls: vec!["http://b:2380".into()], ..Member::default() };
+fn change_of(id: u64, kind: ConfChangeType) -> Entry {
+    let member = Member { id, peer_urls: vec![format!("http://m{id}:2380")], ..Member::default() };
     let context = Some(members::encode(&member).into());
-    let change = ConfChange { r#type: Some(kind.into()), node_id: Some(LEADER), context, id: None };
+    let change = ConfChange { r#type: Some(kind.into()), node_id: Some(id), context, id: None };
     let data = Some(change.encode_to_vec().into());
     Entry { r#type: Some(EntryType::EntryConfChange.into()), data, ..Entry::default() }
 }
@@ -81,8 +82,8 @@ fn it_votes_but_never_campaigns_when_its_leader_fails() {
 #[test]
 fn it_leads_once_its_leader_is_removed() {
     let mut node = half_refilled();
-    commit(&mut node, change_of_leader(ConfChangeType::ConfChangeAddNode));
-    commit(&mut node, change_of_leader(ConfChangeType::ConfChangeRemoveNode));
+    commit(&mut node, change_of(LEADER, ConfChangeType::ConfChangeAddNode));
+    commit(&mut node, change_of(LEADER, ConfChangeType::ConfChangeRemoveNode));
     node.advance(Duration::from_secs(3));
     assert!(node.core.is_leader());
 }
@@ -101,22 +102,40 @@ fn after_a_restart_it_leads_only_by_force() {
 #[test]
 fn its_store_has_a_new_member_at_once() {
     let mut node = half_refilled();
-    commit(&mut node, change_of_leader(ConfChangeType::ConfChangeAddNode));
+    commit(&mut node, change_of(LEADER, ConfChangeType::ConfChangeAddNode));
     let disk = node.disk.fork();
     let header = trilith_engine::Header::read(&disk, &config(&disk).store_path()).unwrap().unwrap();
     assert_eq!(header.members, 2);
 }
 
+fn campaigns_without_its_leader(node: &mut TestNode) -> bool {
+    node.advance(Duration::from_secs(5));
+    assert_eq!(node.handle.status().leader, 0);
+    let sent = node.core.take_outgoing().unwrap().messages;
+    sent.iter().any(|message| message.r#type() == MessageType::MsgPreVote)
+}
+
+/// A member that began empty, and has the additions of its leader and of itself.
+fn refilled_except(missing: u64) -> TestNode {
+    let disk = SimDisk::new();
+    let ids = Join { cluster_id: 7, member_id: 1 };
+    let mut node = TestNode::unready(Config { existing: true, join: Some(ids), ..config(&disk) }, disk);
+    commit_with_lag(&mut node, change_of(LEADER, ConfChangeType::ConfChangeAddNode), missing + 1);
+    commit_with_lag(&mut node, change_of(ids.member_id, ConfChangeType::ConfChangeAddNode), missing);
+    node
+}
+
 /// Another emptied member would give it a majority of that old configuration.
 #[test]
-fn beside_other_voters_it_campaigns_only_with_all_committed_entries() {
-    for missing in [0, 1] {
-        let mut node = half_refilled();
-        commit_with_lag(&mut node, change_of_leader(ConfChangeType::ConfChangeAddNode), missing);
-        node.advance(Duration::from_secs(5));
+fn beside_other_voters_it_campaigns_only_after_its_refill() {
+    assert!(!campaigns_without_its_leader(&mut refilled_except(1)));
+    assert!(campaigns_without_its_leader(&mut refilled_except(0)));
+}
 
-        let sent = node.core.take_outgoing().unwrap().messages;
-        assert_eq!(sent.iter().any(|message| message.r#type() == MessageType::MsgPreVote), missing == 0);
-        assert_eq!(node.handle.status().leader, 0);
-    }
+/// It may be the only member that still has data.
+#[test]
+fn it_campaigns_if_it_lags_after_its_refill() {
+    let mut node = refilled_except(0);
+    commit_with_lag(&mut node, Entry::default(), 1);
+    assert!(campaigns_without_its_leader(&mut node));
 }

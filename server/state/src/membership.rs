@@ -69,7 +69,7 @@ pub fn without_removed(view: View<'_>, raft: &ConfState) -> Result<ConfState, St
 /// Adds to a leader's snapshot the members that a restart of etcd 3.6 has lost from its configuration.
 ///
 /// The snapshot's v2 store is the leader's current list, which may also have leftovers of a restore. So a listed
-/// member counts only if the receiver's `own` configuration has it too, or if the receiver has joined with that list.
+/// member counts only if the receiver's `own` configuration has it too.
 pub fn restore_lost_changes(snapshot: &mut Snapshot, own: &ConfState) {
     // The installation reports an unreadable list.
     let Ok(listed) = v2_store::decode(snapshot.data()) else { return };
@@ -78,8 +78,7 @@ pub fn restore_lost_changes(snapshot: &mut Snapshot, own: &ConfState) {
     };
 
     for Member { id, is_learner: is_listed_learner, .. } in listed.members {
-        let is_confirmed = own.voters.is_empty() || is_learner(own, id).is_some();
-        if is_confirmed && is_learner(raft, id).is_none() {
+        if is_learner(own, id).is_some() && is_learner(raft, id).is_none() {
             let role = if is_listed_learner { &mut raft.learners } else { &mut raft.voters };
             role.push(id);
         }
@@ -107,9 +106,13 @@ pub fn adopt_snapshot(
         current.learners.extend(added.learners);
     }
 
-    // It may also lack a promotion. As at a start of etcd 3.7, a listed voter keeps its vote.
-    let listed = conf_state_of(&members::list(store.view())?).voters;
-    current.voters.extend(current.learners.extract_if(.., |id| listed.contains(id)));
+    // It may also lack a promotion. As at a start of etcd 3.7, a listed voter keeps its vote. A cluster before 3.5 has
+    // no member of 3.6 that could lose one, and lists an updated learner as a voter.
+    let version = members::cluster_version(store.view())?;
+    if !matches!(version.as_deref(), Some("3.0.0" | "3.4.0")) {
+        let listed = conf_state_of(&members::list(store.view())?).voters;
+        current.voters.extend(current.learners.extract_if(.., |id| listed.contains(id)));
+    }
     adopt(store, v2_store, Some(&current))
 }
 

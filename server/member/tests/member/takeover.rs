@@ -608,6 +608,18 @@ fn a_snapshot_of_3_6_that_has_missed_a_promotion_keeps_the_voter() {
     });
 }
 
+#[test]
+fn a_snapshot_of_3_4_gives_no_vote_to_an_updated_learner() {
+    etcd_directory(|store| {
+        store.insert(TreeId::Cluster, b"clusterVersion", b"3.4.0").unwrap();
+        store_disputed_learner(store);
+
+        let raft = members::conf_state(store.view()).unwrap();
+        trilith_state::membership::adopt_snapshot(store, b"", Some(&raft)).unwrap();
+        assert_eq!(members::conf_state(store.view()).unwrap().learners, [1]);
+    });
+}
+
 /// The database still has an outdated URL from 3.5.16, and the configuration has lost a promotion under 3.6.
 #[test]
 fn an_unfinished_upgrade_keeps_promotions_and_updated_urls() {
@@ -668,7 +680,7 @@ fn check_snapshot_without_own_vote(learners: fn(u64) -> Vec<u64>) {
 }
 
 #[test]
-fn a_new_member_counts_every_voter_that_its_leader_lists() {
+fn a_new_member_gives_no_vote_to_a_leftover_in_its_leaders_list() {
     etcd_directory(|store| {
         let stale = trilith_state::membership::conf_state_of(&members::list(store.view()).unwrap());
         store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
@@ -678,7 +690,7 @@ fn a_new_member_counts_every_voter_that_its_leader_lists() {
 
         let mut snapshot = raftpb::Snapshot { data, metadata };
         trilith_state::membership::restore_lost_changes(&mut snapshot, &raftpb::ConfState::default());
-        assert_eq!(snapshot.metadata.unwrap().conf_state.unwrap().voters, [stale.voters[0], 1]);
+        assert_eq!(snapshot.metadata.unwrap().conf_state.unwrap().voters, stale.voters);
     });
 }
 

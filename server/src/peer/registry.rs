@@ -31,7 +31,7 @@ impl Drop for Running {
 pub(super) struct Members {
     /// Known members, with streams and a pipeline.
     pub(super) peers: HashMap<u64, Running>,
-    /// Not known as members yet; pipeline only.
+    /// Not known as members yet. Each has a pipeline, and a leader among them has streams too.
     pub(super) remotes: HashMap<u64, Running>,
     /// Snapshots, repair requests and other tasks that belong to no peer.
     pub(super) tasks: JoinSet<()>,
@@ -79,16 +79,26 @@ impl Registry {
         Running { peer, tasks }
     }
 
-    /// Dials a member's streams, and probes it.
+    /// Dials a member's streams, and probes it, unless that has begun.
     pub(super) fn add_streams(&self, Running { peer, tasks }: &mut Running) {
-        assert_eq!(tasks.len(), pipeline::SENDERS.len(), "the streams of a peer are dialed only once");
+        if tasks.len() > pipeline::SENDERS.len() {
+            return;
+        }
         for kind in Kind::ALL {
             tasks.spawn_on(dial::run(self.link.clone(), peer.clone(), kind), &self.runtime);
         }
         tasks.spawn_on(probe::run(self.link.clone(), peer.clone()), &self.runtime);
     }
 
-    /// A member that has streams.
+    /// Dials a leader whose addition this member has not applied yet. Without a stream, the leader's appends overtake
+    /// each other in its pipeline, and it sends them many times.
+    pub(super) fn dial_leader(&self, id: u64) {
+        if let Some(running) = self.members().remotes.get_mut(&id) {
+            self.add_streams(running);
+        }
+    }
+
+    /// A known member.
     pub(super) fn peer(&self, id: u64) -> Option<Arc<Peer>> {
         self.members().peers.get(&id).map(|running| running.peer.clone())
     }

@@ -114,6 +114,9 @@ impl Transport {
                 self.undelivered(to);
                 continue;
             }
+            if message.r#type() == MessageType::MsgAppResp {
+                self.0.dial_leader(to);
+            }
             let Some(peer) = self.0.peer_or_remote(to) else {
                 log::debug!(to = format!("{to:x}").as_str(); "dropped a message for an unknown member");
                 continue;

@@ -24,6 +24,7 @@ use trilith_state::apply::members::Member;
 use trilith_testkit::{TempDir, free_address};
 
 use crate::support::WAIT_TIMEOUT;
+use crate::support::cluster::until;
 use crate::support::peers::{
     BoundNode, CLUSTER, Faults, Node, append, block_on, connect, files, image, message, proxied_pair,
     snapshot, store, url_of,
@@ -119,6 +120,24 @@ fn a_remote_that_becomes_a_peer_keeps_its_queued_messages() {
         a.transport.send(vec![message(MessageType::MsgProp, 1, 2)]);
         a.transport.set_members(vec![a.remote(), b.remote()], []);
         assert_eq!(b.message().await, message(MessageType::MsgProp, 1, 2));
+    });
+}
+
+#[test]
+fn a_follower_dials_a_leader_that_it_does_not_list_yet() {
+    block_on(async {
+        let leader = Node::new(1);
+        let mut follower = Node::new(2);
+        leader.transport.set_members(vec![leader.remote(), follower.remote()], []);
+        follower.transport.add_remotes(vec![leader.remote()]);
+
+        follower.transport.send(vec![message(MessageType::MsgAppResp, 2, 1)]);
+        until(async || leader.transport.has_streams(2).then_some(())).await;
+        leader.transport.send(vec![message(MessageType::MsgHeartbeat, 1, 2)]);
+        assert_eq!(follower.message().await, message(MessageType::MsgHeartbeat, 1, 2));
+
+        follower.transport.set_members(vec![leader.remote(), follower.remote()], []);
+        until(async || follower.transport.has_streams(1).then_some(())).await;
     });
 }
 

@@ -74,7 +74,7 @@ impl Answer {
 pub struct Peers {
     /// The other members of --initial-cluster and the members of `cluster`, each with the answer at its peer URLs.
     pub answers: Vec<(Peer, Answer)>,
-    /// The cluster to join, as --trilith-join or else [`Peers::first_view`] lists it.
+    /// The cluster to join, as --trilith-join or else a peer lists it.
     pub cluster: Option<PeerView>,
     /// Why no member at --trilith-join has answered, if none has.
     pub outage: Option<String>,
@@ -87,20 +87,9 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// The members of the first peer's cluster. A peer that is catching up has an old list, so the list comes from the
-    /// longest log of that incarnation.
+    /// The first list of members among the answers.
     pub fn first_view(&self) -> Option<PeerView> {
-        let mut lists = self.answers.iter().filter_map(|(_, answer)| {
-            Some((answer.view().filter(|view| !view.members.is_empty())?, answer.greeting()))
-        });
-        let mut best = lists.next()?;
-        for (view, greeting) in lists {
-            let is_ahead = greeting.zip(best.1).is_some_and(|(one, other)| one.is_ahead_of(other));
-            if is_ahead && view.cluster_id == best.0.cluster_id {
-                best = (view, greeting);
-            }
-        }
-        Some(best.0.clone())
+        self.views().find(|view| !view.members.is_empty()).cloned()
     }
 
     /// The members of `cluster` whose answers the decision still needs.

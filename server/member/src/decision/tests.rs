@@ -46,13 +46,6 @@ fn knows_start(other: &Other) -> bool {
     matches!(other, Etcd | Lags | Complete | Serves)
 }
 
-/// The founder with the longest log, unless the first one does not report its log.
-fn source_of_list(others: &[Other]) -> Option<&Other> {
-    let lists = || others.iter().filter(|other| !matches!(other, Silent | Empty));
-    let longest_log = lists().filter(|other| **other != Etcd).max_by_key(|other| **other as u64);
-    lists().next().filter(|first| **first == Etcd).or(longest_log)
-}
-
 fn founder(number: usize) -> Peer {
     Peer { name: format!("m{number}"), peer_urls: vec![format!("http://m{number}:2380")] }
 }
@@ -122,7 +115,7 @@ fn has_majority_with(others: &[Other], is_suspect: impl Fn(Other) -> bool) -> bo
 
 /// The case of an empty member.
 fn expected(mode: Mode, has_store: bool, others: &[Other]) -> Case {
-    let list = source_of_list(others);
+    let first_list = others.iter().find(|other| !matches!(other, Silent | Empty));
     let objector = others.iter().find(|other| knows_start(other) || matches!(other, Restored | HasRemoved));
     let has_started = others.iter().any(knows_start);
     let may_have_run = has_majority_with(others, |other| matches!(other, Silent | HasRemoved));
@@ -146,14 +139,14 @@ fn expected(mode: Mode, has_store: bool, others: &[Other]) -> Case {
         (Mode::New, _) if has_store => Case::LostLog,
         (Mode::New, _) => Case::LostVolume,
 
-        (Mode::Existing, _) if list.is_none() => Case::NoCluster,
-        (Mode::Existing, _) if list == Some(&HasRemoved) => Case::WrongMemberList,
+        (Mode::Existing, _) if first_list.is_none() => Case::NoCluster,
+        (Mode::Existing, _) if first_list == Some(&HasRemoved) => Case::WrongMemberList,
         (Mode::Existing, _) if !has_started => Case::Added,
         (Mode::Existing, _) if has_majority_with(others, may_lag) => Case::UnsafeRefill,
         (Mode::Existing, _) => Case::Refill,
 
         (Mode::FoundOrJoin, None) if !may_have_run => Case::FirstStart,
-        _ if list == Some(&Reserves) && !has_started && !may_be_forgotten => Case::Added,
+        _ if first_list == Some(&Reserves) && !has_started && !may_be_forgotten => Case::Added,
         _ if others.contains(&Serves) => Case::NewMember,
         _ => Case::NoQuorum,
     }
@@ -182,9 +175,9 @@ fn with_data(ids: Join) -> Vec<(Local, [Case; 2])> {
 
 /// The case of a member that may give up an id under which it has no entries, if it does.
 fn expected_departure(local: &Local, others: &[Other]) -> Option<Case> {
-    let list = source_of_list(others)?;
+    let first_list = others.iter().find(|other| !matches!(other, Silent | Empty))?;
     match local {
-        Local::Unreached(_) if *list == HasRemoved => Some(Case::WrongPeerUrl),
+        Local::Unreached(_) if *first_list == HasRemoved => Some(Case::WrongPeerUrl),
         Local::Damaged { bare_ids: Some(_), .. } if !others.iter().any(knows_start) => {
             Some(Case::LostCatchUp)
         }
@@ -314,17 +307,4 @@ fn a_voter_waits_for_its_volume_if_only_a_learner_has_data() {
     let mut peers = peers(&flags, &[Complete, Empty, Empty]);
     peers.cluster.as_mut().unwrap().members[0].is_learner = true;
     assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::UnsafeRefill);
-}
-
-#[test]
-fn a_joiner_takes_the_list_of_the_longest_log() {
-    let flags = flags(Mode::Existing, 2);
-    let own = flags.founder.unwrap();
-    let current = Join { member_id: 77, ..own };
-    let foreign = Join { cluster_id: 78, ..current };
-    for (ahead, expected) in [(current, 77), (foreign, own.member_id)] {
-        let answers = vec![(founder(1), answer(own, Lags, 2)), (founder(2), answer(ahead, Complete, 2))];
-        let view = Peers { answers, ..Peers::default() }.first_view().unwrap();
-        assert_eq!(view.members.last().unwrap().id, expected);
-    }
 }

@@ -216,11 +216,6 @@ impl Greeting {
         self.restored_revision().is_some()
     }
 
-    /// Whether this member has more of the same log.
-    pub(crate) fn is_ahead_of(&self, other: &Greeting) -> bool {
-        other.log_end.is_some() && self.log_end > other.log_end && self.compare(other).is_ok()
-    }
-
     fn is_converted(&self) -> bool {
         self.identity.converted.contains(&self.member)
     }

@@ -2,9 +2,10 @@
 //!
 //! Some requests take seconds while a cluster has no quorum. They are made only if the quick ones have not decided.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use trilith_member::decision::{Action, Answer, Case, Local, Mode, PeerView, Peers, Resolved, decide};
 use trilith_membership::{Obstacle, poll};
 use trilith_rpc::url::Url;
@@ -55,8 +56,7 @@ impl Startup<'_> {
     }
 
     async fn gather_for_listed_id(&self, local: &Local, peers: &mut Peers, earlier: Option<PeerView>) {
-        // A member that waits for its peers keeps waiting while they restart.
-        let Some(cluster) = peers.first_view().or(earlier) else {
+        let Some(cluster) = self.choose_list(peers, earlier).await else {
             for (peer, answer) in &peers.answers {
                 let error = if let Answer::Unreachable(error) = answer { error } else { "it has no data" };
                 log::warn!(name = peer.name.as_str(), error; "failed to get cluster response");
@@ -70,6 +70,32 @@ impl Startup<'_> {
         if decide(&self.flags, local, peers).case == Case::UnsafeRefill {
             peers.up_to_date = self.find_up_to_date(&cluster).await;
         }
+    }
+
+    /// The members of the first peer's cluster. A peer that is catching up has an old list, so a linearizable read
+    /// decides between lists that differ. Without a quorum, the earlier list counts, or the first, as in etcd.
+    async fn choose_list(&self, peers: &Peers, earlier: Option<PeerView>) -> Option<PeerView> {
+        // A member that waits for its peers keeps waiting while they restart.
+        let Some(first) = peers.first_view() else { return earlier };
+        let cluster_id = first.cluster_id;
+        let is_list = |view: &PeerView| view.cluster_id == cluster_id && !view.members.is_empty();
+        let earlier = earlier.filter(is_list);
+
+        let views = peers.answers.iter().filter_map(|(peer, answer)| Some((peer, answer.view()?)));
+        let lists: Vec<_> = views.filter(|(_, view)| is_list(view)).collect();
+        if lists.iter().map(|(_, view)| *view).chain(&earlier).all(|view| roles(view) == roles(&first)) {
+            return Some(first);
+        }
+
+        let reads = lists.iter().map(|(peer, _)| Box::pin(self.read_current_list(&peer.peer_urls)));
+        let current = select_ok(reads).await.ok().and_then(|(answer, _)| answer.view().cloned());
+        current.filter(is_list).or(earlier).or(Some(first))
+    }
+
+    /// Asks a peer for its list after a linearizable read.
+    async fn read_current_list(&self, peer_urls: &[String]) -> Result<Answer, PeerError> {
+        peer::fetch_downgrade_enabled(self.dialer, peer_urls, self.limit()).await?;
+        Ok(poll::ask(self.dialer, peer_urls, self.limit()).await)
     }
 
     async fn gather_for_joiner(&mut self, local: &Local, peers: &mut Peers) -> Result<(), String> {
@@ -144,4 +170,9 @@ impl Startup<'_> {
         }
         resolved
     }
+}
+
+/// The part of a list that conf changes set: each id, with its peer URLs and whether it is a learner.
+fn roles(view: &PeerView) -> BTreeSet<(u64, &[String], bool)> {
+    view.members.iter().map(|member| (member.id, &member.peer_urls[..], member.is_learner)).collect()
 }

@@ -1,10 +1,15 @@
-//! A member whose list of members is wrong corrects it, or stops.
+//! A member whose list of members is wrong corrects it, or stops. A new member does not take over an old list.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
 
 use trilith_engine::{Store, TreeId};
 use trilith_state::apply::members::{self, Member};
 
 use crate::support::block_on;
-use crate::support::cluster::{Cluster, member_list, new_launch, put, store_options, until};
+use crate::support::cluster::{
+    Cluster, initial_cluster_of, member_add, member_list, new_launch, put, store_options, until,
+};
 
 /// The counter that earlier builds do not set.
 const VERIFIED: usize = 4;
@@ -108,4 +113,38 @@ fn a_voter_without_a_record_refuses_the_start_unless_it_is_forced() {
     assert!(code != Some(0) && lines.iter().any(|line| line.contains("lacks member 7")), "{lines:?}");
     cluster.restart(0, &["--force-new-cluster"]);
     assert_eq!(block_on(member_list(cluster.client(0))).len(), 1);
+}
+
+/// Responds like a peer that is catching up: with this list, and with an error to every other request.
+fn serve_old_list(address: SocketAddr, cluster_id: u64, list: &[Member]) {
+    let listener = TcpListener::bind(address).unwrap();
+    let body = serde_json::to_string(list).unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            let status = if head.starts_with("GET /members") { 200 } else { 500 };
+            let headers = format!("X-Etcd-Cluster-ID: {cluster_id:x}\r\nContent-Length: {}", body.len());
+            // The other members may have given up their requests.
+            let _ = write!(stream, "HTTP/1.1 {status} \r\n{headers}\r\n\r\n{body}");
+        }
+    });
+}
+
+#[test]
+fn a_new_member_ignores_the_old_list_of_its_first_peer() {
+    let mut cluster = Cluster::start("old-list", 3, &["--strict-reconfig-check=false"]);
+    let launch = new_launch("old-list", "joiner");
+    let added = block_on(member_add(cluster.client(1), &launch.peer_url(), true)).unwrap();
+
+    let at = (0..3).min_by_key(|at| cluster.launches[*at].peer_url()).unwrap();
+    cluster.stop(at);
+    let first = &cluster.launches[at];
+    let list = [Member { id: cluster.ids[at], peer_urls: vec![first.peer_url()], ..Member::default() }];
+    serve_old_list(first.peer, added.header.unwrap().cluster_id, &list);
+
+    let all = initial_cluster_of(cluster.launches.iter().chain([&launch]));
+    let joiner = launch.spawn_in(&all, &["--initial-cluster-state=existing"]);
+    let opened = joiner.wait_for("opened the data directory");
+    assert!(format!("{opened:?}").contains(&format!("{:x}", added.member.unwrap().id)), "{opened:?}");
 }

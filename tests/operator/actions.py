@@ -203,10 +203,13 @@ class Operator:
         if step.variant == "a host twice":
             # No majority has run yet, so no member can have a leader's entry.
             turns.insert(cluster.majority - 1, hosts[0])
-        for host in turns:
+        for turn, host in enumerate(turns):
             if not keeps_running:
                 cluster.stop([host])
             self.restore_host(host, step)
+            if turn < cluster.majority:
+                # No restored majority has run yet, so an old member has begun any new chain.
+                pieces = {chain: pieces.get(chain, set()) for chain in cluster.backup_pieces()}
             self.expect_exit(host)
             if is_old and step.variant == "an old member boots" and host is hosts[0]:
                 cluster.start(last)

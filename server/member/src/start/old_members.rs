@@ -136,7 +136,11 @@ impl OldMembers {
             }
         };
 
-        let (mut entries, present) = applied_changes(config, applied).unwrap_or_default();
+        let (mut entries, present) = applied_changes(config, applied).unwrap_or_else(|error| {
+            // etcd starts although its older segments are damaged.
+            log::warn!(error:%; "cannot check the list of members against etcd's log; compare it with the peers'");
+            Default::default()
+        });
         // If the record and the list agree on a voter, an older entry adds nothing. It may have been rejected.
         let mut agreed = Vec::from_iter(members::list(store.view())?.iter().map(|member| member.id));
         agreed.retain(|id| earlier.voters.contains(id));

@@ -87,9 +87,18 @@ impl Startup<'_> {
             return Some(first);
         }
 
-        let reads = lists.iter().map(|(peer, _)| Box::pin(self.read_current_list(&peer.peer_urls)));
-        let current = select_ok(reads).await.ok().and_then(|(answer, _)| answer.view().cloned());
-        current.filter(is_list).or(earlier).or(Some(first))
+        // A host that was restored alone serves reads too. So the lists that may fit the flags come first.
+        let count = self.config.initial_cluster.len();
+        let (fitting, others): (Vec<_>, Vec<_>) =
+            lists.into_iter().partition(|(_, view)| view.members.len() == count);
+        for group in [fitting, others].into_iter().filter(|group| !group.is_empty()) {
+            let reads = group.iter().map(|(peer, _)| Box::pin(self.read_current_list(&peer.peer_urls)));
+            let current = select_ok(reads).await.ok().and_then(|(answer, _)| answer.view().cloned());
+            if let Some(current) = current.filter(is_list) {
+                return Some(current);
+            }
+        }
+        earlier.or(Some(first))
     }
 
     /// Asks a peer for its list after a linearizable read.

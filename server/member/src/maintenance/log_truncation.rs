@@ -14,6 +14,9 @@ use trilith_engine::Store;
 use trilith_raft::{Node, RaftError};
 use trilith_state::apply::members::Member;
 
+/// An empty follower gets a snapshot in place of a longer log, as from etcd 3.6 and later. A replay leads it through
+/// old memberships: it may be a majority of one, and it judges old changes by today's flags.
+const REPLAYED_ENTRIES_MAX: u64 = 100;
 /// How long truncation waits for a follower that has installed its snapshot but makes no progress.
 const MAX_STALL_TIME: Duration = Duration::from_secs(30);
 /// How long a follower may take to catch up after the transfer. Installing gigabytes can take minutes.
@@ -75,6 +78,10 @@ impl LogTruncation {
     }
 
     pub(crate) fn truncate_if_due(&mut self, now: Duration, applied: u64, node: &mut Node) {
+        if applied > REPLAYED_ENTRIES_MAX {
+            node.compact(1);
+        }
+
         let index = applied.saturating_sub(self.retained_entries);
         if applied < self.last_applied + self.interval_entries
             || self.is_pinned(index, now, || node.progress())

@@ -115,15 +115,16 @@ fn a_voter_without_a_record_refuses_the_start_unless_it_is_forced() {
     assert_eq!(block_on(member_list(cluster.client(0))).len(), 1);
 }
 
-/// Responds like a peer that is catching up: with this list, and with an error to every other request.
-fn serve_old_list(address: SocketAddr, cluster_id: u64, list: &[Member]) {
+/// Responds with this list, and with `read_status` to every other request.
+fn serve_old_list(address: SocketAddr, cluster_id: u64, list: &[Member], read_status: u16) {
     let listener = TcpListener::bind(address).unwrap();
     let body = serde_json::to_string(list).unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: String = lines.take_while(|line| !line.is_empty()).collect();
-            let status = if head.starts_with("GET /members") { 200 } else { 500 };
+            let (status, body) =
+                if head.starts_with("GET /members") { (200, &body[..]) } else { (read_status, "false") };
             let headers = format!("X-Etcd-Cluster-ID: {cluster_id:x}\r\nContent-Length: {}", body.len());
             // The other members may have given up their requests.
             let _ = write!(stream, "HTTP/1.1 {status} \r\n{headers}\r\n\r\n{body}");
@@ -133,18 +134,43 @@ fn serve_old_list(address: SocketAddr, cluster_id: u64, list: &[Member]) {
 
 #[test]
 fn a_new_member_ignores_the_old_list_of_its_first_peer() {
-    let mut cluster = Cluster::start("old-list", 3, &["--strict-reconfig-check=false"]);
-    let launch = new_launch("old-list", "joiner");
+    check_join_beside_old_list("old-list", 500);
+}
+
+/// That host was restored alone, so it serves reads without asking a peer.
+#[test]
+fn a_new_member_ignores_the_list_of_a_stray_sole_voter() {
+    check_join_beside_old_list("stray-list", 200);
+}
+
+fn check_join_beside_old_list(name: &str, read_status: u16) {
+    let mut cluster = Cluster::start(name, 3, &["--strict-reconfig-check=false"]);
+    let launch = new_launch(name, "joiner");
     let added = block_on(member_add(cluster.client(1), &launch.peer_url(), true)).unwrap();
 
     let at = (0..3).min_by_key(|at| cluster.launches[*at].peer_url()).unwrap();
     cluster.stop(at);
     let first = &cluster.launches[at];
     let list = [Member { id: cluster.ids[at], peer_urls: vec![first.peer_url()], ..Member::default() }];
-    serve_old_list(first.peer, added.header.unwrap().cluster_id, &list);
+    serve_old_list(first.peer, added.header.unwrap().cluster_id, &list, read_status);
 
     let all = initial_cluster_of(cluster.launches.iter().chain([&launch]));
     let joiner = launch.spawn_in(&all, &["--initial-cluster-state=existing"]);
     let opened = joiner.wait_for("opened the data directory");
     assert!(format!("{opened:?}").contains(&format!("{:x}", added.member.unwrap().id)), "{opened:?}");
+}
+
+/// A replay of the log would lead it through old memberships.
+#[test]
+fn a_new_member_begins_with_a_snapshot_after_a_hundred_entries() {
+    let cluster = Cluster::start("no-replay", 1, &["--strict-reconfig-check=false"]);
+    for _ in 0..110 {
+        block_on(put(cluster.client(0), "k", "v")).unwrap();
+    }
+    let launch = new_launch("no-replay", "joiner");
+    block_on(member_add(cluster.client(0), &launch.peer_url(), true)).unwrap();
+
+    let all = initial_cluster_of(cluster.launches.iter().chain([&launch]));
+    let joiner = launch.spawn_in(&all, &["--initial-cluster-state=existing"]);
+    joiner.wait_for("applied snapshot");
 }

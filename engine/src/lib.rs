@@ -53,7 +53,7 @@ pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, DEFRAGMENTATION_DUE, HISTORY_ID};
 pub use header::Header;
-pub use image::{IMAGE_VERSION, Image, install_image, is_image};
+pub use image::{IMAGE_VERSION, Image, consume_image, install_image, is_image};
 pub use maintenance::Maintenance;
 pub use mvcc::{
     BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, MigrationScan, Pairs, Txn,

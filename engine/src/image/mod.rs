@@ -6,7 +6,7 @@
 mod receive;
 mod send;
 
-pub use receive::{install_image, is_image};
+pub use receive::{consume_image, install_image, is_image};
 pub use send::Image;
 
 use crate::file::meta::FORMAT;

@@ -16,6 +16,9 @@ use crate::file::space::{EXTENT_PAGES_MAX, REGIONS_MAX, Space};
 use crate::page::extent::Extent;
 use crate::page::{PAGE, get_u32, get_u64};
 
+/// The step in which a consumed image returns its space: a multiple of the usual block sizes.
+const DISCARD_BYTES: u64 = 1 << 20;
+
 /// Whether a file begins like an image. Errors: those of the disk.
 pub fn is_image(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     let (file, mut magic) = (disk.open(path, Open::ReadOnly)?, [0; MAGIC.len()]);
@@ -29,7 +32,18 @@ pub fn is_image(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
 ///
 /// Errors: Io; Unsupported for another version; Corrupt for a damaged or truncated image.
 pub fn install_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StoreError> {
-    let source = disk.open(from, Open::ReadOnly).map_err(failed(from, "open"))?;
+    install(disk, from, to, false)
+}
+
+/// Like [`install_image`], but frees the image's blocks as it goes, so the disk needs room for only one copy. The
+/// caller must delete `from`, also after an error.
+pub fn consume_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StoreError> {
+    install(disk, from, to, true)
+}
+
+fn install(disk: &dyn Disk, from: &Path, to: &Path, discards: bool) -> Result<(), StoreError> {
+    let access = if discards { Open::Existing } else { Open::ReadOnly };
+    let source = disk.open(from, access).map_err(failed(from, "open"))?;
     let len = source.len().map_err(failed(from, "read the length"))?;
     let mut input = Input { file: source.as_ref(), path: from, len, buffer: Vec::new(), offset: 0, taken: 0 };
     let version = get_u32(input.take(HEAD_BYTES)?, MAGIC.len());
@@ -47,7 +61,13 @@ pub fn install_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), Stor
     file.set_len(0).map_err(failed(to, "truncate"))?;
     let mut output = Output { file: file.as_ref(), buffer: Vec::new(), offset: 0, unsynced: 0 };
     let (mut placement, mut space) = (Placement::new(), Space::empty());
+    let mut discarded = 0;
     let meta = loop {
+        while discards && discarded + DISCARD_BYTES <= input.offset {
+            source.discard(discarded, DISCARD_BYTES);
+            discarded += DISCARD_BYTES;
+        }
+
         let (extent, bytes) = input.record()?;
         if extent == Extent::single(META_RECORD) {
             break Meta::decode(bytes.try_into().expect("the record has one page")).ok();

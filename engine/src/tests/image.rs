@@ -3,12 +3,14 @@
 use std::path::Path;
 
 use trilith_disk::sim::SimDisk;
-use trilith_disk::{Disk, Open};
-use trilith_testkit::Rng;
+use trilith_disk::{Disk, Open, RealDisk};
+use trilith_testkit::{Rng, TempDir};
 
 use super::durable::checkpoint;
 use super::model::{Model, assert_equal, change, seed, sim_options};
-use crate::{HISTORY_ID, Image, Options, Root, Store, StoreError, TreeId, install_image, is_image};
+use crate::{
+    HISTORY_ID, Image, Options, Root, Store, StoreError, TreeId, consume_image, install_image, is_image,
+};
 
 pub(super) fn chunks(root: Root) -> Result<Vec<Vec<u8>>, StoreError> {
     let (mut image, mut chunks) = (Image::new(root), Vec::new());
@@ -95,4 +97,22 @@ fn the_sender_never_passes_on_a_damaged_value() {
     disk.open(Path::new("d/db"), Open::Existing).unwrap().write_all_at(b"rot", 8 * 4096).unwrap();
     assert_eq!(chunks(store.reader().root()).unwrap_err().damaged_page(), Some(6));
     assert_eq!(store.take_damage().len(), 1);
+}
+
+#[test]
+fn a_consumed_image_returns_its_space() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    for key in 0..100u8 {
+        store.insert(TreeId::Key, &[key], &Rng::new(key.into()).bytes(100_000)).unwrap();
+    }
+    store.publish();
+    let dir = TempDir::new("consumed-image");
+    let [image, copied, moved] = ["image", "copied", "moved"].map(|name| dir.join(name));
+    std::fs::write(&image, chunks(store.reader().root()).unwrap().concat()).unwrap();
+
+    install_image(&RealDisk, &image, &copied).unwrap();
+    consume_image(&RealDisk, &image, &moved).unwrap();
+    assert!(std::fs::read(copied).unwrap() == std::fs::read(moved).unwrap());
+    let left = RealDisk.open(&image, Open::ReadOnly).unwrap().usage().allocated;
+    assert!(left < 3 << 20, "{left} bytes");
 }

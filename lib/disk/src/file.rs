@@ -122,6 +122,8 @@ pub trait File: Send + Sync + std::fmt::Debug {
     fn reserve(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }
+    /// Frees the blocks of a range that is never read again, if the file system can. The file keeps its length.
+    fn discard(&self, _offset: u64, _len: u64) {}
     /// Measures the space of the file and its file system.
     fn usage(&self) -> Usage {
         Usage { allocated: 0, free: u64::MAX, capacity: u64::MAX }

@@ -139,6 +139,10 @@ impl<L: Layer> File for LayeredFile<L> {
         self.file.reserve(offset, len)
     }
 
+    fn discard(&self, offset: u64, len: u64) {
+        self.file.discard(offset, len);
+    }
+
     fn usage(&self) -> Usage {
         self.file.usage()
     }

@@ -186,6 +186,11 @@ impl File for RealFile {
         }
     }
 
+    fn discard(&self, offset: u64, len: u64) {
+        // After a failure, the blocks stay until the file is deleted.
+        let _ = self.fallocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len);
+    }
+
     fn usage(&self) -> Usage {
         let space = rustix::fs::fstatvfs(&self.file).ok().filter(|space| space.f_blocks > 0);
         Usage {

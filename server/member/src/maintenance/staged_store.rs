@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
-use trilith_engine::{Store, StoreError, TreeId, install_image, is_image};
+use trilith_engine::{Store, StoreError, TreeId, consume_image, is_image};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 use trilith_state::membership;
@@ -63,7 +63,7 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Res
 /// Creates the staged store from a Trilith member's image. As in an import, it gets its name when it is complete.
 fn stage_image(config: &Config, image: &Path) -> Result<(), InstallError> {
     let (disk, incomplete) = (config.disk.as_ref(), config.snap_dir().join(format!("{FILE_NAME}.import")));
-    if let Err(error) = install_image(disk, image, &incomplete) {
+    if let Err(error) = consume_image(disk, image, &incomplete) {
         // The first error is the one to report.
         let _ = storage::remove_if_exists(disk, &incomplete);
         return Err(error.into());

@@ -183,7 +183,19 @@ impl Replacement {
                 "the voter {:x} has these peer URLs; if it is the replacement, finish with 'member remove {:x}'",
                 other.id, old.id
             )),
-            _ => Ok(()),
+            _ => self.check_namesake(members),
+        }
+    }
+
+    /// The new member takes the old one's name. Fails if it has started with that of another voter.
+    fn check_namesake(&self, members: &[Member]) -> Result<(), String> {
+        let new = self.successor(members).filter(|new| new.has_started() && new.name != self.name);
+        match new.filter(|new| self.other_voters(members).iter().any(|other| other.name == new.name)) {
+            Some(new) => Err(format!(
+                "the member at these peer URLs replaces {:?}, so repeat the command with that name",
+                new.name
+            )),
+            None => Ok(()),
         }
     }
 
@@ -210,15 +222,7 @@ impl Replacement {
         let new = self.successor(members);
         let unknown = format!("no member has the name or ID {:?}", self.name);
 
-        // The new member takes the old one's name.
-        if let Some(new) = new.filter(|new| new.has_started())
-            && let Some(old) = self.other_voters(members).iter().find(|other| other.name == new.name)
-        {
-            return Err(format!(
-                "{unknown}; the member at these peer URLs replaces {:?}, so repeat the command with that name",
-                old.name
-            ));
-        }
+        self.check_namesake(members).map_err(|advice| format!("{unknown}; {advice}"))?;
 
         // After a replacement by ID, the name of the old member is unknown.
         let is_id = self.name.len() > 8 && parse_uint(&self.name, 16).is_ok();

@@ -175,6 +175,10 @@ fn a_repetition_with_a_misspelt_name_adds_no_voter() {
         let _new = start_as_printed(replace(&cluster, 0, NAMES[0], &new), &new);
         assert_refused(&format!("replaces {:?}", NAMES[0]));
         run(&mut replace(&cluster, 0, "infra9", &new), 1);
+        for other in &NAMES[1..size] {
+            let text = run(replace(&cluster, 0, other, &new).arg("--dry-run"), 1);
+            assert!(text.contains(&format!("replaces {:?}", NAMES[0])), "{text}");
+        }
     }
 }
 

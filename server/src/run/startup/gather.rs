@@ -82,23 +82,20 @@ impl Startup<'_> {
         let earlier = earlier.filter(is_list);
 
         let views = peers.answers.iter().filter_map(|(peer, answer)| Some((peer, answer.view()?)));
-        let lists: Vec<_> = views.filter(|(_, view)| is_list(view)).collect();
+        let mut lists: Vec<_> = views.filter(|(_, view)| is_list(view)).collect();
         if lists.iter().map(|(_, view)| *view).chain(&earlier).all(|view| roles(view) == roles(&first)) {
             return Some(first);
         }
 
-        // A host that was restored alone serves reads too. So the lists that may fit the flags come first.
-        let count = self.config.initial_cluster.len();
-        let (fitting, others): (Vec<_>, Vec<_>) =
-            lists.into_iter().partition(|(_, view)| view.members.len() == count);
-        for group in [fitting, others].into_iter().filter(|group| !group.is_empty()) {
-            let reads = group.iter().map(|(peer, _)| Box::pin(self.read_current_list(&peer.peer_urls)));
-            let current = select_ok(reads).await.ok().and_then(|(answer, _)| answer.view().cloned());
-            if let Some(current) = current.filter(is_list) {
-                return Some(current);
-            }
+        // A host that was restored alone serves reads too. So it must not overrule a list that may fit the flags.
+        let may_fit = |view: &PeerView| view.members.len() == self.config.initial_cluster.len();
+        if lists.iter().any(|(_, view)| may_fit(view)) {
+            lists.retain(|(_, view)| may_fit(view));
         }
-        earlier.or(Some(first))
+
+        let reads = lists.iter().map(|(peer, _)| Box::pin(self.read_current_list(&peer.peer_urls)));
+        let current = select_ok(reads).await.ok().and_then(|(answer, _)| answer.view().cloned());
+        current.filter(is_list).or(earlier).or(Some(first))
     }
 
     /// Asks a peer for its list after a linearizable read.

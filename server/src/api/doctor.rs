@@ -99,9 +99,11 @@ impl Doctor {
             Ok(report) => (false, format!("its peer URL leads to member {:x}", report.id)),
             Err(error @ PeerError::Refused { code, .. }) => {
                 match self.peers.poll(&peer.peer_urls, PEER_TIMEOUT).await {
-                    Answer::Empty => {
-                        (false, "it runs without data, and waits to join; its log says why".to_owned())
-                    }
+                    Answer::Empty => (
+                        false,
+                        "it runs without data, and waits to join or for its first snapshot; see its log"
+                            .to_owned(),
+                    ),
                     Answer::Etcd(_) | Answer::Trilith(..) if code == StatusCode::NOT_FOUND => (
                         true,
                         "it runs etcd or an earlier Trilith, which only etcdctl doctor can ask".to_owned(),

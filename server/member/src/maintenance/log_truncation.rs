@@ -78,11 +78,12 @@ impl LogTruncation {
     }
 
     pub(crate) fn truncate_if_due(&mut self, now: Duration, applied: u64, node: &mut Node) {
+        let index = applied.saturating_sub(self.retained_entries);
         if applied > REPLAYED_ENTRIES_MAX {
-            node.compact(1);
+            // A late founder has the first entries. As in etcd, it replays at most the retained ones.
+            node.compact(index.clamp(1, REPLAYED_ENTRIES_MAX));
         }
 
-        let index = applied.saturating_sub(self.retained_entries);
         if applied < self.last_applied + self.interval_entries
             || self.is_pinned(index, now, || node.progress())
         {

@@ -8,7 +8,7 @@ use trilith_state::apply::members::{self, Member};
 
 use crate::support::block_on;
 use crate::support::cluster::{
-    Cluster, initial_cluster_of, member_add, member_list, new_launch, put, store_options, until,
+    Cluster, initial_cluster_of, member_add, member_list, new_launch, new_launches, put, store_options, until,
 };
 
 /// The counter that earlier builds do not set.
@@ -134,21 +134,29 @@ fn serve_old_list(address: SocketAddr, cluster_id: u64, list: &[Member], read_st
 
 #[test]
 fn a_new_member_ignores_the_old_list_of_its_first_peer() {
-    check_join_beside_old_list("old-list", 500);
+    check_join_beside_old_list("old-list", 0, 500, true);
 }
 
 /// That host was restored alone, so it serves reads without asking a peer.
 #[test]
 fn a_new_member_ignores_the_list_of_a_stray_sole_voter() {
-    check_join_beside_old_list("stray-list", 200);
+    check_join_beside_old_list("stray-list", 0, 200, true);
+    // The others have no quorum without the new voter.
+    check_join_beside_old_list("stray-list", 2, 200, false);
 }
 
-fn check_join_beside_old_list(name: &str, read_status: u16) {
+/// The peer with the old list has this `rank` in the order of the URLs.
+fn check_join_beside_old_list(name: &str, rank: usize, read_status: u16, is_learner: bool) {
     let mut cluster = Cluster::start(name, 3, &["--strict-reconfig-check=false"]);
     let launch = new_launch(name, "joiner");
-    let added = block_on(member_add(cluster.client(1), &launch.peer_url(), true)).unwrap();
+    let added = block_on(member_add(cluster.client(1), &launch.peer_url(), is_learner)).unwrap();
+    for at in 0..3 {
+        block_on(until(async || (member_list(cluster.client(at)).await.len() == 4).then_some(())));
+    }
 
-    let at = (0..3).min_by_key(|at| cluster.launches[*at].peer_url()).unwrap();
+    let mut order = [0, 1, 2];
+    order.sort_by_key(|at| cluster.launches[*at].peer_url());
+    let at = order[rank];
     cluster.stop(at);
     let first = &cluster.launches[at];
     let list = [Member { id: cluster.ids[at], peer_urls: vec![first.peer_url()], ..Member::default() }];
@@ -173,4 +181,14 @@ fn a_new_member_begins_with_a_snapshot_after_a_hundred_entries() {
     let all = initial_cluster_of(cluster.launches.iter().chain([&launch]));
     let joiner = launch.spawn_in(&all, &["--initial-cluster-state=existing"]);
     joiner.wait_for("applied snapshot");
+}
+
+#[test]
+fn a_late_founder_replays_no_more_than_the_retained_entries() {
+    let cluster = Cluster::new(new_launches("late-snapshot", 3));
+    let _early = [0, 1].map(|at| cluster.spawn(at, &["--snapshot-catchup-entries=50"]));
+    for _ in 0..110 {
+        block_on(until(async || put(cluster.launches[0].client, "k", "v").await.ok()));
+    }
+    cluster.spawn(2, &[]).wait_for("applied snapshot");
 }

@@ -112,8 +112,8 @@ pub(crate) fn recover(
     mut store: Store,
     markers: &[walpb::Snapshot],
 ) -> Result<Store, Fatal> {
-    let (disk, dir, staged) = (config.disk.as_ref(), config.snap_dir(), staged_path(config));
-    if disk.exists(&staged) {
+    let staged = staged_path(config);
+    if config.disk.exists(&staged) {
         let has_marker = |index, term| {
             markers.iter().any(|marker| (marker.index, marker.term) == (Some(index), Some(term)))
         };
@@ -125,17 +125,26 @@ pub(crate) fn recover(
                 storage::rename(config, &staged, &config.store_path())?;
                 store = storage::open_store(config, &config.store_path())?;
             }
-            _ => discard(config)?,
+            _ => {}
         }
     }
 
+    remove_leftovers(config)?;
+    Ok(store)
+}
+
+/// Deletes the files of an interrupted installation, except for a transfer that can resume.
+pub(crate) fn remove_leftovers(config: &Config) -> Result<(), FileError> {
+    let disk = config.disk.as_ref();
+    let dir = config.snap_dir();
+    discard(config)?;
     for path in disk.list(&dir).map_err(FileError::at(&dir))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.ends_with(RECEIVED_DB_SUFFIX) || name.starts_with(&format!("{FILE_NAME}.import")) {
             disk.remove(&path).map_err(FileError::at(&path))?;
         }
     }
-    Ok(store)
+    Ok(())
 }
 
 /// The planted bug of [`open_imported`].

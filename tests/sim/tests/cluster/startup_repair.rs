@@ -223,3 +223,25 @@ fn an_idle_member_drops_its_damaged_segments() {
         assert_eq!(world.handle(1).root().view().revision(), 31);
     }
 }
+
+#[test]
+fn a_repair_reuses_the_space_of_an_interrupted_one() {
+    for leftover in ["0000000000000009.snap.db", "db.snap.import", "db.snap"] {
+        let mut world = cluster(3, 1);
+        let number = world.elect();
+        world.damage_at_rest(number, 0, 1);
+        write(&mut world, 3);
+
+        let disk = world.members[&number].disk.clone();
+        let file = disk.open(&Path::new("data/member/snap").join(leftover), Open::CreateNew).unwrap();
+        file.write_all_at(&vec![1; 16 << 20], 0).unwrap();
+        drop(file);
+
+        // A start resets the disk's limit.
+        world.start(number);
+        disk.set_limit(Some(disk.used()));
+        world.run_for(5 * SECOND);
+        assert!(world.is_up(number), "{leftover}");
+        assert_equal_hashes(&mut world);
+    }
+}

@@ -194,6 +194,8 @@ impl StartupRepair {
             return Ok(Fetched::Entries);
         }
 
+        // A start that finds damage has not cleaned up, and the new store may need that space.
+        staged_store::remove_leftovers(&self.config)?;
         let store = peers.store(url, ids).await.map_err(AttemptError::Peer)?;
         let (config, position) = (self.config.clone(), store.clone());
         let (done, built) = oneshot::channel();

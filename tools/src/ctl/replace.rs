@@ -344,8 +344,9 @@ impl Replacement {
         let new_id = new.map_or(0, |new| new.id);
 
         // The new member has published its name by now, which may reveal a misspelt argument.
-        if step == Step::Promote && self.old_id.is_none() {
-            self.check_removed(members).map_err(Obstacle::Final)?;
+        if step == Step::Promote {
+            let check = if self.old_id.is_some() { Self::check_namesake } else { Self::check_removed };
+            check(self, members).map_err(Obstacle::Final)?;
         }
 
         // The new member may have stopped since it caught up, for example while this command was interrupted.

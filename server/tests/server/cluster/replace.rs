@@ -206,3 +206,17 @@ fn among_four_voters_the_name_of_the_learner_decides_a_repetition() {
     run(replace(&cluster, 0, &format!("{:x}", old.id), &new).arg("--dry-run"), 0);
     assert!(run(&mut replace(&cluster, 0, old_name, &new), 0).contains("one of 4"));
 }
+
+#[test]
+fn a_learner_that_starts_under_another_voters_name_is_not_promoted() {
+    let cluster = Cluster::start("replace-namesake", 2, &["--strict-reconfig-check=false"]);
+    let new = new_launch("replace-namesake-new", NAMES[0]);
+    let mistyped = Process::spawn(replace(&cluster, 0, NAMES[1], &new));
+    mistyped.wait_for("Wait until the new member is started");
+
+    let others = cluster.initial_cluster().replace(&format!("{}=", NAMES[0]), "old=");
+    let members = format!("{others},{}={}", NAMES[0], new.peer_url());
+    let _new = new.spawn_with(&["--initial-cluster", &members, "--initial-cluster-state=existing"]);
+    assert_eq!(mistyped.wait().0, Some(1));
+    assert_eq!(block_on(member_list(cluster.client(0))).len(), 3);
+}

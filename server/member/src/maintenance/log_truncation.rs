@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trilith_engine::Store;
-use trilith_raft::{Node, RaftError};
+use trilith_raft::{FOUNDING_TERM, Node, RaftError};
 use trilith_state::apply::members::Member;
 
 /// An empty follower gets a snapshot in place of a longer log, as from etcd 3.6 and later. A replay leads it through
@@ -79,9 +79,8 @@ impl LogTruncation {
 
     pub(crate) fn truncate_if_due(&mut self, now: Duration, applied: u64, node: &mut Node) {
         let index = applied.saturating_sub(self.retained_entries);
-        if applied > REPLAYED_ENTRIES_MAX {
-            // A late founder has the first entries. As in etcd, it replays at most the retained ones.
-            node.compact(index.clamp(1, REPLAYED_ENTRIES_MAX));
+        if applied > REPLAYED_ENTRIES_MAX && self.truncated_index < REPLAYED_ENTRIES_MAX {
+            truncate_beginning(node, index);
         }
 
         if applied < self.last_applied + self.interval_entries
@@ -186,6 +185,15 @@ impl LogTruncation {
         }
         self.receivers.values().any(|receiver| receiver.entry_pin.is_some())
     }
+}
+
+/// Drops the entries that only a member needs which no leader has reached. So no receiver of a snapshot pins them.
+///
+/// A late founder has its own founding entries. As in etcd, it replays the rest until they are `unretained`.
+fn truncate_beginning(node: &mut Node, unretained: u64) {
+    let is_of_leader = |index: &u64| node.term_of(*index) > Some(FOUNDING_TERM);
+    let first_of_leader = (1..=unretained.min(REPLAYED_ENTRIES_MAX)).find(is_of_leader);
+    node.compact(first_of_leader.unwrap_or(1));
 }
 
 /// A member's last entry. A member that raft does not track needs no entries.

@@ -95,13 +95,22 @@ struct Replacement {
     /// The new member's name and peer URLs.
     name: String,
     urls: Vec<String>,
+    /// Whether this run has accepted the name of the learner, for its promotion.
+    has_accepted_learner: bool,
+}
+
+/// A peer URL as the cluster lists it.
+fn normalized(url: &str) -> String {
+    let url = url.trim();
+    let (scheme, rest) = url.split_at(url.find("://").unwrap_or(0));
+    scheme.to_ascii_lowercase() + rest
 }
 
 pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
     if session.args().len() != 1 || session.text(0).is_empty() {
         return Err(Failure::bad_args("member replace needs one argument: the old member's name or ID"));
     }
-    let urls: Vec<String> = member::peer_urls(session)?.iter().map(|url| url.trim().to_owned()).collect();
+    let urls: Vec<String> = member::peer_urls(session)?.iter().map(|url| normalized(url)).collect();
     member::check_urls(&urls)?;
 
     let mut cluster = connect(session).await?;
@@ -109,7 +118,14 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         cluster.members().await.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
             Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
         })?;
-    let mut replacement = Replacement { cluster, cluster_id, old_id: None, name: session.text(0), urls };
+    let mut replacement = Replacement {
+        cluster,
+        cluster_id,
+        old_id: None,
+        name: session.text(0),
+        urls,
+        has_accepted_learner: false,
+    };
     replacement.find_old(&members).await.map_err(Failure::error)?;
 
     if session.flags.bool("dry-run") {
@@ -148,9 +164,12 @@ impl Replacement {
             members.iter().filter(|member| member.name == self.name || Some(member.id) == id).collect();
         // The new member takes the old one's name, and may have its URLs too.
         if let Some(at) = named.iter().position(|member| self.has_url(member) && Some(member.id) != id)
-            && (named.len() > 1 || self.is_running(members, named[at].id).await?)
+            && (named.len() > 1 || named[at].is_learner || self.is_running(members, named[at].id).await?)
         {
-            named.remove(at);
+            let new = named.remove(at);
+            if !new.is_learner && !self.urls.iter().all(|url| new.peer_urls.contains(url)) {
+                return Err(urls_in_use(new.id));
+            }
         }
 
         let old = match named[..] {
@@ -178,10 +197,15 @@ impl Replacement {
         if self.has_url(old) && Some(old.id) == id && self.is_running(members, old.id).await? {
             return Err(urls_in_use(old.id));
         }
+        self.check_successor(members, old.id)
+    }
+
+    /// Fails if the member at the new peer URLs may be meant to replace another member than the old one.
+    fn check_successor(&self, members: &[Member], old_id: u64) -> Result<(), String> {
         match self.successor(members) {
             Some(other) if !other.is_learner && other.name != self.name => Err(format!(
-                "the voter {:x} has these peer URLs; if it is the replacement, finish with 'member remove {:x}'",
-                other.id, old.id
+                "the voter {:x} has these peer URLs; if it is the replacement, finish with 'member remove {old_id:x}'",
+                other.id
             )),
             _ => self.check_namesake(members),
         }
@@ -192,7 +216,8 @@ impl Replacement {
         let new = self.successor(members).filter(|new| new.has_started() && new.name != self.name);
         match new.filter(|new| self.other_voters(members).iter().any(|other| other.name == new.name)) {
             Some(new) => Err(format!(
-                "the member at these peer URLs replaces {:?}, so repeat the command with that name",
+                "the member at these peer URLs has the name of a voter. If it replaces {:?}, repeat the command with \
+                 that name. Otherwise restart it with the right --name",
                 new.name
             )),
             None => Ok(()),
@@ -343,11 +368,14 @@ impl Replacement {
         let new = self.successor(members);
         let new_id = new.map_or(0, |new| new.id);
 
-        // The new member has published its name by now, which may reveal a misspelt argument.
-        if step == Step::Promote {
-            let check = if self.old_id.is_some() { Self::check_namesake } else { Self::check_removed };
-            check(self, members).map_err(Obstacle::Final)?;
-        }
+        // The new member's name may reveal a mistyped argument. Another run may have promoted it in the meantime.
+        let checked = match self.old_id {
+            Some(old_id) if !self.has_accepted_learner => self.check_successor(members, old_id),
+            None if step == Step::Promote => self.check_removed(members),
+            _ => Ok(()),
+        };
+        checked.map_err(Obstacle::Final)?;
+        self.has_accepted_learner |= step == Step::Promote;
 
         // The new member may have stopped since it caught up, for example while this command was interrupted.
         let has_vote = new.is_some_and(|new| !new.is_learner && new.has_started());

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use trilith_testkit::{Process, free_address, real_etcd};
 
 use super::join::{NAMES, join_flag, voters};
@@ -219,4 +220,42 @@ fn a_learner_that_starts_under_another_voters_name_is_not_promoted() {
     let _new = new.spawn_with(&["--initial-cluster", &members, "--initial-cluster-state=existing"]);
     assert_eq!(mistyped.wait().0, Some(1));
     assert_eq!(block_on(member_list(cluster.client(0))).len(), 3);
+}
+
+#[test]
+fn two_runs_never_remove_two_voters_for_one_new_member() {
+    let cluster = Cluster::start("replace-twice", 3, &["--strict-reconfig-check=false"]);
+    let new = new_launch("replace-twice", "unused");
+    let mistyped = Process::spawn(replace(&cluster, 0, NAMES[1], &new));
+    mistyped.wait_for("Wait until the new member is started");
+    mistyped.signal(Signal::STOP);
+
+    let _new = start_as_printed(replace(&cluster, 0, NAMES[2], &new), &new);
+    run(&mut replace(&cluster, 0, NAMES[2], &new), 0);
+    mistyped.signal(Signal::CONT);
+    assert_eq!(mistyped.wait().0, Some(1));
+    assert_eq!(block_on(member_list(cluster.client(0))).len(), 3);
+}
+
+#[test]
+fn a_repetition_recognises_its_stopped_learner() {
+    let cluster = Cluster::start("replace-stopped", 3, &["--strict-reconfig-check=false"]);
+    let new = new_launch("replace-stopped", "unused");
+    drop(start_as_printed(replace(&cluster, 0, NAMES[2], &new), &new));
+    block_on(member_remove(cluster.client(0), cluster.ids[2])).unwrap();
+    block_on(until(async || put(cluster.client(0), "key", "value").await.ok()));
+
+    let plan = run(replace(&cluster, 0, NAMES[2], &new).arg("--dry-run"), 0);
+    assert!(plan.starts_with("1. Promote"), "{plan}");
+}
+
+#[test]
+fn a_running_voter_is_the_replacement_only_if_it_has_all_the_urls() {
+    let cluster = Cluster::start("replace-urls", 1, &[]);
+    let own = &cluster.launches[0];
+    let plan = |urls: &str, code| {
+        run(replace(&cluster, 0, NAMES[0], own).args(["--dry-run", "--peer-urls", urls]), code)
+    };
+    assert_eq!(plan(&own.peer_url().to_uppercase(), 0), "Nothing to do\n");
+    assert!(plan(&format!("{},http://{}", own.peer_url(), free_address()), 1).contains("is running at"));
 }

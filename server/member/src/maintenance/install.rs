@@ -256,7 +256,7 @@ impl Installer {
                 respond(snapshot.responder, Err(Status::internal(&error)));
                 log::error!(error:%, index = metadata(&snapshot.message).index();
                     "failed to build a database from the leader's snapshot; the leader sends another one");
-                // The disk may be full. Free what the log can spare for the next one.
+                // The disk may be full. Free what the log can spare for the next snapshot.
                 if let Err(error) = node.purge_released_segments() {
                     // The log has latched the error, so the next step fails.
                     log::error!(error:%; "failed to remove old segments of the write-ahead log");

@@ -15,7 +15,7 @@ use trilith_raft::{FOUNDING_TERM, Node, RaftError};
 use trilith_state::apply::members::Member;
 
 /// An empty follower gets a snapshot in place of a longer log, as from etcd 3.6 and later. A replay leads it through
-/// old memberships: it may be a majority of one, and it judges old changes by today's flags.
+/// old memberships: it may be a majority in one of them, and it judges old changes by today's flags.
 const REPLAYED_ENTRIES_MAX: u64 = 100;
 /// How long truncation waits for a follower that has installed its snapshot but makes no progress.
 const MAX_STALL_TIME: Duration = Duration::from_secs(30);
@@ -187,9 +187,10 @@ impl LogTruncation {
     }
 }
 
-/// Drops the entries that only a member needs which no leader has reached. So no receiver of a snapshot pins them.
+/// Drops the first entries of the log, so that an empty follower gets a snapshot.
 ///
-/// A late founder has its own founding entries. As in etcd, it replays the rest until they are `unretained`.
+/// A late founder has its own founding entries, and needs the first leader's entry next. As in etcd, that entry stays
+/// until `unretained` reaches it. A snapshot's receiver needs only later entries, so pins do not apply.
 fn truncate_beginning(node: &mut Node, unretained: u64) {
     let is_of_leader = |index: &u64| node.term_of(*index) > Some(FOUNDING_TERM);
     let first_of_leader = (1..=unretained.min(REPLAYED_ENTRIES_MAX)).find(is_of_leader);

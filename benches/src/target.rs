@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use trilith_load::{Schedule, Turn, drive};
 use trilith_proto::etcdserverpb::{
-    DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, request_op,
+    DefragmentRequest, DeleteRangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    request_op,
 };
 use trilith_system::Result;
 use trilith_system::client::{Client, path};
@@ -98,6 +99,21 @@ impl Running {
     /// The response to Maintenance.Status.
     pub async fn status(&self) -> Result<StatusResponse> {
         self.client().await?.call(path::STATUS, &StatusRequest::default()).await
+    }
+
+    /// The store's current revision.
+    pub async fn revision(&self) -> Result<i64> {
+        Ok(self.status().await?.header.map_or(0, |header| header.revision))
+    }
+
+    /// Defragments the store. There is no timeout, because the time grows with the store.
+    pub async fn defragment(&self) -> Result<()> {
+        self.client().await?.drain(path::DEFRAGMENT, &DefragmentRequest {}).await.map(drop)
+    }
+
+    /// The path of the store's file.
+    pub fn store_file(&self) -> PathBuf {
+        self.launch.data_dir().join("member/snap/db")
     }
 }
 

@@ -66,6 +66,12 @@ pub(crate) struct Args {
     /// Comma-separated sections to publish. Default: all.
     #[arg(long, value_delimiter = ',', requires = "publish")]
     pub(crate) sections: Vec<Section>,
+    /// Print only these comma-separated parts of the section `storage`, and publish nothing.
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["publish", "members"])]
+    pub(crate) storage: Vec<StoragePart>,
+    /// Number of keys in the registry that the section `storage` defragments. Default: ten times --keys.
+    #[arg(long)]
+    pub(crate) registry_keys: Option<u64>,
     /// What the published tables call Trilith's build.
     #[arg(long, default_value = "an unnamed build")]
     pub(crate) build: String,
@@ -79,9 +85,20 @@ pub(crate) enum Section {
     Latency,
     Kubernetes,
     Requests,
+    Storage,
     Disk,
     LimitedDisk,
     RamDisk,
+}
+
+/// A table of the section `storage`.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum StoragePart {
+    Space,
+    Peak,
+    Reads,
+    Written,
+    Defragment,
 }
 
 impl Section {

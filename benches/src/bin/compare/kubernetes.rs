@@ -4,8 +4,6 @@ use std::path::Path;
 
 use trilith_benches::compaction::compact;
 use trilith_benches::target::Target;
-use trilith_proto::etcdserverpb::*;
-use trilith_system::client::path;
 use trilith_system::{Result, host};
 
 use crate::args::Args;
@@ -37,7 +35,7 @@ pub(crate) async fn one_round(args: &Args, target: &Target, dir: &Path, round: &
 
     // Otherwise the lists would pay for the updates' compactions.
     compact(running.launch.client, true).await?;
-    running.client().await?.call::<_, DefragmentResponse>(path::DEFRAGMENT, &DefragmentRequest {}).await?;
+    running.defragment().await?;
     // Unlike the file's length, this omits the 16 MB that etcd allocates ahead.
     let status = running.status().await?;
     round.figures.push(Figure::megabytes("file after compaction and defragmentation", status.db_size as u64));

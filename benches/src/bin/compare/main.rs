@@ -37,6 +37,7 @@ fn main() -> Result<()> {
     println!("{}", host::describe(&temp_dir));
     match &args.publish {
         Some(root) => block_on(publish::publish(&args, root, &temp_dir)),
+        None if !args.storage.is_empty() => block_on(publish::storage::print(&args, &temp_dir)),
         None => block_on(compare(&args, &temp_dir)),
     }
 }

@@ -33,8 +33,12 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
+    pub(crate) fn new(name: &str, unit: &str, value: f64) -> Figure {
+        Figure { name: format!("{name}, {unit}"), value, floor: None }
+    }
+
     pub(crate) fn megabytes(name: &str, bytes: u64) -> Figure {
-        Figure { name: format!("{name}, MB"), value: bytes as f64 / 1e6, floor: None }
+        Figure::new(name, "MB", bytes as f64 / 1e6)
     }
 
     pub(crate) fn time(name: &str, time: Duration, floor: Duration) -> Figure {

@@ -181,7 +181,7 @@ async fn measure(args: &Args, seed: u64, target: &Target, dir: &Path) -> Result<
         template: (0..load.value_bytes).map(|_| rng.pick(b"{}:,abcdefghijkl")).collect(),
         rng,
         client: running.client().await?,
-        file: running.launch.data_dir().join("member/snap/db"),
+        file: running.store_file(),
         accepted: 0,
         is_refused: false,
         revision: 0,

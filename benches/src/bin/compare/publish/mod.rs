@@ -5,6 +5,7 @@
 mod disk;
 mod markdown;
 mod plot;
+pub(crate) mod storage;
 mod zones;
 
 use std::fs;
@@ -17,7 +18,7 @@ use trilith_benches::stats::median;
 use trilith_benches::target::Target;
 use trilith_system::{Result, run_tool};
 
-use crate::args::{Args, Section, with_flag};
+use crate::args::{Args, Section, StoragePart, with_flag};
 use crate::measure::in_turns;
 use crate::table::Results;
 use crate::{kubernetes, requests};
@@ -132,6 +133,7 @@ async fn measure(
             });
             format!("{}\n{} keys.", cells(&results.await?, THROUGHPUT), args.keys)
         }
+        Section::Storage => storage::tables(args, StoragePart::value_variants(), targets, dir).await?,
         Section::Disk => against_fio(args, targets, Device::real(dir)).await?,
         Section::LimitedDisk => against_fio(args, targets, Device::limited(dir)?).await?,
         Section::RamDisk => against_fio(args, targets, Device::in_memory(dir)?).await?,

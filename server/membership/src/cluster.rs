@@ -114,12 +114,33 @@ impl<C: Client> Cluster<C> {
         promoted.map_err(|error| error.context("the cluster does not promote the new member yet"))
     }
 
-    /// Calls the leader at the endpoint where [`Cluster::contact`] last found it.
+    /// What a member has last reported about itself to [`Cluster::contact`], such as a full disk.
+    pub fn fault_of(&self, id: u64) -> Option<&str> {
+        let mut faults = self.endpoints.iter().filter_map(|endpoint| endpoint.fault.as_ref());
+        faults.find(|(member, _)| *member == id).map(|(_, fault)| fault.as_str())
+    }
+
+    /// The commit index at the last [`Cluster::contact`], and the entries that a member lacks, if a leader tells.
+    pub async fn lag_of(&mut self, id: u64) -> Option<(u64, u64)> {
+        join_all(self.endpoints.iter_mut().map(|endpoint| endpoint.lag_of(id)))
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+    }
+
+    /// Calls the leader at the endpoint where [`Cluster::contact`] last found it. That may be a load balancer.
     pub async fn move_leader(&mut self, from: u64, target_id: u64) -> Result<(), Obstacle> {
         let leader = self.endpoints.iter_mut().find(|endpoint| endpoint.member_id == Some(from));
-        let leader = leader.ok_or_else(|| Obstacle::Temporary(format!("member {from:x} does not answer")))?;
+        let client = leader.map_or(&mut self.client, |leader| &mut leader.client);
         let request = pb::MoveLeaderRequest { target_id };
-        Box::pin(leader.client.call("/etcdserverpb.Maintenance/MoveLeader", &request)).await
+        for _ in 0..contact::BALANCED_CALLS_MAX {
+            match Box::pin(client.call("/etcdserverpb.Maintenance/MoveLeader", &request)).await {
+                Err(Obstacle::Temporary(error)) if error.ends_with("not leader") => {}
+                result => return result,
+            }
+        }
+        Err(Obstacle::Temporary(format!("member {from:x} does not answer as the leader")))
     }
 
     async fn call<R: Message + Default>(

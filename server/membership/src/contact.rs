@@ -14,6 +14,9 @@ use trilith_state::apply::members::Member;
 use crate::client::Client;
 use crate::metrics;
 
+/// Enough for a load balancer to visit each member of a large cluster.
+pub(crate) const BALANCED_CALLS_MAX: usize = 8;
+
 /// Whether a member takes part in its cluster, and how that is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contact {
@@ -32,6 +35,10 @@ pub enum Contact {
 }
 
 impl Contact {
+    fn reported(by: u64, is_connected: bool) -> Contact {
+        if is_connected { Contact::ConnectedTo(by) } else { Contact::LostBy(by) }
+    }
+
     /// Whether the evidence says that the member is down or cut off.
     pub fn is_silent(self) -> bool {
         matches!(self, Contact::LostBy(_) | Contact::NoAnswer)
@@ -58,13 +65,17 @@ pub(crate) struct Endpoint<C> {
     /// None unless a member of this cluster answered, and knew a leader.
     pub(crate) member_id: Option<u64>,
     leader: u64,
+    commit: u64,
+    /// The member that has answered last, if it had a fault of its own, such as a full disk. The cluster's alarms are
+    /// none. A poll without an answer does not end the fault.
+    pub(crate) fault: Option<(u64, String)>,
     /// The time limit of a request.
     limit: Duration,
 }
 
 impl<C: Client> Endpoint<C> {
     pub(crate) fn new(client: C, limit: Duration) -> Endpoint<C> {
-        Endpoint { client, member_id: None, leader: 0, limit }
+        Endpoint { client, member_id: None, leader: 0, commit: 0, fault: None, limit }
     }
 
     pub(crate) fn url(&self) -> &String {
@@ -82,6 +93,13 @@ impl<C: Client> Endpoint<C> {
         let status: pb::StatusResponse = response.ok().and_then(Result::ok).unwrap_or_default();
         let header = status.header.filter(|header| header.cluster_id == cluster_id && status.leader != 0);
         (self.member_id, self.leader) = (header.map(|header| header.member_id), status.leader);
+        self.commit = status.raft_index;
+        if let Some(id) = self.member_id {
+            self.fault = status
+                .errors
+                .iter()
+                .find_map(|error| Some((id, error.strip_prefix("trilith: ")?.to_owned())));
+        }
     }
 
     pub(crate) async fn has_heard_from(&self, id: u64) -> bool {
@@ -92,28 +110,65 @@ impl<C: Client> Endpoint<C> {
         self.member_id == Some(self.leader)
     }
 
-    /// Returns None if the endpoint does not report its connections.
-    async fn contact_with(&mut self, id: u64, election_timeout: Duration) -> Option<Contact> {
-        let own_id = self.member_id?;
-        let report =
-            |connected| if connected { Contact::ConnectedTo(own_id) } else { Contact::LostBy(own_id) };
-        if self.leader == id {
-            return Some(report(true));
+    /// What a Trilith member that has a leader knows of the others, and its own id. If the id changes, the endpoint is
+    /// a load balancer, and a further call may reach the leader.
+    async fn overview(&mut self) -> Option<(u64, trilithpb::OverviewResponse)> {
+        self.member_id?;
+        let mut previous = 0;
+        let mut found = None;
+        for _ in 0..BALANCED_CALLS_MAX {
+            let call = self.client.call::<trilithpb::OverviewResponse>(
+                "/trilithpb.Inspect/Overview",
+                &trilithpb::OverviewRequest {},
+            );
+            let Ok(Ok(overview)) = timeout(self.limit, call).await else { break };
+            let reporter = overview.header?.member_id;
+            let is_last = [previous, overview.leader].contains(&reporter);
+            if overview.leader != 0 {
+                found = Some((reporter, overview));
+            }
+            if is_last {
+                break;
+            }
+            previous = reporter;
         }
+        found
+    }
 
-        let call = self.client.call("/trilithpb.Inspect/Overview", &trilithpb::OverviewRequest {});
-        if let Ok(Ok(trilithpb::OverviewResponse { members, .. })) = timeout(self.limit, call).await {
-            return members.iter().find(|member| member.id == id).map(|member| report(member.reachable));
+    /// The commit index, and the entries that a member lacks. Only a Trilith leader reports them.
+    pub(crate) async fn lag_of(&mut self, id: u64) -> Option<(u64, u64)> {
+        let (_, overview) = self.overview().await?;
+        Some((self.commit, overview.members.iter().find(|member| member.id == id)?.entries_behind?))
+    }
+
+    /// Returns whether the leader reports, and what. None if the endpoint does not report its connections.
+    async fn contact_with(&mut self, id: u64, election_timeout: Duration) -> Option<(bool, Contact)> {
+        if self.leader == id {
+            return Some((false, Contact::ConnectedTo(self.member_id?)));
         }
+        let Some((reporter, overview)) = self.overview().await else {
+            return Some((self.is_leader(), self.contact_by_metrics(id, election_timeout).await?));
+        };
+        let member = overview.members.iter().find(|member| member.id == id)?;
+        Some((reporter == overview.leader, Contact::reported(reporter, member.reachable)))
+    }
+
+    async fn contact_by_metrics(&self, id: u64, election_timeout: Duration) -> Option<Contact> {
+        let own_id = self.member_id?;
+        let report = |is_connected| Contact::reported(own_id, is_connected);
 
         // etcd's gauge proves only that there is no connection. Its leader also counts the responses to heartbeats.
         let before = metrics::fetch(&self.client, id, self.limit).await?;
+        if before.reporter != own_id {
+            return Some(Contact::Unknown);
+        }
         if !self.is_leader() {
             return Some(if before.is_active { Contact::Unknown } else { report(false) });
         }
         sleep(election_timeout).await;
         let after = metrics::fetch(&self.client, id, self.limit).await?;
-        Some(report(after.received_bytes > before.received_bytes))
+        let has_answered = after.received_bytes > before.received_bytes;
+        Some(if after.reporter == own_id { report(has_answered) } else { Contact::Unknown })
     }
 }
 
@@ -128,11 +183,9 @@ pub(crate) async fn find<C: Client>(
         return if own.is_leader() { Contact::Leads } else { Contact::Answers };
     }
 
-    let reports = endpoints.iter_mut().map(|endpoint| async move {
-        Some((endpoint.is_leader(), endpoint.contact_with(id, election_timeout).await?))
-    });
+    let reports = endpoints.iter_mut().map(|endpoint| endpoint.contact_with(id, election_timeout));
     let rank = |&(is_leader, contact): &(bool, Contact)| {
-        (is_leader, !contact.is_silent(), contact != Contact::Unknown)
+        (is_leader && contact != Contact::Unknown, !contact.is_silent(), contact != Contact::Unknown)
     };
     if let Some((_, contact)) = join_all(reports).await.into_iter().flatten().max_by_key(rank) {
         return contact;
@@ -144,4 +197,131 @@ pub(crate) async fn find<C: Client>(
         advertisers.map(|member| Some(member.id)).eq([endpoint.member_id])
     };
     if endpoints.iter().any(answers_as_advertised) { Contact::NoAnswer } else { Contact::Unknown }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use prost::Message;
+
+    use super::*;
+    use crate::Obstacle;
+
+    /// Answers Status as member 1, the leader, and no other call.
+    struct Leader(Vec<String>);
+
+    impl Client for Leader {
+        fn endpoints(&self) -> &[String] {
+            &self.0
+        }
+
+        fn with_endpoints(&self, endpoints: Vec<String>) -> Leader {
+            Leader(endpoints)
+        }
+
+        fn tls(&self) -> (trilith_tls::Settings, bool) {
+            Default::default()
+        }
+
+        async fn call<R: Message + Default>(&mut self, path: &str, _: &impl Message) -> Result<R, Obstacle> {
+            let status = pb::StatusResponse {
+                header: Some(pb::ResponseHeader { member_id: 1, ..Default::default() }),
+                leader: 1,
+                errors: vec!["memberID:2 alarm:NOSPACE ".to_owned(), "trilith: no space".to_owned()],
+                ..Default::default()
+            };
+            let response = path.ends_with("/Status").then(|| R::decode(&status.encode_to_vec()[..]).unwrap());
+            response.ok_or(Obstacle::Final("unimplemented".to_owned()))
+        }
+    }
+
+    /// A polled endpoint whose metrics come from these members in turn. None has heard from any peer.
+    async fn balancer(reporters: [u64; 2]) -> Endpoint<Leader> {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for reporter in reporters {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                let page = format!("#\netcd_server_id{{server_id=\"{reporter:x}\"}} 1\n");
+                write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{page}", page.len()).unwrap();
+            }
+        });
+
+        let mut endpoint = Endpoint::new(Leader(vec![url]), Duration::from_secs(60));
+        endpoint.poll(0).await;
+        endpoint
+    }
+
+    #[tokio::test]
+    async fn only_the_leaders_own_counters_show_that_a_member_is_silent() {
+        for (reporters, expected) in
+            [([1, 1], Contact::LostBy(1)), ([1, 2], Contact::Unknown), ([2, 1], Contact::Unknown)]
+        {
+            assert_eq!(find(&mut [balancer(reporters).await], &[], 3, Duration::ZERO).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_fault_lasts_until_its_member_answers_without_it() {
+        let mut endpoint = balancer([1, 1]).await;
+        assert_eq!(endpoint.fault, Some((1, "no space".to_owned())));
+
+        // The answer of another cluster counts as none.
+        endpoint.poll(7).await;
+        assert_eq!(endpoint.fault, Some((1, "no space".to_owned())));
+    }
+
+    /// Passes each call to the next of three members. Only member 1, the leader, has lost member 4.
+    struct RoundRobin(u64);
+
+    impl Client for RoundRobin {
+        fn endpoints(&self) -> &[String] {
+            &[]
+        }
+
+        fn with_endpoints(&self, _: Vec<String>) -> RoundRobin {
+            RoundRobin(self.0)
+        }
+
+        fn tls(&self) -> (trilith_tls::Settings, bool) {
+            Default::default()
+        }
+
+        async fn call<R: Message + Default>(&mut self, path: &str, _: &impl Message) -> Result<R, Obstacle> {
+            self.0 = self.0 % 3 + 1;
+            let header = Some(pb::ResponseHeader { member_id: self.0, ..Default::default() });
+            let entries_behind = (self.0 == 1).then_some(9);
+            let members = vec![trilithpb::MemberState {
+                id: 4,
+                reachable: self.0 != 1,
+                entries_behind,
+                ..Default::default()
+            }];
+            let response = match path.ends_with("/Status") {
+                true => pb::StatusResponse { header, leader: 1, ..Default::default() }.encode_to_vec(),
+                false => trilithpb::OverviewResponse { header, leader: 1, members, ..Default::default() }
+                    .encode_to_vec(),
+            };
+            Ok(R::decode(&response[..]).unwrap())
+        }
+    }
+
+    #[tokio::test]
+    async fn the_leader_is_found_behind_a_balancer_of_requests() {
+        for first in 1..=3 {
+            let mut endpoints = [Endpoint::new(RoundRobin(first), Duration::from_secs(60))];
+            endpoints[0].poll(0).await;
+            assert_eq!(find(&mut endpoints, &[], 4, Duration::ZERO).await, Contact::LostBy(1));
+            assert_eq!(endpoints[0].lag_of(4).await, Some((0, 9)));
+        }
+    }
+
+    #[tokio::test]
+    async fn the_leaders_own_report_outranks_a_balancer() {
+        let mut endpoints = [balancer([1, 1]).await, balancer([2, 2]).await];
+        assert_eq!(find(&mut endpoints, &[], 3, Duration::ZERO).await, Contact::LostBy(1));
+    }
 }

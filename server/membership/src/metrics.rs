@@ -14,6 +14,8 @@ use crate::client::Client;
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
 pub(crate) struct PeerMetrics {
+    /// The member that has served the page. Behind a load balancer, each request may reach another.
+    pub(crate) reporter: u64,
     /// etcd may leave this set after a peer has died, if it first knew that peer while it was joining.
     pub(crate) is_active: bool,
     /// Since the start of the member that reports it.
@@ -35,7 +37,9 @@ pub(crate) async fn fetch(client: &impl Client, peer: u64, limit: Duration) -> O
         let line = page.lines().find(|line| line.starts_with(name) && line.contains(&label));
         line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).unwrap_or(0.0)
     };
-    page.contains("\netcd_server_id{").then(|| PeerMetrics {
+    let (_, rest) = page.split_once("\netcd_server_id{server_id=\"")?;
+    Some(PeerMetrics {
+        reporter: u64::from_str_radix(rest.split('"').next()?, 16).ok()?,
         is_active: value("etcd_network_active_peers{", "Remote") > 0.0,
         received_bytes: value("etcd_network_peer_received_bytes_total{", "From"),
     })

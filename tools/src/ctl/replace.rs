@@ -8,13 +8,14 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
-use trilith_membership::{Cluster, Contact, Obstacle, Plan, Step};
-use trilith_proto::ids;
+use trilith_membership::{Client as _, Cluster, Contact, Obstacle, Plan, Step};
+use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_state::apply::members::Member;
 
 use super::{Session, member};
 use crate::client::{Client, Config};
 use crate::exit::Failure;
+use crate::login::Login;
 use crate::terminal::{print_err, print_out};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,9 +23,16 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Members notice within this time that a peer's host has died: their reads time out after 5 seconds.
 const DISCONNECT_DELAY_MAX: Duration = Duration::from_secs(7);
+/// A member that has just received its data reports a full disk within about this time.
+const FAULT_DELAY: Duration = Duration::from_secs(1);
 /// Parts of the errors that waiting does not resolve.
-const FINAL_ERRORS: [&str; 4] =
-    ["permission denied", "user name is empty", "authentication failed", "too many learner members"];
+const FINAL_ERRORS: [&str; 5] = [
+    "permission denied",
+    "user name is empty",
+    "authentication failed",
+    "too many learner members",
+    "member URLs are invalid",
+];
 
 /// Keeps its connection until a call fails. Each call has its own `--command-timeout`.
 pub(super) struct LazyClient {
@@ -64,7 +72,15 @@ impl trilith_membership::Client for LazyClient {
         path: &str,
         request: &impl Message,
     ) -> Result<R, Obstacle> {
-        match self.call_encoded(path, &request.encode_to_vec()).await {
+        let request = request.encode_to_vec();
+        let result = match self.call_encoded(path, &request).await {
+            // A load balancer may pass the same call of every round to the learner.
+            Err(error) if error.contains("not supported for learner") => {
+                self.call_encoded(path, &request).await
+            }
+            result => result,
+        };
+        match result {
             Ok(response) => R::decode(response).map_err(|error| Obstacle::Temporary(error.to_string())),
             Err(error) if FINAL_ERRORS.iter().any(|part| error.contains(part)) => Err(Obstacle::Final(error)),
             Err(error) => Err(Obstacle::Temporary(error)),
@@ -88,6 +104,7 @@ enum Vacancy {
 }
 
 struct Replacement {
+    config: Config,
     cluster: Cluster<LazyClient>,
     cluster_id: u64,
     /// None if an earlier run has removed the old member.
@@ -95,8 +112,16 @@ struct Replacement {
     /// The new member's name and peer URLs.
     name: String,
     urls: Vec<String>,
-    /// Whether this run has accepted the name of the learner, for its promotion.
-    has_accepted_learner: bool,
+    /// The voters at other URLs when this run began. Another run may remove one of them.
+    voters: Vec<Member>,
+    /// The log index that the new member must reach before the next step.
+    awaited_index: Option<u64>,
+    /// What the new member has last reported to [`Replacement::ask_with_token`].
+    learner_fault: Option<String>,
+    /// Whether the last report about the new member was that it has no connection.
+    is_new_lost: bool,
+    /// Whether this run has promoted the new member. Of several runs, only one can.
+    has_promoted: bool,
 }
 
 /// A peer URL as the cluster lists it.
@@ -118,14 +143,26 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         cluster.members().await.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
             Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
         })?;
+    if members.iter().any(|member| member.id == 0) {
+        return Err(Failure::error(
+            "the endpoint is a proxy that does not list the members; connect to a member",
+        ));
+    }
+
     let mut replacement = Replacement {
+        config: session.config.clone(),
         cluster,
         cluster_id,
         old_id: None,
         name: session.text(0),
         urls,
-        has_accepted_learner: false,
+        voters: Vec::new(),
+        awaited_index: None,
+        learner_fault: None,
+        is_new_lost: false,
+        has_promoted: false,
     };
+    replacement.voters = replacement.other_voters(&members).into_iter().cloned().collect();
     replacement.find_old(&members).await.map_err(Failure::error)?;
 
     if session.flags.bool("dry-run") {
@@ -149,6 +186,10 @@ impl Replacement {
         member.peer_urls.iter().any(|url| self.urls.contains(url))
     }
 
+    fn has_all_urls(&self, member: &Member) -> bool {
+        self.urls.iter().all(|url| member.peer_urls.contains(url))
+    }
+
     fn old<'m>(&self, members: &'m [Member]) -> Option<&'m Member> {
         members.iter().find(|member| Some(member.id) == self.old_id)
     }
@@ -159,15 +200,25 @@ impl Replacement {
 
     /// Resolves the argument, which is in `name`. An earlier run may have got to any step.
     async fn find_old(&mut self, members: &[Member]) -> Result<(), String> {
+        let has_other_urls = |member: &&Member| self.has_url(member) && !self.has_all_urls(member);
+        if let Some(learner) = members.iter().filter(|member| member.is_learner).find(has_other_urls) {
+            return Err(format!(
+                "the learner {:x} has only some of these peer URLs; see 'member list'",
+                learner.id
+            ));
+        }
+
         let id = parse_uint(&self.name, 16).ok();
         let mut named: Vec<&Member> =
             members.iter().filter(|member| member.name == self.name || Some(member.id) == id).collect();
         // The new member takes the old one's name, and may have its URLs too.
         if let Some(at) = named.iter().position(|member| self.has_url(member) && Some(member.id) != id)
-            && (named.len() > 1 || named[at].is_learner || self.is_running(members, named[at].id).await?)
+            && (named.len() > 1
+                || named[at].is_learner && self.vacancy(members) == Vacancy::Likely
+                || self.is_running(members, named[at].id).await?)
         {
             let new = named.remove(at);
-            if !new.is_learner && !self.urls.iter().all(|url| new.peer_urls.contains(url)) {
+            if !self.has_all_urls(new) {
                 return Err(urls_in_use(new.id));
             }
         }
@@ -202,11 +253,23 @@ impl Replacement {
 
     /// Fails if the member at the new peer URLs may be meant to replace another member than the old one.
     fn check_successor(&self, members: &[Member], old_id: u64) -> Result<(), String> {
+        let is_gone =
+            |voter: &Member| voter.id != old_id && members.iter().all(|member| member.id != voter.id);
         match self.successor(members) {
             Some(other) if !other.is_learner && other.name != self.name => Err(format!(
-                "the voter {:x} has these peer URLs; if it is the replacement, finish with 'member remove {old_id:x}'",
-                other.id
+                "the voter {:x} has these peer URLs; if it is the replacement, and {} voters are one too many, \
+                 finish with 'member remove {old_id:x}'",
+                other.id,
+                self.other_voters(members).len() + 1
             )),
+            Some(other)
+                if other.has_started() && other.name != self.name && self.voters.iter().any(is_gone) =>
+            {
+                Err(format!(
+                    "another voter was removed meanwhile, and {:?} may be its replacement; see 'member list'",
+                    other.name
+                ))
+            }
             _ => self.check_namesake(members),
         }
     }
@@ -214,7 +277,7 @@ impl Replacement {
     /// The new member takes the old one's name. Fails if it has started with that of another voter.
     fn check_namesake(&self, members: &[Member]) -> Result<(), String> {
         let new = self.successor(members).filter(|new| new.has_started() && new.name != self.name);
-        match new.filter(|new| self.other_voters(members).iter().any(|other| other.name == new.name)) {
+        match new.filter(|new| self.voters.iter().any(|voter| voter.name == new.name)) {
             Some(new) => Err(format!(
                 "the member at these peer URLs has the name of a voter. If it replaces {:?}, repeat the command with \
                  that name. Otherwise restart it with the right --name",
@@ -330,8 +393,10 @@ impl Replacement {
             if announced.replace(step) != Some(step) {
                 let is_new = std::mem::replace(&mut explained, reason.clone()) != reason;
                 print_err(format_args!("{}", describe(step, reason.filter(|_| is_new))));
-                if step == Step::AwaitStart {
-                    self.print_settings(&members)?;
+                match step {
+                    Step::AwaitStart => self.print_settings(&members)?,
+                    Step::Promote => sleep(FAULT_DELAY).await,
+                    _ => {}
                 }
             }
 
@@ -370,31 +435,90 @@ impl Replacement {
 
         // The new member's name may reveal a mistyped argument. Another run may have promoted it in the meantime.
         let checked = match self.old_id {
-            Some(old_id) if !self.has_accepted_learner => self.check_successor(members, old_id),
+            Some(old_id) if !self.has_promoted => self.check_successor(members, old_id),
             None if step == Step::Promote => self.check_removed(members),
             _ => Ok(()),
         };
         checked.map_err(Obstacle::Final)?;
-        self.has_accepted_learner |= step == Step::Promote;
 
-        // The new member may have stopped since it caught up, for example while this command was interrupted.
         let has_vote = new.is_some_and(|new| !new.is_learner && new.has_started());
         if has_vote || step == Step::Promote {
-            let contact = self.contact(members, new_id).await;
-            if matches!(contact, Contact::LostBy(_)) {
-                return Err(Obstacle::Temporary(format!(
-                    "the new member {new_id:x} {contact}; start it again"
-                )));
-            }
+            let checked = self.check_ready(members, new_id).await;
+            checked.map_err(|problem| Obstacle::Temporary(format!("the new member {new_id:x} {problem}")))?;
         }
 
         match step {
             Step::AwaitSilence(..) | Step::AwaitStart => Ok(()),
             Step::Remove(id) => self.cluster.remove(id).await,
             Step::AddLearner => self.cluster.add_learner(&self.urls).await.map(drop),
-            Step::Promote => self.cluster.promote(new_id).await,
+            Step::Promote => self.cluster.promote(new_id).await.map(|()| self.has_promoted = true),
             Step::MoveLeader(id) => self.cluster.move_leader(id, new_id).await,
         }
+    }
+
+    /// Fails if the new member has stopped or stalled since it caught up, as during an interruption of this command.
+    /// Only a newer report ends such a failure, never the lack of one.
+    async fn check_ready(&mut self, members: &[Member], id: u64) -> Result<(), String> {
+        let contact = self.contact(members, id).await;
+        match contact {
+            Contact::LostBy(_) => {
+                self.is_new_lost = true;
+                return Err(format!("{contact}; start it again"));
+            }
+            Contact::Unknown | Contact::NoAnswer if self.is_new_lost => {
+                return Err(
+                    "was down, and no member reports on it now; if it runs, repeat this command".to_owned()
+                );
+            }
+            _ => self.is_new_lost = false,
+        }
+        if let Some(fault) = self.cluster.fault_of(id) {
+            return Err(format!("reports: {fault}"));
+        }
+
+        // The cluster's own test accepts a learner that has stalled at nine tenths of the log. Under load every member
+        // lacks some entries, so the target is that of the previous poll.
+        if let Some((commit, behind)) = self.cluster.lag_of(id).await {
+            let target = self.awaited_index.replace(commit).unwrap_or(commit);
+            if commit.saturating_sub(behind) < target {
+                return Err("has not caught up yet".to_owned());
+            }
+        } else if self.awaited_index.is_some() {
+            return Err(
+                "was behind, and no leader reports on it now; if it has caught up, repeat this command"
+                    .to_owned(),
+            );
+        }
+        self.awaited_index = None;
+
+        self.ask_with_token(members, id, contact).await;
+        self.learner_fault.as_ref().map_or(Ok(()), |fault| Err(format!("reports: {fault}")))
+    }
+
+    /// Updates `learner_fault`, if the new member answers. A learner accepts no password, but a voter's token.
+    async fn ask_with_token(&mut self, members: &[Member], id: u64, contact: Contact) -> Option<()> {
+        if matches!(contact, Contact::Answers | Contact::Leads) {
+            self.learner_fault = None;
+            return Some(());
+        }
+        let Login::User { name, password } = self.config.login.clone() else { return None };
+        let client = |endpoints, login| LazyClient {
+            config: Config { endpoints, login, ..self.config.clone() },
+            connected: None,
+        };
+
+        let advertised = self.other_voters(members).into_iter().flat_map(|voter| &voter.client_urls);
+        let mut voters =
+            client(self.config.endpoints.iter().chain(advertised).cloned().collect(), Login::Anonymous);
+        let request = pb::AuthenticateRequest { name, password };
+        let response: pb::AuthenticateResponse =
+            voters.call("/etcdserverpb.Auth/Authenticate", &request).await.ok()?;
+
+        let endpoints = [&self.config.endpoints[..], &self.successor(members)?.client_urls].concat();
+        let learner = client(endpoints, Login::Token(response.token.parse().ok()?));
+        let mut learner = Cluster::new(learner, ELECTION_TIMEOUT);
+        let has_answered = learner.contact(self.cluster_id, members, id).await == Contact::Answers;
+        has_answered.then(|| self.learner_fault = learner.fault_of(id).map(str::to_owned))
     }
 
     /// `--initial-cluster` needs distinct names, but matches the other members only by their URLs.

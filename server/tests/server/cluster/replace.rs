@@ -259,3 +259,19 @@ fn a_running_voter_is_the_replacement_only_if_it_has_all_the_urls() {
     assert_eq!(plan(&own.peer_url().to_uppercase(), 0), "Nothing to do\n");
     assert!(plan(&format!("{},http://{}", own.peer_url(), free_address()), 1).contains("is running at"));
 }
+
+#[test]
+fn the_successor_of_a_voter_that_another_run_has_removed_is_not_promoted() {
+    let cluster = Cluster::start("replace-removed", 3, &["--strict-reconfig-check=false"]);
+    let new = new_launch("replace-removed", "unused");
+    let mistyped = Process::spawn(replace(&cluster, 0, NAMES[1], &new));
+    mistyped.wait_for("Wait until the new member is started");
+    mistyped.signal(Signal::STOP);
+
+    let _new = start_as_printed(replace(&cluster, 0, NAMES[2], &new), &new);
+    block_on(member_remove(cluster.client(0), cluster.ids[2])).unwrap();
+    block_on(until(async || put(cluster.client(0), "key", "value").await.ok()));
+    mistyped.signal(Signal::CONT);
+    assert_eq!(mistyped.wait().0, Some(1));
+    assert_eq!(block_on(member_list(cluster.client(0))).len(), 3);
+}

@@ -6,7 +6,6 @@ use std::path::Path;
 use trilith_disk::{Disk, Open};
 
 use crate::file::meta::{HISTORY_ID, Meta};
-use crate::page::PAGE;
 use crate::tree_id::TreeId;
 
 /// A summary of a store's newest checkpoint.
@@ -26,13 +25,7 @@ impl Header {
     /// Returns None if neither meta page is readable and intact. Errors: the file cannot be opened.
     pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Header>> {
         let file = disk.open(path, Open::ReadOnly)?;
-        let metas = [0, PAGE as u64].into_iter().filter_map(|offset| {
-            let mut page = [0; PAGE];
-            file.read_exact_at(&mut page, offset).ok()?;
-            Meta::decode(&page).ok()
-        });
-
-        Ok(metas.max_by_key(|meta| meta.checkpoint).map(|meta| {
+        Ok(Meta::newest(file.as_ref()).map(|meta| {
             let entries = |tree: TreeId| meta.roots[tree as usize].map_or(0, |link| link.sums.count);
             Header {
                 applied: meta.applied,

@@ -11,7 +11,7 @@
 //! - The engine knows neither raft nor gRPC: the applied index is just a number that it stores.
 //!
 //! The modules form layers. Each imports only from those listed before it:
-//! - `error`, `options`, `tree_id`: basic types.
+//! - `error`, `options`, `revision`, `tree_id`: basic types.
 //! - `page`: the layout of a page.
 //! - `file`: verified reads and their cache, the meta page and free space.
 //! - `tree`: B+tree searches and edits.
@@ -21,6 +21,8 @@
 //! - `mvcc`: etcd's revisions.
 //! - `repair`: replaces damaged pages with content from a peer.
 //! - `maintenance`: all background work in one blocking call.
+//! - `load`: fills a new store in key order.
+//! - `legacy`: converts stores of older formats.
 //! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file for a peer.
 //! - `header`, `verify`, `salvage`: the summary, the check and the intact content of a file that is not open.
 
@@ -30,12 +32,15 @@ mod error;
 mod file;
 mod header;
 mod image;
+mod legacy;
+mod load;
 mod maintenance;
 mod mvcc;
 mod mvcc_state;
 mod options;
 mod page;
 mod repair;
+mod revision;
 mod root;
 pub mod salvage;
 mod scrub;
@@ -54,19 +59,19 @@ pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, DEFRAGMENTATION_DUE, HISTORY_ID};
 pub use header::Header;
 pub use image::{IMAGE_VERSION, Image, consume_image, install_image, is_image};
+pub use legacy::{MigrationPiece, MigrationScan, convert, needs_conversion, read_buckets};
 pub use maintenance::Maintenance;
 pub use mvcc::{
-    BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, MigrationScan, Pairs, Txn,
-    Usage, parse_revision_key,
+    BUCKETS, Change, ChangeRef, Changes, CompactionJob, KeyMeta, KeyRange, Keys, Pairs, Txn, Usage,
+    parse_revision_key,
 };
-pub use mvcc_state::Revision;
 pub use mvcc_state::compaction::ObsoleteRevisions;
-pub use mvcc_state::migration::MigrationPiece;
 pub use options::Options;
 pub use page::value::{KEY_MAX, VALUE_MAX, Value};
 pub use repair::{
     LossReport, MalformedMessage, Patch, REPAIR_MESSAGE_BYTES_MAX, Repair, Sweep, Unresolved, answer_repair,
 };
+pub use revision::Revision;
 pub use root::{Reader, Root, View};
 pub use scrub::{KeySpan, Scrub, ScrubPiece};
 pub use shrink::job::{ShrinkPlan, ShrinkScan};

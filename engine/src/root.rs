@@ -189,7 +189,7 @@ impl<'a> View<'a> {
         let (tree, root) = self.tree(tree);
         let mut steps = usize::MAX;
         tree.visit_sums(root, part, &mut steps, &mut |part| sums = sums.then(part))?;
-        Ok(sums.of_content())
+        Ok(sums)
     }
 
     /// The sums of the entries with from <= key < to.

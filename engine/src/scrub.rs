@@ -10,6 +10,8 @@
 //! Meta pages and bitmaps are skipped. Checkpoints overwrite them during a pass, they have their own checksums, and
 //! opening can recover without the newest ones.
 
+use trilith_disk::AlignedBuf;
+
 use crate::error::{PageHint, StoreError};
 use crate::file::damage::Damage;
 use crate::file::dictionaries::read_copy;
@@ -19,10 +21,13 @@ use crate::page::{Link, Location, PAGE};
 use crate::root::{Root, State};
 use crate::tree::node::NodeRef;
 use crate::tree::search::{Bounds, Tree, TreeRoot};
+use crate::tree::versions::ListKey;
 use crate::tree_id::{TREES, TreeId};
 
 /// The cost of visiting a node, in bytes of the budget. It bounds a piece that meets only dirty nodes.
 const NODE_COST_BYTES: u64 = 64;
+/// The most pages in one read of leaves: as many as a usual overflow extent has.
+const RUN_PAGES_MAX: usize = 16;
 
 /// The position of the scrub. After a pass over all trees it starts again.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +59,17 @@ impl KeySpan {
     /// The span of one key of a tree in byte order.
     pub(crate) fn single(key: &[u8]) -> KeySpan {
         KeySpan { from: Some(key.to_vec()), to: Some([key, &[0]].concat()) }
+    }
+
+    /// The user keys that a span of the index can have, including the last.
+    pub(crate) fn user_keys(&self) -> KeySpan {
+        let from = self.from.as_deref().and_then(ListKey::parse);
+        let to = self.to.as_deref().and_then(ListKey::parse);
+        // After the closed lists, the keys begin again.
+        if from.is_some_and(|from| from.closed_by.is_none()) != to.is_none_or(|to| to.closed_by.is_none()) {
+            return KeySpan::default();
+        }
+        KeySpan { from: from.map(|from| from.key.to_vec()), to: to.map(|to| to.key.to_vec()) }
     }
 
     /// The least key that it can contain.
@@ -106,6 +122,8 @@ struct Scrubber<'a> {
     path: Vec<(NodeRef<'a>, usize)>,
     /// Set when the piece ends in the middle of a tree.
     next: Option<Vec<u8>>,
+    /// The pages that were read last for encoded leaves, and the number of the first.
+    run: Option<(u64, AlignedBuf)>,
 }
 
 impl Scrub {
@@ -163,7 +181,7 @@ impl Scrub {
 
 impl<'a> Scrubber<'a> {
     fn new(tree: Tree<'a>, cost_max: u64, report: Report<'a>) -> Scrubber<'a> {
-        Scrubber { report, tree, read: 0, cost: 0, cost_max, path: Vec::new(), next: None }
+        Scrubber { report, tree, read: 0, cost: 0, cost_max, path: Vec::new(), next: None, run: None }
     }
 
     fn tree(&mut self, root: &'a TreeRoot, from: &[u8]) {
@@ -176,10 +194,15 @@ impl<'a> Scrubber<'a> {
 
     /// Scrubs the page at the end of the path and its subtree, from the key `from` on.
     fn page(&mut self, link: &Link, from: &[u8]) {
-        self.count(PAGE as u64);
+        self.count(link.bytes().len() as u64);
         let level = self.path.last().map(|(parent, _)| parent.page().level() - 1);
 
-        match self.tree.source.page_on_disk(link, self.tree.id as u8, level).map(NodeRef::Cached) {
+        let source = self.tree.source;
+        let read = match self.stored_in_run(link) {
+            Some(stored) => source.verify_node(link, stored, self.tree.id as u8, level),
+            None => source.page_on_disk(link, self.tree.id as u8, level),
+        };
+        match read.map(NodeRef::Cached) {
             Ok(node) => {
                 if let Some(((parent, i), above)) = self.path.split_last()
                     && let Err(error) = self.tree.fits(&node, parent, *i, || Some(Bounds::of(above)))
@@ -193,6 +216,22 @@ impl<'a> Scrubber<'a> {
                 self.damaged(link.page, self.span(), &error, hint);
             }
         }
+    }
+
+    /// Reads a leaf together with the adjacent pages of its siblings. None if it has to be read alone.
+    fn stored_in_run(&mut self, link: &Link) -> Option<Vec<u8>> {
+        let (parent, _) = self.path.last().filter(|_| link.is_encoded())?;
+        let from_run = |(first, blocks): &(u64, AlignedBuf)| {
+            let start = usize::try_from(link.page.checked_sub(*first)?).ok()?.checked_mul(PAGE)?;
+            Some(blocks.get(start..)?.get(link.bytes())?.to_vec())
+        };
+        if let Some(stored) = self.run.as_ref().and_then(from_run) {
+            return Some(stored);
+        }
+
+        let pages =
+            (link.page..).take(RUN_PAGES_MAX).take_while(|page| parent.page().links_to(*page)).count();
+        from_run(self.run.insert((link.page, self.tree.source.read_medium(link.page, pages * PAGE).ok()?)))
     }
 
     fn node(&mut self, node: &NodeRef<'a>, from: &[u8]) {

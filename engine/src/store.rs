@@ -13,11 +13,12 @@ mod checkpoints;
 mod defragment;
 mod dirty;
 mod fork;
+mod pages;
 mod reserve;
 mod shrink;
 mod sizes;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ use self::fork::Spilling;
 pub use self::reserve::{RESERVE_BASE_BYTES, ReserveJob, ReserveLevel};
 use self::shrink::Shrinker;
 use self::sizes::Sizes;
-use crate::checkpoint::open::open;
+use crate::checkpoint::open::Opened;
 use crate::checkpoint::relink::Relink;
 use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 use crate::error::StoreError;
@@ -49,7 +50,7 @@ use crate::page::value::{KEY_MAX, VALUE_MAX, Value};
 use crate::root::{Reader, State, View};
 use crate::tree::check::{check_pages, walk};
 use crate::tree::edit::Edit;
-use crate::tree::edit::bulk::{SortedKeys, Successor};
+use crate::tree::edit::bulk::{SortedKeys, Truncation};
 use crate::tree::search::TreeRoot;
 use crate::tree_id::TreeId;
 
@@ -75,11 +76,9 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store at its newest intact checkpoint, or creates it.
-    ///
-    /// Errors: Locked, Unsupported, Io; Corrupt if no checkpoint is intact.
-    pub fn open(options: Options) -> Result<Store, StoreError> {
-        let opened = open(&options)?;
+    /// Makes a store of an opened file, which must have the current format. Errors: Corrupt.
+    pub(crate) fn of_opened(options: &Options, opened: Opened) -> Result<Store, StoreError> {
+        assert!(!opened.meta.is_legacy(), "the engine changes only files of its own format");
         for (field, counter) in COUNTER_NAMES.into_iter().zip(opened.meta.counters) {
             if counter > REVISION_MAX {
                 return Err(opened.source.corrupt(opened.durable.slot, field, REVISION_MAX, counter));
@@ -115,8 +114,8 @@ impl Store {
             state,
             published,
             batch: Batch::default(),
-            dirty: DirtyBytes::new(&options, opened.index.dirty_bytes),
-            sizes: Sizes::new(&checkpoints, opened.index.dirty_bytes),
+            dirty: DirtyBytes::new(options, opened.index.dirty_bytes),
+            sizes: Sizes::new(&checkpoints),
             shrinker: Shrinker::new(checkpoints.durable.history()),
             checkpoints,
             mvcc: MvccState::new(NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR)),
@@ -191,7 +190,6 @@ impl Store {
     fn record_insert(&mut self, tree: TreeId, key: &[u8], value: &[u8]) {
         if tree == TreeId::Index {
             self.checkpoints.pending_delta.record(key, value);
-            self.sizes.index_growth.record(key.len() + value.len());
         } else if tree.is_etcd_bucket() {
             self.sizes.inserted.current += BOLT_ENTRY_BYTES + (key.len() + value.len()) as u64;
         }
@@ -209,21 +207,18 @@ impl Store {
         Ok(())
     }
 
-    /// Inserts an entry whose value depends on its predecessor: see [`Edit::insert_after`]. Errors: those of `insert`
-    /// and of `decide`.
-    pub(crate) fn insert_after<T>(
+    /// Changes an entry, given its old value: see [`Edit::update`]. Errors: those of `insert` and of `decide`.
+    pub(crate) fn update<T>(
         &mut self,
         tree: TreeId,
         key: &[u8],
         value: &mut Vec<u8>,
-        decide: impl FnOnce(&[u8], &[u8], &mut Vec<u8>) -> Result<T, StoreError>,
-    ) -> Result<Option<T>, StoreError> {
+        decide: impl FnOnce(&[u8], &mut Vec<u8>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         self.may_insert(key.len(), 0)?;
         let (mut edit, root) = self.edit(tree);
-        let decided = edit.insert_after(root, key, value, decide)?;
-        if decided.is_some() {
-            self.record_insert(tree, key, value);
-        }
+        let decided = edit.update(root, key, value, decide)?;
+        self.record_insert(tree, key, value);
         Ok(decided)
     }
 
@@ -270,7 +265,7 @@ impl Store {
         &mut self,
         tree: TreeId,
         keys: &SortedKeys,
-        successor: Option<Successor>,
+        truncation: Truncation<'_>,
         run: Range<usize>,
         work: &mut usize,
     ) -> Result<usize, StoreError> {
@@ -278,7 +273,7 @@ impl Store {
         self.record_removal(tree);
         let dirty_before = self.dirty_bytes();
         let (mut edit, root) = self.edit(tree);
-        let stopped = edit.remove_sorted(root, keys, successor, run, work)?;
+        let stopped = edit.remove_sorted(root, keys, truncation, run, work)?;
         self.sizes.compaction_dirty_bytes += self.dirty_bytes().saturating_sub(dirty_before) as u64;
         Ok(stopped)
     }
@@ -460,9 +455,6 @@ impl Store {
             self.shrinker.defragmentation.is_running(),
         );
         assert!(self.size_in_use_bytes() <= self.size_bytes(), "used pages are below the high-water mark");
-        if !light {
-            self.sizes.index_growth.index_written();
-        }
         self.shrinker.finish_checkpoint(&self.checkpoints, &frozen, kind, compressed);
 
         let is_between_batches = self.batch.is_empty();
@@ -481,22 +473,21 @@ impl Store {
 
     /// Makes the nodes that a checkpoint has written clean.
     ///
-    /// It also wrote nodes that the writer has replaced since. Their pages are garbage, and so are their extents, the
-    /// `orphans`, unless a copy of the node takes them over.
+    /// It also wrote nodes that the writer has replaced since. Their pages and extents, the `orphans`, are garbage
+    /// unless a sibling or a copy of the node uses them.
     fn relink(&mut self, mut orphans: HashMap<Extent, u8>, skips_index: bool) {
         self.batch.record_relink();
         let garbage = &mut self.batch.garbage;
         garbage.resolve(&mut orphans);
 
-        let mut relink = Relink { batch: self.state.batch, garbage, orphans: &mut orphans };
+        let mut relink =
+            Relink { batch: self.state.batch, garbage, orphans: &mut orphans, claimed: HashSet::new() };
         for (tree, root) in self.state.trees.iter_mut().enumerate() {
             if tree != TreeId::Index as usize || !skips_index {
                 self.dirty.by_tree[tree] = relink.root(root);
             }
         }
-        for (extent, tree) in orphans {
-            garbage.extents.of(tree).push(extent);
-        }
+        relink.finish();
     }
 
     /// Whether the last checkpoint was abandoned on a full disk. No data is lost, and the next one tries again.

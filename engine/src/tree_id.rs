@@ -9,7 +9,7 @@ pub(crate) const TREES: usize = 12;
 pub enum TreeId {
     /// Revisions: etcd's bucket `key`.
     Key = 0,
-    /// The revisions of each user key. A key is the user key followed by a revision (8 + 4 bytes, big endian).
+    /// The revisions of each user key, in lists. `docs/format.md` specifies its entries.
     Index = 1,
     /// Lease attachments. A key is a lease id (8 bytes, big endian) followed by a user key.
     LeaseKey = 2,

@@ -7,18 +7,19 @@ use std::cmp::Reverse;
 
 use trilith_disk::Open;
 
-use crate::checkpoint::open::{load, read_bitmap, read_meta};
+use crate::checkpoint::open::{load, read_bitmaps, read_meta};
 use crate::error::StoreError;
 use crate::file::dictionaries::read_copy;
 use crate::file::meta::{DictionaryRef, Meta, UNSWEPT_REPAIRS};
 use crate::file::source::Source;
-use crate::file::space::{Space, bitmap_page};
+use crate::file::space::{REGION_PAGES, Space};
+use crate::legacy;
 use crate::mvcc::current_revisions;
 use crate::mvcc_state::CURRENT_REVISION;
 use crate::options::Options;
 use crate::page::order::Order;
 use crate::scrub::{KeySpan, scrub_tree};
-use crate::tree::check::{check_pages, walk_tree};
+use crate::tree::check::{check_pages, list_pages, walk_tree};
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::TreeId;
 
@@ -100,7 +101,7 @@ pub fn verify(options: &Options, progress: &mut dyn FnMut(u64)) -> Result<Verifi
             result.opens = true;
             result.scrub(&source, meta, progress);
             match result.faults.iter().any(|fault| matches!(fault.part, FilePart::Tree(..))) {
-                true => result.find_lost_keys(&source, &index.root),
+                true => result.find_lost_keys(&source, meta, &index.root),
                 false => result.check(&source, meta, &space)?,
             }
             return Ok(result);
@@ -112,12 +113,6 @@ pub fn verify(options: &Options, progress: &mut dyn FnMut(u64)) -> Result<Verifi
         result.lost_keys_unknown = true;
     }
     Ok(result)
-}
-
-/// The trees as they are in the file: the index is separate from its delta.
-fn stored_trees(meta: &Meta) -> impl Iterator<Item = (TreeId, TreeRoot)> {
-    let links = TreeId::ALL.into_iter().zip(meta.roots).chain([(TreeId::IndexDelta, meta.delta)]);
-    links.map(|(id, link)| (id, link.into()))
 }
 
 impl Verification {
@@ -145,13 +140,14 @@ impl Verification {
         self.revision = meta.counters[CURRENT_REVISION].max(1);
         self.members = meta.roots[TreeId::Members as usize].map_or(0, |link| link.sums.count);
 
-        for (region, slot) in meta.bitmap_slots.iter().enumerate() {
-            if read_bitmap(source, region, *slot, meta.checkpoint).is_none() {
-                let problem = format!("the free-space bitmap of region {region} is invalid");
-                self.add(FilePart::Bitmap, Some(bitmap_page(region, *slot)), problem);
-            }
+        if let Err(page) = read_bitmaps(source, meta) {
+            let problem = match page {
+                Some(page) => format!("the free-space bitmap of region {} is invalid", page / REGION_PAGES),
+                None => "a free-space bitmap belongs to another checkpoint; the disk may have lost a write"
+                    .to_owned(),
+            };
+            self.add(FilePart::Bitmap, page, problem);
         }
-
         for dictionary in &meta.dictionaries {
             for extent in dictionary.extents() {
                 self.bytes += extent.bytes();
@@ -161,12 +157,16 @@ impl Verification {
             }
         }
 
-        for (id, root) in stored_trees(meta) {
+        for (id, root) in meta.stored_roots() {
             let stem = |key: Vec<u8>| Order::of(id).stem(&key).to_vec();
-            self.bytes += scrub_tree(Tree::new(source, id), &root, &mut |page, span, error, _| {
-                let span = KeySpan { from: span.from.map(stem), to: span.to.map(stem) };
-                self.add(FilePart::Tree(id, span), Some(page), error.to_string());
-            });
+            self.bytes +=
+                scrub_tree(Tree::new(source, id), &TreeRoot::Disk(root), &mut |page, span, error, _| {
+                    let span = match id == TreeId::Index && !meta.is_legacy() {
+                        true => span.user_keys(),
+                        false => KeySpan { from: span.from.map(stem), to: span.to.map(stem) },
+                    };
+                    self.add(FilePart::Tree(id, span), Some(page), error.to_string());
+                });
             progress(self.bytes);
         }
     }
@@ -175,8 +175,12 @@ impl Verification {
     fn check(&mut self, source: &Source, meta: &Meta, space: &Space) -> Result<(), StoreError> {
         let mut extents: Vec<_> = meta.dictionaries.iter().flat_map(DictionaryRef::extents).collect();
         let mut complete = true;
-        for (id, root) in stored_trees(meta) {
-            let walked = walk_tree(source, id, &root, &mut extents);
+        for (id, root) in meta.stored_roots() {
+            // An older index has other sums, which its conversion does not use.
+            let walked = match id == TreeId::Index && meta.is_legacy() {
+                true => list_pages(source, id, &root, &mut extents),
+                false => walk_tree(source, id, &TreeRoot::Disk(root), &mut extents),
+            };
             complete &= self.attempt(FilePart::Tree(id, KeySpan::default()), walked)?.is_some();
         }
 
@@ -193,8 +197,9 @@ impl Verification {
         Ok(())
     }
 
-    fn find_lost_keys(&mut self, source: &Source, index: &TreeRoot) {
-        let scanned = current_revisions(source, index, &mut |key, revision| {
+    fn find_lost_keys(&mut self, source: &Source, meta: &Meta, index: &TreeRoot) {
+        let scan = if meta.is_legacy() { legacy::index::current_revisions } else { current_revisions };
+        let scanned = scan(source, index, &mut |key: &[u8], revision: &[u8]| {
             let holds = |fault: &&mut Fault| match &fault.part {
                 FilePart::Tree(TreeId::Key, span) => span.contains(Order::Bytes, revision),
                 _ => false,

@@ -4,8 +4,8 @@ use super::entries::{BucketAt, Entries, VisitedPages};
 use super::error::BoltError;
 use super::file::{BoltFile, READ_BYTES, Trailer};
 use super::format::{BUCKET, COUNT_OVERFLOW, HEADER, Header, PAGE_FREELIST};
-use super::task::Task;
 use super::{CONSISTENT_INDEX, TERM};
+use crate::load::task::Task;
 use crate::page::get_u64;
 
 /// The most buckets accepted. etcd's file has ten.

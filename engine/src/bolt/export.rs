@@ -190,7 +190,9 @@ impl Export {
         let file = disk.open(&part, Open::OpenOrCreate).map_err(io("open"))?;
         file.set_len(0).map_err(io("truncate"))?;
         let (needed, free) = (self.total_bytes() - self.sent + TRAILER, file.usage().free);
-        if free < needed {
+        // Root may use more than the free space.
+        if free < needed && file.reserve(0, needed).is_err() {
+            file.set_len(0).map_err(io("truncate"))?;
             let text = format!(
                 "no space left on device: the database needs {needed} bytes in etcd's format, but only {free} are \
                  free; free some space, or write to another file system"

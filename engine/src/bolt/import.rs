@@ -20,13 +20,14 @@ use super::entries::Entries;
 use super::eras::{self, Era};
 use super::error::BoltError;
 use super::file::BoltFile;
-use super::loader::Loader;
-use super::sort::Sorter;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
-use crate::mvcc::{BUCKETS, Indexer, bump_revision, index_record};
+use crate::load::loader::Loader;
+use crate::load::sort::Sorter;
+use crate::mvcc::{BUCKETS, Indexer, Record, bump_revision, version_of};
 use crate::options::Options;
 use crate::page::order::Order;
+use crate::tree::versions::Version;
 use crate::tree_id::TreeId;
 
 /// The least memory that an import uses, in bytes.
@@ -148,6 +149,7 @@ fn build_store(
         eras: if options.compress { eras::plan(file)?.into() } else { VecDeque::new() },
         loader: Loader::create(store_options, options.cores)?,
         index: sorter(".index", Order::KeyThenRevision),
+        record: Record::default(),
         applied: (0, 0),
         newest: 0,
         entries: 0,
@@ -187,6 +189,7 @@ struct Importer<'c> {
     eras: VecDeque<Era>,
     loader: Loader,
     index: Sorter,
+    record: Record,
     applied: (u64, u64),
     /// Main revision of the newest entry of bucket `key`; 0 before the first one.
     newest: i64,
@@ -203,7 +206,6 @@ impl Importer<'_> {
         name: &'static str,
         tree: TreeId,
     ) -> Result<(), BoltError> {
-        let (mut record, mut index_value) = (Vec::new(), Vec::new());
         let entries_before = self.entries;
         while let Some(entry) = entries.next()? {
             let begins = |era: &Era| tree == TreeId::Key && era.first_entry <= self.entries - entries_before;
@@ -230,8 +232,7 @@ impl Importer<'_> {
                 _ => self.loader.append(tree, key, value)?,
             }
             if tree == TreeId::Key {
-                self.newest = index_record(key, value, &mut record, &mut index_value).map_err(bad)?;
-                self.index.push(&record, &index_value)?;
+                self.add_version(version_of(key, value).map_err(bad)?)?;
             }
 
             self.entries += 1;
@@ -255,28 +256,36 @@ impl Importer<'_> {
         })?;
 
         let (key, (marker, compacted)) = bump_revision(main);
-        let (mut record, mut index_value) = (Vec::new(), Vec::new());
-        index_record(&key, b"", &mut record, &mut index_value).map_err(|problem| {
+        let version = version_of(&key, b"").map_err(|problem| {
             StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}: {problem}", self.newest))
         })?;
 
         self.loader.append(TreeId::Key, &key, b"")?;
         self.loader.append(TreeId::Meta, marker, &compacted)?;
-        self.index.push(&record, &index_value)?;
-        self.newest = main;
-        Ok(())
+        Ok(self.add_version(version)?)
+    }
+
+    fn add_version(&mut self, (key, version): (&[u8], Version)) -> Result<(), StoreError> {
+        self.newest = version.0.main;
+        self.record.set(key, version);
+        self.index.push(&self.record.key, &self.record.value)
     }
 
     /// Fills the two trees that etcd does not have: `Index` and `LeaseKey`.
     fn index_and_attachments(self, mut attached: Sorter) -> Result<Loader, BoltError> {
         let Importer { mut loader, index, .. } = self;
         let mut indexer = Indexer::default();
-        index.drain(|record, index_value| {
-            indexer.add(&mut loader.store, record, index_value, |key| attached.push(key, b""))?;
-            Ok(loader.checkpoint_if_due()?)
+        let emit = &mut |tree, key: &[u8], value: &[u8]| match tree {
+            TreeId::LeaseKey => attached.push(key, value),
+            _ => loader.append(tree, key, value),
+        };
+        index.drain(|key, value| {
+            let (key, version) = Record::parse(key, value);
+            indexer.add(key, version, emit)
         })?;
-        indexer.end(|key| attached.push(key, b""))?;
-        attached.drain(|key, value| Ok(loader.append(TreeId::LeaseKey, key, value)?))?;
+        indexer.end(emit)?;
+
+        attached.drain(|key, value| loader.append(TreeId::LeaseKey, key, value))?;
         Ok(loader)
     }
 }

@@ -10,8 +10,6 @@ use trilith_testkit::Rng;
 
 use super::tests::{SNAPSHOT, bytes_of, disk_with, facts, rounds, seed, store_on};
 use super::*;
-use crate::tree::lengths::Lengths;
-use crate::tree::sums::{content, follows_put};
 use crate::{KeyRange, Options, Store, TreeId, View};
 
 fn options(disk: &SimDisk) -> Import {
@@ -53,13 +51,7 @@ fn tree(view: View<'_>, id: TreeId) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     let mut cursor = view.seek(id, b"").unwrap();
     while let Some(key) = cursor.key() {
-        let mut value = cursor.value().unwrap().unwrap().to_vec();
-        // After a compaction, the oldest entry of a key keeps a length that is never used.
-        if let (_, Some(lengths)) = content(id, &value)
-            && !follows_put(&value)
-        {
-            Lengths { previous: Some(0), ..lengths }.set_in(&mut value);
-        }
+        let value = cursor.value().unwrap().unwrap().to_vec();
         all.push((key.to_vec(), value));
         cursor.next().unwrap();
     }

@@ -20,11 +20,8 @@ mod file;
 mod format;
 mod import;
 mod kind;
-mod loader;
 mod size;
-mod sort;
 mod status;
-mod task;
 
 #[cfg(test)]
 mod import_tests;

@@ -10,7 +10,7 @@ use super::error::BoltError;
 use super::export::{Export, exported_entries};
 use super::file::BoltFile;
 use crate::error::StoreError;
-use crate::mvcc::{BUCKETS, index_record, indexed, parse_revision_key};
+use crate::mvcc::{BUCKETS, parse_revision_key, version_of};
 use crate::root::Root;
 
 /// The memory that a key in a set takes besides its bytes.
@@ -109,17 +109,15 @@ struct LiveKeys {
     end: Option<Vec<u8>>,
     keys: BTreeSet<Vec<u8>>,
     bytes: usize,
-    record: Vec<u8>,
-    index_value: Vec<u8>,
 }
 
 impl LiveKeys {
     fn add(&mut self, file: &BoltFile, entry: &Entry<'_>) -> Result<(), BoltError> {
-        index_record(entry.key, entry.value, &mut self.record, &mut self.index_value).map_err(|problem| {
+        let (key, (_, put)) = version_of(entry.key, entry.value).map_err(|problem| {
             let key = entry.key.escape_ascii().to_string();
             BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
         })?;
-        let (key, is_put) = indexed(&self.record, &self.index_value);
+        let is_put = put.is_some();
         // An entry without a pair belongs to no key. It only raises the revision.
         if entry.value.is_empty() || key < &self.from[..] || self.end.as_deref().is_some_and(|end| key >= end)
         {

@@ -15,7 +15,7 @@ use crate::file::source::Source;
 use crate::page::extent::Extent;
 use crate::page::order::Order;
 use crate::page::value::Value;
-use crate::page::{LEAF_CELL_HEAD, Link, Location, PAGE, SLOT_BYTES};
+use crate::page::{LEAF_CELL_HEAD, Link, PAGE, SLOT_BYTES};
 use crate::tree::edit::{Edit, Garbage};
 use crate::tree::node::NodeRef;
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
@@ -250,7 +250,7 @@ pub(crate) struct RestoredIndex {
 /// Applies a checkpoint's delta to its index, in memory. Errors: Corrupt, Io.
 pub(crate) fn replay(source: &Source, index: TreeRoot, delta: &Link) -> Result<RestoredIndex, StoreError> {
     let tree = Tree::new(source, TreeId::IndexDelta).with_mode(ReadMode::SinglePass);
-    let stored = StoredDelta { root: *delta, runs: 0, extents: vec![Extent::single(delta.page)] };
+    let stored = StoredDelta { root: *delta, runs: 0, extents: delta.pages().collect() };
     let mut reader = DeltaReader { tree, stored, entries: Entries::default(), last_key: Vec::new() };
     reader.read(&tree.root_page(delta)?)?;
 
@@ -284,14 +284,11 @@ impl<'a> DeltaReader<'a> {
             return self.read_leaf(node);
         }
 
+        self.stored.extents.extend(page.child_pages());
         for i in 0..page.count() {
-            let Location::Disk(link) = page.child(i) else {
-                unreachable!("a validated page never refers to memory")
-            };
             // The next light checkpoint needs the separators, too.
             tree.key(node, i)?;
             tree.before_child(node, i);
-            self.stored.extents.push(Extent::single(link.page));
             self.read(&tree.child(node, i)?)?;
         }
         Ok(())

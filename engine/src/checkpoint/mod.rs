@@ -78,6 +78,11 @@ impl Durable {
         self.roots[TreeId::Key as usize].map(|link| link.sums).unwrap_or_default()
     }
 
+    /// The pages that writing all leaves again would free.
+    pub(crate) fn spare_pages(&self) -> u64 {
+        self.roots.iter().flatten().map(|root| u64::from(root.spare_pages())).sum()
+    }
+
     pub(crate) fn info(&self) -> CheckpointInfo {
         CheckpointInfo {
             applied_index: self.applied.0,
@@ -314,14 +319,12 @@ impl CheckpointJob {
         source.sync()?;
 
         let meta = Meta {
-            checkpoint: self.checkpoint,
             applied: self.state.applied,
             counters: self.state.counters,
             roots,
             delta: delta.as_ref().map(|delta| delta.root),
             dictionaries: dictionaries.references(),
-            high_water: self.space.used_end(),
-            bitmap_slots: self.space.next_slots().collect(),
+            ..Meta::empty(self.checkpoint).with_space(&self.space)
         };
 
         let slot = 1 - self.durable.slot;

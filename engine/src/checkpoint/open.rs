@@ -1,8 +1,8 @@
 //! Creates the store's file, or recovers its newest intact checkpoint.
 //!
 //! Opening reads only the meta pages, the bitmaps, the dictionaries, the root pages, the index delta and the index
-//! pages that the delta touches. It walks the trees only if a bitmap is damaged. The previous checkpoint stays intact
-//! until the next one is durable.
+//! pages that the delta touches. It walks the trees only if a bitmap is damaged or outdated. The previous checkpoint
+//! stays intact until the next one is durable.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,15 +14,15 @@ use super::Durable;
 use super::index_delta::{RestoredIndex, replay};
 use crate::error::StoreError;
 use crate::file::dictionaries::Dictionaries;
-use crate::file::meta::{Meta, MetaError};
+use crate::file::meta::{DictionaryRef, Meta, MetaError};
 use crate::file::source::Source;
 use crate::file::space::{
-    BITMAP_BYTES, Bitmap, REGION_PAGES, RESERVED_PAGES, Space, bitmap_page, decode_bitmap,
+    BITMAP_BYTES, Bitmap, REGION_PAGES, RESERVED_PAGES, Space, bitmap_page, check_of, decode_bitmap,
 };
 use crate::options::Options;
 use crate::page::PAGE;
 use crate::page::extent::Extent;
-use crate::tree::check::{walk, walk_tree};
+use crate::tree::check::list_pages;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::TreeId;
 
@@ -132,7 +132,7 @@ fn create(options: &Options) -> Result<Arc<dyn File>, StoreError> {
         file.write_all_at(&bytes, page * PAGE as u64).map_err(io("create"))?;
     }
     for slot in [0, 1] {
-        let meta = Meta::empty(slot, space.used_end(), space.next_slots().collect());
+        let meta = Meta::empty(slot).with_space(&space);
         file.write_all_at(&meta.encode(), slot * PAGE as u64).map_err(io("create"))?;
     }
 
@@ -180,35 +180,7 @@ pub(crate) fn load(
     }
 
     let dictionaries = Dictionaries::load(source, &meta.dictionaries)?;
-    let (mut space, mut lost) = (Space::default(), false);
-    for (region, bitmap_slot) in meta.bitmap_slots.iter().enumerate() {
-        match read_bitmap(source, region, *bitmap_slot, meta.checkpoint) {
-            Some(bitmap) => space.push(&bitmap, *bitmap_slot),
-            None => {
-                log::warn!(
-                    "the free-space bitmap of region {region} is damaged; rebuilding it from the trees"
-                );
-                space.push_lost(*bitmap_slot);
-                lost = true;
-            }
-        }
-    }
-
-    if lost {
-        let mut extents = dictionaries.extents().collect();
-        walk(source, &trees, &mut extents)?;
-        let delta = TreeRoot::from(meta.delta);
-        walk_tree(source, TreeId::IndexDelta, &delta, &mut extents)?;
-        for extent in extents {
-            space
-                .mark(extent)
-                .map_err(|page| source.corrupt(page, "region", space.region_count() as u64, page))?;
-        }
-    }
-
-    if space.used_end() != meta.high_water {
-        return Err(source.corrupt(slot, "high water", space.used_end(), meta.high_water));
-    }
+    let space = load_space(source, slot, meta)?;
 
     let [_, index, ..] = trees;
     let index = match &meta.delta {
@@ -218,7 +190,49 @@ pub(crate) fn load(
     Ok((space, index, dictionaries))
 }
 
-pub(crate) fn read_bitmap(source: &Source, region: usize, bitmap_slot: usize, newest: u64) -> Option<Bitmap> {
+/// Reads the bitmaps of a checkpoint, or rebuilds them from its trees.
+fn load_space(source: &Source, slot: u64, meta: &Meta) -> Result<Space, StoreError> {
+    let mut space = Space::default();
+    if let Ok(bitmaps) = read_bitmaps(source, meta) {
+        bitmaps.iter().zip(&meta.bitmap_slots).for_each(|(bitmap, slot)| space.push(bitmap, *slot));
+        if space.used_end() == meta.high_water {
+            return Ok(space);
+        }
+        space = Space::default();
+    }
+
+    log::warn!("a free-space bitmap is damaged or outdated; rebuilding it from the trees");
+    meta.bitmap_slots.iter().for_each(|slot| space.push_lost(*slot));
+    let mut extents = meta.dictionaries.iter().flat_map(DictionaryRef::extents).collect();
+    for (id, root) in meta.stored_roots() {
+        list_pages(source, id, &root, &mut extents)?;
+    }
+    for extent in extents {
+        space
+            .mark(extent)
+            .map_err(|page| source.corrupt(page, "region", space.region_count() as u64, page))?;
+    }
+
+    // The last pages may be ones that a repair has leaked.
+    if space.used_end() > meta.high_water {
+        return Err(source.corrupt(slot, "high water", space.used_end(), meta.high_water));
+    }
+    Ok(space)
+}
+
+/// Reads the bitmaps that a meta page vouches for. Errors: the first page of a damaged one; None if each is intact,
+/// but one belongs to another checkpoint.
+pub(crate) fn read_bitmaps(source: &Source, meta: &Meta) -> Result<Vec<Bitmap>, Option<u64>> {
+    let read = |(region, slot): (usize, &usize)| {
+        read_bitmap(source, region, *slot, meta.checkpoint).ok_or(Some(bitmap_page(region, *slot)))
+    };
+    let bitmaps = meta.bitmap_slots.iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
+
+    // Nothing is ever allocated in a file of an older format.
+    if meta.is_legacy() || check_of(&bitmaps) == meta.bitmaps_check { Ok(bitmaps) } else { Err(None) }
+}
+
+fn read_bitmap(source: &Source, region: usize, bitmap_slot: usize, newest: u64) -> Option<Bitmap> {
     let bytes = source.read(bitmap_page(region, bitmap_slot), BITMAP_BYTES);
     bytes.ok().and_then(|bytes| decode_bitmap(&bytes, region, newest))
 }

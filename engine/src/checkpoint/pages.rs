@@ -11,10 +11,12 @@ use crate::error::StoreError;
 use crate::file::source::Source;
 use crate::file::space::{REGION_PAGES, REGIONS_MAX, RESERVED_PAGES, Space};
 use crate::page::compress::{Compressed, Compressor};
-use crate::page::dictionary::{DICTIONARY_VALUE_BYTES_MAX, Dictionary};
+use crate::page::dictionary::Dictionary;
+use crate::page::encoded::EncodedLeaf;
 use crate::page::extent::Extent;
 use crate::page::{Link, Location, PAGE, PageMut};
 use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
+use crate::tree::leaf_run::{PageSink, write_leaves};
 use crate::tree::node::Node;
 use crate::tree::pack::Packer;
 use crate::tree::search::TreeRoot;
@@ -70,7 +72,7 @@ pub(crate) struct PageWriter<'o> {
     pub(crate) dictionary: Option<Arc<Dictionary>>,
     /// The most threads that compress for this one.
     pub(super) threads: usize,
-    /// The values of the history that were compressed, and are short enough for a dictionary.
+    /// The values of the history that a dictionary may make smaller.
     pub(super) compressed: Compressed,
     /// Whether leaves of the index go to the cache.
     caches_index: bool,
@@ -104,10 +106,14 @@ impl<'o> PageWriter<'o> {
             TreeRoot::Memory(node) => {
                 let is_history = node.page().tree() == TreeId::Key as u8;
                 self.compressor.set_dictionary(self.dictionary.clone().filter(|_| is_history));
+                self.compressor.begin_tree();
                 Some(std::thread::scope(|scope| {
                     let threads = if is_history { self.threads } else { 0 };
                     let mut workers = Workers::start(scope, node, &self.compressor, threads);
-                    self.node(node, true, &mut workers)
+                    match node.page().is_leaf() {
+                        true => self.leaves(&[(node, true)], &mut workers).map(|links| links[0]),
+                        false => self.branch(node, true, &mut workers),
+                    }
                 })?)
             }
         })
@@ -146,47 +152,61 @@ impl<'o> PageWriter<'o> {
         written
     }
 
-    /// Writes a node after its children. Returns the link for its parent. `is_last`: no node follows on its level.
-    fn node(&mut self, node: &Node, is_last: bool, workers: &mut Workers) -> Result<Link, StoreError> {
+    /// Writes a branch after its children. Returns the link for its parent. `is_last`: no node follows on its level.
+    fn branch(&mut self, node: &Node, is_last: bool, workers: &mut Workers) -> Result<Link, StoreError> {
         let mut bytes = *node.bytes();
         let mut page = PageMut(&mut bytes);
         self.write_large(node, &mut page, is_last, workers)?;
 
-        for i in 0..node.page().count() {
-            if node.page().is_leaf() {
-                break;
-            }
-            let link = match node.child(i) {
-                Location::Disk(link) => link,
-                Location::Memory(location) => {
-                    self.node(node.child_at(location), is_last && i + 1 == node.page().count(), workers)?
-                }
-            };
+        let count = node.page().count();
+        let dirty = || (0..count).filter_map(|i| Some((i, &**node.child_at(node.child_in_memory(i)?))));
+        let children = dirty().map(|(i, child)| (child, is_last && i + 1 == count));
+        let links = match node.page().level() {
+            1 => self.leaves(&children.collect::<Vec<_>>(), workers)?,
+            _ => children
+                .map(|(child, is_last)| self.branch(child, is_last, workers))
+                .collect::<Result<_, _>>()?,
+        };
+        for ((i, _), link) in dirty().zip(links) {
             page.set_child(i, Location::Disk(link));
         }
 
-        let sums = sums::of_node(node);
-        if !sums.fit() {
-            // Only damaged links can add up to sums this large.
-            return Err(self.source.corrupt(node.page().id(), "sums below the page", 1 << 48, sums.count));
-        }
-
-        debug_assert!(!page.view().refers_to_memory(), "a written page refers only to the file");
-        page.clear_slack();
-        let id = self.allocate(1)?;
-        page.stamp(id, self.checkpoint);
-        let link = Link { page: id, check: crc32c::crc32c(&bytes), sums };
-        self.append(id, &bytes)?;
-
-        // The writer needs most pages again soon. But of a tree that it only appends to, it needs just the last leaf.
-        let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&node.page().tree());
-        let is_cheap = node.page().tree() == TreeId::Index as u8 && !self.caches_index;
-        if is_last || !(is_appended || is_cheap) || !node.page().is_leaf() {
-            self.source.cache_page(&link, &bytes);
-        }
-
+        let sums = sums::for_link(self.source, node.page(), sums::of_node(node))?;
+        let link = page.seal_branch(self.allocate(1)?, self.checkpoint, sums);
+        self.append(link.page, &bytes)?;
+        self.source.cache_page(&link, &bytes);
         node.written_at.set(self.checkpoint, link);
         Ok(link)
+    }
+
+    /// Writes the dirty leaves of one parent, after all their overflow extents. Each comes with whether it is the last
+    /// of its tree.
+    fn leaves(&mut self, nodes: &[(&Node, bool)], workers: &mut Workers) -> Result<Vec<Link>, StoreError> {
+        let mut encoded = Vec::with_capacity(nodes.len());
+        let mut to_cache = Vec::with_capacity(nodes.len());
+        for &(node, is_last) in nodes {
+            let mut bytes = *node.bytes();
+            let mut page = PageMut(&mut bytes);
+            self.write_large(node, &mut page, is_last, workers)?;
+            encoded.push((EncodedLeaf::new(page.view(), &mut self.compressor), sums::of_node(node)));
+            to_cache.push((is_last || self.caches_leaves_of(node.page().tree())).then(|| Box::new(bytes)));
+        }
+
+        let links = write_leaves(encoded, self.checkpoint, self)?;
+        for (((node, _), link), bytes) in nodes.iter().zip(&links).zip(to_cache) {
+            if let Some(mut bytes) = bytes {
+                PageMut(&mut bytes).stamp(link.page, self.checkpoint);
+                self.source.cache_page(link, &bytes[..]);
+            }
+            node.written_at.set(self.checkpoint, *link);
+        }
+        Ok(links)
+    }
+
+    /// The writer needs most leaves again soon. But of a tree that it only appends to, it needs just the last.
+    fn caches_leaves_of(&self, tree: u8) -> bool {
+        let is_appended = [TreeId::Key as u8, TreeId::IndexDelta as u8].contains(&tree);
+        !is_appended && (tree != TreeId::Index as u8 || self.caches_index)
     }
 
     /// Writes the large keys and values of a node. Caches the small extents of a last node: the next append gathers
@@ -224,8 +244,7 @@ impl<'o> PageWriter<'o> {
         for ((.., before), (.., large)) in node.page().large_parts().zip(page.view().large_refs()) {
             if let Location::Memory(location) = before {
                 node.blob(location).written_at.set(self.checkpoint, large);
-                let fits_dictionary = large.len as usize <= DICTIONARY_VALUE_BYTES_MAX;
-                if node.page().tree() == TreeId::Key as u8 && large.is_compressed() && fits_dictionary {
+                if node.page().tree() == TreeId::Key as u8 && large.suits_dictionary() {
                     self.compressed.len += u64::from(large.len);
                     self.compressed.stored += u64::from(large.stored);
                 }
@@ -285,5 +304,15 @@ impl<'o> PageWriter<'o> {
             self.source.sync()?;
         }
         Ok(())
+    }
+}
+
+impl PageSink for PageWriter<'_> {
+    fn next_page(&mut self) -> Result<u64, StoreError> {
+        self.allocate(1)
+    }
+
+    fn put(&mut self, page: u64, bytes: &[u8]) -> Result<(), StoreError> {
+        self.append(page, bytes)
     }
 }

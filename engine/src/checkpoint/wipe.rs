@@ -79,6 +79,11 @@ impl Wipe {
             }
             result => result?,
         }
+
+        // An operator who looks after the defragmentation must see its whole gain.
+        if self.is_done() && source.allocation.has_reserve() {
+            source.fill_reserve();
+        }
         Ok(())
     }
 }

@@ -90,7 +90,7 @@ impl Item {
     fn span(&self) -> (u64, usize) {
         let start = self.page() * PAGE as u64;
         match self {
-            Item::Page(_) => (start, PAGE),
+            Item::Page(link) => (link.offset(), link.bytes().len()),
             Item::Large(large) => (start + u64::from(large.at), large.stored as usize),
         }
     }
@@ -129,15 +129,14 @@ impl Item {
     fn verify(&self, source: &Source, read: io::Result<Vec<u8>>) -> Result<Bytes, StoreError> {
         let bytes = read.map_err(|error| source.read_error(self.page(), error))?;
         match self {
-            Item::Page(link) => source.verify_page(link, &bytes)?,
-            Item::Large(large) => source.verify_large(large, &bytes)?,
+            Item::Page(link) => source.verify_page(link, bytes).map(Bytes::from),
+            Item::Large(large) => source.verify_large(large, &bytes).map(|()| bytes.into()),
         }
-        Ok(bytes.into())
     }
 
     fn cache(&self, source: &Source, bytes: Bytes, origin: Origin) {
         match self {
-            Item::Page(link) => source.cache.insert(Key::page(link.page), link.check, bytes, origin),
+            Item::Page(link) => source.cache.insert(Key::node(link), link.check, bytes, origin),
             Item::Large(large) => source.cache.insert(Key::value(large), large.stored_crc, bytes, origin),
         }
     }
@@ -164,7 +163,7 @@ impl<'a> Access<'a> {
         level: Option<u8>,
         fits: impl FnOnce(CleanPage<'a>) -> Result<bool, StoreError>,
     ) -> Result<CleanPage<'a>, StoreError> {
-        let (source, key) = (self.source, Key::page(link.page));
+        let (source, key) = (self.source, Key::node(link));
         #[cfg(test)]
         source.pages_read.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
 
@@ -267,7 +266,7 @@ impl<'a> Access<'a> {
     fn load(&self, item: Item, is_branch: bool) -> Result<Bytes, StoreError> {
         let source = self.source;
         match &item {
-            Item::Page(link) => source.check_in_file(link.page, PAGE)?,
+            Item::Page(link) => source.check_in_file(link.page, link.bytes().end)?,
             Item::Large(large) => {
                 source.check_in_file(item.page(), large.at as usize + large.stored as usize)?
             }
@@ -343,13 +342,15 @@ impl<'a> Access<'a> {
     }
 
     /// Starts reading the tree pages that are not cached. Adjacent pages become one read.
-    pub(crate) fn read_pages_ahead(&self, pages: impl Iterator<Item = u64>) {
+    pub(crate) fn read_pages_ahead(&self, links: impl Iterator<Item = Link>) {
         let mut run = 0..0;
-        for page in pages.filter(|page| !self.source.cache.contains(Key::page(*page))) {
-            if page != run.end {
-                self.source.os_cache.read_ahead(std::mem::replace(&mut run, page..page));
+        for link in links.filter(|link| !self.source.cache.contains(Key::node(link))) {
+            let pages = link.extent().range();
+            if (run.start..=run.end).contains(&pages.start) {
+                run.end = run.end.max(pages.end);
+            } else {
+                self.source.os_cache.read_ahead(std::mem::replace(&mut run, pages));
             }
-            run.end += 1;
         }
         self.source.os_cache.read_ahead(run);
     }

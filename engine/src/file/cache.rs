@@ -4,6 +4,8 @@
 //! [`Queue`]. At the head of its queue, an entry with uses spends one to move to the tail of the main queue, and an
 //! entry without is evicted. Tree pages start in the main queue, whereas values have to earn their place there.
 //!
+//! Leaves are cached decoded.
+//!
 //! Values are cached as the file stores them. While most of the cache is free, listed ones are also kept decompressed.
 //! These take up to a sixteenth of the budget and at most 64 MiB, never replace each other, and are evicted first.
 //! A scan uses only free memory, or a sixteenth of a full cache.
@@ -21,6 +23,7 @@ use bytes::Bytes;
 
 use super::map::prefetch;
 use super::memory::Memory;
+use crate::page::Link;
 use crate::page::extent::{Extent, LargeRef};
 
 /// Enough shards that growing the table of one is a short pause.
@@ -55,27 +58,35 @@ const GHOSTS_MAX: usize = 1 << 18;
 
 const NOT_POISONED: &str = "no holder of this lock panics";
 
-/// Names an entry. The upper half is a page number. The lower half is 0 for a tree page, and for a value one more
-/// than its offset in the extent that begins at that page. Its top bit marks the decompressed form.
+/// Names an entry. The upper half is a page number, and the lower half an offset from that page on, with flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key(u64);
 
 impl Key {
-    pub(super) fn page(page: u64) -> Key {
+    const VALUE: u64 = 1 << 30;
+    const DECOMPRESSED: u64 = 1 << 31;
+
+    /// The least key in a page.
+    fn page(page: u64) -> Key {
         // Only a damaged reference names a page beyond 32 bits. It must not alias a real one.
         Key(page.min(u64::from(u32::MAX)) << 32)
     }
 
+    #[inline]
+    pub(super) fn node(link: &Link) -> Key {
+        Key(Key::page(link.page).0 | link.bytes().start as u64)
+    }
+
     pub(super) fn value(large: &LargeRef) -> Key {
-        Key(Key::page(large.extent.page).0 | u64::from(large.at.saturating_add(1)))
+        Key(Key::page(large.extent.page).0 | Key::VALUE | u64::from(large.at))
     }
 
     pub(super) fn decompressed(large: &LargeRef) -> Key {
-        Key(Key::value(large).0 | 1 << 31)
+        Key(Key::value(large).0 | Key::DECOMPRESSED)
     }
 
     fn is_value(self) -> bool {
-        self.0 as u32 != 0
+        self.0 & Key::VALUE != 0
     }
 
     fn shard(self) -> usize {
@@ -169,8 +180,8 @@ struct Fifo {
 struct Queues {
     fifos: [Fifo; 5],
     next_ticket: u64,
-    /// The keys of all values, to find those of an extent.
-    values: BTreeSet<Key>,
+    /// All keys in order, to find those of an extent.
+    keys: BTreeSet<Key>,
     /// Recently evicted values, by hash. One that returns skips probation.
     ghosts: Vec<u64>,
 }
@@ -318,8 +329,7 @@ impl Cache {
 
     /// Prefetches a part of a cached page into the CPU cache.
     #[inline]
-    pub(super) fn prefetch(&self, page: u64, part: Range<usize>) {
-        let key = Key::page(page);
+    pub(super) fn prefetch(&self, key: Key, part: Range<usize>) {
         if let Some(entry) = self.table(key).get(&key) {
             prefetch(&entry.bytes[part]);
         }
@@ -358,25 +368,22 @@ impl Cache {
         table.insert(key, entry);
         drop(table);
 
-        if key.is_value() {
-            queues.values.insert(key);
-        }
+        queues.keys.insert(key);
         self.evict(&mut queues);
     }
 
     /// Removes the pages of an extent, and the values of all extents that begin in it.
     pub(super) fn invalidate(&self, extent: Extent) {
         let (mut queues, pages) = (self.queues(), extent.range());
-        while let Some(&key) = queues.values.range(Key::page(pages.start)..Key::page(pages.end)).next() {
+        while let Some(&key) = queues.keys.range(Key::page(pages.start)..Key::page(pages.end)).next() {
             self.remove(&mut queues, key);
         }
-        pages.for_each(|page| self.remove(&mut queues, Key::page(page)));
     }
 
     /// Removes a page that is no longer useful, unless that means waiting for the queues.
-    pub(super) fn discard(&self, page: u64) {
+    pub(super) fn discard(&self, key: Key) {
         if let Ok(mut queues) = self.queues.try_lock() {
-            self.remove(&mut queues, Key::page(page));
+            self.remove(&mut queues, key);
         }
     }
 
@@ -393,9 +400,7 @@ impl Cache {
         let Some(entry) = self.table_mut(key).remove(&key) else { return };
         queues.unlink(&entry);
         self.bytes.fetch_sub(entry.cost(), Relaxed);
-        if key.is_value() {
-            queues.values.remove(&key);
-        }
+        queues.keys.remove(&key);
     }
 
     /// Moves an entry to the tail of a queue, at the price of one use. An entry without uses moves only if `always`

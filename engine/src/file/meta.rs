@@ -3,10 +3,12 @@
 //! Pages 0 and 1 are meta pages, and checkpoints alternate between them. The valid one with the higher checkpoint
 //! number is the state of the file. Decoding verifies the meta page itself, but not the pages that it refers to.
 
-use super::space::REGIONS_MAX;
+use trilith_disk::File;
+
+use super::space::{REGIONS_MAX, Space};
 use crate::page::dictionary::{DICTIONARIES_MAX, DICTIONARY_BYTES_MAX};
 use crate::page::extent::Extent;
-use crate::page::sizes::Sizes;
+use crate::page::link::{Form, Sizes};
 use crate::page::{
     Link, PAGE, PageBytes, Sums, get_u16, get_u32, get_u48, get_u64, put_u16, put_u32, put_u48, put_u64,
 };
@@ -24,9 +26,9 @@ pub(crate) const DEFRAGMENTED_COMPACTION: usize = 5;
 /// resets it to 0.
 pub const DEFRAGMENTATION_DUE: usize = 6;
 /// The version of the file format that checkpoints write.
-pub(crate) const FORMAT: u32 = 3;
-/// The oldest version that opens. Its files are valid in the current one, with none of the additions in use.
-const FORMAT_MIN: u32 = 2;
+pub(crate) const FORMAT: u32 = 4;
+/// The oldest version that can be converted. Its meta page has zeros in the fields that were added since.
+pub(crate) const FORMAT_MIN: u32 = 2;
 /// The highest valid checkpoint number. No store reaches it, and counting on from it cannot overflow.
 const CHECKPOINT_MAX: u64 = u64::MAX / 2;
 /// bbolt's overhead per entry.
@@ -42,19 +44,22 @@ const APPLIED_TERM_AT: usize = 32;
 const HIGH_WATER_AT: usize = 40;
 const REGION_COUNT_AT: usize = 48;
 const ROOT_COUNT_AT: usize = 52;
+const BITMAPS_CHECK_AT: usize = 56;
 const COUNTERS_AT: usize = 64;
 const ROOTS_AT: usize = 192;
 const ROOT_BYTES: usize = 48;
 /// One root for each tree, and one for the index delta.
 const ROOTS_USED: u32 = TREES as u32 + 1;
+const INDEX_TOTAL_SIZE_AT: usize = 1664;
+const INDEX_LIVE_SIZE_AT: usize = 1672;
 const DICTIONARIES_AT: usize = 1680;
 const DICTIONARY_REF_BYTES: usize = 24;
 const BITMAP_SLOTS_AT: usize = 2048;
 const CHECKSUM_AT: usize = PAGE - 4;
 
-// A root: page, checksum (8 bytes, of which CRC-32C takes 4), entries, bytes, content checksum, live weight; a page
-// of 0 is an empty tree.
+// The fields of a root, after its page. A page of 0 is an empty tree.
 const ROOT_CHECKSUM_AT: usize = 8;
+const ROOT_FORM_AT: usize = 12;
 const ROOT_ENTRIES_AT: usize = 16;
 const ROOT_SIZE_AT: usize = 24;
 const ROOT_CRC_AT: usize = 32;
@@ -68,7 +73,7 @@ const DICTIONARY_NUMBER_AT: usize = 22;
 
 const _: () = {
     assert!(COUNTERS_AT + 8 * COUNTERS == ROOTS_AT, "the roots follow the counters");
-    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= DICTIONARIES_AT, "the roots fit their area");
+    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= INDEX_TOTAL_SIZE_AT, "the roots fit their area");
     let dictionaries_end = DICTIONARIES_AT + DICTIONARY_REF_BYTES * DICTIONARIES_MAX as usize;
     assert!(dictionaries_end <= BITMAP_SLOTS_AT, "the dictionaries fit their area");
     assert!(BITMAP_SLOTS_AT + REGIONS_MAX / 8 == CHECKSUM_AT, "the bitmap slots fill the rest of the page");
@@ -114,6 +119,8 @@ impl DictionaryRef {
 /// The content of a meta page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Meta {
+    /// The format of the checkpoint. Only `legacy` can interpret the index of an older one.
+    pub(crate) format: u32,
     /// The checkpoint number, which only increases.
     pub(crate) checkpoint: u64,
     pub(crate) applied: (u64, u64),
@@ -128,6 +135,8 @@ pub(crate) struct Meta {
     pub(crate) high_water: u64,
     /// The current bitmap slot of each region: 0 or 1.
     pub(crate) bitmap_slots: Vec<usize>,
+    /// The checksum of the bitmaps in those slots. After a lost write, a slot has an older bitmap that is intact.
+    pub(crate) bitmaps_check: u32,
 }
 
 /// The reason why a meta page cannot be decoded.
@@ -140,18 +149,50 @@ pub(crate) enum MetaError {
 }
 
 impl Meta {
-    /// The meta page of an empty store.
-    pub(crate) fn empty(checkpoint: u64, high_water: u64, bitmap_slots: Vec<usize>) -> Meta {
+    /// A meta page without trees and without bitmaps.
+    pub(crate) fn empty(checkpoint: u64) -> Meta {
         Meta {
+            format: FORMAT,
             checkpoint,
             applied: (0, 0),
             counters: [0; COUNTERS],
             roots: [None; TREES],
             delta: None,
             dictionaries: Vec::new(),
-            high_water,
-            bitmap_slots,
+            high_water: 0,
+            bitmap_slots: Vec::new(),
+            bitmaps_check: 0,
         }
+    }
+
+    /// Adds the description of the bitmaps that a checkpoint of this space writes.
+    pub(crate) fn with_space(self, space: &Space) -> Meta {
+        Meta {
+            high_water: space.used_end(),
+            bitmap_slots: space.next_slots().collect(),
+            bitmaps_check: space.next_check(),
+            ..self
+        }
+    }
+
+    /// The roots of the trees that are not empty. The index is separate from its delta.
+    pub(crate) fn stored_roots(&self) -> impl Iterator<Item = (TreeId, Link)> {
+        let all = TreeId::ALL.into_iter().zip(self.roots).chain([(TreeId::IndexDelta, self.delta)]);
+        all.filter_map(|(id, root)| Some((id, root?)))
+    }
+
+    /// The newer one of a file's meta pages that are readable and intact.
+    pub(crate) fn newest(file: &dyn File) -> Option<Meta> {
+        let metas = [0, PAGE as u64].into_iter().filter_map(|offset| {
+            let mut page = [0; PAGE];
+            file.read_exact_at(&mut page, offset).ok()?;
+            Meta::decode(&page).ok()
+        });
+        metas.max_by_key(|meta| meta.checkpoint)
+    }
+
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.format < FORMAT
     }
 
     /// Bytes that etcd's buckets would take in the leaves of a bbolt file.
@@ -166,7 +207,7 @@ impl Meta {
     pub(crate) fn encode(&self) -> PageBytes {
         let mut page = [0; PAGE];
         put_u64(&mut page, MAGIC_AT, META_MAGIC);
-        put_u32(&mut page, VERSION_AT, FORMAT);
+        put_u32(&mut page, VERSION_AT, self.format);
         put_u32(&mut page, PAGE_SIZE_AT, PAGE as u32);
         put_u64(&mut page, CHECKPOINT_AT, self.checkpoint);
         put_u64(&mut page, APPLIED_INDEX_AT, self.applied.0);
@@ -174,6 +215,11 @@ impl Meta {
         put_u64(&mut page, HIGH_WATER_AT, self.high_water);
         put_u32(&mut page, REGION_COUNT_AT, self.bitmap_slots.len() as u32);
         put_u32(&mut page, ROOT_COUNT_AT, ROOTS_USED);
+        put_u32(&mut page, BITMAPS_CHECK_AT, self.bitmaps_check);
+        if let Some(index) = self.roots[TreeId::Index as usize] {
+            put_u64(&mut page, INDEX_TOTAL_SIZE_AT, index.sums.sizes.total);
+            put_u64(&mut page, INDEX_LIVE_SIZE_AT, index.sums.sizes.live);
+        }
 
         for (i, counter) in self.counters.iter().enumerate() {
             put_u64(&mut page, COUNTERS_AT + 8 * i, *counter);
@@ -183,7 +229,8 @@ impl Meta {
             if let Some(link) = root {
                 let at = ROOTS_AT + ROOT_BYTES * i;
                 put_u64(&mut page, at, link.page);
-                put_u64(&mut page, at + ROOT_CHECKSUM_AT, u64::from(link.check));
+                put_u32(&mut page, at + ROOT_CHECKSUM_AT, link.check);
+                put_u32(&mut page, at + ROOT_FORM_AT, link.form.to_bits());
                 put_u64(&mut page, at + ROOT_ENTRIES_AT, link.sums.count);
                 put_u64(&mut page, at + ROOT_SIZE_AT, link.sums.bytes);
                 put_u32(&mut page, at + ROOT_CRC_AT, link.sums.crc);
@@ -239,13 +286,20 @@ impl Meta {
             return damaged("checkpoint", CHECKPOINT_MAX, checkpoint);
         }
 
-        let mut meta = Meta::empty(checkpoint, get_u64(page, HIGH_WATER_AT), bitmap_slots);
+        let mut meta =
+            Meta { high_water: get_u64(page, HIGH_WATER_AT), bitmap_slots, ..Meta::empty(checkpoint) };
+        meta.format = version;
+        meta.bitmaps_check = get_u32(page, BITMAPS_CHECK_AT);
         meta.applied = (get_u64(page, APPLIED_INDEX_AT), get_u64(page, APPLIED_TERM_AT));
         for (i, counter) in meta.counters.iter_mut().enumerate() {
             *counter = get_u64(page, COUNTERS_AT + 8 * i);
         }
         for (i, root) in meta.roots.iter_mut().chain([&mut meta.delta]).enumerate() {
-            *root = decode_root(i as u8, &page[ROOTS_AT + ROOT_BYTES * i..][..ROOT_BYTES]);
+            *root = decode_root(&page[ROOTS_AT + ROOT_BYTES * i..][..ROOT_BYTES]);
+        }
+        if let Some(index) = &mut meta.roots[TreeId::Index as usize] {
+            index.sums.sizes =
+                Sizes { total: get_u64(page, INDEX_TOTAL_SIZE_AT), live: get_u64(page, INDEX_LIVE_SIZE_AT) };
         }
         meta.dictionaries = decode_dictionaries(page)?;
         Ok(meta)
@@ -268,16 +322,17 @@ fn decode_dictionaries(page: &PageBytes) -> Result<Vec<DictionaryRef>, MetaError
     Ok(list)
 }
 
-fn decode_root(tree: u8, bytes: &[u8]) -> Option<Link> {
+fn decode_root(bytes: &[u8]) -> Option<Link> {
     let page = get_u64(bytes, 0);
     let sums = Sums {
         count: get_u64(bytes, ROOT_ENTRIES_AT),
         bytes: get_u64(bytes, ROOT_SIZE_AT),
         crc: get_u32(bytes, ROOT_CRC_AT),
         live: get_u64(bytes, ROOT_LIVE_AT) as i64,
-        sizes: Sizes::absent(tree),
+        sizes: Sizes::default(),
     };
-    (page != 0).then(|| Link { page, check: get_u32(bytes, ROOT_CHECKSUM_AT), sums })
+    let form = Form::from_bits(get_u32(bytes, ROOT_FORM_AT));
+    (page != 0).then(|| Link { page, form, check: get_u32(bytes, ROOT_CHECKSUM_AT), sums })
 }
 
 /// The fields that `docs/format.md` lists, with their offsets.
@@ -306,7 +361,11 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("entries in the tree", ROOT_ENTRIES_AT),
     ("bytes of its keys and values", ROOT_SIZE_AT),
     ("content checksum", ROOT_CRC_AT),
-    ("live weight", ROOT_LIVE_AT),
+    ("live keys", ROOT_LIVE_AT),
+    ("form of the root", ROOT_FORM_AT),
+    ("checksum of the bitmaps", BITMAPS_CHECK_AT),
+    ("total size of tree 1", INDEX_TOTAL_SIZE_AT),
+    ("live size of tree 1", INDEX_LIVE_SIZE_AT),
 ];
 
 #[cfg(test)]
@@ -314,12 +373,13 @@ mod tests {
     use super::*;
 
     fn meta() -> Meta {
-        let mut meta = Meta::empty(7, 99, vec![0]);
+        let mut meta = Meta { high_water: 99, bitmaps_check: 4, ..Meta::empty(7) };
         meta.applied = (11, 3);
         meta.counters[15] = 42;
         meta.bitmap_slots = vec![0, 1, 1, 0, 0, 0, 0, 0, 1];
         let sums = Sums { count: 5, bytes: 600, crc: 9, live: -3, ..Sums::default() };
-        meta.roots[11] = Some(Link { page: 70, check: 0xdead_beef, sums });
+        let form = Form::Encoded { at: 4095, len: 4096, has_extents: true };
+        meta.roots[11] = Some(Link { page: 70, form, check: 0xdead_beef, sums });
         meta.dictionaries = vec![dictionary(15, 1), dictionary(2, DICTIONARY_BYTES_MAX as u32)];
         meta
     }
@@ -377,14 +437,14 @@ mod tests {
     }
 
     #[test]
-    fn format_3_is_written_and_format_2_is_read() {
-        assert_eq!(meta().encode(), with_version(3));
-        assert_eq!(Meta::decode(&with_version(2)), Ok(meta()));
+    fn format_4_is_written_and_format_2_is_read() {
+        assert_eq!(meta().encode(), with_version(4));
+        assert_eq!(Meta::decode(&with_version(2)), Ok(Meta { format: 2, ..meta() }));
     }
 
     #[test]
     fn an_unknown_format_is_named() {
-        for (found, expected) in [(1, 2), (4, 3)] {
+        for (found, expected) in [(1, 2), (5, 4)] {
             let error = MetaError::Unsupported { field: "format version", expected, found };
             assert_eq!(Meta::decode(&with_version(found as u32)), Err(error));
         }

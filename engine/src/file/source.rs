@@ -8,6 +8,7 @@
 mod allocation;
 
 use std::io;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -15,7 +16,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use rustix::io::Errno;
-use trilith_disk::{AlignedBuf, File};
+use trilith_disk::{AlignedBuf, Disk, File};
 
 use self::allocation::Allocation;
 use super::cache::{Cache, Key, Origin};
@@ -26,9 +27,9 @@ use crate::error::StoreError;
 use crate::options::Options;
 use crate::page::dictionary::{DICTIONARIES_MAX, Dictionary};
 use crate::page::extent::{Extent, LargeRef};
+use crate::page::order::Order;
 use crate::page::value::Value;
-use crate::page::{Link, ORDER_AT, PAGE, PageView};
-use crate::tree_id::TreeId;
+use crate::page::{Link, ORDER_AT, PAGE, PageView, encoded};
 
 /// A job may load this much for the writer however small the cache is, so that it makes progress.
 const PRELOAD_BYTES_MIN: usize = 256 << 10;
@@ -49,6 +50,7 @@ fn is_transient(error: &io::Error) -> bool {
 #[derive(Debug)]
 pub(crate) struct Source {
     path: PathBuf,
+    pub(crate) disk: Arc<dyn Disk>,
     pub(super) file: Arc<dyn File>,
     /// The file's length.
     file_pages: AtomicU64,
@@ -68,7 +70,7 @@ pub(crate) struct Source {
     /// The number of page reads.
     #[cfg(test)]
     pub(crate) pages_read: AtomicU64,
-    /// The number of puts on each fast path: append, and insert after a predecessor.
+    /// The number of puts on each fast path: append and update.
     #[cfg(test)]
     pub(crate) fast_puts: [AtomicU64; 2],
 }
@@ -79,6 +81,7 @@ impl Source {
         let memory = Memory::default();
         let source = Source {
             path: options.path.clone(),
+            disk: options.disk.clone(),
             cache: Cache::new(options.cache_bytes, memory.clone()),
             os_cache: OsCache::new(file.clone(), options.os_cache_bytes),
             file,
@@ -198,7 +201,7 @@ impl Source {
 
     /// Caches a page that a checkpoint writes. It counts as verified.
     pub(crate) fn cache_page(&self, link: &Link, bytes: &[u8]) {
-        let key = Key::page(link.page);
+        let key = Key::node(link);
         self.cache.insert(key, link.check, Bytes::copy_from_slice(bytes), Origin::Demand);
         self.cache.set_in_bounds(key);
     }
@@ -223,13 +226,24 @@ impl Source {
     }
 
     /// Tells the cache that a dirty node has replaced a page.
-    pub(crate) fn discard(&self, page: u64) {
-        self.cache.discard(page);
+    pub(crate) fn discard(&self, link: &Link) {
+        self.cache.discard(Key::node(link));
     }
 
     /// Makes the writes durable. Errors: Io; what is on the disk is unknown then, so the store is stopped.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
         self.file.sync_data().map_err(self.io("sync")).inspect_err(|error| self.stop(error))
+    }
+
+    /// Takes the owner and the mode of another file, as far as this process may.
+    pub(crate) fn copy_permissions_of(&self, other: &Source) {
+        let real = |source: &Source| source.file.fd()?.try_clone_to_owned().ok().map(std::fs::File::from);
+        if let Some(file) = real(self)
+            && let Some(Ok(model)) = real(other).map(|other| other.metadata())
+        {
+            let _ = fchown(&file, Some(model.uid()), Some(model.gid()));
+            let _ = file.set_permissions(model.permissions());
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -290,16 +304,32 @@ impl Source {
 
     /// Reads and verifies a page from the medium, bypassing all caches.
     pub(crate) fn page_on_disk(&self, link: &Link, tree: u8, level: Option<u8>) -> Result<Bytes, StoreError> {
-        let bytes = self.read_medium(link.page, PAGE)?;
-        self.verify_page(link, &bytes)?;
+        let blocks = self.read_medium(link.page, link.extent().bytes() as usize)?;
+        self.verify_node(link, blocks[link.bytes()].to_vec(), tree, level)
+    }
+
+    /// Like [`Source::verify_page`], and also checks the tree and the level.
+    pub(crate) fn verify_node(
+        &self,
+        link: &Link,
+        stored: Vec<u8>,
+        tree: u8,
+        level: Option<u8>,
+    ) -> Result<Bytes, StoreError> {
+        let bytes = self.verify_page(link, stored)?;
         self.verify_kind(link.page, PageView(&bytes), tree, level)?;
-        Ok(Bytes::copy_from_slice(&bytes))
+        Ok(bytes.into())
+    }
+
+    /// The bytes behind a link as the file stores them, not verified. Errors: those of [`Source::read`].
+    pub(crate) fn read_stored(&self, link: &Link) -> Result<Vec<u8>, StoreError> {
+        Ok(self.read(link.page, link.bytes().end)?.split_off(link.bytes().start))
     }
 
     /// Prefetches a part of a cached page into the CPU cache.
     #[inline]
-    pub(crate) fn prefetch(&self, page: u64, part: std::ops::Range<usize>) {
-        self.cache.prefetch(page, part);
+    pub(crate) fn prefetch(&self, link: &Link, part: std::ops::Range<usize>) {
+        self.cache.prefetch(Key::node(link), part);
     }
 
     /// Checks the stored bytes of a large key or value.
@@ -364,14 +394,21 @@ impl Source {
         Ok(())
     }
 
-    pub(crate) fn verify_page(&self, link: &Link, bytes: &[u8]) -> Result<(), StoreError> {
-        let found = crc32c::crc32c(bytes);
+    /// Checks the stored bytes of a child, and returns its page.
+    pub(crate) fn verify_page(&self, link: &Link, stored: Vec<u8>) -> Result<Vec<u8>, StoreError> {
+        let found = crc32c::crc32c(&stored);
         if found != link.check {
             return Err(self.corrupt(link.page, "checksum", u64::from(link.check), u64::from(found)));
         }
 
-        let page = PageView(bytes);
-        let by_revision = [TreeId::Index as u8, TreeId::IndexDelta as u8].contains(&page.tree());
+        let decoded = if link.is_encoded() { encoded::decode(&stored, link.page) } else { Some(stored) };
+        let bytes = decoded.ok_or_else(|| self.corrupt(link.page, "validity of an encoded leaf", 1, 0))?;
+        self.verify_structure(link, PageView(&bytes))?;
+        Ok(bytes)
+    }
+
+    fn verify_structure(&self, link: &Link, page: PageView<'_>) -> Result<(), StoreError> {
+        let by_revision = Order::of_number(page.tree()) == Order::KeyThenRevision;
         if page.0[ORDER_AT] != u8::from(by_revision) {
             return Err(self.corrupt(
                 link.page,

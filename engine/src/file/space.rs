@@ -465,6 +465,11 @@ impl Space {
         listed_regions.map(|r| if r.touched { 1 - r.slot } else { r.slot })
     }
 
+    /// The checksum of all bitmaps for the new meta page.
+    pub(crate) fn next_check(&self) -> u32 {
+        check_of_words(self.regions.iter().take(self.listed_regions()).map(|region| &*region.used))
+    }
+
     /// Encodes the changed bitmaps, each with the page to write it to.
     pub(crate) fn touched_bitmaps(&self, checkpoint: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
         let touched = self.regions.iter().enumerate().take(self.listed_regions()).filter(|(_, r)| r.touched);
@@ -548,6 +553,15 @@ impl Bitmap {
     pub(crate) fn has(&self, page: u64) -> bool {
         self.0[(page % REGION_PAGES / 64) as usize] >> (page % 64) & 1 == 1
     }
+}
+
+/// The checksum of a checkpoint's bitmaps, as its meta page has it.
+pub(crate) fn check_of(bitmaps: &[Bitmap]) -> u32 {
+    check_of_words(bitmaps.iter().map(|bitmap| &*bitmap.0))
+}
+
+fn check_of_words<'w>(regions: impl Iterator<Item = &'w [u64; WORDS]>) -> u32 {
+    regions.fold(0, |check, words| crc32c::crc32c_append(check, words.map(u64::to_le_bytes).as_flattened()))
 }
 
 fn bitmap_check(bytes: &[u8]) -> u32 {

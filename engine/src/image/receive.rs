@@ -11,7 +11,7 @@ use trilith_disk::{Disk, File, Open};
 use super::{HEAD_BYTES, IMAGE_VERSION, MAGIC, META_RECORD, Placement, RECORD_HEAD_BYTES};
 use crate::checkpoint::pages::{SYNC_BYTES_MAX, WRITE_BYTES};
 use crate::error::StoreError;
-use crate::file::meta::Meta;
+use crate::file::meta::{FORMAT_MIN, Meta};
 use crate::file::space::{EXTENT_PAGES_MAX, REGIONS_MAX, Space};
 use crate::page::extent::Extent;
 use crate::page::{PAGE, get_u32, get_u64};
@@ -47,7 +47,8 @@ fn install(disk: &dyn Disk, from: &Path, to: &Path, discards: bool) -> Result<()
     let len = source.len().map_err(failed(from, "read the length"))?;
     let mut input = Input { file: source.as_ref(), path: from, len, buffer: Vec::new(), offset: 0, taken: 0 };
     let version = get_u32(input.take(HEAD_BYTES)?, MAGIC.len());
-    if version != IMAGE_VERSION {
+    // The image of an older format becomes a store of that format, which opening converts.
+    if !(FORMAT_MIN..=IMAGE_VERSION).contains(&version) {
         let (expected, found) = (u64::from(IMAGE_VERSION), u64::from(version));
         return Err(StoreError::Unsupported {
             path: from.to_owned(),
@@ -184,7 +185,7 @@ impl Output<'_> {
             self.write(page, &bytes)?;
         }
         for slot in [0, 1] {
-            let meta = Meta { checkpoint: slot, bitmap_slots: space.next_slots().collect(), ..meta.clone() };
+            let meta = Meta { checkpoint: slot, ..meta.clone() }.with_space(space);
             self.write(slot, &meta.encode())?;
         }
         self.flush()?;

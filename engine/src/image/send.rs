@@ -1,7 +1,7 @@
 //! Produces the image of a root: every tree bottom up, with new page numbers.
 //!
-//! Each page and value is verified when it is read, so damage never spreads. Memory is bounded by a chunk, one value
-//! and one page per level.
+//! Each page and value is verified when it is read, so damage never spreads. Memory is bounded by a chunk, one value,
+//! one page per level, and the leaves of one branch.
 
 use std::sync::Arc;
 
@@ -13,9 +13,11 @@ use crate::file::access::ReadMode;
 use crate::file::meta::{DictionaryRef, HISTORY_ID, Meta, UNSWEPT_REPAIRS};
 use crate::file::window::Window;
 use crate::page::compress::Compressor;
+use crate::page::encoded::EncodedLeaf;
 use crate::page::extent::{CellPart, Extent};
-use crate::page::{Link, Location, PAGE, PageBytes, PageMut, Sums};
+use crate::page::{Link, Location, PAGE, PageBytes, PageMut, PageView, Sums};
 use crate::root::Root;
+use crate::tree::leaf_run::{PageSink, write_leaves};
 use crate::tree::node::{Node, NodeRef};
 use crate::tree::pack::Packer;
 use crate::tree::search::{Tree, TreeRoot};
@@ -62,6 +64,8 @@ struct Visit {
     packed_parts: usize,
     is_packed: bool,
     copied_children: usize,
+    /// The copied children, if they are leaves. They get their places together.
+    leaves: Vec<(EncodedLeaf, Sums)>,
 }
 
 impl Records {
@@ -87,6 +91,17 @@ impl Records {
     }
 }
 
+impl PageSink for Records {
+    fn next_page(&mut self) -> Result<u64, StoreError> {
+        Ok(self.placement.place(1).page)
+    }
+
+    fn put(&mut self, page: u64, bytes: &[u8]) -> Result<(), StoreError> {
+        self.push(page, bytes);
+        Ok(())
+    }
+}
+
 impl Original {
     fn node(&self) -> NodeRef<'_> {
         match self {
@@ -107,7 +122,15 @@ impl Visit {
     fn new(original: Original, sums: Sums) -> Visit {
         let mut copy = Box::new([0; PAGE]);
         copy.copy_from_slice(original.node().page().0);
-        Visit { original, copy, sums, packed_parts: 0, is_packed: false, copied_children: 0 }
+        Visit {
+            original,
+            copy,
+            sums,
+            packed_parts: 0,
+            is_packed: false,
+            copied_children: 0,
+            leaves: Vec::new(),
+        }
     }
 
     fn dirty(node: &Arc<Node>) -> Visit {
@@ -168,12 +191,37 @@ impl Visit {
     }
 
     /// Emits the completed copy. Returns the link for its parent.
-    fn finish(&mut self, records: &mut Records) -> Link {
-        let (mut copy, page) = (PageMut(&mut self.copy), records.placement.place(1).page);
-        copy.clear_slack();
-        copy.stamp(page, 0);
-        records.push(page, &self.copy[..]);
-        Link { page, check: crc32c::crc32c(&self.copy[..]), sums: self.sums }
+    fn add_leaf(&mut self, leaf: EncodedLeaf, sums: Sums) {
+        self.leaves.push((leaf, sums));
+        self.copied_children += 1;
+    }
+
+    /// Copies the next child as it is stored, if it is an intact leaf that names no other pages.
+    fn copy_stored_leaf(&mut self, tree: Tree<'_>) -> Option<()> {
+        let node = self.original.node();
+        let i =
+            Some(self.copied_children).filter(|i| node.page().level() == 1 && *i < node.page().count())?;
+        let Location::Disk(link) = node.page().child(i) else { return None };
+        if link.may_have_extents() {
+            return None;
+        }
+
+        tree.before_child(&node, i);
+        let stored =
+            tree.source.read_stored(&link).ok().filter(|stored| crc32c::crc32c(stored) == link.check)?;
+        self.add_leaf(EncodedLeaf::moved(stored)?, link.sums);
+        Some(())
+    }
+
+    /// Emits the completed copy of a branch, after its leaves. Returns the link for its parent.
+    fn finish_branch(mut self, records: &mut Records) -> Result<Link, StoreError> {
+        let mut copy = PageMut(&mut self.copy);
+        for (i, link) in write_leaves(self.leaves, 0, records)?.into_iter().enumerate() {
+            copy.set_child(i, Location::Disk(link));
+        }
+        let link = copy.seal_branch(records.next_page()?, 0, self.sums);
+        records.push(link.page, &self.copy[..]);
+        Ok(link)
     }
 }
 
@@ -241,21 +289,28 @@ impl Image {
             compressor.set_dictionary(dictionary.filter(|_| id == TreeId::Key).cloned());
             return visit.pack(tree, &mut self.packer, compressor, &mut self.records);
         }
+        while visit.copy_stored_leaf(tree).is_some() {}
         if let Some(child) = visit.next_child(tree)? {
             self.path.push(child);
             return Ok(());
         }
+        self.finish_visit(compressor)
+    }
 
-        let link = visit.finish(&mut self.records);
-        let page = visit.original.node().page().id();
-        self.path.pop();
-        match self.path.last_mut() {
-            None => self.roots.push(Some(link)),
-            // Only damaged links can add up to sums this large.
-            Some(_) if !link.sums.fit() => {
-                return Err(tree.source.corrupt(page, "sums below the page", 1 << 48, link.sums.count));
+    /// Hands the completed copy at the end of the path to its parent.
+    fn finish_visit(&mut self, compressor: &mut Compressor) -> Result<(), StoreError> {
+        let visit = self.path.pop().expect("the path ends at a completed copy");
+        let page = PageView(&visit.copy[..]);
+        let sums = sums::for_link(&self.root.0.source, page, visit.sums)?;
+
+        match (self.path.last_mut(), page.is_leaf().then(|| EncodedLeaf::new(page, compressor))) {
+            (None, Some(leaf)) => {
+                self.roots.push(write_leaves(vec![(leaf, sums)], 0, &mut self.records)?.pop())
             }
-            Some(parent) => {
+            (None, None) => self.roots.push(Some(visit.finish_branch(&mut self.records)?)),
+            (Some(parent), Some(leaf)) => parent.add_leaf(leaf, sums),
+            (Some(parent), None) => {
+                let link = visit.finish_branch(&mut self.records)?;
                 PageMut(&mut parent.copy).set_child(parent.copied_children, Location::Disk(link));
                 parent.copied_children += 1;
             }
@@ -265,7 +320,8 @@ impl Image {
 
     fn meta(&self) -> Meta {
         let placement = &self.records.placement;
-        let mut meta = Meta::empty(0, placement.end, vec![0; placement.regions()]);
+        let mut meta =
+            Meta { high_water: placement.end, bitmap_slots: vec![0; placement.regions()], ..Meta::empty(0) };
         meta.roots.copy_from_slice(&self.roots[..TREES]);
         meta.dictionaries.clone_from(&self.dictionaries);
         meta.applied = self.root.applied();

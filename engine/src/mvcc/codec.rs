@@ -1,4 +1,4 @@
-//! Encoding of revisions, stored pairs and index entries.
+//! Encoding of revisions, stored pairs and lease attachments.
 //!
 //! Revision keys and pairs equal etcd's byte for byte: proto3 omits fields that are zero and writes the others in the
 //! order of their numbers.
@@ -12,16 +12,12 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use super::Change;
 use crate::error::StoreError;
 use crate::mvcc_state::{Chunks, Revision};
-use crate::tree::cursor::Cursor;
-use crate::tree::lengths::{self, Lengths};
-use crate::tree::sums::{PUT_AGAIN, PUT_FIRST, TOMBSTONE, TOMBSTONE_FIRST};
+use crate::tree::versions::Live;
 use crate::tree_id::TreeId;
 
 /// A revision key is main, `_` and sub. That of a tombstone has one more byte, `t`.
 const REVISION_LEN: usize = 8 + 1 + 8;
 const TOMBSTONE_LEN: usize = REVISION_LEN + 1;
-/// The suffix of a key in tree `Index`, after the user key: main (8 bytes) and sub (4 bytes), big endian.
-pub(super) const INDEX_SUFFIX: usize = 8 + 4;
 
 /// Tags of the fields of mvccpb.KeyValue: field number and wire type.
 const TAG_KEY: u64 = 0x0a;
@@ -75,138 +71,13 @@ impl std::ops::Deref for RevisionKey {
     }
 }
 
-/// Writes the key that a revision of a user key has in tree `Index`.
-pub(super) fn index_key(buffer: &mut Vec<u8>, key: &[u8], revision: Revision) {
-    let sub = u32::try_from(revision.sub).expect("a transaction makes fewer than 2^32 changes");
-    buffer.clear();
-    buffer.extend_from_slice(key);
-    buffer.extend_from_slice(&revision.main.to_be_bytes());
-    buffer.extend_from_slice(&sub.to_be_bytes());
-}
-
-/// Writes a key of tree `Index` that sorts after every revision of the user key.
-pub(super) fn index_key_after(buffer: &mut Vec<u8>, key: &[u8]) {
-    buffer.clear();
-    buffer.extend_from_slice(key);
-    buffer.extend_from_slice(&[0xff; INDEX_SUFFIX]);
-}
-
-/// Splits a key of tree `Index` into the user key and the revision.
-pub(crate) fn parse_index_key(entry: &[u8]) -> Option<(&[u8], Revision)> {
-    let (key, suffix) = entry.split_at_checked(entry.len().checked_sub(INDEX_SUFFIX)?)?;
-    let main = i64::from_be_bytes(suffix[..8].try_into().ok()?);
-    let sub = u32::from_be_bytes(suffix[8..].try_into().ok()?);
-    Some((key, Revision { main, sub: i64::from(sub) }))
-}
-
-/// Encodes the value of a tombstone in tree `Index`. `old` is the put before it, unless a compaction has removed that.
-pub(super) fn encode_index_tombstone(old: Option<Live>, buffer: &mut Vec<u8>) {
-    buffer.clear();
-    buffer.push(if old.is_some() { TOMBSTONE } else { TOMBSTONE_FIRST });
-    lengths_after(old, 0).append_to(buffer);
-}
-
-fn lengths_after(old: Option<Live>, value: u32) -> Lengths {
-    Lengths { value, previous: old.map_or(Some(0), |old| old.value_len) }
-}
-
-/// The value of an `Index` entry after the older entries of its key have been removed; None if it needs no change.
-///
-/// The first byte of a value says how the entry changes the number of live keys. The oldest entry of a key also
-/// counts what its predecessors contributed. So when a compaction removes the oldest entry, it must give the next one
-/// this value in the same batch. The length stays the same.
-pub(super) fn as_first(value: &[u8]) -> Option<Vec<u8>> {
-    let first = match *value.first()? {
-        PUT_AGAIN => PUT_FIRST,
-        TOMBSTONE => TOMBSTONE_FIRST,
-        _ => return None,
-    };
-    let mut value = value.to_vec();
-    value[0] = first;
-    Some(value)
-}
-
-/// Turns the content of a key's oldest entry into that of an entry after a put.
-pub(super) fn after_a_put(value: &mut [u8]) {
-    match value.first_mut() {
-        Some(kind) if *kind == PUT_FIRST => *kind = PUT_AGAIN,
-        Some(kind) if *kind == TOMBSTONE_FIRST => *kind = TOMBSTONE,
-        _ => {}
-    }
-}
-
-/// A put as recorded in tree `Index`.
-///
-/// In the encoded value, a byte that says how the entry changes the number of live keys comes first (`sums.rs`). The
-/// content of a tombstone is that byte alone. The lengths follow the content (`lengths.rs`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Live {
-    pub(super) create_revision: i64,
-    pub(super) version: i64,
-    pub(super) lease: i64,
-    /// None for an entry that is not migrated yet.
-    pub(crate) value_len: Option<u32>,
-}
-
-impl Live {
-    /// The numbers of the put's pair, given its main revision.
-    pub(super) fn numbers(&self, modified: i64) -> [i64; 4] {
-        [self.create_revision, modified, self.version, self.lease]
-    }
-
-    /// Encodes the value. `old` is the entry before it, if that is a put of the same key.
-    pub(super) fn encode(&self, old: Option<Live>, buffer: &mut Vec<u8>) {
-        buffer.clear();
-        buffer.push(if old.is_some() { PUT_AGAIN } else { PUT_FIRST });
-        for number in [self.create_revision, self.version, self.lease] {
-            encode_varint(number as u64, buffer);
-        }
-        if let Some(value_len) = self.value_len {
-            lengths_after(old, value_len).append_to(buffer);
-        }
-    }
-
-    /// Decodes an index value: `Some(None)` for a tombstone, None for malformed bytes.
-    pub(crate) fn parse(value: &[u8]) -> Option<Option<Live>> {
-        let (content, lengths) = lengths::split(value);
-        let mut rest = match content.split_first()? {
-            (&(TOMBSTONE | TOMBSTONE_FIRST), rest) => return rest.is_empty().then_some(None),
-            (&(PUT_AGAIN | PUT_FIRST), rest) => rest,
-            _ => return None,
-        };
-        let create_revision = decode_varint(&mut rest).ok()?;
-        let version = decode_varint(&mut rest).ok()?;
-        let lease = decode_varint(&mut rest).ok()?;
-        let live = Live {
-            create_revision: create_revision as i64,
-            version: version as i64,
-            lease: lease as i64,
-            value_len: lengths.map(|lengths| lengths.value),
-        };
-        rest.is_empty().then_some(Some(live))
-    }
-}
-
-/// Decodes the index value at the cursor; None for a tombstone.
-pub(super) fn index_value(cursor: &Cursor<'_>) -> Result<Option<Live>, StoreError> {
-    let value = cursor.value()?;
-    value
-        .and_then(|value| Live::parse(&value))
-        .ok_or_else(|| inconsistent(TreeId::Index, "malformed value", cursor.key().unwrap_or_default()))
-}
-
-/// Whether the index entry at the cursor is a tombstone.
-pub(super) fn is_tombstone(cursor: &Cursor<'_>) -> Result<bool, StoreError> {
-    Ok(index_value(cursor)?.is_none())
-}
-
 /// The error for an entry that is malformed, or contradicts another tree.
 pub(crate) fn inconsistent(tree: TreeId, what: &str, key: &[u8]) -> StoreError {
     StoreError::Inconsistent(format!("tree {tree:?}: {what} at {}", key.escape_ascii()))
 }
 
 /// Writes the key that attaches a user key to a lease in tree `LeaseKey`.
-pub(super) fn lease_key(buffer: &mut Vec<u8>, lease: i64, key: &[u8]) {
+pub(crate) fn lease_key(buffer: &mut Vec<u8>, lease: i64, key: &[u8]) {
     buffer.clear();
     buffer.extend_from_slice(&lease.to_be_bytes());
     buffer.extend_from_slice(key);
@@ -249,7 +120,7 @@ pub(super) fn pair_len(key: usize, value: usize, numbers: [i64; 4]) -> usize {
 }
 
 /// The length of the value in a stored pair of `len` bytes: the inverse of [`pair_len`].
-pub(super) fn value_len_in(len: usize, key: usize, modified: i64, live: &Live) -> u32 {
+pub(crate) fn value_len_in(len: usize, key: usize, modified: i64, live: &Live) -> u32 {
     let field = len.saturating_sub(pair_len(key, 0, live.numbers(modified)));
     // The field has a tag and a length of at most 5 bytes.
     (field.saturating_sub(6)..field).find(|value| bytes_field_len(*value) == field).unwrap_or(0) as u32
@@ -275,7 +146,7 @@ pub(super) fn key_of_pair(pair: &[u8]) -> Option<std::ops::Range<usize>> {
 /// Decodes a stored pair: the user key, the data for the index, and the mod revision.
 pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
     let mut key: &[u8] = b"";
-    let mut live = Live { create_revision: 0, version: 0, lease: 0, value_len: Some(0) };
+    let mut live = Live::default();
     let (mut modified, mut last, mut rest) = (0, 0, pair);
     while !rest.is_empty() {
         let tag = decode_varint(&mut rest).ok()?;
@@ -291,7 +162,7 @@ pub(super) fn parse_pair(pair: &[u8]) -> Option<(&[u8], Live, i64)> {
                 if tag == TAG_KEY {
                     key = bytes;
                 } else {
-                    live.value_len = Some(u32::try_from(number).ok()?);
+                    live.value_len = u32::try_from(number).ok()?;
                 }
                 rest = after;
             }
@@ -397,7 +268,7 @@ mod tests {
                 for (create_revision, modified, version, lease) in
                     [(2, 2, 1, 0), (127, 128, 16384, 1), (1, i64::MAX, 1 << 35, -1), (0, 0, 0, i64::MIN)]
                 {
-                    let live = Live { create_revision, version, lease, value_len: None };
+                    let live = Live { create_revision, version, lease, value_len: 0 };
                     let (pair, found) = Pair { key, value, modified, live }.encode(&mut chunks);
                     let expected = KeyValue {
                         key: key.to_vec().into(),
@@ -427,7 +298,7 @@ mod tests {
         let mut pairs = Vec::new();
         for i in 0..40usize {
             let value = vec![i as u8; i * 5000];
-            let live = Live { create_revision: 1, version: 1, lease: 0, value_len: None };
+            let live = Live { create_revision: 1, version: 1, lease: 0, value_len: 0 };
             pairs.push(Pair { key: b"key", value: &value, modified: 1, live }.encode(&mut chunks));
         }
         for (i, (pair, key)) in pairs.iter().enumerate() {
@@ -437,42 +308,10 @@ mod tests {
     }
 
     #[test]
-    fn damaged_pairs_and_index_values_are_refused() {
+    fn damaged_pairs_are_refused() {
         assert_eq!(key_of_pair(b""), Some(0..0));
         assert_eq!(key_of_pair(b"\x0a\x05abc"), None);
         assert_eq!(key_of_pair(b"\x0a"), None);
         assert_eq!(key_of_pair(b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01a"), None);
-        assert_eq!(Live::parse(b""), None);
-        assert_eq!(Live::parse(b"\x02\x00"), None);
-        assert_eq!(Live::parse(b"\x04\x01\x02\x00"), None);
-        assert_eq!(Live::parse(b"\x01\x01\x02"), None);
-        assert_eq!(Live::parse(b"\x01\x01\x02\x00\x00"), None);
-        assert_eq!(Live::parse(&[0xff; 30]), None);
-        assert_eq!(parse_index_key(b"short"), None);
-    }
-
-    #[test]
-    fn index_entries_round_trip() {
-        let mut buffer = Vec::new();
-        for live in [
-            Live { create_revision: 2, version: 1, lease: 0, value_len: None },
-            Live { create_revision: i64::MAX, version: i64::MAX, lease: -1, value_len: Some(0) },
-        ] {
-            live.encode(Some(live), &mut buffer);
-            assert_eq!(Live::parse(&buffer), Some(Some(live)));
-            let first = as_first(&buffer);
-            live.encode(None, &mut buffer);
-            assert_eq!(Live::parse(&buffer), Some(Some(live)));
-            assert_eq!(first.as_deref(), Some(&buffer[..]));
-            assert_eq!(as_first(&buffer), None);
-        }
-        encode_index_tombstone(Live::parse(&buffer).unwrap(), &mut buffer);
-        assert_eq!(Live::parse(&buffer), Some(None));
-        let first = as_first(&buffer);
-        assert_eq!(first.as_deref().and_then(Live::parse), Some(None));
-        assert_eq!(first.as_deref().and_then(as_first), None);
-        let revision = Revision { main: 77, sub: 3 };
-        index_key(&mut buffer, b"user", revision);
-        assert_eq!(parse_index_key(&buffer), Some((&b"user"[..], revision)));
     }
 }

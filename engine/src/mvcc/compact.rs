@@ -17,16 +17,18 @@
 //! If a later compaction is requested meanwhile, the running one still continues to its own target, and the next one
 //! covers the rest. So each one finishes, however fast new ones arrive.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use super::codec::{self, RevisionKey, inconsistent};
-use super::obsolete::{CompactionJob, Limit};
+use super::codec::{RevisionKey, inconsistent};
+use super::index::{ClosedLists, parse_list_key};
+use super::obsolete::{CompactionJob, Limit, compacted_len};
 use crate::error::StoreError;
 use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, RunningCompaction};
 use crate::mvcc_state::{COMPACT_REVISION, Revision};
 use crate::root::{State, View};
 use crate::store::Store;
-use crate::tree::edit::bulk::Successor;
+use crate::tree::edit::bulk::{SortedKeys, remove_all};
 use crate::tree_id::TreeId;
 
 /// The lists of a piece may use the budget for dirty nodes divided by this.
@@ -101,7 +103,7 @@ impl Store {
                 if running.rest.is_none()
                     && let Position::Since(_) = running.position
                 {
-                    running.position = Position::Index(Vec::new());
+                    running.position = Position::WHOLE_INDEX;
                 }
                 running
             }
@@ -110,8 +112,7 @@ impl Store {
                     return Ok(None);
                 }
                 let settled = std::mem::replace(&mut removal.settled, false);
-                let position =
-                    if settled { Position::Since(finished.max(0)) } else { Position::Index(Vec::new()) };
+                let position = if settled { Position::Since(finished.max(0)) } else { Position::WHOLE_INDEX };
                 hash = removal.hash.take();
                 removal.running.insert(RunningCompaction { target, position, hash: None, rest: None })
             }
@@ -140,17 +141,16 @@ impl Store {
 
         self.mvcc.removal.batch = self.state.batch;
         let mut left = work.max(1);
-        let lists = [
-            (TreeId::Key, None, &mut obsolete.history),
-            (TreeId::Index, Some(codec::as_first as Successor), &mut obsolete.index),
-        ];
-        for (tree, successor, list) in lists {
+        for (tree, list) in [(TreeId::Key, &mut obsolete.history), (TreeId::Index, &mut obsolete.index)] {
             while list.removed < list.loaded.end {
                 if left == 0 {
                     return Ok(work.max(1));
                 }
                 let run = list.removed..list.loaded.end;
-                list.removed = self.remove_sorted(tree, &list.keys, successor, run, &mut left)?;
+                list.removed = match tree {
+                    TreeId::Index => self.truncate_lists(&list.keys, obsolete.target, run, &mut left)?,
+                    _ => self.remove_sorted(tree, &list.keys, &mut remove_all, run, &mut left)?,
+                };
             }
         }
 
@@ -174,6 +174,42 @@ impl Store {
 
         self.mvcc.removal.spent.extend([obsolete.history.keys, obsolete.index.keys]);
         Ok(work.max(1) - left)
+    }
+
+    /// Removes the obsolete versions from the listed entries of the index, like [`Store::remove_sorted`].
+    fn truncate_lists(
+        &mut self,
+        keys: &SortedKeys,
+        target: i64,
+        run: Range<usize>,
+        work: &mut usize,
+    ) -> Result<usize, StoreError> {
+        // An open list without obsolete versions has replaced the one that the scan saw, which is closed now.
+        let mut replaced = Vec::new();
+        let truncation = &mut |entry: &[u8], list: &[u8]| {
+            let len = compacted_len(entry, list, target)?;
+            if len == list.len() {
+                replaced.push(parse_list_key(entry)?.key.to_vec());
+            }
+            Ok(len)
+        };
+        let stopped = self.remove_sorted(TreeId::Index, keys, truncation, run, work)?;
+
+        for key in replaced {
+            let mut closed = SortedKeys::default();
+            match ClosedLists::default().find(self.view(), &key, self.view().end_of(target))? {
+                Some((name, _)) => closed.push(&name.to_vec()),
+                None => continue,
+            }
+            self.remove_sorted(
+                TreeId::Index,
+                &closed,
+                &mut |entry, list| compacted_len(entry, list, target),
+                0..1,
+                work,
+            )?;
+        }
+        Ok(stopped)
     }
 
     fn finish_compaction(&mut self, target: i64) -> Result<(), StoreError> {

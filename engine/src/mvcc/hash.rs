@@ -4,9 +4,9 @@
 //! stored in its parent, so the cost does not grow with the store (see `hash_kv`).
 
 use super::KeyRange;
-use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
+use super::codec::{self, RevisionKey, inconsistent};
+use super::index::{Indexed, scan_lists};
 use super::keys::Keys;
-use super::read::parse_index_key;
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::compaction::CompactionHash;
@@ -206,38 +206,19 @@ impl<'a> View<'a> {
     ) -> Result<Option<Vec<RevisionKey>>, StoreError> {
         let kept_at = self.kept_at(compacted, revision, compacts)?;
         let mut superseded = Vec::new();
-        let mut supersede = |entry: Option<(Revision, bool)>| {
-            superseded.extend(entry.map(|(at, tombstone)| RevisionKey::new(at, tombstone)));
-            superseded.len() <= len_max
+        let counts = |version: &Indexed<'_>| {
+            version.live.is_some() && version.next.is_none_or(|next| next.main > kept_at)
         };
 
-        // The newest compacted entry of the current key, until a later one supersedes it.
-        let (mut key, mut newest) = (Vec::new(), None);
-        let mut cursor = self.seek(TreeId::Index, b"")?;
-        while let Some(entry) = cursor.key() {
-            let (user_key, at) = parse_index_key(entry)?;
-            let mut gone = None;
-            if user_key != key {
-                gone = newest.take().filter(|(_, tombstone)| *tombstone);
-                key.clear();
-                key.extend_from_slice(user_key);
-            }
-            if !supersede(gone) {
-                return Ok(None);
-            }
-
-            let older = match at.main {
-                main if main <= compacted => newest.replace((at, is_tombstone(&cursor)?)),
-                main if main <= kept_at => newest.take(),
-                _ => None,
-            };
-            if !supersede(older) {
-                return Ok(None);
-            }
-            cursor.next()?;
+        scan_lists(self.tree(TreeId::Index), Default::default(), |list| {
+            let below = list.iter().take_while(|version| version.revision.main <= compacted);
+            superseded.extend(below.filter(|version| !counts(version)).map(|version| version.history_key()));
+            superseded.len() <= len_max
+        })?;
+        if superseded.len() > len_max {
+            return Ok(None);
         }
 
-        supersede(newest.filter(|(_, tombstone)| *tombstone));
         superseded.sort_unstable_by(|a, b| a[..].cmp(&b[..]));
         Ok(Some(superseded))
     }
@@ -259,8 +240,7 @@ impl<'a> View<'a> {
         self.each(compacted + 1, revision, |at, _, cursor| {
             let pair = cursor.value()?;
             let key = user_key(pair.as_deref().unwrap_or_default(), cursor)?;
-            codec::index_key(&mut probe, key, at);
-            match self.newest_before(key.len(), &probe)? {
+            match self.version_before(key, at, &mut probe)? {
                 Some((before, Some(_))) if before.main <= compacted => {
                     superseded.push(RevisionKey::new(before, false));
                 }
@@ -349,8 +329,8 @@ impl<'a> View<'a> {
             // A transaction can put a key several times, so the tombstone may be further back.
             let mut before = key.modified;
             loop {
-                codec::index_key(&mut probe, &key.key, before);
-                match self.newest_before(key.key.len(), &probe)?.filter(|(at, _)| at.main == revision) {
+                match self.version_before(&key.key, before, &mut probe)?.filter(|(at, _)| at.main == revision)
+                {
                     None => return Ok(true),
                     Some((_, None)) => break,
                     Some((at, Some(_))) => before = at,

@@ -16,9 +16,9 @@
 pub(crate) mod codec;
 mod compact;
 mod hash;
+pub(crate) mod index;
 mod key_usage;
 mod keys;
-mod migrate;
 mod obsolete;
 mod pairs;
 mod prefetch;
@@ -33,7 +33,6 @@ mod usage;
 pub use codec::parse_revision_key;
 pub use hash::BUCKETS;
 pub use keys::Keys;
-pub use migrate::MigrationScan;
 pub use obsolete::CompactionJob;
 pub use pairs::Pairs;
 pub use read::Changes;
@@ -41,13 +40,14 @@ pub use scan::ChangeRef;
 pub use txn::Txn;
 pub use usage::Usage;
 
-pub(crate) use rebuild::{Indexer, bump_revision, index_record, indexed};
+pub(crate) use rebuild::{Indexer, Record, bump_revision, version_of};
 pub(crate) use reconstruct::current_revisions;
 
 use bytes::Bytes;
 
 use crate::mvcc_state::Revision;
 use crate::page::value::Value;
+use crate::tree::versions::Live;
 
 /// A range of user keys. `end` is exclusive. Without an `end`, the range is the one key `start`; with an empty `end`,
 /// it is every key from `start` on. (On the wire, an empty range_end means None, and a single zero byte means
@@ -73,7 +73,7 @@ pub struct KeyMeta<'a> {
     pub version: i64,
     /// The lease that the key is attached to; 0 for none.
     pub lease: i64,
-    /// The length of the value. None for an entry that is not migrated yet.
+    /// The length of the value. It is always known.
     pub value_len: Option<u32>,
     /// The stored pair, if the lookup has read it already. `View::pair` returns it in either case.
     pub(crate) pair: Option<Value<'a>>,
@@ -85,13 +85,23 @@ pub struct KeyMeta<'a> {
 
 impl<'a> KeyMeta<'a> {
     #[inline]
-    fn new(key: Value<'a>, modified: Revision, live: codec::Live) -> KeyMeta<'a> {
-        let codec::Live { create_revision, version, lease, value_len } = live;
-        let (pair, in_range, descending) = (None, false, false);
-        KeyMeta { key, modified, create_revision, version, lease, value_len, pair, in_range, descending }
+    fn new(key: Value<'a>, modified: Revision, live: Live) -> KeyMeta<'a> {
+        let Live { create_revision, version, lease, value_len } = live;
+        let value_len = Some(value_len);
+        KeyMeta {
+            key,
+            modified,
+            create_revision,
+            version,
+            lease,
+            value_len,
+            pair: None,
+            in_range: false,
+            descending: false,
+        }
     }
 
-    /// The length of the stored pair, if the index knows it.
+    /// The length of the stored pair. It is always known.
     #[inline]
     pub fn pair_len(&self) -> Option<usize> {
         let numbers = [self.create_revision, self.modified.main, self.version, self.lease];

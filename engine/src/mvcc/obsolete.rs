@@ -1,10 +1,9 @@
 //! Finds the revisions that a compaction makes obsolete. It reads a published root, one piece of bounded size at a
 //! time.
 //!
-//! In tree `Index` the revisions of a user key are neighbours, oldest first. So a scan of the index sees for each
-//! entry whether a newer one follows that the compaction covers, and needs no lookups. If few revisions were written
-//! since the last compaction, only their keys are looked up: the work is then proportional to what was written, not
-//! to the number of keys.
+//! A list in tree `Index` shows for each version whether a newer one follows that the compaction covers. So a scan of
+//! the index needs no lookups. If few revisions were written since the last compaction, only their keys are looked
+//! up: the work is then proportional to what was written, not to the number of keys.
 //!
 //! Invariants:
 //! - Every revision in a result is obsolete by the rule in `compact`, and stays so.
@@ -16,20 +15,21 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::codec::{self, RevisionKey, inconsistent, is_tombstone};
-use super::read::parse_index_key;
+use super::codec::{RevisionKey, inconsistent};
+use super::index::{List, malformed_list, parse_list_key, scan_lists};
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::mvcc_state::compaction::{ObsoleteRevisions, Position, RemovalList};
 use crate::root::{State, View};
-use crate::tree::edit::bulk::{self, SortedKeys};
+use crate::tree::edit::bulk::{self, SortedKeys, Truncation};
+use crate::tree::versions;
 use crate::tree_id::TreeId;
 
 /// Up to this many revisions since the last compaction, their keys may be looked up one by one.
 const LOOKUP_REVISIONS_MAX: i64 = 16 << 10;
-/// Memory that an obsolete revision takes beside its index key.
+/// Memory that an obsolete revision takes beside the key of its list.
 const BYTES_PER_LISTED_ENTRY: usize = 48;
-/// A piece may scan one index entry per this many bytes of its memory limit. This bounds a search that finds nothing.
+/// A piece may scan one version per this many bytes of its memory limit. This bounds a search that finds nothing.
 const BYTES_PER_SCANNED_ENTRY: usize = 12;
 /// The pages that one job loads for the writer. They are about to be freed, so more would only swell the cache.
 const PRELOAD_BYTES_MAX: usize = 8 << 20;
@@ -37,7 +37,7 @@ const PRELOAD_BYTES_MAX: usize = 8 << 20;
 /// The size limits of a piece.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limit {
-    /// Index entries to scan; at least two, or a piece might end where it began.
+    /// Versions to scan; at least one, or a piece would end where it began.
     scanned: usize,
     /// Bytes of the lists, and of keys to look up. In a larger piece, more of the entries that a leaf of `Key` loses
     /// are removed at once.
@@ -47,7 +47,7 @@ pub(super) struct Limit {
 impl Limit {
     /// The limits for a piece that may use this much memory. Scanning it takes a thread up to a second.
     pub(super) fn within(bytes: usize) -> Limit {
-        Limit { scanned: (bytes / BYTES_PER_SCANNED_ENTRY).max(2), bytes }
+        Limit { scanned: (bytes / BYTES_PER_SCANNED_ENTRY).max(1), bytes: bytes.max(1) }
     }
 
     /// The limits for a piece of about this many entries.
@@ -91,12 +91,17 @@ impl CompactionJob {
         };
 
         let mut budget = self.state.source.preload_bytes().min(PRELOAD_BYTES_MAX);
-        for (tree, list) in [(TreeId::Key, &mut obsolete.history), (TreeId::Index, &mut obsolete.index)] {
+        let lists: [(_, _, Truncation<'_>); 2] = [
+            (TreeId::Key, &mut obsolete.history, &mut bulk::remove_all),
+            (TreeId::Index, &mut obsolete.index, &mut |entry, list| compacted_len(entry, list, self.target)),
+        ];
+        for (tree, list, truncation) in lists {
             list.loaded = list.removed..list.removed;
             // The index gets its turn only when all of the history is loaded, which keeps the order of removal.
             if budget > 0 && list.removed < list.keys.len() {
                 let (tree, root) = self.state.tree(tree);
-                list.loaded.end = bulk::preload(&tree, root, &list.keys, list.removed, &mut budget)?;
+                list.loaded.end =
+                    bulk::preload(&tree, root, &list.keys, truncation, list.removed, &mut budget)?;
             }
         }
 
@@ -114,17 +119,18 @@ impl CompactionJob {
 
         let mut scan = Scan::new(view, self.target, self.limit);
         let next = match &self.position {
-            Position::Index(from) => scan.scan_index(from)?,
+            Position::Index(key, revision) => scan.scan_index((key, *revision))?,
             Position::Since(finished) => match unless_damaged(scan.changed_since(*finished))? {
                 Some(keys) => {
                     keys.iter().try_for_each(|key| scan.look_up(key))?;
                     None
                 }
-                None => scan.scan_index(b"")?,
+                None => scan.scan_index(Default::default())?,
             },
         };
 
-        let Scan { index, mut history, .. } = scan;
+        let Scan { closed: mut index, open, mut history, .. } = scan;
+        (0..open.len()).for_each(|i| index.push(open.get(i)));
         history.sort_unstable();
         if let Some(pair) = history.windows(2).find(|pair| pair[0] == pair[1]) {
             let key = RevisionKey::new(pair[0].0, pair[0].1);
@@ -137,7 +143,7 @@ impl CompactionJob {
             target: self.target,
             restarts: self.restarts,
             from: self.position.clone(),
-            next: next.map(Position::Index),
+            next,
             history: RemovalList::new(keys),
             index: RemovalList::new(index),
             hash,
@@ -146,13 +152,16 @@ impl CompactionJob {
     }
 }
 
+/// The length to which a compaction truncates the value of an entry of the index.
+pub(super) fn compacted_len(entry: &[u8], list: &[u8], target: i64) -> Result<usize, StoreError> {
+    versions::compacted_len(list, parse_list_key(entry)?.closed_by, target)
+        .ok_or_else(|| malformed_list(entry))
+}
+
 /// Does without an optional read of the history that meets damage. The compaction may be about to remove that.
 fn unless_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
     read.or_else(|error| if error.damaged_page().is_some() { Ok(None) } else { Err(error) })
 }
-
-/// An index entry of the current key: its revision, and whether it is a tombstone.
-type Entry = (Revision, bool);
 
 struct Scan<'a> {
     view: View<'a>,
@@ -161,8 +170,11 @@ struct Scan<'a> {
     scanned: usize,
     /// A buffer for index keys.
     probe: Vec<u8>,
-    index: SortedKeys,
-    history: Vec<Entry>,
+    /// The keys of the lists that have obsolete versions.
+    closed: SortedKeys,
+    open: SortedKeys,
+    /// Those versions, each with whether it is a tombstone.
+    history: Vec<(Revision, bool)>,
 }
 
 impl<'a> Scan<'a> {
@@ -173,64 +185,44 @@ impl<'a> Scan<'a> {
             limit,
             scanned: 0,
             probe: Vec::new(),
-            index: SortedKeys::default(),
+            closed: SortedKeys::default(),
+            open: SortedKeys::default(),
             history: Vec::new(),
         }
     }
 
     fn is_full(&self) -> bool {
-        let bytes = self.index.bytes() + self.index.len() * BYTES_PER_LISTED_ENTRY;
+        let bytes = self.closed.bytes() + self.open.bytes() + self.history.len() * BYTES_PER_LISTED_ENTRY;
         self.scanned >= self.limit.scanned || bytes >= self.limit.bytes
     }
 
-    fn add_obsolete(&mut self, key: &[u8], entry: Entry) {
-        codec::index_key(&mut self.probe, key, entry.0);
-        self.index.push(&self.probe);
-        self.history.push(entry);
-    }
+    fn add(&mut self, list: &List<'_>) {
+        let listed = self.history.len();
+        let obsolete = list.iter().take_while(|version| version.is_obsolete(self.target));
+        self.history.extend(obsolete.map(|version| (version.revision, version.live.is_none())));
+        self.scanned += list.versions.len();
 
-    /// Decides on the newest entry of a key that the compaction covers: a tombstone below the target is obsolete.
-    fn finish_key(&mut self, key: &[u8], newest: Option<Entry>) {
-        if let Some(newest @ (revision, true)) = newest
-            && revision.main < self.target
-        {
-            self.add_obsolete(key, newest);
+        if self.history.len() > listed {
+            let keys = if list.name.closed_by.is_some() { &mut self.closed } else { &mut self.open };
+            keys.push(list.name.write(&mut self.probe));
         }
     }
 
-    /// Scans the index from a key on. Returns the key where the next piece begins.
-    fn scan_index(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let mut cursor = self.view.seek(TreeId::Index, from)?;
-        let mut key = Vec::new();
-        // The newest entry of the current key that the compaction covers. Whether it stays is known only after the
-        // next entry.
-        let mut newest: Option<Entry> = None;
-        while let Some(entry) = cursor.key() {
-            let (user_key, revision) = parse_index_key(entry)?;
-            if user_key != key {
-                self.finish_key(&key, newest.take());
-                if self.is_full() {
-                    return Ok(Some(entry.to_vec()));
-                }
-                key.clear();
-                key.extend_from_slice(user_key);
+    /// Scans the index from the list of a version on. Returns where the next piece begins.
+    fn scan_index(&mut self, from: (&[u8], Revision)) -> Result<Option<Position>, StoreError> {
+        let mut next = None;
+        // The position comes from the keys of the entries, so even damaged lists cannot lead back.
+        let mut previous_closed_by = None;
+        scan_lists(self.view.tree(TreeId::Index), from, |list| {
+            if self.is_full() {
+                next = Some(Position::Index(list.name.key.to_vec(), previous_closed_by.unwrap_or_default()));
+                return false;
             }
-
-            self.scanned += 1;
-            if revision.main > self.target {
-                self.finish_key(&key, newest.take());
-            } else if let Some(superseded) = newest.replace((revision, is_tombstone(&cursor)?)) {
-                self.add_obsolete(&key, superseded);
-                if self.is_full() {
-                    codec::index_key(&mut self.probe, &key, revision);
-                    return Ok(Some(self.probe.clone()));
-                }
-            }
-            cursor.next()?;
-        }
-
-        self.finish_key(&key, newest);
-        Ok(None)
+            self.add(&list);
+            previous_closed_by = list.name.closed_by;
+            true
+        })?;
+        Ok(next)
     }
 
     /// The keys changed from a revision up to the target, in order. None if there are too many.
@@ -265,20 +257,12 @@ impl<'a> Scan<'a> {
 
     /// Finds the obsolete revisions of one key.
     fn look_up(&mut self, key: &[u8]) -> Result<(), StoreError> {
-        codec::index_key(&mut self.probe, key, Revision::default());
-        let mut cursor = self.view.seek(TreeId::Index, &self.probe)?;
-        let mut newest = None;
-        while let Some(entry) = cursor.key() {
-            let (user_key, revision) = parse_index_key(entry)?;
-            if user_key != key || revision.main > self.target {
-                break;
+        scan_lists(self.view.tree(TreeId::Index), (key, Revision::default()), |list| {
+            if list.name.key != key {
+                return false;
             }
-            if let Some(superseded) = newest.replace((revision, is_tombstone(&cursor)?)) {
-                self.add_obsolete(key, superseded);
-            }
-            cursor.next()?;
-        }
-        self.finish_key(key, newest);
-        Ok(())
+            self.add(&list);
+            list.name.closed_by.is_some_and(|by| by.main <= self.target)
+        })
     }
 }

@@ -58,12 +58,9 @@ impl<'a> Pairs<'a> {
         self.read_at(self.view.mode, revision, &Tree::value_in_list)
     }
 
-    /// The length of [`Pairs::get`] in bytes. Reads the history only for an entry that is not migrated.
+    /// The length of [`Pairs::get`] in bytes.
     pub fn len_of(&mut self, meta: &KeyMeta<'_>) -> Result<usize, StoreError> {
-        match meta.pair_len() {
-            Some(len) => Ok(len),
-            None => self.read(meta, &|_, leaf, i, _| Ok(leaf.page().value_len(i)), &|_, _, _, _| Ok(())),
-        }
+        meta.pair_len().map_or_else(|| self.view.kv_len(meta.modified), Ok)
     }
 
     /// `load` brings what `read` needs into the cache, for the following keys.

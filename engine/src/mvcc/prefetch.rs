@@ -4,6 +4,7 @@ use super::codec::{self, RevisionKey};
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::root::View;
+use crate::tree::versions::ListKey;
 use crate::tree_id::TreeId;
 
 impl View<'_> {
@@ -21,9 +22,14 @@ impl View<'_> {
     /// Loads the pages that a put, delete or compare of one key will read. `lease` is the lease of a put, or 0.
     /// `with_value` also loads the key's current pair. Errors: NotCached, Io, Corrupt.
     pub fn prepare_write(&self, key: &[u8], lease: i64, with_value: bool) -> Result<(), StoreError> {
-        let mut probe = Vec::with_capacity(key.len() + codec::INDEX_SUFFIX);
+        let mut probe = Vec::new();
         let mut old_lease = 0;
-        if let Some((modified, Some(live))) = self.newest_at(key, self.revision() + 1, &mut probe)? {
+        let next = Revision { main: self.revision() + 1, sub: 0 };
+        let newest = self.version_before(key, next, &mut probe)?;
+        if newest.is_some_and(|(_, live)| live.is_none_or(|live| live.fills_list())) {
+            self.value_len(TreeId::Index, ListKey::closed(key, next).write(&mut probe))?;
+        }
+        if let Some((modified, Some(live))) = newest {
             old_lease = live.lease;
             if with_value {
                 self.load_pair(modified)?;

@@ -7,20 +7,18 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::codec::{self, Live, RevisionKey, inconsistent, parse_pair};
+use super::codec::{self, RevisionKey, inconsistent, parse_pair};
 use super::{Change, KeyMeta};
 use crate::error::StoreError;
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION, Chunks, Revision};
 use crate::page::value::Value;
 use crate::root::View;
 use crate::tree::cursor::Cursor;
+use crate::tree::versions::Version;
 use crate::tree_id::TreeId;
 
 /// The greatest sub revision that an index key can hold.
 const SUB_MAX: i64 = u32::MAX as i64;
-
-/// The newest index entry of a user key up to some revision; None in place of a `Live` for a tombstone.
-pub(super) type Newest = (Revision, Option<Live>);
 
 impl<'a> View<'a> {
     /// The current revision: main of the last transaction, or 1 in an empty store.
@@ -39,11 +37,11 @@ impl<'a> View<'a> {
             return Ok(Some(found));
         }
 
-        let mut probe = Vec::with_capacity(key.len() + codec::INDEX_SUFFIX);
+        let mut probe = Vec::new();
         let Some((modified, Some(live))) = self.newest_at(key, revision, &mut probe)? else {
             return Ok(None);
         };
-        probe.truncate(key.len());
+        key.clone_into(&mut probe);
         Ok(Some(KeyMeta::new(Value::Owned(probe), modified, live)))
     }
 
@@ -118,15 +116,14 @@ impl<'a> View<'a> {
         Ok(keys)
     }
 
-    /// The newest entry of a user key with a main revision <= `revision`. `probe` is a buffer for the index key.
+    /// The newest version of a user key with a main revision <= `revision`. `probe` is a buffer for the index key.
     pub(super) fn newest_at(
         &self,
         key: &[u8],
         revision: i64,
         probe: &mut Vec<u8>,
-    ) -> Result<Option<Newest>, StoreError> {
-        codec::index_key(probe, key, self.end_of(revision));
-        self.newest_before(key.len(), probe)
+    ) -> Result<Option<Version>, StoreError> {
+        self.version_before(key, self.end_of(revision), probe)
     }
 
     /// The first change that a read at `revision` does not see.
@@ -135,39 +132,6 @@ impl<'a> View<'a> {
         let end = Revision { main: revision, sub: SUB_MAX };
         self.state.horizon.map_or(end, |horizon| horizon.min(end))
     }
-
-    /// The newest entry before the index key `probe` that belongs to the same user key, the first `key_len` bytes of
-    /// `probe`.
-    pub(super) fn newest_before(&self, key_len: usize, probe: &[u8]) -> Result<Option<Newest>, StoreError> {
-        let user_key = &probe[..key_len];
-        let (tree, root) = self.tree(TreeId::Index);
-        if let Some((leaf, i)) = tree.find_before(root, probe)? {
-            return newest_of(user_key, &tree.key(&leaf, i)?, || tree.value(&leaf, i));
-        }
-        // `probe` sorts before all entries of its leaf, so the entry is in the previous leaf.
-        let cursor = self.seek_before(TreeId::Index, probe)?;
-        let (Some(entry), Some(value)) = (cursor.key(), cursor.value()?) else { return Ok(None) };
-        newest_of(user_key, entry, || Ok(value))
-    }
-}
-
-/// Decodes an entry of tree `Index`; None if it belongs to another user key.
-pub(super) fn newest_of<'v>(
-    user_key: &[u8],
-    entry: &[u8],
-    value: impl FnOnce() -> Result<Value<'v>, StoreError>,
-) -> Result<Option<Newest>, StoreError> {
-    let (found, revision) = parse_index_key(entry)?;
-    if found != user_key {
-        return Ok(None);
-    }
-    let live = Live::parse(&value()?).ok_or_else(|| inconsistent(TreeId::Index, "malformed value", entry))?;
-    Ok(Some((revision, live)))
-}
-
-#[inline]
-pub(super) fn parse_index_key(entry: &[u8]) -> Result<(&[u8], Revision), StoreError> {
-    codec::parse_index_key(entry).ok_or_else(|| inconsistent(TreeId::Index, "malformed key", entry))
 }
 
 /// The iterator of [`View::changes`].

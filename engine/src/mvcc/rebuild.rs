@@ -3,33 +3,26 @@
 //! The result equals what the original transactions would have written. Entries that another part of the store could
 //! not read are refused.
 
-use super::codec::{self, Live, RevisionKey, parse_pair};
+use super::codec::{self, RevisionKey, parse_pair};
 use super::compact::{FINISHED, SCHEDULED};
 use crate::error::StoreError;
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION, Revision};
 use crate::store::Store;
+use crate::tree::versions::{self, ListKey, Version};
 use crate::tree_id::TreeId;
 
 /// The greatest revision and version that an import accepts. They leave room to count on from there.
 const NUMBER_MAX: i64 = i64::MAX / 2;
 
-/// Writes the index entry for an entry of tree `Key`: its key into `record`, its value into `index_value`. Returns
-/// the main revision. Errors say what is wrong with the entry.
-pub(crate) fn index_record(
-    entry: &[u8],
-    pair: &[u8],
-    record: &mut Vec<u8>,
-    index_value: &mut Vec<u8>,
-) -> Result<i64, &'static str> {
+/// The user key and the version of an entry of tree `Key`. Errors say what is wrong with the entry.
+pub(crate) fn version_of<'p>(entry: &[u8], pair: &'p [u8]) -> Result<(&'p [u8], Version), &'static str> {
     let (revision, tombstone) = RevisionKey::parse(entry).ok_or("the key is not a revision")?;
     if !(1..=NUMBER_MAX).contains(&revision.main) || !(0..=i64::from(u32::MAX)).contains(&revision.sub) {
         return Err("the revision is out of range");
     }
 
     let (key, live, modified) = parse_pair(pair).ok_or("the value is not a key-value pair")?;
-    if tombstone {
-        codec::encode_index_tombstone(None, index_value);
-    } else {
+    if !tombstone {
         // An entry without a pair belongs to no key. It only raises the revision.
         if !pair.is_empty() && modified != revision.main {
             return Err("the pair has a different revision");
@@ -38,68 +31,71 @@ pub(crate) fn index_record(
             return Err("the pair's numbers are out of range");
         }
         // Lists compute the length of a pair from its index entry.
-        let value_len = live.value_len.unwrap_or_default() as usize;
+        let value_len = live.value_len as usize;
         if pair.len() != codec::pair_len(key.len(), value_len, live.numbers(modified)) {
             return Err("the pair is not in etcd's encoding");
         }
-        live.encode(None, index_value);
+    }
+    Ok((key, (revision, (!tombstone).then_some(live))))
+}
+
+/// A version of a key in a form that can be sorted: the user key and the revision, and a list of that one version.
+#[derive(Debug, Default)]
+pub(crate) struct Record {
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Vec<u8>,
+}
+
+impl Record {
+    pub(crate) fn set(&mut self, key: &[u8], version: Version) {
+        key.clone_into(&mut self.key);
+        versions::put_revision(version.0, &mut self.key);
+        versions::begin(version, &mut self.value);
     }
 
-    codec::index_key(record, key, revision);
-    Ok(revision.main)
+    /// The inverse of [`Record::set`].
+    pub(crate) fn parse<'r>(key: &'r [u8], value: &[u8]) -> (&'r [u8], Version) {
+        let parsed = versions::split_revision(key).zip(versions::newest(value));
+        parsed.map(|((key, _), version)| (key, version)).expect("a record that `set` has made")
+    }
 }
 
-/// The user key of a record made by [`index_record`], and whether it is a put.
-pub(crate) fn indexed<'r>(record: &'r [u8], index_value: &[u8]) -> (&'r [u8], bool) {
-    let (key, _) = codec::parse_index_key(record).expect("a record that index_record made");
-    (key, Live::parse(index_value).expect("a value that index_record made").is_some())
-}
+/// Receives an entry of tree `Index` or `LeaseKey`.
+pub(crate) type Emit<'e> = &'e mut dyn FnMut(TreeId, &[u8], &[u8]) -> Result<(), StoreError>;
 
-/// Fills tree `Index` from sorted records, and reports the lease attachments.
+/// Turns versions, sorted by user key and revision, into the entries of trees `Index` and `LeaseKey`.
 #[derive(Debug, Default)]
 pub(crate) struct Indexer {
-    /// The user key of the last record, and its data if it was a put.
+    /// The user key of the last version, and its open list.
     key: Vec<u8>,
-    live: Option<Live>,
-    value: Vec<u8>,
+    list: Vec<u8>,
+    /// Buffers.
+    next_list: Vec<u8>,
+    entry: Vec<u8>,
 }
 
 impl Indexer {
-    /// Adds a record made by [`index_record`]. Calls `attached` with new keys for tree `LeaseKey`.
-    pub(crate) fn add<E: From<StoreError>>(
-        &mut self,
-        store: &mut Store,
-        record: &[u8],
-        index_value: &[u8],
-        attached: impl FnMut(&[u8]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let (key, _) = codec::parse_index_key(record).expect("a record that index_record made");
-        let live = Live::parse(index_value).expect("a value that index_record made");
+    pub(crate) fn add(&mut self, key: &[u8], version: Version, emit: Emit<'_>) -> Result<(), StoreError> {
         if key != self.key {
-            self.end(attached)?;
-            self.key.clear();
-            self.key.extend_from_slice(key);
+            self.end(emit)?;
+            key.clone_into(&mut self.key);
         }
-
-        match live {
-            Some(live) => live.encode(self.live, &mut self.value),
-            None => codec::encode_index_tombstone(self.live, &mut self.value),
+        if versions::push(&self.list, version, &mut self.next_list) {
+            emit(TreeId::Index, ListKey::closed(key, version.0).write(&mut self.entry), &self.list)?;
         }
-        self.live = live;
-        Ok(store.insert(TreeId::Index, record, &self.value)?)
+        std::mem::swap(&mut self.list, &mut self.next_list);
+        Ok(())
     }
 
-    /// Ends a key after its last record: reports its attachment, if the newest version has a lease.
-    pub(crate) fn end<E>(&mut self, mut attached: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        if let Some(Live { lease, .. }) = self.live
-            && lease != 0
-        {
-            let mut buffer = Vec::with_capacity(8 + self.key.len());
-            codec::lease_key(&mut buffer, lease, &self.key);
-            attached(&buffer)?;
-        }
-        self.live = None;
-        Ok(())
+    /// Ends a key after its last version.
+    pub(crate) fn end(&mut self, emit: Emit<'_>) -> Result<(), StoreError> {
+        let Some((_, live)) = versions::newest(&self.list) else { return Ok(()) };
+        emit(TreeId::Index, ListKey::open(&self.key).write(&mut self.entry), &self.list)?;
+        self.list.clear();
+
+        let Some(live) = live.filter(|live| live.lease != 0) else { return Ok(()) };
+        codec::lease_key(&mut self.entry, live.lease, &self.key);
+        emit(TreeId::LeaseKey, &self.entry, b"")
     }
 }
 

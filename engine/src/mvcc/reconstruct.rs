@@ -8,9 +8,11 @@
 //! put back: older puts of their keys may remain, and a snapshot without the tombstone would revive the key.
 //! Obsolete puts are left out even if the peer has them, since their tombstones may be gone here.
 
-use super::codec::{self, Live, RevisionKey, inconsistent};
-use super::read::parse_index_key;
-use super::rebuild::index_record;
+use std::collections::HashMap;
+
+use super::codec::{self, RevisionKey, inconsistent};
+use super::index::{Indexed, malformed_list, scan_lists, scan_live};
+use super::rebuild::version_of;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::source::Source;
@@ -19,19 +21,18 @@ use crate::page::Sums;
 use crate::page::order::Order;
 use crate::root::View;
 use crate::scrub::KeySpan;
-use crate::tree::cursor::Cursor;
-use crate::tree::lengths;
 use crate::tree::search::{Tree, TreeRoot};
+use crate::tree::versions::{self, ListKey, Version};
 use crate::tree_id::TreeId;
 
 /// A key and a value of a tree.
 pub(crate) type Entry = (Vec<u8>, Vec<u8>);
 
-/// The main revision that wrote an entry of the history or the index.
+/// The main revision that wrote an entry of the history, or closed a list of the index.
 pub(crate) fn main_revision(tree: TreeId, key: &[u8]) -> Option<i64> {
     match tree {
         TreeId::Key => RevisionKey::parse(key).map(|(revision, _)| revision.main),
-        TreeId::Index => codec::parse_index_key(key).map(|(_, revision)| revision.main),
+        TreeId::Index => ListKey::parse(key)?.closed_by.map(|revision| revision.main),
         _ => None,
     }
 }
@@ -87,7 +88,7 @@ impl Reconstruction {
     fn add_revision(&mut self, revision: &[u8], entry: &Indexed<'_>, compacted: i64) {
         if let Ok(i) = self.supplied.binary_search_by(|(key, _)| key[..].cmp(revision)) {
             let pair = std::mem::take(&mut self.supplied[i].1);
-            self.failed |= !entry.describes(&pair);
+            self.failed |= !describes(entry, &pair);
             if !entry.is_obsolete(compacted) {
                 return self.add(revision, pair);
             }
@@ -105,19 +106,6 @@ impl Reconstruction {
         let (order, mut entries) = (Order::of(tree), self.entries);
         entries.sort_unstable_by(|a, b| order.compare(&a.0, &b.0));
 
-        if tree == TreeId::Index {
-            for i in 1..entries.len() {
-                let (key, value) = &entries[i - 1];
-                if order.stem(key) == order.stem(&entries[i].0) && Live::parse(value).flatten().is_some() {
-                    codec::after_a_put(&mut entries[i].1);
-                }
-            }
-            // The predecessor of the first entry is outside the span. The sums tell whether it is a put.
-            if !matches(&entries) {
-                codec::after_a_put(&mut entries.first_mut()?.1);
-            }
-        }
-
         let is_proven = if tree == TreeId::Key { self.is_compacted } else { matches(&entries) };
         (is_proven && !self.failed).then_some(entries)
     }
@@ -130,63 +118,110 @@ pub(crate) fn scan(view: View<'_>, tree: TreeId, parts: &mut [Reconstruction]) -
         return Ok(false);
     }
 
-    let (compacted, mut key) = (view.compact_revision(), Vec::new());
-    let index = || view.seek(TreeId::Index, b"");
+    let compacted = view.compact_revision();
+    let index = view.tree(TreeId::Index);
     match tree {
-        TreeId::Key if view.finished_compaction()? < compacted => scan_index(index()?, |entry| {
-            let revision = RevisionKey::new(entry.revision, entry.live.is_none());
-            if let Some(part) = covering(parts, |part| &part.span, order, &revision) {
-                part.add_revision(&revision, &entry, compacted);
-            }
-        })?,
-        TreeId::LeaseKey => scan_index(index()?, |entry| {
-            let Some(live) = entry.live.filter(|live| live.lease != 0 && entry.next.is_none()) else {
-                return;
-            };
-            codec::lease_key(&mut key, live.lease, entry.key);
-            if let Some(part) = covering(parts, |part| &part.span, order, &key) {
-                part.add(&key, Vec::new());
-            }
-        })?,
-        TreeId::Index => {
-            let (mut cursor, mut value) = (view.seek(TreeId::Key, b"")?, Vec::new());
-            while let (Some(revision), Some(pair)) = (cursor.key(), cursor.value()?) {
-                index_record(revision, &pair, &mut key, &mut value)
-                    .map_err(|what| inconsistent(TreeId::Key, what, revision))?;
-                if let Some(part) = covering(parts, |part| &part.span, order, &key) {
-                    part.add(&key, lengths::split(&value).0.to_vec());
+        TreeId::Key if view.finished_compaction()? < compacted => {
+            scan_lists(index, Default::default(), |list| {
+                for version in list.iter() {
+                    if let Some(part) = covering(parts, |part| &part.span, order, &version.history_key()) {
+                        part.add_revision(&version.history_key(), &version, compacted);
+                    }
                 }
-                cursor.next()?;
-            }
+                true
+            })?
         }
+        TreeId::LeaseKey => {
+            let mut entry = Vec::new();
+            scan_live(index, |key, _, live| {
+                codec::lease_key(&mut entry, live.lease, key);
+                if let Some(part) =
+                    covering(parts, |part| &part.span, order, &entry).filter(|_| live.lease != 0)
+                {
+                    part.add(&entry, Vec::new());
+                }
+            })?;
+        }
+        TreeId::Index => LostLists { view, parts, open: HashMap::new(), entry: Vec::new() }.scan()?,
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-/// An entry of the index.
-struct Indexed<'k> {
-    key: &'k [u8],
-    revision: Revision,
-    /// None for a tombstone.
-    live: Option<Live>,
-    /// The next revision of the same key.
-    next: Option<Revision>,
+/// Replays the history of the keys that have lost lists.
+struct LostLists<'a> {
+    view: View<'a>,
+    parts: &'a mut [Reconstruction],
+    /// The open lists of those keys so far.
+    open: HashMap<Vec<u8>, Vec<u8>>,
+    entry: Vec<u8>,
 }
 
-impl Indexed<'_> {
-    fn is_obsolete(&self, compacted: i64) -> bool {
-        self.next.is_some_and(|next| next.main <= compacted)
-            || self.live.is_none() && self.revision.main < compacted
+impl LostLists<'_> {
+    fn scan(mut self) -> Result<(), StoreError> {
+        let mut cursor = self.view.seek(TreeId::Key, b"")?;
+        while let (Some(entry), Some(pair)) = (cursor.key(), cursor.value()?) {
+            let (key, version) =
+                version_of(entry, &pair).map_err(|what| inconsistent(TreeId::Key, what, entry))?;
+            if self.open.contains_key(key) || self.has_lost_lists(key, version.0)? {
+                self.push(key, version);
+            }
+            cursor.next()?;
+        }
+
+        for (key, list) in std::mem::take(&mut self.open) {
+            self.add_if_lost(ListKey::open(&key), list);
+        }
+        Ok(())
     }
 
-    /// Whether a stored pair has this key and these numbers.
-    fn describes(&self, pair: &[u8]) -> bool {
-        codec::parse_pair(pair).is_some_and(|(key, live, modified)| {
-            key == self.key
-                && self.live.is_none_or(|own| own.numbers(self.revision.main) == live.numbers(modified))
-        })
+    /// Whether a lost span can hold a list of a key that has a version at this revision.
+    fn has_lost_lists(&mut self, key: &[u8], revision: Revision) -> Result<bool, StoreError> {
+        let order = Order::KeyThenRevision;
+        if covering(self.parts, |part| &part.span, order, ListKey::open(key).write(&mut self.entry)).is_some()
+        {
+            return Ok(true);
+        }
+
+        let stem = order.stem(ListKey::before_closed(key).write(&mut self.entry));
+        let after = self.parts.partition_point(|part| order.stem(part.span.start()) <= stem);
+        let reaches_key =
+            |part: &Reconstruction| part.span.to.as_ref().is_none_or(|to| stem <= order.stem(to));
+        if !self.parts[..after].last().is_some_and(reaches_key) {
+            return Ok(false);
+        }
+
+        // A span of closed lists may cover any number of keys that have none, and these must take no memory.
+        let open = match self.view.scanning().open_list(key, &mut self.entry) {
+            Err(error) if error.damaged_page().is_some() => return Ok(true),
+            open => open?.unwrap_or_default(),
+        };
+        let after_revision = Revision { sub: revision.sub + 1, ..revision };
+        Ok(versions::before(&open, after_revision).ok_or_else(|| malformed_list(key))?.is_none())
     }
+
+    fn push(&mut self, key: &[u8], version: Version) {
+        let list = self.open.entry(key.to_vec()).or_default();
+        let before = std::mem::take(list);
+        if versions::push(&before, version, list) {
+            self.add_if_lost(ListKey::closed(key, version.0), before);
+        }
+    }
+
+    fn add_if_lost(&mut self, name: ListKey<'_>, list: Vec<u8>) {
+        let entry = name.write(&mut self.entry);
+        if let Some(part) = covering(self.parts, |part| &part.span, Order::KeyThenRevision, entry) {
+            part.add(entry, list);
+        }
+    }
+}
+
+/// Whether a stored pair has the key and the numbers of a version.
+fn describes(version: &Indexed<'_>, pair: &[u8]) -> bool {
+    codec::parse_pair(pair).is_some_and(|(key, live, modified)| {
+        key == version.key
+            && version.live.is_none_or(|own| own.numbers(version.revision.main) == live.numbers(modified))
+    })
 }
 
 /// Calls `each` with every live user key, and the key in tree `Key` of its current value. Reads only the index.
@@ -196,19 +231,5 @@ pub(crate) fn current_revisions(
     each: &mut impl FnMut(&[u8], &[u8]),
 ) -> Result<(), StoreError> {
     let tree = Tree::new(source, TreeId::Index).with_mode(ReadMode::SinglePass);
-    scan_index(Cursor::at_or_after(tree, index, b"")?, |entry| {
-        if entry.live.is_some() && entry.next.is_none() {
-            each(entry.key, &RevisionKey::new(entry.revision, false));
-        }
-    })
-}
-
-fn scan_index(mut cursor: Cursor<'_>, mut each: impl FnMut(Indexed<'_>)) -> Result<(), StoreError> {
-    while let Some(entry) = cursor.key_value()? {
-        let ((key, revision), live) = (parse_index_key(&entry)?, codec::index_value(&cursor)?);
-        cursor.next()?;
-        let next = cursor.key().map(parse_index_key).transpose()?.filter(|(next, _)| *next == key);
-        each(Indexed { key, revision, live, next: next.map(|(_, revision)| revision) });
-    }
-    Ok(())
+    scan_live((tree, index), |key, revision, _| each(key, &RevisionKey::new(revision, false)))
 }

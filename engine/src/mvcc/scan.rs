@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::Change;
 use super::codec::{self, RevisionKey, inconsistent};
-use super::read::parse_index_key;
+use super::index::scan_lists;
 use crate::error::StoreError;
 use crate::mvcc_state::Revision;
 use crate::root::View;
@@ -92,17 +92,11 @@ impl View<'_> {
         revision: Revision,
         each: &mut dyn FnMut(&[u8], Revision) -> bool,
     ) -> Result<(), StoreError> {
-        let mut start = Vec::with_capacity(key.len() + codec::INDEX_SUFFIX);
-        codec::index_key(&mut start, key, revision);
-        let mut cursor = self.seek(TreeId::Index, &start)?;
-        while let Some(entry) = cursor.key() {
-            let (key, revision) = parse_index_key(entry)?;
-            if !each(key, revision) {
-                break;
-            }
-            cursor.next()?;
-        }
-        Ok(())
+        scan_lists(self.tree(TreeId::Index), (key, revision), |list| {
+            let mut wanted =
+                list.iter().skip_while(|version| version.revision < revision && version.key == key);
+            wanted.all(|version| each(version.key, version.revision))
+        })
     }
 }
 

@@ -10,14 +10,13 @@ use super::codec::{self, RevisionKey};
 use crate::mvcc_state::Revision;
 use crate::root::View;
 use crate::tree::cursor::Cursor;
-use crate::tree::sums::weight;
 use crate::tree_id::TreeId;
 
 /// The credit for a leaf of the index, in bytes of history.
 const LEAF_CREDIT_BYTES: usize = 256;
 /// The first leaves of a read earn a whole change each, since most old revisions are recent.
 const FIRST_LEAVES: usize = 8;
-/// The cost of a change besides its pair. It is mostly for the lookup in the index.
+/// The cost of a change besides its pair. It is mostly for the update of the map.
 const CHANGE_COST_BYTES: usize = 2048;
 /// The memory of a key in the map, besides its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
@@ -55,7 +54,7 @@ impl<'a> Since<'a> {
         if self.cursor.is_none() {
             self.cursor = view.seek(TreeId::Key, &RevisionKey::new(first, false)).ok();
         }
-        let (cursor, mut probe) = (self.cursor.as_mut()?, Vec::new());
+        let cursor = self.cursor.as_mut()?;
 
         while let Some(len) = cursor.value_len() {
             let Some(credit) = self.credit_bytes.checked_sub(CHANGE_COST_BYTES + len) else {
@@ -63,13 +62,11 @@ impl<'a> Since<'a> {
             };
             self.credit_bytes = credit;
 
-            let (at, _) =
-                RevisionKey::parse(cursor.key()?).filter(|(at, _)| u32::try_from(at.sub).is_ok())?;
+            let (_, is_tombstone) = RevisionKey::parse(cursor.key()?)?;
             let pair = cursor.value().ok()??;
-            let key = &pair[codec::key_of_pair(&pair)?];
+            let (key, live, _) = codec::parse_pair(&pair)?;
             if wanted(key) {
-                codec::index_key(&mut probe, key, at);
-                let weight = weight(&view.get(TreeId::Index, &probe).ok()??);
+                let weight = if is_tombstone { -1 } else { i64::from(live.version == 1) };
                 // Creations and deletions of a key alternate, so the second cancels the first.
                 if weight != 0 && self.weights.remove(key).is_none() {
                     self.weights.insert(key.to_vec(), weight);

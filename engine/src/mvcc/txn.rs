@@ -3,23 +3,24 @@
 //! Each change writes its pair, its index entry and its lease attachment together. A put costs the same whether its
 //! key has two versions or a million. A transaction without changes leaves the revision as it is.
 
-use super::codec::{self, Live, Pair, RevisionKey, inconsistent};
-use super::read::newest_of;
-use super::{Change, KeyMeta, KeyRange};
+use super::codec::{self, Pair, RevisionKey, inconsistent};
+use super::index::malformed_list;
+use super::{Change, KeyRange};
 use crate::error::StoreError;
 use crate::mvcc_state::{CURRENT_REVISION, Revision, TxnBuffers};
 use crate::page::VALUE_INLINE_MAX;
 use crate::page::value::{VALUE_MAX, Value};
 use crate::root::View;
 use crate::store::Store;
+use crate::tree::versions::{self, ListKey, Live};
 use crate::tree_id::TreeId;
 
 /// A delete copies this many keys, or this many bytes of them, before it writes their tombstones.
 const BATCH_KEYS: usize = 1024;
 const BATCH_BYTES: usize = 256 << 10;
 
-/// A live key, and its data in the index.
-type LiveKey = (Vec<u8>, Live);
+/// Some live keys of a range, and the one after them.
+type KeyBatch = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 /// A transaction. Dropping it ends it; the revision advances if the transaction has changes.
 #[derive(Debug)]
@@ -72,47 +73,49 @@ impl Txn<'_> {
         value: &[u8],
         lease: i64,
     ) -> Result<(), StoreError> {
-        // A value of up to this length always fits into a pair. A longer one may be refused by the store. That must
-        // happen before anything has changed, so its index entry is written last.
-        let indexed = match value.len() < VALUE_MAX / 2 {
-            true => self.index_put(buffers, key, value.len(), lease)?,
-            false => None,
-        };
-        let old = match indexed {
-            Some(old) => old,
-            None => self.view().newest_at(key, self.main, &mut buffers.key)?.and_then(|(_, live)| live),
-        };
+        let main = self.main;
+        let (old_lease, live) =
+            self.index(buffers, key, |old| next_version(key, old, main, value.len(), lease).map(Some))?;
+        let live = live.expect("the change is a put");
 
-        let live = next_version(key, old, self.main, value.len(), lease)?;
-        let (kv, kept_key) = Pair { key, value, modified: self.main, live }.encode(&mut buffers.chunks);
-        if indexed.is_none() {
-            live.encode(old, &mut buffers.value);
-        }
-
-        let leases = (old.map_or(0, |live| live.lease), lease);
-        let change = Change { revision: self.next_revision(), deleted: false, key: kept_key, kv };
-        self.write(buffers, change, leases, indexed.is_some())
+        let (kv, key) = Pair { key, value, modified: main, live }.encode(&mut buffers.chunks);
+        let change = Change { revision: self.next_revision(), deleted: false, key, kv };
+        self.write(buffers, change, (old_lease, lease))
     }
 
-    /// Writes the index entry of a put together with the lookup of the key's previous version, if both are in the
-    /// same leaf. Returns None if it wrote nothing; otherwise the previous version, which is None if the key was not
-    /// live.
-    fn index_put(
+    /// Adds the next change to the index. `decide` gets the key's newest put if it is live, and returns the new one,
+    /// or None for a tombstone. Returns the key's old lease, and that result.
+    fn index(
         &mut self,
         buffers: &mut TxnBuffers,
         key: &[u8],
-        value_len: usize,
-        lease: i64,
-    ) -> Result<Option<Option<Live>>, StoreError> {
-        codec::index_key(&mut buffers.key, key, self.next_revision());
-        let (main, TxnBuffers { key: entry, value, .. }) = (self.main, buffers);
-        let written = self.store.insert_after(TreeId::Index, entry, value, |before, before_value, value| {
-            let old = newest_of(key, before, || Ok(Value::Page(before_value)))?.and_then(|(_, live)| live);
-            next_version(key, old, main, value_len, lease)?.encode(old, value);
-            Ok(old)
-        });
-        // This put has written nothing yet, but the changes before it have.
-        written.inspect_err(|error| self.stop_if(self.count > 0, error))
+        decide: impl FnOnce(Option<Live>) -> Result<Option<Live>, StoreError>,
+    ) -> Result<(i64, Option<Live>), StoreError> {
+        let revision = self.next_revision();
+        let TxnBuffers { key: entry, value, closed, .. } = buffers;
+        closed.clear();
+
+        let updated =
+            self.store.update(TreeId::Index, ListKey::open(key).write(entry), value, |list, value| {
+                let old = match list {
+                    [] => None,
+                    _ => versions::newest(list).ok_or_else(|| malformed_list(key))?.1,
+                };
+                let live = decide(old)?;
+                if versions::push(list, (revision, live), value) {
+                    closed.extend_from_slice(list);
+                }
+                Ok((old.map_or(0, |old| old.lease), live))
+            });
+        // After an error, this change has written nothing, but the changes before it have.
+        let decided = updated.inspect_err(|error| self.stop_if(self.count > 0, error))?;
+
+        if !closed.is_empty() {
+            let inserted =
+                self.store.insert(TreeId::Index, ListKey::closed(key, revision).write(entry), closed);
+            inserted.inspect_err(|error| self.stop_if(true, error))?;
+        }
+        Ok(decided)
     }
 
     /// Stops the batch after an error if a part of the transaction is written: that part must not be published.
@@ -129,7 +132,7 @@ impl Txn<'_> {
             let start = resume_at.as_deref().unwrap_or(range.start);
             let found = self.live_keys(KeyRange { start, ..range });
             let (keys, next) = found.inspect_err(|error| self.stop_if(self.count > 0, error))?;
-            self.delete_keys(keys.iter().map(|(key, live)| (&key[..], *live)))?;
+            self.delete_keys(&keys)?;
             resume_at = next;
             if resume_at.is_none() {
                 return Ok(self.count - before);
@@ -139,7 +142,7 @@ impl Txn<'_> {
 
     /// Copies the first live keys of a range, since the deletes change the trees that the iterator reads. Also returns
     /// the key after them.
-    fn live_keys(&self, range: KeyRange<'_>) -> Result<(Vec<LiveKey>, Option<Vec<u8>>), StoreError> {
+    fn live_keys(&self, range: KeyRange<'_>) -> Result<KeyBatch, StoreError> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for found in self.view().keys(range, 0)? {
             let found = found?;
@@ -147,8 +150,7 @@ impl Txn<'_> {
                 return Ok((keys, Some(found.key.to_vec())));
             }
             bytes += found.key.len();
-            let KeyMeta { create_revision, version, lease, value_len, .. } = found;
-            keys.push((found.key.to_vec(), Live { create_revision, version, lease, value_len }));
+            keys.push(found.key.to_vec());
         }
         Ok((keys, None))
     }
@@ -172,16 +174,13 @@ impl Txn<'_> {
         }
     }
 
-    fn delete_keys<'k>(
-        &mut self,
-        mut keys: impl Iterator<Item = (&'k [u8], Live)>,
-    ) -> Result<(), StoreError> {
+    fn delete_keys(&mut self, keys: &[Vec<u8>]) -> Result<(), StoreError> {
         let mut buffers = std::mem::take(&mut self.store.mvcc.buffers);
-        let done = keys.try_for_each(|(key, old)| {
+        let done = keys.iter().try_for_each(|key| {
+            let (old_lease, _) = self.index(&mut buffers, key, |_| Ok(None))?;
             let (kv, key) = codec::encode_tombstone(&mut buffers.chunks, key);
-            codec::encode_index_tombstone(Some(old), &mut buffers.value);
             let change = Change { revision: self.next_revision(), deleted: true, key, kv };
-            self.write(&mut buffers, change, (old.lease, 0), false)
+            self.write(&mut buffers, change, (old_lease, 0))
         });
         self.store.mvcc.buffers = buffers;
         done.and_then(|()| self.store.spill_if_due())
@@ -196,24 +195,25 @@ impl Txn<'_> {
         Revision { main: self.main, sub: self.count }
     }
 
-    /// Writes a change to `Key`, to `Index` (with the value in `buffers`) unless it is `indexed` already, and moves
-    /// the key from one lease to another.
+    /// Writes a change that the index has already to `Key`, and moves the key from one lease to another.
     fn write(
         &mut self,
         buffers: &mut TxnBuffers,
         change: Change,
         leases: (i64, i64),
-        indexed: bool,
     ) -> Result<(), StoreError> {
         let key = RevisionKey::new(change.revision, change.deleted);
-        let begun = indexed || self.count > 0;
         let has_own_buffer = change.kv.len() >= Change::OWN_BUFFER_BYTES_MIN;
         let pair = if has_own_buffer { Value::Shared(change.kv.clone()) } else { Value::Page(&change.kv) };
         let written = self.store.append(TreeId::Key, &key, &pair);
-        written.inspect_err(|error| self.stop_if(begun, error))?;
-
-        let written = self.write_rest(buffers, &change, leases, indexed);
+        let written = written.and_then(|()| self.move_lease(buffers, &change.key, leases.0, leases.1));
         written.inspect_err(|error| self.stop_if(true, error))?;
+
+        if self.count == 0 {
+            assert_eq!(self.main, self.view().revision() + 1, "a transaction takes the next revision");
+            // From the first change on, the transaction reads at its own revision.
+            self.store.set_counter(CURRENT_REVISION, self.main as u64);
+        }
         self.count += 1;
 
         if self.store.is_fork() {
@@ -225,25 +225,6 @@ impl Txn<'_> {
         self.store.mvcc.newest.record(&change.key, change.revision, is_short_put);
         self.changes.push(change);
         Ok(())
-    }
-
-    fn write_rest(
-        &mut self,
-        buffers: &mut TxnBuffers,
-        change: &Change,
-        leases: (i64, i64),
-        indexed: bool,
-    ) -> Result<(), StoreError> {
-        if self.count == 0 {
-            assert_eq!(self.main, self.view().revision() + 1, "a transaction takes the next revision");
-            // From the first change on, the transaction reads at its own revision.
-            self.store.set_counter(CURRENT_REVISION, self.main as u64);
-        }
-        if !indexed {
-            codec::index_key(&mut buffers.key, &change.key, change.revision);
-            self.store.insert(TreeId::Index, &buffers.key, &buffers.value)?;
-        }
-        self.move_lease(buffers, &change.key, leases.0, leases.1)
     }
 
     fn move_lease(
@@ -278,10 +259,14 @@ fn next_version(
     value_len: usize,
     lease: i64,
 ) -> Result<Live, StoreError> {
-    // The store refuses a longer value before its index entry is written.
-    let value_len = u32::try_from(value_len).ok();
-    let Some(old) = old else { return Ok(Live { create_revision: main, version: 1, lease, value_len }) };
-    let version = old.version.checked_add(1);
+    let version = old.map_or(Some(1), |old| old.version.checked_add(1));
     let version = version.ok_or_else(|| inconsistent(TreeId::Index, "version overflow", key))?;
-    Ok(Live { create_revision: old.create_revision, version, lease, value_len })
+    let create_revision = old.map_or(main, |old| old.create_revision);
+
+    // The history would refuse the pair, but only after the index has changed.
+    let len = codec::pair_len(key.len(), value_len, [create_revision, main, version, lease]);
+    if len > VALUE_MAX {
+        return Err(StoreError::TooLong { what: "value", len, max: VALUE_MAX });
+    }
+    Ok(Live { create_revision, version, lease, value_len: value_len as u32 })
 }

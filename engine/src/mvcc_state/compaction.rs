@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::revision::Revision;
 use crate::tree::edit::bulk::SortedKeys;
 
 /// The number of compactions whose hashes are kept, as in etcd.
@@ -57,8 +58,12 @@ pub(crate) struct RunningCompaction {
 pub(crate) enum Position {
     /// At the beginning, when `Key` and `Index` agree: everything obsolete up to this revision has been removed.
     Since(i64),
-    /// At the first entry of tree `Index` that is not less than this key.
-    Index(Vec<u8>),
+    /// At this user key, after its lists that were closed by this revision or earlier.
+    Index(Vec<u8>, Revision),
+}
+
+impl Position {
+    pub(crate) const WHOLE_INDEX: Position = Position::Index(Vec::new(), Revision { main: 0, sub: 0 });
 }
 
 /// Keys to remove from one tree, and how many are removed.
@@ -92,7 +97,7 @@ pub struct ObsoleteRevisions {
     pub(crate) next: Option<Position>,
     /// Keys of tree `Key`.
     pub(crate) history: RemovalList,
-    /// Keys of tree `Index`.
+    /// Keys of tree `Index`, whose lists lose some or all of their versions.
     pub(crate) index: RemovalList,
     pub(crate) hash: Option<CompactionHash>,
     pub(crate) done: bool,
@@ -104,9 +109,9 @@ impl ObsoleteRevisions {
         self.done
     }
 
-    /// The number of revisions whose removal this result completes; 0 once it is done.
+    /// The number of revisions that this result removes from the history; 0 once it is done.
     pub fn entries(&self) -> usize {
-        self.index.loaded.len()
+        self.history.loaded.len()
     }
 
     /// How many of them have been removed.

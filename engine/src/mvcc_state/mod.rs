@@ -5,14 +5,13 @@
 
 pub(crate) mod compaction;
 pub(crate) mod continuations;
-pub(crate) mod migration;
 pub(crate) mod newest;
 
 use bytes::BytesMut;
 
 use self::compaction::Removal;
-use self::migration::Migration;
 use self::newest::NewestCacheWriter;
+pub(crate) use crate::revision::Revision;
 
 /// Counters of the root: the current revision (0 in a new store, which is at revision 1), and the compacted revision
 /// plus one (0 before the first compaction).
@@ -21,33 +20,17 @@ pub(crate) const COMPACT_REVISION: usize = 1;
 /// The names of these counters, in order.
 pub(crate) const COUNTER_NAMES: [&str; 2] = ["current revision", "compact revision"];
 
-/// A revision: a point in the history of the store. `main` counts transactions. `sub` numbers the changes within one,
-/// from 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
-pub struct Revision {
-    /// The number of the transaction, which clients see as the revision.
-    pub main: i64,
-    /// The position of the change within that transaction.
-    pub sub: i64,
-}
-
 /// The writer's part of the MVCC state.
 #[derive(Debug)]
 pub(crate) struct MvccState {
     pub(crate) buffers: TxnBuffers,
     pub(crate) newest: NewestCacheWriter,
     pub(crate) removal: Removal,
-    pub(crate) migration: Migration,
 }
 
 impl MvccState {
     pub(crate) fn new(newest: NewestCacheWriter) -> MvccState {
-        MvccState {
-            buffers: TxnBuffers::default(),
-            newest,
-            removal: Removal::default(),
-            migration: Migration::default(),
-        }
+        MvccState { buffers: TxnBuffers::default(), newest, removal: Removal::default() }
     }
 
     /// Forgets the changes of the current batch.
@@ -67,6 +50,8 @@ pub(crate) struct TxnBuffers {
     pub(crate) chunks: Chunks,
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
+    /// The list of versions that a change closes.
+    pub(crate) closed: Vec<u8>,
 }
 
 /// Allocates small pairs from large shared buffers. A buffer is freed when none of its slices is left.

@@ -1,6 +1,6 @@
-//! Compression of large values with zstd. Checkpoints compress, and readers decompress.
+//! Compression of large values and of leaves with zstd. Checkpoints compress, and readers decompress.
 //!
-//! Decompression returns exactly the expected length, or fails. The caller verifies the checksum of the stored bytes
+//! Decompression never exceeds the expected length. The caller verifies the checksum of the stored bytes
 //! before they reach the decoder.
 
 use std::cell::RefCell;
@@ -29,6 +29,9 @@ const FAILURES_MAX: u32 = 16;
 const SAMPLE_BYTES: usize = 16 << 10;
 const SAMPLED_BYTES_MIN: usize = 16 * SAMPLE_BYTES;
 
+/// A leaf is compressed if that saves its size divided by this. Every miss of the cache pays for the decompression.
+const LEAF_GAIN_DIVISOR: usize = 4;
+
 /// The total size of some values that were compressed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Compressed {
@@ -50,6 +53,8 @@ pub(crate) struct Compressor {
     buffer: Vec<u8>,
     /// The large values since the last one that compressed.
     failures: u32,
+    /// The same for leaves.
+    leaf_failures: u32,
 }
 
 impl Compressor {
@@ -79,6 +84,33 @@ impl Compressor {
         let own = self.dictionary.as_ref().filter(|_| len <= DICTIONARY_VALUE_BYTES_MAX);
         let is_kept = dictionary.is_some_and(|dictionary| self.kept.has(dictionary.number));
         self.enabled && (is_kept || own.map(Arc::as_ptr) == dictionary.map(Arc::as_ptr))
+    }
+
+    /// Forgets that leaves have not compressed, since those of another tree follow.
+    pub(crate) fn begin_tree(&mut self) {
+        self.leaf_failures = 0;
+    }
+
+    /// Returns the compressed body of an encoded leaf, if that saves enough.
+    pub(crate) fn compress_leaf(&mut self, body: &[u8]) -> Option<&[u8]> {
+        if !self.enabled {
+            return None;
+        }
+        self.leaf_failures = self.leaf_failures.wrapping_add(1);
+        if self.leaf_failures > FAILURES_MAX && !self.leaf_failures.is_multiple_of(FAILURES_MAX) {
+            return None;
+        }
+
+        let zstd = match &mut self.zstd {
+            Some(zstd) => zstd,
+            none => none.insert(new_context(None)?),
+        };
+        let len_max = body.len() - body.len() / LEAF_GAIN_DIVISOR;
+        self.buffer.clear();
+        self.buffer.reserve(body.len());
+        zstd.compress2(&mut self.buffer, body).ok().filter(|len| *len <= len_max)?;
+        self.leaf_failures = 0;
+        Some(&self.buffer)
     }
 
     /// Returns the compressed value, if that saves at least an eighth.
@@ -134,7 +166,16 @@ thread_local! {
 
 /// Decompresses a value of `len` bytes. None if the input is invalid or has another length.
 pub(crate) fn decompress(stored: &[u8], len: usize, dictionary: Option<&Dictionary>) -> Option<Vec<u8>> {
-    let mut value = Vec::with_capacity(len);
+    decompress_up_to(stored, len, dictionary).filter(|value| value.len() == len)
+}
+
+/// None if the input is invalid, or has more than `len_max` bytes.
+pub(super) fn decompress_up_to(
+    stored: &[u8],
+    len_max: usize,
+    dictionary: Option<&Dictionary>,
+) -> Option<Vec<u8>> {
+    let mut value = Vec::with_capacity(len_max);
     let found = DECOMPRESSOR.with_borrow_mut(|zstd| {
         let zstd = match zstd {
             Some(zstd) => zstd,
@@ -145,7 +186,7 @@ pub(crate) fn decompress(stored: &[u8], len: usize, dictionary: Option<&Dictiona
             None => zstd.decompress(&mut value, stored).ok(),
         }
     });
-    (found == Some(len)).then_some(value)
+    found.map(|_| value)
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@
 
 use std::ops::Range;
 
-use super::dictionary::DICTIONARIES_MAX;
+use super::compress::COMPRESS_BYTES_MIN;
+use super::dictionary::{DICTIONARIES_MAX, DICTIONARY_VALUE_BYTES_MAX};
 use super::value::VALUE_MAX;
 use super::{
     CellValue, KEY_INLINE_MAX, Location, Malformed, PAGE, PageView, VALUE_INLINE_MAX, get_u16, get_u32,
@@ -103,6 +104,12 @@ impl LargeRef {
 
     pub(crate) fn is_compressed(&self) -> bool {
         self.stored < self.len
+    }
+
+    /// Whether a dictionary may make the value smaller. A short one is not even tried without.
+    pub(crate) fn suits_dictionary(&self) -> bool {
+        let len = self.len as usize;
+        len < COMPRESS_BYTES_MIN || self.is_compressed() && len <= DICTIONARY_VALUE_BYTES_MAX
     }
 
     /// Returns the first invalid field of the reference, if any.

@@ -76,25 +76,6 @@ impl<'p> PageView<'p> {
         get_u32(self.0, slot_at(i) + 2)
     }
 
-    /// The cells at one end of a range that have the same stem. None if their heads do not set them apart.
-    #[inline]
-    pub(crate) fn equal_stems(self, cells: Range<usize>, at_end: bool) -> Option<Range<usize>> {
-        let slots = self.0[slot_at(cells.start)..slot_at(cells.end)].as_chunks::<SLOT_BYTES>().0;
-        let wanted = head(if at_end { slots.last()? } else { slots.first()? });
-        let is_equal = |slot: &&[u8; SLOT_BYTES]| head(*slot) == wanted;
-        let run = match at_end {
-            true => cells.end - slots.iter().rev().take_while(is_equal).count()..cells.end,
-            false => cells.start..cells.start + slots.iter().take_while(is_equal).count(),
-        };
-        if run.len() == 1 {
-            return Some(run);
-        }
-        let ((first, false), (last, false)) = (self.key(run.start), self.key(run.end - 1)) else {
-            return None;
-        };
-        (self.order().stem(first) == self.order().stem(last)).then_some(run)
-    }
-
     /// Finds the first cell of the range whose head is not below `bound`, by counting the heads that are.
     #[inline]
     fn first_head(self, range: Range<usize>, bound: u64) -> usize {

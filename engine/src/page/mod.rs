@@ -1,4 +1,4 @@
-//! The slotted page: one format for leaves and branches, in memory and on disk.
+//! The slotted page: one format for leaves and branches in memory, and for branches in the file.
 //!
 //! A page has [`PAGE`] bytes: a header, slots in key order, a gap, and cells that grow from the end. The constants
 //! here match the tables in `docs/format.md`.
@@ -12,19 +12,22 @@
 pub(crate) mod compress;
 pub(crate) mod crc;
 pub(crate) mod dictionary;
+pub(crate) mod encoded;
 pub(crate) mod extent;
 mod heads;
+pub(crate) mod link;
 pub(crate) mod order;
-pub(crate) mod sizes;
 mod validate;
 pub(crate) mod value;
+pub(crate) mod varint;
 
 use std::ops::Range;
 
 use crate::page::extent::{CellPart, LARGE_REF_BYTES, LEN_AT, LargeRef};
 use crate::page::heads::head_of;
+pub(crate) use crate::page::link::{Link, Sums};
 use crate::page::order::{Order, common_prefix_len};
-use crate::page::sizes::{SIZES_BYTES, Sizes, sizes_bytes};
+use crate::tree_id::TreeId;
 
 /// Bytes of a page.
 pub(crate) const PAGE: usize = 4096;
@@ -52,24 +55,11 @@ pub(crate) const KIND_BRANCH: u8 = 2;
 
 /// Bytes before the key in a leaf's cell: flags, key length, value length.
 pub(crate) const LEAF_CELL_HEAD: usize = 5;
-/// Bytes before the key in a branch's cell without sizes: flags, key length, link.
-pub(crate) const BRANCH_CELL_HEAD: usize = 3 + LINK_BYTES;
-const LINK_BYTES: usize = 32;
-const LINK_CHECKSUM_AT: usize = 6;
-const LINK_COUNT_AT: usize = 10;
-const LINK_SIZE_AT: usize = 16;
-const LINK_CRC_AT: usize = 22;
-const LINK_LIVE_AT: usize = 26;
 
 /// The key is large: the cell has its first [`KEY_PREFIX`] bytes, and an overflow extent has all of it.
 pub(crate) const FLAG_LARGE_KEY: u8 = 1;
 /// The value is large: it is stored in an overflow extent.
 pub(crate) const FLAG_LARGE_VALUE: u8 = 2;
-/// The branch cell has room for [`Sizes`].
-const FLAG_SIZES: u8 = 4;
-
-/// The typical bytes of the lengths at the end of an index value.
-const LENGTHS_BYTES_TYPICAL: usize = 4;
 
 /// Keys up to this length are stored inline, so that a page holds at least two cells.
 pub(crate) const KEY_INLINE_MAX: usize = 960;
@@ -87,14 +77,14 @@ const IN_MEMORY: u64 = 1 << 47;
 
 const _: () = {
     assert!(PAGE <= u16::MAX as usize, "offsets within a page fit 16 bits");
-    assert!(PREFIX_AT + 2 <= HEADER && LINK_LIVE_AT + 6 == LINK_BYTES, "the fields fit their records");
+    assert!(PREFIX_AT + 2 <= HEADER, "the fields fit the header");
     assert!(
         KEY_PREFIX + LARGE_REF_BYTES <= KEY_INLINE_MAX,
         "a large key takes no more room than an inline one"
     );
     assert!(LARGE_REF_BYTES <= VALUE_INLINE_MAX, "a large value takes no more room than an inline one");
     let leaf_cell_max = SLOT_BYTES + LEAF_CELL_HEAD + KEY_INLINE_MAX + VALUE_INLINE_MAX;
-    let branch_cell_max = SLOT_BYTES + BRANCH_CELL_HEAD + SIZES_BYTES + KEY_INLINE_MAX;
+    let branch_cell_max = SLOT_BYTES + link::cell_head(u8::MAX) + KEY_INLINE_MAX;
     assert!(2 * leaf_cell_max <= PAGE - HEADER, "a leaf holds at least two cells, so that it can split");
     assert!(2 * branch_cell_max <= PAGE - HEADER, "a branch holds at least two cells, so that it can split");
 };
@@ -154,61 +144,6 @@ pub(crate) fn slot_at(i: usize) -> usize {
     HEADER + SLOT_BYTES * i
 }
 
-/// Aggregates over a subtree. They answer counts and hashes without reading it. In tree `Index`, bytes
-/// and checksum leave out the lengths at the end of each value.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Sums {
-    /// Entries.
-    pub(crate) count: u64,
-    /// Bytes of keys and values.
-    pub(crate) bytes: u64,
-    /// CRC-32C of key bytes then value bytes of each entry, in order.
-    pub(crate) crc: u32,
-    /// In tree `Index`, the total weight of the entries, which counts the live keys; otherwise 0. It can be negative
-    /// for a subtree that begins within the history of a key.
-    pub(crate) live: i64,
-    pub(crate) sizes: Sizes,
-}
-
-impl Sums {
-    /// Appends the sums of the following entries. Wraps, since damaged links can overflow.
-    pub(crate) fn then(self, next: Sums) -> Sums {
-        Sums {
-            count: self.count.wrapping_add(next.count),
-            bytes: self.bytes.wrapping_add(next.bytes),
-            crc: crate::page::crc::combine(self.crc, next.crc, next.bytes),
-            live: self.live.wrapping_add(next.live),
-            sizes: self.sizes.plus(next.sizes),
-        }
-    }
-
-    /// The sums without the sizes, which depend on the progress of the migration.
-    pub(crate) fn of_content(self) -> Sums {
-        Sums { sizes: Sizes::default(), ..self }
-    }
-
-    /// Estimates the bytes that the entries take in leaves, if no key or value is large.
-    pub(crate) fn leaf_bytes(self) -> u64 {
-        let lengths = if self.sizes == Sizes::default() { 0 } else { LENGTHS_BYTES_TYPICAL };
-        // The sums of a damaged root can have any value.
-        self.bytes.saturating_add(self.count.saturating_mul((SLOT_BYTES + LEAF_CELL_HEAD + lengths) as u64))
-    }
-
-    /// Whether a link can hold them.
-    pub(crate) fn fit(self) -> bool {
-        self.count < 1 << 48 && self.bytes < 1 << 48 && (-(1 << 47)..1 << 47).contains(&self.live)
-    }
-}
-
-/// A parent's pointer to a page on disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Link {
-    pub(crate) page: u64,
-    /// CRC-32C of the page's bytes.
-    pub(crate) check: u32,
-    pub(crate) sums: Sums,
-}
-
 /// The location of a child, or of a large key or value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Location<T> {
@@ -234,15 +169,18 @@ pub(crate) struct Malformed {
 
 /// Bytes of a leaf's cell with its slot.
 pub(crate) fn leaf_cell_bytes(key: usize, value: usize) -> usize {
-    let key = if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key };
     let value = if value > VALUE_INLINE_MAX { LARGE_REF_BYTES } else { value };
-    SLOT_BYTES + LEAF_CELL_HEAD + key + value
+    SLOT_BYTES + LEAF_CELL_HEAD + key_bytes(key) + value
 }
 
 /// Bytes of a branch's cell with its slot.
-pub(crate) fn branch_cell_bytes(key: usize, has_sizes: bool) -> usize {
-    let key = if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key };
-    SLOT_BYTES + BRANCH_CELL_HEAD + usize::from(has_sizes) * SIZES_BYTES + key
+pub(crate) fn branch_cell_bytes(key: usize, tree: TreeId) -> usize {
+    SLOT_BYTES + link::cell_head(link::cell_flags(tree as u8)) + key_bytes(key)
+}
+
+/// The bytes that a key of this length takes in its cell.
+fn key_bytes(key: usize) -> usize {
+    if key > KEY_INLINE_MAX { KEY_PREFIX + LARGE_REF_BYTES } else { key }
 }
 
 /// A page to read.
@@ -282,11 +220,6 @@ impl<'p> PageView<'p> {
     pub(crate) fn free_bytes(self) -> usize {
         self.gap_bytes() + get_u16(self.0, DEAD_AT)
     }
-    /// Whether [`PageMut::clear_slack`] would change the page. Only older builds have written such pages.
-    pub(crate) fn has_slack(self) -> bool {
-        let gap = &self.0[slot_at(self.count())..get_u16(self.0, CELLS_AT)];
-        get_u16(self.0, DEAD_AT) > 0 || *gap != [0; PAGE][..gap.len()] || !self.is_leaf() && self.head(0) != 0
-    }
     fn gap_bytes(self) -> usize {
         get_u16(self.0, CELLS_AT) - slot_at(self.count())
     }
@@ -296,7 +229,7 @@ impl<'p> PageView<'p> {
     }
     /// Bytes before the key in a cell with these flags.
     fn cell_head(self, flags: u8) -> usize {
-        if self.is_leaf() { LEAF_CELL_HEAD } else { BRANCH_CELL_HEAD + sizes_bytes(flags) }
+        if self.is_leaf() { LEAF_CELL_HEAD } else { link::cell_head(flags) }
     }
 
     /// How the page's keys compare.
@@ -371,26 +304,6 @@ impl<'p> PageView<'p> {
         }
     }
 
-    /// A branch's child.
-    pub(crate) fn child(self, i: usize) -> Location<Link> {
-        let at = self.cell(i) + 3;
-        let page = get_u48(self.0, at);
-        if page & IN_MEMORY != 0 {
-            return Location::Memory((page & !IN_MEMORY) as usize);
-        }
-        Location::Disk(Link {
-            page,
-            check: get_u32(self.0, at + LINK_CHECKSUM_AT),
-            sums: Sums {
-                count: get_u48(self.0, at + LINK_COUNT_AT),
-                bytes: get_u48(self.0, at + LINK_SIZE_AT),
-                crc: get_u32(self.0, at + LINK_CRC_AT),
-                live: get_i48(self.0, at + LINK_LIVE_AT),
-                sizes: self.sizes(i),
-            },
-        })
-    }
-
     /// Bytes of a cell, without its slot.
     pub(crate) fn cell_bytes(self, i: usize) -> usize {
         let at = self.cell(i);
@@ -427,16 +340,21 @@ impl PageMut<'_> {
         self.0.copy_from_slice(page.0);
     }
 
-    /// Erases what removed cells have left: dead bytes, the gap, and the head of a branch's first cell.
-    pub(crate) fn clear_slack(&mut self) {
+    /// Completes a branch for its page in the file, and returns the link to it.
+    pub(crate) fn seal_branch(&mut self, page: u64, generation: u64, sums: Sums) -> Link {
+        debug_assert!(!self.view().refers_to_memory(), "a written page refers only to the file");
+
+        // Erases what removed cells have left: dead bytes, the head of the first cell, and the gap.
         if get_u16(self.0, DEAD_AT) > 0 {
             self.compact();
         }
-        if !self.view().is_leaf() {
-            put_u32(self.0, slot_at(0) + 2, 0);
-        }
-        let (slots, cells) = (slot_at(self.view().count()), get_u16(self.0, CELLS_AT));
-        self.0[slots..cells].fill(0);
+        put_u32(self.0, slot_at(0) + 2, 0);
+        let gap = slot_at(self.view().count())..get_u16(self.0, CELLS_AT);
+        self.0[gap].fill(0);
+
+        self.stamp(page, generation);
+        let form = link::Form::Page { spare_pages: self.view().spare_pages() };
+        Link { page, form, check: crc32c::crc32c(self.0), sums }
     }
 
     /// Sets the page number, and the number of the checkpoint that writes the page.
@@ -521,6 +439,14 @@ impl PageMut<'_> {
         }
     }
 
+    /// Like [`PageMut::refresh_heads`], for a leaf that is not validated. None if its keys cannot be in order.
+    fn try_refresh_heads(&mut self) -> Option<()> {
+        let page = self.view();
+        let last = page.count().checked_sub(1)?;
+        let shared = common_prefix_len(page.stem(0), page.stem(last)).min(PREFIX_MAX);
+        (1..last).all(|i| page.stem(i).len() >= shared).then(|| self.set_heads(shared))
+    }
+
     /// Inserts an entry. `large_key` and `large_value` are indexes into the side table, for parts that are large.
     pub(crate) fn insert_entry(
         &mut self,
@@ -550,10 +476,10 @@ impl PageMut<'_> {
         key: &[u8],
         large_key: Option<usize>,
         child: Location<Link>,
-        has_sizes: bool,
     ) {
-        let at = self.open_cell(i, branch_cell_bytes(key.len(), has_sizes) - SLOT_BYTES);
-        self.0[at] = if has_sizes { FLAG_SIZES } else { 0 };
+        let flags = link::cell_flags(self.view().tree());
+        let at = self.open_cell(i, link::cell_head(flags) + key_bytes(key.len()));
+        self.0[at] = flags;
         self.put_key(at, self.view().cell_head(self.0[at]), key, large_key);
         self.set_child(i, child);
         self.set_head(i);
@@ -580,6 +506,11 @@ impl PageMut<'_> {
         );
     }
 
+    /// Points a large value at a blob that may have another length.
+    pub(crate) fn set_value_blob(&mut self, i: usize, location: usize, len: usize) {
+        self.put_blob_ref(self.view().value_at(i), location, len);
+    }
+
     /// Updates the reference to a large key or value.
     pub(crate) fn set_large(&mut self, i: usize, part: CellPart, location: Location<LargeRef>) {
         let at = match part {
@@ -595,34 +526,47 @@ impl PageMut<'_> {
         }
     }
 
-    /// Overwrites an inline value with one of the same length.
-    pub(crate) fn overwrite(&mut self, range: Range<usize>, value: &[u8]) {
-        self.0[range].copy_from_slice(value);
+    /// Replaces the inline value of a cell with another inline one.
+    pub(crate) fn set_value(&mut self, i: usize, value: &[u8]) {
+        self.resize_value(i, value.len());
+        let at = self.view().value_at(i);
+        self.0[at..at + value.len()].copy_from_slice(value);
     }
 
-    pub(crate) fn set_child(&mut self, i: usize, child: Location<Link>) {
-        let at = self.view().cell(i) + 3;
-        match child {
-            Location::Memory(location) => {
-                self.0[at..at + LINK_BYTES].fill(0);
-                put_u48(self.0, at, IN_MEMORY | location as u64);
-            }
-            Location::Disk(link) => {
-                put_u48(self.0, at, link.page);
-                put_u32(self.0, at + LINK_CHECKSUM_AT, link.check);
-                put_u48(self.0, at + LINK_COUNT_AT, link.sums.count);
-                put_u48(self.0, at + LINK_SIZE_AT, link.sums.bytes);
-                put_u32(self.0, at + LINK_CRC_AT, link.sums.crc);
-                put_i48(self.0, at + LINK_LIVE_AT, link.sums.live);
-                self.set_sizes(i, link.sums.sizes);
-            }
+    /// Changes the length of an inline value. One that gets shorter keeps its first bytes.
+    pub(crate) fn resize_value(&mut self, i: usize, len: usize) {
+        assert!(len <= VALUE_INLINE_MAX && !self.view().has_large_value(i), "both values are inline");
+        let old_len = self.view().value_len(i);
+        if len <= old_len {
+            self.add_dead(old_len - len);
+        } else {
+            self.open_before_value(i, len - old_len);
+        }
+        let at = self.view().cell(i);
+        put_u16(self.0, at + 3, len);
+    }
+
+    /// Makes room before the value of a cell, by moving its key and all lower cells into the gap.
+    fn open_before_value(&mut self, i: usize, bytes: usize) {
+        assert!(self.view().free_bytes() >= bytes, "the caller splits full pages");
+        if self.view().gap_bytes() < bytes {
+            self.compact();
+        }
+
+        let start = get_u16(self.0, CELLS_AT);
+        let end = self.view().value_at(i);
+        self.0.copy_within(start..end, start - bytes);
+        put_u16(self.0, CELLS_AT, start - bytes);
+        for slot in (0..self.view().count()).map(slot_at) {
+            let at = get_u16(self.0, slot);
+            put_u16(self.0, slot, if at < end { at - bytes } else { at });
         }
     }
 
     /// Removes the key from a branch cell, since the first cell of a branch has none.
     pub(crate) fn blank_key(&mut self, i: usize) {
         let (at, before) = (self.view().cell(i), self.view().cell_bytes(i));
-        self.0[at] &= FLAG_SIZES;
+        self.0[at] &= !FLAG_LARGE_KEY;
         put_u16(self.0, at + 1, 0);
         self.add_dead(before - self.view().cell_bytes(i));
     }
@@ -713,13 +657,5 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("run", RUN_AT),
     ("shared prefix", PREFIX_AT),
     ("slots", HEADER),
-    ("child", 3),
-    ("checksum of the child", 3 + LINK_CHECKSUM_AT),
-    ("entries below the child", 3 + LINK_COUNT_AT),
-    ("bytes of keys and values below it", 3 + LINK_SIZE_AT),
-    ("content checksum of what is below it", 3 + LINK_CRC_AT),
-    ("live weight of what is below it", 3 + LINK_LIVE_AT),
     ("key", LEAF_CELL_HEAD),
-    ("total size", sizes::TOTAL_AT),
-    ("live size", sizes::LIVE_AT),
 ];

@@ -6,6 +6,8 @@ use crate::tree_id::TreeId;
 
 /// Bytes of the revision at the end of a key of the index: main (8) and sub (4).
 pub(crate) const REVISION_BYTES: usize = 12;
+/// One instruction compares this many bytes.
+const WORD_BYTES: usize = 8;
 
 /// How keys compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,10 +20,13 @@ pub(crate) enum Order {
 
 impl Order {
     pub(crate) fn of(tree: TreeId) -> Order {
-        match tree {
-            TreeId::Index | TreeId::IndexDelta => Order::KeyThenRevision,
-            _ => Order::Bytes,
-        }
+        Order::of_number(tree as u8)
+    }
+
+    /// The order of the tree with this number in the file.
+    pub(crate) fn of_number(tree: u8) -> Order {
+        let has_revisions = tree == TreeId::Index as u8 || tree == TreeId::IndexDelta as u8;
+        if has_revisions { Order::KeyThenRevision } else { Order::Bytes }
     }
 
     /// The *stem* of a key, which is compared first: the whole key, or the part before the revision.
@@ -79,9 +84,20 @@ impl Order {
     }
 }
 
-/// The length of the common prefix.
+#[inline]
 pub(crate) fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
-    left.iter().zip(right).take_while(|(a, b)| a == b).count()
+    let words = left.as_chunks::<WORD_BYTES>().0.iter().zip(right.as_chunks::<WORD_BYTES>().0);
+    let len = WORD_BYTES * words.take_while(|(a, b)| a == b).count();
+    len + left[len..].iter().zip(&right[len..]).take_while(|(a, b)| a == b).count()
+}
+
+#[inline]
+pub(crate) fn common_suffix_len(left: &[u8], right: &[u8]) -> usize {
+    let words =
+        left.as_rchunks::<WORD_BYTES>().1.iter().rev().zip(right.as_rchunks::<WORD_BYTES>().1.iter().rev());
+    let len = WORD_BYTES * words.take_while(|(a, b)| a == b).count();
+    let rest = left[..left.len() - len].iter().rev().zip(right[..right.len() - len].iter().rev());
+    len + rest.take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@
 
 use super::extent::LARGE_REF_BYTES;
 use super::heads::head_of;
+use super::link::cell_flags;
 use super::order::Order;
 use super::{
-    CELLS_AT, CellValue, DEAD_AT, FLAG_LARGE_KEY, FLAG_LARGE_VALUE, FLAG_SIZES, KEY_INLINE_MAX, KEY_PREFIX,
-    KIND_AT, KIND_BRANCH, KIND_LEAF, Location, Malformed, ORDER_AT, PAGE, PageView, VALUE_INLINE_MAX,
-    get_u16, slot_at,
+    CELLS_AT, CellValue, DEAD_AT, FLAG_LARGE_KEY, FLAG_LARGE_VALUE, KEY_INLINE_MAX, KEY_PREFIX, KIND_AT,
+    KIND_BRANCH, KIND_LEAF, Location, Malformed, ORDER_AT, PAGE, PageView, VALUE_INLINE_MAX, get_u16,
+    slot_at,
 };
-use crate::tree_id::TreeId;
 
 /// No tree gets this high: a new level needs at least twice as many pages as the one above it.
 const LEVEL_MAX: u8 = 64;
@@ -78,7 +78,7 @@ impl PageView<'_> {
         for i in 0..self.count() {
             let (at, end) = self.validate_cell(i, cells)?;
             live += end - at;
-            any_large |= self.0[at] & !FLAG_SIZES != 0;
+            any_large |= self.0[at] & (FLAG_LARGE_KEY | FLAG_LARGE_VALUE) != 0;
             if !occupied.occupy(at, end) {
                 return bad("slot", at);
             }
@@ -152,8 +152,7 @@ impl PageView<'_> {
         let flags = self.0[at];
         let allowed = match self.is_leaf() {
             true => FLAG_LARGE_KEY | FLAG_LARGE_VALUE,
-            false if self.tree() == TreeId::Index as u8 => FLAG_LARGE_KEY | FLAG_SIZES,
-            false => FLAG_LARGE_KEY,
+            false => FLAG_LARGE_KEY | cell_flags(self.tree()),
         };
         if flags & !allowed != 0 {
             return bad("cell flags", usize::from(flags));

@@ -6,7 +6,7 @@ use crate::mvcc::reconstruct::main_revision;
 use crate::page::PAGE;
 use crate::page::order::Order;
 use crate::root::{Root, View};
-use crate::tree::sums::content;
+use crate::tree::versions::{self, ListKey};
 use crate::tree_id::TreeId;
 
 /// Answers a request of [`Repair`](super::Repair). Blocks, so it must not run on the writer's thread.
@@ -43,6 +43,22 @@ impl ResponseBuilder<'_> {
         self.response.is_full() || self.unsent_bytes >= PIECE_BYTES
     }
 
+    /// Adds an entry. An open list of the index is sent as it was at the damaged member's revision.
+    fn entry(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        let is_newer = || versions::newest(value).is_some_and(|(newest, _)| newest.main > self.revision);
+        let Some(name) = ListKey::parse(key).filter(|_| tree == TreeId::Index && is_newer()) else {
+            self.response.push(Record::Entry(key, value));
+            return Ok(());
+        };
+
+        self.unsent_bytes += key.len();
+        let older = self.view.open_list_at(name.key, value, self.revision)?;
+        if !older.is_empty() {
+            self.response.push(Record::Entry(key, &older));
+        }
+        Ok(())
+    }
+
     fn span(&mut self, tree: TreeId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
         let mut cursor = self.view.seek(tree, from)?;
         while let Some(key) =
@@ -57,10 +73,7 @@ impl ResponseBuilder<'_> {
                 // The history is sorted by revision, so all further entries are too new as well.
                 true if tree == TreeId::Key => break,
                 true => self.unsent_bytes += key.len(),
-                false => {
-                    let value = cursor.value()?.unwrap_or_default();
-                    self.response.push(Record::Entry(key, content(tree, &value).0));
-                }
+                false => self.entry(tree, key, &cursor.value()?.unwrap_or_default())?,
             }
             cursor.next()?;
         }

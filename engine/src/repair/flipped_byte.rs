@@ -1,10 +1,11 @@
-//! Locates a single wrong byte in a leaf, so that it costs one entry instead of the whole page.
+//! Corrects a single wrong byte in a leaf.
 //!
-//! The page's checksum gives the position, and the content checksum in the link confirms it. The two are not
-//! independent within one cell. So the entry with the wrong byte stays lost.
+//! The checksum in the link gives the position, and the leaf's own checksum confirms it. A leaf that is a whole page
+//! has only the content checksum for that. This is not independent within one cell, so that entry stays lost.
 
 use crate::file::source::Source;
 use crate::mvcc::reconstruct::Entry;
+use crate::page::encoded::sealed_leaf_at;
 use crate::page::extent::LargeRef;
 use crate::page::{CellValue, Link, Location, PAGE, PageView};
 use crate::tree::sums;
@@ -12,11 +13,11 @@ use crate::tree::sums;
 /// The polynomial of CRC-32C, reflected.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// Returns the corrected leaf, and the cell that had the wrong byte, if any had it.
+/// Returns the corrected leaf, and the cell that stays lost, if one does.
 pub(crate) fn correct(source: &Source, link: &Link) -> Option<(Vec<u8>, Option<usize>)> {
-    let damaged = source.read(link.page, PAGE).ok()?;
+    let damaged = source.read_stored(link).ok()?;
     let mut syndrome = crc32c::crc32c(&damaged) ^ link.check;
-    (0..PAGE).rev().find_map(|at| {
+    (0..damaged.len()).rev().find_map(|at| {
         // Runs the checksum's register back by one byte.
         for _ in 0..8 {
             syndrome = if syndrome >> 31 == 1 { (syndrome ^ POLYNOMIAL) << 1 | 1 } else { syndrome << 1 };
@@ -24,13 +25,15 @@ pub(crate) fn correct(source: &Source, link: &Link) -> Option<(Vec<u8>, Option<u
         let mask = u8::try_from(syndrome).ok()?;
         let mut bytes = damaged.clone();
         bytes[at] ^= mask;
-        source.verify_page(link, &bytes).ok()?;
+        if link.is_encoded() {
+            sealed_leaf_at(link.offset(), &bytes)?;
+        }
+        let bytes = source.verify_page(link, bytes).ok()?;
 
         let page = PageView(&bytes);
-        let cell =
-            (0..page.count()).find(|&i| (page.cell(i)..page.cell(i) + page.cell_bytes(i)).contains(&at));
-        (page.is_leaf() && sums::of_leaf(page).of_content() == link.sums.of_content())
-            .then_some((bytes, cell))
+        let has_byte = |i: &usize| (page.cell(*i)..page.cell(*i) + page.cell_bytes(*i)).contains(&at);
+        let cell = (0..page.count()).find(has_byte).filter(|_| !link.is_encoded());
+        (page.is_leaf() && sums::of_leaf(page) == link.sums).then_some((bytes, cell))
     })
 }
 

@@ -28,6 +28,8 @@ pub(super) struct Located {
     pub(super) skipped: Vec<(Damage, Unresolved)>,
     /// The pages of all the above.
     pages: BTreeSet<u64>,
+    /// The offsets in the file of the damaged nodes among them. A page may have several.
+    nodes: BTreeSet<u64>,
     bytes: u64,
 }
 
@@ -94,6 +96,12 @@ impl<'a> Search<'a> {
         self.wanted.contains(&page) && !self.found.pages.contains(&page)
     }
 
+    fn is_wanted_node(&self, link: &Link) -> bool {
+        // A report names the first page of a leaf. The damage may be in its second, and in all leaves that share that.
+        let pages = link.page.saturating_sub(link.is_encoded().into())..link.extent().range().end;
+        self.wanted.range(pages).next().is_some() && !self.found.nodes.contains(&link.offset())
+    }
+
     fn page(
         &mut self,
         read: Result<NodeRef<'a>, StoreError>,
@@ -108,11 +116,12 @@ impl<'a> Search<'a> {
         };
 
         // The read may have come from a cache. If the page is damaged on disk, that copy repairs it.
-        if self.is_wanted(link.page)
+        if self.is_wanted_node(&link)
             && let Err(error) = self.tree.source.page_on_disk(&link, self.tree.id as u8, level)
         {
             let lost =
                 LostSubtree { damage: self.damage(error, &span)?, item, span: span.clone(), sums: link.sums };
+            self.found.nodes.insert(link.offset());
             if self.reserve(&lost.damage, PAGE as u64) {
                 self.found.patches.push(Patch::of_page(self.state, lost, node.page()));
             }
@@ -151,7 +160,7 @@ impl<'a> Search<'a> {
         };
         for i in 0..page.count() {
             if on_path.contains(&i)
-                || matches!(page.child(i), Location::Disk(link) if self.is_wanted(link.page))
+                || matches!(page.child(i), Location::Disk(link) if self.is_wanted_node(&link))
             {
                 self.child(node, i, span)?;
             }
@@ -224,7 +233,12 @@ impl<'a> Search<'a> {
         sums: Sums,
     ) -> Result<(), StoreError> {
         let lost = LostSubtree { damage: self.damage(error, &span)?, item, span, sums };
-        if self.found.pages.insert(lost.damage.page) {
+        let is_new_page = self.found.pages.insert(lost.damage.page);
+        let is_new = match item {
+            DamagedItem::Page { link, .. } => self.found.nodes.insert(link.offset()),
+            _ => is_new_page,
+        };
+        if is_new {
             match lost.memory_bytes() > self.bytes_max {
                 true => self.found.too_large.push(lost),
                 false => self.add(lost),

@@ -76,9 +76,10 @@ impl fmt::Display for LossReport {
         write!(f, "{} {}", sums.count, if sums.count == 1 { "entry" } else { "entries" })?;
 
         if damage.tree != TreeId::Key {
+            let span = if damage.tree == TreeId::Index { &span.user_keys() } else { span };
             for (word, bound) in [("from", &span.from), ("up to", &span.to)] {
                 if let Some(bound) = bound {
-                    write!(f, " {word} key {}", quote(Order::of(damage.tree).stem(bound)))?;
+                    write!(f, " {word} key {}", quote(bound))?;
                 }
             }
             return Ok(());

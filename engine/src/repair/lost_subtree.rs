@@ -40,7 +40,7 @@ impl LostSubtree {
     /// Whether these are exactly the lost entries.
     pub(super) fn matches(&self, entries: &[Entry]) -> bool {
         let sums = entries.iter().map(|(key, value)| sums::of_entry(self.damage.tree, key, value));
-        sums.fold(Sums::default(), Sums::then).of_content() == self.sums.of_content()
+        sums.fold(Sums::default(), Sums::then) == self.sums
     }
 }
 

@@ -10,8 +10,7 @@ use crate::error::StoreError;
 use crate::file::meta::UNSWEPT_REPAIRS;
 use crate::file::source::Source;
 use crate::mvcc::reconstruct::Entry;
-use crate::page::extent::Extent;
-use crate::page::{KEY_INLINE_MAX, Link, Location, PAGE, PageView, Sums, VALUE_INLINE_MAX};
+use crate::page::{KEY_INLINE_MAX, Link, Location, PAGE, PageView, VALUE_INLINE_MAX};
 use crate::root::State;
 use crate::store::Store;
 use crate::tree::blob::Blob;
@@ -92,10 +91,7 @@ impl Patch {
             (DamagedItem::Large(_), _) => return None,
             _ => {
                 let (node, dirty_bytes) = build(&state.source, lost.damage.tree, entries, level)?;
-                debug_assert!(
-                    is_compacted || sums::of_node(&node).of_content() == lost.sums.of_content(),
-                    "a patch has the lost sums"
-                );
+                debug_assert!(is_compacted || sums::of_node(&node) == lost.sums, "a patch has the lost sums");
                 Patch::new(state, lost, Content::Subtree(node), dirty_bytes)
             }
         };
@@ -107,7 +103,7 @@ impl Patch {
         self.lost.damage.tree
     }
 
-    /// The damaged page. An extent has one patch for each of its keys and values.
+    /// The damaged page. It has one patch for each of its leaves, or for each key and value of its extent.
     pub fn page(&self) -> u64 {
         self.lost.damage.page
     }
@@ -155,8 +151,6 @@ impl Store {
         self.publish();
         source.damage_log().forget_page(page);
         self.rewrite_checkpoints();
-        // Entries from a peer have no lengths, and the migration may have waited for this page.
-        self.mvcc.migration.request_scan();
         installed
     }
 
@@ -181,8 +175,9 @@ impl Store {
         }
 
         *edit.dirty_bytes += patch.dirty_bytes;
-        if let DamagedItem::Page { link, .. } = patch.lost.item {
-            edit.freed().push(Extent::single(link.page));
+        // The pages of any other node were freed when its parent lost the link.
+        if let (DamagedItem::Page { link, .. }, []) = (patch.lost.item, &path[..]) {
+            edit.freed().extend(link.pages());
         }
         edit.collapse_root(root);
 
@@ -229,7 +224,7 @@ fn find(state: &State, lost: &LostSubtree) -> Result<Option<Vec<usize>>, StoreEr
                     NodeRef::Dirty(node) => Some(sums::of_node(node)),
                     _ => link.map(|link| link.sums),
                 };
-                return Ok((sums.map(Sums::of_content) == Some(lost.sums.of_content())).then_some(path));
+                return Ok((sums == Some(lost.sums)).then_some(path));
             }
             _ if page.is_leaf() => return Ok(None),
             _ => {}
@@ -265,7 +260,7 @@ fn replace(
         (&[i], Content::Nothing) => drop(edit.drop_child(node, i)),
         (&[i], Content::Subtree(subtree)) => match node.child_in_memory(i) {
             Some(location) => *node.child_at_mut(location) = subtree,
-            None => _ = node.adopt(i, subtree),
+            None => _ = edit.adopt(node, i, subtree),
         },
         (&[i, ref rest @ ..], content) => {
             let child = edit.child_mut(node, i)?;

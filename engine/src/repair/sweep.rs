@@ -61,13 +61,14 @@ impl Sweep {
             tree(id).before_child(&branch, i);
             (id, tree(id).child(&branch, i)?)
         } else if let Some((id, link)) = self.roots.pop() {
+            self.unreached.remove(link.extent());
             (id, tree(id).root_page(&link)?)
         } else {
             return Ok(Some(self.unreached.data_pages().collect()));
         };
 
         let page = node.page();
-        self.unreached.remove(Extent::single(page.id()));
+        page.links().for_each(|(_, link)| self.unreached.remove(link.extent()));
         page.usages().iter().for_each(|usage| self.unreached.remove(usage.extent));
         if !page.is_leaf() {
             self.path.push((id, Bytes::copy_from_slice(page.0), 0));

@@ -8,18 +8,23 @@ use super::walk::{Gap, walk};
 use super::{Gaps, KeyState, LoggedValues, ReportKey};
 use crate::error::StoreError;
 use crate::file::meta::Meta;
-use crate::mvcc::codec::{self, Live, Pair, RevisionKey, inconsistent};
-use crate::mvcc::reconstruct::main_revision;
-use crate::mvcc::{Indexer, index_record};
+use crate::legacy;
+use crate::legacy::index::UNKNOWN_LEN;
+use crate::load::sort::Sorter;
+use crate::mvcc::codec::{self, Pair, RevisionKey, inconsistent};
+use crate::mvcc::index::{malformed_list, parse_list_key};
+use crate::mvcc::reconstruct::{covering, main_revision};
+use crate::mvcc::{Indexer, Record, version_of};
 use crate::mvcc_state::{Chunks, Revision};
 use crate::page::order::Order;
 use crate::page::{PageView, Sums};
 use crate::scrub::KeySpan;
 use crate::store::Store;
 use crate::tree::sums;
+use crate::tree::versions::{self, ListKey, Live, Version};
 use crate::tree_id::TreeId;
 
-/// The trees of the working store. The first has an index entry for each known revision.
+/// The trees of the working store. The first has a [`Record`] for each known revision.
 const KNOWN: TreeId = TreeId::Index;
 /// Maps each known put without a proven pair to its key in `KNOWN`.
 const MISSING: TreeId = TreeId::Key;
@@ -46,11 +51,13 @@ pub(super) struct History<'a> {
 struct Hidden {
     /// They replace only revisions before this key of the history.
     before: Vec<u8>,
-    /// They are in these ascending, disjoint spans of the index.
+    /// Those that may be the newest of their keys are in these ascending, disjoint spans of records.
     spans: Vec<KeySpan>,
+    /// Whether there may be any, old or new.
+    is_possible: bool,
 }
 
-/// A decoded index entry.
+/// A decoded [`Record`].
 struct Indexed<'k> {
     key: &'k [u8],
     revision: Revision,
@@ -58,10 +65,9 @@ struct Indexed<'k> {
 }
 
 impl<'k> Indexed<'k> {
-    fn parse(record: &'k [u8], value: &[u8]) -> Result<Indexed<'k>, StoreError> {
-        let parsed = codec::parse_index_key(record).zip(Live::parse(value));
-        let ((key, revision), live) = parsed.ok_or_else(|| inconsistent(KNOWN, "malformed entry", record))?;
-        Ok(Indexed { key, revision, live })
+    fn parse(record: &'k [u8], value: &[u8]) -> Indexed<'k> {
+        let (key, (revision, live)) = Record::parse(record, value);
+        Indexed { key, revision, live }
     }
 
     fn history_key(&self) -> RevisionKey {
@@ -102,23 +108,20 @@ fn each(
 impl History<'_> {
     /// Fills history, index and lease attachments of `out`.
     pub(super) fn rebuild(mut self, report: ReportKey<'_>) -> Result<Gaps, StoreError> {
-        let gaps = walk(self.pages, self.meta, TreeId::Key, &mut |revision, pair| match pair {
-            Ok(pair) => self.add_pair(revision, pair, true),
-            Err(crc) => self.work.insert_blocking(CHECKSUMS, revision, &crc.to_be_bytes()),
-        })?;
+        let gaps = self.copy_history()?;
 
         let mut hidden = Hidden::default();
         let last = self.out.view().last(TreeId::Key)?.key().unwrap_or_default().to_vec();
         if !gaps.is_empty() || self.is_guessed {
-            let (index_gaps, indexed) = self.add_index(TreeId::Index)?;
-            let (delta_gaps, _) = self.add_index(TreeId::IndexDelta)?;
+            let (index_gaps, indexed) = self.add_index(TreeId::Index, &gaps)?;
+            let (delta_gaps, _) = self.add_index(TreeId::IndexDelta, &gaps)?;
             self.add_from_scan(&gaps, self.is_guessed.then_some(&last))?;
             gaps.iter().try_for_each(|gap| self.add_from_log(gap))?;
             hidden = self.find_hidden(&gaps, index_gaps, indexed, delta_gaps)?;
         }
         self.write_index(&hidden, report)?;
 
-        let is_whole = hidden.spans.is_empty() && self.work.view().last(MISSING)?.key().is_none();
+        let is_whole = !hidden.is_possible && self.work.view().last(MISSING)?.key().is_none();
         let ranges = hidden.spans.iter().map(|span| KeySpan {
             from: span.from.as_ref().map(|from| INDEX_ORDER.stem(from).to_vec()),
             to: span.to.as_ref().map(|to| [INDEX_ORDER.stem(to), &[0]].concat()),
@@ -131,48 +134,95 @@ impl History<'_> {
         })
     }
 
+    /// A sorter beside the working store. Inserts in random order would rewrite a tree at each checkpoint.
+    fn sorter(&self, order: Order) -> Sorter {
+        let source = &self.work.state.source;
+        Sorter::new(source.disk.clone(), source.path().to_owned(), order, self.work.dirty.limit)
+    }
+
+    /// Copies the proven entries of the history, and returns its gaps.
+    fn copy_history(&mut self) -> Result<Vec<Gap>, StoreError> {
+        let mut known = self.sorter(INDEX_ORDER);
+        let gaps = walk(self.pages, self.meta, TreeId::Key, &mut |revision, pair| match pair {
+            Ok(pair) => {
+                let record = record_of(revision, pair)?;
+                known.push(&record.key, &record.value)?;
+                self.out.insert_blocking(TreeId::Key, revision, pair)
+            }
+            Err(crc) => self.work.insert_blocking(CHECKSUMS, revision, &crc.to_be_bytes()),
+        })?;
+        known.drain(|key, value| self.work.insert_blocking(KNOWN, key, value)).map(|()| gaps)
+    }
+
     fn add_pair(&mut self, revision: &[u8], pair: &[u8], is_proven: bool) -> Result<(), StoreError> {
-        let (mut record, mut value) = (Vec::new(), Vec::new());
-        index_record(revision, pair, &mut record, &mut value)
-            .map_err(|what| inconsistent(TreeId::Key, what, revision))?;
+        let record = record_of(revision, pair)?;
         match is_proven {
             true => _ = self.work.remove(MISSING, revision)?,
-            false => self.work.insert(MISSING, revision, &record)?,
+            false => self.work.insert(MISSING, revision, &record.key)?,
         }
-        self.work.insert_blocking(KNOWN, &record, &value)?;
+        if self.work.view().get(KNOWN, &record.key)?.as_deref() != Some(&record.value) {
+            self.work.insert(KNOWN, &record.key, &record.value)?;
+        }
+        self.work.checkpoint_if_due()?;
         self.out.insert_blocking(TreeId::Key, revision, pair)
     }
 
     /// Adds the revisions that only the index or its delta has. Returns that tree's gaps and its highest revision.
-    fn add_index(&mut self, tree: TreeId) -> Result<(Vec<Gap>, i64), StoreError> {
-        let (mut newest, mut chunks) = (0, Chunks::default());
-        let gaps = walk(self.pages, self.meta, tree, &mut |key, value| {
-            let record = key.get(usize::from(tree == TreeId::IndexDelta)..).unwrap_or_default();
-            let value = value.unwrap_or_default();
-            let entry = Indexed::parse(record, value)?;
-            newest = newest.max(entry.revision.main);
-            if self.work.view().get(KNOWN, record)?.is_some() {
-                return Ok(());
-            }
+    fn add_index(&mut self, tree: TreeId, lost: &[Gap]) -> Result<(Vec<Gap>, i64), StoreError> {
+        let compacted = self.out.view().compact_revision();
+        let mut lost: Vec<&KeySpan> = lost.iter().map(|gap| &gap.span).collect();
+        lost.sort_by_key(|span| span.start());
 
-            if entry.live.is_some() && !entry.key.is_empty() {
-                self.work.insert(MISSING, &entry.history_key(), record)?;
+        let mut newest = 0;
+        let mut record = Record::default();
+        let mut added = self.sorter(Order::Bytes);
+
+        let gaps = walk(self.pages, self.meta, tree, &mut |entry, value| {
+            let entry = entry.get(usize::from(tree == TreeId::IndexDelta)..).unwrap_or_default();
+            let (name, versions) = versions_in(self.meta, entry, value.unwrap_or_default())?;
+            for (i, &version) in versions.iter().enumerate() {
+                newest = newest.max(version.0.main);
+
+                // A compaction reaches the index last. A put that it has removed would revive its key, if the
+                // tombstone is lost.
+                let next = versions.get(i + 1).map(|next| next.0).or(name.closed_by);
+                let put = RevisionKey::new(version.0, false);
+                let may_be_lost =
+                    self.is_guessed || covering(&mut lost, |span| span, Order::Bytes, &put).is_some();
+                if version.1.is_some() && (!may_be_lost || versions::is_obsolete(version, next, compacted)) {
+                    continue;
+                }
+
+                record.set(name.key, version);
+                if self.work.view().get(KNOWN, &record.key)?.is_none() {
+                    self.work.insert_blocking(KNOWN, &record.key, &record.value)?;
+                    added.push(&RevisionKey::new(version.0, version.1.is_none()), &record.key)?;
+                }
             }
-            self.work.insert_blocking(KNOWN, record, value)?;
-            self.out.insert_blocking(TreeId::Key, &entry.history_key(), &entry.pair(b"", &mut chunks))
+            Ok(())
+        })?;
+
+        let mut chunks = Chunks::default();
+        added.drain(|revision, record| {
+            let entry = Indexed::parse(record, &self.work.view().get(KNOWN, record)?.unwrap_or_default());
+            if entry.live.is_some() && !entry.key.is_empty() {
+                self.work.insert_blocking(MISSING, revision, record)?;
+            }
+            self.out.insert_blocking(TreeId::Key, revision, &entry.pair(b"", &mut chunks))
         })?;
         Ok((gaps, newest))
     }
 
     /// Takes pairs from any leaf in the file. If the root is a guess, `last` is its last key.
     fn add_from_scan(&mut self, gaps: &[Gap], last: Option<&[u8]>) -> Result<(), StoreError> {
-        let (pages, mut record, mut value) = (self.pages, Vec::new(), Vec::new());
+        let pages = self.pages;
         let checksums = pages.checksums(TreeId::Key);
         // An older pair that the index does not list may be that of a deleted key.
         let uncompacted = self.out.view().compact_revision() + 1..=self.out.view().revision();
 
         for (link, bytes) in pages.scan(TreeId::Key).filter(|(_, bytes)| PageView(bytes).is_leaf()) {
-            let (page, is_intact) = (PageView(&bytes), checksums.contains(&(link.page, link.check)));
+            let page = PageView(&bytes);
+            let is_intact = link.is_encoded() || checksums.contains(&(link.page, link.check));
             for i in 0..page.count() {
                 let revision = page.key(i).0;
                 let missing = self.work.view().get(MISSING, revision)?.map(|record| record.to_vec());
@@ -180,13 +230,14 @@ impl History<'_> {
                     continue;
                 }
                 let Some(pair) = pages.value(page, i) else { continue };
-                let Ok(main) = index_record(revision, &pair, &mut record, &mut value) else { continue };
+                let Ok(record) = record_of(revision, &pair) else { continue };
+                let main = Indexed::parse(&record.key, &record.value).revision.main;
 
                 // A guessed index may be older than the history, and list keys that were deleted since.
                 let belongs =
                     last.is_none() || gaps.iter().any(|gap| gap.span.contains(Order::Bytes, revision));
                 match missing {
-                    Some(missing) if missing != record || !belongs => {}
+                    Some(missing) if missing != record.key || !belongs => {}
                     Some(_) if is_intact || page.has_large_value(i) => {
                         self.add_pair(revision, &pair, true)?
                     }
@@ -210,7 +261,7 @@ impl History<'_> {
         let (out, logged, mut chunks) = (&mut *self.out, self.logged, Chunks::default());
         each(&mut self.work, MISSING, &gap.span, |work, revision, record| {
             let entry =
-                Indexed::parse(record, work.view().get(KNOWN, record)?.as_deref().unwrap_or_default())?;
+                Indexed::parse(record, work.view().get(KNOWN, record)?.as_deref().unwrap_or_default());
             let checksum = work.view().get(CHECKSUMS, revision)?.map(|crc| crc.to_vec());
             let mut best =
                 out.view().get(TreeId::Key, revision)?.map(|pair| pair.to_vec()).unwrap_or_default();
@@ -218,7 +269,8 @@ impl History<'_> {
 
             let (later, mut tried, mut is_proven) = (later_puts(work, record)?, 0, false);
             logged(entry.key, &mut |value| {
-                if entry.live.and_then(|live| live.value_len).is_some_and(|len| len as usize != value.len()) {
+                if entry.live.is_some_and(|live| ![UNKNOWN_LEN, value.len() as u32].contains(&live.value_len))
+                {
                     return true;
                 }
                 let pair = entry.pair(value, &mut chunks);
@@ -247,7 +299,7 @@ impl History<'_> {
             found = found.then(sums::of_entry(TreeId::Key, revision, pair));
             Ok(())
         })?;
-        if found.of_content() == gap.sums.of_content() {
+        if found == gap.sums {
             each(&mut self.work, MISSING, &gap.span, |work, revision, _| {
                 work.remove(MISSING, revision).map(drop)
             })?;
@@ -255,8 +307,8 @@ impl History<'_> {
         Ok(())
     }
 
-    /// A gap hides nothing if as many revisions are known in it as it had. The index without its delta reaches at
-    /// least the revision `indexed`.
+    /// A gap of the history hides nothing if as many revisions are known in it as it had. The index without its delta
+    /// reaches at least the revision `indexed`.
     fn find_hidden(
         &mut self,
         gaps: &[Gap],
@@ -264,28 +316,24 @@ impl History<'_> {
         indexed: i64,
         delta: Vec<Gap>,
     ) -> Result<Hidden, StoreError> {
-        let is_explained = |store: &mut Store, tree, gap: &Gap, mains: std::ops::RangeInclusive<i64>| {
-            let mut count = 0;
-            let counted = each(store, tree, &gap.span, |_, key, _| {
-                count += u64::from(main_revision(tree, key).is_some_and(|main| mains.contains(&main)));
-                Ok(())
-            });
-            counted.map(|()| count == gap.sums.count)
-        };
-
         // During a compaction, the index still lists revisions that the history has dropped.
         let compacted = self.out.view().compact_revision();
         let first = if self.out.view().finished_compaction()? < compacted { compacted + 1 } else { 0 };
         let mut before = Vec::new();
         for gap in gaps {
-            if !is_explained(self.out, TreeId::Key, gap, first..=i64::MAX)? {
+            let mut count = 0;
+            each(self.out, TreeId::Key, &gap.span, |_, key, _| {
+                count += u64::from(main_revision(TreeId::Key, key) >= Some(first));
+                Ok(())
+            })?;
+            if count != gap.sums.count {
                 before = before.max(gap.span.to.clone().unwrap_or(vec![u8::MAX]));
             }
         }
 
         let (mut spans, last) = (Vec::new(), if self.meta.delta.is_some() { indexed } else { i64::MAX });
         for gap in index {
-            if !before.is_empty() && !is_explained(&mut self.work, KNOWN, &gap, 0..=last)? {
+            if !before.is_empty() && !self.explains(&gap, last)? {
                 spans.extend(gap.unread);
             }
         }
@@ -296,6 +344,11 @@ impl History<'_> {
         if self.is_guessed && !before.is_empty() {
             spans.push(KeySpan::default());
         }
+        let is_possible = !spans.is_empty();
+        if !self.meta.is_legacy() {
+            spans = spans.iter().filter_map(records_of_open_lists).collect();
+        }
+
         // A finished compaction leaves one revision of each key, so those that it covers replace no other.
         if first == 0 && before[..] <= (compacted + 1).to_be_bytes()[..] {
             before.clear();
@@ -309,23 +362,63 @@ impl History<'_> {
             }
             touches
         });
-        Ok(Hidden { before, spans })
+        Ok(Hidden { before, spans, is_possible })
+    }
+
+    /// Whether the known revisions up to `last` are all that a gap of the index had.
+    fn explains(&mut self, gap: &Gap, last: i64) -> Result<bool, StoreError> {
+        let is_legacy = self.meta.is_legacy();
+        let keys = gap.span.user_keys();
+        let records = KeySpan {
+            from: keys.from.map(first_record),
+            to: keys.to.map(|to| first_record([to, vec![0]].concat())),
+        };
+
+        let mut closed = Sums::default();
+        let mut open = Sums::default();
+        let emit = &mut |tree, entry: &[u8], list: &[u8]| {
+            if tree == TreeId::Index && gap.span.contains(INDEX_ORDER, entry) {
+                let sums = if parse_list_key(entry)?.closed_by.is_some() { &mut closed } else { &mut open };
+                *sums = sums.then(sums::of_entry(tree, entry, list));
+            }
+            Ok(())
+        };
+
+        let mut indexer = Indexer::default();
+        let mut versions = 0;
+        each(&mut self.work, KNOWN, if is_legacy { &gap.span } else { &records }, |_, record, value| {
+            let (key, version) = Record::parse(record, value);
+            if version.0.main > last {
+                return Ok(());
+            }
+            versions += 1;
+            indexer.add(key, version, emit)
+        })?;
+        indexer.end(emit)?;
+        Ok(if is_legacy { versions == gap.sums.count } else { closed.then(open) == gap.sums })
     }
 
     /// Fills the index and the lease attachments, and reports the keys that damage has come near.
     fn write_index(&mut self, hidden: &Hidden, report: ReportKey<'_>) -> Result<(), StoreError> {
         let (work, mut indexer) = (self.work.view().scanning(), Indexer::default());
+        let mut attached = self.sorter(Order::Bytes);
+        let emit = &mut |tree, key: &[u8], value: &[u8]| match tree {
+            TreeId::LeaseKey => attached.push(key, value),
+            _ => self.out.insert_blocking(tree, key, value),
+        };
+
         let mut cursor = work.seek(KNOWN, b"")?;
         while let Some(record) = cursor.key_value()? {
             let value = cursor.value()?.map(|value| value.to_vec()).unwrap_or_default();
-            let entry = Indexed::parse(&record, &value)?;
-            indexer.add(self.out, &record, &value, |_| Ok::<_, StoreError>(()))?;
-            self.out.checkpoint_if_due()?;
+            let entry = Indexed::parse(&record, &value);
+            let known_len = |len| if len == UNKNOWN_LEN { 0 } else { len };
+            let live = entry.live.map(|live| Live { value_len: known_len(live.value_len), ..live });
+            indexer.add(entry.key, (entry.revision, live), emit)?;
             cursor.next()?;
             if cursor.key().is_some_and(|next| INDEX_ORDER.stem(next) == entry.key) {
                 continue;
             }
-            indexer.end(|attachment| self.out.insert(TreeId::LeaseKey, attachment, b""))?;
+            indexer.end(emit)?;
 
             let ends_before =
                 |span: &KeySpan| span.to.as_ref().is_some_and(|to| INDEX_ORDER.stem(to) < entry.key);
@@ -344,8 +437,44 @@ impl History<'_> {
                 None => {}
             }
         }
-        Ok(())
+        attached.drain(|key, value| self.out.insert_blocking(TreeId::LeaseKey, key, value))
     }
+}
+
+fn record_of(revision: &[u8], pair: &[u8]) -> Result<Record, StoreError> {
+    let (key, version) =
+        version_of(revision, pair).map_err(|what| inconsistent(TreeId::Key, what, revision))?;
+    let mut record = Record::default();
+    record.set(key, version);
+    Ok(record)
+}
+
+/// The name and the versions of an entry of a checkpoint's index.
+fn versions_in<'k>(
+    meta: &Meta,
+    entry: &'k [u8],
+    value: &[u8],
+) -> Result<(ListKey<'k>, Vec<Version>), StoreError> {
+    if meta.is_legacy() {
+        return legacy::index::parse(entry, value).map(|(key, version)| (ListKey::open(key), vec![version]));
+    }
+    let mut all = Vec::new();
+    versions::decode(value, &mut all).ok_or_else(|| malformed_list(entry))?;
+    Ok((parse_list_key(entry)?, all))
+}
+
+/// The bound before all records of a user key.
+fn first_record(mut key: Vec<u8>) -> Vec<u8> {
+    versions::put_revision(Revision::default(), &mut key);
+    key
+}
+
+/// The records of the keys whose open lists are in a span of the index. None if it has only closed lists.
+fn records_of_open_lists(span: &KeySpan) -> Option<KeySpan> {
+    let from = span.from.as_deref().and_then(ListKey::parse).filter(|from| from.closed_by.is_none());
+    let to = span.to.as_deref().and_then(ListKey::parse);
+    let bound = |name: ListKey<'_>| first_record(name.key.to_vec());
+    to.is_none_or(|to| to.closed_by.is_none()).then(|| KeySpan { from: from.map(bound), to: to.map(bound) })
 }
 
 /// Counts the later puts of an entry's key whose values have the same length.
@@ -354,7 +483,8 @@ fn later_puts(work: &Store, record: &[u8]) -> Result<usize, StoreError> {
     while lengths.len() <= LOGGED_PUTS_MAX
         && cursor.key().is_some_and(|key| INDEX_ORDER.stem(key) == INDEX_ORDER.stem(record))
     {
-        lengths.push(cursor.value()?.and_then(|value| Live::parse(&value)?).map(|live| live.value_len));
+        lengths
+            .push(cursor.value()?.and_then(|value| versions::newest(&value)?.1).map(|live| live.value_len));
         cursor.next()?;
     }
     Ok(lengths.iter().skip(1).filter(|len| **len == lengths[0]).count())

@@ -15,7 +15,7 @@ use self::history::History;
 use self::pages::Pages;
 use crate::checkpoint::open::read_meta;
 use crate::error::StoreError;
-use crate::file::meta::Meta;
+use crate::file::meta::{FORMAT_MIN, Meta};
 use crate::file::source::Source;
 use crate::file::spare_meta;
 use crate::mvcc::reconstruct::main_revision;
@@ -135,7 +135,7 @@ impl DamagedFile {
     /// their newest page, so they count as lost.
     fn guess_meta(&self) -> Meta {
         let lost = Link { sums: Sums { count: u64::MAX, ..Sums::default() }, ..Link::default() };
-        let mut meta = Meta::empty(u64::MAX, 0, Vec::new());
+        let mut meta = Meta::empty(u64::MAX);
         let [history, index, delta] = [TreeId::Key, TreeId::Index, TreeId::IndexDelta].map(|tree| {
             let pages = self.pages.scan(tree).map(|(link, bytes)| {
                 (PageView(&bytes).generation(), PageView(&bytes).level(), Link { sums: lost.sums, ..link })
@@ -144,6 +144,13 @@ impl DamagedFile {
             newest.map(|(generation, _, link)| (generation, link)).unzip()
         });
         (meta.roots[TreeId::Key as usize], meta.roots[TreeId::Index as usize]) = (history.1, index.1);
+        if index
+            .1
+            .and_then(|root| self.pages.read(&root))
+            .is_some_and(|root| !PageView(&root).has_complete_links())
+        {
+            meta.format = FORMAT_MIN;
+        }
         meta.delta = delta.1.filter(|_| delta.0 > index.0);
 
         for tree in [TreeId::AuthUsers, TreeId::AuthRoles] {

@@ -1,8 +1,9 @@
 //! Reads pages and values of a damaged file, also those that no intact link leads to.
 //!
-//! A page has no checksum of its own. One that a scan finds is well-formed, but may be damaged or outdated.
+//! A node that a scan finds is well-formed, but may be outdated. A whole page may also be damaged, since only an
+//! encoded leaf has a checksum of its own.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,7 +12,9 @@ use crate::file::meta::Meta;
 use crate::file::source::Source;
 use crate::page::compress::decompress;
 use crate::page::dictionary::{DICTIONARIES_MAX, DICTIONARY_BYTES_MAX, Dictionary};
+use crate::page::encoded::sealed_leaf_at;
 use crate::page::extent::LargeRef;
+use crate::page::link::Form;
 use crate::page::{CellValue, Link, Location, PAGE, PageView};
 use crate::repair::flipped_byte::read_stored;
 use crate::tree_id::TreeId;
@@ -27,6 +30,17 @@ pub(super) struct Pages {
     pub(super) metas: Vec<Meta>,
     dictionaries: RefCell<Vec<Arc<Dictionary>>>,
     searches_left: Cell<u8>,
+    /// The result of reading the whole file, once damage has made that necessary.
+    found: OnceCell<Vec<Found>>,
+}
+
+/// A node that a scan has found.
+#[derive(Debug)]
+struct Found {
+    tree: u8,
+    page: u64,
+    form: Form,
+    check: u32,
 }
 
 impl Pages {
@@ -36,23 +50,46 @@ impl Pages {
         let loaded = listed.filter_map(|reference| StoredDictionary::load(&source, reference).ok());
         let dictionaries = RefCell::new(loaded.map(|stored| stored.dictionary.clone()).collect());
         let searches_left = Cell::new(if lists_dictionaries { 0 } else { DICTIONARY_SEARCHES_MAX });
-        Pages { source, metas, dictionaries, searches_left }
+        Pages { source, metas, dictionaries, searches_left, found: OnceCell::new() }
     }
 
     /// The verified page behind a link.
     pub(super) fn read(&self, link: &Link) -> Option<Vec<u8>> {
-        self.source.read(link.page, PAGE).ok().filter(|bytes| self.source.verify_page(link, bytes).is_ok())
+        self.source.verify_page(link, self.source.read_stored(link).ok()?).ok()
     }
 
-    /// All well-formed pages of a tree, each with a link that has no sums.
+    /// All well-formed nodes of a tree, each with a link that has no sums.
     pub(super) fn scan(&self, tree: TreeId) -> impl Iterator<Item = (Link, Vec<u8>)> {
-        (0..self.source.file_pages()).filter_map(move |page| {
-            let is_candidate =
-                |bytes: &Vec<u8>| PageView(bytes).id() == page && PageView(bytes).tree() == tree as u8;
-            let bytes = self.source.read(page, PAGE).ok().filter(is_candidate)?;
-            let link = Link { page, check: crc32c::crc32c(&bytes), ..Link::default() };
-            self.source.verify_page(&link, &bytes).ok().map(|()| (link, bytes))
-        })
+        let all = self
+            .found
+            .get_or_init(|| (0..self.source.file_pages()).flat_map(|page| self.find_in(page)).collect());
+        all.iter().filter(move |found| found.tree == tree as u8).filter_map(
+            |&Found { page, form, check, .. }| {
+                let link = Link { page, form, check, ..Link::default() };
+                Some((link, self.read(&link)?))
+            },
+        )
+    }
+
+    /// The nodes that seem to begin in a page.
+    fn find_in(&self, page: u64) -> Vec<Found> {
+        let Ok(bytes) = self.source.read(page, 2 * PAGE).or_else(|_| self.source.read(page, PAGE)) else {
+            return Vec::new();
+        };
+        let leaves = (0..PAGE).filter_map(|at| sealed_leaf_at(page * PAGE as u64 + at as u64, &bytes[at..]));
+        let mut found: Vec<_> =
+            leaves.map(|(tree, link)| Found { tree, page, form: link.form, check: link.check }).collect();
+
+        let whole = PageView(&bytes[..PAGE]);
+        if whole.id() == page {
+            found.push(Found {
+                tree: whole.tree(),
+                page,
+                form: Form::default(),
+                check: crc32c::crc32c(whole.0),
+            });
+        }
+        found
     }
 
     /// Page number and checksum of every link into a tree, old ones too. A page that matches one is undamaged.
@@ -60,7 +97,7 @@ impl Pages {
         let roots = self.metas.iter().filter_map(|meta| root_of(meta, tree));
         let mut all: BTreeSet<_> = roots.map(|link| (link.page, link.check)).collect();
         for (_, bytes) in self.scan(tree).filter(|(_, bytes)| !PageView(bytes).is_leaf()) {
-            all.extend(children(PageView(&bytes)).map(|link| (link.page, link.check)));
+            all.extend(PageView(&bytes).links().map(|(_, link)| (link.page, link.check)));
         }
         all
     }
@@ -123,11 +160,4 @@ impl Pages {
 
 pub(super) fn root_of(meta: &Meta, tree: TreeId) -> Option<Link> {
     meta.roots.get(tree as usize).copied().unwrap_or(meta.delta)
-}
-
-pub(super) fn children(branch: PageView<'_>) -> impl Iterator<Item = Link> {
-    (0..branch.count()).map(move |i| match branch.child(i) {
-        Location::Disk(link) => link,
-        Location::Memory(_) => unreachable!("a validated page never refers to memory"),
-    })
 }

@@ -1,14 +1,15 @@
 //! Visits the entries that provably belong to one tree of a checkpoint, and lists the gaps between them.
 //!
-//! Below a lost page, a scan finds the leaves. They count if together they have the sums of the lost link. A single
-//! one counts if the checkpoint's bitmap has it, and any link has its checksum.
+//! Below a lost page, a scan finds the leaves. They count only if together they have the sums of the lost link.
+//! Nothing proves a single one: after a lost write, a page that is in use has an older leaf that is intact.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::pages::{Pages, children, root_of};
-use crate::checkpoint::open::read_bitmap;
+use super::pages::{Pages, root_of};
+use crate::checkpoint::open::read_bitmaps;
 use crate::error::StoreError;
-use crate::file::meta::{Meta, UNSWEPT_REPAIRS};
+use crate::file::meta::Meta;
 use crate::file::space::REGION_PAGES;
 use crate::mvcc::reconstruct::covering;
 use crate::page::order::Order;
@@ -17,6 +18,9 @@ use crate::repair::flipped_byte;
 use crate::scrub::KeySpan;
 use crate::tree::sums;
 use crate::tree_id::TreeId;
+
+/// The most generations that are tried as the oldest of the live leaves.
+const GENERATIONS_MAX: usize = 256;
 
 /// Receives a key and its value, or the checksum of a large value that is unreadable.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], Result<&[u8], u32>) -> Result<(), StoreError>;
@@ -33,6 +37,8 @@ pub(super) struct Gap {
 struct Orphan {
     link: Link,
     generation: u64,
+    /// The last generation in which the leaf is known to have been in the tree.
+    last_seen: u64,
     first: Vec<u8>,
     last: Vec<u8>,
     /// Whether the checkpoint's bitmap has the page.
@@ -64,27 +70,13 @@ pub(super) fn walk<'a>(
     }
 
     walk.find_orphans(meta, tree);
-    let checksums = pages.checksums(tree);
     for (span, sums, mut orphans) in std::mem::take(&mut walk.lost) {
         orphans.sort_by_key(|orphan| Reverse(orphan.generation));
-        let has_sums = |leaves: &Vec<&Orphan>| {
-            leaves.iter().map(|leaf| leaf.link.sums).fold(Sums::default(), Sums::then).of_content()
-                == sums.of_content()
-        };
-        let used = || orphans.iter().filter(|orphan| orphan.is_used);
-        let complete = [walk.disjoint(used()), walk.disjoint(orphans.iter())].into_iter().find(has_sums);
+        let used = walk.disjoint(orphans.iter().filter(|orphan| orphan.is_used));
+        let complete = live_leaves(&used, sums).or_else(|| live_leaves(&walk.disjoint(orphans.iter()), sums));
 
-        let mut unread = Vec::new();
-        let leaves = complete.unwrap_or_else(|| {
-            let leaves =
-                walk.disjoint(used().filter(|leaf| checksums.contains(&(leaf.link.page, leaf.link.check))));
-            let starts =
-                [span.from.clone()].into_iter().chain(leaves.iter().map(|leaf| Some(leaf.last.clone())));
-            let ends = leaves.iter().map(|leaf| Some(leaf.first.clone())).chain([span.to.clone()]);
-            unread = starts.zip(ends).map(|(from, to)| KeySpan { from, to }).collect();
-            leaves
-        });
-        for leaf in leaves {
+        let mut unread = if complete.is_some() { Vec::new() } else { vec![span.clone()] };
+        for leaf in complete.unwrap_or_default() {
             match pages.read(&leaf.link) {
                 Some(bytes) => unread.extend(walk.leaf(PageView(&bytes), None, &span)?),
                 None => unread.push(span.clone()),
@@ -93,6 +85,36 @@ pub(super) fn walk<'a>(
         walk.add_gap(Gap { span, sums, unread });
     }
     Ok(walk.gaps)
+}
+
+/// Searches disjoint leaves for those that have the sums. A leaf whose keys were all removed overlaps no newer one,
+/// and may share a page that is in use.
+fn live_leaves<'o>(leaves: &[&'o Orphan], sums: Sums) -> Option<Vec<&'o Orphan>> {
+    let generations: BTreeSet<u64> = leaves.iter().map(|leaf| leaf.last_seen).collect();
+    generations.into_iter().rev().take(GENERATIONS_MAX).chain([0]).find_map(|oldest| {
+        let recent: Vec<&Orphan> = leaves.iter().copied().filter(|leaf| leaf.last_seen >= oldest).collect();
+        without_a_run(&recent, sums)
+    })
+}
+
+/// Drops adjacent leaves, or none, so that the others have the sums.
+fn without_a_run<'o>(leaves: &[&'o Orphan], sums: Sums) -> Option<Vec<&'o Orphan>> {
+    let mut tails = vec![Sums::default()];
+    for (i, leaf) in leaves.iter().rev().enumerate() {
+        tails.push(leaf.link.sums.then(tails[i]));
+    }
+
+    let mut head = Sums::default();
+    for start in 0..=leaves.len() {
+        let count = sums.count.checked_sub(head.count)?;
+        if let Ok(kept) = tails[..=leaves.len() - start].binary_search_by_key(&count, |tail| tail.count)
+            && head.then(tails[kept]) == sums
+        {
+            return Some([&leaves[..start], &leaves[leaves.len() - kept..]].concat());
+        }
+        head = head.then(leaves.get(start)?.link.sums);
+    }
+    None
 }
 
 impl Walk<'_> {
@@ -122,7 +144,7 @@ impl Walk<'_> {
             return Ok(());
         };
         let mut from = span.from;
-        for (child, to) in children(page).zip(separators.into_iter().map(Some).chain([span.to])) {
+        for ((_, child), to) in page.links().zip(separators.into_iter().map(Some).chain([span.to])) {
             let from = std::mem::replace(&mut from, to.clone());
             self.subtree(child, KeySpan { from, to }, page.level())?;
         }
@@ -152,14 +174,20 @@ impl Walk<'_> {
     }
 
     fn find_orphans(&mut self, meta: &Meta, tree: TreeId) {
-        // After a repair, the bitmaps may have pages that no tree uses.
-        let slots = meta.bitmap_slots.iter().enumerate().filter(|_| meta.counters[UNSWEPT_REPAIRS] == 0);
-        let bitmaps: Vec<_> = slots
-            .map(|(region, slot)| read_bitmap(&self.pages.source, region, *slot, meta.checkpoint))
-            .collect();
+        let bitmaps = read_bitmaps(&self.pages.source, meta).unwrap_or_default();
+        let is_used =
+            |page| bitmaps.get((page / REGION_PAGES) as usize).is_some_and(|bitmap| bitmap.has(page));
+        let mut last_seen = BTreeMap::new();
 
         for (link, bytes) in self.pages.scan(tree) {
             let page = PageView(&bytes);
+            if page.level() == 1 {
+                let generation = if is_used(link.page) { meta.checkpoint } else { page.generation() };
+                for (_, child) in page.links() {
+                    let seen = last_seen.entry((child.page, child.check)).or_default();
+                    *seen = generation.max(*seen);
+                }
+            }
             if page.is_leaf()
                 && page.generation() <= meta.checkpoint
                 && let (Some(first), Some(last)) =
@@ -167,11 +195,22 @@ impl Walk<'_> {
                 && let Some((span, _, orphans)) = covering(&mut self.lost, |lost| &lost.0, self.order, &first)
                 && span.contains(self.order, &last)
             {
-                let bitmap = bitmaps.get((link.page / REGION_PAGES) as usize).and_then(Option::as_ref);
-                let is_used = bitmap.is_some_and(|bitmap| bitmap.has(link.page));
                 let link = Link { sums: sums::of_leaf(page), ..link };
-                orphans.push(Orphan { link, generation: page.generation(), first, last, is_used });
+                let generation = page.generation();
+                orphans.push(Orphan {
+                    link,
+                    generation,
+                    last_seen: 0,
+                    first,
+                    last,
+                    is_used: is_used(link.page),
+                });
             }
+        }
+
+        for orphan in self.lost.iter_mut().flat_map(|lost| &mut lost.2) {
+            orphan.last_seen =
+                *last_seen.get(&(orphan.link.page, orphan.link.check)).unwrap_or(&orphan.generation);
         }
     }
 

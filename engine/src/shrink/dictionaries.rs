@@ -1,7 +1,7 @@
 //! Decides when to train a dictionary and when to look for unused ones.
 //!
 //! One thing happens at a time: a training or a usage scan runs, and then its change waits for a checkpoint. Decisions
-//! depend only on the bytes that checkpoints have compressed, so values that do not compress cause no work.
+//! depend only on the bytes of values that suit a dictionary, so long values that do not compress cause no work.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -126,18 +126,30 @@ impl DictionarySchedule {
         }
     }
 
+    fn can_train(&self, state: &State) -> bool {
+        state.source.compresses() && self.history_bytes >= SAMPLE_BYTES as u64
+    }
+
+    fn lacks_first_training(&self, state: &State) -> bool {
+        self.since_training.is_none() && state.dictionaries.0.is_empty() && !self.has_small_values
+    }
+
+    /// Whether a better dictionary may be about to come.
+    pub(crate) fn awaits_training(&self, state: &State) -> bool {
+        self.is_busy() || (self.is_training_due || self.lacks_first_training(state)) && self.can_train(state)
+    }
+
     /// Returns a training, if one is due. `state` is the writer's, and `published` supplies the root to read.
     pub(crate) fn begin_training(
         &mut self,
         state: &State,
         published: impl FnOnce() -> Arc<State>,
     ) -> Option<Task> {
-        let is_first =
-            self.since_training.is_none() && state.dictionaries.0.is_empty() && !self.has_small_values;
+        let is_first = self.lacks_first_training(state);
         if self.is_busy() || !(take(&mut self.is_training_due) || is_first) {
             return None;
         }
-        if !state.source.compresses() || self.history_bytes < SAMPLE_BYTES as u64 {
+        if !self.can_train(state) {
             return None;
         }
 

@@ -16,7 +16,6 @@ use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes}
 use crate::tree::edit::Edit;
 use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, TreeRoot};
-use crate::tree_id::TreeId;
 
 /// How the cells of neighbours will be laid out.
 struct Packing {
@@ -70,6 +69,9 @@ impl Edit<'_> {
             left = self.pack(branch, i, count)?;
         }
         for i in i..i + left {
+            if work.are_sparse {
+                self.child_mut(branch, i)?;
+            }
             self.load_if_misplaced(branch, i, target)?;
         }
         Ok(count)
@@ -89,7 +91,7 @@ impl Edit<'_> {
     ) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let has_extents = !extents_to_rewrite(child.page(), target).is_empty();
-        let is_past_end = matches!(branch.child(i), Location::Disk(link) if link.page >= target.end);
+        let is_past_end = matches!(branch.child(i), Location::Disk(link) if target.is_past_end(&link));
         drop(child);
 
         if is_past_end || has_extents {
@@ -122,15 +124,14 @@ impl Edit<'_> {
         for at in 0..count {
             let child = self.child_mut(branch, i + at)?;
             let child = self.own(child);
-            match is_leaf {
-                // No extent may be needed on both sides of a split.
-                true => {
-                    for (_, cell) in packing.starts.iter().filter(|start| start.0 == at && start.1 > 0) {
-                        self.separate_extents(child, |i| i < *cell, None)?;
-                    }
-                }
-                // Keys of branches are moved one by one.
-                false => self.load_large(child, |_, _| true)?,
+            // Keys of branches are moved one by one.
+            if !is_leaf {
+                self.load_large(child, |_, _| true)?;
+            }
+            // No extent or page may be needed on both sides of a split.
+            for (_, cell) in packing.starts.iter().filter(|start| start.0 == at && start.1 > 0) {
+                self.separate_extents(child, |i| i < *cell, None)?;
+                self.separate_leaves(child, |i| i < *cell)?;
             }
         }
 
@@ -188,7 +189,7 @@ impl Edit<'_> {
                 };
                 let bytes = match is_leaf {
                     true => node.page().cell_bytes(cell) + SLOT_BYTES,
-                    false => branch_cell_bytes(key.len(), self.id == TreeId::Index),
+                    false => branch_cell_bytes(key.len(), self.id),
                 };
 
                 filled += bytes;
@@ -200,7 +201,7 @@ impl Edit<'_> {
                         false => Some(key.clone()),
                     };
                     let separator = separator.ok_or_else(|| tree.malformed(&node, KEY_ORDER, cell))?;
-                    let needed = branch_cell_bytes(separator.len(), self.id == TreeId::Index);
+                    let needed = branch_cell_bytes(separator.len(), self.id);
                     if needed > free_bytes {
                         return Ok(None);
                     }

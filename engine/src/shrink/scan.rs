@@ -16,7 +16,7 @@ use super::position::ScanPosition;
 use super::select::{self, Candidate, PACKED_BYTES, ShrinkTarget};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::page::{HEADER, KEY_INLINE_MAX, Link, Location, PAGE, VALUE_INLINE_MAX};
+use crate::page::{HEADER, Link, Location, PAGE};
 use crate::root::State;
 use crate::tree::node::NodeRef;
 use crate::tree::search::{Tree, TreeRoot};
@@ -43,6 +43,8 @@ pub(crate) struct Group {
     /// A key that the first of them covers.
     pub(crate) key: Vec<u8>,
     pub(crate) count: usize,
+    /// Whether they are written again wherever they are.
+    pub(crate) are_sparse: bool,
 }
 
 /// A scan of a published root.
@@ -108,6 +110,7 @@ impl PageScan {
 struct Branch<'a> {
     node: NodeRef<'a>,
     lower_bound: Vec<u8>,
+    has_sparse_leaves: bool,
 }
 
 impl Branch<'_> {
@@ -130,18 +133,24 @@ struct Walk<'w, 'a> {
 impl<'a> Walk<'_, 'a> {
     fn visit_root(&mut self, root: &'a TreeRoot, from: &[u8]) -> Result<(), StoreError> {
         let Some(node) = self.tree.top(root)? else { return Ok(()) };
-        let is_past_end = matches!(root, TreeRoot::Disk(link) if link.page >= self.scan.target.end);
+        let is_past_end = matches!(root, TreeRoot::Disk(link) if self.scan.target.is_past_end(link));
         let dirty_pages = usize::from(is_past_end) + self.extent_pages(&node);
 
         let level = node.page().level();
         if level > 0 {
-            self.visit_branch(&Branch { node, lower_bound: Vec::new() }, from)?;
+            self.visit_branch(&self.branch(node, Vec::new()), from)?;
         }
 
         // A root has no neighbours, so it can only move.
         if dirty_pages > 0 {
             self.budget.dirty -= dirty_pages;
-            self.work.push_back(Group { tree: self.tree.id, level, key: Vec::new(), count: 1 });
+            self.work.push_back(Group {
+                tree: self.tree.id,
+                level,
+                key: Vec::new(),
+                count: 1,
+                are_sparse: false,
+            });
         }
         Ok(())
     }
@@ -183,36 +192,51 @@ impl<'a> Walk<'_, 'a> {
     ) -> Result<Candidate, StoreError> {
         self.tree.before_child(&parent.node, i);
         let node = self.tree.child(&parent.node, i)?;
-        let child = Branch { node, lower_bound: self.lower_bound(parent, i)? };
+        let child = self.branch(node, self.lower_bound(parent, i)?);
 
         let used_bytes = self.visit_branch(&child, from)?;
-        Ok(self.candidate(parent.link(i), Some(used_bytes), self.extent_pages(&child.node)))
+        Ok(self.candidate(parent, i, Some(used_bytes), self.extent_pages(&child.node)))
     }
 
     /// Measures a leaf by its link, or reads it if the round needs its extents.
     fn measure_leaf(&mut self, parent: &Branch<'a>, i: usize) -> Result<Candidate, StoreError> {
         let link = parent.link(i);
         if self.scan.round == Round::Leaves {
-            self.tree.before_child(&parent.node, i);
-
             // The next checkpoint writes a dirty leaf anyway, but leaves its extents where they are.
-            let may_own_extents =
-                link.is_none_or(|link| link.sums.bytes > KEY_INLINE_MAX.min(VALUE_INLINE_MAX) as u64);
-            if may_own_extents {
+            if link.is_none_or(|link| link.may_have_extents()) {
+                self.tree.before_child(&parent.node, i);
                 let leaf = self.tree.child(&parent.node, i)?;
                 self.budget.reads -= usize::from(link.is_some());
-                return Ok(self.candidate(link, Some(leaf.page().used_bytes()), self.extent_pages(&leaf)));
+                return Ok(self.candidate(
+                    parent,
+                    i,
+                    Some(leaf.page().used_bytes()),
+                    self.extent_pages(&leaf),
+                ));
             }
         }
 
         // The sums include large keys and values, so a size above one page says nothing about the cells.
         let used_bytes = link.map(|link| link.sums.leaf_bytes() as usize);
-        Ok(self.candidate(link, used_bytes.filter(|bytes| *bytes <= PAGE - HEADER), 0))
+        Ok(self.candidate(parent, i, used_bytes.filter(|bytes| *bytes <= PAGE - HEADER), 0))
     }
 
-    fn candidate(&self, link: Option<Link>, used_bytes: Option<usize>, extent_pages: usize) -> Candidate {
-        let is_past_end = link.is_some_and(|link| link.page >= self.scan.target.end);
-        Candidate { used_bytes: link.and(used_bytes), is_past_end, extent_pages }
+    fn branch(&self, node: NodeRef<'a>, lower_bound: Vec<u8>) -> Branch<'a> {
+        let has_sparse_leaves = self.scan.round == Round::Branches && select::has_sparse_leaves(node.page());
+        Branch { node, lower_bound, has_sparse_leaves }
+    }
+
+    fn candidate(
+        &self,
+        parent: &Branch<'a>,
+        i: usize,
+        used_bytes: Option<usize>,
+        extent_pages: usize,
+    ) -> Candidate {
+        let link = parent.link(i);
+        let is_misplaced =
+            link.is_some_and(|link| parent.has_sparse_leaves || self.scan.target.is_past_end(&link));
+        Candidate { used_bytes: link.and(used_bytes), is_misplaced, extent_pages }
     }
 
     /// Adds the groups among these children, which begin at index `first`, to the plan. Returns the pages they free.
@@ -234,7 +258,13 @@ impl<'a> Walk<'_, 'a> {
 
             self.preload(&parent.node, i..i + size.nodes)?;
             let key = self.lower_bound(parent, i)?;
-            self.work.push_back(Group { tree: self.tree.id, level, key, count: size.nodes });
+            self.work.push_back(Group {
+                tree: self.tree.id,
+                level,
+                key,
+                count: size.nodes,
+                are_sparse: parent.has_sparse_leaves,
+            });
             self.budget.dirty -= size.dirty_pages;
             freed_pages += size.freed_pages;
             i += size.nodes;

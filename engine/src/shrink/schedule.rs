@@ -211,18 +211,26 @@ impl Shrink {
 
     /// The pages of the file that are neither needed nor held.
     fn excess(&self) -> u64 {
-        self.occupancy.high_water.saturating_sub(self.ideal.min(self.occupancy.used) + self.occupancy.held)
+        self.occupancy.high_water.saturating_sub(self.ideal + self.occupancy.held)
     }
 
     /// Whether the file is clearly larger than necessary. `spare_pages` count as necessary.
     fn is_oversized(&self, spare_pages: u64) -> bool {
-        let needed = self.ideal.min(self.occupancy.used) + spare_pages;
+        let needed = self.ideal + spare_pages;
         self.occupancy.high_water > needed + needed / SLACK_DIVISOR + SLACK_PAGES
     }
 
-    /// Advances the state after a durable checkpoint of `trees`. `is_busy` says that write load caused it.
-    pub(crate) fn checkpoint(&mut self, occupancy: Occupancy, trees: &[TreeRoot], is_busy: bool) {
-        (self.occupancy, self.ideal) = (occupancy, ideal_pages(trees));
+    /// Advances the state after a durable checkpoint of `trees`. `spare_pages` are those of its roots, and `is_busy`
+    /// says that write load caused it.
+    pub(crate) fn checkpoint(
+        &mut self,
+        occupancy: Occupancy,
+        trees: &[TreeRoot],
+        spare_pages: u64,
+        is_busy: bool,
+    ) {
+        self.occupancy = occupancy;
+        self.ideal = ideal_pages(trees).min(occupancy.used.saturating_sub(spare_pages));
         if !self.is_oversized(0) {
             self.stuck_excess = None;
         }
@@ -310,12 +318,13 @@ mod tests {
     fn room_for_rewriting_the_index_stays_only_under_load() {
         let mut trees: [TreeRoot; TREES] = Default::default();
         let sums = Sums { bytes: 10_000 * PACKED_BYTES as u64, ..Sums::default() };
-        trees[TreeId::Index as usize] = TreeRoot::Disk(Link { page: 9, check: 0, sums });
+        trees[TreeId::Index as usize] = TreeRoot::Disk(Link { page: 9, sums, ..Link::default() });
         let shrinks = |high_water, is_busy| {
             let mut shrink = Shrink::default();
             shrink.checkpoint(
                 Occupancy { high_water, used: 15_000, ..Occupancy::default() },
                 &trees,
+                0,
                 is_busy,
             );
             !shrink.is_idle()

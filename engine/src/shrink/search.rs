@@ -11,12 +11,12 @@ use super::renewal::Survey;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::extent::{Extent, LargeRef};
-use crate::page::{PAGE, PageView};
+use crate::page::{Link, Location, PAGE, PageView};
 use crate::root::State;
 use crate::tree::edit::erase::Erasure;
 use crate::tree::node::NodeRef;
 use crate::tree::pack::ALIGN_BYTES;
-use crate::tree::search::Tree;
+use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::{TREES, TreeId};
 
 /// The most nodes that one piece reads.
@@ -72,7 +72,9 @@ impl Search {
 
             if is_wanted && let Some(top) = tree.top(root)? {
                 let from = std::mem::take(&mut self.from.key);
-                if let Some(key) = self.visit(state, tree, &top, b"", &from)? {
+                let link = if let TreeRoot::Disk(link) = root { vec![(0, *link)] } else { Vec::new() };
+                let has_slack = !self.leaves_with_slack(tree, link)?.is_empty();
+                if let Some(key) = self.visit(state, tree, (&top, has_slack), b"", &from)? {
                     self.from = self.from.resume_at(state, id, key)?;
                     break;
                 }
@@ -83,16 +85,17 @@ impl Search {
     }
 
     /// Visits the subtree after the separator `low`, from the key `from` on. Returns where it stopped, if it did.
+    /// `has_slack` says that the node is a leaf in pages with slack.
     fn visit<'a>(
         &mut self,
         state: &State,
         tree: Tree<'a>,
-        node: &NodeRef<'a>,
+        (node, has_slack): (&NodeRef<'a>, bool),
         low: &[u8],
         from: &[u8],
     ) -> Result<Option<Vec<u8>>, StoreError> {
         self.nodes_left = self.nodes_left.saturating_sub(1);
-        if let Some(erasure) = self.inspect(state, tree, node, low)? {
+        if let Some(erasure) = self.inspect(state, tree, (node, has_slack), low)? {
             self.pages_left = self.pages_left.saturating_sub(1);
             self.work.push_back((tree.id, erasure));
         }
@@ -101,7 +104,13 @@ impl Search {
         }
 
         let first = if from.is_empty() { 0 } else { tree.covering(node, from)? };
+        let with_slack = self.leaves_with_slack(tree, node.page().links().collect())?;
         for i in first..node.page().count() {
+            let has_slack = with_slack.contains(&i);
+            if !has_slack && self.skips(node.page().child(i)) {
+                continue;
+            }
+
             let low = if i == 0 { low.to_vec() } else { tree.key(node, i)?.to_vec() };
             if i > first && (self.pages_left == 0 || self.nodes_left == 0) {
                 return Ok(Some(low));
@@ -109,8 +118,13 @@ impl Search {
 
             tree.before_child(node, i);
             let found = self.work.len();
-            let rest =
-                self.visit(state, tree, &tree.child(node, i)?, &low, if i == first { from } else { b"" })?;
+            let rest = self.visit(
+                state,
+                tree,
+                (&tree.child(node, i)?, has_slack),
+                &low,
+                if i == first { from } else { b"" },
+            )?;
             if rest.is_some() {
                 return Ok(rest);
             }
@@ -122,15 +136,43 @@ impl Search {
         Ok(None)
     }
 
+    /// Whether the link to a child shows that there is nothing to find in it.
+    fn skips(&self, child: Location<Link>) -> bool {
+        !matches!(self.goal, Goal::Separators)
+            && matches!(child, Location::Disk(link) if !link.may_have_extents())
+    }
+
+    /// Of the children of one parent, the leaves that must move so that the bytes of former ones are freed.
+    fn leaves_with_slack(
+        &self,
+        tree: Tree<'_>,
+        mut links: Vec<(usize, Link)>,
+    ) -> Result<Vec<usize>, StoreError> {
+        links.retain(|(_, link)| link.is_encoded() && matches!(self.goal, Goal::Slack));
+        links.sort_unstable_by_key(|(_, link)| link.offset());
+
+        // A leaf that moves leaves slack in both its pages, so all that are connected by pages move together.
+        let mut found = Vec::new();
+        for run in links.chunk_by(|(_, a), (_, b)| a.extent().range().contains(&b.page)) {
+            let (_, last) = run[run.len() - 1];
+            let is_dense = run[0].1.bytes().start == 0
+                && run.is_sorted_by(|(_, a), (_, b)| b.offset() - a.offset() == a.bytes().len() as u64);
+            if !is_dense || has_dead_end(tree, last.extent(), last.bytes().end)? {
+                found.extend(run.iter().map(|(i, _)| i));
+            }
+        }
+        Ok(found)
+    }
+
     fn inspect<'a>(
         &mut self,
         state: &State,
         tree: Tree<'a>,
-        node: &NodeRef<'a>,
+        (node, has_slack): (&NodeRef<'a>, bool),
         low: &[u8],
     ) -> Result<Option<Erasure>, StoreError> {
         let (page, order) = (node.page(), tree.order());
-        let (extents, has_slack) = match &mut self.goal {
+        let extents = match &mut self.goal {
             Goal::Survey(survey) => return survey.add(tree, node).map(|()| None),
             Goal::Unused(numbers) => {
                 numbers.retain(|number| !uses_dictionary(state, node, *number));
@@ -144,13 +186,9 @@ impl Search {
                 return Ok(is_stale.then(|| Erasure::Separator(low.to_vec())));
             }
             Goal::Values(number) => {
-                (extents_where(page, |parts| Ok(parts.iter().any(|part| part.dictionary == *number)))?, false)
+                extents_where(page, |parts| Ok(parts.iter().any(|part| part.dictionary == *number)))?
             }
-            // A checkpoint clears the slack of a dirty node.
-            Goal::Slack => (
-                extents_where(page, |parts| has_dead_part(tree, parts))?,
-                !matches!(node, NodeRef::Dirty(_)) && page.has_slack(),
-            ),
+            Goal::Slack => extents_where(page, |parts| has_dead_part(tree, parts))?,
         };
         if extents.is_empty() && !has_slack {
             return Ok(None);
@@ -204,6 +242,11 @@ fn has_dead_part(tree: Tree<'_>, parts: &[LargeRef]) -> Result<bool, StoreError>
         end = part.at as usize + part.stored as usize;
     }
 
+    has_dead_end(tree, extent, end)
+}
+
+/// Whether an extent has more than padding from byte `end` on.
+fn has_dead_end(tree: Tree<'_>, extent: Extent, end: usize) -> Result<bool, StoreError> {
     let rest = extent.bytes() as usize - end;
     Ok(rest >= PAGE || tree.source.read(extent.range().end - 1, PAGE)?[PAGE - rest..] != [0; PAGE][..rest])
 }

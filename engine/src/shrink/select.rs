@@ -2,9 +2,8 @@
 //!
 //! The scan applies them to a published root. The writer checks the extents again, since its own tree is newer.
 
-use crate::page::dictionary::DICTIONARY_VALUE_BYTES_MAX;
 use crate::page::extent::{Extent, LargeRef, Usage};
-use crate::page::{HEADER, PAGE, PageView, SLOT_BYTES};
+use crate::page::{HEADER, Link, PAGE, PageView, SLOT_BYTES};
 use crate::tree_id::TreeId;
 
 /// The fill target of a packed page. It leaves room, so that the next insert does not split the page.
@@ -14,8 +13,11 @@ const FIRST_NODE_BYTES_MAX: usize = PACKED_BYTES * 9 / 10;
 /// The most neighbours in one group, and the most pages including their extents. These bound a step of the writer.
 const GROUP_NODES_MAX: usize = 16;
 const GROUP_PAGES_MAX: usize = 64;
-/// A group is packed if that frees at least one of this many pages.
-const PACKED_PAGES_PER_FREED: usize = 5;
+/// A group is packed if that frees at least one of this many nodes. The file does not store the free space of a leaf,
+/// so packing mostly saves memory.
+const PACKED_PAGES_PER_FREED: usize = 2;
+/// The leaves of a branch are written again if that frees at least one of this many of their pages.
+const SHARED_PAGES_PER_FREED: usize = 8;
 /// An extent is sparse if more than its size divided by this is unused.
 const SPARSE_DIVISOR: u64 = 16;
 /// The sparse extents of a page are rewritten if that frees at least one of this many pages.
@@ -26,8 +28,14 @@ const EXTENT_PAGES_PER_FREED: usize = 10;
 pub(crate) struct ShrinkTarget {
     /// The page at which the file could end.
     pub(crate) end: u64,
-    /// If set, compressed values that could use the dictionary with this number, but do not, are rewritten.
+    /// If set, values that could use the dictionary with this number, but do not, are rewritten.
     pub(crate) dictionary: Option<u8>,
+}
+
+impl ShrinkTarget {
+    pub(super) fn is_past_end(&self, link: &Link) -> bool {
+        link.extent().range().end > self.end
+    }
 }
 
 /// A node that may be relocated, or packed with its neighbours.
@@ -35,14 +43,15 @@ pub(crate) struct ShrinkTarget {
 pub(super) struct Candidate {
     /// The size of its cells. None if it is unknown, or if the node is dirty and so not worth packing.
     pub(super) used_bytes: Option<usize>,
-    pub(super) is_past_end: bool,
+    /// Whether it is past the target end, or among [sparse leaves](has_sparse_leaves).
+    pub(super) is_misplaced: bool,
     /// The size of its [`extents_to_rewrite`].
     pub(super) extent_pages: usize,
 }
 
 impl Candidate {
     fn must_move(&self) -> bool {
-        self.is_past_end || self.extent_pages > 0
+        self.is_misplaced || self.extent_pages > 0
     }
 }
 
@@ -90,6 +99,11 @@ fn worth_packing(neighbours: &[Candidate]) -> Option<(usize, usize)> {
     longest
 }
 
+/// Whether the pages that the leaves of a branch share have too many unused bytes.
+pub(super) fn has_sparse_leaves(branch: PageView<'_>) -> bool {
+    branch.level() == 1 && branch.spare_pages() as usize * SHARED_PAGES_PER_FREED > branch.child_pages().len()
+}
+
 /// The extents of a page that should be rewritten: those past the target end, those with values to recompress, and
 /// sparse ones if that frees enough pages.
 pub(super) fn extents_to_rewrite(page: PageView<'_>, target: ShrinkTarget) -> Vec<Extent> {
@@ -110,11 +124,7 @@ fn extents_to_recompress(page: PageView<'_>, target: ShrinkTarget) -> Vec<Extent
     let Some(number) = target.dictionary.filter(|_| page.tree() == TreeId::Key as u8) else {
         return Vec::new();
     };
-    let is_stale = |large: &LargeRef| {
-        large.is_compressed()
-            && large.dictionary != number
-            && large.len as usize <= DICTIONARY_VALUE_BYTES_MAX
-    };
+    let is_stale = |large: &LargeRef| large.suits_dictionary() && large.dictionary != number;
     page.large_refs().map(|(.., large)| large).filter(is_stale).map(|large| large.extent).collect()
 }
 

@@ -22,7 +22,7 @@ use crate::tree_id::TreeId;
 /// About 500 pods. A quarter as many make a dictionary that is 4 % worse.
 pub(crate) const SAMPLE_BYTES: usize = 4 << 20;
 const PROBES_MAX: u64 = 8192;
-/// The search gives up after this many probes in a row without a value that compresses by itself.
+/// The search gives up after this many probes in a row without a value that may compress.
 const MISSES_MAX: u64 = 128;
 /// One of this many values is held out.
 pub(crate) const HELD_OUT_DIVISOR: usize = 8;
@@ -116,13 +116,11 @@ impl Sample {
             }
 
             let value = tree.value(&leaf, i)?;
-            if value.len() >= COMPRESS_BYTES_MIN {
-                // Encrypted values would only waste room in the dictionary.
-                if compressor.compress(&value).is_none() {
-                    continue;
-                }
-                last_hit = probes;
+            // Encrypted values would only waste room in the dictionary. Short ones may compress only with one.
+            if value.len() >= COMPRESS_BYTES_MIN && compressor.compress(&value).is_none() {
+                continue;
             }
+            last_hit = probes;
             hits += 1;
             if seen.insert(leaf.page().key(i).0.to_vec()) {
                 sample.add(&value);

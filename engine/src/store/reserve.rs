@@ -3,20 +3,24 @@
 //! Freeing space first takes some. A delete adds tombstones and rewrites the index, and compactions and shrinking copy
 //! pages. The file should have room for that on top of all unwritten changes. Its free pages count, and so do held
 //! ones, which a checkpoint without space releases.
+//!
+//! All that is much, so the file takes it only when space gets scarce. Until then, it has room for the unwritten
+//! changes or for the copies, whichever is more.
 
 use std::sync::{Arc, Weak};
 
 use super::Store;
 use crate::file::source::Source;
 use crate::page::PAGE;
-use crate::tree_id::TreeId;
 
-/// The usual reserve of an empty store.
+/// The usual reserve of an empty store when space is scarce.
 pub const RESERVE_BASE_BYTES: u64 = 4 << 20;
 /// Compactions and shrinking get the used pages divided by this: the copies of four checkpoints.
 const COPIES_DIVISOR: u64 = 8;
-/// While the disk is far from full, a delete gets at most this, or half of the used pages.
-const ROOMY_DELETE_BYTES: u64 = 32 << 20;
+/// While the disk is far from full, the base is at most this.
+const ROOMY_BASE_BYTES: u64 = 1 << 20;
+/// A delete gets at most the space that the file can have divided by this. So the reserve shrinks with the disk.
+const DELETE_ROOM_DIVISOR: u64 = 3;
 
 /// How much of its reserve a store has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,12 +56,21 @@ impl Store {
         let source = &self.state.source;
         let (used, flushable) = (self.size_in_use_bytes(), self.dirty.flushable() as u64);
         let copies = used / COPIES_DIVISOR;
-        let delete_max =
-            if source.allocation.is_tight() { u64::MAX } else { (used / 2).max(ROOMY_DELETE_BYTES) };
-        let index = self.delete_bytes().min(delete_max).max(self.dirty.index() as u64);
+        let index = self.dirty.index() as u64;
+        let scarce_room = source.allocation.scarce_room();
+        let base_bytes = if scarce_room.is_some() { base_bytes } else { base_bytes.min(ROOMY_BASE_BYTES) };
+        let room = match scarce_room {
+            Some(room) => {
+                flushable
+                    + index.max(self.delete_bytes().min(room / DELETE_ROOM_DIVISOR))
+                    + copies
+                    + base_bytes
+            }
+            None => (flushable + index).max(copies).max(base_bytes),
+        };
 
         // Large values need runs of free pages, which only the end of the file is sure to have.
-        let in_total = used + self.pinned_bytes() + flushable + index + copies + base_bytes;
+        let in_total = used + self.pinned_bytes() + room;
         let at_end = self.size_bytes() + self.unwritten_insert_bytes().min(flushable) + base_bytes / 2;
         let needed = in_total.max(at_end);
 
@@ -73,19 +86,14 @@ impl Store {
 
     /// Estimates the pages that a delete of all keys writes.
     fn delete_bytes(&self) -> u64 {
-        let sums = |tree: TreeId| {
-            self.checkpoints.durable.roots[tree as usize].map(|link| link.sums).unwrap_or_default()
-        };
+        let durable = &self.checkpoints.durable;
+        let stored = [durable.index(), durable.delta.as_ref().map(|delta| delta.root)].into_iter().flatten();
         // The sums of a damaged root can have any value.
-        let bytes = |tree| sums(tree).leaf_bytes().min(self.size_in_use_bytes());
-        let (index, added) = (sums(TreeId::Index), self.sizes.index_growth.total);
-        let live =
-            bytes(TreeId::Index) / index.count.max(1) * index.live.unsigned_abs().min(index.count) + added;
+        let index = stored.fold(0u64, |bytes, root| bytes.saturating_add(root.sums.bytes));
+        let unwritten = self.unwritten_insert_bytes().min(self.dirty.index() as u64);
 
-        // Each live key gets a tombstone in the history and one in the index, whose leaves are copied and split. Other
-        // entries count half: the tombstones of an earlier delete have leaves of their own, which stay as they are.
-        let others = bytes(TreeId::Index) + added - live;
-        (7 * live + others) / 2 + bytes(TreeId::LeaseKey)
+        // It copies the index, and adds a tombstone for each key to the history.
+        2 * (index.min(self.size_in_use_bytes()) + unwritten)
     }
 
     /// A job that preallocates what [`Store::plan_reserve`] has asked for.

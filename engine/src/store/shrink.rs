@@ -20,7 +20,7 @@ use crate::shrink::schedule::{Recompression, Shrink};
 /// The three state machines that share the scans, steps and checkpoints of shrinking.
 #[derive(Debug, Default)]
 pub(crate) struct Shrinker {
-    passes: Shrink,
+    pub(super) passes: Shrink,
     pub(crate) dictionaries: DictionarySchedule,
     pub(super) defragmentation: Defragmentation,
 }
@@ -53,7 +53,13 @@ impl Shrinker {
         compressed: Compressed,
     ) {
         let durable = &checkpoints.durable;
-        self.passes.checkpoint(checkpoints.space().occupancy(), &frozen.trees, kind != CheckpointKind::Full);
+        let spare_pages = durable.spare_pages();
+        self.passes.checkpoint(
+            checkpoints.space().occupancy(),
+            &frozen.trees,
+            spare_pages,
+            kind != CheckpointKind::Full,
+        );
         self.dictionaries.checkpoint(&durable.dictionaries, compressed, durable.history().bytes);
     }
 

@@ -1,7 +1,11 @@
-//! The sizes of a store: of its file, of its content, and of the room that copy-on-write takes.
+//! The sizes that a user sees.
 //!
-//! The *content size* is what a quota limits. It is never more than etcd's database would have reached with the same
-//! requests, and it does not depend on free pages, on pages that exist twice, or on how fast compactions run here.
+//! - The *content* (`dbSizeInUse`) is what the entries take here or in the smallest bbolt file, whichever is less.
+//! - The *quota* counts the content, but a change only once a checkpoint has shown how well it compresses.
+//! - The *reported size* (`dbSize`) is the content, plus the space that removed content has left in the file.
+//!
+//! None is more than etcd's database would have reached with the same requests. The content does not depend on free
+//! pages, on pages that exist twice, or on how fast compactions run here.
 
 use std::collections::VecDeque;
 
@@ -14,30 +18,8 @@ use crate::page::PAGE;
 const BOLT_EMPTY_BYTES: u64 = 4 * PAGE as u64;
 /// Free space that the reported size omits. Even a small store that was just defragmented has some.
 const UNREPORTED_FREE_BYTES: u64 = 256 << 10;
-/// One checkpoint should replace at most the used pages divided by this, or the minimum.
-const REPLACED_DIVISOR: u64 = 32;
-const REPLACED_BYTES_MIN: u64 = 1 << 20;
 /// A compaction that this many others have followed is stuck, and no longer lowers the content size.
 const PENDING_COMPACTIONS_MAX: usize = 64;
-/// What an entry of the index takes besides its key and value.
-const INDEX_CELL_BYTES: u64 = 8;
-
-/// The bytes of index entries that the index in the file lacks.
-#[derive(Debug, Default, Clone, Copy)]
-pub(super) struct IndexGrowth {
-    pub(super) total: u64,
-    frozen: u64,
-}
-
-impl IndexGrowth {
-    pub(super) fn record(&mut self, bytes: usize) {
-        self.total += bytes as u64 + INDEX_CELL_BYTES;
-    }
-
-    pub(super) fn index_written(&mut self) {
-        self.total -= std::mem::take(&mut self.frozen);
-    }
-}
 
 /// The inserts into etcd's buckets since the store was opened, in bytes of a bbolt file, as of four states.
 #[derive(Debug, Default, Clone, Copy)]
@@ -48,7 +30,7 @@ pub(super) struct Inserted {
     durable: u64,
 }
 
-/// A compaction whose removals no checkpoint has completely.
+/// A compaction that is not yet fully checkpointed.
 #[derive(Debug, Clone, Copy)]
 struct PendingCompaction {
     revision: i64,
@@ -60,16 +42,16 @@ struct PendingCompaction {
 
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Sizes {
-    high_water: u64,
-    used_pages: u64,
-    /// The used pages of the newest checkpoint, without dictionaries: a defragmentation has old and new ones at once.
+    pub(super) high_water: u64,
+    pub(super) used_pages: u64,
+    /// The used pages of the newest checkpoint, without spare ones and without dictionaries: a defragmentation has old
+    /// and new ones at once.
     stored_bytes: u64,
     /// The same without the growth that a defragmentation has caused, by compressing some values worse.
     counted_bytes: u64,
     /// The reported size before the newest checkpoint.
     reported_bytes: u64,
     pub(super) inserted: Inserted,
-    pub(super) index_growth: IndexGrowth,
     /// Oldest first.
     compactions: VecDeque<PendingCompaction>,
     /// What compactions have made dirty since the last checkpoint began.
@@ -77,9 +59,8 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    pub(super) fn new(checkpoints: &Checkpoints, dirty_index_bytes: usize) -> Sizes {
+    pub(super) fn new(checkpoints: &Checkpoints) -> Sizes {
         let mut sizes = Sizes { reported_bytes: u64::MAX, ..Sizes::default() };
-        sizes.index_growth.total = dirty_index_bytes as u64 / 2;
         sizes.finish_checkpoint(0, checkpoints, false);
         sizes
     }
@@ -90,7 +71,6 @@ impl Sizes {
 
     pub(super) fn begin_checkpoint(&mut self) {
         (self.inserted.frozen, self.compaction_dirty_bytes) = (self.inserted.published, 0);
-        self.index_growth.frozen = self.index_growth.total;
     }
 
     /// Records the durable checkpoint of a batch.
@@ -103,7 +83,11 @@ impl Sizes {
         self.measure_file(checkpoints.space());
         let dictionary_pages =
             checkpoints.durable.dictionaries.extents().map(|extent| u64::from(extent.pages)).sum();
-        let stored = self.used_pages.saturating_sub(dictionary_pages) * PAGE as u64;
+        let stored = self
+            .used_pages
+            .saturating_sub(dictionary_pages)
+            .saturating_sub(checkpoints.durable.spare_pages())
+            * PAGE as u64;
         let growth_max =
             if is_defragmenting { self.inserted.frozen - self.inserted.durable } else { u64::MAX };
         let growth = stored.saturating_sub(self.stored_bytes).min(growth_max);
@@ -111,6 +95,11 @@ impl Sizes {
 
         self.inserted.durable = self.inserted.frozen;
         self.compactions.retain(|pending| pending.finished_in.is_none_or(|finished| finished > batch));
+    }
+
+    /// Whether a compaction has finished since the newest checkpoint began.
+    pub(super) fn has_unwritten_compaction(&self) -> bool {
+        self.compactions.front().is_some_and(|oldest| oldest.finished_in.is_some())
     }
 
     pub(crate) fn request_compaction(&mut self, revision: i64) {
@@ -133,26 +122,6 @@ fn bolt_file_bytes(entry_bytes: u64) -> u64 {
 }
 
 impl Store {
-    /// Length of the file.
-    pub fn file_bytes(&self) -> u64 {
-        self.state.source.file_pages() * PAGE as u64
-    }
-
-    /// Page high-water mark of the newest checkpoint times page size.
-    pub fn size_bytes(&self) -> u64 {
-        self.sizes.high_water * PAGE as u64
-    }
-
-    /// Like [`Store::size_bytes`], but counts only used pages.
-    pub fn size_in_use_bytes(&self) -> u64 {
-        self.sizes.used_pages * PAGE as u64
-    }
-
-    /// The size of the pages that only old roots pin.
-    pub fn pinned_bytes(&self) -> u64 {
-        self.checkpoints.pinned_bytes()
-    }
-
     /// The minimum size of a bbolt file with the same content. Entries removed since the last checkpoint still count.
     pub fn bolt_size_bytes(&self) -> u64 {
         bolt_file_bytes(self.checkpoints.durable.bolt_bytes + self.unwritten_insert_bytes())
@@ -181,6 +150,19 @@ impl Store {
         bolt_file_bytes(before_oldest.max(after_newest)).min(sizes.counted_bytes + unwritten)
     }
 
+    /// [`Store::content_bytes`], as far as checkpoints have written it. Unwritten changes are not compressed yet, so a
+    /// member that catches up would otherwise count more than its peers.
+    pub fn quota_bytes(&self) -> u64 {
+        self.content_bytes().min(self.sizes.counted_bytes)
+    }
+
+    /// Whether background work may still lower [`Store::quota_bytes`]: a compaction, or a better compression.
+    pub fn is_size_provisional(&self) -> bool {
+        !self.sizes.compactions.is_empty()
+            || self.shrinker.dictionaries.awaits_training(&self.state)
+            || self.shrinker.passes.is_requested()
+    }
+
     /// [`Store::content_bytes`], plus the space that removed content has left in the file.
     pub fn reported_bytes(&self) -> u64 {
         let content = self.content_bytes();
@@ -191,25 +173,5 @@ impl Store {
     /// Must precede a checkpoint's changes to the sizes.
     pub(super) fn remember_reported_size(&mut self) {
         self.sizes.reported_bytes = self.reported_bytes();
-    }
-
-    pub(super) fn replaced_bytes_max(&self) -> u64 {
-        (self.size_in_use_bytes() / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN)
-    }
-
-    /// Whether the compaction should pause until a checkpoint has begun. Otherwise it could rewrite the whole
-    /// store before one page is reusable. On a full disk it continues, since it may free the nodes that do not fit.
-    pub fn compaction_awaits_checkpoint(&self) -> bool {
-        !self.checkpoints.lacks_space() && self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
-    }
-
-    /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of
-    /// the index that the file may have to grow for the copy.
-    pub fn space_wants_checkpoint(&self) -> bool {
-        // Up to the size of etcd's file, fewer writes are worth more than less space.
-        let spare = self.bolt_size_bytes().saturating_mul(5) / 4;
-        let allowed = spare.saturating_sub(self.size_in_use_bytes()).max(self.replaced_bytes_max());
-        (self.checkpoints.garbage.extents.index.len() * PAGE) as u64 >= allowed
-            || self.sizes.compactions.front().is_some_and(|oldest| oldest.finished_in.is_some())
     }
 }

@@ -45,12 +45,14 @@ fn store() -> (ValidFile, Vec<Leaf>) {
         store.insert(TREE, &key(n * 10), b"value").unwrap();
     }
     checkpoint(&mut store);
+    let valid = ValidFile::of(&disk, store, |_| false);
+    let store = Store::open(sim_options(&on_disk(&valid.bytes))).unwrap();
     let (tree, root) = store.state.tree(TREE);
     let top = tree.top(root).unwrap().unwrap();
     assert!(top.page().level() >= 3);
     let mut found = Vec::new();
     leaves(&tree, top, &mut found);
-    (ValidFile::of(&disk, store), found)
+    (valid, found)
 }
 
 /// Replaces a key in a leaf. Returns the file, with valid checksums.

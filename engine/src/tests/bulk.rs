@@ -7,18 +7,12 @@ use trilith_testkit::Rng;
 use super::durable::checkpoint;
 use super::model::*;
 use crate::page::VALUE_INLINE_MAX;
-use crate::page::order::Order;
-use crate::tree::edit::bulk::{SortedKeys, preload};
+use crate::tree::edit::bulk::{SortedKeys, preload, remove_all};
 use crate::{Store, TreeId};
 
-/// Changes the first byte of a short value, as a compaction does with the oldest remaining entry of a key.
-fn mark(value: &[u8]) -> Option<Vec<u8>> {
-    if value.is_empty() || value.len() > VALUE_INLINE_MAX || value[0] == 0xee {
-        return None;
-    }
-    let mut value = value.to_vec();
-    value[0] = 0xee;
-    Some(value)
+/// Truncates a third of the short values, as a compaction does with lists of versions.
+fn kept_len(value: &[u8]) -> usize {
+    if value.len() <= VALUE_INLINE_MAX && value.len().is_multiple_of(3) { value.len() / 2 } else { 0 }
 }
 
 /// Chooses keys of a tree, and some that it does not have: single ones, runs, or all of them.
@@ -44,26 +38,12 @@ fn choose(rng: &mut Rng, model: &Model, tree: TreeId, space: usize) -> Vec<(u8, 
     chosen
 }
 
-/// Removes the keys from the model. An entry that follows a removed one of the same user key is marked.
-fn remove_from(model: &mut Model, tree: TreeId, chosen: &[(u8, ModelKey)]) {
-    let mut removed: Option<Vec<u8>> = None;
-    let mut changed = Vec::new();
-    for (key, value) in
-        model.range((tree as u8, ModelKey::default())..).take_while(|((t, _), _)| *t == tree as u8)
-    {
-        let stem = &key.1.0;
-        if chosen.binary_search(key).is_ok() {
-            removed = Some(stem.clone());
-        } else {
-            if Order::of(tree) == Order::KeyThenRevision && removed.as_ref() == Some(stem) {
-                changed.extend(mark(value).map(|value| (key.clone(), value)));
-            }
-            removed = None;
-        }
-    }
-    model.extend(changed);
+/// Removes the keys from the model, or truncates their values.
+fn remove_from(model: &mut Model, chosen: &[(u8, ModelKey)]) {
     for key in chosen {
-        model.remove(key);
+        if let Some(value) = model.remove(key).filter(|value| kept_len(value) > 0) {
+            model.insert(key.clone(), value[..kept_len(&value)].to_vec());
+        }
     }
 }
 
@@ -73,14 +53,14 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize
     let mut list = SortedKeys::default();
     chosen.iter().for_each(|(_, key)| list.push(&[&key.0[..], &key.1[..]].concat()));
     let root = store.reader().root();
+    let truncation = &mut |_: &[u8], value: &[u8]| Ok(kept_len(value));
     let (view, top) = root.0.tree(tree);
-    assert_eq!(preload(&view, top, &list, 0, &mut usize::MAX.clone()).unwrap(), list.len());
+    assert_eq!(preload(&view, top, &list, truncation, 0, &mut usize::MAX.clone()).unwrap(), list.len());
     drop(root);
-    let successor = (Order::of(tree) == Order::KeyThenRevision).then_some(mark as _);
     let mut at = 0;
     while at < list.len() {
         let mut work = if rng.one_in(2) { rng.below(60) } else { 100_000 };
-        let stopped = store.remove_sorted(tree, &list, successor, at..list.len(), &mut work).unwrap();
+        let stopped = store.remove_sorted(tree, &list, truncation, at..list.len(), &mut work).unwrap();
         assert!(stopped > at, "each step makes progress");
         assert!(stopped == list.len() || work == 0, "it stops when the work is done");
         at = stopped;
@@ -88,7 +68,7 @@ fn remove_many(rng: &mut Rng, store: &mut Store, model: &mut Model, space: usize
             store.publish();
         }
     }
-    remove_from(model, tree, &chosen);
+    remove_from(model, &chosen);
 }
 
 #[test]
@@ -158,7 +138,7 @@ fn bulk_removal_merges_sparse_leaves() {
     let (mut at, mut steps) = (0, 0);
     while at < list.len() {
         let mut work = 1000;
-        at = store.remove_sorted(TreeId::Key, &list, None, at..list.len(), &mut work).unwrap();
+        at = store.remove_sorted(TreeId::Key, &list, &mut remove_all, at..list.len(), &mut work).unwrap();
         store.publish();
         steps += 1;
     }

@@ -455,7 +455,9 @@ fn a_failed_read_is_damage_unless_its_cause_is_transient() {
         let found = || Vec::from_iter(store.take_damage().into_iter().map(|d| (d.tree, d.page, d.message)));
         assert_eq!(found(), damage);
         scrub();
-        assert_eq!(found(), damage);
+        // A leaf that begins in the page before may end in this one.
+        let scrubbed = found();
+        assert!(scrubbed.ends_with(&damage) && scrubbed[0].1 + 1 >= page, "{scrubbed:?}");
     }
 }
 
@@ -472,6 +474,8 @@ fn an_unreadable_sector_that_a_miss_meets_is_repaired() {
         let mut repair = super::repair::fetch(&store, damage, &peer);
         super::repair::install(&mut store, &mut repair);
         get(store.view(), n, 0).unwrap();
+        // The repair has reported the other leaves of the sector when it read them.
+        store.take_damage();
         assert_eq!(super::repair::scrub(&store), []);
     }
 }
@@ -483,6 +487,7 @@ fn a_completion_is_verified() {
     for (n, read) in [(0, Err(Errno::IO.into())), (200, Ok(&[0; 100][..])), (400, Ok(&[0; 2 * PAGE][..]))] {
         let error = value_miss(store.view(), n).complete(read).unwrap_err();
         assert_eq!(Some(store.take_damage()[0].page), error.damaged_page());
+        store.state.source.damage_log().forget();
         get(store.view(), n, 0).unwrap();
     }
     value_miss(store.view(), 600).complete(Err(Errno::INVAL.into())).unwrap();

@@ -463,3 +463,13 @@ fn every_power_cut_finds_the_dictionaries_of_its_values() {
         }
     }
 }
+
+#[test]
+fn values_below_a_kibibyte_get_a_dictionary() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    let template = Rng::new(1).bytes(700);
+    (0..8000u32).for_each(|n| store.txn().put(&n.to_be_bytes(), &template, 0).unwrap());
+    store.maintain(crate::Maintenance::Routine).unwrap();
+    assert_eq!(numbers(&store), [1]);
+    assert!(store.size_in_use_bytes() < 8000 * 200, "{}", store.size_in_use_bytes());
+}

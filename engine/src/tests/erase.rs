@@ -12,8 +12,7 @@ use super::model::{model_ops, seed, sim_options};
 use super::repair::{assert_same, fetch, flip, install, open_uncached, scrub, settle};
 use crate::file::dictionaries::DictionaryChange;
 use crate::page::dictionary::Dictionary;
-use crate::page::{Location, PAGE, PageMut};
-use crate::tree::search::TreeRoot;
+use crate::page::{Location, PAGE};
 use crate::{DefragmentProgress, KeyRange, Maintenance, Store, StoreError, TreeId};
 
 /// All removed keys and values have it, and no others.
@@ -36,7 +35,7 @@ fn dictionaries(store: &Store) -> Vec<Vec<u8>> {
 fn markers(bytes: &[u8], dictionaries: &[Vec<u8>]) -> [usize; 2] {
     let count = |bytes: &[u8]| String::from_utf8_lossy(bytes).matches(MARKER).count();
     let (mut zstd, mut value, mut compressed) = (DCtx::create(), Vec::with_capacity(1 << 20), 0);
-    for at in (0..bytes.len()).step_by(4).filter(|at| bytes[*at..].starts_with(&ZSTD_MAGIC)) {
+    for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&ZSTD_MAGIC)) {
         let Ok(len) = find_frame_compressed_size(&bytes[at..]) else { continue };
         for dictionary in dictionaries.iter().chain([&Vec::new()]) {
             if zstd.decompress_using_dict(&mut value, &bytes[at..at + len], dictionary).is_ok() {
@@ -269,25 +268,30 @@ fn damage_is_an_error_and_the_pages_that_its_repair_leaks_are_erased() {
     assert_eq!(markers(&file(&store), &dictionaries(&peer)), [0, 0]);
 }
 
+/// A search for a marker would miss the compressed remains of a leaf.
 #[test]
-fn dead_cells_of_older_builds_are_erased() {
-    let mut store = open_uncached(&SimDisk::new());
-    store.insert(TreeId::AuthUsers, b"a", b"").unwrap();
-    checkpoint(&mut store);
-    let TreeRoot::Disk(link) = &mut store.state.trees[TreeId::AuthUsers as usize] else {
-        panic!("a clean root")
+fn every_byte_that_remains_belongs_to_a_link() {
+    let stray_bytes = |store: &Store| {
+        let mut bytes = file(store);
+        for (.., range) in super::scrub::targets(&store.reader().root()) {
+            bytes[range.start as usize..range.end as usize].fill(0);
+        }
+        let data = bytes.chunks(PAGE).skip(6).filter(|page| !page.starts_with(b"TRILITH"));
+        data.flatten().filter(|byte| **byte != 0).count()
     };
-    let mut bytes: [u8; PAGE] = store.state.source.read(link.page, PAGE).unwrap().try_into().unwrap();
-    PageMut(&mut bytes).insert_inline(1, b"b", MARKER.as_bytes());
-    PageMut(&mut bytes).remove_many(&[1]);
-    link.check = crc32c::crc32c(&bytes);
-    store.state.source.write(&bytes, link.page).unwrap();
-    checkpoint(&mut store);
 
-    assert_eq!(markers(&file(&store), &[]), [1, 0]);
-    assert_eq!(markers(&chunks(store.reader().root()).unwrap().concat(), &[]), [0, 0]);
-    defragment(&mut store, |_| {});
-    assert_eq!(markers(&file(&store), &[]), [0, 0]);
+    for removed in [0..1, 1500..1501, 2999..3000, 1..3000] {
+        let mut store = open_uncached(&SimDisk::new());
+        let mut rng = Rng::new(1);
+        (0..3000u32).for_each(|n| store.insert(TreeId::Auth, &n.to_be_bytes(), &rng.bytes(20)).unwrap());
+        checkpoint(&mut store);
+        removed.for_each(|n: u32| assert!(store.remove(TreeId::Auth, &n.to_be_bytes()).unwrap()));
+        checkpoint(&mut store);
+
+        assert!(stray_bytes(&store) > 0);
+        defragment(&mut store, |_| {});
+        assert_eq!(stray_bytes(&store), 0);
+    }
 }
 
 /// With three kinds, the history is too small for an ordinary training. With 15, no number is free.

@@ -12,7 +12,7 @@ use crate::page::order::Order;
 use crate::page::*;
 use crate::{Root, Store, StoreError, TreeId};
 
-/// How many entries were appended, and how many inserted after another one, by the fast path.
+/// How many entries were appended, and how many updated, by the fast path.
 fn fast_counts(store: &Store) -> [u64; 2] {
     [0, 1].map(|path: usize| store.state.source.fast_puts[path].load(Relaxed))
 }
@@ -78,15 +78,8 @@ fn appended_entries_equal_an_ordered_map() {
     assert!(fast * 10 > count * 7, "{fast} of {count} were appended");
 }
 
-/// A value that depends on the entry before it.
-fn following(key: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut made = crc32c::crc32c_append(crc32c::crc32c(key), value).to_be_bytes().to_vec();
-    made.resize(4 + value.len() % 90, b'f');
-    made
-}
-
 #[test]
-fn entries_inserted_after_others_equal_an_ordered_map() {
+fn updated_entries_equal_an_ordered_map() {
     let (mut rng, disk) = (Rng::new(seed(42)), SimDisk::new());
     let mut store = Store::open(sim_options(&disk)).unwrap();
     let (mut model, mut old, mut buffer) = (Model::new(), Vec::new(), Vec::new());
@@ -94,41 +87,17 @@ fn entries_inserted_after_others_equal_an_ordered_map() {
     for op in 0..model_ops(12_000) {
         let key = random_key(&mut rng, TreeId::Index, 4000);
         let at = model_key(TreeId::Index, &key);
-        let before = model.range(..at.clone()).next_back();
-        let before = before.map(|((_, key), value)| ([&key.0[..], &key.1[..]].concat(), value.clone()));
-        let (count, fails) = (fast_counts(&store)[1], rng.one_in(30));
-        let mut called = false;
-        let done = store.insert_after(TreeId::Index, &key, &mut buffer, |of, value, buffer| {
-            called = true;
-            let (key, expected) = before.as_ref().expect("there is an entry before it");
-            assert_eq!((of, value), (&key[..], &expected[..]), "the entry before it, operation {op}");
-            if fails {
-                return Err(StoreError::Inconsistent("refused".into()));
-            }
-            *buffer = following(of, value);
+        let count = fast_counts(&store)[1];
+        let new = (!rng.one_in(30)).then(|| random_value(&mut rng));
+        let done = store.update(TreeId::Index, &key, &mut buffer, |old, buffer| {
+            assert_eq!(old, model.get(&at).map_or(&[][..], Vec::as_slice), "operation {op}");
+            *buffer = new.clone().ok_or(StoreError::Inconsistent("refused".into()))?;
             Ok(op)
         });
-        let was_fast = fast_counts(&store)[1] - count;
-        match done {
-            Ok(Some(returned)) => {
-                assert!(returned == op && was_fast == 1 && !model.contains_key(&at));
-                let (of, value) = before.unwrap();
-                model.insert(at, following(&of, &value));
-                fast += 1;
-            }
-            Ok(None) => {
-                assert_eq!(was_fast, 0);
-                let is_there = store.view().get(TreeId::Index, &key).unwrap().map(|value| value.to_vec());
-                assert_eq!(is_there.as_ref(), model.get(&at), "nothing has changed");
-                let value = random_value(&mut rng);
-                store.insert(TreeId::Index, &key, &value).unwrap();
-                model.insert(at, value);
-            }
-            Err(error) => {
-                assert!(fails && called && was_fast == 0, "{error}");
-                refused += 1;
-            }
-        }
+        assert_eq!(done.ok(), new.is_some().then_some(op));
+        fast += (fast_counts(&store)[1] - count) as usize;
+        refused += usize::from(new.is_none());
+        model.extend(new.map(|new| (at, new)));
         assert_near(store.view(), &model, TreeId::Index, &key);
         if rng.one_in(4) {
             let key = random_key(&mut rng, TreeId::Index, 4000);
@@ -143,7 +112,7 @@ fn entries_inserted_after_others_equal_an_ordered_map() {
     assert!(fast > model_ops(12_000) / 4 && refused > 20, "{fast} took the fast path, {refused} refused");
 }
 
-/// The puts of a transaction use both fast paths: they insert after another entry in the index, and append to the
+/// The puts of a transaction use both fast paths: they update an entry of the index, and append to the
 /// history.
 #[test]
 fn puts_of_transactions_take_the_fast_paths() {
@@ -200,7 +169,6 @@ fn heads_narrow_to_what_comparing_every_key_finds() {
                         if i == 0 { b"" } else { key },
                         None,
                         Location::Disk(Link::default()),
-                        false,
                     ),
                 }
             }

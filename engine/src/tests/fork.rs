@@ -5,7 +5,7 @@ use trilith_testkit::Rng;
 
 use super::durable::checkpoint;
 use super::model::{seed, sim_options};
-use crate::{KeyRange, Revision, Store, StoreError, View};
+use crate::{KeyRange, Options, Revision, Store, StoreError, View};
 
 const KEYS: usize = 6000;
 const SPILL_BYTES: usize = 64 << 10;
@@ -17,7 +17,12 @@ fn key(n: usize) -> Vec<u8> {
 
 /// A store with clean pages, an index delta and dirty nodes. Leases scatter the keys over a third tree.
 fn filled(disk: &SimDisk, seed: u64) -> Store {
-    let (mut store, mut rng) = (Store::open(sim_options(disk)).unwrap(), Rng::new(seed));
+    filled_with(sim_options(disk), seed)
+}
+
+fn filled_with(options: Options, seed: u64) -> Store {
+    let mut store = Store::open(options).unwrap();
+    let mut rng = Rng::new(seed);
     for n in 0..KEYS + 300 {
         let value = vec![n as u8; if rng.one_in(50) { 2000 } else { 10 }];
         let at = if n < KEYS { n } else { rng.below(KEYS) };
@@ -118,9 +123,10 @@ fn a_crash_leaves_all_of_a_fork_or_nothing() {
 fn a_fork_that_finds_the_disk_full_leaves_no_trace() {
     let (disk, seed) = (SimDisk::new(), seed(3));
     let [before, after] = expected(seed);
-    let mut store = filled(&disk, seed);
+    // Compressed, the transaction would fit into the free pages.
+    let mut store = filled_with(Options { compress: false, ..sim_options(&disk) }, seed);
     let mut failures = 0;
-    for room in (0..).map(|step| step * (100 << 10)) {
+    for room in (0..).map(|step| step * (20 << 10)) {
         disk.set_limit(Some(disk.used() + room));
         let mut fork = store.fork(SPILL_BYTES).unwrap();
         let Err(error) = large_txn(fork.store()) else {

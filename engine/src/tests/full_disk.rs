@@ -106,7 +106,7 @@ fn record(disk: &SimDisk, rng: &mut Rng) -> Vec<Point> {
     let mut abandoned = 0;
     for n in 1..=16 {
         // Enough changes to make the file grow each time.
-        for _ in 0..rng.below(80) + 60 {
+        for _ in 0..rng.below(80) + 100 {
             change(rng, &mut store, &mut model, 3000, true);
         }
         store.set_applied(n, 1);

@@ -17,8 +17,8 @@ use trilith_testkit::Rng;
 use super::durable::checkpoint;
 use super::index_delta::light_checkpoint;
 use super::model::{Model, change, sim_options};
+use super::whole_leaves::expand_leaves;
 use crate::bolt::{BoltError, Export};
-use crate::file::meta::Meta;
 use crate::page::extent::LARGE_REF_BYTES;
 use crate::page::{Link, Location, PAGE, PageView};
 use crate::{KeyRange, Scrub, Store, StoreError, TreeId};
@@ -36,6 +36,8 @@ const META_ROOT_BYTES: usize = 48;
 const META_CHECK: usize = 4092;
 const BITMAP_PAGES: [usize; 2] = [2, 4];
 const BITMAP_CHECK: usize = 20;
+const BITMAP_WORDS: usize = 32;
+const META_BITMAPS_CHECK: usize = 56;
 const SLOTS: usize = 32;
 const LINK_AT: usize = 3;
 const LINK_CHECK_AT: usize = 9;
@@ -60,6 +62,8 @@ pub(super) struct ValidFile {
     pub(super) bytes: Vec<u8>,
     meta_slot: usize,
     pages: Vec<TreePage>,
+    /// The links to encoded leaves, and the locations of their checksums.
+    encoded: Vec<(Link, usize)>,
     large_refs: Vec<LargePart>,
 }
 
@@ -87,22 +91,23 @@ impl ValidFile {
             (0..10).for_each(|_| change(&mut rng, &mut store, &mut model, 200, true));
             light_checkpoint(&mut store);
         }
-        let valid = ValidFile::of(&disk, store);
+        let valid = ValidFile::of(&disk, store, |link| link.check % 2 == 0);
         assert!(
             valid.pages.len() > 8 && valid.pages.last().unwrap().level > 0 && !valid.large_refs.is_empty()
         );
         valid
     }
 
-    /// Reads the file of a store whose last checkpoint has everything.
-    pub(super) fn of(disk: &SimDisk, store: Store) -> ValidFile {
+    /// Reads the file of a store whose last checkpoint has everything. `keeps` selects leaves that stay encoded.
+    pub(super) fn of(disk: &SimDisk, store: Store, keeps: fn(&Link) -> bool) -> ValidFile {
         let meta_slot = store.meta_slot() as usize;
         drop(store);
         let file = disk.open(Path::new("d/db"), Open::Existing).unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_exact_at(&mut bytes, 0).unwrap();
-        let meta = Meta::decode(bytes[meta_slot * PAGE..][..PAGE].try_into().unwrap()).unwrap();
-        let mut valid = ValidFile { bytes, meta_slot, pages: Vec::new(), large_refs: Vec::new() };
+        let meta = expand_leaves(&mut bytes, meta_slot, keeps);
+        let mut valid =
+            ValidFile { bytes, meta_slot, pages: Vec::new(), encoded: Vec::new(), large_refs: Vec::new() };
         for (tree, root) in meta.roots.iter().chain([&meta.delta]).enumerate() {
             if let Some(link) = root {
                 valid.visit(*link, meta_slot * PAGE + META_ROOTS + META_ROOT_BYTES * tree + 8);
@@ -117,6 +122,9 @@ impl ValidFile {
     }
 
     fn visit(&mut self, link: Link, check_at: usize) {
+        if link.is_encoded() {
+            return self.encoded.push((link, check_at));
+        }
         let start = link.page as usize * PAGE;
         let bytes = self.bytes[start..][..PAGE].to_vec();
         let page = PageView(&bytes);
@@ -144,6 +152,10 @@ impl ValidFile {
             let check = crc32c::crc32c(&bytes[large.at..][..large.bytes]).to_le_bytes();
             put(bytes, large.reference_at + STORED_CRC_AT, &check);
         }
+        for (link, check_at) in &self.encoded {
+            let check = crc32c::crc32c(&bytes[link.page as usize * PAGE..][link.bytes()]);
+            put(bytes, *check_at, &check.to_le_bytes());
+        }
         for page in &self.pages {
             let check = crc32c::crc32c(&bytes[page.page * PAGE..][..PAGE]).to_le_bytes();
             put(bytes, page.check_at, &check);
@@ -154,6 +166,9 @@ impl ValidFile {
             let check = crc32c::crc32c_append(before, &bitmap[BITMAP_CHECK + 4..]).to_le_bytes();
             put(bytes, location * PAGE + BITMAP_CHECK, &check);
         }
+        // The bitmap of the checkpoint is in its second slot.
+        let check = crc32c::crc32c(&bytes[BITMAP_PAGES[1] * PAGE + BITMAP_WORDS..][..PAGE]);
+        put(bytes, self.meta_slot * PAGE + META_BITMAPS_CHECK, &check.to_le_bytes());
         for slot in [0, 1] {
             let check = crc32c::crc32c(&bytes[slot * PAGE..][..META_CHECK]).to_le_bytes();
             put(bytes, slot * PAGE + META_CHECK, &check);
@@ -186,6 +201,10 @@ impl ValidFile {
                 bytes.copy_within(from * PAGE..(from + 1) * PAGE, to * PAGE);
                 put(bytes, to * PAGE, &(to as u64).to_le_bytes());
             }
+            5 if !self.encoded.is_empty() => {
+                let (link, _) = rng.pick(&self.encoded);
+                bytes[link.offset() as usize + rng.below(link.bytes().len())] = rng.number() as u8;
+            }
             _ => self.change_page(bytes, rng),
         }
     }
@@ -210,7 +229,7 @@ impl ValidFile {
             1 => put(page, slot + rng.below(6), &rng.number().to_le_bytes()[..rng.pick(&[1, 2])]),
             2 => put(page, cell + rng.below(5), &rng.number().to_le_bytes()[..rng.pick(&[1, 2])]),
             3 => put(page, cell + LINK_AT, &(rng.below(200) as u64).to_le_bytes()[..6]),
-            4 => put(page, cell + rng.below(40), &rng.number().to_le_bytes()[..rng.pick(&[4, 6, 8])]),
+            4 => put(page, cell + rng.below(52), &rng.number().to_le_bytes()[..rng.pick(&[4, 6, 8])]),
             5 => {
                 let other = SLOTS + 6 * rng.below(count);
                 let taken: [u8; 6] = page[slot..slot + 6].try_into().unwrap();

@@ -8,6 +8,7 @@ use super::model::*;
 use crate::checkpoint::index_delta::PendingDelta;
 use crate::page::PAGE;
 use crate::page::extent::Extent;
+use crate::tree::search::Tree;
 use crate::{Store, StoreError, TreeId};
 
 /// Writes a checkpoint, which must be a light one. Returns the extents of the index delta.
@@ -71,10 +72,10 @@ fn puts_all_over_the_index_take_few_pages() {
         before = extents;
         reopened(&disk.fork(), &model);
     }
-    // About 110 entries fit on a page. New are a branch, and the last page of the previous delta, which is written
+    // A run takes about two pages. New are also a branch, and the last leaf of the previous delta, which is written
     // again.
     let (all, new) = *pages.last().unwrap();
-    assert!(matches!(all, 25..=33) && matches!(new, 5..=7), "{pages:?}");
+    assert!(matches!(all, 9..=13) && matches!(new, 2..=4), "{pages:?}");
     checkpoint(&mut store);
     assert_eq!(store.dirty_bytes(), 0, "the index was written");
     store.set_applied(store.applied().0 + 1, 1);
@@ -255,21 +256,24 @@ fn a_damaged_delta_falls_back_to_the_previous_checkpoint() {
     let disk = SimDisk::new();
     let (mut store, mut model) = filled(&disk);
     let mut rng = Rng::new(7);
-    let mut extents = Vec::new();
+    let mut links = Vec::new();
     let mut counts = Vec::new();
     for applied in 1..=2 {
         (0..400).for_each(|n| put(&mut store, &mut model, &key(n * 47 + applied, applied + 1), b"1234"));
         store.set_applied(applied, 1);
-        extents.push(light_checkpoint(&mut store));
+        light_checkpoint(&mut store);
+        let root = store.checkpoints.durable.delta.as_ref().unwrap().root;
+        let top = Tree::new(&store.state.source, TreeId::IndexDelta).root_page(&root).unwrap();
+        links.push(Vec::from_iter(top.page().links().map(|(_, link)| link).chain([root])));
         counts.push(model.len());
     }
     assert_eq!(reopened(&disk.fork(), &model).applied().0, 2);
     let mut shared = 0;
-    for extent in &extents[1] {
+    for link in &links[1] {
         let cut = disk.fork();
-        let at = extent.page * PAGE as u64 + rng.below(PAGE) as u64;
+        let at = link.offset() + rng.below(link.bytes().len()) as u64;
         cut.corrupt(std::path::Path::new("d/db"), at, 1 << rng.below(8)).unwrap();
-        if extents[0].contains(extent) {
+        if links[0].contains(link) {
             shared += 1;
             assert!(matches!(Store::open(sim_options(&cut)), Err(StoreError::Corrupt { .. })));
             continue;
@@ -280,5 +284,5 @@ fn a_damaged_delta_falls_back_to_the_previous_checkpoint() {
         let sums = store.view().sums(TreeId::Index, None, None).unwrap();
         assert_eq!(sums.count as usize, counts[0]);
     }
-    assert!(shared > 0 && shared < extents[1].len());
+    assert!(shared > 0 && shared < links[1].len());
 }

@@ -71,7 +71,7 @@ fn a_store_ten_times_the_budget_is_served_within_it() {
     for n in 0..keys {
         // Half of the keys ascend, the other half are random.
         let key = if n % 2 == 0 { n } else { rng.next() | 1 };
-        store.insert(TreeId::Meta, &key.to_be_bytes(), &[n as u8; 480]).unwrap();
+        store.insert(TreeId::Meta, &key.to_be_bytes(), &rng.bytes(480)).unwrap();
         if n % 20 == 0 {
             store.publish();
         }

@@ -28,7 +28,8 @@ fn gaps(store: &Store, tree: TreeId) -> Vec<Vec<u8>> {
 #[test]
 fn the_pool_is_bounded_and_leaks_no_stale_bytes_to_the_file() {
     let mut rng = Rng::new(seed(32));
-    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    let disk = SimDisk::new();
+    let mut store = Store::open(sim_options(&disk)).unwrap();
     for round in 0..4 {
         for _ in 0..60 {
             for _ in 0..100 {
@@ -42,7 +43,7 @@ fn the_pool_is_bounded_and_leaks_no_stale_bytes_to_the_file() {
         let (all, bound) = (store.memory_bytes(), (nodes + POOL_NODES_MAX) * NODE_BYTES);
         assert!(all > nodes * NODE_BYTES && all <= bound, "round {round}: {all} bytes of {bound}");
         checkpoint(&mut store);
-        let gaps = gaps(&store, TreeId::Meta);
+        let gaps = gaps(&Store::open(sim_options(&disk.fork())).unwrap(), TreeId::Meta);
         assert!(gaps.len() > 100 && gaps.iter().any(|gap| gap.len() > 500));
         assert!(gaps.iter().flatten().all(|byte| *byte == 0), "round {round}");
     }

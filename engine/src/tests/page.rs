@@ -57,9 +57,9 @@ fn edits_equal_a_vector() {
                     model.remove(i);
                 }
                 Ok(i) => {
-                    let CellValue::Inline(range) = page.view().value(i) else { panic!("a short value") };
-                    let value = vec![step as u8; range.len()];
-                    page.overwrite(range, &value);
+                    let room = page.view().value_len(i) + page.view().free_bytes();
+                    let value = value[..value.len().min(room)].to_vec();
+                    page.set_value(i, &value);
                     model[i].1 = value;
                 }
                 Err(i) if page.view().free_bytes() >= leaf_cell_bytes(key.len(), value.len()) => {
@@ -147,9 +147,9 @@ fn a_page_that_cannot_be_edited_safely_is_refused() {
     let mut branch = [0; PAGE];
     let mut page = PageMut(&mut branch);
     page.init(0, 1, Order::Bytes);
-    page.insert_child(0, b"", None, Location::Disk(Link::default()), false);
-    page.insert_child(1, b"m", None, Location::Disk(Link::default()), false);
+    page.insert_child(0, b"", None, Location::Disk(Link::default()));
+    page.insert_child(1, b"m", None, Location::Disk(Link::default()));
     assert_eq!(page.view().validate(), Ok(()));
-    page.insert_child(0, b"a", None, Location::Disk(Link::default()), false);
+    page.insert_child(0, b"a", None, Location::Disk(Link::default()));
     assert_eq!(page.view().validate().unwrap_err().field, "first separator");
 }

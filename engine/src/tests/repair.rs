@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_testkit::mutate;
+use trilith_testkit::{Rng, mutate};
 
 use super::durable::checkpoint;
 use super::model::sim_options;
-use crate::page::PAGE;
+use super::usage::{ALL, assert_usage};
+use crate::page::{Link, PAGE};
 use crate::tree::node::NodeRef;
-use crate::tree::sums::content;
+use crate::tree::search::TreeRoot;
 use crate::{
     Damage, KeyRange, Options, Repair, Root, Scrub, Store, StoreError, TreeId, Unresolved, answer_repair,
     verify,
@@ -79,7 +80,7 @@ pub(super) fn assert_same(store: &Store, peer: &Store) {
         while own.key().or(other.key()).is_some() {
             assert_eq!(own.key(), other.key(), "{tree:?}");
             let values = [&own, &other].map(|cursor| cursor.value().unwrap().unwrap().to_vec());
-            assert_eq!(content(tree, &values[0]).0, content(tree, &values[1]).0);
+            assert_eq!(values[0], values[1]);
             own.next().unwrap();
             other.next().unwrap();
         }
@@ -91,16 +92,29 @@ fn key(n: usize) -> Vec<u8> {
 }
 
 /// Writes three versions of 400 keys. The first key is deleted instead of its second version.
-fn filled(disk: &SimDisk, byte: u8) -> Store {
+fn filled(disk: &SimDisk, seed: u64) -> Store {
+    let mut rng = Rng::new(seed);
     let mut store = open_uncached(disk);
     for n in 0..1200 {
         match n {
             400 => _ = store.txn().delete_range(KeyRange { start: &key(0), end: None }).unwrap(),
-            _ => store.txn().put(&key(n), &vec![byte; if n % 4 == 1 { 700 } else { 400 }], 7).unwrap(),
+            _ => store.txn().put(&key(n), &rng.bytes(if n % 4 == 1 { 700 } else { 400 }), 7).unwrap(),
         }
     }
     checkpoint(&mut store);
     store
+}
+
+/// The node of a level on the path to a key, which must be in the file.
+pub(super) fn node_at<'s>(store: &'s Store, id: TreeId, level: u8, key: &[u8]) -> (Link, NodeRef<'s>) {
+    let (tree, &TreeRoot::Disk(mut link)) = store.state.tree(id) else { panic!("the root is in the file") };
+    let mut node = tree.root_page(&link).unwrap();
+    while node.page().level() > level {
+        let i = tree.covering(&node, key).unwrap();
+        link = node.page().links().nth(i).unwrap().1;
+        node = tree.child(&node, i).unwrap();
+    }
+    (link, node)
 }
 
 struct Pair {
@@ -115,25 +129,15 @@ impl Pair {
         Pair { store: filled(&disk, 1), peer: open_uncached(&disk.fork()), disk }
     }
 
-    /// The node of a level on the path to a key.
-    fn node(&self, id: TreeId, level: u8, key: &[u8]) -> NodeRef<'_> {
-        // The peer has the same pages, and reading them there leaves no copy here.
-        let (tree, root) = self.peer.state.tree(id);
-        let mut node = tree.top(root).unwrap().unwrap();
-        while node.page().level() > level {
-            node = tree.child(&node, tree.covering(&node, key).unwrap()).unwrap();
-        }
-        node
-    }
-
     fn damage(&self, tree: TreeId, level: u8, key: &[u8]) -> u64 {
-        let page = self.node(tree, level, key).page().id();
-        flip(&self.disk, page * PAGE as u64 + 100);
-        page
+        // The peer has the same pages, and reading them there leaves no copy here.
+        let (link, _) = node_at(&self.peer, tree, level, key);
+        flip(&self.disk, link.offset() + 20);
+        link.page
     }
 
     fn damage_extent(&self, revision: u64) {
-        let extent = self.node(TreeId::Key, 0, &revision.to_be_bytes()).page().usages()[0].extent;
+        let extent = node_at(&self.peer, TreeId::Key, 0, &revision.to_be_bytes()).1.page().usages()[0].extent;
         flip(&self.disk, extent.page * PAGE as u64);
     }
 
@@ -152,7 +156,7 @@ impl Pair {
     fn assert_healed(&mut self) {
         settle(&mut self.store, &self.disk);
         assert_same(&self.store, &self.peer);
-        super::migration::assert_migrates(&mut self.store);
+        assert_usage(self.store.view(), ALL);
     }
 }
 
@@ -249,7 +253,7 @@ fn a_compaction_that_the_peer_has_finished_continues() {
         (|pair| _ = pair.damage(TreeId::Key, 0, b""), true),
         (|pair| _ = pair.damage(TreeId::Key, 0, &402u64.to_be_bytes()), true),
         (|pair| _ = pair.damage(TreeId::Key, 1, b""), true),
-        (|pair| _ = pair.damage(TreeId::Index, 0, b"key/0200____________"), true),
+        (|pair| _ = pair.damage(TreeId::Index, 0, b"\x01key/0200____________"), true),
         (|pair| _ = pair.damage(TreeId::Index, 1, b""), true),
         (|pair| pair.damage_extent(100), false),
     ];

@@ -9,7 +9,8 @@ use trilith_testkit::TempDir;
 
 use super::durable::{checkpoint, real_options};
 use super::model::*;
-use crate::page::{Location, PAGE};
+use crate::page::PAGE;
+use crate::tree::search::TreeRoot;
 use crate::{Damage, Root, Scrub, Store, StoreError, TreeId};
 
 /// Runs a whole pass over the newest root, in pieces. Returns the number of bytes read.
@@ -28,24 +29,19 @@ fn pass(store: &Store, scrub: &mut Scrub, piece: u64) -> u64 {
 /// Bytes of the file that a root refers to: the tree, the page that an error must name, and the position.
 type Target = (TreeId, u64, std::ops::Range<u64>);
 
-fn targets(root: &Root) -> Vec<Target> {
+pub(super) fn targets(root: &Root) -> Vec<Target> {
     let mut targets = Vec::new();
     for id in TreeId::ALL {
         let (tree, top) = root.0.tree(id);
-        let mut nodes: Vec<_> = tree.top(top).unwrap().into_iter().collect();
-        while let Some(node) = nodes.pop() {
-            let start = node.page().id() * PAGE as u64;
-            targets.push((id, node.page().id(), start..start + PAGE as u64));
+        let TreeRoot::Disk(link) = top else { continue };
+        let mut nodes = vec![(*link, tree.root_page(link).unwrap())];
+        while let Some((link, node)) = nodes.pop() {
+            targets.push((id, link.page, link.offset()..link.offset() + link.bytes().len() as u64));
             for (_, _, large) in node.page().large_refs() {
                 let at = large.extent.page * PAGE as u64 + u64::from(large.at);
                 targets.push((id, large.extent.page, at..at + u64::from(large.stored)));
             }
-            if !node.page().is_leaf() {
-                nodes.extend((0..node.page().count()).map(|i| {
-                    assert!(matches!(node.page().child(i), Location::Disk(_)));
-                    tree.child(&node, i).unwrap()
-                }));
-            }
+            nodes.extend(node.page().links().map(|(i, link)| (link, tree.child(&node, i).unwrap())));
         }
     }
     targets
@@ -128,7 +124,7 @@ fn damage_found_by_a_reader_is_reported_once() {
     store.insert(TreeId::Auth, b"k", &[7; 100]).unwrap();
     checkpoint(&mut store);
     let page = store.root_page(TreeId::Auth).unwrap();
-    disk.corrupt(Path::new("d/db"), page * PAGE as u64 + 3000, 1).unwrap();
+    disk.corrupt(Path::new("d/db"), page * PAGE as u64 + 30, 1).unwrap();
     assert!(matches!(store.view().get(TreeId::Auth, b"k"), Err(StoreError::Corrupt { .. })));
     let found = store.take_damage();
     assert_eq!(found.iter().map(|d| (d.tree, d.page)).collect::<Vec<_>>(), [(TreeId::Auth, page)]);

@@ -8,7 +8,7 @@ use trilith_testkit::Rng;
 use super::durable::checkpoint;
 use super::model::{Model, TREES, change, model_ops, random_key, seed, sim_options};
 use crate::page::Sums;
-use crate::tree::sums::content;
+use crate::tree::versions;
 use crate::{KeyRange, Store, TreeId, View};
 
 /// Computes the sums from every entry.
@@ -22,12 +22,12 @@ fn scan(view: View<'_>, tree: TreeId, from: Option<&[u8]>, to: Option<&[u8]>, sk
         }
         if !skipped.iter().any(|skipped| skipped == key) {
             let value = cursor.value().unwrap().unwrap();
-            let value = content(tree, &value).0;
             sums.count += 1;
             sums.bytes += (key.len() + value.len()) as u64;
-            sums.crc = crc32c::crc32c_append(crc32c::crc32c_append(sums.crc, key), value);
-            if tree == TreeId::Index && value.len() <= crate::page::VALUE_INLINE_MAX {
-                sums.live += i64::from(value.first() == Some(&1)) - i64::from(value.first() == Some(&2));
+            sums.crc = crc32c::crc32c_append(crc32c::crc32c_append(sums.crc, key), &value);
+            if let (TreeId::Index, Some((live, sizes))) = (tree, versions::sums(key, key.len(), &value)) {
+                sums.live += live;
+                sums.sizes = sums.sizes.plus(sizes);
             }
         }
         cursor.next().unwrap();

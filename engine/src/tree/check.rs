@@ -1,6 +1,6 @@
 //! The integrity check: walks whole trees and verifies key order, bounds, levels, sums and page ownership.
 //!
-//! Tests and tools use it. Opening a store uses it to rebuild a damaged free-space bitmap.
+//! Tests and tools use it. Opening a store only lists the pages, if it has to rebuild the free-space bitmaps.
 
 use super::node::NodeRef;
 use super::search::{Tree, TreeRoot};
@@ -10,7 +10,7 @@ use crate::file::access::ReadMode;
 use crate::file::source::Source;
 use crate::file::space::{RESERVED_PAGES, Space};
 use crate::page::extent::Extent;
-use crate::page::{CellValue, Location, PAGE, Sums, VALUE_INLINE_MAX};
+use crate::page::{CellValue, Link, Location, PAGE, Sums, VALUE_INLINE_MAX};
 use crate::tree_id::{TREES, TreeId};
 
 struct Checker<'w, 'a> {
@@ -39,8 +39,36 @@ pub(crate) fn walk_tree(
     let mut walk = Checker { tree, extents };
     let found = walk.node(&top, None, None)?;
     if let TreeRoot::Disk(link) = root {
-        walk.extents.push(Extent::single(link.page));
+        walk.extents.extend(link.pages());
+        walk.check_form(link, &top)?;
         walk.same_sums(link.page, link.sums, found)?;
+    }
+    Ok(())
+}
+
+/// Adds the pages of a tree in the file to `extents`. It reads only the nodes that can name further pages, so damage
+/// to any other does not matter. Errors: Corrupt, Io.
+pub(crate) fn list_pages(
+    source: &Source,
+    id: TreeId,
+    root: &Link,
+    extents: &mut Vec<Extent>,
+) -> Result<(), StoreError> {
+    let tree = Tree::new(source, id).with_mode(ReadMode::SinglePass);
+    extents.extend(root.pages());
+    list_pages_below(tree, &tree.root_page(root)?, extents)
+}
+
+fn list_pages_below<'a>(
+    tree: Tree<'a>,
+    node: &NodeRef<'a>,
+    extents: &mut Vec<Extent>,
+) -> Result<(), StoreError> {
+    extents.extend(node.page().usages().iter().map(|usage| usage.extent));
+    extents.extend(node.page().child_pages());
+    for (i, _) in node.page().links().filter(|(_, link)| link.may_have_extents()) {
+        tree.before_child(node, i);
+        list_pages_below(tree, &tree.child(node, i)?, extents)?;
     }
     Ok(())
 }
@@ -71,16 +99,25 @@ impl<'a> Checker<'_, 'a> {
         self.tree.source.corrupt(node.page().id(), field, expected as u64, found as u64)
     }
 
+    /// Checks what a link says about the space of its child.
+    fn check_form(&self, link: &Link, child: &NodeRef<'a>) -> Result<(), StoreError> {
+        if !link.may_have_extents() && child.page().large_refs().next().is_some() {
+            return Err(self.bad(child, "flag for overflow extents", 1, 0));
+        }
+        match child.page().spare_pages() {
+            spare if spare == link.spare_pages() => Ok(()),
+            spare => Err(self.bad(child, "spare pages", spare as usize, link.spare_pages() as usize)),
+        }
+    }
+
     fn same_sums(&self, page: u64, expected: Sums, found: Sums) -> Result<(), StoreError> {
-        // A link may lack sizes that the entries below it have.
-        let sizes = if expected.sizes.is_known() { expected.sizes } else { found.sizes };
         for (field, expected, found) in [
             ("entry count", expected.count, found.count),
             ("byte count", expected.bytes, found.bytes),
             ("content checksum", u64::from(expected.crc), u64::from(found.crc)),
-            ("live weight", expected.live as u64, found.live as u64),
-            ("total size", sizes.total, found.sizes.total),
-            ("live size", sizes.live as u64, found.sizes.live as u64),
+            ("live keys", expected.live as u64, found.live as u64),
+            ("total size", expected.sizes.total, found.sizes.total),
+            ("live size", expected.sizes.live, found.sizes.live),
         ] {
             if expected != found {
                 return Err(self.tree.source.corrupt(page, field, expected, found));
@@ -192,11 +229,12 @@ impl<'a> Checker<'_, 'a> {
             let high = if i + 1 == page.count() { None } else { Some(self.tree.key(node, i + 1)?) };
             let found = self.node(&child, low.as_deref().or(from), high.as_deref().or(to))?;
             if let Location::Disk(link) = page.child(i) {
-                self.extents.push(Extent::single(link.page));
+                self.check_form(&link, &child)?;
                 self.same_sums(link.page, link.sums, found)?;
             }
             sums = sums.then(found);
         }
+        self.extents.extend(page.child_pages());
         assert!(page.used_bytes() <= PAGE, "the cells of a validated page fit into it");
         Ok(sums)
     }

@@ -89,7 +89,7 @@ impl<'a> Cursor<'a> {
                 (self.path[depth].1, self.path[depth + 1]) = (i, (child, 0));
             }
         }
-        self.path[bottom].1 = tree.version_bound(&self.path[bottom].0, key)?;
+        self.path[bottom].1 = tree.lower_bound(&self.path[bottom].0, key)?.0;
         self.step_before_bound()
     }
 

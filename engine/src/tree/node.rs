@@ -13,7 +13,6 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::blob::Blob;
-use super::lengths;
 use super::page_buffer::PageBuffer;
 use super::written_at::WrittenAt;
 use crate::error::PageHint;
@@ -24,7 +23,6 @@ use crate::page::order::Order;
 use crate::page::value::Value;
 use crate::page::{
     CellValue, KEY_INLINE_MAX, Link, Location, PAGE, PageBytes, PageMut, PageView, Sums, VALUE_INLINE_MAX,
-    branch_cell_bytes,
 };
 use crate::tree_id::TreeId;
 
@@ -33,22 +31,6 @@ use crate::tree_id::TreeId;
 pub(crate) enum Child {
     Disk(Link),
     Memory(Arc<Node>),
-}
-
-impl Child {
-    /// Whether a new cell for the child gets room for sizes: the migration of the index has reached it. So entries
-    /// without lengths need no more pages than they did in format 2, which a repair relies on.
-    fn has_sizes(&self) -> bool {
-        let page = match self {
-            Child::Disk(link) => return link.sums.sizes.is_known(),
-            Child::Memory(node) => node.page(),
-        };
-        (0..page.count()).any(|i| match page.is_leaf().then(|| page.value(i)) {
-            None => page.has_sizes(i),
-            Some(CellValue::Inline(range)) => lengths::split(&page.0[range]).1.is_some(),
-            Some(CellValue::Large(..)) => false,
-        })
-    }
 }
 
 /// A readable page: dirty or clean.
@@ -304,15 +286,6 @@ impl Node {
             .then(|| self.add_blob(Blob::new(part.to_bytes(), self.reservation.memory())))
     }
 
-    /// Bytes of a new cell for a child with a key of this length, with its slot.
-    pub(crate) fn child_bytes(&self, key: usize, child: &Child) -> usize {
-        branch_cell_bytes(key, self.stores_sizes_of(child))
-    }
-
-    fn stores_sizes_of(&self, child: &Child) -> bool {
-        self.page().tree() == TreeId::Index as u8 && child.has_sizes()
-    }
-
     /// Inserts an entry that fits. A large value that is shared is not copied.
     pub(crate) fn insert_entry(&mut self, i: usize, key: &[u8], value: &Value<'_>) {
         if key.len() <= KEY_INLINE_MAX && value.len() <= VALUE_INLINE_MAX {
@@ -331,13 +304,12 @@ impl Node {
             self.assert_is_parent_of(node);
         }
 
-        let (large_key, has_sizes) =
-            (self.add_large(&Value::Page(key), KEY_INLINE_MAX), self.stores_sizes_of(&child));
+        let large_key = self.add_large(&Value::Page(key), KEY_INLINE_MAX);
         let child = match child {
             Child::Disk(link) => Location::Disk(link),
             Child::Memory(node) => Location::Memory(self.children.add(node)),
         };
-        self.edit().insert_child(i, key, large_key, child, has_sizes);
+        self.edit().insert_child(i, key, large_key, child);
     }
 
     fn assert_is_parent_of(&self, child: &Node) {
@@ -437,6 +409,15 @@ impl Node {
     pub(crate) fn set_blob(&mut self, i: usize, part: CellPart, blob: Arc<Blob>) {
         let location = self.add_blob(blob);
         self.edit().set_large(i, part, Location::Memory(location));
+    }
+
+    /// Replaces a large value in memory with another, and returns the old one.
+    pub(crate) fn replace_large_value(&mut self, i: usize, blob: Arc<Blob>) -> Arc<Blob> {
+        let CellValue::Large(Location::Memory(location), _) = self.page().value(i) else {
+            unreachable!("the caller has inserted a large value")
+        };
+        self.edit().set_value_blob(i, location, blob.len());
+        self.blobs[location].replace(blob).expect("the cell names a blob of this table")
     }
 
     /// Moves the cells from `from` on to the end of another node of the same kind. The caller ensures that no extent

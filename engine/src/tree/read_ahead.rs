@@ -23,7 +23,7 @@ impl Tree<'_> {
     /// Starts reading some children of a branch.
     pub(crate) fn read_children_ahead(&self, branch: &NodeRef<'_>, children: impl Iterator<Item = usize>) {
         self.access().read_pages_ahead(children.filter_map(|i| match branch.page().child(i) {
-            Location::Disk(link) => Some(link.page),
+            Location::Disk(link) => Some(link),
             Location::Memory(_) => None,
         }));
     }

@@ -335,19 +335,6 @@ impl<'a> Tree<'a> {
         self.bisect(node, node.page().narrow(key), key)
     }
 
-    /// Like [`Tree::lower_bound`], for a key that is likely to precede or follow all versions of a user key. Those
-    /// have equal heads, so it tries both ends first.
-    pub(crate) fn version_bound(&self, leaf: &NodeRef<'a>, key: &[u8]) -> Result<usize, StoreError> {
-        let cells = leaf.page().narrow(key);
-        if cells.is_empty() || self.compare(leaf, cells.end - 1, key)?.is_lt() {
-            Ok(cells.end)
-        } else if self.compare(leaf, cells.start, key)?.is_ge() {
-            Ok(cells.start)
-        } else {
-            Ok(self.bisect(leaf, cells.start + 1..cells.end - 1, key)?.0)
-        }
-    }
-
     #[inline]
     fn bisect(
         &self,
@@ -432,18 +419,6 @@ impl<'a> Tree<'a> {
         self.find(root, key)
     }
 
-    /// The leaf and the cell of the last entry before a key, if that entry is in the leaf that covers the key.
-    #[inline]
-    pub(crate) fn find_before(
-        &self,
-        root: &'a TreeRoot,
-        key: &[u8],
-    ) -> Result<Option<(NodeRef<'a>, usize)>, StoreError> {
-        let Some(leaf) = self.leaf(root, key)? else { return Ok(None) };
-        let (i, _) = self.lower_bound(&leaf, key)?;
-        Ok(i.checked_sub(1).map(|i| (leaf, i)))
-    }
-
     /// The leaf that covers a key.
     #[inline]
     fn leaf(&self, root: &'a TreeRoot, key: &[u8]) -> Result<Option<NodeRef<'a>>, StoreError> {
@@ -469,12 +444,12 @@ impl<'a> Tree<'a> {
             u64::from_be_bytes(main)
         };
 
-        let Location::Disk(Link { page, sums, .. }) = branch.page().child(i) else { return };
+        let Location::Disk(link @ Link { sums, .. }) = branch.page().child(i) else { return };
         let before = main(key).saturating_sub(main(branch.page().key(i).0));
         let cell = sums.bytes / sums.count.max(1) + LEAF_CELL_HEAD as u64;
         let end = PAGE as u64 - before.saturating_mul(cell).min(PAGE as u64);
         let start = end.saturating_sub(cell.min(VALUE_INLINE_MAX as u64)) & !63;
-        self.source.prefetch(page, start as usize..end as usize);
+        self.source.prefetch(&link, start as usize..end as usize);
     }
 
     /// The bounds of the node at `level` that covers a key. None if the path to it cannot be read.

@@ -8,26 +8,15 @@
 
 use std::ops::{Deref, Range};
 
-use super::lengths::{self, Lengths};
 use super::node::{Node, NodeRef};
 use super::search::{Tree, TreeRoot};
+use super::versions;
 use crate::error::StoreError;
 use crate::file::map::prefetch;
+use crate::file::source::Source;
 use crate::page::extent::LargeRef;
-use crate::page::order::REVISION_BYTES;
-use crate::page::sizes::Sizes;
-use crate::page::{CellValue, Location, PAGE, PageView, Sums, VALUE_INLINE_MAX};
+use crate::page::{CellValue, Location, PAGE, PageView, Sums};
 use crate::tree_id::TreeId;
-
-/// The first byte of a value in tree `Index` gives its *weight*: how it changes the number of live keys. A put of a
-/// live key has weight 0.
-pub(crate) const PUT_AGAIN: u8 = 0;
-/// A put of a key that was not live, or whose older entries are compacted: weight 1.
-pub(crate) const PUT_FIRST: u8 = 1;
-/// A tombstone after a put: weight -1.
-pub(crate) const TOMBSTONE: u8 = 2;
-/// A tombstone whose older entries are compacted: weight 0.
-pub(crate) const TOMBSTONE_FIRST: u8 = 3;
 
 /// The value of a leaf's cell. Empty for a large one, which a well-formed index does not have.
 #[inline]
@@ -35,66 +24,12 @@ pub(crate) fn inline_value(page: PageView<'_>, i: usize) -> &[u8] {
     if let CellValue::Inline(range) = page.value(i) { &page.0[range] } else { &[] }
 }
 
-/// What an entry of tree `Index` adds to the number of live keys.
-pub(crate) fn weight(value: &[u8]) -> i64 {
-    match value.first() {
-        Some(&PUT_FIRST) if value.len() <= VALUE_INLINE_MAX => 1,
-        Some(&TOMBSTONE) if value.len() <= VALUE_INLINE_MAX => -1,
-        _ => 0,
-    }
-}
-
-/// Whether the entry before this one in tree `Index` is a put of the same key.
-pub(crate) fn follows_put(value: &[u8]) -> bool {
-    matches!(value.first(), Some(&(PUT_AGAIN | TOMBSTONE)))
-}
-
-/// The part of a value that sums cover and repairs exchange, and the lengths after it.
-#[inline]
-pub(crate) fn content(tree: TreeId, value: &[u8]) -> (&[u8], Option<Lengths>) {
-    if tree == TreeId::Index && value.len() <= VALUE_INLINE_MAX {
-        lengths::split(value)
-    } else {
-        (value, None)
-    }
-}
-
-/// What an entry of tree `Index` adds to the sizes. A put adds its key and value to the live ones, and any entry
-/// subtracts those of the put before it.
-#[inline]
-fn sizes(entry_len: usize, content: &[u8], lengths: Option<Lengths>) -> Sizes {
-    let Some(Lengths { value, previous }) = lengths else { return Sizes::UNKNOWN };
-    let key = entry_len.saturating_sub(REVISION_BYTES) as i64;
-    let replaced = match (follows_put(content), previous) {
-        (false, _) => 0,
-        (true, Some(previous)) => key + i64::from(previous),
-        (true, None) => return Sizes::UNKNOWN,
-    };
-    let total = key + i64::from(value);
-    let added = if matches!(content.first(), Some(&(PUT_AGAIN | PUT_FIRST))) { total } else { 0 };
-    Sizes { total: total as u64, live: added - replaced }
-}
-
 /// The sums of one entry.
 pub(crate) fn of_entry(tree: TreeId, key: &[u8], value: &[u8]) -> Sums {
-    let (content, lengths) = content(tree, value);
-    let mut sums = append(append(Sums { count: 1, ..Sums::default() }, key), content);
-    if tree == TreeId::Index {
-        (sums.live, sums.sizes) = (weight(content), sizes(key.len(), content, lengths));
-    }
-    sums
-}
-
-/// The sizes of a page's subtree.
-pub(crate) fn sizes_of(node: &NodeRef<'_>) -> Sizes {
-    let page = node.page();
-    match node {
-        NodeRef::Dirty(node) => of_node(node).sizes,
-        _ if page.is_leaf() => cells(page, None, 0..page.count()).sizes,
-        _ => (0..page.count()).fold(Sizes::default(), |sizes, i| match page.child(i) {
-            Location::Disk(link) => sizes.plus(link.sums.sizes),
-            Location::Memory(_) => unreachable!("a validated page never refers to memory"),
-        }),
+    let sums = append(append(Sums { count: 1, ..Sums::default() }, key), value);
+    match (tree == TreeId::Index).then(|| versions::sums(key, key.len(), value)).flatten() {
+        Some((live, sizes)) => Sums { live, sizes, ..sums },
+        None => sums,
     }
 }
 
@@ -103,6 +38,18 @@ pub(crate) fn of_node(node: &Node) -> Sums {
     // Without a bound the walk cannot stop early.
     let mut steps = usize::MAX;
     of_node_within(node, &mut steps).unwrap_or_default()
+}
+
+/// The sums for the link to a node that is about to be written. Errors: Corrupt if its links cannot be completed.
+pub(crate) fn for_link(source: &Source, page: PageView<'_>, sums: Sums) -> Result<Sums, StoreError> {
+    // Only damaged links can add up to sums this large.
+    if !sums.fit() {
+        return Err(source.corrupt(page.id(), "sums below the page", 1 << 48, sums.count));
+    }
+    if !page.has_complete_links() {
+        return Err(source.corrupt(page.id(), "completeness of the links", 1, 0));
+    }
+    Ok(sums)
 }
 
 /// The sums of child `i` of a branch, within a budget as for [`of_node_within`].
@@ -137,9 +84,6 @@ fn of_node_within(node: &Node, steps: &mut usize) -> Option<Sums> {
                 Location::Disk(link) => link.sums,
                 Location::Memory(location) => of_node_within(node.child_at(location), steps)?,
             });
-            if !node.page().has_sizes(i) {
-                sums.sizes = Sizes::absent(node.page().tree());
-            }
         }
     }
 
@@ -161,19 +105,15 @@ fn cells(page: PageView<'_>, node: Option<&Node>, range: Range<usize>) -> Sums {
     let mut gathered = Vec::with_capacity(PAGE);
     for i in range {
         let (key, large_key) = page.key(i);
-        let mut value = page.value(i);
+        let value = page.value(i);
         sums.count += 1;
-        match &mut value {
-            _ if !is_index => {}
-            CellValue::Inline(range) => {
-                let (content, lengths) = lengths::split(&page.0[range.clone()]);
-                let key_len = if large_key { page.large_key(i).1 as usize } else { key.len() };
-                sums.live += weight(content);
-                sums.sizes = sums.sizes.plus(sizes(key_len, content, lengths));
-                range.end = range.start + content.len();
-            }
-            CellValue::Large(..) => sums.sizes = Sizes::UNKNOWN,
+        if is_index {
+            let key_len = if large_key { page.large_key(i).1 as usize } else { key.len() };
+            let (live, sizes) = versions::sums(key, key_len, inline_value(page, i)).unwrap_or_default();
+            sums.live += live;
+            sums.sizes = sums.sizes.plus(sizes);
         }
+
         if let (false, CellValue::Inline(range)) = (large_key, &value) {
             gathered.extend_from_slice(key);
             gathered.extend_from_slice(&page.0[range.clone()]);

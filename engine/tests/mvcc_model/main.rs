@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use mvcc_common::{ALL, open};
+use prost::Message;
 use trilith_engine::{
     Change, CompactionJob, KeyMeta, KeyRange, ObsoleteRevisions, Revision, Root, Store, StoreError, TreeId,
     Usage, View,
@@ -308,7 +309,7 @@ impl Run {
         let store = self.store.as_ref().expect("the store is open");
         // This also checks the sums cached in memory.
         store.check().unwrap();
-        check_kinds(store.view());
+        assert!(index_entries(store.view()).is_sorted());
         check_all(&mut self.rng, store.view(), &self.model);
         if !self.held.is_empty() {
             let (root, model) = self.rng.pick_ref(&self.held);
@@ -324,30 +325,28 @@ impl Run {
     }
 }
 
-/// The first byte of each index value depends on the entry before it, as `docs/format.md` says.
-fn check_kinds(view: View<'_>) {
-    let mut cursor = view.seek(TreeId::Index, b"").unwrap();
-    let mut before: Option<(Vec<u8>, bool)> = None;
-    while let Some(entry) = cursor.key() {
-        let key = &entry[..entry.len() - 12];
-        let value = cursor.value().unwrap().unwrap();
-        let tombstone = value[0] >= 2;
-        let again = before.as_ref().is_some_and(|(other, tombstone)| other == key && !tombstone);
-        let expected = match (tombstone, again) {
-            (false, true) => 0,
-            (false, false) => 1,
-            (true, true) => 2,
-            (true, false) => 3,
-        };
-        assert_eq!(value[0], expected, "at {}", entry.escape_ascii());
-        before = Some((key.to_vec(), tombstone));
-        cursor.next().unwrap();
+/// Each list of the index is closed where `docs/format.md` says: after a tombstone, or by the put after a 16th.
+fn check_lists(view: View<'_>) {
+    let entry = |kind: u8, key: &[u8], by: Revision| {
+        [&[kind], key, &by.main.to_be_bytes(), &(by.sub as u32).to_be_bytes()].concat()
+    };
+    let mut expected = Vec::new();
+    for versions in index_entries(view).chunk_by(|a, b| a.0 == b.0) {
+        expected.push(entry(1, &versions[0].0, Revision::default()));
+        for (key, at) in &versions[1..] {
+            let put = view.kv(*at).ok().map(|pair| KeyValue::decode(&pair[..]).unwrap());
+            expected.extend(put.filter(|put| put.version % 16 == 1).map(|_| entry(0, key, *at)));
+        }
     }
+    let mut found = entries(view, TreeId::Index);
+    found.sort();
+    expected.sort();
+    assert_eq!(found, expected);
 }
 
 /// Asserts that history, index and attachments have exactly the entries that etcd would have.
 fn check_whole_trees(view: View<'_>, model: &Model) {
-    check_kinds(view);
+    check_lists(view);
     check_changes(view, model, 0, i64::MAX);
     for range in [ALL, KeyRange { start: b"a\0", end: Some(b"hot") }, KeyRange { start: b"hot", end: None }] {
         let live = model.live(range, i64::MAX);
@@ -369,13 +368,13 @@ fn check_whole_trees(view: View<'_>, model: &Model) {
 }
 
 fn index_entries(view: View<'_>) -> Vec<(Vec<u8>, Revision)> {
-    let parse = |entry: Vec<u8>| {
-        let (key, at) = entry.split_at(entry.len() - 12);
-        let main = i64::from_be_bytes(at[..8].try_into().unwrap());
-        let sub = u32::from_be_bytes(at[8..].try_into().unwrap());
-        (key.to_vec(), Revision { main, sub: i64::from(sub) })
+    let mut all = Vec::new();
+    let each = &mut |key: &[u8], revision| {
+        all.push((key.to_vec(), revision));
+        true
     };
-    entries(view, TreeId::Index).into_iter().map(parse).collect()
+    view.scan_index(b"", Revision::default(), each).unwrap();
+    all
 }
 
 /// All keys of a tree.

@@ -54,14 +54,17 @@ fn fill(path: &Path, compress: bool) -> Store {
     let mut rng = Rng::new(if compress { 2 } else { 1 });
     for round in 0..6 {
         for _ in 0..250 {
-            let n = rng.below(300);
+            let n = if rng.one_in(4) { 1 } else { rng.below(300) };
             let mut key = format!("/registry/{n}").into_bytes();
             key.resize(key.len() + [0, 0, 0, 100, 900, 1500][n % 6], b'x');
             let mut txn = store.txn();
-            match rng.below(5) {
+            match rng.below(if n == 1 { 50 } else { 5 }) {
                 0 => drop(txn.delete_range(KeyRange { start: &key, end: None }).unwrap()),
                 _ => txn.put(&key, &random_value(&mut rng, 9000), n as i64 % 3).unwrap(),
             }
+            // A second change has a sub revision, and its long prefix makes the index deep.
+            txn.put(format!("/deep{}{n}", "/".repeat(600)).as_bytes(), b"", 0).unwrap();
+
             let (tree, n) = (TreeId::ALL[3 + rng.below(9)], rng.below(40));
             let mut key = n.to_string().into_bytes();
             key.resize(key.len() + [0, 70, 1200][n % 3], b'y');
@@ -78,6 +81,8 @@ fn fill(path: &Path, compress: bool) -> Store {
     if compress {
         train(&mut store, &mut rng);
     }
+    store.compact(store.view().revision() - 50).unwrap();
+    (0..20).for_each(|_| assert!(!store.compact_step(40).unwrap()));
     store.insert(TreeId::Meta, b"large", &vec![5; 200_000]).unwrap();
     for tree in [TreeId::Alarm, TreeId::Cluster] {
         while let Some(key) = store.view().last(tree).unwrap().key().map(<[u8]>::to_vec) {
@@ -89,7 +94,7 @@ fn fill(path: &Path, compress: bool) -> Store {
     // value in the second run.
     let last = store.view().last(TreeId::Index).unwrap();
     let (entry, value) = (last.key().unwrap().to_vec(), last.value().unwrap().unwrap().to_vec());
-    for (n, value) in [&value[..], b"\0", &value].into_iter().enumerate() {
+    for (n, value) in [&value[..], b"\x01\0", &value].into_iter().enumerate() {
         let key = [&b"/registry/7"[..], &vec![b'x'; n * 600]].concat();
         store.txn().put(&key, b"", n as i64).unwrap();
         store.insert(TreeId::Index, &entry, value).unwrap();
@@ -122,11 +127,8 @@ fn trees(store: &Store) -> Vec<String> {
         let mut cursor = store.view().seek(tree, b"").unwrap();
         while let (Some(key), Some(value)) = (cursor.key(), cursor.value().unwrap()) {
             count += 1;
-            let last = value.last().filter(|last| tree == TreeId::Index && **last >= 0x80);
-            let lengths = last.map_or(0, |last| usize::from(1 + (last & 7) + (last >> 3 & 7)));
-            let content = &value[..value.len() - lengths];
-            bytes += key.len() + content.len();
-            crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, key), content);
+            bytes += key.len() + value.len();
+            crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, key), &value);
             digest.update((key.len() as u32).to_le_bytes());
             digest.update(key);
             digest.update((value.len() as u32).to_le_bytes());

@@ -171,7 +171,10 @@ impl File for RealFile {
         // A call that fails halfway uses up the remaining space, which another writer may need at that moment. So
         // check the free space first.
         let needed_bytes = (offset + len).saturating_sub(self.file.metadata()?.blocks() * STAT_BLOCK_BYTES);
-        if rustix::fs::fstatvfs(&self.file).ok().and_then(free_bytes).is_some_and(|free| free < needed_bytes)
+        if rustix::fs::fstatvfs(&self.file)
+            .ok()
+            .and_then(unused_bytes)
+            .is_some_and(|unused| unused < needed_bytes)
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -210,7 +213,13 @@ impl File for RealFile {
     }
 }
 
-/// The space that is left in a file system. None if it reports no size, like ramfs and a tmpfs without a limit.
+/// The most that any process can allocate in a file system, including the blocks that it reserves for root. Only this
+/// proves that something cannot fit. None as for [`free_bytes`].
+pub fn unused_bytes(space: StatVfs) -> Option<u64> {
+    (space.f_blocks > 0).then(|| space.f_bfree.saturating_mul(space.f_frsize))
+}
+
+/// The space that is left for every user. None if the file system reports no size, like ramfs and some tmpfs.
 pub fn free_bytes(space: StatVfs) -> Option<u64> {
     (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
 }

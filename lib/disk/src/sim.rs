@@ -9,7 +9,7 @@
 //!   needs no space, except with [`SimDisk::set_copy_on_write`].
 //! - I/O errors ([`SimDisk::fail_after`], [`SimDisk::fail_syncs`]), and syncs that lose data ([`SimDisk::lose_sync`]).
 //! - Slow syncs ([`SimDisk::set_sync_time`]).
-//! - Misdirected writes ([`SimDisk::misdirect_next_write`]) and bit flips ([`SimDisk::corrupt`]).
+//! - Lost and misdirected writes ([`SimDisk::spoil_write`]), and bit flips ([`SimDisk::corrupt`]).
 //!
 //! Long simulations call [`SimDisk::settle`] to bound the memory of the recording.
 
@@ -38,6 +38,15 @@ pub enum Survivors {
     None,
     /// A random subset of their sectors, chosen from this seed.
     Random(u64),
+}
+
+/// What a disk does with a write that it reports as done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteFault {
+    /// The old bytes stay.
+    Lost,
+    /// The old bytes stay, and the new ones land this far away in the same file.
+    Misdirected(i64),
 }
 
 type FileId = usize;
@@ -90,6 +99,8 @@ struct Inner {
     lose_sync: Option<usize>,
     /// The file whose next write is misdirected, and by how many bytes.
     misdirect: Option<(FileId, u64)>,
+    /// The number of writes that succeed before one has a fault.
+    spoil: Option<(usize, WriteFault)>,
     /// The number of open handles of each file.
     handles: BTreeMap<FileId, usize>,
 }
@@ -199,6 +210,16 @@ impl SimDisk {
         let id = *inner.now.names.get(path).ok_or(io::ErrorKind::NotFound)?;
         inner.misdirect = Some((id, by));
         Ok(())
+    }
+
+    /// Lets `after` more writes to any file succeed, and gives the next one a fault.
+    pub fn spoil_write(&self, after: usize, fault: WriteFault) {
+        self.inner().spoil = Some((after, fault));
+    }
+
+    /// Whether the write that `spoil_write` has chosen is still to come.
+    pub fn will_spoil_write(&self) -> bool {
+        self.inner().spoil.is_some()
     }
 
     /// Drops the recorded operations that are durable, so that a long run needs no more memory than its files. The
@@ -329,6 +350,14 @@ impl SimDisk {
         let fails = inner.lose_sync == Some(0);
         inner.lose_sync = inner.lose_sync.and_then(|left| left.checked_sub(1));
         fails
+    }
+
+    /// Counts a write, and returns its fault if it has one.
+    fn write_fault(&self) -> Option<WriteFault> {
+        let mut inner = self.inner();
+        let (after, fault) = inner.spoil?;
+        inner.spoil = after.checked_sub(1).map(|after| (after, fault));
+        (after == 0).then_some(fault)
     }
 
     fn record(&self, op: Op) -> io::Result<()> {
@@ -557,7 +586,15 @@ impl File for SimFile {
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         let misdirected = self.disk.inner().misdirect.take_if(|(id, _)| *id == self.id);
         let offset = offset + misdirected.map_or(0, |(_, by)| by);
-        self.disk.record(Op::Write(self.id, offset, buf.to_vec()))
+        let Some(fault) = self.disk.write_fault() else {
+            return self.disk.record(Op::Write(self.id, offset, buf.to_vec()));
+        };
+
+        // The file system has extended the file, whatever the device did.
+        self.allocate(offset, buf.len() as u64)?;
+        let WriteFault::Misdirected(by) = fault else { return Ok(()) };
+        let target = offset.saturating_add_signed(by).min(self.len()? - buf.len() as u64);
+        self.disk.record(Op::Write(self.id, target, buf.to_vec()))
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -26,6 +26,7 @@ mod process;
 mod real_etcd;
 mod rng;
 mod seed;
+pub mod store_file;
 mod temp_dir;
 
 pub use archive::unpack;

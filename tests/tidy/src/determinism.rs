@@ -20,7 +20,7 @@ const EXEMPT: [&str; 6] =
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("engine/src/checkpoint/parallel.rs", THREAD, "compresses values, if the caller asks for threads"),
     ("lib/disk/src/read_time.rs", CLOCK, "the time of reads is reported, and decides nothing"),
-    ("engine/src/bolt/task.rs", THREAD, "the stages of an import, if the caller grants several cores"),
+    ("engine/src/load/task.rs", THREAD, "the stages of an import, if the caller grants several cores"),
     ("lib/disk/src/reads/threads.rs", THREAD, "reads without io_uring"),
     ("lib/dns/src/exchange.rs", CLOCK, "timeout of a query"),
     ("lib/dns/src/testing.rs", UNNAMED_THREAD, "a name server for tests"),

@@ -125,7 +125,7 @@ impl SnapshotOutput {
 
     /// Fails if a snapshot of this size cannot fit. Otherwise it would first fill a disk that a member may share.
     fn require_space(&self, bytes: u64) -> Result<(), Failure> {
-        match fstatvfs(&*self.file).ok().and_then(trilith_disk::free_bytes) {
+        match fstatvfs(&*self.file).ok().and_then(trilith_disk::unused_bytes) {
             Some(free) if free < bytes && !self.is_stream => Err(Failure::interrupted(format_args!(
                 "could not write snapshot: write {}: no space left on device: the snapshot needs {}, but only {} are \
                  free; free some space, or save it to another file system",

@@ -9,7 +9,7 @@ use trilith_disk::RealDisk;
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_gocompat::pflag::FlagSet;
 
-use super::files::{open_store, save_for_etcd};
+use super::files::{read_store, save_for_etcd};
 use super::in_place::export_in_place;
 use super::wal::open_log;
 use crate::exit::Failure;
@@ -38,7 +38,7 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
     }
 
     super::quarantine::warn(&db);
-    let store = open_store(&db)?;
+    let store = read_store(&db)?;
     let (applied, _) = store.applied();
     let (log, replay) = open_log(Path::new(data_dir), &wal_dir, applied)?;
     drop(log);

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
-use trilith_engine::{Options, Root, Store, StoreError};
+use trilith_engine::{Options, Root, Store, StoreError, convert, needs_conversion};
 use trilith_state::apply::quota::Quota;
 use trilith_telemetry::log_value::human_bytes;
 
-use super::unnamed::UnnamedDisk;
+use super::unnamed::{ScratchDir, UnnamedDisk};
 use crate::exit::Failure;
 use crate::terminal::{print_err, progress_bar};
 
@@ -68,9 +68,24 @@ pub(super) fn open_store(path: &Path) -> Result<Store, Failure> {
     open_on(disk(), path)
 }
 
-/// Opens a store for reading only. The file is not changed, and need not be writable.
+/// Opens a store for reading only. The file is not changed, and need not be writable. One of an older format is
+/// converted in `TMPDIR`.
 pub(super) fn read_store(path: &Path) -> Result<Store, Failure> {
-    open_on(Arc::new(Layered(disk(), DiscardWrites)), path)
+    let read_only = Arc::new(Layered(disk(), DiscardWrites));
+    // Opening reports why the file is unreadable.
+    if !needs_conversion(&UnnamedDisk, path).unwrap_or(false) {
+        return open_on(read_only, path);
+    }
+    let scratch = ScratchDir::new()?;
+    convert(&store_options(read_only, path), &store_options(disk(), &scratch.path("db"))).map_err(|error| {
+        match error.is_no_space() {
+            true => Failure::error(format_args!(
+                "cannot convert a copy of {}: set TMPDIR to a directory with more free space",
+                path.display()
+            )),
+            false => Failure::error(error),
+        }
+    })
 }
 
 /// Opens files for reading, and discards writes. `Store::open` only rewrites the newest meta page with the bytes that

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use trilith_engine::bolt::Kind;
-use trilith_engine::{Maintenance, RESERVE_BASE_BYTES, Store, TreeId};
+use trilith_engine::{Maintenance, RESERVE_BASE_BYTES, Store, TreeId, needs_conversion, read_buckets};
 use trilith_gocompat::parse_int;
 
-use super::files::{kind, open_store};
+use super::files::{disk, kind, open_store, store_options};
 use crate::exit::Failure;
 use crate::terminal::column_info as info;
 
@@ -27,15 +27,38 @@ pub(super) fn store_file(data_dir: &str) -> PathBuf {
     Path::new(data_dir).join("member").join("snap").join("db")
 }
 
-fn open(path: &Path) -> Result<Store, Failure> {
+fn require_store(path: &Path) -> Result<(), Failure> {
     match kind(path)? {
-        // Without a plan, a checkpoint cuts off the member's reserve, and a full disk may never return it.
-        Kind::Store => open_store(path).inspect(|store| _ = store.plan_reserve(RESERVE_BASE_BYTES)),
+        Kind::Store => Ok(()),
         _ => Err(Failure::error(format_args!(
             "{} is not a Trilith store; use etcd's own etcdutl for it",
             path.display()
         ))),
     }
+}
+
+fn open(path: &Path) -> Result<Store, Failure> {
+    require_store(path)?;
+    let is_old = needs_conversion(&*disk(), path).unwrap_or(false);
+    let store = open_store(path)?;
+    if is_old {
+        info(
+            "etcdutl/convert",
+            "converted the store; older releases cannot open it",
+            json!({"path": path.display().to_string()}),
+        );
+    }
+
+    // Without a plan, a checkpoint cuts off the member's reserve, and a full disk may never return it.
+    store.plan_reserve(RESERVE_BASE_BYTES);
+    Ok(store)
+}
+
+fn storage_version(path: &Path) -> Result<Option<String>, Failure> {
+    require_store(path)?;
+    let (_, root) = read_buckets(&store_options(disk(), path)).map_err(Failure::error)?;
+    let version = root.view().get(TreeId::Meta, STORAGE_VERSION).map_err(Failure::error)?;
+    Ok(version.map(|version| String::from_utf8_lossy(&version).into_owned()))
 }
 
 /// Shrinks the store's file as far as possible, and erases removed data from it.
@@ -64,12 +87,8 @@ pub(super) fn defrag(data_dir: &str) -> Result<(), Failure> {
 pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), Failure> {
     let path = store_file(data_dir);
     let minor = parse_minor(target)?;
-    let mut store = open(&path)?;
-
-    let current = store.view().get(TreeId::Meta, STORAGE_VERSION).map_err(Failure::error)?;
-    let current = current.map(|version| String::from_utf8_lossy(&version).into_owned());
     let wanted = (minor >= FIRST_MINOR).then(|| format!("3.{minor}.0"));
-    if current == wanted {
+    if storage_version(&path)? == wanted {
         info("etcdutl/migrate", "storage version up-to-date", json!({"storage-version": target}));
         return Ok(());
     }
@@ -80,6 +99,7 @@ pub(super) fn migrate(data_dir: &str, target: &str, force: bool) -> Result<(), F
         )));
     }
 
+    let mut store = open(&path)?;
     match &wanted {
         Some(version) => store.insert(TreeId::Meta, STORAGE_VERSION, version.as_bytes()),
         None => store.remove(TreeId::Meta, STORAGE_VERSION).map(drop),

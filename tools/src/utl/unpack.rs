@@ -179,7 +179,8 @@ fn append(file: &dyn File, mut content: impl Read) -> io::Result<()> {
     let bar = progress_bar(0).with_style(style);
 
     while content.by_ref().take(COPY_BYTES).read_to_end(&mut block)? > 0 {
-        let written = match file.usage().free >= spared + block.len() as u64 {
+        // Without any free space, only root can write, and nothing is left to spare.
+        let written = match spared == 0 || file.usage().free >= spared + block.len() as u64 {
             true => file.write_all_at(&block, offset),
             false => Err(io::Error::other("more would fill the disk")),
         };

@@ -4,6 +4,7 @@ use std::os::unix::fs::FileExt;
 
 use prost::Message;
 use trilith_proto::etcdserverpb::{InternalRaftRequest, PutRequest};
+use trilith_testkit::store_file;
 use trilith_wal::Metadata;
 
 use super::*;
@@ -49,8 +50,7 @@ pub(crate) fn flip(path: &str, at: usize, bit: usize) {
 
 /// The offsets of a value in a file.
 pub(crate) fn offsets(path: &str, n: u64) -> Vec<usize> {
-    let (bytes, text) = (std::fs::read(path).unwrap(), format!("<value-{n}>"));
-    (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect()
+    store_file::find(&std::fs::read(path).unwrap(), format!("<value-{n}>").as_bytes())
 }
 
 impl Fixture {

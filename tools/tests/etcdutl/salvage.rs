@@ -16,11 +16,11 @@ fn a_lost_key_is_listed_and_its_older_value_is_not_restored() {
     let fixture = Fixture::new(&[put(b"last", b"in the log")]);
     fixture.change(|store| {
         store.txn().put(b"key\x1b\n", b"older", 0).unwrap();
-        store.txn().put(b"key\x1b\n", b"<value-999>", 0).unwrap();
+        store.txn().put(b"key\x1b\n", format!("{:600}", "<value-999>").as_bytes(), 0).unwrap();
     });
     // The log still has the last two.
     for n in [999, 55, 100] {
-        offsets(&fixture.db, n).into_iter().for_each(|at| flip(&fixture.db, at, 1));
+        offsets(&fixture.db, n).into_iter().for_each(|at| overwrite(&fixture.db, at, b"damage"));
     }
     assert!(String::from_utf8(run(&["verify", &fixture.data]).stdout).unwrap().contains("etcdutl salvage"));
 

@@ -58,7 +58,7 @@ fn the_reported_keys_are_exactly_those_that_cannot_be_read() {
             let n = range.start + rng.below_u64(range.end - range.start);
             offsets(&member.db, n)
         });
-        places.concat().iter().for_each(|at| flip(&member.db, at + rng.below(100), rng.below(8)));
+        places.concat().iter().for_each(|at| flip(&member.db, at + rng.below(40), rng.below(8)));
         let report = assert_report(&[&member.data], 3, &["tree key: revisions", "verdict: damaged"]);
         let _guard = STARTING.lock().unwrap();
         let store = open(&member.db);

@@ -23,6 +23,8 @@ const TRUNCATE_STEP_PAGES: u64 = 4096;
 
 /// A disk is tight if less than this would be left beside a second copy of the file.
 const TIGHT_FREE_BYTES: u64 = 256 << 20;
+/// Space is scarce below this, measured likewise: another program could take it all between two measurements.
+const SCARCE_FREE_BYTES: u64 = 4 << 30;
 
 /// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
@@ -42,6 +44,8 @@ pub(crate) struct Allocation {
     wanted_pages: AtomicU64,
     /// The pages that have space, if these are more than the file's length.
     reserved_pages: AtomicU64,
+    /// If space is scarce, the file's space and the free space together, in bytes. Otherwise 0.
+    scarce_room: AtomicU64,
     is_tight: AtomicBool,
     /// Whether the latest preallocation found too little space.
     fell_short: AtomicBool,
@@ -60,7 +64,12 @@ impl Allocation {
         self.wanted_pages.load(Relaxed) > 0
     }
 
-    pub(crate) fn is_tight(&self) -> bool {
+    /// The bytes that the file can have, if space is scarce.
+    pub(crate) fn scarce_room(&self) -> Option<u64> {
+        Some(self.scarce_room.load(Relaxed)).filter(|room| *room > 0)
+    }
+
+    fn is_tight(&self) -> bool {
         self.is_tight.load(Relaxed)
     }
 
@@ -73,6 +82,34 @@ impl Source {
     /// The pages that can be written without new space.
     pub(crate) fn allocated_pages(&self) -> u64 {
         self.file_pages().max(self.allocation.reserved_pages.load(Relaxed))
+    }
+
+    /// The file's space in bytes, with the reserve of an earlier process.
+    pub(crate) fn allocated_bytes(&self) -> u64 {
+        self.measure();
+        bytes(self.allocated_pages() / GROW_PAGES_MIN * GROW_PAGES_MIN)
+    }
+
+    /// The bytes that the file's disk has left.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.file.usage().free
+    }
+
+    /// Finds out whether the disk has room for this many bytes, by allocating them. The file must have no reserve.
+    pub(crate) fn can_allocate(&self, len: u64) -> Result<bool, StoreError> {
+        let end = bytes(self.file_pages());
+        let is_full = self.file.reserve(end, len).is_err_and(|error| trilith_disk::is_no_space(&error));
+        self.file.set_len(end).map_err(self.io("truncate"))?;
+        self.sync().map(|()| !is_full)
+    }
+
+    /// Returns all space after the first `pages` to the file system, but keeps the spare meta page. Errors: Io.
+    pub(crate) fn release_reserve(&self, pages: u64) -> Result<(), StoreError> {
+        let end = (pages + 1).next_multiple_of(GROW_PAGES_MIN).min(self.file_pages());
+        self.file.set_len(bytes(end)).map_err(self.io("truncate"))?;
+        self.set_file_pages(end);
+        self.allocation.reserved_pages.store(end, Relaxed);
+        self.sync()
     }
 
     /// Whether operations on the file take no time.
@@ -126,35 +163,64 @@ impl Source {
             let pages = usage.allocated / bytes(GROW_PAGES_MIN) * GROW_PAGES_MIN;
             allocation.reserved_pages.store(pages, Relaxed);
         }
-        let is_tight = usage.free.saturating_sub(bytes(self.allocated_pages())) < TIGHT_FREE_BYTES;
-        allocation.is_tight.store(is_tight, Relaxed);
+        let own = bytes(self.allocated_pages());
+        let spare = usage.free.saturating_sub(own);
+        allocation.is_tight.store(spare < TIGHT_FREE_BYTES, Relaxed);
+        allocation.scarce_room.store(if spare < SCARCE_FREE_BYTES { own + usage.free } else { 0 }, Relaxed);
         usage.free
     }
 
     /// Preallocates as much of the wanted space as the disk has. Returns the bytes that are left on the disk, or None
     /// if the file did not get all of it.
     pub(crate) fn fill_reserve(&self) -> Option<u64> {
-        self.preallocate(&self.allocation.lock())
+        let resizing = self.allocation.lock();
+        self.release_surplus(&resizing);
+        self.preallocate(&resizing)
+    }
+
+    /// Frees the space past the end of the file, if a burst of writes has left much more there than is wanted.
+    fn release_surplus(&self, _resizing: &MutexGuard<'_, ()>) {
+        self.measure();
+        let end = self.file_pages();
+        let kept = end.max(self.allocation.wanted_pages.load(Relaxed));
+        if !self.allocation.is_tight()
+            && self.allocated_pages() > kept + growth(kept)
+            && self.file.set_len(bytes(end)).is_ok()
+        {
+            self.allocation.reserved_pages.store(end, Relaxed);
+        }
     }
 
     fn preallocate(&self, _resizing: &MutexGuard<'_, ()>) -> Option<u64> {
-        let (free, allocation) = (self.measure(), &self.allocation);
-        let (from, wanted) = (self.allocated_pages(), allocation.wanted_pages.load(Relaxed));
-        let to = wanted.min(from + free / bytes(GROW_PAGES_MIN) * GROW_PAGES_MIN).max(from);
+        let allocation = &self.allocation;
+        let wanted = allocation.wanted_pages.load(Relaxed);
+        loop {
+            // Only a failed allocation shows that the disk is full: root may use more than the free space. Small steps
+            // beyond that space keep what they can get.
+            let free = self.measure();
+            let from = self.allocated_pages();
+            let step = (free / bytes(GROW_PAGES_MIN)).max(1) * GROW_PAGES_MIN;
+            let to = wanted.min(from + step).max(from);
 
-        let result = if allocation.is_tight() {
-            self.grow(to)
-        } else if to > from {
-            let reserved = self.file.reserve(bytes(from), bytes(to - from)).map_err(self.io("grow"));
-            reserved.map(|()| allocation.reserved_pages.store(to, Relaxed))
-        } else {
-            Ok(())
-        };
+            let result = self.allocate_up_to(to);
+            if result.is_err() || to >= wanted {
+                // Other errors are left to the next checkpoint, which reports them.
+                allocation.fell_short.store(result.as_ref().is_err_and(StoreError::is_no_space), Relaxed);
+                return result.ok().map(|()| free.saturating_sub(bytes(to - from)));
+            }
+        }
+    }
 
-        // Other errors are left to the next checkpoint, which reports them.
-        let fell_short = to < wanted || result.as_ref().is_err_and(StoreError::is_no_space);
-        allocation.fell_short.store(fell_short, Relaxed);
-        (result.is_ok() && !fell_short).then(|| free.saturating_sub(bytes(to - from)))
+    fn allocate_up_to(&self, to: u64) -> Result<(), StoreError> {
+        let from = self.allocated_pages();
+        if self.allocation.is_tight() {
+            return self.grow(to);
+        }
+        if to > from {
+            self.file.reserve(bytes(from), bytes(to - from)).map_err(self.io("grow"))?;
+            self.allocation.reserved_pages.store(to, Relaxed);
+        }
+        Ok(())
     }
 
     /// Truncates the file to about `pages` pages, if that saves more than one growth step. The reserve stays.

@@ -1,10 +1,9 @@
-//! Bulk removal: deletes a sorted list of keys from a tree in one pass.
+//! Bulk removal: deletes a sorted list of keys from a tree, or truncates their values, in one pass.
 //!
 //! Each leaf is visited once and loses all its keys together. A leaf that loses every key is freed without being
 //! copied. The work is counted, so that the writer can stop in time and continue later.
 //!
-//! Keys that the tree does not have are skipped. After an error the batch must be rolled back: some keys are gone,
-//! and their successors may not be updated.
+//! Keys that the tree does not have are skipped. After an error the batch must be rolled back: some keys are gone.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,12 +11,12 @@ use std::sync::Arc;
 use super::{Edit, MERGE_BELOW_BYTES};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::page::extent::{Extent, add_usage};
+use crate::page::extent::add_usage;
 use crate::page::order::Order;
-use crate::page::{CellValue, Location, PAGE, SLOT_BYTES};
-use crate::tree::cursor::Cursor;
+use crate::page::{Location, PAGE, SLOT_BYTES};
 use crate::tree::node::{Child, Node, NodeRef};
 use crate::tree::search::{KEY_ORDER, Tree, TreeRoot};
+use crate::tree::sums::inline_value;
 
 /// The work units for finding, copying and later writing a leaf. Removing a key is one unit.
 const LEAF_WORK: usize = 16;
@@ -74,12 +73,14 @@ impl SortedKeys {
     }
 }
 
-/// Computes the new value of an entry after its predecessor with the same stem was removed. The length must stay the
-/// same. None keeps the value.
-pub(crate) type Successor = fn(&[u8]) -> Option<Vec<u8>>;
+/// Gets a listed key and its inline value. Returns the length to which the value is truncated, or 0 to remove the
+/// entry.
+pub(crate) type Truncation<'t> = &'t mut dyn FnMut(&[u8], &[u8]) -> Result<usize, StoreError>;
 
-/// A byte range of a page, and its new content.
-type Overwrite = (Range<usize>, Vec<u8>);
+/// The [`Truncation`] that removes every listed key.
+pub(crate) fn remove_all(_: &[u8], _: &[u8]) -> Result<usize, StoreError> {
+    Ok(0)
+}
 
 /// The effect of a removal on a child.
 #[derive(PartialEq, Eq)]
@@ -92,18 +93,18 @@ enum Outcome {
 /// The state of a bulk removal.
 struct BulkRemoval<'k> {
     keys: &'k SortedKeys,
-    successor: Option<Successor>,
+    truncation: Truncation<'k>,
     /// The remaining work units.
     work: &'k mut usize,
     /// A buffer for the indexes of the cells to remove from a leaf.
     cells: Vec<usize>,
-    /// Removed keys that were the last of their leaf. Their successors are in other leaves.
-    at_leaf_end: Vec<usize>,
+    /// A buffer for the other listed cells of that leaf, each with the new length of its value.
+    truncated: Vec<(usize, usize)>,
 }
 
 impl<'k> BulkRemoval<'k> {
-    fn new(keys: &'k SortedKeys, successor: Option<Successor>, work: &'k mut usize) -> BulkRemoval<'k> {
-        BulkRemoval { keys, successor, work, cells: Vec::new(), at_leaf_end: Vec::new() }
+    fn new(keys: &'k SortedKeys, truncation: Truncation<'k>, work: &'k mut usize) -> BulkRemoval<'k> {
+        BulkRemoval { keys, truncation, work, cells: Vec::new(), truncated: Vec::new() }
     }
 
     /// Charges the work for one leaf and its keys.
@@ -116,7 +117,8 @@ impl<'k> BulkRemoval<'k> {
         self.spend(&run);
         self.cells.clear();
 
-        let (mut at, mut last) = (0, run.start);
+        self.truncated.clear();
+        let mut at = 0;
         for i in run {
             if at == leaf.page().count() {
                 break;
@@ -125,18 +127,16 @@ impl<'k> BulkRemoval<'k> {
             // Tries the next cell first: a leaf often loses many keys in a row.
             let found = tree.compare(leaf, at, key)?.is_eq();
             let (cell, found) = if found { (at, true) } else { tree.lower_bound(leaf, key)? };
+            if cell < at {
+                return Err(tree.malformed(leaf, KEY_ORDER, cell));
+            }
             if found {
-                if self.cells.last().is_some_and(|before| *before >= cell) {
-                    return Err(tree.malformed(leaf, KEY_ORDER, cell));
+                match (self.truncation)(key, inline_value(leaf.page(), cell))? {
+                    0 => self.cells.push(cell),
+                    len => self.truncated.push((cell, len)),
                 }
-                self.cells.push(cell);
-                last = i;
             }
             at = cell + usize::from(found);
-        }
-
-        if self.cells.last().is_some_and(|cell| cell + 1 == leaf.page().count()) {
-            self.at_leaf_end.push(last);
         }
         Ok(())
     }
@@ -148,11 +148,12 @@ pub(crate) fn preload(
     tree: &Tree<'_>,
     root: &TreeRoot,
     keys: &SortedKeys,
+    truncation: Truncation<'_>,
     from: usize,
     budget: &mut usize,
 ) -> Result<usize, StoreError> {
     let (tree, mut work) = (tree.with_mode(ReadMode::Scan), 0);
-    let mut preload = Preload { tree, removal: BulkRemoval::new(keys, None, &mut work), budget };
+    let mut preload = Preload { tree, removal: BulkRemoval::new(keys, truncation, &mut work), budget };
     match tree.top(root)? {
         Some(top) if top.page().is_leaf() => preload.leaf(&top, from..keys.len()).map(|_| keys.len()),
         Some(top) => preload.branch(&top, from..keys.len()),
@@ -239,18 +240,18 @@ fn child_of_run<'a>(
 
 impl Edit<'_> {
     /// Removes the listed keys in `run`, until the run or `work` is exhausted. Returns the index where it stopped.
-    /// Handles at least one leaf. `successor` updates an entry that follows a removed one with the same stem.
+    /// Handles at least one leaf.
     pub(crate) fn remove_sorted(
         &mut self,
         root: &mut TreeRoot,
         keys: &SortedKeys,
-        successor: Option<Successor>,
+        truncation: Truncation<'_>,
         run: Range<usize>,
         work: &mut usize,
     ) -> Result<usize, StoreError> {
         let Some(top) = self.load_root(root)? else { return Ok(run.end) };
 
-        let mut removal = BulkRemoval::new(keys, successor, work);
+        let mut removal = BulkRemoval::new(keys, truncation, work);
         let listed = run.start..=run.end;
         let stopped = if top.page().is_leaf() {
             removal.find(&self.tree(), &NodeRef::Dirty(top), run.clone())?;
@@ -262,30 +263,8 @@ impl Edit<'_> {
 
         assert!(listed.contains(&stopped), "a removal stops within its run");
 
-        let at_leaf_end = removal.at_leaf_end;
         self.collapse_root(root);
-        if let Some(successor) = successor {
-            at_leaf_end.into_iter().try_for_each(|i| self.update_successor(root, keys.get(i), successor))?;
-        }
         Ok(stopped)
-    }
-
-    /// Updates the entry after a removed key, if it has the same stem.
-    fn update_successor(
-        &mut self,
-        root: &mut TreeRoot,
-        removed: &[u8],
-        successor: Successor,
-    ) -> Result<(), StoreError> {
-        let order = self.tree().order();
-        let cursor = Cursor::at_or_after(self.tree(), root, removed)?;
-        let Some(key) = cursor.key().filter(|key| order.stem(key) == order.stem(removed)) else {
-            return Ok(());
-        };
-        let value = cursor.value()?.and_then(|value| successor(&value));
-        let (key, Some(value)) = (key.to_vec(), value) else { return Ok(()) };
-        drop(cursor);
-        self.insert(root, &key, &value)
     }
 
     /// Removes a run of keys below a branch. Returns the index where it stopped.
@@ -364,7 +343,7 @@ impl Edit<'_> {
         let leaf = tree.child(&NodeRef::Dirty(branch), i)?;
         removal.find(&tree, &leaf, run)?;
 
-        if removal.cells.is_empty() {
+        if removal.cells.is_empty() && removal.truncated.is_empty() {
             return Ok(Outcome::Unchanged);
         }
         if removal.cells.len() == leaf.page().count() {
@@ -376,23 +355,18 @@ impl Edit<'_> {
         Ok(Outcome::Changed)
     }
 
-    /// Removes the cells that were found.
+    /// Removes or truncates the cells that were found.
     fn remove_cells(
         &mut self,
         leaf: &mut Arc<Node>,
         removal: &mut BulkRemoval<'_>,
     ) -> Result<(), StoreError> {
-        if removal.cells.is_empty() {
+        if removal.cells.is_empty() && removal.truncated.is_empty() {
             return Ok(());
         }
-        let changed = match removal.successor {
-            Some(successor) => self.successor_updates(leaf, &removal.cells, successor)?,
-            None => Vec::new(),
-        };
-
         let leaf = self.own(leaf);
-        for (range, value) in changed {
-            leaf.edit().overwrite(range, &value);
+        for &(cell, len) in &removal.truncated {
+            leaf.edit().resize_value(cell, len);
         }
         let released = leaf.remove_entries(&removal.cells);
         let dirty_bytes = *self.dirty_bytes - released.blob_bytes;
@@ -401,34 +375,6 @@ impl Edit<'_> {
         let loaded = *self.dirty_bytes - dirty_bytes;
         *removal.work = removal.work.saturating_sub(loaded / LOADED_BYTES_PER_WORK);
         Ok(())
-    }
-
-    /// Computes the updates for the entries of a leaf that follow a removed cell with the same stem.
-    fn successor_updates(
-        &self,
-        leaf: &Node,
-        cells: &[usize],
-        successor: Successor,
-    ) -> Result<Vec<Overwrite>, StoreError> {
-        let (tree, page) = (self.tree(), leaf.page());
-        let order = tree.order();
-        let leaf = NodeRef::Dirty(leaf);
-        let mut changed = Vec::new();
-
-        for (n, &cell) in cells.iter().enumerate() {
-            let next = cell + 1;
-            if next == page.count() || cells.get(n + 1) == Some(&next) {
-                continue;
-            }
-            if let CellValue::Inline(range) = page.value(next)
-                && let Some(value) = successor(&page.0[range.clone()])
-                && order.stem(&tree.key(&leaf, cell)?) == order.stem(&tree.key(&leaf, next)?)
-            {
-                assert_eq!(value.len(), range.len(), "a successor's value keeps its length");
-                changed.push((range, value));
-            }
-        }
-        Ok(changed)
     }
 
     /// Frees a leaf and its overflow extents without copying it.
@@ -440,13 +386,10 @@ impl Edit<'_> {
         if let NodeRef::Dirty(leaf) = leaf {
             *self.dirty_bytes -= leaf.blobs().map(|blob| blob.held_bytes()).sum::<usize>();
         }
-        match self.drop_child(branch, i) {
-            Child::Disk(link) => self.freed().push(Extent::single(link.page)),
-            Child::Memory(leaf) => {
-                *self.dirty_bytes -= PAGE;
-                if leaf.batch != self.batch {
-                    self.garbage.nodes.push(leaf);
-                }
+        if let Child::Memory(leaf) = self.drop_child(branch, i) {
+            *self.dirty_bytes -= PAGE;
+            if leaf.batch != self.batch {
+                self.garbage.nodes.push(leaf);
             }
         }
         Ok(())

@@ -1,14 +1,14 @@
 //! The fast paths of a put: one descent, and no cell but the new one is touched.
 //!
-//! Each either has the effect of an insert, or changes nothing and says so. [`Edit::insert`] handles the other cases:
-//! a full leaf, an existing key, or a tree without dirty nodes.
+//! Each has the effect of an insert. [`Edit::insert`] handles the other cases, such as a full leaf.
 
 use std::sync::Arc;
 
-use super::Edit;
+use super::{Edit, can_set_value};
 use crate::error::StoreError;
-use crate::page::leaf_cell_bytes;
 use crate::page::value::Value;
+use crate::page::{VALUE_INLINE_MAX, leaf_cell_bytes};
+use crate::tree::blob::Blob;
 use crate::tree::node::{Node, NodeRef};
 use crate::tree::search::{Tree, TreeRoot};
 
@@ -34,36 +34,71 @@ impl<'s> Edit<'s> {
         Ok(true)
     }
 
-    /// Inserts an entry whose value depends on its predecessor. `decide` gets the predecessor's key and value, and
-    /// writes the new value into `value`.
-    ///
-    /// Returns None if the predecessor is in another leaf, the key exists, or the leaf is full. Nothing has changed
-    /// then, though `decide` may have been called.
-    pub(crate) fn insert_after<T>(
+    /// Inserts or replaces an entry whose value depends on the old one. `decide` gets that, which is empty for a new
+    /// key, and writes the new one into `value`. After an error no entry has changed.
+    pub(crate) fn update<T>(
         &mut self,
         root: &mut TreeRoot,
         key: &[u8],
         value: &mut Vec<u8>,
-        decide: impl FnOnce(&[u8], &[u8], &mut Vec<u8>) -> Result<T, StoreError>,
-    ) -> Result<Option<T>, StoreError> {
-        let TreeRoot::Memory(top) = root else { return Ok(None) };
-        let leaf = self.own_leaf(top, |tree, branch| tree.covering(&NodeRef::Dirty(branch), key))?;
-        let (decided, i) = {
-            let (tree, node) = (self.tree(), NodeRef::Dirty(leaf));
-            let (i, false) = tree.lower_bound(&node, key)? else { return Ok(None) };
-            let Some(before) = i.checked_sub(1) else { return Ok(None) };
-            (decide(&tree.key(&node, before)?, &tree.value(&node, before)?, value)?, i)
+        decide: impl FnOnce(&[u8], &mut Vec<u8>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let Some(top) = self.load_root(root)? else {
+            let decided = decide(&[], value)?;
+            return self.insert(root, key, value).map(|()| decided);
         };
 
-        if leaf.page().free_bytes() < leaf_cell_bytes(key.len(), value.len()) {
-            return Ok(None);
-        }
+        let leaf = self.own_leaf(top, |tree, branch| tree.covering(&NodeRef::Dirty(branch), key))?;
+        let (i, found) = self.tree().lower_bound(&NodeRef::Dirty(leaf), key)?;
+        let decided = match found {
+            true => decide(&self.tree().value(&NodeRef::Dirty(leaf), i)?, value)?,
+            false => decide(&[], value)?,
+        };
 
-        debug_assert!(leaf.page().sorts_before_cell(i, key), "an insert keeps the leaf sorted");
-        self.insert_fitting(leaf, i, key, &Value::Page(value));
-        #[cfg(test)]
-        self.source.fast_puts[1].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        Ok(Some(decided))
+        if self.put_in_leaf(leaf, (i, found), key, value) {
+            #[cfg(test)]
+            self.source.fast_puts[1].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        } else {
+            self.insert(root, key, value)?;
+        }
+        Ok(decided)
+    }
+
+    /// Inserts an entry with a large value that is in memory already.
+    pub(crate) fn insert_moved(
+        &mut self,
+        root: &mut TreeRoot,
+        key: &[u8],
+        value: Arc<Blob>,
+    ) -> Result<(), StoreError> {
+        // Every large value takes the same room in its leaf.
+        self.insert(root, key, &[0; VALUE_INLINE_MAX + 1])?;
+
+        let top = self.load_root(root)?.expect("the tree has the new entry");
+        let leaf = self.own_leaf(top, |tree, branch| tree.covering(&NodeRef::Dirty(branch), key))?;
+        let (i, _) = self.tree().lower_bound(&NodeRef::Dirty(leaf), key)?;
+        *self.dirty_bytes += value.held_bytes();
+        *self.dirty_bytes -= leaf.replace_large_value(i, value).held_bytes();
+        Ok(())
+    }
+
+    /// Inserts or replaces an entry at the lower bound of its key, if the leaf has room. Returns whether it did.
+    pub(super) fn put_in_leaf(
+        &mut self,
+        leaf: &mut Node,
+        (i, found): (usize, bool),
+        key: &[u8],
+        value: &[u8],
+    ) -> bool {
+        if found && can_set_value(leaf, i, value) {
+            leaf.edit().set_value(i, value);
+        } else if !found && leaf.page().free_bytes() >= leaf_cell_bytes(key.len(), value.len()) {
+            debug_assert!(leaf.page().sorts_before_cell(i, key), "an insert keeps the leaf sorted");
+            self.insert_fitting(leaf, i, key, &Value::Page(value));
+        } else {
+            return false;
+        }
+        true
     }
 
     /// Descends from `top` through the children that `choose` selects, and returns a writable leaf.

@@ -6,11 +6,11 @@
 //! - An error leaves the content of the tree unchanged.
 //! - Edits never allocate pages on disk. Only checkpoints do.
 
-mod add_sizes;
 pub(crate) mod bulk;
 pub(crate) mod erase;
 mod fast_put;
 pub(crate) mod overflow;
+mod shared_pages;
 mod sorted;
 
 use std::collections::HashMap;
@@ -23,7 +23,7 @@ use crate::file::source::Source;
 use crate::page::extent::Extent;
 use crate::page::value::Value;
 use crate::page::{
-    CellValue, HEADER, KEY_INLINE_MAX, Link, Location, PAGE, SLOT_BYTES, VALUE_INLINE_MAX, branch_cell_bytes,
+    HEADER, KEY_INLINE_MAX, Link, Location, PAGE, SLOT_BYTES, VALUE_INLINE_MAX, branch_cell_bytes,
     leaf_cell_bytes,
 };
 use crate::tree_id::TreeId;
@@ -55,8 +55,8 @@ impl FreedExtents {
 
 /// The extents and nodes that the trees no longer use.
 ///
-/// The running checkpoint may write a frozen node after the writer has replaced it. The node's page is then garbage.
-/// So are its overflow extents, unless a copy of the node takes them over.
+/// The running checkpoint may write a frozen node after the writer has replaced it. The node's pages are then garbage,
+/// unless a sibling shares them. So are its overflow extents, unless a copy of the node takes them over.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
     pub(crate) extents: FreedExtents,
@@ -81,21 +81,19 @@ impl Garbage {
         }
     }
 
-    /// After a durable checkpoint, frees the pages that it wrote for replaced nodes. Adds their overflow extents to
-    /// `orphans`, each with its tree.
+    /// After a durable checkpoint, adds the pages and overflow extents that it wrote for replaced nodes to `orphans`,
+    /// each with its tree.
     pub(crate) fn resolve(&mut self, orphans: &mut HashMap<Extent, u8>) {
-        let extents = &mut self.extents;
-        self.nodes.retain(|node| match node.written_at.get() {
-            None => true,
-            Some(link) => {
-                let tree = node.page().tree();
-                extents.of(tree).push(Extent::single(link.page));
-                let written = node.blobs().filter_map(|blob| blob.written_at.get());
-                orphans.extend(written.map(|large| (large.extent, tree)));
-                false
-            }
-        });
+        self.nodes.retain(|node| !add_orphans(node, orphans));
     }
+}
+
+/// Adds the pages and extents that a checkpoint wrote for a replaced node. Returns whether it has written the node.
+pub(crate) fn add_orphans(node: &Node, orphans: &mut HashMap<Extent, u8>) -> bool {
+    let Some(link) = node.written_at.get() else { return false };
+    let extents = node.blobs().filter_map(|blob| blob.written_at.get()).map(|large| large.extent);
+    orphans.extend(link.pages().chain(extents).map(|extent| (extent, node.page().tree())));
+    true
 }
 
 /// The writer's context for changing one tree.
@@ -143,16 +141,16 @@ impl<'s> Edit<'s> {
         if let TreeRoot::Disk(link) = *root {
             let page = self.tree().root_page(&link)?;
             *root = TreeRoot::Memory(self.load_page(page, &link));
+            self.freed().extend(link.pages());
         }
         Ok(if let TreeRoot::Memory(top) = root { Some(top) } else { None })
     }
 
-    /// Copies a clean page into a dirty node, and frees the page.
+    /// Copies a clean page into a dirty node.
     fn load_page(&mut self, page: NodeRef<'_>, link: &Link) -> Arc<Node> {
         let (memory, pool) = (self.source.memory(), &mut self.garbage.pool);
         let node = Node::from_disk(page.page(), self.batch, memory, pool);
-        self.source.discard(link.page);
-        self.freed().push(Extent::single(link.page));
+        self.source.discard(link);
         *self.dirty_bytes += PAGE;
         node
     }
@@ -168,7 +166,7 @@ impl<'s> Edit<'s> {
             Location::Disk(link) => {
                 let page = self.tree().child(&NodeRef::Dirty(node), i)?;
                 let child = self.load_page(page, &link);
-                node.adopt(i, child)
+                self.adopt(node, i, child)
             }
         };
         Ok(node.child_at_mut(location))
@@ -255,11 +253,8 @@ impl<'s> Edit<'s> {
         let (i, found) = self.tree().lower_bound(&NodeRef::Dirty(node), key)?;
         debug_assert!(found || node.page().sorts_before_cell(i, key), "an insert keeps the leaf sorted");
 
-        if found
-            && let CellValue::Inline(range) = node.page().value(i)
-            && range.len() == value.len()
-        {
-            self.own(node).edit().overwrite(range, value);
+        if found && can_set_value(node, i, value) {
+            self.own(node).edit().set_value(i, value);
             return Ok(None);
         }
 
@@ -365,7 +360,7 @@ impl<'s> Edit<'s> {
         self.check_new_separator(branch, i, &key)?;
 
         let child = Child::Memory(child);
-        let bytes = branch.child_bytes(key.len(), &child);
+        let bytes = branch_cell_bytes(key.len(), self.id);
         if bytes <= branch.page().free_bytes() {
             self.count_large(&key, KEY_INLINE_MAX);
             branch.insert_child(i, &key, child);
@@ -374,7 +369,9 @@ impl<'s> Edit<'s> {
         }
 
         let at = split_point(branch, i, bytes, edge);
-        self.separate_extents(branch, |cell| cell + usize::from(cell >= i) < at, None)?;
+        let is_left = |cell| cell + usize::from(cell >= i) < at;
+        self.separate_extents(branch, is_left, None)?;
+        self.separate_leaves(branch, is_left)?;
         let mut right = self.new_node(branch.page().level());
         if i == at {
             branch.move_tail(at, &mut right);
@@ -459,10 +456,13 @@ impl<'s> Edit<'s> {
         Ok(())
     }
 
-    /// Removes a child from its parent. The first remaining cell loses its key.
+    /// Removes a child from its parent, and frees its pages. The first remaining cell loses its key.
     pub(crate) fn drop_child(&mut self, branch: &mut Node, i: usize) -> Child {
         let (child, released) = branch.remove_child(i);
         self.release(branch, released);
+        if let Child::Disk(link) = &child {
+            self.free_child(branch, link);
+        }
         if i == 0 && branch.page().count() > 0 {
             let released = branch.blank_first_key();
             self.release(branch, released);
@@ -494,7 +494,7 @@ impl<'s> Edit<'s> {
         let (a, b) = (tree.child(&parent, left)?, tree.child(&parent, left + 1)?);
         let separator = tree.key(&parent, left + 1)?;
         let level = a.page().level();
-        let extra = if level > 0 { branch_cell_bytes(separator.len(), self.id == TreeId::Index) } else { 0 };
+        let extra = if level > 0 { branch_cell_bytes(separator.len(), self.id) } else { 0 };
         if a.page().used_bytes() + b.page().used_bytes() + extra > MERGED_BYTES_MAX {
             return Ok(false);
         }
@@ -523,6 +523,12 @@ impl<'s> Edit<'s> {
         *self.dirty_bytes -= PAGE;
         Ok(true)
     }
+}
+
+/// Whether a new value can replace that of a cell, without any other change to the leaf.
+fn can_set_value(leaf: &Node, i: usize, value: &[u8]) -> bool {
+    let page = leaf.page();
+    !page.has_large_value(i) && value.len() <= VALUE_INLINE_MAX.min(page.value_len(i) + page.free_bytes())
 }
 
 /// Makes a node writable: replaces it with a copy, unless the current batch created it.

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use super::Edit;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::page::value::Value;
-use crate::page::{Location, leaf_cell_bytes};
+use crate::page::Location;
 use crate::tree::node::{Node, NodeRef};
 use crate::tree::search::TreeRoot;
 
@@ -33,17 +32,16 @@ impl Edit<'_> {
         }
     }
 
-    /// Inserts entries until one needs a split or replaces another. Returns their number.
+    /// Inserts entries until one needs a split. Returns their number.
     fn fill_below(&mut self, node: &mut Arc<Node>, entries: &[Entry<'_>]) -> Result<usize, StoreError> {
         let (tree, node) = (self.tree().with_mode(ReadMode::SinglePass), self.own(node));
         let mut done = 0;
         while let Some((key, value)) = entries.get(done) {
             if node.page().is_leaf() {
-                let (i, found) = tree.lower_bound(&NodeRef::Dirty(node), key)?;
-                if found || node.page().free_bytes() < leaf_cell_bytes(key.len(), value.len()) {
+                let bound = tree.lower_bound(&NodeRef::Dirty(node), key)?;
+                if !self.put_in_leaf(node, bound, key, value) {
                     break;
                 }
-                self.insert_fitting(node, i, key, &Value::Page(value));
                 done += 1;
                 continue;
             }
@@ -52,7 +50,7 @@ impl Edit<'_> {
             if let Location::Disk(link) = node.child(i) {
                 let child = self.load_page(tree.child(&NodeRef::Dirty(node), i)?, &link);
                 self.read_runs_ahead(&child, run)?;
-                node.adopt(i, child);
+                self.adopt(node, i, child);
             }
             let child = self.child_mut(node, i)?;
             let inserted = self.fill_below(child, run)?;

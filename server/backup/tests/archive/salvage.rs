@@ -19,7 +19,7 @@ use trilith_proto::raftpb::{EntryType, HardState};
 use trilith_proto::{leasepb, walpb};
 use trilith_state::apply::command::{self, Command};
 use trilith_state::apply::range::key_range;
-use trilith_testkit::{Rng, seeds};
+use trilith_testkit::{Rng, seeds, store_file};
 use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
 
 const DAMAGE_BYTES: usize = 64 << 10;
@@ -355,6 +355,11 @@ fn without_pages(seed: u64, wanted: impl Fn(u8, u8) -> bool) -> (Member, Salvage
     let member = Member::new(seed);
     member.write_log(*member.checkpoints.last().unwrap());
     let (file, mut header) = (member.disk.open("db".as_ref(), Open::Existing).unwrap(), [0; 19]);
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    for leaf in store_file::leaves(&bytes).into_iter().filter(|leaf| wanted(leaf.tree, 0)) {
+        file.write_all_at(&vec![0xff; leaf.body.len()], leaf.body.start as u64).unwrap();
+    }
     for page in 6..file.len().unwrap() / PAGE as u64 {
         file.read_exact_at(&mut header, page * PAGE as u64).unwrap();
         if header[..8] == page.to_le_bytes() && wanted(header[18], header[17]) {

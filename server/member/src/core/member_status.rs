@@ -38,7 +38,7 @@ pub struct MemberStatus {
 pub(super) struct AtomicStatus {
     whole: Mutex<MemberStatus>,
     unapplied_entries: AtomicU64,
-    db_size_in_use: AtomicU64,
+    counted_size: AtomicU64,
     earlier_size: AtomicU64,
     last_term: AtomicU64,
     is_learner: AtomicBool,
@@ -49,7 +49,6 @@ impl AtomicStatus {
     pub(super) fn store(&self, status: &MemberStatus) {
         *self.whole.lock().unwrap_or_else(PoisonError::into_inner) = *status;
         self.unapplied_entries.store(status.commit.saturating_sub(status.applied), Relaxed);
-        self.db_size_in_use.store(status.db_size_in_use, Relaxed);
         self.is_learner.store(status.is_learner, Relaxed);
     }
 
@@ -62,17 +61,19 @@ impl AtomicStatus {
         self.unapplied_entries.load(Relaxed)
     }
 
-    pub(super) fn db_size_in_use(&self) -> u64 {
-        self.db_size_in_use.load(Relaxed)
+    /// The store's size as the quota counts it.
+    pub(super) fn counted_size(&self) -> u64 {
+        self.counted_size.load(Relaxed)
     }
 
-    /// `db_size_in_use` a moment ago, for the quota.
+    /// That size a moment ago.
     pub(super) fn earlier_size(&self) -> u64 {
         self.earlier_size.load(Relaxed)
     }
 
-    pub(super) fn set_earlier_size(&self, size: u64) {
-        self.earlier_size.store(size, Relaxed);
+    pub(super) fn set_counted_sizes(&self, now: u64, earlier: u64) {
+        self.counted_size.store(now, Relaxed);
+        self.earlier_size.store(earlier, Relaxed);
     }
 
     pub(super) fn last_term(&self) -> u64 {

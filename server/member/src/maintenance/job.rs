@@ -27,7 +27,7 @@ pub enum JobKind {
     Scrub,
     /// Finds pages to relocate so that the file can shrink, trains a dictionary, or finds unused ones.
     ShrinkScan,
-    /// Finds the lengths that entries of the index lack.
+    /// Never due: opening converts a store completely.
     MigrationScan,
     /// Reads old entries from the log for a lagging follower.
     LogRead,

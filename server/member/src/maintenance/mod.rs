@@ -13,7 +13,6 @@ mod job;
 mod log_scrub;
 pub(crate) mod log_truncation;
 mod long_entry;
-mod migration;
 pub(crate) mod pressure;
 pub(crate) mod repair;
 mod reserve;
@@ -26,6 +25,7 @@ use std::time::Duration;
 
 use trilith_engine::{DefragmentProgress, Store, StoreError};
 use trilith_raft::{Node, RaftError};
+use trilith_state::apply::quota::Quota;
 
 use self::auto_compaction::AutoCompaction;
 use self::checkpoints::{CheckpointKind, Checkpoints};
@@ -36,7 +36,6 @@ pub use self::job::{Job, JobKind, JobResult};
 use self::log_scrub::LogScrubber;
 use self::log_truncation::LogTruncation;
 pub use self::long_entry::{LongEntryJob, LongEntryResult};
-use self::migration::Migrator;
 use self::pressure::{DiskPressure, MemoryPressure};
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
@@ -58,7 +57,6 @@ pub(crate) struct Maintenance {
     pub(crate) compactor: Compactor,
     pub(crate) auto_compaction: AutoCompaction,
     pub(crate) shrinker: Shrinker,
-    pub(crate) migrator: Migrator,
     pub(crate) scrubber: Scrubber,
     pub(crate) repairer: Repairer,
     pub(crate) truncation: LogTruncation,
@@ -67,6 +65,7 @@ pub(crate) struct Maintenance {
     pub(crate) disk: DiskPressure,
     pub(crate) reserve: Reserve,
     pub(crate) memory: MemoryPressure,
+    quota: Quota,
 }
 
 impl Maintenance {
@@ -80,7 +79,6 @@ impl Maintenance {
             ),
             auto_compaction: AutoCompaction::new(config.retention),
             shrinker: Shrinker::default(),
-            migrator: Migrator::default(),
             scrubber: Scrubber::new(config),
             repairer: Repairer::new(config),
             truncation: LogTruncation::new(config.snapshot_count, config.catchup_entries),
@@ -89,6 +87,7 @@ impl Maintenance {
             disk: DiskPressure::default(),
             reserve: Reserve::default(),
             memory: MemoryPressure::new(config.memory_budget),
+            quota: config.quota,
         }
     }
 
@@ -98,7 +97,6 @@ impl Maintenance {
             .deadline(store)
             .into_iter()
             .chain(self.compactor.deadline(store))
-            .chain(self.migrator.deadline(store))
             .chain(self.log_scrubber.deadline(node))
             .chain(self.repairer.deadline())
             .chain(self.scrubber.deadline(store).filter(|_| !self.repairer.pages.has_backlog()))
@@ -129,6 +127,7 @@ impl Maintenance {
 
         let frees_memory = store.checkpoint_due() || store.light_checkpoint_due();
         if frees_memory
+            || self.quota.awaits_checkpoint(store)
             || self.truncation.wants_checkpoint(store)
             || self.checkpoints.nears_replay_limit(node.log_bytes())
         {

@@ -125,6 +125,8 @@ pub(crate) fn recover(
                 storage::rename(config, &staged, &config.store_path())?;
                 store = storage::open_store(config, &config.store_path())?;
             }
+            // The conversion of an older format lacks room. The log may need this store, so it must stay.
+            Err(error) if error.is_no_space() => return Err(error.into()),
             _ => {}
         }
     }
@@ -135,9 +137,14 @@ pub(crate) fn recover(
 
 /// Deletes the files of an interrupted installation, except for a transfer that can resume.
 pub(crate) fn remove_leftovers(config: &Config) -> Result<(), FileError> {
+    discard(config)?;
+    remove_unstaged(config)
+}
+
+/// Deletes the received and the half-imported databases, which no start uses.
+pub(crate) fn remove_unstaged(config: &Config) -> Result<(), FileError> {
     let disk = config.disk.as_ref();
     let dir = config.snap_dir();
-    discard(config)?;
     for path in disk.list(&dir).map_err(FileError::at(&dir))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.ends_with(RECEIVED_DB_SUFFIX) || name.starts_with(&format!("{FILE_NAME}.import")) {

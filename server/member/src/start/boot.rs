@@ -48,7 +48,14 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     config.disk.create_dir_all(&snap_dir).map_err(FileError::at(&snap_dir))?;
     takeover::convert_if_needed(config)?;
 
-    let store = storage::open_store(config, &path)?;
+    let store = match storage::open_store(config, &path) {
+        // The store was not locked, so no running member needs these files. A conversion may fit without them.
+        Err(error) if error.is_no_space() => {
+            staged_store::remove_unstaged(config)?;
+            storage::open_store(config, &path)?
+        }
+        opened => opened?,
+    };
     let has_log = Wal::exists(config.disk.as_ref(), &config.log_dir());
     let mut opened = if has_log { restart(config, store)? } else { create(config, store)? };
     assert_eq!(opened.node.status().applied, opened.store.applied().0, "raft continues where the store ends");

@@ -12,6 +12,7 @@ use trilith_proto::etcdserverpb::{AlarmMember, AlarmType};
 use trilith_rpc::status;
 use trilith_state::apply::command::Command;
 use trilith_state::apply::quota::Quota;
+use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{decode, delete, get, op_delete, op_get, op_put, put, txn};
@@ -57,7 +58,8 @@ fn x4_x5_a_full_store_refuses_writes_until_the_alarm_is_disarmed() {
     let value = "v".repeat(4 << 10);
     let mut written = 0;
     let refused = loop {
-        match node.try_put(put(&format!("k{written:04}"), &value)) {
+        let incompressible = Rng::new(written as u64).bytes(value.len()).into();
+        match node.try_put(pb::PutRequest { value: incompressible, ..put(&format!("k{written:04}"), "") }) {
             Ok(_) => written += 1,
             Err(refused) => break refused,
         }

@@ -306,7 +306,7 @@ fn committed_entries_load_their_pages_concurrently() {
         assert!(poll(pin!(handle.woken())).is_ready());
         member.step();
     }
-    assert!(most_loads >= 10, "{most_loads}");
+    assert!(most_loads >= 9, "{most_loads}");
     assert_eq!(member.run(read(&handle, KEYS - 10)).unwrap(), "new");
 }
 

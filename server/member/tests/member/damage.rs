@@ -10,6 +10,7 @@ use trilith_member::maintenance::JobKind;
 use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status;
+use trilith_testkit::store_file;
 
 use crate::harness::{TestNode, config};
 use crate::messages::{bytes, decode, get, put};
@@ -29,7 +30,7 @@ fn filled_node() -> TestNode {
     node.restart()
 }
 
-/// The offset of a key's pair in the store's file.
+/// The offset of a key's pair in the store's file, or of its leaf.
 fn offset_of(node: &TestNode, key: &str) -> u64 {
     let path = Path::new("data/member/snap/db");
     let file = trilith_disk::Disk::open(&node.disk, path, trilith_disk::Open::Existing).unwrap();
@@ -37,8 +38,7 @@ fn offset_of(node: &TestNode, key: &str) -> u64 {
     file.read_exact_at(&mut content, 0).unwrap();
     // A pair begins with the field of its key. The index stores the key without this prefix.
     let pair = [&[0x0a, key.len() as u8][..], key.as_bytes()].concat();
-    let offset = content.windows(pair.len()).position(|window| *window == pair[..]).unwrap();
-    offset as u64
+    store_file::find(&content, &pair)[0] as u64
 }
 
 fn scrub(node: &mut TestNode) {
@@ -216,7 +216,8 @@ fn a_compaction_removes_damage_once_it_is_obsolete() {
 fn a_compaction_fails_instead_of_dropping_a_current_value() {
     let mut node = filled_node();
     let offset = offset_of(&node, "k250") + 30;
-    node.disk.corrupt(Path::new("data/member/snap/db"), offset, 5).unwrap();
+    // A single byte would be corrected.
+    (offset..offset + 2).for_each(|at| node.disk.corrupt(Path::new("data/member/snap/db"), at, 5).unwrap());
     node.put("k249", "new");
     node.put("k251", "new");
     let revision = node.revision();

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use trilith_disk::{AlignedBuf, File, Layer, Layered};
 use trilith_member::config::Config;
+use trilith_testkit::Rng;
 
 use crate::harness::{TestNode, config};
 
@@ -46,7 +47,7 @@ impl Layer for ReadCounter {
 fn bytes_read_at_start(keys: usize) -> (u64, u64) {
     let mut node = TestNode::new();
     for n in 0..keys {
-        node.put(&format!("k{n:06}"), &"v".repeat(400));
+        node.put(&format!("k{n:06}"), &Rng::new(n as u64).bytes(130).escape_ascii().to_string());
     }
     let disk = node.restart().disk;
     let read = Arc::new(AtomicU64::new(0));

@@ -1,7 +1,7 @@
 //! Data directories written by earlier releases and by etcd open with all their data, also after restarts.
 //!
 //! `tests/stores/make` creates the archives. Their content differs only in lease IDs, and therefore in hashes.
-//! Trilith's archives have store format 2, and a log in etcd's format with typed batch ends.
+//! Trilith's archives have store format 2 or 3, and a log in etcd's format with typed batch ends.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -167,10 +167,6 @@ fn assert_opens(archive: &[u8], hashes: [(i64, u32); 2]) {
 
     let mut node = node.restart();
     let root = node.handle.root();
-    assert!(
-        root.view().keys(all, 0).unwrap().all(|meta| meta.unwrap().value_len.is_some()),
-        "it is migrated"
-    );
     assert_eq!(root.view().usage(all).unwrap(), usage);
     check(&mut node, hashes);
     assert_eq!(node.put("after", "it").header.unwrap().revision, LAST_REVISION + 1);
@@ -192,6 +188,12 @@ fn a_store_of_format_2_opens_after_its_server_was_killed() {
 fn a_store_of_the_last_build_with_format_2_opens_after_its_server_was_killed() {
     let archive = include_bytes!("../../../../tests/stores/trilith-format-2.tar.zst");
     assert_opens(archive, [(179, 1_259_481_058), (160, 547_256_814)]);
+}
+
+#[test]
+fn a_store_of_format_3_opens_after_its_server_was_killed() {
+    let archive = include_bytes!("../../../../tests/stores/trilith-format-3.tar.zst");
+    assert_opens(archive, [(179, 1_113_981_501), (160, 1_057_486_750)]);
 }
 
 #[test]

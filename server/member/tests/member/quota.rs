@@ -85,3 +85,12 @@ fn only_a_burst_exceeds_the_quota() {
         assert_eq!(puts.count(), accepted, "{pause:?}");
     }
 }
+
+#[test]
+fn values_that_compress_fit_however_fast_they_arrive() {
+    let mut node = with_quota(MIB, |_| {});
+    node.txn(txn(vec![op_put("first", &"v".repeat(900 << 10))], vec![])).unwrap();
+    for number in 0..40 {
+        node.put(&number.to_string(), &"v".repeat(200 << 10));
+    }
+}

@@ -210,7 +210,7 @@ fn check_and_execute(store: &mut Store, command: Command, cx: &mut Context<'_>) 
 
     // The quota rejects nothing here, because the size of the store differs between members. It only decides the
     // response.
-    let had_room = cx.quota.has_room(quota::db_size_in_use(store), quota::cost(&command));
+    let had_room = cx.quota.has_room(quota::counted_size(store), quota::cost(&command));
     let response = match command {
         Command::Put(request) => {
             return apply_put(store, &request, cx).map(|put| if had_room { put } else { Applied::OverQuota });

@@ -53,6 +53,12 @@ impl Quota {
             .map_or(true, |limit| cost == 0 || self.counted(db_size).saturating_add(cost) < limit)
     }
 
+    /// Whether a checkpoint should count the unwritten changes now: as many again might exceed the quota.
+    pub fn awaits_checkpoint(self, store: &Store) -> bool {
+        let content = db_size_in_use(store);
+        !self.has_room(content, content - counted_size(store))
+    }
+
     /// The store's size without the tolerated burst.
     fn counted(self, db_size: u64) -> u64 {
         let burst = self.bytes.max(0) as u64 / BURST_DIVISOR;
@@ -90,9 +96,14 @@ pub fn db_size(store: &Store) -> u64 {
     store.reported_bytes()
 }
 
-/// The store's size in bytes, as the quota counts it. A load that fits into a quota in etcd fits here too.
+/// The size of the store's content in bytes, as Status reports it.
 pub fn db_size_in_use(store: &Store) -> u64 {
     store.content_bytes()
+}
+
+/// The store's size in bytes, as the quota counts it. A load that fits into a quota in etcd fits here too.
+pub fn counted_size(store: &Store) -> u64 {
+    store.quota_bytes()
 }
 
 /// Estimates how many bytes a command adds to the store. 0 for commands that the quota never rejects.

@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use trilith_proto::etcdserverpb as pb;
+use trilith_testkit::store_file;
 use trilith_tls::{Settings, Source};
 
 use crate::authority::{Authority, Files, Pair, unchanged};
@@ -170,10 +171,9 @@ fn repairs_work_over_tls() {
     {
         members.pop().unwrap().stop();
         let mut bytes = std::fs::read(&store).unwrap();
-        for at in 0..bytes.len() {
-            if bytes[at..].starts_with(b"precious") || (whole && [100, 4196].contains(&at)) {
-                bytes[at] ^= 1;
-            }
+        let meta_pages = [100, 4196].into_iter().filter(|_| whole);
+        for at in store_file::find(&bytes, b"precious").into_iter().chain(meta_pages) {
+            bytes[at] ^= 1;
         }
         std::fs::write(&store, bytes).unwrap();
         members.push(cluster.spawn(2, &strs(&files.flags(2))));

@@ -53,7 +53,7 @@ fn the_version_the_first_line_and_a_metric_name_the_same_build() {
     let version = String::from_utf8(Command::new(program).arg("--version").output().unwrap().stdout).unwrap();
     let field = |name| version.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     let (release, commit) = (field("Trilith Version: "), field("Git SHA: "));
-    assert_eq!(field("Trilith Formats: "), "store 3, log 1, backup 1");
+    assert_eq!(field("Trilith Formats: "), "store 4, log 1, backup 1");
 
     // This flag causes a remark, which must not come first.
     let dir = new_data_dir("log-build");
@@ -62,14 +62,14 @@ fn the_version_the_first_line_and_a_metric_name_the_same_build() {
     let names = ["trilith-version", "git-sha", "store-format", "wal-format", "backup-format"];
     assert_eq!(
         serde_json::json!(names.map(|name| &first[name])),
-        serde_json::json!([release, commit, 3, 1, 1])
+        serde_json::json!([release, commit, 4, 1, 1])
     );
 
     let request = http::Request::get("/metrics").body(bytes::Bytes::new()).unwrap();
     let page = block_on(trilith_testkit::http::Http::new(member.address).send(request)).unwrap();
     let expected = format!(
         "trilith_build_info{{backup_format=\"1\",commit={commit:?},log_format=\"1\",release={release:?},\
-         store_format=\"3\"}} 1"
+         store_format=\"4\"}} 1"
     );
     let page = String::from_utf8_lossy(page.body());
     assert_eq!(page.lines().find(|line| line.starts_with("trilith_build_info")), Some(&*expected));
@@ -203,7 +203,7 @@ fn alarms_are_logged_when_they_are_raised_and_disarmed() {
     let dir = new_data_dir("log-alarm");
     let quota = "--quota-backend-bytes=1000000";
     let member = start(&dir, &[quota]);
-    let value = "v".repeat(100_000);
+    let value = trilith_testkit::Rng::new(1).bytes(100_000).escape_ascii().to_string();
     let id = block_on(async {
         let refused = until(async || put(member.address, "key", &value).await.err()).await;
         assert!(refused.contains("database space exceeded"), "{refused}");

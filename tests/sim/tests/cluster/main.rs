@@ -16,6 +16,7 @@ mod fast_quorum;
 mod history;
 mod log_bound;
 mod long_entries;
+mod lost_writes;
 mod members;
 mod membership;
 mod memory;

@@ -15,6 +15,7 @@ use trilith_sim::{Crash, World};
 use trilith_state::apply::alarm::Alarms;
 use trilith_state::apply::command::Command;
 use trilith_state::apply::members::{self, Member};
+use trilith_testkit::{Rng, store_file};
 
 use crate::messages::{decode, get, put, text, whole};
 
@@ -23,7 +24,8 @@ const KEYS: u64 = 150;
 const LEASE: i64 = 5;
 
 fn value(n: u64) -> String {
-    format!("value-{n:03}-{}", "v".repeat(300))
+    let text: String = Rng::new(n).bytes(300).iter().map(|byte| char::from(byte % 128)).collect();
+    format!("value-{n:03}-{text}")
 }
 
 fn propose(sim: &mut World, number: u64, command: &Command) -> Result<(), Status> {
@@ -65,8 +67,8 @@ fn damage(sim: &mut World, number: u64, needle: &str) {
     let file = member.disk.open(&member.config.snap_dir().join("db"), Open::ReadOnly).unwrap();
     let mut content = vec![0; file.len().unwrap() as usize];
     file.read_exact_at(&mut content, 0).unwrap();
-    let found = content.windows(needle.len()).zip(0..).filter(|(window, _)| *window == needle.as_bytes());
-    let offsets: Vec<u64> = found.map(|(_, offset)| offset).collect();
+    let offsets: Vec<u64> =
+        store_file::find(&content, needle.as_bytes()).into_iter().map(|at| at as u64).collect();
     assert!(!offsets.is_empty(), "the file holds {needle}");
     sim.flip_in_store(number, &offsets);
 }

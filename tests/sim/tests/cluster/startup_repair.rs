@@ -44,7 +44,7 @@ fn log_is_damaged(world: &World, number: u64) -> bool {
 }
 
 /// Starts a member, and returns whether it is up within five seconds.
-fn comes_up(world: &mut World, number: u64) -> bool {
+pub(crate) fn comes_up(world: &mut World, number: u64) -> bool {
     world.start(number);
     let deadline = world.now + 5 * SECOND;
     while !world.is_up(number) && world.now < deadline {
@@ -53,7 +53,7 @@ fn comes_up(world: &mut World, number: u64) -> bool {
     world.is_up(number)
 }
 
-fn assert_equal_hashes(world: &mut World) {
+pub(crate) fn assert_equal_hashes(world: &mut World) {
     world.agree();
     let hashes = world.hashes();
     assert_eq!(hashes, vec![hashes[0]; world.members.len()], "seed {}", world.seed);

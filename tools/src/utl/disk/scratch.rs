@@ -38,7 +38,7 @@ impl Scratch {
         }
 
         let found = rustix::fs::statfs(&dir).map_err(|error| unusable(error.into()))?;
-        let free = rustix::fs::statvfs(&dir).ok().and_then(trilith_disk::free_bytes);
+        let free = rustix::fs::statvfs(&dir).ok().and_then(trilith_disk::unused_bytes);
         if let Some(free) = free.filter(|free| *free < MIN_FREE_BYTES) {
             let [free, needed] = [free, MIN_FREE_BYTES].map(human_bytes);
             return Err(refuse(format!("{free} are free, but the check needs {needed}; free some space")));

@@ -166,7 +166,7 @@ impl Handle {
     /// Whether the store can grow by `cost` bytes within its quota.
     pub fn has_room(&self, cost: u64) -> bool {
         let status = &self.shared.status;
-        self.quota().with_earlier_size(status.earlier_size()).has_room(status.db_size_in_use(), cost)
+        self.quota().with_earlier_size(status.earlier_size()).has_room(status.counted_size(), cost)
     }
 
     /// The core's time as of its last step.

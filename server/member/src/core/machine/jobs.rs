@@ -45,7 +45,7 @@ impl Core {
             JobKind::Scrub if repairer.pages.has_backlog() => None,
             JobKind::Scrub => scrubber.begin(now, store).map(Job::Scrub),
             JobKind::ShrinkScan => maintenance.shrinker.begin_scan(store).map(Job::ShrinkScan),
-            JobKind::MigrationScan => store.begin_migration_scan().map(Job::MigrationScan),
+            JobKind::MigrationScan => None,
             JobKind::LogScrub => maintenance.log_scrubber.begin(now, node).map(Job::LogScrub),
             JobKind::LogRead => node.begin_fetch().map(|fetch| {
                 Job::LogRead(node.log().entry_reader(fetch.from, fetch.to, fetch.terms, LOG_READ_BYTES))
@@ -77,7 +77,7 @@ impl Core {
                 report_damage(&mut self.replica, &mut self.proposer);
             }
             JobResult::ShrinkScan(plan) => maintenance.shrinker.finish_scan(store, plan),
-            JobResult::MigrationScan(piece) => maintenance.migrator.finish_scan(store, piece),
+            JobResult::MigrationScan(_) => {}
             JobResult::LogScrub(step) => maintenance.log_scrubber.finish(now, step, node, &shared.metrics),
             JobResult::LogRead(Ok(entries)) => node.fetched(entries),
             JobResult::LogRead(Err(error)) => {
@@ -117,7 +117,7 @@ impl Core {
         !self.replica.node.is_durable(self.replica.store.applied().0)
     }
 
-    /// Runs a slice of the compaction, the migration or shrinking, if one is due. If it returns true, the caller must
+    /// Runs a slice of the compaction or of shrinking, if one is due. If it returns true, the caller must
     /// report the duration of the call to [`Core::record_slice_time`].
     pub fn run_slice(&mut self) -> Result<bool, Fatal> {
         let now = self.replica.now;
@@ -130,11 +130,7 @@ impl Core {
         let removed = removed.or_else(|error| maintenance.block_compaction(error, store).map(|()| false))?;
 
         // A slice does one kind of work, and the compaction goes first.
-        let changed = if removed || maintenance.migrator.step(now, store)? {
-            Some(true)
-        } else {
-            maintenance.shrinker.step(now, store)?
-        };
+        let changed = if removed { Some(true) } else { maintenance.shrinker.step(now, store)? };
         if changed == Some(true) {
             maintenance.checkpoints.mark_dirty();
         }
@@ -146,9 +142,8 @@ impl Core {
     /// Paces the next slice by the duration of the last one.
     pub fn record_slice_time(&mut self, took: Duration) {
         let (now, (applied, _)) = (self.replica.now, self.replica.store.applied());
-        let Maintenance { compactor, migrator, shrinker, .. } = &mut self.replica.maintenance;
+        let Maintenance { compactor, shrinker, .. } = &mut self.replica.maintenance;
         compactor.record_slice_time(now, took, applied, shrinker.is_awaited());
-        migrator.end_slice(now + took, applied);
         shrinker.end_slice(now + took, applied);
     }
 }

@@ -15,6 +15,7 @@ use trilith_rpc::status::{self, Status};
 use trilith_state::apply::alarm::Alarms;
 use trilith_state::apply::auth::{Auth, ROOT};
 use trilith_state::apply::command::{self, Command};
+use trilith_state::apply::quota::Quota;
 use trilith_state::apply::{self, Applied, members};
 use trilith_state::auth::Identity;
 use trilith_state::lease::Lessor;
@@ -86,6 +87,16 @@ impl Replica {
 
     pub(super) fn has_leader(&self) -> bool {
         self.node.status().leader != 0
+    }
+
+    /// A follower that catches up is larger than its peers until it has compacted and compressed. Meanwhile it leaves
+    /// the quota to the leader.
+    pub(super) fn enforces_quota(&self) -> bool {
+        !self.store.is_size_provisional() || self.is_leader()
+    }
+
+    pub(super) fn enforced_quota(&self) -> Quota {
+        if self.enforces_quota() { self.config.quota } else { Quota::new(-1) }
     }
 
     pub(super) fn is_leader(&self) -> bool {

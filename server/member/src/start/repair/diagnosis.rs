@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use trilith_engine::{Header, StoreError};
+use trilith_engine::{Header, StoreError, read_buckets};
 use trilith_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, SnapshotMetadata};
 use trilith_raft::{FOUNDING_TERM, RaftError};
 use trilith_state::apply::ApplyError;
@@ -205,8 +205,7 @@ fn has_blank_store(config: &Config) -> bool {
 }
 
 fn read_store(config: &Config) -> Result<(SnapshotMetadata, Vec<Member>), StoreError> {
-    let store = storage::open_store(config, &config.store_path())?;
-    let (index, term) = store.applied();
-    let conf_state = Some(members::conf_state(store.view())?);
-    Ok((SnapshotMetadata { index: Some(index), term: Some(term), conf_state }, members::list(store.view())?))
+    let ((index, term), root) = read_buckets(&storage::store_options(config, &config.store_path()))?;
+    let conf_state = Some(members::conf_state(root.view())?);
+    Ok((SnapshotMetadata { index: Some(index), term: Some(term), conf_state }, members::list(root.view())?))
 }

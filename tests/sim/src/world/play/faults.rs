@@ -256,7 +256,11 @@ impl World {
                     self.crash(number, Crash::Killed);
                     self.start(number);
                 }
-                let offsets: Vec<u64> = (0..count).map(|_| self.random.draw()).collect();
+                let mut offsets: Vec<u64> = (0..count).map(|_| self.random.draw()).collect();
+                // Small leaves share a page, where a single flip rarely hits them. So most pages get many.
+                let pages: Vec<u64> =
+                    offsets.iter().skip(count.div_ceil(4) as usize).map(|at| at / 4096 * 4096).collect();
+                offsets.extend(pages.iter().flat_map(|page| (0..4096).step_by(64).map(move |at| page + at)));
                 return self.flip_in_store(number, &offsets);
             }
             Damage::FlipInLog { at, bit } => {

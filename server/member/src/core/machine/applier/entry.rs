@@ -75,6 +75,7 @@ impl Applier {
 
         let (waiter, timing) = proposer.proposals.take(request.id).unzip();
         let mut context = Context {
+            quota: replica.enforced_quota().with_earlier_size(self.size_samples.earlier()),
             header: replica.shared.header(0, term),
             now: replica.now,
             index,
@@ -85,7 +86,6 @@ impl Applier {
             alarms: &mut replica.alarms,
             auth: &mut replica.auth,
             logins: &replica.shared.logins,
-            quota: replica.config.quota.with_earlier_size(self.size_samples.earlier()),
             persist_lease_checkpoints: replica.config.lease_checkpoint_persist,
             metrics: &replica.shared.metrics,
             changes: &mut self.batch.changes,

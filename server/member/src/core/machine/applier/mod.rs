@@ -311,8 +311,10 @@ impl Applier {
         assert!(status.term >= before.term, "the term only grows");
 
         let db_size_in_use = quota::db_size_in_use(&replica.store);
-        self.size_samples.record(replica.now, db_size_in_use);
-        replica.shared.status.set_earlier_size(self.size_samples.earlier());
+        let counted_size = quota::counted_size(&replica.store);
+        self.size_samples.record(replica.now, counted_size);
+        let enforced_size = if replica.enforces_quota() { counted_size } else { 0 };
+        replica.shared.status.set_counted_sizes(enforced_size, self.size_samples.earlier());
         replica.shared.status.set_last_term(replica.node.last_term());
 
         let member_status = MemberStatus {

@@ -1,4 +1,4 @@
-//! Fills the new store of an import, with its checkpoints and syncs beside the inserts.
+//! Fills a new store, with its checkpoints and syncs beside the inserts.
 //!
 //! The file is temporary, so it need not survive a crash, and its checkpoints do not sync. It is synced in steps,
 //! which keep the disk's queue short, and is durable when [`Loader::finish`] returns.
@@ -11,12 +11,14 @@ use trilith_disk::{File, Layer, Layered, Open};
 
 use super::task::Task;
 use crate::checkpoint::CheckpointDone;
+use crate::checkpoint::open::open;
 use crate::error::StoreError;
 use crate::file::dictionaries::DictionaryChange;
 use crate::options::Options;
 use crate::page::dictionary::Dictionary;
 use crate::page::value::Value;
 use crate::store::Store;
+use crate::tree::blob::Blob;
 use crate::tree_id::TreeId;
 
 /// A sync begins whenever the file has grown by this much.
@@ -39,8 +41,8 @@ impl Layer for SkipSyncs {
 
 /// A store that is being filled. Up to three times `dirty_bytes_max` is in memory: the nodes that are being filled,
 /// those that are being written, and those that are being freed.
-pub(super) struct Loader {
-    pub(super) store: Store,
+pub(crate) struct Loader {
+    pub(crate) store: Store,
     cores: usize,
     path: PathBuf,
     /// The store's file, with working syncs.
@@ -55,9 +57,10 @@ pub(super) struct Loader {
 
 impl Loader {
     /// Creates the store. Errors: Io.
-    pub(super) fn create(options: Options, cores: usize) -> Result<Loader, StoreError> {
+    pub(crate) fn create(options: Options, cores: usize) -> Result<Loader, StoreError> {
         let (disk, path) = (options.disk.clone(), options.path.clone());
-        let store = Store::open(Options { disk: Arc::new(Layered(disk.clone(), SkipSyncs)), ..options })?;
+        let options = Options { disk: Arc::new(Layered(disk.clone(), SkipSyncs)), ..options };
+        let store = Store::of_opened(&options, open(&options)?)?;
 
         let file = disk.open(&path, Open::Existing);
         let file = file.map_err(|source| StoreError::Io { path: path.clone(), action: "open", source })?;
@@ -74,13 +77,25 @@ impl Loader {
     }
 
     /// Inserts an entry, which is usually the greatest of its tree.
-    pub(super) fn append(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn append(&mut self, tree: TreeId, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.store.append(tree, key, &Value::Page(value))?;
         self.checkpoint_if_due()
     }
 
+    /// Like [`Loader::append`], for a value that stays as another file has stored it.
+    pub(crate) fn append_moved(
+        &mut self,
+        tree: TreeId,
+        key: &[u8],
+        value: Arc<Blob>,
+    ) -> Result<(), StoreError> {
+        let (mut edit, root) = self.store.edit(tree);
+        edit.insert_moved(root, key, value)?;
+        self.checkpoint_if_due()
+    }
+
     /// Compresses the following values with this dictionary, after writing the earlier ones with theirs.
-    pub(super) fn use_dictionary(&mut self, dictionary: Arc<Dictionary>) -> Result<(), StoreError> {
+    pub(crate) fn use_dictionary(&mut self, dictionary: Arc<Dictionary>) -> Result<(), StoreError> {
         self.begin_checkpoint()?;
         self.finish_checkpoint()?;
         self.frozen_bytes = 0;
@@ -91,7 +106,7 @@ impl Loader {
     }
 
     /// Begins a checkpoint if enough has been inserted, after waiting for the previous one.
-    pub(super) fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
         if self.store.dirty_bytes() < self.frozen_bytes + self.store.dirty.limit {
             return Ok(());
         }
@@ -103,14 +118,15 @@ impl Loader {
     }
 
     /// Writes the rest, and makes the file durable.
-    pub(super) fn finish(mut self) -> Result<(), StoreError> {
+    pub(crate) fn finish(mut self) -> Result<(), StoreError> {
         self.begin_checkpoint()?;
         self.finish_checkpoint()?;
         self.begin_sync()?;
         self.finish_sync()
     }
 
-    fn begin_checkpoint(&mut self) -> Result<(), StoreError> {
+    /// Begins a checkpoint, after waiting for the previous one.
+    pub(crate) fn begin_checkpoint(&mut self) -> Result<(), StoreError> {
         self.finish_checkpoint()?;
         self.store.publish();
         self.frozen_bytes = self.store.dirty_bytes();

@@ -9,14 +9,14 @@ use std::thread::JoinHandle;
 
 /// Work that has been started. Dropping it waits for the work.
 #[derive(Debug)]
-pub(super) struct Task<T> {
+pub(crate) struct Task<T> {
     thread: Option<JoinHandle<T>>,
     /// The result of work that ran on the caller's thread.
     result: Option<T>,
 }
 
 impl<T: Send + 'static> Task<T> {
-    pub(super) fn start(cores: usize, work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+    pub(crate) fn start(cores: usize, work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
         // Shared, so that the caller can do the work itself if the system refuses another thread.
         let work = Arc::new(Mutex::new(Some(work)));
         let run = move || work.lock().ok().and_then(|mut work| work.take()).expect("the work runs once")();
@@ -29,7 +29,7 @@ impl<T: Send + 'static> Task<T> {
     }
 
     /// Waits for the result.
-    pub(super) fn join(mut self) -> T {
+    pub(crate) fn join(mut self) -> T {
         match self.thread.take() {
             Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
             None => self.result.take().expect("a task without a thread has run"),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use trilith_disk::{Disk, File, Open};
 
-use super::error::BoltError;
+use crate::error::StoreError;
 use crate::page::get_u32;
 use crate::page::order::Order;
 
@@ -29,7 +29,7 @@ struct Run {
 
 /// Takes records in any order, and returns them sorted by key.
 #[derive(Debug)]
-pub(super) struct Sorter {
+pub(crate) struct Sorter {
     disk: Arc<dyn Disk>,
     /// The prefix of the run files' paths.
     stem: PathBuf,
@@ -49,12 +49,12 @@ fn record(bytes: &[u8]) -> (&[u8], &[u8]) {
 
 impl Sorter {
     /// Creates a sorter. `budget` is its memory in bytes, `stem` the prefix of the run files' paths.
-    pub(super) fn new(disk: Arc<dyn Disk>, stem: PathBuf, order: Order, budget: usize) -> Sorter {
+    pub(crate) fn new(disk: Arc<dyn Disk>, stem: PathBuf, order: Order, budget: usize) -> Sorter {
         Sorter { disk, stem, order, budget, data: Vec::new(), offsets: Vec::new(), runs: Vec::new() }
     }
 
     /// Adds a record. Errors: Io.
-    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
+    pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         let bytes = LENGTHS_BYTES + key.len() + value.len();
         let buffered = self.data.len() + self.offsets.len() * size_of::<usize>();
         if !self.offsets.is_empty() && buffered + bytes > self.budget {
@@ -76,7 +76,7 @@ impl Sorter {
     }
 
     /// Writes the records in memory as a run.
-    fn spill(&mut self) -> Result<(), BoltError> {
+    fn spill(&mut self) -> Result<(), StoreError> {
         self.sort();
 
         let mut name = self.stem.clone().into_os_string();
@@ -84,7 +84,7 @@ impl Sorter {
         let path = PathBuf::from(name);
         let io = |action| {
             let path = path.clone();
-            move |source| BoltError::Io { path, action, source }
+            move |source| StoreError::Io { path, action, source }
         };
         let file = self.disk.open(&path, Open::OpenOrCreate).map_err(io("open"))?;
         // Registered before anything is written, so that the file is removed in any case.
@@ -110,10 +110,10 @@ impl Sorter {
     }
 
     /// Calls `each` with every record, sorted by key. Errors: Io, and those of `each`.
-    pub(super) fn drain(
+    pub(crate) fn drain(
         mut self,
-        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), BoltError>,
-    ) -> Result<(), BoltError> {
+        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         if self.runs.is_empty() {
             self.sort();
             for offset in &self.offsets {
@@ -174,19 +174,19 @@ impl RunReader<'_> {
     }
 
     /// Moves to the next record. Returns false at the end.
-    fn advance(&mut self) -> Result<bool, BoltError> {
+    fn advance(&mut self) -> Result<bool, StoreError> {
         let (key, value) = self.record();
         self.begin += LENGTHS_BYTES + key.len() + value.len();
         Ok(self.begin < self.block.len() || self.read_block()?)
     }
 
     /// Moves to the first record of the next block. Returns false at the end.
-    fn read_block(&mut self) -> Result<bool, BoltError> {
+    fn read_block(&mut self) -> Result<bool, StoreError> {
         let Some(&(offset, len, crc)) = self.run.blocks.get(self.blocks_read) else { return Ok(false) };
         (self.blocks_read, self.begin) = (self.blocks_read + 1, 0);
         self.block = vec![0; len];
 
-        let io = |source| BoltError::Io { path: self.run.path.clone(), action: "read", source };
+        let io = |source| StoreError::Io { path: self.run.path.clone(), action: "read", source };
         self.run.file.read_exact_at(&mut self.block, offset).map_err(io)?;
         if crc32c::crc32c(&self.block) != crc {
             return Err(io(std::io::Error::other("the bytes are not those that were written")));

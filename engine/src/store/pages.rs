@@ -1,0 +1,50 @@
+//! The pages of the file, and the checkpoints that keep copy-on-write from taking too many.
+
+use super::Store;
+use crate::page::PAGE;
+
+/// One checkpoint should replace at most the used pages divided by this, or the minimum.
+const REPLACED_DIVISOR: u64 = 32;
+const REPLACED_BYTES_MIN: u64 = 1 << 20;
+
+impl Store {
+    /// Length of the file.
+    pub fn file_bytes(&self) -> u64 {
+        self.state.source.file_pages() * PAGE as u64
+    }
+
+    /// Page high-water mark of the newest checkpoint times page size.
+    pub fn size_bytes(&self) -> u64 {
+        self.sizes.high_water * PAGE as u64
+    }
+
+    /// Like [`Store::size_bytes`], but counts only used pages.
+    pub fn size_in_use_bytes(&self) -> u64 {
+        self.sizes.used_pages * PAGE as u64
+    }
+
+    /// The size of the pages that only old roots pin.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.checkpoints.pinned_bytes()
+    }
+
+    pub(super) fn replaced_bytes_max(&self) -> u64 {
+        (self.size_in_use_bytes() / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN)
+    }
+
+    /// Whether the compaction should pause until a checkpoint has begun. Otherwise it could rewrite the whole
+    /// store before one page is reusable. On a full disk it continues, since it may free the nodes that do not fit.
+    pub fn compaction_awaits_checkpoint(&self) -> bool {
+        !self.checkpoints.lacks_space() && self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
+    }
+
+    /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of
+    /// the index that the file may have to grow for the copy.
+    pub fn space_wants_checkpoint(&self) -> bool {
+        // Up to the size of etcd's file, fewer writes are worth more than less space.
+        let spare = self.bolt_size_bytes().saturating_mul(5) / 4;
+        let allowed = spare.saturating_sub(self.size_in_use_bytes()).max(self.replaced_bytes_max());
+        (self.checkpoints.garbage.extents.index.len() * PAGE) as u64 >= allowed
+            || self.sizes.has_unwritten_compaction()
+    }
+}

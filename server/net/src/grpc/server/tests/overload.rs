@@ -599,13 +599,16 @@ fn clients_wait_for_the_memory_of_their_connection() {
 fn connections_give_way_to_leases_that_other_members_grant() {
     with_service(async |address, service| {
         let (mut clients, pool) = (Vec::new(), &service.pools.connections);
-        for _ in 0..5 {
+        for _ in 0..40 {
             clients.push(connect(address).await);
         }
         // Each connection takes 24 KiB, and so does the permit for the next one.
-        until(|| pool.used() == 6 * (24 << 10)).await;
-        let leases = pool.charge(pool.headroom() + 30_000);
+        until(|| pool.used() == 41 * (24 << 10)).await;
+        let _leases = pool.charge(pool.headroom() + 30_000);
         until(|| pool.headroom() > 0).await;
-        assert_eq!(pool.used() - leases.bytes(), 4 * (24 << 10));
+
+        // Connections end one by one until a margin is free. Each decides within half a second.
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        assert!(pool.headroom() <= pool.limit() / 16 + (24 << 10), "{} bytes are free", pool.headroom());
     });
 }

@@ -443,6 +443,7 @@ impl Store {
     pub fn finish_checkpoint(&mut self, mut done: CheckpointDone) -> Result<CheckpointInfo, StoreError> {
         self.shrinker.defragmentation.finish_checkpoint(done.wipe.take(), done.durable.is_ok());
         self.remember_reported_size();
+        self.sizes.index_bytes = done.index_bytes.or(self.sizes.index_bytes);
 
         let (frozen, light, compressed) = (done.state.clone(), done.light, done.compressed);
         let outcome = self.checkpoints.finish(done, &mut self.batch.retired);

@@ -15,6 +15,7 @@
 
 mod dictionaries;
 pub(crate) mod index_delta;
+mod index_size;
 pub(crate) mod open;
 pub(crate) mod pages;
 mod parallel;
@@ -149,6 +150,8 @@ pub struct CheckpointDone {
     pub(crate) pending_delta: Option<Vec<Entries>>,
     /// See [`PageWriter::compressed`].
     pub(crate) compressed: Compressed,
+    /// The size of the index in the file, if the store has a reserve.
+    pub(crate) index_bytes: Option<u64>,
     pub(crate) wipe: Option<Wipe>,
 }
 
@@ -212,7 +215,21 @@ impl CheckpointJob {
 
         let CheckpointJob { state, space, freed, light, pending_delta, wipe, .. } = self;
         let pending_delta = pending_delta.filter(|_| durable.is_err());
-        Ok(CheckpointDone { repeated, state, space, durable, freed, light, pending_delta, compressed, wipe })
+        // Damage is left to the readers that need the page.
+        let measured = durable.as_ref().ok().filter(|_| state.source.allocation.has_reserve());
+        let index_bytes = measured.and_then(|new| index_size::measure(&state.source, new.index()).ok());
+        Ok(CheckpointDone {
+            repeated,
+            state,
+            space,
+            durable,
+            freed,
+            light,
+            pending_delta,
+            compressed,
+            index_bytes,
+            wipe,
+        })
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.

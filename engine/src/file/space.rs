@@ -377,6 +377,16 @@ impl Space {
         self.regions.iter().flat_map(|r| r.used.iter()).map(|word| u64::from(word.count_ones())).sum()
     }
 
+    /// The longest run of free or held pages below the high-water mark, in whole words of the bitmap.
+    pub(crate) fn longest_gap(&self) -> u64 {
+        let words = self.regions.iter().flat_map(|region| region.used.iter());
+        let runs = words.take((self.high_water() / 64) as usize).scan(0, |run, word| {
+            *run = if *word == 0 { *run + 64 } else { 0 };
+            Some(*run)
+        });
+        runs.max().unwrap_or(0)
+    }
+
     /// One more than the highest page that is used or held.
     pub(crate) fn high_water(&self) -> u64 {
         self.end(Region::taken)

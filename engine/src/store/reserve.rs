@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use super::Store;
 use crate::file::source::Source;
-use crate::page::PAGE;
+use crate::page::{PAGE, Sums};
 
 /// The usual reserve of an empty store when space is scarce.
 pub const RESERVE_BASE_BYTES: u64 = 4 << 20;
@@ -19,13 +19,13 @@ pub const RESERVE_BASE_BYTES: u64 = 4 << 20;
 const COPIES_DIVISOR: u64 = 8;
 /// While the disk is far from full, the base is at most this.
 const ROOMY_BASE_BYTES: u64 = 1 << 20;
-/// A delete gets at most the space that the file can have divided by this. So the reserve shrinks with the disk.
-const DELETE_ROOM_DIVISOR: u64 = 3;
+/// What a tombstone adds to its key's list of versions.
+const TOMBSTONE_BYTES: u64 = 4;
 
 /// How much of its reserve a store has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReserveLevel {
-    /// All of it, and room for more writes.
+    /// Enough of it, and room for more writes.
     Ample,
     /// A [`ReserveJob`] is due.
     Low,
@@ -53,47 +53,82 @@ impl Store {
     /// Sizes the reserve for the current state, with `base_bytes` for an empty store. Does no I/O. A store has no
     /// reserve until the first call.
     pub fn plan_reserve(&self, base_bytes: u64) -> ReserveLevel {
-        let source = &self.state.source;
-        let (used, flushable) = (self.size_in_use_bytes(), self.dirty.flushable() as u64);
-        let copies = used / COPIES_DIVISOR;
-        let index = self.dirty.index() as u64;
-        let scarce_room = source.allocation.scarce_room();
-        let base_bytes = if scarce_room.is_some() { base_bytes } else { base_bytes.min(ROOMY_BASE_BYTES) };
-        let room = match scarce_room {
-            Some(room) => {
-                flushable
-                    + index.max(self.delete_bytes().min(room / DELETE_ROOM_DIVISOR))
-                    + copies
-                    + base_bytes
-            }
-            None => (flushable + index).max(copies).max(base_bytes),
-        };
+        self.plan_reserve_beside(base_bytes, 0)
+    }
 
-        // Large values need runs of free pages, which only the end of the file is sure to have.
-        let in_total = used + self.pinned_bytes() + room;
-        let at_end = self.size_bytes() + self.unwritten_insert_bytes().min(flushable) + base_bytes / 2;
-        let needed = in_total.max(at_end);
+    /// Like [`Store::plan_reserve`], on a disk with files of `disposable_bytes` that an operator removes before
+    /// deleting keys. If the disk is full, they count as room for that delete.
+    pub fn plan_reserve_beside(&self, base_bytes: u64, disposable_bytes: u64) -> ReserveLevel {
+        let source = &self.state.source;
+        let is_scarce = source.allocation.is_scarce();
+        let base_bytes = if is_scarce { base_bytes } else { base_bytes.min(ROOMY_BASE_BYTES) };
+
+        let used = self.size_in_use_bytes();
+        let packed = used.saturating_sub(self.checkpoints.durable.spare_pages() * PAGE as u64);
+        let flushable = self.dirty.flushable() as u64;
+        let inserts = self.unwritten_insert_bytes().min(flushable);
+        // Nodes may take ten times as much in memory as in the file.
+        let index = (self.dirty.index() as u64).min(self.index_bytes(packed) + inserts);
+        let copies = packed / COPIES_DIVISOR;
+
+        // Large values need a run of free pages. A gap may consist of pinned ones.
+        let run = inserts + base_bytes / 2;
+        let has_gap = self.pinned_bytes() == 0 && self.sizes.longest_gap * PAGE as u64 >= run;
+        let with_run = if has_gap { 0 } else { self.size_bytes() + run };
+
+        let file_bytes = |delete: u64| {
+            let room = match is_scarce {
+                true => (flushable + index).max(inserts + delete + copies) + base_bytes,
+                false => (flushable + index).max(copies).max(base_bytes),
+            };
+            (used + self.pinned_bytes() + room).max(with_run)
+        };
+        // The puts that are under way when the disk becomes full get the other half of the base.
+        let delete = self.delete_bytes(packed).saturating_sub(base_bytes / 2);
+        let wanted = file_bytes(delete);
+        let needed = file_bytes(delete.saturating_sub(disposable_bytes));
 
         // The lead lets writes continue while a job runs.
         let lead = base_bytes / 2 + used / 64 + flushable / 4;
-        source.allocation.want(needed + lead);
+        source.allocation.want(wanted + lead);
+        let is_disk_full = source.allocation.fell_short();
+        let enough = if is_disk_full { needed } else { wanted };
         match source.allocated_pages() * PAGE as u64 {
-            allocated if allocated >= needed + lead / 2 => ReserveLevel::Ample,
-            allocated if allocated < needed && source.allocation.fell_short() => ReserveLevel::Reached,
+            allocated if allocated >= enough + lead / 2 => ReserveLevel::Ample,
+            allocated if allocated < needed && is_disk_full => ReserveLevel::Reached,
             _ => ReserveLevel::Low,
         }
     }
 
-    /// Estimates the pages that a delete of all keys writes.
-    fn delete_bytes(&self) -> u64 {
+    /// The sums of the stored index and of its delta. Those of a damaged root can have any value.
+    fn index_sums(&self) -> [Sums; 2] {
         let durable = &self.checkpoints.durable;
-        let stored = [durable.index(), durable.delta.as_ref().map(|delta| delta.root)].into_iter().flatten();
-        // The sums of a damaged root can have any value.
-        let index = stored.fold(0u64, |bytes, root| bytes.saturating_add(root.sums.bytes));
-        let unwritten = self.unwritten_insert_bytes().min(self.dirty.index() as u64);
+        [durable.index(), durable.delta.as_ref().map(|delta| delta.root)]
+            .map(|root| root.map_or_else(Sums::default, |root| root.sums))
+    }
 
-        // It copies the index, and adds a tombstone for each key to the history.
-        2 * (index.min(self.size_in_use_bytes()) + unwritten)
+    /// What the index and its delta take in a file whose entries take `packed_bytes`.
+    fn index_bytes(&self, packed_bytes: u64) -> u64 {
+        let [index, delta] = self.index_sums();
+        // The history has every key too.
+        let stored = self.sizes.index_bytes.unwrap_or(index.bytes.min(packed_bytes / 2));
+        stored.saturating_add(delta.bytes).min(packed_bytes)
+    }
+
+    /// Estimates the pages that a delete of all keys writes.
+    fn delete_bytes(&self, packed_bytes: u64) -> u64 {
+        let [index, delta] = self.index_sums();
+        let entries = index.count.saturating_add(delta.count).clamp(1, packed_bytes.max(1));
+        let live = (index.live as u64).saturating_add(delta.count).min(entries);
+
+        // It copies each leaf of the index that has a live key. Its tombstones are in key order, so they compress as
+        // the index does.
+        let index_bytes = self.index_bytes(packed_bytes);
+        let copied = index_bytes.min(live * PAGE as u64);
+        let tombstones = live * (index_bytes / entries + TOMBSTONE_BYTES);
+
+        let unwritten = self.unwritten_insert_bytes().min(self.dirty.index() as u64);
+        copied + tombstones + 2 * unwritten
     }
 
     /// A job that preallocates what [`Store::plan_reserve`] has asked for.

@@ -7,7 +7,7 @@ use trilith_testkit::{Rng, length};
 use super::crash::{Point, verify};
 use super::durable::checkpoint;
 use super::model::*;
-use crate::{CheckpointDone, CheckpointJob, Options, Root, Store, StoreError, TreeId};
+use crate::{CheckpointDone, CheckpointJob, Options, ReserveLevel, Root, Store, StoreError, TreeId};
 
 /// Gives the disk a random amount of free space: often none, sometimes enough.
 fn limit(rng: &mut Rng, disk: &SimDisk) {
@@ -283,4 +283,47 @@ fn a_large_checkpoint_is_synced_in_parts() {
     // Up to one write may be added to the bytes before a sync. The meta page has its own sync.
     let longest = (crate::checkpoint::pages::SYNC_BYTES_MAX + crate::checkpoint::pages::WRITE_BYTES) as u64;
     assert!(syncs > bytes / longest, "{syncs} syncs of {bytes} bytes");
+}
+
+#[test]
+fn a_store_of_small_keys_that_has_reached_its_reserve_can_delete_them_all() {
+    const BASE_BYTES: u64 = 256 << 10;
+    const DISK_BYTES: u64 = 16 << 20;
+    let mut rng = Rng::new(seed(23));
+    let disk = SimDisk::new();
+    disk.set_limit(Some(DISK_BYTES));
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    while store.plan_reserve(BASE_BYTES) != ReserveLevel::Reached {
+        store.reserve_job().run();
+        let mut txn = store.txn();
+        let directory = txn.revision().to_be_bytes();
+        (0..1000).for_each(|_| txn.put(&[&directory[..], &rng.bytes(60)].concat(), b"v", 0).unwrap());
+        txn.end();
+        store.publish();
+        checkpoint(&mut store);
+    }
+    assert!(store.size_in_use_bytes() > DISK_BYTES * 2 / 5, "{}", store.size_in_use_bytes());
+    assert_eq!(store.plan_reserve_beside(BASE_BYTES, DISK_BYTES / 4), ReserveLevel::Ample);
+
+    let mut txn = store.txn();
+    txn.delete_range(crate::mvcc::KeyRange { start: b"", end: Some(b"") }).unwrap();
+    txn.end();
+    store.publish();
+    checkpoint(&mut store);
+}
+
+#[test]
+fn a_gap_in_the_file_is_as_good_as_room_at_its_end() {
+    let disk = SimDisk::new();
+    let mut store = Store::open(plain(&disk)).unwrap();
+    let mut rng = Rng::new(1);
+    for _ in 0..2 {
+        store.insert(TreeId::Meta, b"k", &rng.bytes(4 << 20)).unwrap();
+        store.publish();
+        checkpoint(&mut store);
+    }
+    disk.set_limit(Some(0));
+    store.plan_reserve(1 << 20);
+    store.reserve_job().run();
+    assert_eq!(store.plan_reserve(1 << 20), ReserveLevel::Ample);
 }

@@ -16,6 +16,9 @@ use trilith_wal::IoChoice;
 
 pub use trilith_rpc::runtime::peer_timeout;
 
+/// The name of etcd's database after a migration.
+pub(crate) const ETCD_BACKUP_NAME: &str = "db.etcd";
+
 /// How much of the history is kept: --auto-compaction-mode and --auto-compaction-retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
@@ -243,6 +246,11 @@ impl Config {
     /// The directory of the store and of snapshots.
     pub fn snap_dir(&self) -> PathBuf {
         self.data_dir.join("member").join("snap")
+    }
+
+    /// Where a migration keeps etcd's database.
+    pub(crate) fn etcd_backup_path(&self) -> PathBuf {
+        self.snap_dir().join(ETCD_BACKUP_NAME)
     }
 
     /// The store's file.

@@ -44,8 +44,7 @@ pub(crate) struct Allocation {
     wanted_pages: AtomicU64,
     /// The pages that have space, if these are more than the file's length.
     reserved_pages: AtomicU64,
-    /// If space is scarce, the file's space and the free space together, in bytes. Otherwise 0.
-    scarce_room: AtomicU64,
+    is_scarce: AtomicBool,
     is_tight: AtomicBool,
     /// Whether the latest preallocation found too little space.
     fell_short: AtomicBool,
@@ -64,9 +63,8 @@ impl Allocation {
         self.wanted_pages.load(Relaxed) > 0
     }
 
-    /// The bytes that the file can have, if space is scarce.
-    pub(crate) fn scarce_room(&self) -> Option<u64> {
-        Some(self.scarce_room.load(Relaxed)).filter(|room| *room > 0)
+    pub(crate) fn is_scarce(&self) -> bool {
+        self.is_scarce.load(Relaxed)
     }
 
     fn is_tight(&self) -> bool {
@@ -166,7 +164,7 @@ impl Source {
         let own = bytes(self.allocated_pages());
         let spare = usage.free.saturating_sub(own);
         allocation.is_tight.store(spare < TIGHT_FREE_BYTES, Relaxed);
-        allocation.scarce_room.store(if spare < SCARCE_FREE_BYTES { own + usage.free } else { 0 }, Relaxed);
+        allocation.is_scarce.store(spare < SCARCE_FREE_BYTES, Relaxed);
         usage.free
     }
 

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use trilith_engine::{Store, StoreError};
+use trilith_engine::{Store, StoreError, View};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
 use trilith_state::apply::command::Command;
@@ -22,6 +22,8 @@ use trilith_state::apply::command::Command;
 /// The bounds of the exponential backoff between checkpoints on a full disk.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(8);
+/// See [`releases_tombstones`].
+const SMALL_PUT_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct DiskPressure {
@@ -123,6 +125,13 @@ pub(crate) fn needs_space(command: &Command) -> bool {
         Command::Txn(txn) => has_puts(txn),
         _ => false,
     }
+}
+
+/// Whether a request is the small put that even a full disk accepts. A compaction keeps the tombstones of its own
+/// revision, and they may be what does not fit. Only a later revision lets another compaction remove them.
+pub(crate) fn releases_tombstones(command: &Command, view: View<'_>) -> bool {
+    matches!(command, Command::Put(put) if put.key.len() + put.value.len() <= SMALL_PUT_BYTES && !put.ignore_value)
+        && view.revision() == view.compact_revision()
 }
 
 /// The recursion is bounded: the request handler has checked the nesting depth.

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot::{self, error::TryRecvError};
+use trilith_disk::Open;
 use trilith_engine::{RESERVE_BASE_BYTES, ReserveLevel, Store};
 
 use crate::config::Config;
@@ -18,9 +19,23 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The checkpoints that write a change, release the pages that it replaced, and cut them off.
 const SETTLING_CHECKPOINTS: u64 = 3;
 
+/// The result of a job.
+#[derive(Debug, PartialEq, Eq)]
+enum Preallocation {
+    Complete {
+        free_bytes: u64,
+    },
+    /// Has the size of the database that a migration from etcd has left, or 0.
+    Incomplete {
+        etcd_bytes: u64,
+    },
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Reserve {
-    running: Option<oneshot::Receiver<Option<u64>>>,
+    running: Option<oneshot::Receiver<Preallocation>>,
+    /// See [`Preallocation::Incomplete`].
+    etcd_bytes: u64,
     next_job_at: Duration,
     has_failed: bool,
     is_disk_short: bool,
@@ -34,7 +49,7 @@ impl Reserve {
     pub(crate) fn update(&mut self, now: Duration, store: &Store, config: &Config) {
         // Tests with tiny log segments get four of those.
         let base_bytes = RESERVE_BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
-        let mut level = store.plan_reserve(base_bytes);
+        let mut level = store.plan_reserve_beside(base_bytes, self.etcd_bytes);
 
         if store.dirty_bytes() > 0 {
             self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
@@ -44,9 +59,20 @@ impl Reserve {
         if is_due && self.running.is_none() {
             let (job, (sender, receiver)) = (store.reserve_job(), oneshot::channel());
             let blocks = job.blocks();
+            let disk = config.disk.clone();
+            let etcd_path = config.etcd_backup_path();
             let work = move || {
+                let result = match job.run() {
+                    Some(free_bytes) => Preallocation::Complete { free_bytes },
+                    None => {
+                        let file = disk.open(&etcd_path, Open::ReadOnly);
+                        Preallocation::Incomplete {
+                            etcd_bytes: file.map_or(0, |file| file.usage().allocated),
+                        }
+                    }
+                };
                 // The member may have stopped meanwhile.
-                let _ = sender.send(job.run());
+                let _ = sender.send(result);
             };
             if blocks {
                 config.runtime.spawn_recovery(Box::new(work))
@@ -58,11 +84,22 @@ impl Reserve {
 
         let result = self.running.as_mut().map(oneshot::Receiver::try_recv);
         if let Some(result) = result.filter(|result| *result != Err(TryRecvError::Empty)) {
-            let free_bytes = result.ok().flatten();
+            let free_bytes = match result {
+                Ok(Preallocation::Complete { free_bytes }) => Some(free_bytes),
+                Ok(Preallocation::Incomplete { etcd_bytes }) => {
+                    if etcd_bytes > self.etcd_bytes {
+                        log::warn!(path:% = config.etcd_backup_path().display(), bytes = etcd_bytes;
+                            "the disk is nearly full: move etcd's old database elsewhere, or delete it");
+                    }
+                    self.etcd_bytes = etcd_bytes;
+                    None
+                }
+                Err(_) => None,
+            };
             (self.running, self.has_failed) = (None, free_bytes.is_none());
             self.is_disk_short = free_bytes.is_none_or(|free| free < config.wal_segment_bytes / 2);
             self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
-            level = store.plan_reserve(base_bytes);
+            level = store.plan_reserve_beside(base_bytes, self.etcd_bytes);
         }
 
         // Between the two levels the state stays, so that it does not change with every request.

@@ -126,7 +126,12 @@ pub(crate) fn recover(
                 store = storage::open_store(config, &config.store_path())?;
             }
             // The conversion of an older format lacks room. The log may need this store, so it must stay.
-            Err(error) if error.is_no_space() => return Err(error.into()),
+            Err(error) if error.is_no_space() => {
+                log::warn!(
+                    "only the received snapshot has the old format, so the previous release no longer starts"
+                );
+                return Err(error.into());
+            }
             _ => {}
         }
     }

@@ -18,14 +18,12 @@ use trilith_wal::{Replay, Wal};
 use super::history::has_blank_database;
 use super::old_members::{OldMembers, term_in_log};
 use super::v2_nodes::V2Nodes;
-use crate::config::Config;
+use crate::config::{Config, ETCD_BACKUP_NAME};
 use crate::error::{Fatal, FileError, StartError, TakeoverError};
 use crate::storage::{self, stored_snapshot};
 
 /// The store's name until it replaces the database.
 const STAGED_NAME: &str = "db.trilith";
-/// The database's name afterwards.
-const BACKUP_NAME: &str = "db.etcd";
 
 /// Converts the file at the store's path if it is an etcd database.
 pub(super) fn convert_if_needed(config: &Config) -> Result<(), Fatal> {
@@ -73,7 +71,8 @@ pub(super) fn convert_if_needed(config: &Config) -> Result<(), Fatal> {
 
 /// A free name for etcd's database, so that the one from an earlier conversion is never overwritten.
 fn unused_backup_path(config: &Config) -> PathBuf {
-    let names = (1..).map(|n| if n == 1 { BACKUP_NAME.to_owned() } else { format!("{BACKUP_NAME}.{n}") });
+    let names =
+        (1..).map(|n| if n == 1 { ETCD_BACKUP_NAME.to_owned() } else { format!("{ETCD_BACKUP_NAME}.{n}") });
     let mut paths = names.map(|name| config.snap_dir().join(name));
     paths.find(|path| !config.disk.exists(path)).expect("the sequence of names is infinite")
 }

@@ -21,6 +21,9 @@ use trilith_testkit::{Rng, length, seeds};
 use crate::harness::{TestNode, config};
 use crate::messages::{delete, get_range, op, put, text, txn};
 
+/// The manual promises a complete reserve if another process takes up to this much at once.
+const SUDDEN_LOSS_BYTES: u64 = 4 << 30;
+
 /// The data disk, and perhaps a second one for the directory `log`.
 #[derive(Debug, Clone)]
 struct Disks(Vec<SimDisk>);
@@ -108,7 +111,7 @@ impl Filling {
         let (key_count, repeats) = (self.rng.pick(&[2000, 1 << 30]), self.rng.pick(&[1, 1, 3]));
         let mut is_sudden = self.rng.chance(50);
         let limit = self.disks.0[0].used() + (6 << 20) + self.rng.below_u64(20 << 20);
-        self.disks.0[0].set_limit((!is_sudden).then_some(limit));
+        self.disks.0[0].set_limit(Some(if is_sudden { SUDDEN_LOSS_BYTES } else { limit }));
 
         loop {
             let mut pairs = BTreeMap::new();
@@ -175,7 +178,7 @@ impl Filling {
         let action = pb::alarm_request::AlarmAction::Deactivate.into();
         let disarm = pb::AlarmRequest { action, alarm: pb::AlarmType::Nospace.into(), ..Default::default() };
         self.node.run(service::maintenance::alarm(&handle, disarm)).unwrap();
-        self.wait_until("a put", |node| node.try_put(put("again", "v")).is_ok());
+        self.wait_until("a put", |node| node.try_put(put("again", &"v".repeat(100))).is_ok());
 
         let found = self.node.range(get_range("j", "l")).unwrap().kvs;
         assert!(found.into_iter().map(|pair| (text(&pair.key), pair.value)).eq(self.model.clone()));
@@ -220,4 +223,31 @@ fn a_large_delete_without_a_reserve_blocks_neither_a_restart_nor_reads() {
         assert_eq!(node.delete(delete("k", "l")).unwrap().deleted, deleted);
         assert_eq!(node.range(get_range("k", "l")).unwrap().count, 0);
     }
+}
+
+#[test]
+fn a_second_compaction_frees_the_tombstones_that_did_not_fit() {
+    let mut filling = Filling::new(0);
+    for _ in 0..400 {
+        let puts = (0..100).map(|_| {
+            let key = [b"k", &filling.rng.bytes(100)[..]].concat().into();
+            op(Request::RequestPut(pb::PutRequest { key, ..put("", "v") }))
+        });
+        filling.node.txn(txn(puts.collect(), vec![])).unwrap();
+    }
+    filling.node.advance(Duration::from_secs(60));
+    filling.take_all_space();
+
+    let node = &mut filling.node;
+    node.delete(delete("k", "l")).unwrap();
+    node.advance(Duration::from_secs(20));
+    assert_eq!(node.try_put(put("x", "")).unwrap_err(), status::NO_SPACE);
+    node.compact(node.revision(), true).unwrap();
+    node.advance(Duration::from_secs(20));
+    assert_eq!(node.try_put(put("x", &"v".repeat(100))).unwrap_err(), status::NO_SPACE);
+
+    node.try_put(put("x", "")).unwrap();
+    assert_eq!(node.try_put(put("x", "")).unwrap_err(), status::NO_SPACE);
+    node.compact(node.revision(), true).unwrap();
+    filling.wait_until("space", |node| !node.handle.is_disk_full());
 }

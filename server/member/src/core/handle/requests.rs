@@ -29,7 +29,7 @@ use crate::core::transfers::Transfer;
 use crate::core::write_limits::LimitId;
 use crate::core::{alarm, latency, relay};
 use crate::maintenance::install::ReceivedSnapshot;
-use crate::maintenance::pressure::needs_space;
+use crate::maintenance::pressure::{needs_space, releases_tombstones};
 use crate::responses::CoreResponse;
 
 /// As in etcd, proposals are rejected while more committed entries than this wait to be applied.
@@ -137,7 +137,7 @@ impl Handle {
         if self.shared.status.unapplied_entries() > MAX_UNAPPLIED_ENTRIES && !is_urgent {
             return Err(status::TOO_MANY_REQUESTS);
         }
-        if self.is_disk_full() && needs_space(command) {
+        if self.is_disk_full() && needs_space(command) && !releases_tombstones(command, self.root().view()) {
             return Err(status::NO_SPACE);
         }
 

@@ -3,6 +3,8 @@
 //! A revision is known if the history or the index has it. Only one that both have lost can hide a change. A revision
 //! never changes, so any undamaged copy of its pair will do: from an outdated page, or from the log.
 
+use std::collections::HashMap;
+
 use super::pages::Pages;
 use super::walk::{Gap, walk};
 use super::{Gaps, KeyState, LoggedValues, ReportKey};
@@ -34,6 +36,8 @@ const CHECKSUMS: TreeId = TreeId::Meta;
 const INDEX_ORDER: Order = Order::KeyThenRevision;
 /// The most logged puts of a key that are tried for one lost pair.
 const LOGGED_PUTS_MAX: usize = 1000;
+/// The CRC-32C of all strings that end with their own.
+const CRC32C_RESIDUE: u32 = 0x4867_4bc7;
 
 pub(super) struct History<'a> {
     pub(super) pages: &'a Pages,
@@ -55,6 +59,24 @@ struct Hidden {
     spans: Vec<KeySpan>,
     /// Whether there may be any, old or new.
     is_possible: bool,
+}
+
+/// The logged values that a lost pair may have had. Some are those of failed requests.
+#[derive(Default)]
+struct Candidates {
+    /// For each CRC-32C, a checksum with another polynomial.
+    seen: HashMap<u32, u32>,
+    /// Whether a CRC-32C cannot tell them apart, as with values that contain their own.
+    are_ambiguous: bool,
+}
+
+impl Candidates {
+    fn add(&mut self, value: &[u8]) {
+        let crc = crc32c::crc32c(value);
+        let other = crc32fast::hash(value);
+        let collides = self.seen.insert(crc, other).is_some_and(|earlier| earlier != other);
+        self.are_ambiguous |= collides || crc == CRC32C_RESIDUE;
+    }
 }
 
 /// A decoded [`Record`].
@@ -259,6 +281,7 @@ impl History<'_> {
     fn add_from_log(&mut self, gap: &Gap) -> Result<(), StoreError> {
         self.prove_by_sums(gap)?;
         let (out, logged, mut chunks) = (&mut *self.out, self.logged, Chunks::default());
+        let mut sums_decide = true;
         each(&mut self.work, MISSING, &gap.span, |work, revision, record| {
             let entry =
                 Indexed::parse(record, work.view().get(KNOWN, record)?.as_deref().unwrap_or_default());
@@ -267,29 +290,38 @@ impl History<'_> {
                 out.view().get(TreeId::Key, revision)?.map(|pair| pair.to_vec()).unwrap_or_default();
             let scanned = (best != entry.pair(b"", &mut chunks)).then(|| best.clone());
 
-            let (later, mut tried, mut is_proven) = (later_puts(work, record)?, 0, false);
+            let later = later_puts(work, record)?;
+            let mut tried = 0;
+            let mut has_checksum = false;
+            let mut equals_scanned = false;
+            let mut candidates = Candidates::default();
             logged(entry.key, &mut |value| {
                 if entry.live.is_some_and(|live| ![UNKNOWN_LEN, value.len() as u32].contains(&live.value_len))
                 {
                     return true;
                 }
-                let pair = entry.pair(value, &mut chunks);
-                is_proven = checksum.as_deref() == Some(&crc32c::crc32c(&pair).to_be_bytes());
-                // Unless requests have failed, the puts of a key have the same order in the log and in the index.
-                if is_proven || tried == later {
-                    is_proven |= scanned.as_ref() == Some(&pair);
-                    best = pair;
+                candidates.add(value);
+                if !has_checksum && !equals_scanned {
+                    let pair = entry.pair(value, &mut chunks);
+                    has_checksum = checksum.as_deref() == Some(&crc32c::crc32c(&pair).to_be_bytes());
+                    // Unless requests have failed, the puts of a key have the same order in the log and in the index.
+                    if has_checksum || tried == later {
+                        equals_scanned = scanned.as_ref() == Some(&pair);
+                        best = pair;
+                    }
                 }
                 tried += 1;
-                !is_proven && tried < LOGGED_PUTS_MAX
+                !equals_scanned && tried < LOGGED_PUTS_MAX
             })?;
 
-            if is_proven {
+            if equals_scanned || (has_checksum && !candidates.are_ambiguous) {
                 work.remove(MISSING, revision)?;
+            } else if candidates.are_ambiguous {
+                sums_decide = false;
             }
             out.insert_blocking(TreeId::Key, revision, &best)
         })?;
-        self.prove_by_sums(gap)
+        if sums_decide { self.prove_by_sums(gap) } else { Ok(()) }
     }
 
     /// Accepts the guessed pairs of a gap if they give its sums.
@@ -337,7 +369,9 @@ impl History<'_> {
                 spans.extend(gap.unread);
             }
         }
-        if before[..] > indexed.saturating_add(1).to_be_bytes()[..] {
+        // The history may lack a change of the delta because of a gap, or because a running compaction has removed it.
+        let after_index = indexed.saturating_add(1);
+        if before[..] > after_index.to_be_bytes()[..] || (first > after_index && !before.is_empty()) {
             spans.extend(delta.iter().flat_map(|gap| &gap.unread).map(without_run));
         }
 

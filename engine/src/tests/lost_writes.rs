@@ -200,6 +200,75 @@ fn a_salvage_finds_the_live_leaves_below_a_lost_branch() {
 }
 
 #[test]
+fn a_salvage_takes_no_failed_put_for_the_value_with_the_same_checksum() {
+    for (len, prefix) in [(100, ""), (100, "v1"), (2000, ""), (2000, "v1")] {
+        let [stored, failed] = [1, 2].map(|byte| {
+            let payload = vec![byte; len];
+            [prefix.as_bytes(), &payload, &crc32c::crc32c(&payload).to_le_bytes()].concat()
+        });
+        let disk = SimDisk::new();
+        let mut store = open(&disk);
+        store.txn().put(b"k", &stored, 0).unwrap();
+        store.checkpoint().unwrap();
+
+        // A large value is written just before its leaf.
+        let leaf = store.checkpoints.durable.roots[TreeId::Key as usize].unwrap().page;
+        let damaged = without_pages(&disk, &[leaf - u64::from(len > 1000)]);
+        let mut states = Vec::new();
+        let report = &mut |_: &[u8], state| {
+            states.push(state);
+            Ok(())
+        };
+        let logged = &|_: &[u8], each: &mut dyn FnMut(&[u8]) -> bool| {
+            if each(&failed) {
+                each(&stored);
+            }
+            Ok(())
+        };
+        let file = DamagedFile::open(&sim_options(&damaged)).unwrap();
+        file.copy(0, (&mut open(&SimDisk::new()), open(&SimDisk::new())), logged, report).unwrap();
+        assert_eq!(states, [KeyState::ValueLost], "{len} bytes after {prefix:?}");
+    }
+}
+
+#[test]
+fn a_salvage_revives_no_key_whose_tombstone_only_the_delta_had() {
+    let disk = SimDisk::new();
+    let mut store = open(&disk);
+    store.txn().put(b"deleted", b"old", 0).unwrap();
+    store.txn().put(b"kept", b"old", 0).unwrap();
+    for n in 0..1000 {
+        store.txn().put(format!("key/{n}").as_bytes(), &Rng::new(n).bytes(100), 0).unwrap();
+    }
+    store.checkpoint().unwrap();
+    store.txn().delete_range(KeyRange { start: b"deleted", end: None }).unwrap();
+    let tombstone = store.view().last(TreeId::Key).unwrap().key().unwrap().to_vec();
+    let put = store.view().seek(TreeId::Key, b"").unwrap().key().unwrap().to_vec();
+    for n in 0..100 {
+        store.txn().put(b"later", &Rng::new(n).bytes(100), 0).unwrap();
+    }
+
+    // The compaction has passed the history, but not yet the index.
+    store.compact(store.view().revision()).unwrap();
+    store.remove(TreeId::Key, &put).unwrap();
+    store.remove(TreeId::Key, &tombstone).unwrap();
+    store.publish();
+    let done = store.begin_light_checkpoint().unwrap().run().unwrap();
+    store.finish_checkpoint(done).unwrap();
+
+    let durable = &store.checkpoints.durable;
+    let root = store.state.source.read(durable.roots[TreeId::Key as usize].unwrap().page, PAGE).unwrap();
+    let (_, oldest) = PageView(&root).links().next().unwrap();
+    let damaged = without_pages(&disk, &[durable.delta.as_ref().unwrap().root.page]);
+    damaged
+        .open(Path::new("d/db"), Open::Existing)
+        .unwrap()
+        .write_all_at(&[0; 100], oldest.offset())
+        .unwrap();
+    assert_salvages(&damaged, &pairs(&store).unwrap());
+}
+
+#[test]
 fn a_salvage_during_a_compaction_revives_no_key() {
     let disk = SimDisk::new();
     let mut store = Store::open(Options { compress: false, ..sim_options(&disk) }).unwrap();

@@ -118,6 +118,13 @@ impl Store {
         self.shrinker.dictionaries.request_training();
     }
 
+    /// Gives the store's only dictionary to the values that lack it. A restart may have interrupted that work.
+    pub fn resume_compression(&mut self) {
+        if self.state.dictionaries.0.len() == 1 {
+            self.shrinker.passes.request_once();
+        }
+    }
+
     /// Whether shrinking is idle: the file is small enough, or cannot shrink further.
     pub fn shrink_is_idle(&self) -> bool {
         self.shrinker.passes.is_idle()

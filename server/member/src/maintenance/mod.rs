@@ -14,6 +14,7 @@ mod log_scrub;
 pub(crate) mod log_truncation;
 mod long_entry;
 pub(crate) mod pressure;
+mod quota_grace;
 pub(crate) mod repair;
 mod reserve;
 mod scrub;
@@ -37,6 +38,7 @@ use self::log_scrub::LogScrubber;
 use self::log_truncation::LogTruncation;
 pub use self::long_entry::{LongEntryJob, LongEntryResult};
 use self::pressure::{DiskPressure, MemoryPressure};
+use self::quota_grace::QuotaGrace;
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
 use self::reserve::Reserve;
@@ -66,6 +68,7 @@ pub(crate) struct Maintenance {
     pub(crate) reserve: Reserve,
     pub(crate) memory: MemoryPressure,
     quota: Quota,
+    pub(crate) quota_grace: QuotaGrace,
 }
 
 impl Maintenance {
@@ -88,6 +91,7 @@ impl Maintenance {
             reserve: Reserve::default(),
             memory: MemoryPressure::new(config.memory_budget),
             quota: config.quota,
+            quota_grace: QuotaGrace::default(),
         }
     }
 

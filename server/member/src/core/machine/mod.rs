@@ -119,6 +119,7 @@ impl Core {
         self.lease_calls.forward(node.status().leader, group.own_id, &mut peers.outgoing.leases);
         maintenance.bound_log(now, store, node, config.max_wals)?;
         self.replica.check_disk_space();
+        self.replica.update_quota_grace();
         self.repair.step(&mut self.replica, &mut self.proposer, &mut self.applier.stall)?;
 
         while self.run_round()? {}

@@ -89,10 +89,13 @@ impl Replica {
         self.node.status().leader != 0
     }
 
-    /// A follower that catches up is larger than its peers until it has compacted and compressed. Meanwhile it leaves
-    /// the quota to the leader.
+    pub(super) fn update_quota_grace(&mut self) {
+        let is_follower = !self.is_leader() && !self.group.is_sole_member();
+        self.maintenance.quota_grace.update(&mut self.store, self.config.quota, is_follower);
+    }
+
     pub(super) fn enforces_quota(&self) -> bool {
-        !self.store.is_size_provisional() || self.is_leader()
+        !self.maintenance.quota_grace.applies(&self.store, self.is_leader())
     }
 
     pub(super) fn enforced_quota(&self) -> Quota {

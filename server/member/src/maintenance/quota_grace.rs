@@ -1,0 +1,70 @@
+//! Decides whether this member's size counts against the quota.
+//!
+//! A follower that has caught up is larger than its peers until it has compacted and compressed. Meanwhile it must
+//! raise no alarm, even if it restarts or becomes the leader.
+
+use trilith_engine::Store;
+use trilith_state::apply::quota::Quota;
+
+/// A store is near the quota if it cannot grow by its size divided by this.
+const NEAR_DIVISOR: u64 = 8;
+
+#[derive(Debug, Default)]
+pub(crate) struct QuotaGrace {
+    has_resumed_compression: bool,
+    /// Whether the store has exceeded the quota as a follower's, and may still become smaller.
+    outlasts_election: bool,
+}
+
+impl QuotaGrace {
+    pub(crate) fn update(&mut self, store: &mut Store, quota: Quota, is_follower: bool) {
+        let size = store.content_bytes();
+        if is_follower && !self.has_resumed_compression && !quota.has_room(size, size / NEAR_DIVISOR) {
+            self.has_resumed_compression = true;
+            store.resume_compression();
+        }
+        self.outlasts_election |= is_follower && !quota.has_room(size, 1);
+        self.outlasts_election &= store.is_size_provisional();
+    }
+
+    /// Whether the member ignores the quota for now.
+    pub(crate) fn applies(&self, store: &Store, is_leader: bool) -> bool {
+        (!is_leader || self.outlasts_election) && store.is_size_provisional()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use trilith_disk::sim::SimDisk;
+    use trilith_engine::Options;
+
+    use super::*;
+
+    #[test]
+    fn a_leader_has_grace_only_for_the_excess_that_it_had_as_a_follower() {
+        for (quota_bytes, was_follower, has_grace) in
+            [(1000, true, true), (1000, false, false), (1 << 20, true, false)]
+        {
+            let options = Options {
+                path: "d/db".into(),
+                disk: Arc::new(SimDisk::new()),
+                cache_bytes: 1 << 20,
+                os_cache_bytes: 0,
+                dirty_bytes_max: 1 << 20,
+                compress: true,
+            };
+            let mut store = Store::open(options).unwrap();
+            store.txn().put(b"k", b"v", 0).unwrap();
+            let mut grace = QuotaGrace::default();
+            assert!(!grace.applies(&store, false));
+
+            store.compact(2).unwrap();
+            grace.update(&mut store, Quota::new(quota_bytes), was_follower);
+            grace.update(&mut store, Quota::new(quota_bytes), false);
+            assert!(grace.applies(&store, false));
+            assert_eq!(grace.applies(&store, true), has_grace);
+        }
+    }
+}

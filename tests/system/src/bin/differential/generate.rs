@@ -99,7 +99,8 @@ impl Generator {
             return op;
         }
         match self.rng.below(1000) {
-            0..230 => Op::Put(self.put()),
+            0 => self.many_versions(),
+            1..230 => Op::Put(self.put()),
             230..300 => Op::Delete(self.delete()),
             300..400 => {
                 let (value, lease) = (self.value(), self.lease());
@@ -146,6 +147,17 @@ impl Generator {
         }
         ops.push(Op::HashKv(HashKvRequest { revision: self.revision + 1000 }));
         ops
+    }
+
+    /// A run of puts to one key, which may be long. Among other requests, a delete would soon end its versions.
+    fn many_versions(&mut self) -> Op {
+        let mut key = self.key().to_vec();
+        key.resize(self.rng.pick(&[3, 500, 1100, 4096]), b'k');
+        for _ in 0..self.rng.between(15, 150) {
+            let put = PutRequest { key: key.clone().into(), value: self.value(), ..Default::default() };
+            self.pending.push(Op::Put(put));
+        }
+        self.next_op()
     }
 
     fn key(&mut self) -> Bytes {

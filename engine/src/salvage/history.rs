@@ -156,15 +156,9 @@ impl History<'_> {
         })
     }
 
-    /// A sorter beside the working store. Inserts in random order would rewrite a tree at each checkpoint.
-    fn sorter(&self, order: Order) -> Sorter {
-        let source = &self.work.state.source;
-        Sorter::new(source.disk.clone(), source.path().to_owned(), order, self.work.dirty.limit)
-    }
-
     /// Copies the proven entries of the history, and returns its gaps.
     fn copy_history(&mut self) -> Result<Vec<Gap>, StoreError> {
-        let mut known = self.sorter(INDEX_ORDER);
+        let mut known = sorter_beside(&self.work, INDEX_ORDER);
         let gaps = walk(self.pages, self.meta, TreeId::Key, &mut |revision, pair| match pair {
             Ok(pair) => {
                 let record = record_of(revision, pair)?;
@@ -197,7 +191,7 @@ impl History<'_> {
 
         let mut newest = 0;
         let mut record = Record::default();
-        let mut added = self.sorter(Order::Bytes);
+        let mut added = sorter_beside(&self.work, Order::Bytes);
 
         let gaps = walk(self.pages, self.meta, tree, &mut |entry, value| {
             let entry = entry.get(usize::from(tree == TreeId::IndexDelta)..).unwrap_or_default();
@@ -435,7 +429,7 @@ impl History<'_> {
     /// Fills the index and the lease attachments, and reports the keys that damage has come near.
     fn write_index(&mut self, hidden: &Hidden, report: ReportKey<'_>) -> Result<(), StoreError> {
         let (work, mut indexer) = (self.work.view().scanning(), Indexer::default());
-        let mut attached = self.sorter(Order::Bytes);
+        let mut attached = sorter_beside(&self.work, Order::Bytes);
         let emit = &mut |tree, key: &[u8], value: &[u8]| match tree {
             TreeId::LeaseKey => attached.push(key, value),
             _ => self.out.insert_blocking(tree, key, value),
@@ -473,6 +467,12 @@ impl History<'_> {
         }
         attached.drain(|key, value| self.out.insert_blocking(TreeId::LeaseKey, key, value))
     }
+}
+
+/// Inserts in random order would rewrite a tree at each checkpoint.
+pub(super) fn sorter_beside(store: &Store, order: Order) -> Sorter {
+    let source = &store.state.source;
+    Sorter::new(source.disk.clone(), source.path().to_owned(), order, store.dirty.limit)
 }
 
 fn record_of(revision: &[u8], pair: &[u8]) -> Result<Record, StoreError> {

@@ -18,10 +18,12 @@ use crate::error::StoreError;
 use crate::file::meta::{FORMAT_MIN, Meta};
 use crate::file::source::Source;
 use crate::file::spare_meta;
+use crate::load::sort::Sorter;
 use crate::mvcc::reconstruct::main_revision;
 use crate::mvcc::{BUCKETS, bump_revision};
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION};
 use crate::options::Options;
+use crate::page::order::Order;
 use crate::page::{Link, PageView, Sums};
 use crate::scrub::KeySpan;
 use crate::store::Store;
@@ -32,6 +34,30 @@ use crate::tree_id::TreeId;
 pub type LoggedValues<'a> = &'a dyn Fn(&[u8], &mut dyn FnMut(&[u8]) -> bool) -> Result<(), StoreError>;
 /// Receives each key that is lost, and each known one in a lost range.
 pub type ReportKey<'a> = &'a mut dyn FnMut(&[u8], KeyState) -> Result<(), StoreError>;
+
+/// Entries for a temporary store, in any order. Inserting them at once would rewrite its tree at each checkpoint.
+#[derive(Debug)]
+pub struct UnsortedEntries {
+    tree: TreeId,
+    sorter: Sorter,
+}
+
+impl UnsortedEntries {
+    /// Keeps its files beside that store.
+    pub fn new(store: &Store, tree: TreeId) -> UnsortedEntries {
+        UnsortedEntries { tree, sorter: history::sorter_beside(store, Order::of(tree)) }
+    }
+
+    /// Adds an entry. Of those with equal keys, any one remains. Errors: Io.
+    pub fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        self.sorter.push(key, value)
+    }
+
+    /// Inserts all entries in key order. Errors: those of the store.
+    pub fn insert_into(self, store: &mut Store) -> Result<(), StoreError> {
+        self.sorter.drain(|key, value| store.insert_blocking(self.tree, key, value))
+    }
+}
 
 /// How much of a key's current state in a salvaged store is proven.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use trilith_disk::Disk;
+use trilith_engine::salvage::UnsortedEntries;
 use trilith_engine::{Store, StoreError, TreeId};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::{Compare, TxnRequest};
@@ -46,14 +47,17 @@ impl Log {
             began_empty: true,
             damage: Vec::new(),
         };
+        let mut puts = UnsortedEntries::new(&log.store, PUTS);
         let mut stored = Ok(());
         let read = inspect::items(disk, dir, applied, |path, offset, item| {
             if stored.is_ok() {
-                stored = log.add(item, |what| format!("{} at offset {offset}: {what}", path.display()));
+                stored =
+                    log.add(item, &mut puts, |what| format!("{} at offset {offset}: {what}", path.display()));
             }
             Ok::<_, WalError>(())
         });
         stored?;
+        puts.insert_into(&mut log.store)?;
 
         if let Err(error) = read {
             log.add_damage(error.to_string());
@@ -76,9 +80,16 @@ impl Log {
         self.has_lost_tail = true;
     }
 
-    fn add(&mut self, item: Item, place: impl Fn(&str) -> String) -> Result<(), StoreError> {
+    fn add(
+        &mut self,
+        item: Item,
+        puts: &mut UnsortedEntries,
+        place: impl Fn(&str) -> String,
+    ) -> Result<(), StoreError> {
         match item {
-            Item::Entry(entry) if entry.r#type.unwrap_or(0) == 0 || !entry.data().is_empty() => self.add_entry(entry)?,
+            Item::Entry(entry) if entry.r#type.unwrap_or(0) == 0 || !entry.data().is_empty() => {
+                self.add_entry(entry, puts)?
+            }
             Item::HardState(state) if state.term() > 0 => self.committed = self.committed.max(state.commit()),
             // No checksum covers the type of a record, and each of these two can be read as the other.
             Item::Entry(_) | Item::HardState(_) => self.add_damage(place("a record does not match its type")),
@@ -100,7 +111,7 @@ impl Log {
         Ok(())
     }
 
-    fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {
+    fn add_entry(&mut self, entry: raftpb::Entry, puts: &mut UnsortedEntries) -> Result<(), StoreError> {
         // Lost records of a new leader may have replaced uncommitted entries.
         if self.has_lost_tail && entry.term() > self.term {
             self.truncate_after(self.committed)?;
@@ -119,8 +130,11 @@ impl Log {
         };
         for (n, op) in (0u32..).zip(Operations::of(&command).ops) {
             if let Op::RequestPut(put) = op {
-                let key = [&put_key(&put.key, self.end)[..], &(!n).to_be_bytes()].concat();
-                self.store.insert_blocking(PUTS, &key, &put.value)?;
+                // A later leader may have used the same index.
+                let key =
+                    [&put_key(&put.key, self.end)[..], &(!self.term).to_be_bytes(), &(!n).to_be_bytes()]
+                        .concat();
+                puts.push(&key, &put.value)?;
             }
         }
         Ok(())

@@ -100,6 +100,11 @@ impl Store {
         }
     }
 
+    /// Plans no reserve beyond `base_bytes`. The next job and the next checkpoint free the rest.
+    pub fn yield_reserve(&self, base_bytes: u64) {
+        self.state.source.allocation.want(self.size_in_use_bytes() + base_bytes);
+    }
+
     /// The sums of the stored index and of its delta. Those of a damaged root can have any value.
     fn index_sums(&self) -> [Sums; 2] {
         let durable = &self.checkpoints.durable;

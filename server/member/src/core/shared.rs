@@ -73,6 +73,8 @@ pub(super) struct Shared {
     pub(super) fast_quorum: AtomicBool,
     reads_are_local: AtomicBool,
     disk_full: AtomicBool,
+    /// Whether a snapshot has begun to arrive since the core last looked.
+    pub(super) expects_snapshot: AtomicBool,
     damaged: AtomicBool,
     in_long_entry: AtomicBool,
     now_nanos: AtomicU64,
@@ -139,6 +141,7 @@ impl Shared {
             fast_quorum: AtomicBool::new(true),
             reads_are_local: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
+            expects_snapshot: AtomicBool::new(false),
             damaged: AtomicBool::new(false),
             in_long_entry: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),

@@ -40,6 +40,8 @@ pub(crate) struct Reserve {
     has_failed: bool,
     is_disk_short: bool,
     is_reached: bool,
+    /// The applied index at which a snapshot began to arrive.
+    yielded_at: Option<u64>,
     /// The checkpoint after which further ones gain no space.
     settled_checkpoint: u64,
 }
@@ -47,9 +49,8 @@ pub(crate) struct Reserve {
 impl Reserve {
     /// Follows the store's changes, and starts a preallocation if one is due.
     pub(crate) fn update(&mut self, now: Duration, store: &Store, config: &Config) {
-        // Tests with tiny log segments get four of those.
-        let base_bytes = RESERVE_BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
-        let mut level = store.plan_reserve_beside(base_bytes, self.etcd_bytes);
+        self.yielded_at.take_if(|applied| *applied != store.applied().0);
+        let mut level = self.plan(store, config);
 
         if store.dirty_bytes() > 0 {
             self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
@@ -99,13 +100,31 @@ impl Reserve {
             (self.running, self.has_failed) = (None, free_bytes.is_none());
             self.is_disk_short = free_bytes.is_none_or(|free| free < config.wal_segment_bytes / 2);
             self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
-            level = store.plan_reserve_beside(base_bytes, self.etcd_bytes);
+            level = self.plan(store, config);
         }
 
         // Between the two levels the state stays, so that it does not change with every request.
         if level != ReserveLevel::Low {
             self.is_reached = level == ReserveLevel::Reached;
         }
+    }
+
+    fn plan(&self, store: &Store, config: &Config) -> ReserveLevel {
+        // Tests with tiny log segments get four of those.
+        let base_bytes = RESERVE_BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
+        if self.yielded_at.is_none() {
+            return store.plan_reserve_beside(base_bytes, self.etcd_bytes);
+        }
+        // A restart still writes a few pages.
+        store.yield_reserve(base_bytes / 4);
+        ReserveLevel::Ample
+    }
+
+    /// Gives the reserve to a snapshot that is to replace the store, until the store applies another entry.
+    pub(crate) fn yield_to_snapshot(&mut self, store: &Store) {
+        self.yielded_at = Some(store.applied().0);
+        self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
+        self.next_job_at = Duration::ZERO;
     }
 
     /// Whether puts must be refused.
@@ -122,6 +141,7 @@ impl Reserve {
     /// pages may be at the end of the file.
     pub(super) fn wants_checkpoint(&self, store: &Store, age: Duration) -> bool {
         let is_settling = store.checkpoint_number() < self.settled_checkpoint && age >= RETRY_INTERVAL;
-        self.has_failed && (is_settling || (store.pinned_bytes() > 0 && age >= POLL_INTERVAL))
+        (self.has_failed || self.yielded_at.is_some())
+            && (is_settling || (store.pinned_bytes() > 0 && age >= POLL_INTERVAL))
     }
 }

@@ -251,3 +251,19 @@ fn a_second_compaction_frees_the_tombstones_that_did_not_fit() {
     node.compact(node.revision(), true).unwrap();
     filling.wait_until("space", |node| !node.handle.is_disk_full());
 }
+
+#[test]
+fn a_snapshot_gets_the_reserve_until_the_store_changes_again() {
+    for limit in [100 << 20, 1 << 30] {
+        let mut filling = Filling::new(0);
+        let disk = &filling.disks.0[0];
+        disk.set_limit(Some(limit));
+        let file = disk.open(&filling.config.store_path(), Open::ReadOnly).unwrap();
+
+        filling.wait_until("the reserve", |_| file.usage().allocated > 5 << 20);
+        filling.node.handle.expect_snapshot();
+        filling.wait_until("room for the snapshot", |_| file.usage().allocated < 2 << 20);
+        filling.node.put("k", "v");
+        filling.wait_until("the reserve again", |_| file.usage().allocated > 5 << 20);
+    }
+}

@@ -62,6 +62,9 @@ pub(in crate::peer) async fn receive(
     // Wait for a running install. A sender that lost its connection during one would resend everything needlessly.
     drop(link.installing.lock().await);
     log::info!("remote-peer-id" = from.as_str(), "snapshot-index" = index; "receiving database snapshot");
+    if let Some(member) = link.sink.local_member() {
+        member.expect_snapshot();
+    }
     let metrics = &link.options.metrics;
     let transfer = metrics.receives_snapshot(message.from());
     let timer = metrics.received_snapshots.start_timer();

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::AlarmType;
@@ -301,6 +302,11 @@ impl Handle {
     /// Too many events of this kind are queued.
     pub fn peer_event(&self, event: PeerEvent) -> Result<(), QueueFull> {
         self.shared.inbox.push_peer_event(event)
+    }
+
+    /// Announces the transfer of a snapshot, so that the member makes room for it.
+    pub fn expect_snapshot(&self) {
+        self.shared.expects_snapshot.store(true, Ordering::Relaxed);
     }
 
     /// Passes on a MsgSnap whose database the transport has stored. Waits until a durable store is built from it, or

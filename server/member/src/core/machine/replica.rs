@@ -4,6 +4,7 @@
 //! store is as of the last applied entry, and is reloaded when a snapshot replaces the store.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -141,6 +142,9 @@ impl Replica {
 
     /// Tells the handles whether the disk is full.
     pub(super) fn check_disk_space(&mut self) {
+        if self.shared.expects_snapshot.swap(false, Ordering::Relaxed) {
+            self.maintenance.reserve.yield_to_snapshot(&self.store);
+        }
         self.maintenance.reserve.update(self.now, &self.store, &self.config);
         let (log_is_full, is_in_reserve) = (self.is_log_in_reserve(), self.maintenance.reserve.is_reached());
         self.maintenance

@@ -169,6 +169,16 @@ impl Store {
             || self.shrinker.passes.is_requested()
     }
 
+    /// Whether a compaction at the current revision has had to keep the tombstones of that revision. No compaction
+    /// can remove them until there is a later one.
+    pub fn keeps_tombstones(&self) -> bool {
+        let has_deleted_keys =
+            self.checkpoints.durable.index().is_some_and(|root| root.sums.count > root.sums.live as u64);
+        has_deleted_keys
+            && self.sizes.compactions.is_empty()
+            && self.view().revision() == self.view().compact_revision()
+    }
+
     /// [`Store::content_bytes`], plus the space that removed content has left in the file.
     pub fn reported_bytes(&self) -> u64 {
         let content = self.content_bytes();

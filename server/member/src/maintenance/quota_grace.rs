@@ -2,6 +2,9 @@
 //!
 //! A follower that has caught up is larger than its peers until it has compacted and compressed. Meanwhile it must
 //! raise no alarm, even if it restarts or becomes the leader.
+//!
+//! Tombstones can compress worse than their puts, and exceed the quota alone. The write that lets a compaction remove
+//! them is therefore accepted.
 
 use trilith_engine::Store;
 use trilith_state::apply::quota::Quota;
@@ -29,7 +32,7 @@ impl QuotaGrace {
 
     /// Whether the member ignores the quota for now.
     pub(crate) fn applies(&self, store: &Store, is_leader: bool) -> bool {
-        (!is_leader || self.outlasts_election) && store.is_size_provisional()
+        store.keeps_tombstones() || (!is_leader || self.outlasts_election) && store.is_size_provisional()
     }
 }
 

@@ -126,6 +126,24 @@ fn x4_defragmentation_frees_a_small_quota() {
 }
 
 #[test]
+fn tombstones_above_the_quota_can_be_compacted() {
+    let mut node = with_free_quota(64 << 10);
+    let key = [b"k", &Rng::new(1).bytes(100 << 10)[..]].concat().into();
+    let call = node.handle.propose(&Command::Put(pb::PutRequest { key, ..put("", "v") }));
+    assert_eq!(node.run(call).unwrap_err(), status::NO_SPACE);
+    node.delete(delete("k", "l")).unwrap();
+
+    for has_room in [false, true] {
+        node.compact(node.revision(), true).unwrap();
+        node.advance(Duration::from_secs(10));
+        let id = node.handle.status().member_id;
+        alarm(&mut node, AlarmAction::Deactivate, id, AlarmType::Nospace);
+        node.try_put(put("x", "")).unwrap();
+        assert_eq!(node.try_put(put("x", "")).is_ok(), has_room);
+    }
+}
+
+#[test]
 fn x5_an_entry_over_the_quota_is_applied_and_returns_no_space() {
     let mut node = with_free_quota(8 << 10);
     let id = node.handle.status().member_id;

@@ -44,6 +44,18 @@ fn parse_value(value: &[u8]) -> Option<Option<Live>> {
     Some(Some(live))
 }
 
+/// The part of a value that the sums cover: all but the lengths that format 3 has added.
+pub(crate) fn summed_part(value: &[u8]) -> Option<&[u8]> {
+    let (&kind, mut rest) = value.split_first()?;
+    if kind < KIND_TOMBSTONE_MIN {
+        // The revision of its creation, its version and its lease.
+        for _ in 0..3 {
+            varint::take(&mut rest)?;
+        }
+    }
+    Some(&value[..value.len() - rest.len()])
+}
+
 /// Passes each version to `each` in order, with its user key, and whether it is the newest of that key.
 pub(super) fn scan(
     source: &Source,

@@ -74,6 +74,11 @@ pub(crate) struct Sums {
 }
 
 impl Sums {
+    /// Ignores the sums that are derived from the entries, since older formats derive them differently.
+    pub(crate) fn has_entries_of(self, other: Sums) -> bool {
+        (self.count, self.bytes, self.crc) == (other.count, other.bytes, other.crc)
+    }
+
     /// Appends the sums of the following entries. Wraps, since damaged links can overflow.
     pub(crate) fn then(self, next: Sums) -> Sums {
         Sums {

@@ -33,7 +33,7 @@ pub(crate) fn correct(source: &Source, link: &Link) -> Option<(Vec<u8>, Option<u
         let page = PageView(&bytes);
         let has_byte = |i: &usize| (page.cell(*i)..page.cell(*i) + page.cell_bytes(*i)).contains(&at);
         let cell = (0..page.count()).find(has_byte).filter(|_| !link.is_encoded());
-        (page.is_leaf() && sums::of_leaf(page) == link.sums).then_some((bytes, cell))
+        (page.is_leaf() && sums::of_leaf(page).has_entries_of(link.sums)).then_some((bytes, cell))
     })
 }
 

@@ -20,6 +20,7 @@ use crate::mvcc::{Indexer, Record, version_of};
 use crate::mvcc_state::{Chunks, Revision};
 use crate::page::order::Order;
 use crate::page::{PageView, Sums};
+use crate::root::Root;
 use crate::scrub::KeySpan;
 use crate::store::Store;
 use crate::tree::sums;
@@ -44,6 +45,8 @@ pub(super) struct History<'a> {
     pub(super) meta: &'a Meta,
     /// Whether `meta` comes from a scan. Its index may then be incomplete or outdated.
     pub(super) is_guessed: bool,
+    /// An intact copy of the history, to read instead of the file's.
+    pub(super) proven: Option<&'a Root>,
     /// Has a pair for each known revision. That of a missing one is a guess, or has an empty value.
     pub(super) out: &'a mut Store,
     pub(super) work: Store,
@@ -159,14 +162,25 @@ impl History<'_> {
     /// Copies the proven entries of the history, and returns its gaps.
     fn copy_history(&mut self) -> Result<Vec<Gap>, StoreError> {
         let mut known = sorter_beside(&self.work, INDEX_ORDER);
-        let gaps = walk(self.pages, self.meta, TreeId::Key, &mut |revision, pair| match pair {
+        let mut copy = |revision: &[u8], pair: Result<&[u8], u32>| match pair {
             Ok(pair) => {
                 let record = record_of(revision, pair)?;
                 known.push(&record.key, &record.value)?;
                 self.out.insert_blocking(TreeId::Key, revision, pair)
             }
             Err(crc) => self.work.insert_blocking(CHECKSUMS, revision, &crc.to_be_bytes()),
-        })?;
+        };
+        let gaps = match self.proven {
+            None => walk(self.pages, self.meta, TreeId::Key, &mut copy)?,
+            Some(root) => {
+                let mut cursor = root.view().scanning().seek(TreeId::Key, b"")?;
+                while let (Some(revision), Some(pair)) = (cursor.key(), cursor.value()?) {
+                    copy(revision, Ok(&pair))?;
+                    cursor.next()?;
+                }
+                Vec::new()
+            }
+        };
         known.drain(|key, value| self.work.insert_blocking(KNOWN, key, value)).map(|()| gaps)
     }
 

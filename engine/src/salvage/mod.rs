@@ -25,6 +25,7 @@ use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION};
 use crate::options::Options;
 use crate::page::order::Order;
 use crate::page::{Link, PageView, Sums};
+use crate::root::Root;
 use crate::scrub::KeySpan;
 use crate::store::Store;
 use crate::tree_id::TreeId;
@@ -90,6 +91,8 @@ pub struct Gaps {
 pub struct DamagedFile {
     pages: Pages,
     has_meta_page: bool,
+    /// See [`DamagedFile::offer_history`].
+    proven: Option<Root>,
 }
 
 impl DamagedFile {
@@ -111,7 +114,7 @@ impl DamagedFile {
         }
         metas.sort_by_key(|meta| Reverse(meta.checkpoint));
         metas.dedup_by_key(|meta| (meta.applied, meta.roots, meta.delta));
-        Ok(DamagedFile { pages: Pages::new(source, metas, has_meta_page), has_meta_page })
+        Ok(DamagedFile { pages: Pages::new(source, metas, has_meta_page), has_meta_page, proven: None })
     }
 
     /// The applied index and the revision of each checkpoint, newest first. If both meta pages are lost, a None
@@ -121,7 +124,17 @@ impl DamagedFile {
         self.pages.metas.iter().map(position).chain((!self.has_meta_page).then_some(None)).collect()
     }
 
+    /// Offers a history that was rebuilt by other means. Returns whether it has the sums of the newest checkpoint's.
+    /// Copies of that checkpoint then use it. Errors: those of reading `root`.
+    pub fn offer_history(&mut self, root: Root) -> Result<bool, StoreError> {
+        let expected = self.pages.metas.first().and_then(|meta| meta.roots[TreeId::Key as usize]);
+        let sums = root.view().sums(TreeId::Key, None, None)?;
+        self.proven = expected.is_some_and(|link| link.sums == sums).then_some(root);
+        Ok(self.proven.is_some())
+    }
+
     /// Copies the n-th of the [`DamagedFile::checkpoints`] to `out`. That store and `work` must be empty.
+    /// A higher number stands for the newest pages that a scan finds.
     /// Errors: Io for these two; Inconsistent. Damage is a result, not an error.
     pub fn copy(
         &self,
@@ -149,7 +162,8 @@ impl DamagedFile {
             trees.extend((!gaps.is_empty()).then_some(tree));
         }
 
-        let gaps = History { pages, meta, is_guessed, out, work, logged }.rebuild(report)?;
+        let proven = self.proven.as_ref().filter(|_| n == 0);
+        let gaps = History { pages, meta, is_guessed, proven, out, work, logged }.rebuild(report)?;
         if is_guessed {
             let newest = out.view().last(TreeId::Key)?.key().and_then(|key| main_revision(TreeId::Key, key));
             out.set_counter(CURRENT_REVISION, newest.unwrap_or(0) as u64);
@@ -170,10 +184,9 @@ impl DamagedFile {
             newest.map(|(generation, _, link)| (generation, link)).unzip()
         });
         (meta.roots[TreeId::Key as usize], meta.roots[TreeId::Index as usize]) = (history.1, index.1);
-        if index
-            .1
-            .and_then(|root| self.pages.read(&root))
-            .is_some_and(|root| !PageView(&root).has_complete_links())
+        let branch = index.1.or(history.1).and_then(|root| self.pages.read(&root));
+        if branch.is_some_and(|branch| !PageView(&branch).has_complete_links())
+            || self.pages.metas.iter().any(Meta::is_legacy)
         {
             meta.format = FORMAT_MIN;
         }

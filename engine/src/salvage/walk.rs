@@ -11,6 +11,7 @@ use crate::checkpoint::open::read_bitmaps;
 use crate::error::StoreError;
 use crate::file::meta::Meta;
 use crate::file::space::REGION_PAGES;
+use crate::legacy::index::summed_part;
 use crate::mvcc::reconstruct::covering;
 use crate::page::order::Order;
 use crate::page::{CellValue, Link, Location, PageView, Sums};
@@ -87,6 +88,14 @@ pub(super) fn walk<'a>(
     Ok(walk.gaps)
 }
 
+/// The count, bytes and checksum of a leaf of an older index. None if an entry is unreadable.
+fn legacy_sums(pages: &Pages, leaf: PageView<'_>) -> Option<Sums> {
+    (0..leaf.count()).try_fold(Sums::default(), |sums, i| {
+        let value = pages.value(leaf, i)?;
+        Some(sums.then(sums::of_entry(TreeId::Index, &pages.key(leaf, i)?, summed_part(&value)?)))
+    })
+}
+
 /// Searches disjoint leaves for those that have the sums. A leaf whose keys were all removed overlaps no newer one,
 /// and may share a page that is in use.
 fn live_leaves<'o>(leaves: &[&'o Orphan], sums: Sums) -> Option<Vec<&'o Orphan>> {
@@ -108,7 +117,7 @@ fn without_a_run<'o>(leaves: &[&'o Orphan], sums: Sums) -> Option<Vec<&'o Orphan
     for start in 0..=leaves.len() {
         let count = sums.count.checked_sub(head.count)?;
         if let Ok(kept) = tails[..=leaves.len() - start].binary_search_by_key(&count, |tail| tail.count)
-            && head.then(tails[kept]) == sums
+            && head.then(tails[kept]).has_entries_of(sums)
         {
             return Some([&leaves[..start], &leaves[leaves.len() - kept..]].concat());
         }
@@ -195,7 +204,11 @@ impl Walk<'_> {
                 && let Some((span, _, orphans)) = covering(&mut self.lost, |lost| &lost.0, self.order, &first)
                 && span.contains(self.order, &last)
             {
-                let link = Link { sums: sums::of_leaf(page), ..link };
+                let sums = match meta.is_legacy() && tree == TreeId::Index {
+                    true => legacy_sums(self.pages, page).unwrap_or_default(),
+                    false => sums::of_leaf(page),
+                };
+                let link = Link { sums, ..link };
                 let generation = page.generation();
                 orphans.push(Orphan {
                     link,

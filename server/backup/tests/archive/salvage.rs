@@ -52,6 +52,8 @@ fn all_pairs(view: View<'_>) -> Pairs {
 struct Member {
     rng: Rng,
     disk: SimDisk,
+    /// The disk of `store`.
+    intact_disk: SimDisk,
     store: Store,
     key_count: usize,
     large_percent: u64,
@@ -69,8 +71,17 @@ impl Member {
         let (key_count, large_percent) = (rng.pick(&[100, 600, 3000]), rng.pick(&[0, 10, 60]));
         let (store, (log, checkpoints, checkpointed)) =
             (Store::open(options(&disk)).unwrap(), Default::default());
-        let mut member =
-            Member { rng, disk, store, key_count, large_percent, log, checkpoints, checkpointed };
+        let mut member = Member {
+            rng,
+            intact_disk: disk.clone(),
+            disk,
+            store,
+            key_count,
+            large_percent,
+            log,
+            checkpoints,
+            checkpointed,
+        };
 
         for _ in 0..member.rng.between(3, 7) {
             (0..member.rng.pick(&[20, 200, 500])).for_each(|_| member.request());
@@ -369,6 +380,35 @@ fn without_pages(seed: u64, wanted: impl Fn(u8, u8) -> bool) -> (Member, Salvage
     let salvaged = member.salvage();
     member.check(&salvaged);
     (member, salvaged)
+}
+
+#[test]
+fn the_log_replaces_a_lost_checkpoint_that_both_meta_pages_depend_on() {
+    for seed in 0..6 {
+        let mut member = Member::new(seed);
+        member.store.maintain(trilith_engine::Maintenance::Minimal).unwrap();
+        let checkpoint = |member: &mut Member| {
+            member.store.set_applied(member.log.len() as u64, 2);
+            member.store.checkpoint().unwrap();
+            member.disk = member.intact_disk.fork();
+        };
+        checkpoint(&mut member);
+        let old = member.disk.open("db".as_ref(), Open::Existing).unwrap();
+        let mut bytes = vec![0; old.len().unwrap() as usize];
+        old.read_exact_at(&mut bytes, 0).unwrap();
+
+        (0..10).for_each(|_| member.request());
+        checkpoint(&mut member);
+        member.log.push(Default::default());
+        checkpoint(&mut member);
+        member.write_log(member.checkpoints[1]);
+
+        // All its writes are lost, except for meta pages and bitmaps.
+        let new = member.disk.open("db".as_ref(), Open::Existing).unwrap();
+        bytes.resize(new.len().unwrap() as usize, 0);
+        new.write_all_at(&bytes[6 * PAGE..], 6 * PAGE as u64).unwrap();
+        assert_eq!(member.check(&member.salvage()).len(), 0, "seed {seed}");
+    }
 }
 
 #[test]

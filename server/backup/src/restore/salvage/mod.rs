@@ -5,14 +5,14 @@
 
 mod key_states;
 mod log;
+mod redo;
 mod replay;
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
 
 use trilith_engine::salvage::{DamagedFile, Gaps, KeyState};
-use trilith_engine::{KeySpan, Options, Root, Store, StoreError, TreeId, parse_revision_key};
-use trilith_proto::mvccpb::KeyValue;
+use trilith_engine::{KeySpan, Options, Root, Store, StoreError, TreeId};
 use trilith_state::apply::ApplyError;
 
 use self::key_states::KeyStates;
@@ -29,7 +29,7 @@ pub struct Salvage {
     pub store: Options,
     /// The member's log, on the same disk. It may be missing.
     pub log_dir: PathBuf,
-    /// The temporary stores have these options, and extensions of this path. Up to six are open at a time. The
+    /// The temporary stores have these options, and extensions of this path. Up to seven are open at a time. The
     /// caller removes them.
     pub scratch: Options,
     /// Whether to turn authentication off in the result.
@@ -87,13 +87,20 @@ impl Salvaged {
     }
 }
 
+/// What is intact of one checkpoint.
+struct Copied {
+    store: Store,
+    keys: KeyStates,
+    gaps: Gaps,
+}
+
 impl Salvage {
     /// Returns None if neither file has anything to begin with.
     ///
     /// # Errors
     /// A temporary store fails, the store cannot be opened, or a later release has written the files.
     pub fn run(&self) -> Result<Option<Salvaged>, ApplyError> {
-        let file =
+        let mut file =
             self.store.disk.exists(&self.store.path).then(|| DamagedFile::open(&self.store)).transpose()?;
         let checkpoints = file.as_ref().map(DamagedFile::checkpoints).unwrap_or_default();
         let newest = checkpoints.first().copied().flatten();
@@ -103,19 +110,19 @@ impl Salvage {
         let has_beginning = log.began_empty && log.next_after(0)?.is_some_and(|entry| entry.index == 1);
         let mut best: Option<Salvaged> = None;
         for n in 0..checkpoints.len() + usize::from(has_beginning) {
-            let mut store = self.temporary("state", n)?;
-            let mut keys = KeyStates { store: self.temporary("keys", n)?, ranges: Vec::new() };
-            let mut gaps = Gaps::default();
-            if let (Some(file), Some(checkpoint)) = (&file, checkpoints.get(n)) {
-                let last = checkpoint.map_or(u64::MAX, |(index, _)| index);
-                gaps = file.copy(
-                    n,
-                    (&mut store, self.temporary("work", n)?),
-                    &|key, visit| log.puts(key, last, |_, value| visit(value)),
-                    &mut |key, state| keys.set(key, state),
-                )?;
+            let mut copy = self.copy(file.as_ref(), n, &log, n)?;
+            if n == 0
+                && newest.is_some()
+                && !copy.gaps.ranges.is_empty()
+                && let Some(file) = &mut file
+                && let Ok(history) = self.redo_history(file, &copy.store, &log)
+                && file.offer_history(history)?
+            {
+                drop(copy);
+                copy = self.copy(Some(file), 0, &log, checkpoints.len() + 1)?;
             }
 
+            let Copied { store, keys, gaps } = copy;
             let guessed_revision = gaps.guessed_revision;
             let mut replay = Replay::new(store, keys, gaps)?;
             if let Some(revision) = guessed_revision {
@@ -132,6 +139,39 @@ impl Salvage {
             }
         }
         Ok(best.map(|best| Salvaged { log_damage: log.damage, ..best }))
+    }
+
+    /// Copies the n-th checkpoint, or returns an empty store if there is none. `attempt` names the temporary stores.
+    fn copy(
+        &self,
+        file: Option<&DamagedFile>,
+        n: usize,
+        log: &Log,
+        attempt: usize,
+    ) -> Result<Copied, StoreError> {
+        let mut store = self.temporary("state", attempt)?;
+        let mut keys = KeyStates { store: self.temporary("keys", attempt)?, ranges: Vec::new() };
+        let mut gaps = Gaps::default();
+        if let Some(file) = file
+            && let Some(checkpoint) = file.checkpoints().get(n)
+        {
+            let last = checkpoint.map_or(u64::MAX, |(index, _)| index);
+            gaps = file.copy(
+                n,
+                (&mut store, self.temporary("work", attempt)?),
+                &|key, visit| log.puts(key, last, |_, value| visit(value)),
+                &mut |key, state| keys.set(key, state),
+            )?;
+        }
+        Ok(Copied { store, keys, gaps })
+    }
+
+    /// An error only means that this guess has failed.
+    fn redo_history(&self, file: &DamagedFile, checkpoint: &Store, log: &Log) -> Result<Root, ApplyError> {
+        let mut scanned = self.temporary("scan", 0)?;
+        let work = self.temporary("scan", 1)?;
+        file.copy(file.checkpoints().len(), (&mut scanned, work), &|_, _| Ok(()), &mut |_, _| Ok(()))?;
+        redo::up_to(checkpoint, scanned, log)
     }
 
     fn temporary(&self, name: &str, attempt: usize) -> Result<Store, StoreError> {
@@ -168,11 +208,7 @@ fn replay_log(replay: &mut Replay, log: &Log, newest: Option<(u64, i64)>) -> Res
 /// else the one before the log.
 fn guess_index(store: &Store, revision: i64, log: &Log) -> Result<u64, StoreError> {
     let mut index = log.next_after(0)?.map_or(0, |entry| entry.index - 1);
-    let mut cursor = store.view().seek_before(TreeId::Key, &(revision + 1).to_be_bytes())?;
-    while cursor.key().and_then(parse_revision_key).is_some_and(|(_, is_tombstone)| is_tombstone) {
-        cursor.prev()?;
-    }
-    if let Some(Ok(pair)) = cursor.value()?.map(|pair| <KeyValue as prost::Message>::decode(&*pair)) {
+    if let Some(pair) = redo::last_put(store, revision)? {
         log.puts(&pair.key, u64::MAX, |at, value| {
             index = if *value == *pair.value { at } else { index };
             true

@@ -25,7 +25,7 @@ use crate::piece::{Entry, Settings};
 use crate::restore::machine::Machine;
 
 /// Those of a member with default flags. They affect only the TTL of leases.
-const SETTINGS: Settings = Settings { min_lease_ttl: 2, persist_lease_checkpoints: false };
+pub(super) const SETTINGS: Settings = Settings { min_lease_ttl: 2, persist_lease_checkpoints: false };
 const USERS_AND_ROLES: [TreeId; 2] = [TreeId::AuthUsers, TreeId::AuthRoles];
 /// The lost keys that one revision removes from the store.
 const DELETES_PER_REVISION: usize = 1000;
@@ -332,7 +332,7 @@ fn set_auth(store: &mut Store, is_enabled: bool) -> Result<(), StoreError> {
 }
 
 /// Gives a record to each lease that has keys, so that they still expire. Returns whether it made any.
-fn replace_lost_leases(store: &mut Store) -> Result<bool, StoreError> {
+pub(super) fn replace_lost_leases(store: &mut Store) -> Result<bool, StoreError> {
     store.publish();
     let (root, mut has_replaced) = (store.reader().root(), false);
     let mut cursor = root.view().seek(TreeId::LeaseKey, b"")?;

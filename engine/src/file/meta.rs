@@ -197,10 +197,12 @@ impl Meta {
 
     /// Bytes that etcd's buckets would take in the leaves of a bbolt file.
     pub(crate) fn bolt_bytes(&self) -> u64 {
+        // Only a damaged root has more. The limit keeps all sizes that follow from this one from overflowing.
+        const SUM_MAX: u64 = 1 << 50;
         let trees = TreeId::ALL.into_iter().zip(&self.roots).filter(|(tree, _)| tree.is_etcd_bucket());
         trees
             .filter_map(|(_, root)| *root)
-            .map(|root| root.sums.bytes + BOLT_ENTRY_BYTES * root.sums.count)
+            .map(|root| root.sums.bytes.min(SUM_MAX) + BOLT_ENTRY_BYTES * root.sums.count.min(SUM_MAX))
             .sum()
     }
 

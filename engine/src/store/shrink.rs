@@ -118,8 +118,12 @@ impl Store {
         self.shrinker.dictionaries.request_training();
     }
 
-    /// Gives the store's only dictionary to the values that lack it. A restart may have interrupted that work.
+    /// Looks for a better dictionary, and gives the store's only one to the values that lack it. A restart may have
+    /// interrupted either.
     pub fn resume_compression(&mut self) {
+        if !self.state.dictionaries.0.is_empty() {
+            self.shrinker.dictionaries.request_training();
+        }
         if self.state.dictionaries.0.len() == 1 {
             self.shrinker.passes.request_once();
         }

@@ -19,6 +19,8 @@ pub const RESERVE_BASE_BYTES: u64 = 4 << 20;
 const COPIES_DIVISOR: u64 = 8;
 /// While the disk is far from full, the base is at most this.
 const ROOMY_BASE_BYTES: u64 = 1 << 20;
+/// On a full disk, the base shrinks towards that, to the file's space divided by this.
+const BASE_DIVISOR: u64 = 4;
 /// What a tombstone adds to its key's list of versions.
 const TOMBSTONE_BYTES: u64 = 4;
 
@@ -31,6 +33,13 @@ pub enum ReserveLevel {
     Low,
     /// The disk is full, and further writes would take from the reserve.
     Reached,
+}
+
+/// The space that the file should have.
+struct Plan {
+    file_bytes: u64,
+    /// Lets writes continue while a job runs.
+    lead_bytes: u64,
 }
 
 /// Preallocates a store's reserve. It may run on any thread, beside any other job.
@@ -59,44 +68,53 @@ impl Store {
     /// Like [`Store::plan_reserve`], on a disk with files of `disposable_bytes` that an operator removes before
     /// deleting keys. If the disk is full, they count as room for that delete.
     pub fn plan_reserve_beside(&self, base_bytes: u64, disposable_bytes: u64) -> ReserveLevel {
-        let source = &self.state.source;
-        let is_scarce = source.allocation.is_scarce();
-        let base_bytes = if is_scarce { base_bytes } else { base_bytes.min(ROOMY_BASE_BYTES) };
+        let allocation = &self.state.source.allocation;
+        let allocated = self.state.source.allocated_pages() * PAGE as u64;
+        let base_min = base_bytes.min(ROOMY_BASE_BYTES);
+        let base_bytes = if allocation.is_scarce() { base_bytes } else { base_min };
 
+        let mut plan = self.plan(base_bytes, 0);
+        allocation.want(plan.file_bytes + plan.lead_bytes);
+
+        let is_disk_full = allocation.fell_short();
+        if is_disk_full {
+            plan = self.plan((allocated / BASE_DIVISOR).clamp(base_min, base_bytes), disposable_bytes);
+        }
+        if allocated >= plan.file_bytes + plan.lead_bytes / 2 {
+            ReserveLevel::Ample
+        } else if allocated < plan.file_bytes && is_disk_full {
+            ReserveLevel::Reached
+        } else {
+            ReserveLevel::Low
+        }
+    }
+
+    fn plan(&self, base_bytes: u64, disposable_bytes: u64) -> Plan {
         let used = self.size_in_use_bytes();
         let packed = used.saturating_sub(self.checkpoints.durable.spare_pages() * PAGE as u64);
         let flushable = self.dirty.flushable() as u64;
         let inserts = self.unwritten_insert_bytes().min(flushable);
         // Nodes may take ten times as much in memory as in the file.
-        let index = (self.dirty.index() as u64).min(self.index_bytes(packed) + inserts);
+        let unwritten = flushable + (self.dirty.index() as u64).min(self.index_bytes(packed) + inserts);
         let copies = packed / COPIES_DIVISOR;
+
+        let room = if self.state.source.allocation.is_scarce() {
+            // The puts that are under way when the disk becomes full get the other half of the base.
+            let delete =
+                self.delete_bytes(packed).saturating_sub(base_bytes / 2).saturating_sub(disposable_bytes);
+            unwritten.max(inserts + delete + copies) + base_bytes
+        } else {
+            unwritten.max(copies).max(base_bytes)
+        };
 
         // Large values need a run of free pages. A gap may consist of pinned ones.
         let run = inserts + base_bytes / 2;
         let has_gap = self.pinned_bytes() == 0 && self.sizes.longest_gap * PAGE as u64 >= run;
         let with_run = if has_gap { 0 } else { self.size_bytes() + run };
 
-        let file_bytes = |delete: u64| {
-            let room = match is_scarce {
-                true => (flushable + index).max(inserts + delete + copies) + base_bytes,
-                false => (flushable + index).max(copies).max(base_bytes),
-            };
-            (used + self.pinned_bytes() + room).max(with_run)
-        };
-        // The puts that are under way when the disk becomes full get the other half of the base.
-        let delete = self.delete_bytes(packed).saturating_sub(base_bytes / 2);
-        let wanted = file_bytes(delete);
-        let needed = file_bytes(delete.saturating_sub(disposable_bytes));
-
-        // The lead lets writes continue while a job runs.
-        let lead = base_bytes / 2 + used / 64 + flushable / 4;
-        source.allocation.want(wanted + lead);
-        let is_disk_full = source.allocation.fell_short();
-        let enough = if is_disk_full { needed } else { wanted };
-        match source.allocated_pages() * PAGE as u64 {
-            allocated if allocated >= enough + lead / 2 => ReserveLevel::Ample,
-            allocated if allocated < needed && is_disk_full => ReserveLevel::Reached,
-            _ => ReserveLevel::Low,
+        Plan {
+            file_bytes: (used + self.pinned_bytes() + room).max(with_run),
+            lead_bytes: base_bytes / 2 + used / 64 + flushable / 4,
         }
     }
 

@@ -36,7 +36,12 @@ fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
     let (mut published, mut frozen, mut durable) = (Model::new(), Model::new(), Model::new());
     let (mut stage, mut pinned) = (Stage::Idle, Vec::<(Root, Model)>::new());
     let (mut abandoned, mut written) = (0, 0);
-    for op in 0..model_ops(length(15_000, 30_000)) {
+    let ops = model_ops(length(15_000, 30_000));
+    for op in 0..4 * ops {
+        // Some seeds need longer to fill the disk often enough.
+        if op >= ops && abandoned > 10 {
+            break;
+        }
         change(&mut rng, &mut store, &mut model, 1500, op / 4000 % 2 == 0);
         if rng.one_in(20) {
             store.publish();
@@ -326,4 +331,16 @@ fn a_gap_in_the_file_is_as_good_as_room_at_its_end() {
     store.plan_reserve(1 << 20);
     store.reserve_job().run();
     assert_eq!(store.plan_reserve(1 << 20), ReserveLevel::Ample);
+}
+
+#[test]
+fn an_empty_store_has_room_after_the_disk_has_filled_at_once() {
+    let disk = SimDisk::new();
+    let store = Store::open(plain(&disk)).unwrap();
+    for limit in [None, Some(0), Some(0)] {
+        disk.set_limit(limit);
+        store.plan_reserve(crate::RESERVE_BASE_BYTES);
+        store.reserve_job().run();
+    }
+    assert_eq!(store.plan_reserve(crate::RESERVE_BASE_BYTES), ReserveLevel::Ample);
 }

@@ -73,6 +73,8 @@ pub(super) struct Shared {
     pub(super) fast_quorum: AtomicBool,
     reads_are_local: AtomicBool,
     disk_full: AtomicBool,
+    /// Whether requests that need space wait for the store to free some.
+    pub(super) awaits_space: watch::Sender<bool>,
     /// Whether a snapshot has begun to arrive since the core last looked.
     pub(super) expects_snapshot: AtomicBool,
     damaged: AtomicBool,
@@ -141,6 +143,7 @@ impl Shared {
             fast_quorum: AtomicBool::new(true),
             reads_are_local: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
+            awaits_space: watch::Sender::new(false),
             expects_snapshot: AtomicBool::new(false),
             damaged: AtomicBool::new(false),
             in_long_entry: AtomicBool::new(false),
@@ -152,6 +155,7 @@ impl Shared {
     /// Rejects all further proposals and linearizable reads.
     pub(super) fn close(&self) {
         self.inbox.close();
+        self.awaits_space.send_replace(false);
         self.reads_are_local.store(false, Ordering::Release);
     }
 

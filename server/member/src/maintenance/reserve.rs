@@ -3,6 +3,9 @@
 //! The space is preallocated ahead of the writes, off the core's thread. So a put is refused while all acknowledged
 //! ones still fit into the file.
 //!
+//! Unwritten changes and replaced leaves take their space only for a while. Puts therefore first wait for checkpoints
+//! and shrinking, and are refused only if those do not help.
+//!
 //! A ballast file would not do: it has to be freed first, and another process could take its space.
 
 use std::time::Duration;
@@ -18,6 +21,20 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The checkpoints that write a change, release the pages that it replaced, and cut them off.
 const SETTLING_CHECKPOINTS: u64 = 3;
+
+/// The longest time that puts wait for space. Clients often allow five seconds for a request.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// What happens to requests that need space.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Admission {
+    #[default]
+    Accept,
+    Wait {
+        until: Duration,
+    },
+    Refuse,
+}
 
 /// The result of a job.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +56,7 @@ pub(crate) struct Reserve {
     next_job_at: Duration,
     has_failed: bool,
     is_disk_short: bool,
-    is_reached: bool,
+    admission: Admission,
     /// The applied index at which a snapshot began to arrive.
     yielded_at: Option<u64>,
     /// The checkpoint after which further ones gain no space.
@@ -103,9 +120,23 @@ impl Reserve {
             level = self.plan(store, config);
         }
 
+        self.admit(now, level, store);
+    }
+
+    fn admit(&mut self, now: Duration, level: ReserveLevel, store: &Store) {
         // Between the two levels the state stays, so that it does not change with every request.
-        if level != ReserveLevel::Low {
-            self.is_reached = level == ReserveLevel::Reached;
+        if level == ReserveLevel::Ample {
+            self.admission = Admission::Accept;
+        } else if level == ReserveLevel::Reached && self.admission == Admission::Accept {
+            self.admission = Admission::Wait { until: now + WAIT_MAX };
+        }
+
+        if let Admission::Wait { until } = self.admission {
+            let may_free_space =
+                store.checkpoint_number() < self.settled_checkpoint || !store.shrink_is_idle();
+            if now >= until || !may_free_space {
+                self.admission = Admission::Refuse;
+            }
         }
     }
 
@@ -129,7 +160,12 @@ impl Reserve {
 
     /// Whether puts must be refused.
     pub(crate) fn is_reached(&self) -> bool {
-        self.is_reached
+        self.admission == Admission::Refuse
+    }
+
+    /// Whether puts must wait until they are either accepted or refused.
+    pub(crate) fn delays_puts(&self) -> bool {
+        matches!(self.admission, Admission::Wait { .. })
     }
 
     /// Whether the store's disk was found full or nearly so since the last call.
@@ -140,7 +176,12 @@ impl Reserve {
     /// Whether a checkpoint may lower the need for space. Unwritten changes count before their compression, and held
     /// pages may be at the end of the file.
     pub(super) fn wants_checkpoint(&self, store: &Store, age: Duration) -> bool {
-        let is_settling = store.checkpoint_number() < self.settled_checkpoint && age >= RETRY_INTERVAL;
+        let is_unsettled = store.checkpoint_number() < self.settled_checkpoint;
+        if self.delays_puts() {
+            return is_unsettled || store.shrink_wants_checkpoint();
+        }
+
+        let is_settling = is_unsettled && age >= RETRY_INTERVAL;
         (self.has_failed || self.yielded_at.is_some())
             && (is_settling || (store.pinned_bytes() > 0 && age >= POLL_INTERVAL))
     }

@@ -27,7 +27,7 @@ fn fill(node: &mut TestNode) -> usize {
         match node.try_put(put(&format!("k{n:04}"), &"v".repeat(2000))) {
             Ok(_) => assert!(!full),
             Err(error) => {
-                assert_eq!((error, full), (status::NO_SPACE, true));
+                assert_eq!((error, node.handle.is_disk_full()), (status::NO_SPACE, true));
                 return n;
             }
         }

@@ -267,3 +267,21 @@ fn a_snapshot_gets_the_reserve_until_the_store_changes_again() {
         filling.wait_until("the reserve again", |_| file.usage().allocated > 5 << 20);
     }
 }
+
+#[test]
+fn updates_wait_for_the_space_of_the_leaves_that_they_replace() {
+    let Filling { mut node, mut rng, disks, .. } = Filling::new(1);
+    disks.0[0].set_limit(Some(28 << 20));
+    let mut keys: Vec<Bytes> = (0..60_000).map(|_| rng.bytes(80).into()).collect();
+    keys.sort();
+    let put_of = |key: &Bytes| op(Request::RequestPut(pb::PutRequest { key: key.clone(), ..put("", "v") }));
+
+    for batch in keys.chunks(100) {
+        node.txn(txn(batch.iter().map(put_of).collect(), vec![])).unwrap();
+    }
+    for _ in 0..100 {
+        let batch = keys.chunks(600).map(|near| put_of(&near[rng.below(near.len())]));
+        node.txn(txn(batch.collect(), vec![])).unwrap();
+        node.now += Duration::from_millis(20);
+    }
+}

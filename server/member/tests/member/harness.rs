@@ -163,6 +163,10 @@ impl TestNode {
             if let Some(output) = self.poll(call.as_mut()) {
                 return Ok(output);
             }
+            // A put that waits for space depends on the member's timers.
+            if self.handle.awaits_space() {
+                self.now += Duration::from_millis(1);
+            }
             self.step()?;
         }
         panic!("the call does not end");

@@ -152,6 +152,11 @@ impl Handle {
         self.shared.is_disk_full()
     }
 
+    /// Whether requests that add data wait for the store to free space.
+    pub fn awaits_space(&self) -> bool {
+        *self.shared.awaits_space.borrow()
+    }
+
     /// For the log and the store: a counter of finished writes if entries wait for that file, and otherwise None. A
     /// counter that stands still shows a disk that hangs.
     pub fn disk_waits(&self) -> [Option<u64>; 2] {

@@ -132,15 +132,14 @@ impl Handle {
         }
     }
 
-    /// Checks and encodes a command, and queues it unless it must first wait for its turn or for its pages.
+    /// Checks and encodes a command, and queues it unless it must first wait for space, its turn or its pages.
     fn submit(&self, command: &Command, stopwatch: Stopwatch) -> Result<Submitted, Status> {
         let is_urgent = matches!(command, Command::Compaction(_) | Command::Alarm(_));
         if self.shared.status.unapplied_entries() > MAX_UNAPPLIED_ENTRIES && !is_urgent {
             return Err(status::TOO_MANY_REQUESTS);
         }
-        if self.is_disk_full() && needs_space(command) && !releases_tombstones(command, self.root().view()) {
-            return Err(status::NO_SPACE);
-        }
+        let awaits_space = self.awaits_space() && needs_space(command);
+        self.check_space(command)?;
 
         let identity = match command {
             // A client that logs in has no identity yet.
@@ -156,14 +155,15 @@ impl Handle {
         scope::note_write();
         activity::note_proposal(id, &data);
         let is_large = data.len() > SMALL_WRITE_BYTES_MAX;
-        let turn = is_large.then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
+        let turn =
+            (is_large && !awaits_space).then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
         let must_wait = is_large && turn.is_none();
 
         let (responder, response) = oneshot::channel();
         let mut proposal =
             Proposal { id, data, started: self.now(), stopwatch, turn, responder: responder.into() };
         let prefetch = if must_wait { Prefetch::with_responses() } else { self.prefetch(command) };
-        if !must_wait && prefetch.misses().is_empty() {
+        if !awaits_space && !must_wait && prefetch.misses().is_empty() {
             relay::propose(&self.shared, proposal)?;
             return Ok(Submitted::Queued(response));
         }
@@ -171,6 +171,10 @@ impl Handle {
         let (handle, command) = (self.clone(), command.clone());
         Ok(Submitted::Delayed(Box::pin(async move {
             let (shared, limit, mut prefetch) = (&handle.shared, handle.request_timeout(), prefetch);
+            if awaits_space {
+                handle.wait_for_space(&command).await?;
+                proposal.started = handle.now();
+            }
             if must_wait {
                 activity::enter_phase(Phase::Queue);
                 let turn =
@@ -188,6 +192,23 @@ impl Handle {
             relay::propose(shared, proposal)?;
             response.await.unwrap_or(Err(status::STOPPED))
         })))
+    }
+
+    /// Refuses a command that adds data on a full disk.
+    fn check_space(&self, command: &Command) -> Result<(), Status> {
+        if self.is_disk_full() && needs_space(command) && !releases_tombstones(command, self.root().view()) {
+            return Err(status::NO_SPACE);
+        }
+        Ok(())
+    }
+
+    /// Waits until the store has freed space, or has found that it cannot.
+    async fn wait_for_space(&self, command: &Command) -> Result<(), Status> {
+        activity::enter_phase(Phase::Queue);
+        let mut awaits_space = self.shared.awaits_space.subscribe();
+        let decided = async { drop(awaits_space.wait_for(|awaits| !awaits).await) };
+        timeout(self.shared.runtime, self.request_timeout(), decided).await.ok_or(status::NO_SPACE)?;
+        self.check_space(command)
     }
 
     /// Finds the pages that a command needs and that are not cached.

@@ -150,6 +150,12 @@ impl Replica {
         self.maintenance
             .disk
             .update(log_is_full, is_in_reserve, |is_full| self.shared.set_disk_full(is_full));
+
+        // This comes second: a request that has waited then checks whether the disk is full.
+        let delays_puts = self.maintenance.reserve.delays_puts();
+        if *self.shared.awaits_space.borrow() != delays_puts {
+            self.shared.awaits_space.send_replace(delays_puts);
+        }
     }
 
     /// Advances raft's clock, if a tick is due.

@@ -471,12 +471,17 @@ impl History<'_> {
                     span.to.as_ref().is_none_or(|to| INDEX_ORDER.compare(&record, to).is_lt())
                 });
 
-            match work.get(MISSING, &entry.history_key())? {
-                _ if entry.key.is_empty() || may_be_replaced && entry.live.is_none() => {}
-                _ if may_be_replaced => report(entry.key, KeyState::Unknown)?,
-                Some(_) => report(entry.key, KeyState::ValueLost)?,
-                None if near.is_some() => report(entry.key, KeyState::Known)?,
-                None => {}
+            if entry.key.is_empty() || (may_be_replaced && entry.live.is_none()) {
+                continue;
+            }
+            let is_missing = work.get(MISSING, &entry.history_key())?.is_some();
+            if is_missing {
+                report(entry.key, KeyState::ValueLost)?;
+            }
+            if may_be_replaced {
+                report(entry.key, KeyState::Unknown)?;
+            } else if !is_missing && near.is_some() {
+                report(entry.key, KeyState::Known)?;
             }
         }
         attached.drain(|key, value| self.out.insert_blocking(TreeId::LeaseKey, key, value))

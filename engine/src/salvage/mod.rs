@@ -33,7 +33,8 @@ use crate::tree_id::TreeId;
 /// Passes the values that log entries up to the checkpoint tried to put under a key, newest first, until the receiver
 /// returns false.
 pub type LoggedValues<'a> = &'a dyn Fn(&[u8], &mut dyn FnMut(&[u8]) -> bool) -> Result<(), StoreError>;
-/// Receives each key that is lost, and each known one in a lost range.
+/// Receives each key that is lost, and each known one in a lost range. An unknown key whose last known value is
+/// lost too is first reported as [`KeyState::ValueLost`].
 pub type ReportKey<'a> = &'a mut dyn FnMut(&[u8], KeyState) -> Result<(), StoreError>;
 
 /// Entries for a temporary store, in any order. Inserting them at once would rewrite its tree at each checkpoint.

@@ -28,7 +28,7 @@ pub use encryption::{DecryptError, Decrypting, Encrypter, Identities, Recipients
 pub use error::PieceError;
 pub use name::{BaseName, ChainId, Point, SegmentName};
 pub use piece::{Base, EncodedBase, Entry, Hash, Sample, Segment, Settings, encode_base, encode_segment};
-pub use restore::salvage::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvage, Salvaged};
+pub use restore::salvage::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvage, Salvaged, UnprovenKeys};
 pub use restore::{ClockStep, Goal, KeyChange, Problem, Restore, RestoreError, Restored, choose};
 
 // Former names.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
-use trilith_backup::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvage, Salvaged};
+use trilith_backup::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvage, Salvaged, UnprovenKeys};
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_engine::{KeySpan, Options, TreeId};
 use trilith_gocompat::pflag::FlagSet;
@@ -54,7 +54,8 @@ pub(super) fn salvage(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
         },
         disables_auth: flags.bool("disable-auth"),
     };
-    let salvaged = salvage.run().map_err(Failure::error)?.ok_or_else(|| {
+    let unproven = if flags.bool("keep-unproven") { UnprovenKeys::Keep } else { UnprovenKeys::Remove };
+    let salvaged = salvage.run_with(unproven).map_err(Failure::error)?.ok_or_else(|| {
         Failure::error(format_args!(
             "{} is missing, and {} has no log from the cluster's beginning; check --wal-dir, or restore a backup",
             dir.db.display(),
@@ -64,7 +65,15 @@ pub(super) fn salvage(dir: &Path, flags: &FlagSet) -> Result<(), Failure> {
 
     save_root_as_bolt(salvaged.root.clone(), &output)?;
     let has_auth = AuthStatus::read(salvaged.root.view())?.enabled;
-    if json { print_json(&salvaged, &output, has_auth) } else { print_simple(&salvaged, &output, has_auth) }
+    let mut warnings = warnings(&salvaged.losses, has_auth);
+    if salvaged.unproven_key_count > 0 {
+        warnings.push(unproven_keys_warning(salvaged.unproven_key_count, unproven));
+    }
+    if json {
+        print_json(&salvaged, &output, has_auth, &warnings)
+    } else {
+        print_simple(&salvaged, &output, &warnings)
+    }
 }
 
 fn output_path(flags: &FlagSet, dir: &DataDir) -> Result<PathBuf, Failure> {
@@ -117,7 +126,20 @@ fn warnings(losses: &Losses, has_auth: bool) -> Vec<String> {
     all
 }
 
-fn print_simple(salvaged: &Salvaged, output: &Path, has_auth: bool) -> Result<(), Failure> {
+fn unproven_keys_warning(count: u64, unproven: UnprovenKeys) -> String {
+    match unproven {
+        UnprovenKeys::Remove => format!(
+            "For {count} of the lost keys a value is intact, but it may be outdated or deleted. To keep such values, \
+             salvage again with --keep-unproven."
+        ),
+        UnprovenKeys::Keep => format!(
+            "The snapshot has an UNPROVEN value for {count} of the lost keys. Each may be outdated, or back after \
+             its deletion."
+        ),
+    }
+}
+
+fn print_simple(salvaged: &Salvaged, output: &Path, warnings: &[String]) -> Result<(), Failure> {
     let (losses, line) = (&salvaged.losses, |text: String| print_out((text + "\n").as_bytes()));
     for key in salvaged.lost_keys() {
         line(format!("lost key {}", quote(&key?)))?;
@@ -136,7 +158,7 @@ fn print_simple(salvaged: &Salvaged, output: &Path, has_auth: bool) -> Result<()
         ))?;
     }
     salvaged.log_damage.iter().try_for_each(|damage| line(format!("log: {damage}")))?;
-    warnings(losses, has_auth).iter().try_for_each(|warning| line(format!("Warning: {warning}")))?;
+    warnings.iter().try_for_each(|warning| line(format!("Warning: {warning}")))?;
 
     let (keys, revision) = (salvaged.key_count, salvaged.root.view().revision());
     let verdict = match salvaged.is_complete() {
@@ -157,7 +179,12 @@ fn print_simple(salvaged: &Salvaged, output: &Path, has_auth: bool) -> Result<()
     ))
 }
 
-fn print_json(salvaged: &Salvaged, output: &Path, has_auth: bool) -> Result<(), Failure> {
+fn print_json(
+    salvaged: &Salvaged,
+    output: &Path,
+    has_auth: bool,
+    warnings: &[String],
+) -> Result<(), Failure> {
     print_out(b"{\"lostKeys\":[")?;
     for (i, key) in salvaged.lost_keys().enumerate() {
         print_out(
@@ -175,7 +202,7 @@ fn print_json(salvaged: &Salvaged, output: &Path, has_auth: bool) -> Result<(), 
         "damagedBuckets": Vec::from_iter(losses.trees.iter().map(|tree| tree.name())),
         "unprovenAfterRevision": losses.unproven_after.map(|(_, revision)| revision),
         "logDamage": salvaged.log_damage,
-        "warnings": warnings(losses, has_auth),
+        "warnings": warnings,
         "authEnabled": has_auth,
         "complete": salvaged.is_complete(),
         "keys": salvaged.key_count,

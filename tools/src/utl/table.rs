@@ -271,6 +271,12 @@ pub(super) static COMMANDS: &[Command] = &[
                     "false",
                     "Turn authentication off in the snapshot, if its users are lost",
                 ),
+                flag(
+                    "keep-unproven",
+                    Bool,
+                    "false",
+                    "Keep the last intact value of lost keys, although it may be outdated or deleted",
+                ),
                 flag("output", Str, "", "Required. Path of the new snapshot file"),
                 WAL_DIR,
             ],

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_backup::{Salvage, Salvaged};
+use trilith_backup::{Salvage, Salvaged, UnprovenKeys};
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_engine::{KeyRange, Options, Store, TreeId, View};
@@ -63,6 +63,8 @@ struct Member {
     checkpoints: Vec<usize>,
     /// The state at the last one.
     checkpointed: Pairs,
+    /// Each key with each value that it has had.
+    written: BTreeSet<(Bytes, Bytes)>,
 }
 
 impl Member {
@@ -81,6 +83,7 @@ impl Member {
             log,
             checkpoints,
             checkpointed,
+            written: BTreeSet::new(),
         };
 
         for _ in 0..member.rng.between(3, 7) {
@@ -131,6 +134,7 @@ impl Member {
                 || self.store.view().get(TreeId::Lease, &put.lease.to_be_bytes()).unwrap().is_some())
         {
             self.store.txn().put(&put.key, &value, put.lease).unwrap();
+            self.written.insert((put.key.clone(), value));
         }
     }
 
@@ -249,9 +253,14 @@ impl Member {
     }
 
     fn salvage(&self) -> Salvaged {
+        self.salvage_with(UnprovenKeys::Remove)
+    }
+
+    fn salvage_with(&self, unproven: UnprovenKeys) -> Salvaged {
         let (store, scratch, written) =
             (options(&self.disk), options(&SimDisk::new()), self.disk.bytes_written());
-        let salvaged = Salvage { store, log_dir: "wal".into(), scratch, disables_auth: false }.run();
+        let salvaged =
+            Salvage { store, log_dir: "wal".into(), scratch, disables_auth: false }.run_with(unproven);
         assert_eq!(self.disk.bytes_written(), written, "the source is only read");
         salvaged.unwrap().unwrap()
     }
@@ -290,6 +299,21 @@ impl Member {
             );
         }
         missing
+    }
+
+    /// Asserts that keeping the unproven keys adds only listed keys, each with a value that it once had.
+    fn check_unproven(&self, strict: &Salvaged) {
+        let kept = self.salvage_with(UnprovenKeys::Keep);
+        assert_eq!(kept.losses, strict.losses);
+        assert_eq!(kept.key_count, strict.key_count + strict.unproven_key_count);
+
+        let mut found = all_pairs(kept.root.view());
+        for pair in kept.lost_keys().filter_map(|key| found.remove(&key.unwrap()[..])) {
+            assert!(self.written.contains(&(pair.key, pair.value)));
+            let lease = kept.root.view().get(TreeId::Lease, &pair.lease.to_be_bytes()).unwrap();
+            assert_eq!(lease.is_some(), pair.lease != 0);
+        }
+        assert!(found == all_pairs(strict.root.view()));
     }
 
     /// The keys that are unreadable in the damaged store, or named by an unapplied entry. None if that store does not
@@ -337,6 +361,9 @@ fn random_damage_gives_no_wrong_value_and_no_unreported_loss() {
         let (missing, is_proven) = (member.check(&salvaged), salvaged.losses.unproven_after.is_none());
         assert!(is_proven || damages_log || touched.contains_key(&0) || touched.contains_key(&1));
         assert!(salvaged.is_complete() || damages_log || log_start > 0, "the log has everything");
+        if salvaged.unproven_key_count > 0 {
+            member.check_unproven(&salvaged);
+        }
         let touched_keys = member.touched_keys().filter(|_| is_proven);
         assert!(
             touched_keys.as_ref().is_none_or(|all| missing.len() <= all.len()),
@@ -409,6 +436,17 @@ fn the_log_replaces_a_lost_checkpoint_that_both_meta_pages_depend_on() {
         new.write_all_at(&bytes[6 * PAGE..], 6 * PAGE as u64).unwrap();
         assert_eq!(member.check(&member.salvage()).len(), 0, "seed {seed}");
     }
+}
+
+#[test]
+fn intact_keys_can_be_kept_although_a_lost_revision_may_have_changed_any() {
+    let leaves = std::cell::Cell::new(0u32);
+    let (member, salvaged) = without_pages(1, |tree, level| match tree == TreeId::Key as u8 {
+        true => level == 0 && leaves.replace(leaves.get() + 1).is_multiple_of(3),
+        false => [TreeId::Index as u8, TreeId::IndexDelta as u8].contains(&tree),
+    });
+    assert!(salvaged.unproven_key_count > 0);
+    member.check_unproven(&salvaged);
 }
 
 #[test]

@@ -7,6 +7,9 @@ use trilith_engine::{KeyRange, KeySpan, Store, StoreError, TreeId};
 const TREES: [(KeyState, TreeId); 4] =
     [(Known, TreeId::Key), (Renumbered, TreeId::Meta), (ValueLost, TreeId::Lease), (Unknown, TreeId::Alarm)];
 
+/// The keys whose value in the salvaged store is a placeholder. A key stays here if it then becomes unknown.
+const PLACEHOLDERS: TreeId = TreeId::Auth;
+
 pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { start: b"", end: Some(b"") };
 
 /// A key without a record is unknown in `ranges`, and known elsewhere.
@@ -18,10 +21,19 @@ pub(super) struct KeyStates {
 
 impl KeyStates {
     pub(super) fn set(&mut self, key: &[u8], state: KeyState) -> Result<(), StoreError> {
+        match state {
+            ValueLost => self.store.insert(PLACEHOLDERS, key, b"")?,
+            Known | Renumbered => _ = self.store.remove(PLACEHOLDERS, key)?,
+            Unknown => {}
+        }
         TREES.into_iter().try_for_each(|(other, tree)| match other == state {
             true => self.store.insert_blocking(tree, key, b""),
             false => self.store.remove(tree, key).map(drop),
         })
+    }
+
+    pub(super) fn has_placeholder(&self, key: &[u8]) -> Result<bool, StoreError> {
+        Ok(self.store.view().get(PLACEHOLDERS, key)?.is_some())
     }
 
     /// The first key of a range that is recorded with one of these states.

@@ -1,5 +1,6 @@
 //! Copies the intact entries of a write-ahead log to a temporary store, where they are found by index and by key.
 
+use std::cell::{Cell, RefCell};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -23,6 +24,9 @@ const PUTS: TreeId = TreeId::Meta;
 
 pub(super) struct Log {
     store: Store,
+    /// Has [`PUTS`], from its first use on. Most salvages never need it.
+    puts: RefCell<Store>,
+    has_puts: Cell<bool>,
     /// The highest index that is known to have existed.
     pub(super) end: u64,
     term: u64,
@@ -36,10 +40,17 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// `applied` is an index up to which the log was durable. Returns only the errors of `store`.
-    pub(super) fn read(disk: &dyn Disk, dir: &Path, applied: u64, store: Store) -> Result<Log, StoreError> {
+    /// `applied` is an index up to which the log was durable. Returns only the errors of the two empty stores.
+    pub(super) fn read(
+        disk: &dyn Disk,
+        dir: &Path,
+        applied: u64,
+        [store, puts]: [Store; 2],
+    ) -> Result<Log, StoreError> {
         let mut log = Log {
             store,
+            puts: RefCell::new(puts),
+            has_puts: Cell::new(false),
             end: 0,
             term: 0,
             committed: 0,
@@ -47,17 +58,14 @@ impl Log {
             began_empty: true,
             damage: Vec::new(),
         };
-        let mut puts = UnsortedEntries::new(&log.store, PUTS);
         let mut stored = Ok(());
         let read = inspect::items(disk, dir, applied, |path, offset, item| {
             if stored.is_ok() {
-                stored =
-                    log.add(item, &mut puts, |what| format!("{} at offset {offset}: {what}", path.display()));
+                stored = log.add(item, |what| format!("{} at offset {offset}: {what}", path.display()));
             }
             Ok::<_, WalError>(())
         });
         stored?;
-        puts.insert_into(&mut log.store)?;
 
         if let Err(error) = read {
             log.add_damage(error.to_string());
@@ -80,15 +88,10 @@ impl Log {
         self.has_lost_tail = true;
     }
 
-    fn add(
-        &mut self,
-        item: Item,
-        puts: &mut UnsortedEntries,
-        place: impl Fn(&str) -> String,
-    ) -> Result<(), StoreError> {
+    fn add(&mut self, item: Item, place: impl Fn(&str) -> String) -> Result<(), StoreError> {
         match item {
             Item::Entry(entry) if entry.r#type.unwrap_or(0) == 0 || !entry.data().is_empty() => {
-                self.add_entry(entry, puts)?
+                self.add_entry(entry)?
             }
             Item::HardState(state) if state.term() > 0 => self.committed = self.committed.max(state.commit()),
             // No checksum covers the type of a record, and each of these two can be read as the other.
@@ -111,7 +114,7 @@ impl Log {
         Ok(())
     }
 
-    fn add_entry(&mut self, entry: raftpb::Entry, puts: &mut UnsortedEntries) -> Result<(), StoreError> {
+    fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {
         // Lost records of a new leader may have replaced uncommitted entries.
         if self.has_lost_tail && entry.term() > self.term {
             self.truncate_after(self.committed)?;
@@ -124,20 +127,22 @@ impl Log {
             ENTRIES,
             &self.end.to_be_bytes(),
             &[&self.term.to_be_bytes(), data].concat(),
-        )?;
-        let Ok(Request { command: Some(command), .. }) = command::decode(Bytes::copy_from_slice(data)) else {
-            return Ok(());
-        };
-        for (n, op) in (0u32..).zip(Operations::of(&command).ops) {
-            if let Op::RequestPut(put) = op {
-                // A later leader may have used the same index.
-                let key =
-                    [&put_key(&put.key, self.end)[..], &(!self.term).to_be_bytes(), &(!n).to_be_bytes()]
-                        .concat();
-                puts.push(&key, &put.value)?;
+        )
+    }
+
+    fn index_puts(&self, store: &mut Store) -> Result<(), StoreError> {
+        let mut puts = UnsortedEntries::new(store, PUTS);
+        let mut index = 0;
+        while let Some(entry) = self.next_after(index)? {
+            index = entry.index;
+            let Ok(Request { command: Some(command), .. }) = command::decode(entry.data) else { continue };
+            for (n, op) in (0u32..).zip(Operations::of(&command).ops) {
+                if let Op::RequestPut(put) = op {
+                    puts.push(&[&put_key(&put.key, index)[..], &(!n).to_be_bytes()].concat(), &put.value)?;
+                }
             }
         }
-        Ok(())
+        puts.insert_into(store)
     }
 
     fn truncate_after(&mut self, index: u64) -> Result<(), StoreError> {
@@ -165,8 +170,14 @@ impl Log {
         last: u64,
         mut visit: impl FnMut(u64, &[u8]) -> bool,
     ) -> Result<(), StoreError> {
+        if !self.has_puts.get() {
+            self.index_puts(&mut self.puts.borrow_mut())?;
+            self.has_puts.set(true);
+        }
+
         let start = put_key(key, last);
-        let mut cursor = self.store.view().seek(PUTS, &start)?;
+        let puts = self.puts.borrow();
+        let mut cursor = puts.view().seek(PUTS, &start)?;
         while let Some(position) =
             cursor.key().and_then(|found| found.strip_prefix(&start[..start.len() - 8]))
             && visit(!number(position), cursor.value()?.as_deref().unwrap_or_default())

@@ -29,11 +29,20 @@ pub struct Salvage {
     pub store: Options,
     /// The member's log, on the same disk. It may be missing.
     pub log_dir: PathBuf,
-    /// The temporary stores have these options, and extensions of this path. Up to seven are open at a time. The
+    /// The temporary stores have these options, and extensions of this path. Up to eight are open at a time. The
     /// caller removes them.
     pub scratch: Options,
     /// Whether to turn authentication off in the result.
     pub disables_auth: bool,
+}
+
+/// What becomes of a lost key whose last known value is intact. A lost revision may have replaced or deleted it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnprovenKeys {
+    /// The result has no version of it.
+    Remove,
+    /// The result has that value. The key is still listed as lost.
+    Keep,
 }
 
 /// What a salvage could not prove.
@@ -58,7 +67,7 @@ pub struct Losses {
 /// The result of a salvage.
 #[derive(Debug)]
 pub struct Salvaged {
-    /// The state, without the lost keys and without alarms.
+    /// The state, without alarms. It lacks the lost keys, except for [`UnprovenKeys::Keep`].
     pub root: Root,
     /// The number of its keys.
     pub key_count: u64,
@@ -66,11 +75,15 @@ pub struct Salvaged {
     pub losses: Losses,
     /// Describes each damaged place in the log, even if it costs nothing.
     pub log_damage: Vec<String>,
+    /// The number of lost keys that are [`UnprovenKeys`].
+    pub unproven_key_count: u64,
+    /// The number of keys in `root` that are not lost.
+    proven_key_count: u64,
     keys: KeyStates,
 }
 
 impl Salvaged {
-    /// The keys that are left out because their current state is unknown, in order.
+    /// The keys whose current state is unknown, in order.
     pub fn lost_keys(&self) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> {
         self.keys.list(&[KeyState::ValueLost, KeyState::Unknown])
     }
@@ -83,7 +96,7 @@ impl Salvaged {
     fn quality(&self) -> impl Ord + use<> {
         let Losses { key_count, ranges, trees, history, unproven_after, .. } = &self.losses;
         let proven_index = unproven_after.map_or(u64::MAX, |(index, _)| index);
-        (proven_index, self.key_count, Reverse((trees.len(), ranges.len(), *key_count, *history)))
+        (proven_index, self.proven_key_count, Reverse((trees.len(), ranges.len(), *key_count, *history)))
     }
 }
 
@@ -100,12 +113,18 @@ impl Salvage {
     /// # Errors
     /// A temporary store fails, the store cannot be opened, or a later release has written the files.
     pub fn run(&self) -> Result<Option<Salvaged>, ApplyError> {
+        self.run_with(UnprovenKeys::Remove)
+    }
+
+    /// Like [`Salvage::run`], with a choice about the keys that may have changed unnoticed.
+    pub fn run_with(&self, unproven: UnprovenKeys) -> Result<Option<Salvaged>, ApplyError> {
         let mut file =
             self.store.disk.exists(&self.store.path).then(|| DamagedFile::open(&self.store)).transpose()?;
         let checkpoints = file.as_ref().map(DamagedFile::checkpoints).unwrap_or_default();
         let newest = checkpoints.first().copied().flatten();
         let applied = newest.map_or(0, |(index, _)| index);
-        let log = Log::read(&*self.store.disk, &self.log_dir, applied, self.temporary("log", 0)?)?;
+        let stores = [self.temporary("log", 0)?, self.temporary("puts", 0)?];
+        let log = Log::read(&*self.store.disk, &self.log_dir, applied, stores)?;
 
         let has_beginning = log.began_empty && log.next_after(0)?.is_some_and(|entry| entry.index == 1);
         let mut best: Option<Salvaged> = None;
@@ -131,7 +150,7 @@ impl Salvage {
                 replay.lose_track(revision);
             }
             if replay_log(&mut replay, &log, newest)? {
-                let attempt = replay.finish(self.disables_auth)?;
+                let attempt = replay.finish(self.disables_auth, unproven)?;
                 best = best.filter(|best| best.quality() >= attempt.quality()).or(Some(attempt));
             }
             if best.as_ref().is_some_and(Salvaged::is_complete) {

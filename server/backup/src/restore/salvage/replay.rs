@@ -20,7 +20,7 @@ use trilith_state::auth::Identity;
 
 use super::key_states::{ALL_KEYS, KeyStates};
 use super::log::Operations;
-use super::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvaged};
+use super::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvaged, UnprovenKeys};
 use crate::piece::{Entry, Settings};
 use crate::restore::machine::Machine;
 
@@ -276,20 +276,39 @@ impl Replay {
     }
 
     /// Removes the lost keys and all placeholders from the store.
-    pub(super) fn finish(self, disables_auth: bool) -> Result<Salvaged, StoreError> {
+    pub(super) fn finish(self, disables_auth: bool, unproven: UnprovenKeys) -> Result<Salvaged, StoreError> {
         let Replay { mut machine, mut losses, keys, .. } = self;
         let store = &mut machine.store;
+        let mut unproven_key_count = 0;
+        let mut kept_key_count = 0;
         let mut lost = keys.list(&[ValueLost, Unknown]).peekable();
         while lost.peek().is_some() {
-            let mut txn = store.txn();
+            let mut removed = Vec::new();
             for key in lost.by_ref().take(DELETES_PER_REVISION) {
-                txn.delete_range(KeyRange { start: &key?, end: None })?;
+                let key = key?;
+                let exists = store.view().keys(key_range(&key, b""), 0)?.remaining()? > 0;
+                let is_intact = exists && !keys.has_placeholder(&key)?;
                 losses.key_count += 1;
+                unproven_key_count += u64::from(is_intact);
+                if is_intact && unproven == UnprovenKeys::Keep {
+                    kept_key_count += 1;
+                } else {
+                    removed.push(key);
+                }
+            }
+
+            let mut txn = store.txn();
+            for key in removed {
+                txn.delete_range(KeyRange { start: &key, end: None })?;
             }
             txn.end();
             store.checkpoint_if_due()?;
         }
         drop(lost);
+        if kept_key_count > 0 {
+            // A lost revision may have been the end of their lease.
+            replace_lost_leases(store)?;
+        }
 
         assert!(losses.history || losses.key_count == 0, "no older value of a lost key stays readable");
         if losses.history && store.view().revision() > store.view().compact_revision() {
@@ -306,7 +325,15 @@ impl Replay {
             .retain(|tree| [TreeId::Auth, TreeId::Lease].contains(tree) || USERS_AND_ROLES.contains(tree));
         losses.ranges.clone_from(&keys.ranges);
         let key_count = store.view().keys(key_range(&[0], &[0]), 0)?.remaining()?;
-        Ok(Salvaged { root: machine.root()?, key_count, losses, log_damage: Vec::new(), keys })
+        Ok(Salvaged {
+            root: machine.root()?,
+            key_count,
+            losses,
+            log_damage: Vec::new(),
+            unproven_key_count,
+            proven_key_count: key_count - kept_key_count,
+            keys,
+        })
     }
 }
 

@@ -433,6 +433,7 @@ impl Store {
         job.repeat_from_pages = self.replaced_bytes_max() / PAGE as u64;
         self.shrinker.begin_checkpoint(&mut job, &self.batch);
         self.sizes.begin_checkpoint();
+        job.is_index_measured = self.sizes.index.is_some();
         Some(job)
     }
 
@@ -443,7 +444,7 @@ impl Store {
     pub fn finish_checkpoint(&mut self, mut done: CheckpointDone) -> Result<CheckpointInfo, StoreError> {
         self.shrinker.defragmentation.finish_checkpoint(done.wipe.take(), done.durable.is_ok());
         self.remember_reported_size();
-        self.sizes.index_bytes = done.index_bytes.or(self.sizes.index_bytes);
+        self.sizes.index = done.index_size.or(self.sizes.index);
 
         let (frozen, light, compressed) = (done.state.clone(), done.light, done.compressed);
         let outcome = self.checkpoints.finish(done, &mut self.batch.retired);

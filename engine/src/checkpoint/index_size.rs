@@ -11,33 +11,51 @@ use crate::tree_id::TreeId;
 /// About this many branches of each level stand for all.
 const SAMPLES: usize = 32;
 
-/// The bytes of the index with this root, without spare pages. Errors: Io, Corrupt.
-pub(super) fn measure(source: &Source, root: Option<Link>) -> Result<u64, StoreError> {
+/// The size of an index in the file, without spare pages.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct IndexSize {
+    /// Its branches and leaves. A change copies only these.
+    pub(crate) node_bytes: u64,
+    /// The same with the extents of its large keys.
+    pub(crate) total_bytes: u64,
+}
+
+/// Measures the index with this root. Errors: Io, Corrupt.
+pub(super) fn measure(source: &Source, root: Option<Link>) -> Result<IndexSize, StoreError> {
     let tree = Tree::new(source, TreeId::Index).with_mode(ReadMode::SinglePass);
-    match root {
-        None => Ok(0),
-        Some(leaf) if leaf.is_encoded() => Ok(leaf_bytes(&leaf) as u64),
-        Some(root) => subtree_bytes(tree, &tree.root_page(&root)?, SAMPLES).map(|bytes| bytes as u64),
-    }
+    let [node_bytes, total_bytes] = match root {
+        None => [0.0; 2],
+        Some(leaf) if leaf.is_encoded() => leaf_bytes(&leaf),
+        Some(root) => subtree_bytes(tree, &tree.root_page(&root)?, SAMPLES)?,
+    };
+    Ok(IndexSize { node_bytes: node_bytes as u64, total_bytes: total_bytes as u64 })
 }
 
-/// Large keys are not compressed.
-fn leaf_bytes(leaf: &Link) -> f64 {
-    if leaf.may_have_extents() { leaf.sums.bytes as f64 } else { leaf.bytes().len() as f64 }
+/// The bytes of a leaf without and with its large keys, which are not compressed.
+fn leaf_bytes(leaf: &Link) -> [f64; 2] {
+    let node = leaf.bytes().len() as f64;
+    [node, if leaf.may_have_extents() { node.max(leaf.sums.bytes as f64) } else { node }]
 }
 
-fn subtree_bytes<'a>(tree: Tree<'a>, branch: &NodeRef<'a>, samples: usize) -> Result<f64, StoreError> {
+/// Like [`leaf_bytes`], for a branch and its subtree.
+fn subtree_bytes<'a>(tree: Tree<'a>, branch: &NodeRef<'a>, samples: usize) -> Result<[f64; 2], StoreError> {
     let page = branch.page();
-    if page.level() == 1 {
-        return Ok(PAGE as f64 + page.links().map(|(_, leaf)| leaf_bytes(&leaf)).sum::<f64>());
-    }
+    let has_leaves = page.level() == 1;
+    let step = if has_leaves { 1 } else { page.count().div_ceil(samples) };
 
-    let mut stored = 0.0;
+    let mut stored = [0.0; 2];
     let mut sampled = 0.0;
-    for (i, link) in page.links().step_by(page.count().div_ceil(samples)) {
-        stored += subtree_bytes(tree, &tree.child(branch, i)?, samples.div_ceil(page.count()))?;
+    for (i, link) in page.links().step_by(step) {
+        let [nodes, total] = if has_leaves {
+            leaf_bytes(&link)
+        } else {
+            subtree_bytes(tree, &tree.child(branch, i)?, samples.div_ceil(page.count()))?
+        };
+        stored[0] += nodes;
+        stored[1] += total;
         sampled += link.sums.bytes as f64;
     }
+
     let all: f64 = page.links().map(|(_, link)| link.sums.bytes as f64).sum();
-    Ok(PAGE as f64 + stored * all / sampled)
+    Ok(stored.map(|bytes| PAGE as f64 + bytes * all / sampled))
 }

@@ -15,7 +15,7 @@
 
 mod dictionaries;
 pub(crate) mod index_delta;
-mod index_size;
+pub(crate) mod index_size;
 pub(crate) mod open;
 pub(crate) mod pages;
 mod parallel;
@@ -29,6 +29,7 @@ use std::sync::Arc;
 
 use crate::checkpoint::dictionaries::DictionaryPlan;
 use crate::checkpoint::index_delta::{DeltaUpdate, Entries, StoredDelta};
+use crate::checkpoint::index_size::IndexSize;
 use crate::checkpoint::pages::{PageWriter, clear_locations};
 use crate::checkpoint::wipe::Wipe;
 use crate::error::StoreError;
@@ -128,6 +129,8 @@ pub struct CheckpointJob {
     pub(crate) wipe: Option<Wipe>,
     /// If it frees this many pages, it takes both meta pages, so that the next checkpoint can reuse them.
     pub(crate) repeat_from_pages: u64,
+    /// Whether the writer knows the size of the durable checkpoint's index.
+    pub(crate) is_index_measured: bool,
     /// See [`CheckpointJob::with_threads`].
     pub(crate) threads: usize,
 }
@@ -150,8 +153,8 @@ pub struct CheckpointDone {
     pub(crate) pending_delta: Option<Vec<Entries>>,
     /// See [`PageWriter::compressed`].
     pub(crate) compressed: Compressed,
-    /// The size of the index in the file, if the store has a reserve.
-    pub(crate) index_bytes: Option<u64>,
+    /// The size of the index in the file, if the checkpoint has measured it.
+    pub(crate) index_size: Option<IndexSize>,
     pub(crate) wipe: Option<Wipe>,
 }
 
@@ -213,11 +216,9 @@ impl CheckpointJob {
             Err(_) => self.repeat_durable(&self.durable, self.checkpoint)?,
         };
 
+        let index_size = durable.as_ref().ok().and_then(|new| self.measure_index(new));
         let CheckpointJob { state, space, freed, light, pending_delta, wipe, .. } = self;
         let pending_delta = pending_delta.filter(|_| durable.is_err());
-        // Damage is left to the readers that need the page.
-        let measured = durable.as_ref().ok().filter(|_| state.source.allocation.has_reserve());
-        let index_bytes = measured.and_then(|new| index_size::measure(&state.source, new.index()).ok());
         Ok(CheckpointDone {
             repeated,
             state,
@@ -227,9 +228,20 @@ impl CheckpointJob {
             light,
             pending_delta,
             compressed,
-            index_bytes,
+            index_size,
             wipe,
         })
+    }
+
+    /// Measures the index of the new checkpoint, if the reserve needs that.
+    fn measure_index(&self, new: &Durable) -> Option<IndexSize> {
+        let source = &self.state.source;
+        let is_known = self.is_index_measured && new.index() == self.durable.index();
+        if is_known || !source.allocation.has_reserve() {
+            return None;
+        }
+        // Damage is left to the readers that need the page.
+        index_size::measure(source, new.index()).ok()
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.

@@ -163,7 +163,8 @@ impl<'a> Access<'a> {
         level: Option<u8>,
         fits: impl FnOnce(CleanPage<'a>) -> Result<bool, StoreError>,
     ) -> Result<CleanPage<'a>, StoreError> {
-        let (source, key) = (self.source, Key::node(link));
+        let source = self.source;
+        let key = Key::node(link);
         #[cfg(test)]
         source.pages_read.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
 

@@ -198,6 +198,7 @@ impl Checkpoints {
             recompresses: false,
             wipe: None,
             repeat_from_pages: u64::MAX,
+            is_index_measured: false,
             threads: 0,
         }
     }

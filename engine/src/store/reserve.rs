@@ -10,6 +10,7 @@
 use std::sync::{Arc, Weak};
 
 use super::Store;
+use crate::checkpoint::index_size::IndexSize;
 use crate::file::source::Source;
 use crate::page::{PAGE, Sums};
 
@@ -74,7 +75,10 @@ impl Store {
         let base_bytes = if allocation.is_scarce() { base_bytes } else { base_min };
 
         let mut plan = self.plan(base_bytes, 0);
-        allocation.want(plan.file_bytes + plan.lead_bytes);
+        // The plan is rough until a checkpoint has measured the index, and a full disk does not return freed space.
+        let is_rough = self.sizes.index.is_none() && allocation.is_scarce();
+        let kept = if is_rough { allocated } else { 0 };
+        allocation.want(kept.max(plan.file_bytes + plan.lead_bytes));
 
         let is_disk_full = allocation.fell_short();
         if is_disk_full {
@@ -95,7 +99,8 @@ impl Store {
         let flushable = self.dirty.flushable() as u64;
         let inserts = self.unwritten_insert_bytes().min(flushable);
         // Nodes may take ten times as much in memory as in the file.
-        let unwritten = flushable + (self.dirty.index() as u64).min(self.index_bytes(packed) + inserts);
+        let unwritten =
+            flushable + (self.dirty.index() as u64).min(self.index_size(packed).node_bytes + inserts);
         let copies = packed / COPIES_DIVISOR;
 
         let room = if self.state.source.allocation.is_scarce() {
@@ -131,11 +136,14 @@ impl Store {
     }
 
     /// What the index and its delta take in a file whose entries take `packed_bytes`.
-    fn index_bytes(&self, packed_bytes: u64) -> u64 {
+    fn index_size(&self, packed_bytes: u64) -> IndexSize {
         let [index, delta] = self.index_sums();
         // The history has every key too.
-        let stored = self.sizes.index_bytes.unwrap_or(index.bytes.min(packed_bytes / 2));
-        stored.saturating_add(delta.bytes).min(packed_bytes)
+        let rough = index.bytes.min(packed_bytes / 2);
+        let stored = self.sizes.index.unwrap_or(IndexSize { node_bytes: rough, total_bytes: rough });
+
+        let with_delta = |bytes: u64| bytes.saturating_add(delta.bytes).min(packed_bytes);
+        IndexSize { node_bytes: with_delta(stored.node_bytes), total_bytes: with_delta(stored.total_bytes) }
     }
 
     /// Estimates the pages that a delete of all keys writes.
@@ -146,9 +154,9 @@ impl Store {
 
         // It copies each leaf of the index that has a live key. Its tombstones are in key order, so they compress as
         // the index does.
-        let index_bytes = self.index_bytes(packed_bytes);
-        let copied = index_bytes.min(live * PAGE as u64);
-        let tombstones = live * (index_bytes / entries + TOMBSTONE_BYTES);
+        let size = self.index_size(packed_bytes);
+        let copied = size.node_bytes.min(live * PAGE as u64);
+        let tombstones = live * (size.total_bytes / entries + TOMBSTONE_BYTES);
 
         let unwritten = self.unwritten_insert_bytes().min(self.dirty.index() as u64);
         copied + tombstones + 2 * unwritten

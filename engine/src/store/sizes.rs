@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 
 use super::Store;
 use super::checkpoints::Checkpoints;
+use crate::checkpoint::index_size::IndexSize;
 use crate::file::space::Space;
 use crate::page::PAGE;
 
@@ -45,7 +46,7 @@ pub(crate) struct Sizes {
     pub(super) high_water: u64,
     pub(super) used_pages: u64,
     /// What the index takes in the file, once a checkpoint has measured it.
-    pub(super) index_bytes: Option<u64>,
+    pub(super) index: Option<IndexSize>,
     /// See [`Space::longest_gap`].
     pub(super) longest_gap: u64,
     /// The used pages of the newest checkpoint, without spare ones and without dictionaries: a defragmentation has old

@@ -290,31 +290,58 @@ fn a_large_checkpoint_is_synced_in_parts() {
     assert!(syncs > bytes / longest, "{syncs} syncs of {bytes} bytes");
 }
 
-#[test]
-fn a_store_of_small_keys_that_has_reached_its_reserve_can_delete_them_all() {
-    const BASE_BYTES: u64 = 256 << 10;
-    const DISK_BYTES: u64 = 16 << 20;
-    let mut rng = Rng::new(seed(23));
-    let disk = SimDisk::new();
+const BASE_BYTES: u64 = 256 << 10;
+const DISK_BYTES: u64 = 16 << 20;
+
+/// Puts the keys of each batch until the store has reached its reserve.
+fn fill_to_reserve(disk: &SimDisk, mut batch: impl FnMut() -> Vec<Vec<u8>>) -> Store {
     disk.set_limit(Some(DISK_BYTES));
-    let mut store = Store::open(sim_options(&disk)).unwrap();
+    let mut store = Store::open(sim_options(disk)).unwrap();
     while store.plan_reserve(BASE_BYTES) != ReserveLevel::Reached {
         store.reserve_job().run();
         let mut txn = store.txn();
         let directory = txn.revision().to_be_bytes();
-        (0..1000).for_each(|_| txn.put(&[&directory[..], &rng.bytes(60)].concat(), b"v", 0).unwrap());
+        batch().iter().for_each(|key| txn.put(&[&directory, &key[..]].concat(), b"v", 0).unwrap());
         txn.end();
         store.publish();
         checkpoint(&mut store);
     }
-    assert!(store.size_in_use_bytes() > DISK_BYTES * 2 / 5, "{}", store.size_in_use_bytes());
-    assert_eq!(store.plan_reserve_beside(BASE_BYTES, DISK_BYTES / 4), ReserveLevel::Ample);
+    store
+}
 
-    let mut txn = store.txn();
-    txn.delete_range(crate::mvcc::KeyRange { start: b"", end: Some(b"") }).unwrap();
-    txn.end();
-    store.publish();
+#[test]
+fn a_store_of_keys_that_has_reached_its_reserve_can_delete_them_all() {
+    for (key_bytes, used_percent) in [(60, 45), (1100, 58)] {
+        let mut rng = Rng::new(seed(23));
+        let batch = || (0..60_000 / key_bytes).map(|_| rng.bytes(key_bytes)).collect();
+        let mut store = fill_to_reserve(&SimDisk::new(), batch);
+        let used = store.size_in_use_bytes() * 100 / DISK_BYTES;
+        assert!(used >= used_percent, "keys of {key_bytes} bytes fill {used} %");
+        assert_eq!(store.plan_reserve_beside(BASE_BYTES, DISK_BYTES / 4), ReserveLevel::Ample);
+
+        let mut txn = store.txn();
+        txn.delete_range(crate::mvcc::KeyRange { start: b"", end: Some(b"") }).unwrap();
+        txn.end();
+        store.publish();
+        checkpoint(&mut store);
+    }
+}
+
+#[test]
+fn a_restart_keeps_the_reserve() {
+    // Keys with the same id are neighbours only in the history, so the index takes most of the file.
+    let mut rng = Rng::new(1);
+    let with_prefixes = |id: Vec<u8>| [1, 2, 3, 4].map(|prefix| [&[prefix], &id[..]].concat());
+    let disk = SimDisk::new();
+    drop(fill_to_reserve(&disk, || (0..250).flat_map(|_| with_prefixes(rng.bytes(60))).collect()));
+    let before = disk.used();
+
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    store.plan_reserve(BASE_BYTES);
+    store.reserve_job().run();
+    store.plan_reserve(BASE_BYTES);
     checkpoint(&mut store);
+    assert_eq!(disk.used(), before);
 }
 
 #[test]

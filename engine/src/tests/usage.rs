@@ -21,9 +21,11 @@ fn key(rng: &mut Rng) -> Vec<u8> {
 
 /// Applies the transaction that a seed stands for.
 pub(super) fn write(store: &mut Store, seed: u64) {
-    let (mut rng, mut txn) = (Rng::new(seed), store.txn());
+    let mut rng = Rng::new(seed);
+    let mut txn = store.txn();
     for _ in 0..=rng.below(6) {
-        let (key, len) = (key(&mut rng), rng.pick(&[0, 1, 127, 128, 255, 256, 600]));
+        let key = key(&mut rng);
+        let len = rng.pick(&[0, 1, 127, 128, 255, 256, 600]);
         match rng.one_in(5) {
             true => _ = txn.delete_range(KeyRange { start: &key, end: None }).unwrap(),
             false => txn.put(&key, &vec![1; len], rng.between(0, 2)).unwrap(),
@@ -41,7 +43,8 @@ fn new_store() -> Store {
 /// Compares the usage of a range with its pairs. No compaction may be running.
 pub(super) fn assert_usage(view: View<'_>, range: KeyRange<'_>) {
     let size = |pair: &[u8]| KeyValue::decode(pair).map(|kv| (kv.key.len() + kv.value.len()) as u64).unwrap();
-    let (mut expected, mut pairs) = (Usage::default(), view.pairs());
+    let mut expected = Usage::default();
+    let mut pairs = view.pairs();
     for meta in view.keys(range, 0).unwrap().map(Result::unwrap) {
         let pair = pairs.get(&meta).unwrap();
         assert_eq!(pairs.len_of(&meta).unwrap(), pair.len());
@@ -63,12 +66,15 @@ fn usage_takes_four_descents_and_a_list_is_measured_without_the_history() {
     let mut store = new_store();
     checkpoint(&mut store);
 
-    let (view, reads) = (store.view(), || store.state.source.pages_read.load(Ordering::Relaxed));
+    let view = store.view();
+    let reads = || store.state.source.pages_read.load(Ordering::Relaxed);
     let (tree, root) = view.tree(TreeId::Index);
     let height = tree.top(root).unwrap().unwrap().page().level() + 1;
     assert!(height >= 3);
     for _ in 0..20 {
-        let (start, end, before) = (key(&mut rng), key(&mut rng), reads());
+        let start = key(&mut rng);
+        let end = key(&mut rng);
+        let before = reads();
         view.usage(KeyRange { start: &start, end: Some(&end) }).unwrap();
         assert!(reads() - before <= (4 * height).into());
         assert_usage(view, KeyRange { start: &start, end: Some(&end) });

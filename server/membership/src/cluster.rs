@@ -116,8 +116,12 @@ impl<C: Client> Cluster<C> {
 
     /// What a member has last reported about itself to [`Cluster::contact`], such as a full disk.
     pub fn fault_of(&self, id: u64) -> Option<&str> {
-        let mut faults = self.endpoints.iter().filter_map(|endpoint| endpoint.fault.as_ref());
-        faults.find(|(member, _)| *member == id).map(|(_, fault)| fault.as_str())
+        // An answer in the last poll is newer than what other endpoints remember.
+        let fault = match self.endpoints.iter().find(|endpoint| endpoint.member_id == Some(id)) {
+            Some(own) => own.faults.get(&id),
+            None => self.endpoints.iter().find_map(|endpoint| endpoint.faults.get(&id)),
+        };
+        fault.map(String::as_str)
     }
 
     /// The commit index at the last [`Cluster::contact`], and the entries that a member lacks, if a leader tells.

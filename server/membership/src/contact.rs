@@ -3,6 +3,7 @@
 //! The caller's own network says little: a healthy member may advertise URLs that the caller cannot reach. Only
 //! members that know a leader count, so a member that is cut off neither vouches for itself nor accuses another.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -66,16 +67,16 @@ pub(crate) struct Endpoint<C> {
     pub(crate) member_id: Option<u64>,
     leader: u64,
     commit: u64,
-    /// The member that has answered last, if it had a fault of its own, such as a full disk. The cluster's alarms are
-    /// none. A poll without an answer does not end the fault.
-    pub(crate) fault: Option<(u64, String)>,
+    /// The members whose last answer had a fault of their own, such as a full disk. The cluster's alarms are none.
+    /// Behind a load balancer, several members answer at one endpoint.
+    pub(crate) faults: BTreeMap<u64, String>,
     /// The time limit of a request.
     limit: Duration,
 }
 
 impl<C: Client> Endpoint<C> {
     pub(crate) fn new(client: C, limit: Duration) -> Endpoint<C> {
-        Endpoint { client, member_id: None, leader: 0, commit: 0, fault: None, limit }
+        Endpoint { client, member_id: None, leader: 0, commit: 0, faults: BTreeMap::new(), limit }
     }
 
     pub(crate) fn url(&self) -> &String {
@@ -95,10 +96,10 @@ impl<C: Client> Endpoint<C> {
         (self.member_id, self.leader) = (header.map(|header| header.member_id), status.leader);
         self.commit = status.raft_index;
         if let Some(id) = self.member_id {
-            self.fault = status
-                .errors
-                .iter()
-                .find_map(|error| Some((id, error.strip_prefix("trilith: ")?.to_owned())));
+            match status.errors.iter().find_map(|error| error.strip_prefix("trilith: ")) {
+                Some(fault) => self.faults.insert(id, fault.to_owned()),
+                None => self.faults.remove(&id),
+            };
         }
     }
 
@@ -267,11 +268,11 @@ mod tests {
     #[tokio::test]
     async fn a_fault_lasts_until_its_member_answers_without_it() {
         let mut endpoint = balancer([1, 1]).await;
-        assert_eq!(endpoint.fault, Some((1, "no space".to_owned())));
+        assert_eq!(endpoint.faults[&1], "no space");
 
         // The answer of another cluster counts as none.
         endpoint.poll(7).await;
-        assert_eq!(endpoint.fault, Some((1, "no space".to_owned())));
+        assert_eq!(endpoint.faults[&1], "no space");
     }
 
     /// Passes each call to the next of three members. Only member 1, the leader, has lost member 4.
@@ -317,6 +318,16 @@ mod tests {
             assert_eq!(find(&mut endpoints, &[], 4, Duration::ZERO).await, Contact::LostBy(1));
             assert_eq!(endpoints[0].lag_of(4).await, Some((0, 9)));
         }
+    }
+
+    #[tokio::test]
+    async fn the_answer_of_another_member_ends_no_fault() {
+        let mut endpoint = Endpoint::new(RoundRobin(0), Duration::from_secs(60));
+        endpoint.faults.insert(2, "no space".to_owned());
+        endpoint.poll(0).await;
+        assert_eq!(endpoint.faults.len(), 1);
+        endpoint.poll(0).await;
+        assert_eq!(endpoint.faults.len(), 0);
     }
 
     #[tokio::test]

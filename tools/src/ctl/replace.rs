@@ -402,8 +402,9 @@ impl Replacement {
 
             match self.execute(step, &members).await {
                 // The only endpoint may have been the old member's.
-                Ok(()) if matches!(steps[..], [Step::Remove(_)]) => break,
-                outcome => outcome.or_else(&mut report)?,
+                Ok(taken @ Step::Remove(_)) if steps.last() == Some(&taken) => break,
+                Ok(_) => {}
+                Err(obstacle) => report(obstacle)?,
             }
             members = loop {
                 sleep(POLL_INTERVAL).await;
@@ -429,7 +430,8 @@ impl Replacement {
         Ok(())
     }
 
-    async fn execute(&mut self, step: Step, members: &[Member]) -> Result<(), Obstacle> {
+    /// Returns the step that it took, which may be a later one.
+    async fn execute(&mut self, mut step: Step, members: &[Member]) -> Result<Step, Obstacle> {
         let new = self.successor(members);
         let new_id = new.map_or(0, |new| new.id);
 
@@ -442,18 +444,31 @@ impl Replacement {
         checked.map_err(Obstacle::Final)?;
 
         let has_vote = new.is_some_and(|new| !new.is_learner && new.has_started());
-        if has_vote || step == Step::Promote {
-            let checked = self.check_ready(members, new_id).await;
-            checked.map_err(|problem| Obstacle::Temporary(format!("the new member {new_id:x} {problem}")))?;
+        if (has_vote || step == Step::Promote)
+            && let Err(problem) = self.check_ready(members, new_id).await
+        {
+            let problem = format!("the new member {new_id:x} {problem}");
+            let is_only_behind =
+                !self.is_new_lost && self.learner_fault.is_none() && self.cluster.fault_of(new_id).is_none();
+            step = match step {
+                Step::Remove(_) if has_surplus_voter(members) => step,
+                Step::MoveLeader(id) if has_surplus_voter(members) && !is_only_behind => Step::Remove(id),
+                _ => return Err(Obstacle::Temporary(problem)),
+            };
+            print_err(format_args!("  Warning: {problem}. Removing the old member still lowers the quorum."));
         }
 
         match step {
-            Step::AwaitSilence(..) | Step::AwaitStart => Ok(()),
-            Step::Remove(id) => self.cluster.remove(id).await,
-            Step::AddLearner => self.cluster.add_learner(&self.urls).await.map(drop),
-            Step::Promote => self.cluster.promote(new_id).await.map(|()| self.has_promoted = true),
-            Step::MoveLeader(id) => self.cluster.move_leader(id, new_id).await,
+            Step::AwaitSilence(..) | Step::AwaitStart => {}
+            Step::Remove(id) => self.cluster.remove(id).await?,
+            Step::AddLearner => _ = self.cluster.add_learner(&self.urls).await?,
+            Step::Promote => {
+                self.cluster.promote(new_id).await?;
+                self.has_promoted = true;
+            }
+            Step::MoveLeader(id) => self.cluster.move_leader(id, new_id).await?,
         }
+        Ok(step)
     }
 
     /// Fails if the new member has stopped or stalled since it caught up, as during an interruption of this command.
@@ -541,6 +556,13 @@ impl Replacement {
         }
         print_out(member::settings(&self.name, &parts.join(","), &self.urls.join(",")).as_bytes())
     }
+}
+
+/// Whether removing a voter lowers the quorum, and leaves more than the new member. Every quorum of the present
+/// voters then contains a quorum of the remaining ones, so the removal cannot cost availability.
+fn has_surplus_voter(members: &[Member]) -> bool {
+    let voters = members.iter().filter(|member| !member.is_learner).count();
+    voters > 2 && voters.is_multiple_of(2)
 }
 
 fn urls_in_use(id: u64) -> String {

@@ -250,6 +250,31 @@ fn a_repetition_recognises_its_stopped_learner() {
 }
 
 #[test]
+fn a_fourth_voter_is_removed_although_its_successor_has_stopped() {
+    let cluster = Cluster::start("replace-fourth", 3, &["--strict-reconfig-check=false"]);
+    let leader = block_on(cluster.leader());
+    let other = (leader + 1) % 3;
+    let new = new_launch("replace-fourth", "unused");
+    let command = || replace(&cluster, leader, NAMES[leader], &new);
+    let started = start_as_printed(command(), &new);
+
+    let members = || block_on(member_list(cluster.client(other)));
+    let id = members().iter().find(|member| member.is_learner).unwrap().id;
+    block_on(until(async || {
+        let mut promote = Command::new(etcd_binary().with_file_name("etcdctl"));
+        promote.env_clear().arg(format!("--endpoints={}", cluster.client(leader)));
+        promote.args(["member", "promote", &format!("{id:x}")]);
+        promote.output().unwrap().status.success().then_some(())
+    }));
+    drop(started);
+
+    let output = run(&mut command(), 0);
+    assert!(output.contains(&format!("Warning: the new member {id:x} has no connection")), "{output}");
+    block_on(until(async || put(cluster.client(other), "key", "value").await.ok()));
+    assert!(members().iter().all(|member| member.id != cluster.ids[leader]));
+}
+
+#[test]
 fn a_running_voter_is_the_replacement_only_if_it_has_all_the_urls() {
     let cluster = Cluster::start("replace-urls", 1, &[]);
     let own = &cluster.launches[0];

@@ -3,8 +3,7 @@
 //! A revision is known if the history or the index has it. Only one that both have lost can hide a change. A revision
 //! never changes, so any undamaged copy of its pair will do: from an outdated page, or from the log.
 
-use std::collections::HashMap;
-
+use super::candidates::{Candidates, LOGGED_PUTS_MAX};
 use super::pages::Pages;
 use super::walk::{Gap, walk};
 use super::{Gaps, KeyState, LoggedValues, ReportKey};
@@ -33,12 +32,12 @@ const KNOWN: TreeId = TreeId::Index;
 const MISSING: TreeId = TreeId::Key;
 /// Maps a revision to the checksum of its unreadable pair.
 const CHECKSUMS: TreeId = TreeId::Meta;
+/// The revisions that a compaction may have removed from the checkpoint.
+const UNLISTED: TreeId = TreeId::Lease;
+/// Maps each revision that a scan has supplied to its key in `KNOWN`.
+const SCANNED: TreeId = TreeId::Alarm;
 
 const INDEX_ORDER: Order = Order::KeyThenRevision;
-/// The most logged puts of a key that are tried for one lost pair.
-const LOGGED_PUTS_MAX: usize = 1000;
-/// The CRC-32C of all strings that end with their own.
-const CRC32C_RESIDUE: u32 = 0x4867_4bc7;
 
 pub(super) struct History<'a> {
     pub(super) pages: &'a Pages,
@@ -64,21 +63,12 @@ struct Hidden {
     is_possible: bool,
 }
 
-/// The logged values that a lost pair may have had. Some are those of failed requests.
-#[derive(Default)]
-struct Candidates {
-    /// For each CRC-32C, a checksum with another polynomial.
-    seen: HashMap<u32, u32>,
-    /// Whether a CRC-32C cannot tell them apart, as with values that contain their own.
-    are_ambiguous: bool,
-}
-
-impl Candidates {
-    fn add(&mut self, value: &[u8]) {
-        let crc = crc32c::crc32c(value);
-        let other = crc32fast::hash(value);
-        let collides = self.seen.insert(crc, other).is_some_and(|earlier| earlier != other);
-        self.are_ambiguous |= collides || crc == CRC32C_RESIDUE;
+impl Hidden {
+    /// The last span that can have records of a user key.
+    fn span_of(&self, key: &[u8]) -> Option<&KeySpan> {
+        let ends_before = |span: &KeySpan| span.to.as_ref().is_some_and(|to| INDEX_ORDER.stem(to) < key);
+        let later = self.spans[self.spans.partition_point(ends_before)..].iter();
+        later.take_while(|span| INDEX_ORDER.stem(span.start()) <= key).last()
     }
 }
 
@@ -141,8 +131,14 @@ impl History<'_> {
             let (index_gaps, indexed) = self.add_index(TreeId::Index, &gaps)?;
             let (delta_gaps, _) = self.add_index(TreeId::IndexDelta, &gaps)?;
             self.add_from_scan(&gaps, self.is_guessed.then_some(&last))?;
-            gaps.iter().try_for_each(|gap| self.add_from_log(gap))?;
+            for gap in &gaps {
+                self.check_scanned(gap)?;
+                self.add_from_log(gap)?;
+            }
             hidden = self.find_hidden(&gaps, index_gaps, indexed, delta_gaps)?;
+        }
+        if !hidden.spans.is_empty() {
+            self.add_unlisted(&gaps, &hidden)?;
         }
         self.write_index(&hidden, report)?;
 
@@ -187,7 +183,10 @@ impl History<'_> {
     fn add_pair(&mut self, revision: &[u8], pair: &[u8], is_proven: bool) -> Result<(), StoreError> {
         let record = record_of(revision, pair)?;
         match is_proven {
-            true => _ = self.work.remove(MISSING, revision)?,
+            true => {
+                self.work.remove(MISSING, revision)?;
+                self.work.insert(SCANNED, revision, &record.key)?;
+            }
             false => self.work.insert(MISSING, revision, &record.key)?,
         }
         if self.work.view().get(KNOWN, &record.key)?.as_deref() != Some(&record.value) {
@@ -267,7 +266,8 @@ impl History<'_> {
                 let belongs =
                     last.is_none() || gaps.iter().any(|gap| gap.span.contains(Order::Bytes, revision));
                 match missing {
-                    Some(missing) if missing != record.key || !belongs => {}
+                    Some(missing)
+                        if missing != record.key || !belongs || self.contradicts_index(&record)? => {}
                     Some(_) if is_intact || page.has_large_value(i) => {
                         self.add_pair(revision, &pair, true)?
                     }
@@ -283,6 +283,73 @@ impl History<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the index gives a revision another length, lease or version.
+    fn contradicts_index(&self, record: &Record) -> Result<bool, StoreError> {
+        let Some(listed) = self.work.view().get(KNOWN, &record.key)? else { return Ok(false) };
+        let has_len =
+            Indexed::parse(&record.key, &listed).live.is_some_and(|live| live.value_len != UNKNOWN_LEN);
+        Ok(has_len && *listed != *record.value)
+    }
+
+    /// Takes back the scanned pairs of a gap if they fill it, but give other sums. A lost write can expose the blocks
+    /// of a deleted store, in which a restore's revisions had other values.
+    fn check_scanned(&mut self, gap: &Gap) -> Result<(), StoreError> {
+        let mut is_filled = true;
+        each(&mut self.work, MISSING, &gap.span, |_, _, _| {
+            is_filled = false;
+            Ok(())
+        })?;
+        let found = self.sums_in(gap)?;
+        // During a compaction, the index adds revisions that the history has dropped.
+        let is_compacting = self.out.view().finished_compaction()? < self.out.view().compact_revision();
+
+        if is_filled && !is_compacting && found.count >= gap.sums.count && !found.has_entries_of(gap.sums) {
+            each(&mut self.work, SCANNED, &gap.span, |work, revision, record| {
+                work.insert_blocking(MISSING, revision, record)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Takes the compacted pairs of lost ranges from any intact leaf. Only the index says whether they are current,
+    /// so their keys count as unknown.
+    fn add_unlisted(&mut self, gaps: &[Gap], hidden: &Hidden) -> Result<(), StoreError> {
+        let pages = self.pages;
+        let checksums = pages.checksums(TreeId::Key);
+        let compacted = self.out.view().compact_revision();
+        let mut lost: Vec<&KeySpan> = gaps.iter().map(|gap| &gap.span).collect();
+        lost.sort_by_key(|span| span.start());
+
+        let mut found = sorter_beside(&self.work, Order::Bytes);
+        for (link, bytes) in pages.scan(TreeId::Key).filter(|(_, bytes)| PageView(bytes).is_leaf()) {
+            let page = PageView(&bytes);
+            let is_intact = link.is_encoded() || checksums.contains(&(link.page, link.check));
+            for i in (0..page.count()).filter(|i| is_intact || page.has_large_value(*i)) {
+                let revision = page.key(i).0;
+                if main_revision(TreeId::Key, revision).is_some_and(|main| main <= compacted)
+                    && covering(&mut lost, |span| span, Order::Bytes, revision).is_some()
+                    && let Some(pair) = pages.value(page, i)
+                {
+                    found.push(revision, &pair)?;
+                }
+            }
+        }
+
+        let mut known = sorter_beside(&self.work, INDEX_ORDER);
+        found.drain(|revision, pair| {
+            let Ok(record) = record_of(revision, pair) else { return Ok(()) };
+            if hidden.span_of(INDEX_ORDER.stem(&record.key)).is_none()
+                || self.out.view().value_len(TreeId::Key, revision)?.is_some()
+            {
+                return Ok(());
+            }
+            known.push(&record.key, &record.value)?;
+            self.work.insert_blocking(UNLISTED, revision, b"")?;
+            self.out.insert_blocking(TreeId::Key, revision, pair)
+        })?;
+        known.drain(|key, value| self.work.insert_blocking(KNOWN, key, value))
     }
 
     /// Proves missing pairs with the values in the log: singly, or else all of a gap by its sums.
@@ -332,14 +399,19 @@ impl History<'_> {
         if sums_decide { self.prove_by_sums(gap) } else { Ok(()) }
     }
 
-    /// Accepts the guessed pairs of a gap if they give its sums.
-    fn prove_by_sums(&mut self, gap: &Gap) -> Result<(), StoreError> {
+    /// The sums of the pairs that are known or guessed in a gap.
+    fn sums_in(&mut self, gap: &Gap) -> Result<Sums, StoreError> {
         let mut found = Sums::default();
         each(self.out, TreeId::Key, &gap.span, |_, revision, pair| {
             found = found.then(sums::of_entry(TreeId::Key, revision, pair));
             Ok(())
         })?;
-        if found == gap.sums {
+        Ok(found)
+    }
+
+    /// Accepts the guessed pairs of a gap if they give its sums.
+    fn prove_by_sums(&mut self, gap: &Gap) -> Result<(), StoreError> {
+        if self.sums_in(gap)? == gap.sums {
             each(&mut self.work, MISSING, &gap.span, |work, revision, _| {
                 work.remove(MISSING, revision).map(drop)
             })?;
@@ -462,14 +534,12 @@ impl History<'_> {
             }
             indexer.end(emit)?;
 
-            let ends_before =
-                |span: &KeySpan| span.to.as_ref().is_some_and(|to| INDEX_ORDER.stem(to) < entry.key);
-            let later = hidden.spans[hidden.spans.partition_point(ends_before)..].iter();
-            let near = later.take_while(|span| INDEX_ORDER.stem(span.start()) <= entry.key).last();
-            let may_be_replaced = entry.history_key()[..] < hidden.before[..]
+            let near = hidden.span_of(entry.key);
+            let precedes_hidden = entry.history_key()[..] < hidden.before[..]
                 && near.is_some_and(|span| {
                     span.to.as_ref().is_none_or(|to| INDEX_ORDER.compare(&record, to).is_lt())
                 });
+            let may_be_replaced = precedes_hidden || work.get(UNLISTED, &entry.history_key())?.is_some();
 
             if entry.key.is_empty() || (may_be_replaced && entry.live.is_none()) {
                 continue;

@@ -3,14 +3,17 @@
 //! It never writes to the file. Entries go through temporary stores, so memory holds their caches, and some bytes for
 //! each page of a damaged tree.
 
+mod candidates;
 mod history;
 mod pages;
 mod walk;
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use trilith_disk::Open;
 
+use self::candidates::{Candidates, LOGGED_PUTS_MAX};
 use self::history::History;
 use self::pages::Pages;
 use crate::checkpoint::open::read_meta;
@@ -20,7 +23,7 @@ use crate::file::source::Source;
 use crate::file::spare_meta;
 use crate::load::sort::Sorter;
 use crate::mvcc::reconstruct::main_revision;
-use crate::mvcc::{BUCKETS, bump_revision};
+use crate::mvcc::{BUCKETS, bump_revision, version_of};
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION};
 use crate::options::Options;
 use crate::page::order::Order;
@@ -125,13 +128,42 @@ impl DamagedFile {
         self.pages.metas.iter().map(position).chain((!self.has_meta_page).then_some(None)).collect()
     }
 
-    /// Offers a history that was rebuilt by other means. Returns whether it has the sums of the newest checkpoint's.
-    /// Copies of that checkpoint then use it. Errors: those of reading `root`.
-    pub fn offer_history(&mut self, root: Root) -> Result<bool, StoreError> {
+    /// Offers a history whose revisions after `redone_after` were made again from the log. Returns whether the sums of
+    /// the newest checkpoint prove it. Copies of that checkpoint then use it. Errors: those of `root` and `logged`.
+    pub fn offer_history(
+        &mut self,
+        root: Root,
+        redone_after: i64,
+        logged: LoggedValues<'_>,
+    ) -> Result<bool, StoreError> {
         let expected = self.pages.metas.first().and_then(|meta| meta.roots[TreeId::Key as usize]);
-        let sums = root.view().sums(TreeId::Key, None, None)?;
-        self.proven = expected.is_some_and(|link| link.sums == sums).then_some(root);
-        Ok(self.proven.is_some())
+        let view = root.view();
+        if expected.map(|link| link.sums) != Some(view.sums(TreeId::Key, None, None)?) {
+            return Ok(false);
+        }
+
+        let mut redone_keys = BTreeSet::new();
+        let mut cursor = view.seek(TreeId::Key, &redone_after.saturating_add(1).to_be_bytes())?;
+        while let (Some(revision), Some(pair)) = (cursor.key(), cursor.value()?) {
+            redone_keys.extend(version_of(revision, &pair).ok().map(|(key, _)| key.to_vec()));
+            cursor.next()?;
+        }
+        drop(cursor);
+
+        for key in redone_keys {
+            let mut candidates = Candidates::default();
+            let mut tried = 0;
+            logged(&key, &mut |value| {
+                candidates.add(value);
+                tried += 1;
+                tried < LOGGED_PUTS_MAX
+            })?;
+            if candidates.are_ambiguous {
+                return Ok(false);
+            }
+        }
+        self.proven = Some(root);
+        Ok(true)
     }
 
     /// Copies the n-th of the [`DamagedFile::checkpoints`] to `out`. That store and `work` must be empty.

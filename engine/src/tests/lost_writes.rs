@@ -232,6 +232,31 @@ fn a_salvage_takes_no_failed_put_for_the_value_with_the_same_checksum() {
 }
 
 #[test]
+fn a_salvage_takes_no_value_from_the_blocks_of_a_deleted_store() {
+    for earlier in ["old", "longer"] {
+        let [(deleted, _), (disk, leaf)] = [earlier, "new"].map(|value| {
+            let disk = SimDisk::new();
+            let mut store = open(&disk);
+            store.txn().put(b"k", value.as_bytes(), 0).unwrap();
+            store.checkpoint().unwrap();
+            (disk.fork(), store.checkpoints.durable.roots[TreeId::Key as usize].unwrap().page * PAGE as u64)
+        });
+        let mut block = [0; PAGE];
+        deleted.open(Path::new("d/db"), Open::Existing).unwrap().read_exact_at(&mut block, leaf).unwrap();
+        disk.open(Path::new("d/db"), Open::Existing).unwrap().write_all_at(&block, leaf).unwrap();
+
+        let mut states = Vec::new();
+        let report = &mut |_: &[u8], state| {
+            states.push(state);
+            Ok(())
+        };
+        let file = DamagedFile::open(&sim_options(&disk)).unwrap();
+        file.copy(0, (&mut open(&SimDisk::new()), open(&SimDisk::new())), &|_, _| Ok(()), report).unwrap();
+        assert_eq!(states, [KeyState::ValueLost], "{earlier}");
+    }
+}
+
+#[test]
 fn a_salvage_revives_no_key_whose_tombstone_only_the_delta_had() {
     let disk = SimDisk::new();
     let mut store = open(&disk);

@@ -241,6 +241,30 @@ impl Member {
         touched
     }
 
+    /// Loses the pages that a checkpoint writes for some requests. Both meta pages refer to them.
+    fn lose_checkpoint_of(&mut self, requests: impl FnOnce(&mut Member)) {
+        self.store.maintain(trilith_engine::Maintenance::Minimal).unwrap();
+        let checkpoint = |member: &mut Member| {
+            member.store.set_applied(member.log.len() as u64, 2);
+            member.store.checkpoint().unwrap();
+            member.disk = member.intact_disk.fork();
+        };
+        checkpoint(self);
+        let old = self.disk.open("db".as_ref(), Open::Existing).unwrap();
+        let mut bytes = vec![0; old.len().unwrap() as usize];
+        old.read_exact_at(&mut bytes, 0).unwrap();
+
+        requests(self);
+        checkpoint(self);
+        self.log.push(Default::default());
+        checkpoint(self);
+
+        // Meta pages and bitmaps stay.
+        let new = self.disk.open("db".as_ref(), Open::Existing).unwrap();
+        bytes.resize(new.len().unwrap() as usize, 0);
+        new.write_all_at(&bytes[6 * PAGE..], 6 * PAGE as u64).unwrap();
+    }
+
     /// Makes the file like that of a build without spare meta pages.
     fn drop_spares(&self) {
         let (file, mut magic) = (self.disk.open("db".as_ref(), Open::Existing).unwrap(), [0; 7]);
@@ -413,27 +437,8 @@ fn without_pages(seed: u64, wanted: impl Fn(u8, u8) -> bool) -> (Member, Salvage
 fn the_log_replaces_a_lost_checkpoint_that_both_meta_pages_depend_on() {
     for seed in 0..6 {
         let mut member = Member::new(seed);
-        member.store.maintain(trilith_engine::Maintenance::Minimal).unwrap();
-        let checkpoint = |member: &mut Member| {
-            member.store.set_applied(member.log.len() as u64, 2);
-            member.store.checkpoint().unwrap();
-            member.disk = member.intact_disk.fork();
-        };
-        checkpoint(&mut member);
-        let old = member.disk.open("db".as_ref(), Open::Existing).unwrap();
-        let mut bytes = vec![0; old.len().unwrap() as usize];
-        old.read_exact_at(&mut bytes, 0).unwrap();
-
-        (0..10).for_each(|_| member.request());
-        checkpoint(&mut member);
-        member.log.push(Default::default());
-        checkpoint(&mut member);
+        member.lose_checkpoint_of(|member| (0..10).for_each(|_| member.request()));
         member.write_log(member.checkpoints[1]);
-
-        // All its writes are lost, except for meta pages and bitmaps.
-        let new = member.disk.open("db".as_ref(), Open::Existing).unwrap();
-        bytes.resize(new.len().unwrap() as usize, 0);
-        new.write_all_at(&bytes[6 * PAGE..], 6 * PAGE as u64).unwrap();
         assert_eq!(member.check(&member.salvage()).len(), 0, "seed {seed}");
     }
 }
@@ -447,6 +452,36 @@ fn intact_keys_can_be_kept_although_a_lost_revision_may_have_changed_any() {
     });
     assert!(salvaged.unproven_key_count > 0);
     member.check_unproven(&salvaged);
+}
+
+#[test]
+fn compacted_keys_below_lost_roots_can_be_kept() {
+    let mut member = Member::new(1);
+    member.store.compact(member.store.view().revision()).unwrap();
+    member.store.maintain(trilith_engine::Maintenance::Minimal).unwrap();
+    member.lose_checkpoint_of(|member| (0..10).for_each(|_| member.request()));
+    member.write_log(member.log.len());
+
+    let salvaged = member.salvage();
+    let missing = member.check(&salvaged).len() as u64;
+    assert!(missing > 50 && salvaged.unproven_key_count + 10 >= missing, "{}", salvaged.unproven_key_count);
+    member.check_unproven(&salvaged);
+}
+
+#[test]
+fn a_lost_checkpoint_is_not_made_again_from_values_that_its_sums_cannot_tell_apart() {
+    for (value, is_proven) in [(&b"heartbeat"[..], true), (b"123456789\x83\x92\x06\xe3", false)] {
+        let put = |member: &mut Member| {
+            let put = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
+            member.execute(&put);
+            member.log.push((command::encode(1, Default::default(), &Command::Put(put)), Vec::new()));
+        };
+        let mut member = Member::new(1);
+        put(&mut member);
+        member.lose_checkpoint_of(put);
+        member.write_log(member.checkpoints[1]);
+        assert_eq!(member.check(&member.salvage()).is_empty(), is_proven);
+    }
 }
 
 #[test]

@@ -134,8 +134,7 @@ impl Salvage {
                 && newest.is_some()
                 && !copy.gaps.ranges.is_empty()
                 && let Some(file) = &mut file
-                && let Ok(history) = self.redo_history(file, &copy.store, &log)
-                && file.offer_history(history)?
+                && self.redo_history(file, &copy.store, &log).or_else(as_failed_guess)?
             {
                 drop(copy);
                 copy = self.copy(Some(file), 0, &log, checkpoints.len() + 1)?;
@@ -185,18 +184,34 @@ impl Salvage {
         Ok(Copied { store, keys, gaps })
     }
 
-    /// An error only means that this guess has failed.
-    fn redo_history(&self, file: &DamagedFile, checkpoint: &Store, log: &Log) -> Result<Root, ApplyError> {
+    /// Returns whether the file has accepted the result.
+    fn redo_history(
+        &self,
+        file: &mut DamagedFile,
+        checkpoint: &Store,
+        log: &Log,
+    ) -> Result<bool, ApplyError> {
         let mut scanned = self.temporary("scan", 0)?;
         let work = self.temporary("scan", 1)?;
         file.copy(file.checkpoints().len(), (&mut scanned, work), &|_, _| Ok(()), &mut |_, _| Ok(()))?;
-        redo::up_to(checkpoint, scanned, log)
+
+        let redone_after = scanned.view().revision();
+        let history = redo::up_to(checkpoint, scanned, log)?;
+        let (applied, _) = checkpoint.applied();
+        Ok(file.offer_history(history, redone_after, &|key, visit| {
+            log.puts(key, applied, |_, value| visit(value))
+        })?)
     }
 
     fn temporary(&self, name: &str, attempt: usize) -> Result<Store, StoreError> {
         let path = self.scratch.path.with_extension(format!("{name}{attempt}"));
         Store::open(Options { path, ..self.scratch.clone() })
     }
+}
+
+/// A wrong guess can violate any invariant. A failure of the temporary stores says nothing about the guess.
+fn as_failed_guess(error: ApplyError) -> Result<bool, ApplyError> {
+    if matches!(error, ApplyError::Store(StoreError::Io { .. })) { Err(error) } else { Ok(false) }
 }
 
 /// Returns false if the replay contradicts the index and revision of the newest checkpoint. The store was then

@@ -7,6 +7,7 @@ use prost::Message;
 use trilith_engine::{Maintenance, Root, Store, StoreError, TreeId, parse_revision_key};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_state::apply::ApplyError;
+use trilith_state::apply::command::{self, Command};
 
 use super::log::Log;
 use super::replay::{SETTINGS, replace_lost_leases};
@@ -27,8 +28,7 @@ pub(super) fn up_to(checkpoint: &Store, mut scanned: Store, log: &Log) -> Result
 
     let mut index = log.next_after(0)?.map_or(0, |entry| entry.index - 1);
     if let Some(pair) = last_put(&scanned, scanned.view().revision())? {
-        // Each later revision has an entry of its own.
-        let last = applied.saturating_sub(goal.revision().abs_diff(pair.mod_revision));
+        let last = index_before_revisions(log, applied, goal.revision().abs_diff(pair.mod_revision))?;
         log.puts(&pair.key, last, |at, value| {
             let is_equal = *value == *pair.value;
             if is_equal {
@@ -53,6 +53,25 @@ pub(super) fn up_to(checkpoint: &Store, mut scanned: Store, log: &Log) -> Result
         machine.store.maintain(Maintenance::Minimal)?;
     }
     Ok(machine.root()?)
+}
+
+/// The highest index after which the entries up to `applied` can have made this many revisions.
+fn index_before_revisions(log: &Log, applied: u64, mut revisions: u64) -> Result<u64, StoreError> {
+    let mut index = applied;
+    while revisions > 0
+        && index > 0
+        && let Some(entry) = log.next_after(index - 1)?
+        && entry.index == index
+    {
+        let command = command::decode(entry.data).ok().and_then(|request| request.command);
+        if let Some(Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_) | Command::LeaseRevoke(_)) =
+            command
+        {
+            revisions -= 1;
+        }
+        index -= 1;
+    }
+    Ok(index)
 }
 
 /// The last put of a store up to a revision.

@@ -50,14 +50,23 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Res
     }
 
     let mut store = open_imported(config)?;
+    check_index(&store, snapshot)?;
+    membership::adopt_snapshot(&mut store, v2_store, snapshot.conf_state.as_ref())?;
+    // The database may lack the term. This also leaves the store with two complete checkpoints.
+    storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?;
+
+    // If the disk has lost one of those writes, the leader can still send another snapshot. After the rename, a store
+    // that does not open would end the member.
+    drop(store);
+    check_index(&storage::open_store(config, &staged_path(config))?, snapshot)
+}
+
+fn check_index(store: &Store, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {
     let (applied, _) = store.applied();
     if applied != snapshot.index() {
         return Err(InstallError::IndexMismatch { snapshot: snapshot.index(), database: applied });
     }
-
-    membership::adopt_snapshot(&mut store, v2_store, snapshot.conf_state.as_ref())?;
-    // The database may lack the term. This also leaves the store with two complete checkpoints.
-    Ok(storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?)
+    Ok(())
 }
 
 /// Creates the staged store from a Trilith member's image. As in an import, it gets its name when it is complete.

@@ -177,6 +177,7 @@ impl DictionarySchedule {
                 false
             }
             Ok(Trained::NoGain) => false,
+            Ok(Trained::Unapplied) => true,
             Err(error) => {
                 log::warn!(
                     "cannot read values to train a compression dictionary; trying again later: {error}"

@@ -40,6 +40,8 @@ const RECOMPRESS_GAIN_PERCENT_MIN: u64 = 25;
 pub(crate) enum Trained {
     /// The values are too few or do not compress, or the current dictionary is good enough.
     NoGain,
+    /// The current dictionary is good enough, but many values lack it: a restart has interrupted their recompression.
+    Unapplied,
     /// All numbers are taken.
     NoNumber,
     /// The dictionary is registered, but not stored yet.
@@ -66,29 +68,36 @@ pub(super) fn train(state: Arc<State>) -> Result<Trained, StoreError> {
     let (sample, current) = (Sample::of(&state)?, state.dictionaries.current(&source).cloned());
     drop(state);
 
+    let has_current = current.is_some();
     let before = sample.stored_per_mille(current);
+    let on_disk =
+        sample.on_disk.stored.saturating_mul(1000).checked_div(sample.on_disk.len).unwrap_or(before);
+    let is_unapplied = has_current
+        && !sample.held_out.is_empty()
+        && before * 100 <= on_disk * (100 - RECOMPRESS_GAIN_PERCENT_MIN);
+    let without_gain = if is_unapplied { Trained::Unapplied } else { Trained::NoGain };
+
     let size = |per_mille: u64| sample.population_bytes / 1000 * per_mille;
     if size(before) < 2 * SAVED_BYTES_MIN {
-        return Ok(Trained::NoGain);
+        return Ok(without_gain);
     }
 
     let bytes = fast_cover::build(&sample.bytes, &sample.lens, DICTIONARY_BYTES_MAX);
     let Some(mut dictionary) = bytes.and_then(|bytes| Dictionary::new(number, bytes, 0)).map(Arc::new) else {
-        return Ok(Trained::NoGain);
+        return Ok(without_gain);
     };
 
     let after = sample.stored_per_mille(Some(dictionary.clone()));
     let gain = before.saturating_sub(after);
     if gain * 100 < before * GAIN_PERCENT_MIN || size(gain) < SAVED_BYTES_MIN {
-        return Ok(Trained::NoGain);
+        return Ok(without_gain);
     }
 
     Arc::get_mut(&mut dictionary).expect("the compressor has been dropped").stored_per_mille = after as u16;
     source.register_dictionary(&dictionary);
     // With their own dictionaries, the values may take less than with the current one.
-    let now = before
-        .min(sample.on_disk.stored.saturating_mul(1000).checked_div(sample.on_disk.len).unwrap_or(before));
-    let should_recompress = after * 100 <= now * (100 - RECOMPRESS_GAIN_PERCENT_MIN);
+    let should_recompress =
+        is_unapplied || after * 100 <= before.min(on_disk) * (100 - RECOMPRESS_GAIN_PERCENT_MIN);
     Ok(Trained::Better { dictionary, should_recompress })
 }
 

@@ -126,6 +126,25 @@ fn a_store_trains_by_itself_and_again_when_the_data_changes() {
 }
 
 #[test]
+fn a_recompression_resumes_after_a_restart() {
+    let disk = SimDisk::new();
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    add_content(&mut store, template(1));
+    put_objects(&mut store, 1, 0..1);
+    put_objects(&mut store, 2, 0..900);
+    add_content(&mut store, template(2));
+    checkpoint(&mut store);
+    drop(store);
+
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    let before = store.quota_bytes();
+    store.resume_compression();
+    shrink_fully(&mut store);
+    assert!(store.quota_bytes() < before / 3, "{} of {before} bytes", store.quota_bytes());
+    assert_objects(store.view(), 2, 0..900);
+}
+
+#[test]
 fn random_values_get_no_dictionary_and_only_one_attempt() {
     let (mut store, mut rng) = (Store::open(sim_options(&SimDisk::new())).unwrap(), Rng::new(1));
     let mut jobs = 0;

@@ -95,6 +95,11 @@ pub(crate) struct Shrink {
     ideal: u64,
     /// The excess pages after the last pass that could not remove them.
     stuck_excess: Option<u64>,
+    /// The spare pages as of the newest checkpoint, and their minimum since the last pass began.
+    spare_pages: u64,
+    stuck_spare_pages: u64,
+    /// Whether the file could not get all of its reserve.
+    pub(crate) is_disk_full: bool,
 }
 
 /// Estimates the pages that the frozen trees would need if they were well packed.
@@ -220,6 +225,12 @@ impl Shrink {
         self.occupancy.high_water > needed + needed / SLACK_DIVISOR + SLACK_PAGES
     }
 
+    /// Whether a full disk needs the space of replaced leaves. Unlike free pages, it is of no use to the reserve.
+    fn needs_spare_pages(&self) -> bool {
+        let gain_min = GAIN_PAGES.max(self.occupancy.used / GAIN_DIVISOR);
+        self.is_disk_full && self.spare_pages > self.stuck_spare_pages + gain_min
+    }
+
     /// Advances the state after a durable checkpoint of `trees`. `spare_pages` are those of its roots, and `is_busy`
     /// says that write load caused it.
     pub(crate) fn checkpoint(
@@ -230,6 +241,8 @@ impl Shrink {
         is_busy: bool,
     ) {
         self.occupancy = occupancy;
+        self.spare_pages = spare_pages;
+        self.stuck_spare_pages = self.stuck_spare_pages.min(spare_pages);
         self.ideal = ideal_pages(trees).min(occupancy.used.saturating_sub(spare_pages));
         if !self.is_oversized(0) {
             self.stuck_excess = None;
@@ -240,7 +253,8 @@ impl Shrink {
                 let more =
                     self.stuck_excess.is_none_or(|excess| self.excess() > excess + occupancy.high_water / 10);
                 let index = ideal_pages(&trees[TreeId::Index as usize..][..1]);
-                if self.is_oversized(if is_busy { BUSY_INDEX_COPIES * index } else { 0 }) && more {
+                let is_oversized = self.is_oversized(if is_busy { BUSY_INDEX_COPIES * index } else { 0 });
+                if (is_oversized && more) || self.needs_spare_pages() {
                     self.phase = Phase::AwaitCheckpoints(RECLAIM_CHECKPOINTS - 1);
                 }
             }
@@ -266,9 +280,11 @@ impl Shrink {
     }
 
     fn begin_pass(&mut self) {
-        if !self.is_requested() && !self.is_oversized(2 * self.occupancy.held) {
+        if !self.is_requested() && !self.is_oversized(2 * self.occupancy.held) && !self.needs_spare_pages() {
             return self.end_pass();
         }
+        // Writes may add spare pages during the pass, so only those that it has found count as stuck.
+        self.stuck_spare_pages = self.spare_pages;
         let (occupancy, next) = (self.occupancy, Some((Round::Branches, ScanPosition::default())));
         self.pass = Some(Pass { target_end: occupancy.target_end, occupancy, next, found: false });
     }
@@ -313,6 +329,24 @@ mod tests {
     use super::*;
     use crate::page::Link;
     use crate::tree_id::TREES;
+
+    #[test]
+    fn a_full_disk_tolerates_fewer_spare_pages() {
+        let mut trees: [TreeRoot; TREES] = Default::default();
+        let sums = Sums { bytes: 10_000 * PACKED_BYTES as u64, ..Sums::default() };
+        trees[TreeId::Index as usize] = TreeRoot::Disk(Link { page: 9, sums, ..Link::default() });
+        let occupancy = Occupancy { high_water: 10_000, used: 10_000, ..Occupancy::default() };
+
+        for is_disk_full in [false, true] {
+            let mut shrink = Shrink { is_disk_full, ..Shrink::default() };
+            (0..RECLAIM_CHECKPOINTS).for_each(|_| shrink.checkpoint(occupancy, &trees, 1000, false));
+            assert_eq!(shrink.is_active(), is_disk_full);
+
+            shrink.end_pass();
+            shrink.checkpoint(occupancy, &trees, 1000, false);
+            assert!(shrink.is_idle(), "a pass without gain is not repeated");
+        }
+    }
 
     #[test]
     fn room_for_rewriting_the_index_stays_only_under_load() {

@@ -36,6 +36,14 @@ pub enum ReserveLevel {
     Reached,
 }
 
+/// What a reserve has room for.
+enum Kind {
+    /// The unwritten changes or the copies.
+    Small,
+    /// Also a delete of all keys. See [`Store::plan_reserve_beside`].
+    Large { disposable_bytes: u64 },
+}
+
 /// The space that the file should have.
 struct Plan {
     file_bytes: u64,
@@ -67,23 +75,35 @@ impl Store {
     }
 
     /// Like [`Store::plan_reserve`], on a disk with files of `disposable_bytes` that an operator removes before
-    /// deleting keys. If the disk is full, they count as room for that delete.
+    /// deleting keys. If the disk is full, they count as room for that delete and its compaction.
     pub fn plan_reserve_beside(&self, base_bytes: u64, disposable_bytes: u64) -> ReserveLevel {
         let allocation = &self.state.source.allocation;
         let allocated = self.state.source.allocated_pages() * PAGE as u64;
         let base_min = base_bytes.min(ROOMY_BASE_BYTES);
-        let base_bytes = if allocation.is_scarce() { base_bytes } else { base_min };
+        let is_scarce = allocation.is_scarce();
 
-        let mut plan = self.plan(base_bytes, 0);
+        let mut plan = if is_scarce {
+            self.plan(base_bytes, Kind::Large { disposable_bytes: 0 })
+        } else {
+            self.plan(base_min, Kind::Small)
+        };
+        if is_scarce && allocated >= plan.file_bytes {
+            allocation.confirm_large_reserve();
+        }
         // The plan is rough until a checkpoint has measured the index, and a full disk does not return freed space.
-        let is_rough = self.sizes.index.is_none() && allocation.is_scarce();
+        let is_rough = self.sizes.index.is_none() && is_scarce;
         let kept = if is_rough { allocated } else { 0 };
         allocation.want(kept.max(plan.file_bytes + plan.lead_bytes));
 
         let is_disk_full = allocation.fell_short();
-        if is_disk_full {
-            plan = self.plan((allocated / BASE_DIVISOR).clamp(base_min, base_bytes), disposable_bytes);
+        if is_disk_full && allocation.lacks_large_reserve() {
+            // The disk has filled at once. Refusing puts would not bring the large reserve.
+            plan = self.plan(base_min, Kind::Small);
+        } else if is_disk_full {
+            let base_bytes = (allocated / BASE_DIVISOR).clamp(base_min, base_bytes);
+            plan = self.plan(base_bytes, Kind::Large { disposable_bytes });
         }
+
         if allocated >= plan.file_bytes + plan.lead_bytes / 2 {
             ReserveLevel::Ample
         } else if allocated < plan.file_bytes && is_disk_full {
@@ -93,7 +113,7 @@ impl Store {
         }
     }
 
-    fn plan(&self, base_bytes: u64, disposable_bytes: u64) -> Plan {
+    fn plan(&self, base_bytes: u64, kind: Kind) -> Plan {
         let used = self.size_in_use_bytes();
         let packed = used.saturating_sub(self.checkpoints.durable.spare_pages() * PAGE as u64);
         let flushable = self.dirty.flushable() as u64;
@@ -103,11 +123,11 @@ impl Store {
             flushable + (self.dirty.index() as u64).min(self.index_size(packed).node_bytes + inserts);
         let copies = packed / COPIES_DIVISOR;
 
-        let room = if self.state.source.allocation.is_scarce() {
+        let room = if let Kind::Large { disposable_bytes } = kind {
             // The puts that are under way when the disk becomes full get the other half of the base.
-            let delete =
-                self.delete_bytes(packed).saturating_sub(base_bytes / 2).saturating_sub(disposable_bytes);
-            unwritten.max(inserts + delete + copies) + base_bytes
+            let delete = self.delete_bytes(packed).saturating_sub(base_bytes / 2);
+            let recovery = (delete + copies).saturating_sub(disposable_bytes);
+            unwritten.max(inserts + recovery) + base_bytes
         } else {
             unwritten.max(copies).max(base_bytes)
         };

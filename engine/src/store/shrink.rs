@@ -54,6 +54,7 @@ impl Shrinker {
     ) {
         let durable = &checkpoints.durable;
         let spare_pages = durable.spare_pages();
+        self.passes.is_disk_full = frozen.source.allocation.fell_short();
         self.passes.checkpoint(
             checkpoints.space().occupancy(),
             &frozen.trees,

@@ -340,7 +340,8 @@ fn a_restart_keeps_the_reserve() {
     store.plan_reserve(BASE_BYTES);
     store.reserve_job().run();
     store.plan_reserve(BASE_BYTES);
-    checkpoint(&mut store);
+    let done = store.begin_checkpoint().unwrap().run().unwrap();
+    store.finish_checkpoint(done).unwrap();
     assert_eq!(disk.used(), before);
 }
 
@@ -361,13 +362,19 @@ fn a_gap_in_the_file_is_as_good_as_room_at_its_end() {
 }
 
 #[test]
-fn an_empty_store_has_room_after_the_disk_has_filled_at_once() {
-    let disk = SimDisk::new();
-    let store = Store::open(plain(&disk)).unwrap();
-    for limit in [None, Some(0), Some(0)] {
-        disk.set_limit(limit);
-        store.plan_reserve(crate::RESERVE_BASE_BYTES);
-        store.reserve_job().run();
+fn a_store_has_room_after_the_disk_has_filled_at_once() {
+    for key_count in [0, 40_000] {
+        let disk = SimDisk::new();
+        let mut store = Store::open(plain(&disk)).unwrap();
+        let mut rng = Rng::new(1);
+        (0..key_count).for_each(|_| store.txn().put(&rng.bytes(60), b"v", 0).unwrap());
+        checkpoint(&mut store);
+
+        for limit in [None, Some(0), Some(0)] {
+            disk.set_limit(limit);
+            store.plan_reserve(crate::RESERVE_BASE_BYTES);
+            store.reserve_job().run();
+        }
+        assert_eq!(store.plan_reserve(crate::RESERVE_BASE_BYTES), ReserveLevel::Ample);
     }
-    assert_eq!(store.plan_reserve(crate::RESERVE_BASE_BYTES), ReserveLevel::Ample);
 }

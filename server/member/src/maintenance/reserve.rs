@@ -124,20 +124,17 @@ impl Reserve {
     }
 
     fn admit(&mut self, now: Duration, level: ReserveLevel, store: &Store) {
-        // Between the two levels the state stays, so that it does not change with every request.
-        if level == ReserveLevel::Ample {
-            self.admission = Admission::Accept;
-        } else if level == ReserveLevel::Reached && self.admission == Admission::Accept {
-            self.admission = Admission::Wait { until: now + WAIT_MAX };
-        }
+        let is_settled = store.checkpoint_number() >= self.settled_checkpoint && store.shrink_is_idle();
+        let verdict = if level == ReserveLevel::Reached { Admission::Refuse } else { Admission::Accept };
 
-        if let Admission::Wait { until } = self.admission {
-            let may_free_space =
-                store.checkpoint_number() < self.settled_checkpoint || !store.shrink_is_idle();
-            if now >= until || !may_free_space {
-                self.admission = Admission::Refuse;
-            }
-        }
+        self.admission = match self.admission {
+            _ if level == ReserveLevel::Ample => Admission::Accept,
+            _ if is_settled => verdict,
+            Admission::Accept if level == ReserveLevel::Reached => Admission::Wait { until: now + WAIT_MAX },
+            Admission::Wait { until } if now >= until => verdict,
+            // Otherwise it would change with every request.
+            unchanged => unchanged,
+        };
     }
 
     fn plan(&self, store: &Store, config: &Config) -> ReserveLevel {

@@ -121,7 +121,8 @@ fn acknowledged_writes_survive_power_cuts_on_a_full_disk() {
 fn a_member_stopped_on_a_full_disk_restarts() {
     let disk = SimDisk::new();
     let mut node = TestNode::with(large_log_config(&disk), disk.clone()).unwrap();
-    let keys = fill(&mut node);
+    let keys = fill(&mut node) - 1;
+    node.delete(delete("k0000", "")).unwrap();
     node.core.close(node.now).unwrap();
     let job = node.core.begin_last_checkpoint().expect("there are changes to checkpoint");
     node.core.finish_job(job.run()).unwrap();

@@ -16,6 +16,7 @@ use trilith_member::service;
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_rpc::status;
+use trilith_state::apply::command::Command;
 use trilith_testkit::{Rng, length, seeds};
 
 use crate::harness::{TestNode, config};
@@ -269,19 +270,52 @@ fn a_snapshot_gets_the_reserve_until_the_store_changes_again() {
 }
 
 #[test]
-fn updates_wait_for_the_space_of_the_leaves_that_they_replace() {
-    let Filling { mut node, mut rng, disks, .. } = Filling::new(1);
-    disks.0[0].set_limit(Some(28 << 20));
-    let mut keys: Vec<Bytes> = (0..60_000).map(|_| rng.bytes(80).into()).collect();
-    keys.sort();
-    let put_of = |key: &Bytes| op(Request::RequestPut(pb::PutRequest { key: key.clone(), ..put("", "v") }));
+fn puts_wait_until_a_checkpoint_has_compressed_the_earlier_ones() {
+    let disk = SimDisk::new();
+    let large_log = Config { wal_segment_bytes: 32 << 20, checkpoint_log_bytes: 32 << 20, ..config(&disk) };
+    let mut node = TestNode::with(large_log, disk.clone()).unwrap();
+    disk.set_limit(Some(0));
 
-    for batch in keys.chunks(100) {
-        node.txn(txn(batch.iter().map(put_of).collect(), vec![])).unwrap();
+    // The core's steps run no checkpoint, so one of the puts has to wait.
+    let handle = node.handle.clone();
+    let mut calls = (0..50).map(|_| Box::pin(handle.propose(&Command::Put(put("k", &"v".repeat(100_000))))));
+    let waiting = loop {
+        let mut call = calls.next().expect("the file has no room for all puts");
+        let outcome = (0..100).find_map(|_| {
+            node.core.step(node.now).unwrap();
+            node.poll(call.as_mut())
+        });
+        match outcome {
+            Some(outcome) => drop(outcome.unwrap()),
+            None => break call,
+        }
+    };
+    assert!(handle.awaits_space() && !handle.is_disk_full());
+    node.run(waiting).unwrap();
+}
+
+#[test]
+fn large_puts_that_wait_for_their_turn_leave_the_reserve_alone() {
+    let Filling { mut node, mut rng, disks, .. } = Filling::new(1);
+    disks.0[0].set_limit(Some(16 << 20));
+    let handle = node.handle.clone();
+    let mut calls = Vec::new();
+    for n in 0..100 {
+        let request = pb::PutRequest { value: rng.bytes(400_000).into(), ..put(&n.to_string(), "") };
+        calls.push(Box::pin(handle.propose(&Command::Put(request))));
     }
-    for _ in 0..100 {
-        let batch = keys.chunks(600).map(|near| put_of(&near[rng.below(near.len())]));
-        node.txn(txn(batch.collect(), vec![])).unwrap();
-        node.now += Duration::from_millis(20);
+
+    let mut accepted = 0;
+    while !calls.is_empty() {
+        calls.retain_mut(|call| match node.poll(call.as_mut()) {
+            None => true,
+            Some(outcome) => {
+                accepted += u64::from(outcome.is_ok());
+                false
+            }
+        });
+        node.now += Duration::from_millis(1);
+        node.step().unwrap();
     }
+    assert!((20..40).contains(&accepted), "{accepted} puts were accepted");
 }

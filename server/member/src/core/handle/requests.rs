@@ -155,8 +155,7 @@ impl Handle {
         scope::note_write();
         activity::note_proposal(id, &data);
         let is_large = data.len() > SMALL_WRITE_BYTES_MAX;
-        let turn =
-            (is_large && !awaits_space).then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
+        let turn = is_large.then(|| self.shared.large_writes.try_reserve(data.len())).flatten();
         let must_wait = is_large && turn.is_none();
 
         let (responder, response) = oneshot::channel();
@@ -171,10 +170,6 @@ impl Handle {
         let (handle, command) = (self.clone(), command.clone());
         Ok(Submitted::Delayed(Box::pin(async move {
             let (shared, limit, mut prefetch) = (&handle.shared, handle.request_timeout(), prefetch);
-            if awaits_space {
-                handle.wait_for_space(&command).await?;
-                proposal.started = handle.now();
-            }
             if must_wait {
                 activity::enter_phase(Phase::Queue);
                 let turn =
@@ -188,6 +183,13 @@ impl Handle {
             activity::enter_phase(Phase::DiskRead);
             let loaded = timeout(shared.runtime, limit, handle.load_pages(prefetch, &command)).await;
             loaded.ok_or(if shared.is_damaged() { status::TIMEOUT } else { status::TOO_MANY_REQUESTS })??;
+            // Other writes may have filled the disk since the first check.
+            if handle.awaits_space() && needs_space(&command) {
+                handle.wait_for_space().await?;
+                proposal.started = handle.now();
+            }
+            handle.check_space(&command)?;
+
             activity::enter_phase(Phase::Quorum);
             relay::propose(shared, proposal)?;
             response.await.unwrap_or(Err(status::STOPPED))
@@ -203,12 +205,11 @@ impl Handle {
     }
 
     /// Waits until the store has freed space, or has found that it cannot.
-    async fn wait_for_space(&self, command: &Command) -> Result<(), Status> {
+    async fn wait_for_space(&self) -> Result<(), Status> {
         activity::enter_phase(Phase::Queue);
         let mut awaits_space = self.shared.awaits_space.subscribe();
         let decided = async { drop(awaits_space.wait_for(|awaits| !awaits).await) };
-        timeout(self.shared.runtime, self.request_timeout(), decided).await.ok_or(status::NO_SPACE)?;
-        self.check_space(command)
+        timeout(self.shared.runtime, self.request_timeout(), decided).await.ok_or(status::NO_SPACE)
     }
 
     /// Finds the pages that a command needs and that are not cached.

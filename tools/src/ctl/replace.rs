@@ -25,6 +25,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCONNECT_DELAY_MAX: Duration = Duration::from_secs(7);
 /// A member that has just received its data reports a full disk within about this time.
 const FAULT_DELAY: Duration = Duration::from_secs(1);
+/// How long a handover may delay a removal that lowers the quorum. Going without one costs an election.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Parts of the errors that waiting does not resolve.
 const FINAL_ERRORS: [&str; 5] = [
     "permission denied",
@@ -120,6 +122,8 @@ struct Replacement {
     learner_fault: Option<String>,
     /// Whether the last report about the new member was that it has no connection.
     is_new_lost: bool,
+    /// The time of the first attempt to move the leadership.
+    handover_began: Option<Instant>,
     /// Whether this run has promoted the new member. Of several runs, only one can.
     has_promoted: bool,
 }
@@ -160,6 +164,7 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         awaited_index: None,
         learner_fault: None,
         is_new_lost: false,
+        handover_began: None,
         has_promoted: false,
     };
     replacement.voters = replacement.other_voters(&members).into_iter().cloned().collect();
@@ -443,18 +448,24 @@ impl Replacement {
         };
         checked.map_err(Obstacle::Final)?;
 
+        if let Step::MoveLeader(id) = step
+            && has_surplus_voter(members)
+            && self.handover_began.get_or_insert_with(Instant::now).elapsed() >= HANDOVER_TIMEOUT
+        {
+            print_err(format_args!(
+                "  The new member does not take over, so the leader is removed without a handover"
+            ));
+            step = Step::Remove(id);
+        }
+
         let has_vote = new.is_some_and(|new| !new.is_learner && new.has_started());
         if (has_vote || step == Step::Promote)
             && let Err(problem) = self.check_ready(members, new_id).await
         {
             let problem = format!("the new member {new_id:x} {problem}");
-            let is_only_behind =
-                !self.is_new_lost && self.learner_fault.is_none() && self.cluster.fault_of(new_id).is_none();
-            step = match step {
-                Step::Remove(_) if has_surplus_voter(members) => step,
-                Step::MoveLeader(id) if has_surplus_voter(members) && !is_only_behind => Step::Remove(id),
-                _ => return Err(Obstacle::Temporary(problem)),
-            };
+            if !(matches!(step, Step::Remove(_)) && has_surplus_voter(members)) {
+                return Err(Obstacle::Temporary(problem));
+            }
             print_err(format_args!("  Warning: {problem}. Removing the old member still lowers the quorum."));
         }
 
@@ -488,7 +499,10 @@ impl Replacement {
             _ => self.is_new_lost = false,
         }
         if let Some(fault) = self.cluster.fault_of(id) {
-            return Err(format!("reports: {fault}"));
+            return Err(match contact {
+                Contact::Answers | Contact::Leads => format!("reports: {fault}"),
+                _ => format!("last reported: {fault}; if that is over, repeat this command"),
+            });
         }
 
         // The cluster's own test accepts a learner that has stalled at nine tenths of the log. Under load every member
@@ -559,7 +573,7 @@ impl Replacement {
 }
 
 /// Whether removing a voter lowers the quorum, and leaves more than the new member. Every quorum of the present
-/// voters then contains a quorum of the remaining ones, so the removal cannot cost availability.
+/// voters then contains a quorum of the remaining ones, so the cluster tolerates no fewer failed members.
 fn has_surplus_voter(members: &[Member]) -> bool {
     let voters = members.iter().filter(|member| !member.is_learner).count();
     voters > 2 && voters.is_multiple_of(2)

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
-use trilith_engine::{Store, StoreError, TreeId, consume_image, is_image};
+use trilith_engine::{BUCKETS, Store, StoreError, TreeId, consume_image, is_image};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 use trilith_state::membership;
@@ -56,9 +56,22 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Res
     storage::seal_import(&mut store, snapshot.index(), snapshot.term(), storage::history_id(config)?)?;
 
     // If the disk has lost one of those writes, the leader can still send another snapshot. After the rename, a store
-    // that does not open would end the member.
+    // that does not load would end the member.
     drop(store);
-    check_index(&storage::open_store(config, &staged_path(config))?, snapshot)
+    let store = storage::open_store(config, &staged_path(config))?;
+    read_small_buckets(&store)?;
+    check_index(&store, snapshot)
+}
+
+/// Reads what the core loads when it switches to a store. Damage elsewhere is repaired while the member runs.
+fn read_small_buckets(store: &Store) -> Result<(), StoreError> {
+    for (_, tree) in BUCKETS.into_iter().filter(|(_, tree)| *tree != TreeId::Key) {
+        let mut cursor = store.view().seek(tree, b"")?;
+        while cursor.value()?.is_some() {
+            cursor.next()?;
+        }
+    }
+    Ok(())
 }
 
 fn check_index(store: &Store, snapshot: &SnapshotMetadata) -> Result<(), InstallError> {

@@ -2,6 +2,11 @@
 //!
 //! A revision is known if the history or the index has it. Only one that both have lost can hide a change. A revision
 //! never changes, so any undamaged copy of its pair will do: from an outdated page, or from the log.
+//!
+//! But a lost write can expose the blocks of a deleted store, in which the revisions after a restore were others. So
+//! once anything contradicts a pair from a scan, such pairs count only if they give the sums of their gap.
+
+use std::collections::BTreeSet;
 
 use super::candidates::{Candidates, LOGGED_PUTS_MAX};
 use super::pages::Pages;
@@ -32,9 +37,9 @@ const KNOWN: TreeId = TreeId::Index;
 const MISSING: TreeId = TreeId::Key;
 /// Maps a revision to the checksum of its unreadable pair.
 const CHECKSUMS: TreeId = TreeId::Meta;
-/// The revisions that a compaction may have removed from the checkpoint.
-const UNLISTED: TreeId = TreeId::Lease;
-/// Maps each revision that a scan has supplied to its key in `KNOWN`.
+/// The revisions whose pairs are intact, but may not belong to the checkpoint.
+const UNPROVEN: TreeId = TreeId::Lease;
+/// The revisions that a scan has supplied.
 const SCANNED: TreeId = TreeId::Alarm;
 
 const INDEX_ORDER: Order = Order::KeyThenRevision;
@@ -130,10 +135,11 @@ impl History<'_> {
         if !gaps.is_empty() || self.is_guessed {
             let (index_gaps, indexed) = self.add_index(TreeId::Index, &gaps)?;
             let (delta_gaps, _) = self.add_index(TreeId::IndexDelta, &gaps)?;
-            self.add_from_scan(&gaps, self.is_guessed.then_some(&last))?;
+            let has_index = !self.is_guessed && index_gaps.is_empty() && delta_gaps.is_empty();
+            let is_contradicted = self.add_from_scan(&gaps, self.is_guessed.then_some(&last), has_index)?;
             for gap in &gaps {
-                self.check_scanned(gap)?;
                 self.add_from_log(gap)?;
+                self.check_scanned(gap, is_contradicted)?;
             }
             hidden = self.find_hidden(&gaps, index_gaps, indexed, delta_gaps)?;
         }
@@ -142,7 +148,9 @@ impl History<'_> {
         }
         self.write_index(&hidden, report)?;
 
-        let is_whole = !hidden.is_possible && self.work.view().last(MISSING)?.key().is_none();
+        let all = KeySpan::default();
+        let is_whole =
+            !hidden.is_possible && !self.has_any(MISSING, &all)? && !self.has_any(UNPROVEN, &all)?;
         let ranges = hidden.spans.iter().map(|span| KeySpan {
             from: span.from.as_ref().map(|from| INDEX_ORDER.stem(from).to_vec()),
             to: span.to.as_ref().map(|to| [INDEX_ORDER.stem(to), &[0]].concat()),
@@ -185,7 +193,7 @@ impl History<'_> {
         match is_proven {
             true => {
                 self.work.remove(MISSING, revision)?;
-                self.work.insert(SCANNED, revision, &record.key)?;
+                self.work.insert(SCANNED, revision, b"")?;
             }
             false => self.work.insert(MISSING, revision, &record.key)?,
         }
@@ -242,16 +250,26 @@ impl History<'_> {
         Ok((gaps, newest))
     }
 
-    /// Takes pairs from any leaf in the file. If the root is a guess, `last` is its last key.
-    fn add_from_scan(&mut self, gaps: &[Gap], last: Option<&[u8]>) -> Result<(), StoreError> {
+    /// Takes pairs from any leaf in the file. If the root is a guess, `last` is its last key. `has_index` says
+    /// that every revision is listed. Returns whether an intact leaf contradicts the index.
+    fn add_from_scan(
+        &mut self,
+        gaps: &[Gap],
+        last: Option<&[u8]>,
+        has_index: bool,
+    ) -> Result<bool, StoreError> {
         let pages = self.pages;
         let checksums = pages.checksums(TreeId::Key);
         // An older pair that the index does not list may be that of a deleted key.
         let uncompacted = self.out.view().compact_revision() + 1..=self.out.view().revision();
+        let lost_pages: BTreeSet<u64> = gaps.iter().flat_map(|gap| gap.lost_pages.clone()).collect();
+        let mut is_contradicted = false;
 
         for (link, bytes) in pages.scan(TreeId::Key).filter(|(_, bytes)| PageView(bytes).is_leaf()) {
             let page = PageView(&bytes);
             let is_intact = link.is_encoded() || checksums.contains(&(link.page, link.check));
+            // An intact leaf in the place of another page shows a lost write, and may be that of any store.
+            let is_exposed = is_intact && lost_pages.contains(&link.page);
             for i in 0..page.count() {
                 let revision = page.key(i).0;
                 let missing = self.work.view().get(MISSING, revision)?.map(|record| record.to_vec());
@@ -266,23 +284,25 @@ impl History<'_> {
                 let belongs =
                     last.is_none() || gaps.iter().any(|gap| gap.span.contains(Order::Bytes, revision));
                 match missing {
-                    Some(missing)
-                        if missing != record.key || !belongs || self.contradicts_index(&record)? => {}
-                    Some(_) if is_intact || page.has_large_value(i) => {
+                    Some(missing) if missing != record.key || self.contradicts_index(&record)? => {
+                        is_contradicted |= is_intact
+                    }
+                    Some(_) if !belongs => {}
+                    Some(_) if !is_exposed && (is_intact || page.has_large_value(i)) => {
                         self.add_pair(revision, &pair, true)?
                     }
                     Some(_) => self.out.insert_blocking(TreeId::Key, revision, &pair)?,
                     None if last.is_some_and(|last| revision > last) => {
                         self.add_pair(revision, &pair, false)?
                     }
-                    None if is_intact && uncompacted.contains(&main) => {
-                        self.add_pair(revision, &pair, true)?
-                    }
-                    None => {}
+                    None if !is_intact || !uncompacted.contains(&main) => {}
+                    None if has_index => is_contradicted = true,
+                    None if is_exposed => {}
+                    None => self.add_pair(revision, &pair, true)?,
                 }
             }
         }
-        Ok(())
+        Ok(is_contradicted)
     }
 
     /// Whether the index gives a revision another length, lease or version.
@@ -293,21 +313,23 @@ impl History<'_> {
         Ok(has_len && *listed != *record.value)
     }
 
-    /// Takes back the scanned pairs of a gap if they fill it, but give other sums. A lost write can expose the blocks
-    /// of a deleted store, in which a restore's revisions had other values.
-    fn check_scanned(&mut self, gap: &Gap) -> Result<(), StoreError> {
-        let mut is_filled = true;
-        each(&mut self.work, MISSING, &gap.span, |_, _, _| {
-            is_filled = false;
-            Ok(())
-        })?;
+    /// Whether a tree of the working store has a revision of a span.
+    fn has_any(&self, tree: TreeId, span: &KeySpan) -> Result<bool, StoreError> {
+        let cursor = self.work.view().seek(tree, span.start())?;
+        Ok(cursor.key().is_some_and(|revision| span.contains(Order::Bytes, revision)))
+    }
+
+    /// Marks the scanned pairs of a gap as unproven, if its sums or another leaf speak against them.
+    fn check_scanned(&mut self, gap: &Gap, is_contradicted: bool) -> Result<(), StoreError> {
         let found = self.sums_in(gap)?;
         // During a compaction, the index adds revisions that the history has dropped.
         let is_compacting = self.out.view().finished_compaction()? < self.out.view().compact_revision();
+        let is_filled =
+            !is_compacting && found.count >= gap.sums.count && !self.has_any(MISSING, &gap.span)?;
 
-        if is_filled && !is_compacting && found.count >= gap.sums.count && !found.has_entries_of(gap.sums) {
-            each(&mut self.work, SCANNED, &gap.span, |work, revision, record| {
-                work.insert_blocking(MISSING, revision, record)
+        if !self.is_guessed && !found.has_entries_of(gap.sums) && (is_filled || is_contradicted) {
+            each(&mut self.work, SCANNED, &gap.span, |work, revision, _| {
+                work.insert_blocking(UNPROVEN, revision, b"")
             })?;
         }
         Ok(())
@@ -346,7 +368,7 @@ impl History<'_> {
                 return Ok(());
             }
             known.push(&record.key, &record.value)?;
-            self.work.insert_blocking(UNLISTED, revision, b"")?;
+            self.work.insert_blocking(UNPROVEN, revision, b"")?;
             self.out.insert_blocking(TreeId::Key, revision, pair)
         })?;
         known.drain(|key, value| self.work.insert_blocking(KNOWN, key, value))
@@ -438,7 +460,7 @@ impl History<'_> {
                 count += u64::from(main_revision(TreeId::Key, key) >= Some(first));
                 Ok(())
             })?;
-            if count != gap.sums.count {
+            if count != gap.sums.count || self.has_any(UNPROVEN, &gap.span)? {
                 before = before.max(gap.span.to.clone().unwrap_or(vec![u8::MAX]));
             }
         }
@@ -539,7 +561,7 @@ impl History<'_> {
                 && near.is_some_and(|span| {
                     span.to.as_ref().is_none_or(|to| INDEX_ORDER.compare(&record, to).is_lt())
                 });
-            let may_be_replaced = precedes_hidden || work.get(UNLISTED, &entry.history_key())?.is_some();
+            let may_be_replaced = precedes_hidden || work.get(UNPROVEN, &entry.history_key())?.is_some();
 
             if entry.key.is_empty() || (may_be_replaced && entry.live.is_none()) {
                 continue;

@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::pages::{Pages, root_of};
 use crate::checkpoint::open::read_bitmaps;
@@ -30,6 +31,8 @@ type Visit<'a> = &'a mut dyn FnMut(&[u8], Result<&[u8], u32>) -> Result<(), Stor
 pub(super) struct Gap {
     pub(super) span: KeySpan,
     pub(super) sums: Sums,
+    /// The pages of its root, if that is unreadable.
+    pub(super) lost_pages: Range<u64>,
     /// The parts of the span that can have lost entries.
     pub(super) unread: Vec<KeySpan>,
 }
@@ -51,7 +54,7 @@ struct Walk<'a> {
     order: Order,
     visit: Visit<'a>,
     /// The unreadable pages, in key order.
-    lost: Vec<(KeySpan, Sums, Vec<Orphan>)>,
+    lost: Vec<(KeySpan, Link, Vec<Orphan>)>,
     gaps: Vec<Gap>,
 }
 
@@ -71,7 +74,8 @@ pub(super) fn walk<'a>(
     }
 
     walk.find_orphans(meta, tree);
-    for (span, sums, mut orphans) in std::mem::take(&mut walk.lost) {
+    for (span, link, mut orphans) in std::mem::take(&mut walk.lost) {
+        let sums = link.sums;
         orphans.sort_by_key(|orphan| Reverse(orphan.generation));
         let used = walk.disjoint(orphans.iter().filter(|orphan| orphan.is_used));
         let complete = live_leaves(&used, sums).or_else(|| live_leaves(&walk.disjoint(orphans.iter()), sums));
@@ -83,7 +87,7 @@ pub(super) fn walk<'a>(
                 None => unread.push(span.clone()),
             }
         }
-        walk.add_gap(Gap { span, sums, unread });
+        walk.add_gap(Gap { span, sums, lost_pages: link.extent().range(), unread });
     }
     Ok(walk.gaps)
 }
@@ -136,20 +140,20 @@ impl Walk<'_> {
         let read = read.or_else(|| flipped_byte::correct(&self.pages.source, &link));
         let Some((bytes, lost_cell)) = read.filter(|(bytes, _)| PageView(bytes).level() < parent_level)
         else {
-            self.lost.push((span, link.sums, Vec::new()));
+            self.lost.push((span, link, Vec::new()));
             return Ok(());
         };
 
         let page = PageView(&bytes);
         if page.is_leaf() {
             let unread = self.leaf(page, lost_cell, &span)?;
-            self.add_gap(Gap { span, sums: link.sums, unread });
+            self.add_gap(Gap { span, sums: link.sums, lost_pages: 0..0, unread });
             return Ok(());
         }
 
         let Some(separators) = (1..page.count()).map(|i| self.pages.key(page, i)).collect::<Option<Vec<_>>>()
         else {
-            self.lost.push((span, link.sums, Vec::new()));
+            self.lost.push((span, link, Vec::new()));
             return Ok(());
         };
         let mut from = span.from;

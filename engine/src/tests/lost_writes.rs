@@ -233,11 +233,13 @@ fn a_salvage_takes_no_failed_put_for_the_value_with_the_same_checksum() {
 
 #[test]
 fn a_salvage_takes_no_value_from_the_blocks_of_a_deleted_store() {
-    for earlier in ["old", "longer"] {
-        let [(deleted, _), (disk, leaf)] = [earlier, "new"].map(|value| {
+    for earlier in [&["k", "old"][..], &["k", "longer"], &["k", "old", "other", "old"]] {
+        let [(deleted, _), (disk, leaf)] = [earlier, &["k", "new"]].map(|pairs| {
             let disk = SimDisk::new();
             let mut store = open(&disk);
-            store.txn().put(b"k", value.as_bytes(), 0).unwrap();
+            let mut txn = store.txn();
+            pairs.chunks(2).for_each(|pair| txn.put(pair[0].as_bytes(), pair[1].as_bytes(), 0).unwrap());
+            txn.end();
             store.checkpoint().unwrap();
             (disk.fork(), store.checkpoints.durable.roots[TreeId::Key as usize].unwrap().page * PAGE as u64)
         });
@@ -252,7 +254,7 @@ fn a_salvage_takes_no_value_from_the_blocks_of_a_deleted_store() {
         };
         let file = DamagedFile::open(&sim_options(&disk)).unwrap();
         file.copy(0, (&mut open(&SimDisk::new()), open(&SimDisk::new())), &|_, _| Ok(()), report).unwrap();
-        assert_eq!(states, [KeyState::ValueLost], "{earlier}");
+        assert_eq!(states, [KeyState::ValueLost], "{earlier:?}");
     }
 }
 

@@ -73,8 +73,8 @@ pub struct Node<L: Log = Wal> {
     /// Ticks since the last retry on a full disk.
     full_ticks: usize,
     pending_snapshot: Option<PendingSnapshot>,
-    /// The heartbeat that a leader repeats after it has removed itself from a group of two voters.
-    last_heartbeat: Option<Message>,
+    /// The heartbeats that a leader repeats after it has removed itself.
+    last_heartbeats: Vec<Message>,
     /// An error from a method that cannot return one. The next `poll` returns it.
     failed: Option<RaftError>,
 }
@@ -173,7 +173,7 @@ impl<L: Log> Node<L> {
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
             pending_snapshot: None,
-            last_heartbeat: None,
+            last_heartbeats: Vec::new(),
             failed: None,
         };
         node.reseed_election_timeout();
@@ -245,7 +245,7 @@ impl<L: Log> Node<L> {
         self.deferred_changes.tick();
         self.failover.tick();
         self.step_down_if_stalled();
-        self.raw.raft.msgs.extend(self.last_heartbeat.clone());
+        self.raw.raft.msgs.extend(self.last_heartbeats.clone());
         // The clock pauses whenever this member must not campaign.
         if self.may_campaign() {
             self.raw.tick();
@@ -639,7 +639,7 @@ impl<L: Log> Node<L> {
             if raft.state == StateRole::Leader && !raft.promotable() {
                 // Raft would stay leader without being a voter. It would answer reads by itself if one voter
                 // remains, and panic at the next sync after its removal.
-                self.last_heartbeat = heartbeat_for_sole_voter(raft);
+                self.last_heartbeats = heartbeats_after_removal(raft);
                 let term = raft.term;
                 raft.become_follower(term, 0);
             }
@@ -771,16 +771,18 @@ impl Jitter {
     }
 }
 
-/// A heartbeat with the commit index, if one voter remains. Until that voter learns that the removal is committed, it
-/// needs the vote of the removed leader, and a single lost message would leave it without a leader for good.
-fn heartbeat_for_sole_voter(raft: &raft::Raft<LogStorage>) -> Option<Message> {
-    let [voter] = raft.prs().conf().to_conf_state().voters[..] else { return None };
-    Some(Message {
-        msg_type: MessageType::MsgHeartbeat,
-        from: raft.id,
-        to: voter,
-        term: raft.term,
-        commit: raft.prs().get(voter)?.matched.min(raft.raft_log.committed),
-        ..Message::default()
-    })
+/// A heartbeat with the commit index for each voter. Until the voters learn that the leader's removal is committed,
+/// they may need its vote. So a lost append, or one behind a backlog, could leave them without a leader for good.
+fn heartbeats_after_removal(raft: &raft::Raft<LogStorage>) -> Vec<Message> {
+    let heartbeat = |voter: u64| {
+        Some(Message {
+            msg_type: MessageType::MsgHeartbeat,
+            from: raft.id,
+            to: voter,
+            term: raft.term,
+            commit: raft.prs().get(voter)?.matched.min(raft.raft_log.committed),
+            ..Message::default()
+        })
+    };
+    raft.prs().conf().to_conf_state().voters.into_iter().filter_map(heartbeat).collect()
 }

@@ -143,6 +143,28 @@ fn a_leader_that_removes_itself_steps_down() {
 }
 
 #[test]
+fn a_removed_leader_repeats_its_commit_index_to_all_voters() {
+    let mut sim = Sim::new(4, 2);
+    let leader = sim.elect();
+    let down = leader % 4 + 1;
+    sim.isolated = vec![down];
+    sim.node(leader).propose_conf_change(change(ConfChangeType::ConfChangeRemoveNode, leader)).unwrap();
+    sim.settle();
+
+    let node = sim.node(leader);
+    let commit = node.status().commit;
+    let mut out = Output::default();
+    node.tick();
+    node.poll(&mut out).unwrap();
+    let mut told: Vec<_> = out.messages.iter().map(|message| (message.to(), message.commit())).collect();
+    told.sort_unstable();
+
+    // A voter may commit only the entries that it has.
+    let expected = (1..=4).filter(|id| *id != leader).map(|id| (id, commit - u64::from(id == down)));
+    assert_eq!(told, Vec::from_iter(expected));
+}
+
+#[test]
 fn removing_the_last_voter_is_fatal() {
     let mut sim = Sim::new(1, 2);
     sim.elect();

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use trilith_gocompat::parse_uint;
 use trilith_membership::{Client as _, Cluster, Contact, Obstacle, Plan, Step};
 use trilith_proto::{etcdserverpb as pb, ids};
@@ -122,8 +122,10 @@ struct Replacement {
     learner_fault: Option<String>,
     /// Whether the last report about the new member was that it has no connection.
     is_new_lost: bool,
-    /// The time of the first attempt to move the leadership.
-    handover_began: Option<Instant>,
+    /// When the first attempt to move the leadership ended.
+    first_handover_at: Option<Instant>,
+    /// Whether another one ended [`HANDOVER_TIMEOUT`] or more after it.
+    handover_has_timed_out: bool,
     /// Whether this run has promoted the new member. Of several runs, only one can.
     has_promoted: bool,
 }
@@ -164,7 +166,8 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         awaited_index: None,
         learner_fault: None,
         is_new_lost: false,
-        handover_began: None,
+        first_handover_at: None,
+        handover_has_timed_out: false,
         has_promoted: false,
     };
     replacement.voters = replacement.other_voters(&members).into_iter().cloned().collect();
@@ -411,6 +414,11 @@ impl Replacement {
                 Ok(_) => {}
                 Err(obstacle) => report(obstacle)?,
             }
+            if let Step::MoveLeader(_) = step {
+                let first = self.first_handover_at.get_or_insert_with(Instant::now);
+                self.handover_has_timed_out = first.elapsed() >= HANDOVER_TIMEOUT;
+            }
+
             members = loop {
                 sleep(POLL_INTERVAL).await;
                 match self.cluster.members().await {
@@ -450,7 +458,7 @@ impl Replacement {
 
         if let Step::MoveLeader(id) = step
             && has_surplus_voter(members)
-            && self.handover_began.get_or_insert_with(Instant::now).elapsed() >= HANDOVER_TIMEOUT
+            && self.handover_has_timed_out
         {
             print_err(format_args!(
                 "  The new member does not take over, so the leader is removed without a handover"
@@ -477,7 +485,12 @@ impl Replacement {
                 self.cluster.promote(new_id).await?;
                 self.has_promoted = true;
             }
-            Step::MoveLeader(id) => self.cluster.move_leader(id, new_id).await?,
+            Step::MoveLeader(id) => {
+                // etcd keeps the call open for as long as its client does.
+                let moved = timeout(HANDOVER_TIMEOUT, self.cluster.move_leader(id, new_id)).await;
+                moved
+                    .map_err(|_| Obstacle::Temporary("the new member has not taken over yet".to_owned()))??;
+            }
         }
         Ok(step)
     }

@@ -1,5 +1,6 @@
 //! The calls that read and change a cluster's membership.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,13 +21,17 @@ pub struct Cluster<C> {
     endpoints: Vec<Endpoint<C>>,
     election_timeout: Duration,
     planner: Planner,
+    /// How often each member was offered the leadership.
+    handovers: HashMap<u64, u32>,
 }
 
 impl<C: Client> Cluster<C> {
     /// Makes no call yet.
     pub fn new(client: C, election_timeout: Duration) -> Cluster<C> {
-        let (urls, planner) = (client.endpoints().to_vec(), Planner::new(election_timeout));
-        let mut cluster = Cluster { client, endpoints: Vec::new(), election_timeout, planner };
+        let urls = client.endpoints().to_vec();
+        let planner = Planner::new(election_timeout);
+        let mut cluster =
+            Cluster { client, endpoints: Vec::new(), election_timeout, planner, handovers: HashMap::new() };
         cluster.add_endpoints(&urls);
         cluster
     }
@@ -133,8 +138,35 @@ impl<C: Client> Cluster<C> {
             .next()
     }
 
+    /// Chooses the next leader from the reports at the last [`Cluster::contact`]. Among equals, the first one wins.
+    ///
+    /// A follower without a connection to the leader serves no client, so the fewest broken links decide. No report
+    /// proves that a member can take over, so the candidates take turns in [`Cluster::move_leader`].
+    pub async fn choose_leader(&mut self, members: &[Member], candidates: &[u64]) -> Option<u64> {
+        let mut running = Vec::new();
+        for &id in candidates {
+            let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
+            if !contact.is_silent() {
+                running.push((id, contact));
+            }
+        }
+
+        let mut broken = join_all(self.endpoints.iter_mut().map(Endpoint::broken_links)).await.concat();
+        broken.retain(|link| link.iter().all(|end| running.iter().any(|(id, _)| id == end)));
+
+        running.retain(|&(id, _)| self.fault_of(id).is_none());
+        let best = running.into_iter().min_by_key(|(id, contact)| {
+            let attempts = self.handovers.get(id).copied().unwrap_or(0);
+            let broken_links = broken.iter().filter(|link| link.contains(id)).count();
+            (attempts, broken_links, *contact != Contact::Answers)
+        });
+        best.map(|(id, _)| id)
+    }
+
     /// Calls the leader at the endpoint where [`Cluster::contact`] last found it. That may be a load balancer.
     pub async fn move_leader(&mut self, from: u64, target_id: u64) -> Result<(), Obstacle> {
+        *self.handovers.entry(target_id).or_default() += 1;
+
         let leader = self.endpoints.iter_mut().find(|endpoint| endpoint.member_id == Some(from));
         let client = leader.map_or(&mut self.client, |leader| &mut leader.client);
         let request = pb::MoveLeaderRequest { target_id };
@@ -165,4 +197,77 @@ fn from_proto(members: Vec<pb::Member>) -> Vec<Member> {
         is_learner: member.is_learner,
     };
     members.into_iter().map(convert).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_proto::trilithpb;
+
+    use super::*;
+
+    /// Four members whose URLs are their ids. Member 1 leads.
+    #[derive(Clone, Default)]
+    struct Network {
+        urls: Vec<String>,
+        down: u64,
+        full: u64,
+        broken_link: [u64; 2],
+    }
+
+    impl Client for Network {
+        fn endpoints(&self) -> &[String] {
+            &self.urls
+        }
+
+        fn with_endpoints(&self, urls: Vec<String>) -> Network {
+            Network { urls, ..*self }
+        }
+
+        fn tls(&self) -> (trilith_tls::Settings, bool) {
+            Default::default()
+        }
+
+        async fn call<R: Message + Default>(&mut self, path: &str, _: &impl Message) -> Result<R, Obstacle> {
+            let member_id = self.urls[0].parse().unwrap();
+            if member_id == self.down {
+                return Err(Obstacle::Temporary("connection refused".to_owned()));
+            }
+
+            let header = Some(pb::ResponseHeader { member_id, ..Default::default() });
+            let response = if path.ends_with("/Status") {
+                let errors = Vec::from_iter((member_id == self.full).then(|| "trilith: no space".to_owned()));
+                pb::StatusResponse { header, leader: 1, errors, ..Default::default() }.encode_to_vec()
+            } else {
+                let state = |id| trilithpb::MemberState {
+                    id,
+                    reachable: id != self.down && self.broken_link != [member_id, id],
+                    ..Default::default()
+                };
+                let members = (1..=4).map(state).collect();
+                trilithpb::OverviewResponse { header, leader: 1, members, ..Default::default() }
+                    .encode_to_vec()
+            };
+            Ok(R::decode(&response[..]).unwrap())
+        }
+    }
+
+    #[tokio::test]
+    async fn the_healthy_voters_are_offered_the_leadership_in_turn_and_the_best_connected_first() {
+        for (network, expected) in [
+            (Network::default(), [2, 3, 4]),
+            (Network { down: 2, ..Default::default() }, [3, 4, 3]),
+            (Network { full: 2, ..Default::default() }, [3, 4, 3]),
+            (Network { broken_link: [4, 2], ..Default::default() }, [3, 2, 4]),
+            (Network { broken_link: [2, 3], ..Default::default() }, [4, 2, 3]),
+        ] {
+            let urls = (1..=4).map(|id| id.to_string()).collect();
+            let mut cluster = Cluster::new(network.with_endpoints(urls), Duration::ZERO);
+            assert_eq!(cluster.contact(0, &[], 1).await, Contact::Leads);
+
+            for target in expected {
+                assert_eq!(cluster.choose_leader(&[], &[2, 3, 4]).await, Some(target), "{expected:?}");
+                cluster.move_leader(1, target).await.unwrap();
+            }
+        }
+    }
 }

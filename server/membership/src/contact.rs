@@ -142,6 +142,13 @@ impl<C: Client> Endpoint<C> {
         Some((self.commit, overview.members.iter().find(|member| member.id == id)?.entries_behind?))
     }
 
+    /// The pairs of this endpoint's member and each one that it has no connection to. Only Trilith reports them.
+    pub(crate) async fn broken_links(&mut self) -> Vec<[u64; 2]> {
+        let Some((reporter, overview)) = self.overview().await else { return Vec::new() };
+        let lost = overview.members.iter().filter(|member| member.id != reporter && !member.reachable);
+        lost.map(|member| [reporter, member.id]).collect()
+    }
+
     /// Returns whether the leader reports, and what. None if the endpoint does not report its connections.
     async fn contact_with(&mut self, id: u64, election_timeout: Duration) -> Option<(bool, Contact)> {
         if self.leader == id {

@@ -28,7 +28,7 @@ pub enum Step {
     AwaitStart,
     /// Give the new member a vote.
     Promote,
-    /// Let the old member hand over to the new one.
+    /// Let the old member hand the leadership over.
     MoveLeader(u64),
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for Step {
                 f.write_str("Wait until the new member is started with an empty data directory")
             }
             Step::Promote => f.write_str("Promote the new member when it has caught up"),
-            Step::MoveLeader(_) => f.write_str("Move the leadership to the new member"),
+            Step::MoveLeader(_) => f.write_str("Move the leadership to a member that stays"),
         }
     }
 }

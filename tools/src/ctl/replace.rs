@@ -460,21 +460,23 @@ impl Replacement {
             && has_surplus_voter(members)
             && self.handover_has_timed_out
         {
-            print_err(format_args!(
-                "  The new member does not take over, so the leader is removed without a handover"
-            ));
+            print_err(format_args!("  No member takes over, so the leader is removed without a handover"));
             step = Step::Remove(id);
         }
 
         let has_vote = new.is_some_and(|new| !new.is_learner && new.has_started());
-        if (has_vote || step == Step::Promote)
-            && let Err(problem) = self.check_ready(members, new_id).await
-        {
-            let problem = format!("the new member {new_id:x} {problem}");
-            if !(matches!(step, Step::Remove(_)) && has_surplus_voter(members)) {
-                return Err(Obstacle::Temporary(problem));
+        match step {
+            // The removal follows in any case.
+            Step::MoveLeader(_) if has_surplus_voter(members) => {}
+            Step::Remove(_) if has_vote && has_surplus_voter(members) => {
+                self.warn_unless_ready(members, new_id).await
             }
-            print_err(format_args!("  Warning: {problem}. Removing the old member still lowers the quorum."));
+            _ if has_vote || step == Step::Promote => {
+                let checked = self.check_ready(members, new_id).await;
+                checked
+                    .map_err(|problem| Obstacle::Temporary(format!("the new member {new_id:x} {problem}")))?;
+            }
+            _ => {}
         }
 
         match step {
@@ -485,14 +487,37 @@ impl Replacement {
                 self.cluster.promote(new_id).await?;
                 self.has_promoted = true;
             }
-            Step::MoveLeader(id) => {
-                // etcd keeps the call open for as long as its client does.
-                let moved = timeout(HANDOVER_TIMEOUT, self.cluster.move_leader(id, new_id)).await;
-                moved
-                    .map_err(|_| Obstacle::Temporary("the new member has not taken over yet".to_owned()))??;
-            }
+            Step::MoveLeader(id) => self.hand_over(members, id, new_id).await?,
         }
         Ok(step)
+    }
+
+    async fn hand_over(&mut self, members: &[Member], old_id: u64, new_id: u64) -> Result<(), Obstacle> {
+        // The new member comes last: catching up does not show that the others can connect to it.
+        let established =
+            self.other_voters(members).into_iter().map(|voter| voter.id).filter(|&id| id != old_id);
+        let candidates: Vec<u64> = established.chain([new_id]).collect();
+        let Some(target) = self.cluster.choose_leader(members, &candidates).await else {
+            return Err(Obstacle::Temporary("every other voter is down, or reports a fault".to_owned()));
+        };
+
+        // etcd keeps the call open for as long as its client does.
+        let moved = timeout(HANDOVER_TIMEOUT, self.cluster.move_leader(old_id, target)).await;
+        moved.map_err(|_| Obstacle::Temporary(format!("member {target:x} has not taken over yet")))?
+    }
+
+    async fn warn_unless_ready(&mut self, members: &[Member], id: u64) {
+        if self.check_ready(members, id).await.is_ok() {
+            return;
+        }
+
+        // Under load, only a second poll shows that a member keeps up.
+        sleep(POLL_INTERVAL).await;
+        if let Err(problem) = self.check_ready(members, id).await {
+            print_err(format_args!(
+                "  Warning: the new member {id:x} {problem}. Removing the old member still lowers the quorum."
+            ));
+        }
     }
 
     /// Fails if the new member has stopped or stalled since it caught up, as during an interruption of this command.

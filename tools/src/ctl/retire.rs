@@ -49,10 +49,9 @@ async fn step(cluster: &mut Cluster<LazyClient>, urls: &[String]) -> Result<bool
     // A handover spares the clients an election.
     voters().for_each(|member| cluster.add_endpoints(&member.client_urls));
     if cluster.contact(cluster_id, &members, old.id).await == Contact::Leads {
-        for successor in voters().filter(|member| !leaves(member)) {
-            if !cluster.contact(cluster_id, &members, successor.id).await.is_silent() {
-                return cluster.move_leader(old.id, successor.id).await.map(|()| false);
-            }
+        let staying: Vec<u64> = voters().filter(|member| !leaves(member)).map(|member| member.id).collect();
+        if let Some(successor) = cluster.choose_leader(&members, &staying).await {
+            return cluster.move_leader(old.id, successor).await.map(|()| false);
         }
     }
     cluster.remove(old.id).await?;

@@ -76,6 +76,8 @@ fn a_running_leader_is_moved_although_the_tool_is_killed_at_each_step() {
 
     let after = voters(new.client, &NAMES);
     assert!((0..3).all(|at| (after[at] != before[at]) == (at == leader)), "{before:?}, {after:?}");
+    assert_ne!(block_on(cluster.status(other)).leader, after[leader], "an established voter leads");
+
     assert_eq!(block_on(until(async || get(new.client, "key").await.ok())).as_deref(), Some("kept"));
     assert!(run(&mut command(other), 0).contains("Nothing to do"));
 }
@@ -270,6 +272,7 @@ fn a_fourth_voter_is_removed_although_its_successor_has_stopped() {
 
     let output = run(&mut command(), 0);
     assert!(output.contains(&format!("Warning: the new member {id:x} has no connection")), "{output}");
+    assert!(!output.contains("without a handover"), "{output}");
     block_on(until(async || put(cluster.client(other), "key", "value").await.ok()));
     assert!(members().iter().all(|member| member.id != cluster.ids[leader]));
 }

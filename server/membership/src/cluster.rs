@@ -140,8 +140,8 @@ impl<C: Client> Cluster<C> {
 
     /// Chooses the next leader from the reports at the last [`Cluster::contact`]. Among equals, the first one wins.
     ///
-    /// A follower without a connection to the leader serves no client, so the fewest broken links decide. No report
-    /// proves that a member can take over, so the candidates take turns in [`Cluster::move_leader`].
+    /// A follower without a connection to the leader serves no client, so a broken link rules out both its ends. No
+    /// report proves that a member can take over, so the candidates take turns in [`Cluster::move_leader`].
     pub async fn choose_leader(&mut self, members: &[Member], candidates: &[u64]) -> Option<u64> {
         let mut running = Vec::new();
         for &id in candidates {
@@ -154,11 +154,10 @@ impl<C: Client> Cluster<C> {
         let mut broken = join_all(self.endpoints.iter_mut().map(Endpoint::broken_links)).await.concat();
         broken.retain(|link| link.iter().all(|end| running.iter().any(|(id, _)| id == end)));
 
-        running.retain(|&(id, _)| self.fault_of(id).is_none());
+        running.retain(|&(id, _)| self.fault_of(id).is_none() && !broken.as_flattened().contains(&id));
         let best = running.into_iter().min_by_key(|(id, contact)| {
             let attempts = self.handovers.get(id).copied().unwrap_or(0);
-            let broken_links = broken.iter().filter(|link| link.contains(id)).count();
-            (attempts, broken_links, *contact != Contact::Answers)
+            (attempts, *contact != Contact::Answers)
         });
         best.map(|(id, _)| id)
     }
@@ -252,13 +251,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_healthy_voters_are_offered_the_leadership_in_turn_and_the_best_connected_first() {
+    async fn the_healthy_and_connected_voters_are_offered_the_leadership_in_turn() {
         for (network, expected) in [
             (Network::default(), [2, 3, 4]),
             (Network { down: 2, ..Default::default() }, [3, 4, 3]),
             (Network { full: 2, ..Default::default() }, [3, 4, 3]),
-            (Network { broken_link: [4, 2], ..Default::default() }, [3, 2, 4]),
-            (Network { broken_link: [2, 3], ..Default::default() }, [4, 2, 3]),
+            (Network { broken_link: [4, 2], ..Default::default() }, [3, 3, 3]),
+            (Network { broken_link: [2, 3], ..Default::default() }, [4, 4, 4]),
         ] {
             let urls = (1..=4).map(|id| id.to_string()).collect();
             let mut cluster = Cluster::new(network.with_endpoints(urls), Duration::ZERO);

@@ -15,6 +15,7 @@ mod downgrade;
 mod endpoint;
 mod environment;
 mod exec;
+mod handover;
 mod help;
 mod inspect;
 mod kv;

@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
 use trilith_membership::{Client as _, Cluster, Contact, Obstacle, Plan, Step};
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_state::apply::members::Member;
 
+use super::handover::{Handover, has_surplus_voter};
 use super::{Session, member};
 use crate::client::{Client, Config};
 use crate::exit::Failure;
@@ -25,8 +26,6 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCONNECT_DELAY_MAX: Duration = Duration::from_secs(7);
 /// A member that has just received its data reports a full disk within about this time.
 const FAULT_DELAY: Duration = Duration::from_secs(1);
-/// How long a handover may delay a removal that lowers the quorum. Going without one costs an election.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Parts of the errors that waiting does not resolve.
 const FINAL_ERRORS: [&str; 5] = [
     "permission denied",
@@ -122,19 +121,24 @@ struct Replacement {
     learner_fault: Option<String>,
     /// Whether the last report about the new member was that it has no connection.
     is_new_lost: bool,
-    /// When the first attempt to move the leadership ended.
-    first_handover_at: Option<Instant>,
-    /// Whether another one ended [`HANDOVER_TIMEOUT`] or more after it.
-    handover_has_timed_out: bool,
+    handover: Handover,
     /// Whether this run has promoted the new member. Of several runs, only one can.
     has_promoted: bool,
 }
 
 /// A peer URL as the cluster lists it.
-fn normalized(url: &str) -> String {
+pub(super) fn normalized(url: &str) -> String {
     let url = url.trim();
     let (scheme, rest) = url.split_at(url.find("://").unwrap_or(0));
     scheme.to_ascii_lowercase() + rest
+}
+
+/// Fails for the list of a gRPC proxy, which names only the proxies.
+pub(super) fn check_listed(members: &[Member]) -> Result<(), String> {
+    if members.iter().any(|member| member.id == 0) {
+        return Err("the endpoint is a proxy that does not list the members; connect to a member".to_owned());
+    }
+    Ok(())
 }
 
 pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
@@ -149,11 +153,7 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         cluster.members().await.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
             Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
         })?;
-    if members.iter().any(|member| member.id == 0) {
-        return Err(Failure::error(
-            "the endpoint is a proxy that does not list the members; connect to a member",
-        ));
-    }
+    check_listed(&members).map_err(Failure::error)?;
 
     let mut replacement = Replacement {
         config: session.config.clone(),
@@ -166,8 +166,7 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         awaited_index: None,
         learner_fault: None,
         is_new_lost: false,
-        first_handover_at: None,
-        handover_has_timed_out: false,
+        handover: Handover::default(),
         has_promoted: false,
     };
     replacement.voters = replacement.other_voters(&members).into_iter().cloned().collect();
@@ -414,10 +413,6 @@ impl Replacement {
                 Ok(_) => {}
                 Err(obstacle) => report(obstacle)?,
             }
-            if let Step::MoveLeader(_) = step {
-                let first = self.first_handover_at.get_or_insert_with(Instant::now);
-                self.handover_has_timed_out = first.elapsed() >= HANDOVER_TIMEOUT;
-            }
 
             members = loop {
                 sleep(POLL_INTERVAL).await;
@@ -457,8 +452,7 @@ impl Replacement {
         checked.map_err(Obstacle::Final)?;
 
         if let Step::MoveLeader(id) = step
-            && has_surplus_voter(members)
-            && self.handover_has_timed_out
+            && self.handover.is_abandoned(members)
         {
             print_err(format_args!("  No member takes over, so the leader is removed without a handover"));
             step = Step::Remove(id);
@@ -497,13 +491,8 @@ impl Replacement {
         let established =
             self.other_voters(members).into_iter().map(|voter| voter.id).filter(|&id| id != old_id);
         let candidates: Vec<u64> = established.chain([new_id]).collect();
-        let Some(target) = self.cluster.choose_leader(members, &candidates).await else {
-            return Err(Obstacle::Temporary("every other voter is down, or reports a fault".to_owned()));
-        };
-
-        // etcd keeps the call open for as long as its client does.
-        let moved = timeout(HANDOVER_TIMEOUT, self.cluster.move_leader(old_id, target)).await;
-        moved.map_err(|_| Obstacle::Temporary(format!("member {target:x} has not taken over yet")))?
+        let target = self.cluster.choose_leader(members, &candidates).await;
+        self.handover.attempt(&mut self.cluster, old_id, target).await
     }
 
     async fn warn_unless_ready(&mut self, members: &[Member], id: u64) {
@@ -608,13 +597,6 @@ impl Replacement {
         }
         print_out(member::settings(&self.name, &parts.join(","), &self.urls.join(",")).as_bytes())
     }
-}
-
-/// Whether removing a voter lowers the quorum, and leaves more than the new member. Every quorum of the present
-/// voters then contains a quorum of the remaining ones, so the cluster tolerates no fewer failed members.
-fn has_surplus_voter(members: &[Member]) -> bool {
-    let voters = members.iter().filter(|member| !member.is_learner).count();
-    voters > 2 && voters.is_multiple_of(2)
 }
 
 fn urls_in_use(id: u64) -> String {

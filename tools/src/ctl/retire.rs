@@ -4,21 +4,24 @@ use tokio::time::sleep;
 use trilith_membership::{Cluster, Contact, Obstacle};
 use trilith_state::apply::members::Member;
 
-use super::replace::{LazyClient, POLL_INTERVAL, connect};
+use super::handover::Handover;
+use super::replace::{LazyClient, POLL_INTERVAL, check_listed, connect, normalized};
 use super::{Session, member};
 use crate::exit::Failure;
 use crate::terminal::print_err;
 
 pub(super) async fn retire(session: &Session) -> Result<(), Failure> {
-    let urls: Vec<String> = (0..session.args().len()).map(|at| session.text(at)).collect();
+    let urls: Vec<String> = (0..session.args().len()).map(|at| normalized(&session.text(at))).collect();
     if urls.is_empty() {
         return Err(Failure::bad_args("member retire needs the peer URLs of the members to remove"));
     }
     member::check_urls(&urls)?;
 
-    let (mut cluster, mut reported) = (connect(session).await?, String::new());
+    let mut cluster = connect(session).await?;
+    let mut handover = Handover::default();
+    let mut reported = String::new();
     loop {
-        match step(&mut cluster, &urls).await {
+        match step(&mut cluster, &mut handover, &urls).await {
             Ok(true) => return Ok(()),
             Err(Obstacle::Final(error)) => return Err(Failure::error(error)),
             Err(Obstacle::Temporary(error)) if error != reported => {
@@ -32,28 +35,47 @@ pub(super) async fn retire(session: &Session) -> Result<(), Failure> {
 }
 
 /// Makes at most one change, and returns whether none was needed. The cluster refuses one that would cost its quorum.
-async fn step(cluster: &mut Cluster<LazyClient>, urls: &[String]) -> Result<bool, Obstacle> {
+async fn step(
+    cluster: &mut Cluster<LazyClient>,
+    handover: &mut Handover,
+    urls: &[String],
+) -> Result<bool, Obstacle> {
     let (cluster_id, members) = cluster.members().await?;
-    let leaves = |member: &&Member| member.peer_urls.iter().any(|url| urls.contains(url));
-    let Some(old) = members.iter().find(leaves) else {
+    check_listed(&members).map_err(Obstacle::Final)?;
+
+    let leaving: Vec<&Member> =
+        urls.iter().filter_map(|url| members.iter().find(|member| member.peer_urls.contains(url))).collect();
+    if leaving.is_empty() {
         print_err(format_args!("Done: none of the {} members has one of these peer URLs", members.len()));
         return Ok(true);
-    };
+    }
+
     let voters = || members.iter().filter(|member| !member.is_learner);
-    if voters().all(|member| leaves(&member)) {
+    let staying: Vec<u64> = voters().filter(|voter| !leaving.contains(voter)).map(|voter| voter.id).collect();
+    if staying.is_empty() {
         return Err(Obstacle::Final(
             "these are the peer URLs of all voters; at least one must stay".to_owned(),
         ));
     }
-
-    // A handover spares the clients an election.
     voters().for_each(|member| cluster.add_endpoints(&member.client_urls));
-    if cluster.contact(cluster_id, &members, old.id).await == Contact::Leads {
-        let staying: Vec<u64> = voters().filter(|member| !leaves(member)).map(|member| member.id).collect();
-        if let Some(successor) = cluster.choose_leader(&members, &staying).await {
-            return cluster.move_leader(old.id, successor).await.map(|()| false);
+
+    // Unhealthy members go first, since the quorum may need the others until then.
+    let mut contacts = Vec::new();
+    for member in leaving {
+        contacts.push((member, cluster.contact(cluster_id, &members, member.id).await));
+    }
+    let unhealthy = contacts
+        .iter()
+        .find(|(member, contact)| contact.is_silent() || cluster.fault_of(member.id).is_some());
+    let (old, contact) = *unhealthy.unwrap_or(&contacts[0]);
+
+    if contact == Contact::Leads && !handover.is_abandoned(&members) {
+        // Without a successor, the cluster's own test decides whether the leader may go.
+        if let Some(target) = cluster.choose_leader(&members, &staying).await {
+            return handover.attempt(cluster, old.id, Some(target)).await.map(|()| false);
         }
     }
+
     cluster.remove(old.id).await?;
     print_err(format_args!("Removed member {:x} at {}", old.id, old.peer_urls.join(",")));
     Ok(false)

@@ -303,3 +303,28 @@ fn the_successor_of_a_voter_that_another_run_has_removed_is_not_promoted() {
     assert_eq!(mistyped.wait().0, Some(1));
     assert_eq!(block_on(member_list(cluster.client(0))).len(), 3);
 }
+
+#[test]
+fn a_dead_member_is_retired_before_a_running_one() {
+    let mut cluster = Cluster::start("retire-dead", 3, &["--strict-reconfig-check=false"]);
+    let leader = block_on(cluster.leader());
+    let mut followers = [(leader + 1) % 3, (leader + 2) % 3];
+    followers.sort_by_key(|at| cluster.ids[*at]);
+    let [_, dead] = followers;
+    cluster.kill(dead);
+
+    // A dry run shows when the leader has noticed the loss.
+    let unused = new_launch("retire-dead", "unused");
+    block_on(until(async || {
+        run(replace(&cluster, leader, NAMES[dead], &unused).arg("--dry-run"), 0)
+            .contains("silent")
+            .then_some(())
+    }));
+
+    let mut retire = Command::new(etcd_binary().with_file_name("etcdctl"));
+    retire.env_clear().arg(format!("--endpoints={}", cluster.client(leader))).args(["member", "retire"]);
+    retire.args(followers.map(|at| cluster.launches[at].peer_url().to_uppercase()));
+    let (code, lines) = Process::spawn(retire).wait();
+    assert_eq!(code, Some(0), "{lines:#?}");
+    assert_eq!(block_on(member_list(cluster.client(leader))).len(), 1);
+}

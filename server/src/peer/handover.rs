@@ -85,7 +85,10 @@ fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
     if status.leader != status.member_id {
         return Decision::Stay;
     }
-    registry.link.policy().decide(core.now(), status.term, |id| is_eligible(registry, core, commit, id))
+
+    let mut policy = registry.link.policy();
+    policy.unpin_after_removal(|id| registry.peer(id).is_some());
+    policy.decide(core.now(), status.term, |id| is_eligible(registry, core, commit, id))
 }
 
 /// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core

@@ -67,6 +67,8 @@ pub(super) struct Policy {
     requested: (u64, u64),
     /// The last term for which `move-leader` chose this member.
     pinned_term: u64,
+    /// The member that received that request.
+    pinned_by: u64,
     /// The term and its best candidate, and since when it has been that.
     candidate: Option<((u64, u64), Duration)>,
 }
@@ -87,7 +89,7 @@ impl Policy {
         self.peers.remove(&peer);
         let Some(report) = report else { return };
         self.peers.insert(peer, report);
-        self.pin(report.requested);
+        self.pin(peer, report.requested);
 
         // Each cooldown is adopted once. Otherwise the delay of every report would extend it.
         if report.handovers > self.handovers {
@@ -100,15 +102,26 @@ impl Policy {
     /// Records a `move-leader` at this member, which leads in `term`.
     pub(super) fn request_move(&mut self, term: u64, target: u64) {
         self.requested = (term + u64::from(target != self.own_id), target);
-        self.pin(self.requested);
+        self.pin(self.own_id, self.requested);
         self.candidate = None;
     }
 
-    fn pin(&mut self, (term, leader): (u64, u64)) {
+    fn pin(&mut self, by: u64, (term, leader): (u64, u64)) {
         if leader == self.own_id {
+            // This member's own request is the later one of a term.
+            if term > self.pinned_term || by == self.own_id {
+                self.pinned_by = by;
+            }
             self.pinned_term = self.pinned_term.max(term);
         } else if term == self.pinned_term && self.requested != (term, self.own_id) {
             // The request was withdrawn, or replaced by one for another member.
+            self.pinned_term = 0;
+        }
+    }
+
+    /// Ends the effect of a `move-leader` that only prepared the removal of the previous leader.
+    pub(super) fn unpin_after_removal(&mut self, is_peer: impl Fn(u64) -> bool) {
+        if self.pinned_by != self.own_id && !is_peer(self.pinned_by) {
             self.pinned_term = 0;
         }
     }
@@ -225,6 +238,22 @@ mod tests {
         restarted.observe(at(0), 2, Some(second.report(at(100), true)));
         assert_eq!(decisions(&mut restarted, 3, [195, 200]), [CoolingDown, HandOver(3)]);
         assert_eq!(decisions(&mut second, 3, [295, 300]), [CoolingDown, HandOver(3)]);
+    }
+
+    #[test]
+    fn a_move_leader_ends_with_the_removal_of_the_previous_leader() {
+        let [mut target, mut leader] = [1, 2].map(member);
+        leader.request_move(7, 1);
+        target.observe(at(0), 2, Some(leader.report(at(0), true)));
+        target.unpin_after_removal(|id| id != 1);
+        assert_eq!(decisions(&mut target, 8, [0, 5]), [Pinned, Pinned]);
+
+        target.unpin_after_removal(|id| id == 3);
+        assert_eq!(target.decide(at(6), 8, |_| true), HandOver(3));
+
+        target.request_move(8, 1);
+        target.unpin_after_removal(|id| id == 3);
+        assert_eq!(target.decide(at(7), 8, |_| true), Pinned);
     }
 
     #[test]

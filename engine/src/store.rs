@@ -272,8 +272,10 @@ impl Store {
         self.state.source.check_running()?;
         self.record_removal(tree);
         let dirty_before = self.dirty_bytes();
+        // Once no checkpoint fits, more dirty pages would only do harm.
+        let repacks = self.state.source.allocation.fell_short() && !self.no_space();
         let (mut edit, root) = self.edit(tree);
-        let stopped = edit.remove_sorted(root, keys, truncation, run, work)?;
+        let stopped = edit.remove_sorted(root, keys, truncation, run, work, repacks)?;
         self.sizes.compaction_dirty_bytes += self.dirty_bytes().saturating_sub(dirty_before) as u64;
         Ok(stopped)
     }

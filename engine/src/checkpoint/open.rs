@@ -89,6 +89,10 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     bolt_bytes: meta.bolt_bytes(),
                 };
 
+                if meta.had_large_reserve {
+                    source.allocation.confirm_large_reserve();
+                }
+
                 // After a failed sync, the page cache may show this page although it never reached the disk.
                 source.rewrite(&source.read(*slot, PAGE)?, *slot)?;
                 source.sync()?;

@@ -45,6 +45,7 @@ const HIGH_WATER_AT: usize = 40;
 const REGION_COUNT_AT: usize = 48;
 const ROOT_COUNT_AT: usize = 52;
 const BITMAPS_CHECK_AT: usize = 56;
+const LARGE_RESERVE_AT: usize = 60;
 const COUNTERS_AT: usize = 64;
 const ROOTS_AT: usize = 192;
 const ROOT_BYTES: usize = 48;
@@ -137,6 +138,8 @@ pub(crate) struct Meta {
     pub(crate) bitmap_slots: Vec<usize>,
     /// The checksum of the bitmaps in those slots. After a lost write, a slot has an older bitmap that is intact.
     pub(crate) bitmaps_check: u32,
+    /// Whether the file has had room for deleting all keys, which puts must then leave free.
+    pub(crate) had_large_reserve: bool,
 }
 
 /// The reason why a meta page cannot be decoded.
@@ -162,6 +165,7 @@ impl Meta {
             high_water: 0,
             bitmap_slots: Vec::new(),
             bitmaps_check: 0,
+            had_large_reserve: false,
         }
     }
 
@@ -218,6 +222,7 @@ impl Meta {
         put_u32(&mut page, REGION_COUNT_AT, self.bitmap_slots.len() as u32);
         put_u32(&mut page, ROOT_COUNT_AT, ROOTS_USED);
         put_u32(&mut page, BITMAPS_CHECK_AT, self.bitmaps_check);
+        page[LARGE_RESERVE_AT] = self.had_large_reserve.into();
         if let Some(index) = self.roots[TreeId::Index as usize] {
             put_u64(&mut page, INDEX_TOTAL_SIZE_AT, index.sums.sizes.total);
             put_u64(&mut page, INDEX_LIVE_SIZE_AT, index.sums.sizes.live);
@@ -292,6 +297,7 @@ impl Meta {
             Meta { high_water: get_u64(page, HIGH_WATER_AT), bitmap_slots, ..Meta::empty(checkpoint) };
         meta.format = version;
         meta.bitmaps_check = get_u32(page, BITMAPS_CHECK_AT);
+        meta.had_large_reserve = page[LARGE_RESERVE_AT] != 0;
         meta.applied = (get_u64(page, APPLIED_INDEX_AT), get_u64(page, APPLIED_TERM_AT));
         for (i, counter) in meta.counters.iter_mut().enumerate() {
             *counter = get_u64(page, COUNTERS_AT + 8 * i);
@@ -366,6 +372,7 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("live keys", ROOT_LIVE_AT),
     ("form of the root", ROOT_FORM_AT),
     ("checksum of the bitmaps", BITMAPS_CHECK_AT),
+    ("large reserve", LARGE_RESERVE_AT),
     ("total size of tree 1", INDEX_TOTAL_SIZE_AT),
     ("live size of tree 1", INDEX_LIVE_SIZE_AT),
 ];
@@ -375,7 +382,7 @@ mod tests {
     use super::*;
 
     fn meta() -> Meta {
-        let mut meta = Meta { high_water: 99, bitmaps_check: 4, ..Meta::empty(7) };
+        let mut meta = Meta { high_water: 99, bitmaps_check: 4, had_large_reserve: true, ..Meta::empty(7) };
         meta.applied = (11, 3);
         meta.counters[15] = 42;
         meta.bitmap_slots = vec![0, 1, 1, 0, 0, 0, 0, 0, 1];

@@ -6,6 +6,8 @@ use crate::page::PAGE;
 /// One checkpoint should replace at most the used pages divided by this, or the minimum.
 const REPLACED_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 1 << 20;
+/// The minimum on a full disk: a quarter of the smallest reserve.
+const FULL_DISK_REPLACED_BYTES_MIN: u64 = 256 << 10;
 
 impl Store {
     /// Length of the file.
@@ -29,13 +31,19 @@ impl Store {
     }
 
     pub(super) fn replaced_bytes_max(&self) -> u64 {
-        (self.size_in_use_bytes() / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN)
+        let is_disk_full = self.state.source.allocation.fell_short();
+        let minimum = if is_disk_full { FULL_DISK_REPLACED_BYTES_MIN } else { REPLACED_BYTES_MIN };
+        (self.size_in_use_bytes() / REPLACED_DIVISOR).max(minimum)
     }
 
-    /// Whether the compaction should pause until a checkpoint has begun. Otherwise it could rewrite the whole
-    /// store before one page is reusable. On a full disk it continues, since it may free the nodes that do not fit.
+    /// Whether the compaction should pause for a checkpoint. Otherwise it could rewrite the whole store before one
+    /// page is reusable. If no checkpoint fits, it continues, since it may free the nodes that do not fit.
     pub fn compaction_awaits_checkpoint(&self) -> bool {
-        !self.checkpoints.lacks_space() && self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
+        // On a full disk, the running checkpoint may have to be repeated, and must not grow meanwhile.
+        let is_disk_full = self.state.source.allocation.fell_short();
+        let frozen = if is_disk_full { self.sizes.compaction_frozen_bytes } else { 0 };
+        !self.checkpoints.lacks_space()
+            && frozen + self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
     }
 
     /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of

@@ -96,8 +96,8 @@ impl Store {
         allocation.want(kept.max(plan.file_bytes + plan.lead_bytes));
 
         let is_disk_full = allocation.fell_short();
-        if is_disk_full && allocation.lacks_large_reserve() {
-            // The disk has filled at once. Refusing puts would not bring the large reserve.
+        if is_disk_full && !allocation.had_large_reserve() {
+            // The disk was too small from the start, or has filled at once. Refusing puts would not bring the space.
             plan = self.plan(base_min, Kind::Small);
         } else if is_disk_full {
             let base_bytes = (allocated / BASE_DIVISOR).clamp(base_min, base_bytes);
@@ -113,14 +113,42 @@ impl Store {
         }
     }
 
+    /// Whether further changes should wait for a full checkpoint, because the next one might not fit otherwise. Refusing
+    /// puts cannot ensure that: a few small ones that are already committed may copy much of the index.
+    pub fn changes_await_checkpoint(&self) -> bool {
+        let source = &self.state.source;
+        // If no checkpoint fits, only further changes can help.
+        if !source.allocation.fell_short() || self.no_space() {
+            return false;
+        }
+
+        let free = (source.allocated_pages() * PAGE as u64).saturating_sub(self.size_in_use_bytes());
+        // The next change may copy as much of the index again.
+        let needed = self.dirty.flushable() as u64 + 2 * self.unwritten_index_bytes();
+        needed > free
+    }
+
+    /// The used pages without those that only replaced leaves take.
+    fn packed_bytes(&self) -> u64 {
+        self.size_in_use_bytes().saturating_sub(self.checkpoints.durable.spare_pages() * PAGE as u64)
+    }
+
+    fn dirty_insert_bytes(&self) -> u64 {
+        self.unwritten_insert_bytes().min(self.dirty.flushable() as u64)
+    }
+
+    /// What a full checkpoint writes of the index. Nodes may take ten times as much in memory as in the file.
+    fn unwritten_index_bytes(&self) -> u64 {
+        let whole = self.index_size(self.packed_bytes()).node_bytes + self.dirty_insert_bytes();
+        whole.min(self.dirty.index() as u64)
+    }
+
     fn plan(&self, base_bytes: u64, kind: Kind) -> Plan {
         let used = self.size_in_use_bytes();
-        let packed = used.saturating_sub(self.checkpoints.durable.spare_pages() * PAGE as u64);
+        let packed = self.packed_bytes();
         let flushable = self.dirty.flushable() as u64;
-        let inserts = self.unwritten_insert_bytes().min(flushable);
-        // Nodes may take ten times as much in memory as in the file.
-        let unwritten =
-            flushable + (self.dirty.index() as u64).min(self.index_size(packed).node_bytes + inserts);
+        let inserts = self.dirty_insert_bytes();
+        let unwritten = flushable + self.unwritten_index_bytes();
         let copies = packed / COPIES_DIVISOR;
 
         let room = if let Kind::Large { disposable_bytes } = kind {

@@ -61,6 +61,8 @@ pub(crate) struct Sizes {
     compactions: VecDeque<PendingCompaction>,
     /// What compactions have made dirty since the last checkpoint began.
     pub(super) compaction_dirty_bytes: u64,
+    /// What they have made dirty before that, and no checkpoint has made durable.
+    pub(super) compaction_frozen_bytes: u64,
 }
 
 impl Sizes {
@@ -77,7 +79,8 @@ impl Sizes {
     }
 
     pub(super) fn begin_checkpoint(&mut self) {
-        (self.inserted.frozen, self.compaction_dirty_bytes) = (self.inserted.published, 0);
+        self.inserted.frozen = self.inserted.published;
+        self.compaction_frozen_bytes += std::mem::take(&mut self.compaction_dirty_bytes);
     }
 
     /// Records the durable checkpoint of a batch.
@@ -101,6 +104,7 @@ impl Sizes {
         (self.stored_bytes, self.counted_bytes) = (stored, stored.min(self.counted_bytes + growth));
 
         self.inserted.durable = self.inserted.frozen;
+        self.compaction_frozen_bytes = 0;
         self.compactions.retain(|pending| pending.finished_in.is_none_or(|finished| finished > batch));
     }
 

@@ -343,6 +343,8 @@ fn a_restart_keeps_the_reserve() {
     let done = store.begin_checkpoint().unwrap().run().unwrap();
     store.finish_checkpoint(done).unwrap();
     assert_eq!(disk.used(), before);
+    store.reserve_job().run();
+    assert_eq!(store.plan_reserve(BASE_BYTES), ReserveLevel::Reached);
 }
 
 #[test]
@@ -376,5 +378,61 @@ fn a_store_has_room_after_the_disk_has_filled_at_once() {
             store.reserve_job().run();
         }
         assert_eq!(store.plan_reserve(crate::RESERVE_BASE_BYTES), ReserveLevel::Ample);
+
+        drop(store);
+        let store = Store::open(plain(&disk)).unwrap();
+        store.plan_reserve(crate::RESERVE_BASE_BYTES);
+        store.reserve_job().run();
+        store.plan_reserve(crate::RESERVE_BASE_BYTES);
+        store.reserve_job().run();
+        assert_eq!(store.plan_reserve(crate::RESERVE_BASE_BYTES), ReserveLevel::Ample, "after a restart");
     }
+}
+
+#[test]
+fn a_compaction_on_a_full_disk_waits_until_its_last_changes_are_durable() {
+    let mut rng = Rng::new(1);
+    let mut store = fill_to_reserve(&SimDisk::new(), || (0..1000).map(|_| rng.bytes(60)).collect());
+    for directory in 0..store.view().revision() {
+        let start = directory.to_be_bytes();
+        let end = [&start[..], &[32]].concat();
+        store.txn().delete_range(crate::mvcc::KeyRange { start: &start, end: Some(&end) }).unwrap();
+    }
+    store.compact(store.view().revision()).unwrap();
+    checkpoint(&mut store);
+
+    while !store.compaction_awaits_checkpoint() {
+        assert!(!store.compact_step(100).unwrap());
+    }
+    store.publish();
+    let job = store.begin_checkpoint().unwrap();
+    assert!(store.compaction_awaits_checkpoint());
+    store.finish_checkpoint(job.run().unwrap()).unwrap();
+    assert!(!store.compaction_awaits_checkpoint());
+}
+
+#[test]
+fn a_compaction_of_scattered_revisions_takes_no_more_pages_on_a_full_disk() {
+    let disk = SimDisk::new();
+    let mut store = Store::open(plain(&disk)).unwrap();
+    let mut rng = Rng::new(1);
+    for key in (0..20_000u32).chain((0..20_000).step_by(18)) {
+        store.txn().put(&key.to_be_bytes(), &rng.bytes(400), 0).unwrap();
+    }
+    checkpoint(&mut store);
+    for limit in [None, Some(0), Some(0)] {
+        disk.set_limit(limit);
+        store.plan_reserve(crate::RESERVE_BASE_BYTES);
+        store.reserve_job().run();
+    }
+
+    let before = store.size_in_use_bytes();
+    store.compact(store.view().revision()).unwrap();
+    while !store.compact_step(100).unwrap() {
+        if store.compaction_awaits_checkpoint() {
+            store.checkpoint().unwrap();
+        }
+    }
+    store.checkpoint().unwrap();
+    assert!(store.size_in_use_bytes() < before, "{} of {before} bytes", store.size_in_use_bytes());
 }

@@ -45,8 +45,8 @@ pub(crate) struct Allocation {
     /// The pages that have space, if these are more than the file's length.
     reserved_pages: AtomicU64,
     is_scarce: AtomicBool,
-    /// Whether space was not scarce at some time, and the file has not had the larger reserve since.
-    lacks_large_reserve: AtomicBool,
+    /// Whether the file has had the large reserve since space became scarce. The meta page keeps this.
+    had_large_reserve: AtomicBool,
     is_tight: AtomicBool,
     /// Whether the latest preallocation found too little space.
     fell_short: AtomicBool,
@@ -69,12 +69,12 @@ impl Allocation {
         self.is_scarce.load(Relaxed)
     }
 
-    pub(crate) fn lacks_large_reserve(&self) -> bool {
-        self.lacks_large_reserve.load(Relaxed)
+    pub(crate) fn had_large_reserve(&self) -> bool {
+        self.had_large_reserve.load(Relaxed)
     }
 
     pub(crate) fn confirm_large_reserve(&self) {
-        self.lacks_large_reserve.store(false, Relaxed);
+        self.had_large_reserve.store(true, Relaxed);
     }
 
     fn is_tight(&self) -> bool {
@@ -175,7 +175,7 @@ impl Source {
         let spare = usage.free.saturating_sub(own);
         allocation.is_tight.store(spare < TIGHT_FREE_BYTES, Relaxed);
         allocation.is_scarce.store(spare < SCARCE_FREE_BYTES, Relaxed);
-        allocation.lacks_large_reserve.fetch_or(spare >= SCARCE_FREE_BYTES, Relaxed);
+        allocation.had_large_reserve.fetch_and(spare < SCARCE_FREE_BYTES, Relaxed);
         usage.free
     }
 

@@ -96,6 +96,8 @@ struct BulkRemoval<'k> {
     truncation: Truncation<'k>,
     /// The remaining work units.
     work: &'k mut usize,
+    /// See [`Edit::remove_sorted`].
+    repacks: bool,
     /// A buffer for the indexes of the cells to remove from a leaf.
     cells: Vec<usize>,
     /// A buffer for the other listed cells of that leaf, each with the new length of its value.
@@ -104,7 +106,7 @@ struct BulkRemoval<'k> {
 
 impl<'k> BulkRemoval<'k> {
     fn new(keys: &'k SortedKeys, truncation: Truncation<'k>, work: &'k mut usize) -> BulkRemoval<'k> {
-        BulkRemoval { keys, truncation, work, cells: Vec::new(), truncated: Vec::new() }
+        BulkRemoval { keys, truncation, work, repacks: false, cells: Vec::new(), truncated: Vec::new() }
     }
 
     /// Charges the work for one leaf and its keys.
@@ -241,6 +243,8 @@ fn child_of_run<'a>(
 impl Edit<'_> {
     /// Removes the listed keys in `run`, until the run or `work` is exhausted. Returns the index where it stopped.
     /// Handles at least one leaf.
+    ///
+    /// Leaves share pages, so replacing some of them makes the file larger. `repacks` replaces their siblings too.
     pub(crate) fn remove_sorted(
         &mut self,
         root: &mut TreeRoot,
@@ -248,10 +252,11 @@ impl Edit<'_> {
         truncation: Truncation<'_>,
         run: Range<usize>,
         work: &mut usize,
+        repacks: bool,
     ) -> Result<usize, StoreError> {
         let Some(top) = self.load_root(root)? else { return Ok(run.end) };
 
-        let mut removal = BulkRemoval::new(keys, truncation, work);
+        let mut removal = BulkRemoval { repacks, ..BulkRemoval::new(keys, truncation, work) };
         let listed = run.start..=run.end;
         let stopped = if top.page().is_leaf() {
             removal.find(&self.tree(), &NodeRef::Dirty(top), run.clone())?;
@@ -306,7 +311,20 @@ impl Edit<'_> {
         {
             self.merge(branch, last);
         }
+        if removal.repacks && branch.page().level() == 1 && branch.page().spare_pages() > 0 {
+            self.load_leaves(branch, removal.work);
+        }
         Ok(run.start)
+    }
+
+    /// Makes all leaves of a branch dirty. One that cannot be read stays where it is.
+    fn load_leaves(&mut self, branch: &mut Node, work: &mut usize) {
+        let count = branch.page().count();
+        self.tree().with_mode(ReadMode::Scan).read_children_ahead(&NodeRef::Dirty(branch), 0..count);
+        for i in 0..count {
+            drop(self.child_mut(branch, i));
+        }
+        *work = work.saturating_sub(count * LEAF_WORK);
     }
 
     /// Removes a run of keys below one child. Returns the effect on the child, and the index where it stopped.

@@ -125,6 +125,7 @@ impl Maintenance {
             || self.log_scrubber.wants_checkpoint(store.applied().0, age)
             || (store.repair_wants_checkpoint() && age >= REPAIR_CHECKPOINT_INTERVAL)
             || self.reserve.wants_checkpoint(store, age)
+            || store.changes_await_checkpoint()
         {
             return Some(CheckpointKind::Full);
         }

@@ -10,7 +10,8 @@
 //! follower drops appends, which the leader sends again.
 //!
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
-//! On a full disk neither waits, since they may free space.
+//! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. Once no
+//! checkpoint fits, nothing waits, since further entries may free space.
 
 use std::time::Duration;
 

@@ -319,3 +319,31 @@ fn large_puts_that_wait_for_their_turn_leave_the_reserve_alone() {
     }
     assert!((20..40).contains(&accepted), "{accepted} puts were accepted");
 }
+
+#[test]
+fn puts_in_flight_copy_no_more_of_the_index_than_a_full_disk_can_take() {
+    let mut filling = Filling::new(1);
+    let mut rng = Rng::new(1);
+    let mut random_puts = |count| {
+        let request =
+            |_| op(Request::RequestPut(pb::PutRequest { key: rng.bytes(300).into(), ..put("", "v") }));
+        txn((0..count).map(request).collect(), vec![])
+    };
+    for _ in 0..200 {
+        filling.node.txn(random_puts(100)).unwrap();
+    }
+    filling.node.advance(Duration::from_secs(60));
+    filling.disks.0[0].set_limit(Some(filling.disks.0[0].used()));
+    filling.node.advance(Duration::from_secs(20));
+
+    let node = &mut filling.node;
+    let handle = node.handle.clone();
+    let mut calls: Vec<_> =
+        (0..60).map(|_| Box::pin(handle.propose(&Command::Txn(random_puts(20))))).collect();
+    calls.iter_mut().for_each(|call| assert!(node.poll(call.as_mut()).is_none()));
+    calls.into_iter().for_each(|call| drop(node.run(call).unwrap()));
+
+    // A defragmentation ends only if checkpoints fit.
+    let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
+    filling.wait_until("defragment", |node| node.poll(call.as_mut()).map(Result::unwrap).is_some());
+}

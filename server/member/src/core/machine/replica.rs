@@ -127,6 +127,11 @@ impl Replica {
         self.maintenance.memory.stalls_writes(&self.store) && !self.store.no_space()
     }
 
+    /// Whether committed entries must wait for a checkpoint on a full disk. None begins during an installation.
+    pub(super) fn awaits_free_pages(&self) -> bool {
+        self.store.changes_await_checkpoint() && !self.maintenance.installer.blocks_store_jobs()
+    }
+
     /// Whether a snapshot that replaces the damaged store is requested or being built.
     pub(super) fn awaits_store(&self) -> bool {
         self.maintenance.repairer.fetch.is_waiting() || self.maintenance.installer.is_repairing()
@@ -172,7 +177,8 @@ impl Replica {
     /// waits for the running checkpoint.
     pub(super) fn publish_samples(&mut self, awaits_fork: bool) {
         let status = self.node.status();
-        let awaits_checkpoint = self.maintenance.memory.stalls_writes(&self.store) || awaits_fork;
+        let awaits_checkpoint =
+            self.maintenance.memory.stalls_writes(&self.store) || self.awaits_free_pages() || awaits_fork;
         *lock(&self.shared.disk_waits) = [
             (status.persisted < status.last).then_some(status.persisted),
             awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),

@@ -87,12 +87,14 @@ impl Applier {
         self.queue.is_loading() && self.queue.bytes() > replica.config.raft_tail_bytes
     }
 
-    /// Whether committed entries wait for a repair, a long entry, or memory. On a full disk, memory may never come.
+    /// Whether committed entries wait for a repair, a long entry, memory or free pages. On a full disk, memory may
+    /// never come.
     fn is_paused(&self, replica: &Replica) -> bool {
         self.stall.awaited_page().is_some()
             || replica.awaits_store()
             || self.long_entry.is_active()
             || (replica.maintenance.memory.stalls_apply(&replica.store) && !replica.store.no_space())
+            || replica.awaits_free_pages()
     }
 
     /// Whether the entries that wait in a pause hold too much memory.
@@ -238,7 +240,7 @@ impl Applier {
             if !was_cold && replica.store.view().may_be_cold() {
                 self.queue.hold_all();
             }
-            if self.has_done_enough(proposer) {
+            if self.has_done_enough(proposer) || replica.awaits_free_pages() {
                 break;
             }
         }

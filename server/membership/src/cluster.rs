@@ -1,5 +1,6 @@
 //! The calls that read and change a cluster's membership.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -138,10 +139,10 @@ impl<C: Client> Cluster<C> {
             .next()
     }
 
-    /// Chooses the next leader from the reports at the last [`Cluster::contact`]. Among equals, the first one wins.
+    /// Chooses the next leader among the voters that stay, as of the last [`Cluster::contact`].
     ///
-    /// A follower without a connection to the leader serves no client, so a broken link rules out both its ends. No
-    /// report proves that a member can take over, so the candidates take turns in [`Cluster::move_leader`].
+    /// A follower without a connection to the leader serves no client, so the most connections decide. No report
+    /// proves that a member can take over, so equals take turns in [`Cluster::move_leader`], in their order.
     pub async fn choose_leader(&mut self, members: &[Member], candidates: &[u64]) -> Option<u64> {
         let mut running = Vec::new();
         for &id in candidates {
@@ -151,15 +152,19 @@ impl<C: Client> Cluster<C> {
             }
         }
 
-        let mut broken = join_all(self.endpoints.iter_mut().map(Endpoint::broken_links)).await.concat();
-        broken.retain(|link| link.iter().all(|end| running.iter().any(|(id, _)| id == end)));
+        let reports = self.endpoints.iter_mut().map(|endpoint| endpoint.broken_links(candidates));
+        let broken = join_all(reports).await.concat();
+        let are_linked = |a, b| !broken.contains(&[a, b]) && !broken.contains(&[b, a]);
+        let voters_reached = |id| running.iter().filter(|(other, _)| are_linked(id, *other)).count();
 
-        running.retain(|&(id, _)| self.fault_of(id).is_none() && !broken.as_flattened().contains(&id));
-        let best = running.into_iter().min_by_key(|(id, contact)| {
+        let eligible = running
+            .iter()
+            .filter(|(id, _)| self.fault_of(*id).is_none() && voters_reached(*id) > candidates.len() / 2);
+        let best = eligible.min_by_key(|(id, contact)| {
             let attempts = self.handovers.get(id).copied().unwrap_or(0);
-            (attempts, *contact != Contact::Answers)
+            (Reverse(voters_reached(*id)), attempts, *contact != Contact::Answers)
         });
-        best.map(|(id, _)| id)
+        best.map(|(id, _)| *id)
     }
 
     /// Calls the leader at the endpoint where [`Cluster::contact`] last found it. That may be a load balancer.
@@ -266,6 +271,13 @@ mod tests {
             for target in expected {
                 assert_eq!(cluster.choose_leader(&[], &[2, 3, 4]).await, Some(target), "{expected:?}");
                 cluster.move_leader(1, target).await.unwrap();
+            }
+            if network.broken_link != [0, 0] {
+                assert_eq!(
+                    cluster.choose_leader(&[], &network.broken_link).await,
+                    None,
+                    "neither has a quorum"
+                );
             }
         }
     }

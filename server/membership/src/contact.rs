@@ -142,11 +142,19 @@ impl<C: Client> Endpoint<C> {
         Some((self.commit, overview.members.iter().find(|member| member.id == id)?.entries_behind?))
     }
 
-    /// The pairs of this endpoint's member and each one that it has no connection to. Only Trilith reports them.
-    pub(crate) async fn broken_links(&mut self) -> Vec<[u64; 2]> {
-        let Some((reporter, overview)) = self.overview().await else { return Vec::new() };
-        let lost = overview.members.iter().filter(|member| member.id != reporter && !member.reachable);
-        lost.map(|member| [reporter, member.id]).collect()
+    /// Pairs of this endpoint's member and a peer that it has no connection to. Asks etcd only about `peers`.
+    pub(crate) async fn broken_links(&mut self, peers: &[u64]) -> Vec<[u64; 2]> {
+        if let Some((reporter, overview)) = self.overview().await {
+            let lost = overview.members.iter().filter(|member| !member.reachable);
+            return lost.map(|member| [reporter, member.id]).collect();
+        }
+
+        let asked = peers.iter().filter(|_| self.member_id.is_some());
+        let links = asked.map(async |&peer| {
+            let report = metrics::fetch(&self.client, peer, self.limit).await?;
+            (!report.is_active && report.reporter != peer).then_some([report.reporter, peer])
+        });
+        join_all(links).await.into_iter().flatten().collect()
     }
 
     /// Returns whether the leader reports, and what. None if the endpoint does not report its connections.

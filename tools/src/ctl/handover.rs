@@ -33,9 +33,9 @@ impl Handover {
                     Err(Obstacle::Temporary(format!("member {target:x} has not taken over yet")))
                 })
             }
-            None => Err(Obstacle::Temporary(
-                "no voter that stays is healthy and connected to the others".to_owned(),
-            )),
+            None => {
+                Err(Obstacle::Temporary("no voter that stays is healthy and reaches a quorum".to_owned()))
+            }
         };
 
         self.has_timed_out = self.first_at.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT;

@@ -52,6 +52,10 @@ impl Peers for Transport {
         Transport::active_since(self, id)
     }
 
+    fn has_full_disk(&self, id: u64) -> bool {
+        Transport::has_full_disk(self, id)
+    }
+
     fn promote(&self, leader_urls: Vec<String>, id: u64, token: Option<String>) -> Promoting {
         let (transport, limit) = (self.clone(), self.timeout(PROMOTE_TIMEOUT));
         Box::pin(async move {

@@ -34,7 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// This member's report, as the value of its header.
 pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
     let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
-    registry.link.policy().report(core.now(), core.is_ready() && !is_impaired).to_header()
+    let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired);
+    report.has_full_disk = core.is_disk_full();
+    report.to_header()
 }
 
 /// Checks for a better leader whenever this member leads. Never returns.

@@ -26,6 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 pub(super) struct Report {
     priority: u32,
     is_healthy: bool,
+    pub(super) has_full_disk: bool,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
     handovers: u64,
     cooldown_ms: u64,
@@ -81,7 +82,7 @@ impl Policy {
     pub(super) fn report(&self, now: Duration, is_healthy: bool) -> Report {
         let Policy { priority, handovers, requested, .. } = *self;
         let cooldown_ms = self.cooldown_end.saturating_sub(now).as_millis() as u64;
-        Report { priority, is_healthy, handovers, cooldown_ms, requested }
+        Report { priority, is_healthy, has_full_disk: false, handovers, cooldown_ms, requested }
     }
 
     /// Records a peer's report, or that it has sent none.
@@ -136,6 +137,10 @@ impl Policy {
     /// Whether this member has a higher priority than `peer`.
     pub(super) fn outranks(&self, peer: u64) -> bool {
         self.peers.get(&peer).is_some_and(|report| self.priority > report.priority)
+    }
+
+    pub(super) fn has_full_disk(&self, peer: u64) -> bool {
+        self.peers.get(&peer).is_some_and(|report| report.has_full_disk)
     }
 
     pub(super) fn healthy_peers(&self) -> impl Iterator<Item = u64> {

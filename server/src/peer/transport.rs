@@ -189,6 +189,11 @@ impl Transport {
         Some(self.0.peer(id)?.active_since()?.elapsed())
     }
 
+    /// Whether the peer has reported a full disk in the last probe.
+    pub(crate) fn has_full_disk(&self, id: u64) -> bool {
+        self.0.link.policy().has_full_disk(id)
+    }
+
     /// [`Transport::active_since`] as a function that the member can hold. Its reference is weak: a cycle would keep
     /// the store open and locked after a shutdown, for as long as the kernel blocks any thread of the process.
     pub(crate) fn peer_uptime(&self) -> impl Fn(u64) -> Option<Duration> + Send + Sync + use<> {

@@ -27,6 +27,11 @@ pub trait Peers: Send + Sync + Debug {
     /// How long the member has been connected without a failure. None if it is not connected.
     fn active_since(&self, id: u64) -> Option<Duration>;
 
+    /// Whether the member has lately reported a full disk.
+    fn has_full_disk(&self, _id: u64) -> bool {
+        false
+    }
+
     /// Asks the leader, at its peer URLs, to promote a learner on behalf of the caller with this token. Returns the
     /// members after the promotion. After a failure that a retry may fix, it pauses and returns None.
     fn promote(&self, leader_urls: Vec<String>, id: u64, token: Option<String>) -> Promoting;
@@ -254,13 +259,17 @@ struct ReconfigCheck<F> {
     members: Vec<Member>,
     own: u64,
     active_since: F,
+    /// The members with a full disk.
+    full: Vec<u64>,
 }
 
 impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
     fn of(handle: &Handle, peers: &'a dyn Peers) -> Result<Self, Status> {
         let members = members::list(handle.root().view())?;
         let own = handle.status().member_id;
-        Ok(ReconfigCheck { members, own, active_since: Box::new(|id| peers.active_since(id)) })
+        let is_full = |id: &u64| if *id == own { handle.is_disk_full() } else { peers.has_full_disk(*id) };
+        let full = members.iter().map(|member| member.id).filter(is_full).collect();
+        Ok(ReconfigCheck { members, own, full, active_since: Box::new(|id| peers.active_since(id)) })
     }
 }
 
@@ -277,6 +286,19 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         self.voters().filter(counts).count()
     }
 
+    /// Whether a change that leaves this many voters makes the quorum depend on a full disk. etcd's member exits on a
+    /// full disk, so that etcd refuses such a change. Ours stays connected.
+    fn would_need_full_disk(&self, voters_after: usize, removed: Option<u64>) -> bool {
+        let is_connected = |id: &u64| *id == self.own || (self.active_since)(*id).is_some();
+        let connected = self.voters().map(|voter| voter.id).filter(is_connected);
+        let (full, writable): (Vec<u64>, Vec<u64>) = connected.partition(|id| self.full.contains(id));
+
+        let remaining = writable.iter().filter(|id| Some(**id) != removed).count();
+        !full.is_empty()
+            && writable.len() >= quorum(self.voters().count())
+            && remaining < quorum(voters_after)
+    }
+
     /// Checks that a member can be added. A new voter needs a started quorum of the grown cluster. Any new member
     /// needs a connected quorum of it, unless there is only one voter now.
     fn may_add(&self, learner: bool) -> Result<(), Status> {
@@ -286,6 +308,9 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
             let first_pair = started == 1 && voters == 1;
             if !first_pair && started < quorum(voters + 1) {
                 return Err(status::MEMBER_NOT_ENOUGH_STARTED);
+            }
+            if self.would_need_full_disk(voters + 1, None) {
+                return Err(status::UNHEALTHY);
             }
         }
 
@@ -317,7 +342,9 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         }
 
         let left = self.connected().saturating_sub(1);
-        if left < 1 + self.voters().count().saturating_sub(1) / 2 {
+        if left < 1 + self.voters().count().saturating_sub(1) / 2
+            || self.would_need_full_disk(others, Some(id))
+        {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -342,6 +369,7 @@ mod tests {
         ReconfigCheck {
             members: voters.iter().map(member).collect(),
             own: 1,
+            full: Vec::new(),
             active_since: move |id| {
                 let found = active.iter().find(|(known, _)| *known == id);
                 found.map(|(_, seconds)| Duration::from_secs(*seconds))
@@ -374,6 +402,21 @@ mod tests {
             group(&[(1, STARTED), (2, STARTED), (3, UNSTARTED)], &[(2, 9)]).may_add(false),
             too_few_started
         );
+    }
+
+    #[test]
+    fn no_change_makes_the_quorum_depend_on_a_full_disk() {
+        let three = [(1, STARTED), (2, STARTED), (3, STARTED)];
+        let with_full =
+            |full: &[u64]| ReconfigCheck { full: full.to_vec(), ..group(&three, &[(2, 9), (3, 9)]) };
+        for full in [1, 2] {
+            assert_eq!(with_full(&[full]).may_remove(3), Err(status::UNHEALTHY));
+            assert_eq!(with_full(&[full]).may_add(false), Err(status::UNHEALTHY));
+            assert_eq!(with_full(&[full]).may_remove(full), Ok(()));
+            assert_eq!(with_full(&[full]).may_add(true), Ok(()));
+        }
+        assert_eq!(with_full(&[1, 2, 3]).may_remove(3), Ok(()), "a full cluster may move to larger disks");
+        assert_eq!(with_full(&[1, 2, 3]).may_add(false), Ok(()));
     }
 
     #[test]

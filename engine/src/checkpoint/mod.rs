@@ -37,6 +37,7 @@ use crate::file::dictionaries::{Dictionaries, DictionaryChange};
 use crate::file::meta::Meta;
 use crate::file::space::Space;
 use crate::file::spare_meta;
+use crate::file::writers::Writers;
 use crate::page::compress::Compressed;
 use crate::page::extent::Extent;
 use crate::page::{Link, Sums};
@@ -67,6 +68,7 @@ pub(crate) struct Durable {
     pub(crate) dictionaries: Dictionaries,
     /// See [`Meta::bolt_bytes`].
     pub(crate) bolt_bytes: u64,
+    pub(crate) writers: Writers,
 }
 
 impl Durable {
@@ -347,7 +349,14 @@ impl CheckpointJob {
         // The pages must be durable before a meta page refers to them.
         source.sync()?;
 
+        // Mere restarts must not push the writers of the history off the list.
+        let mut writers = self.durable.writers.clone();
+        if roots[TreeId::Key as usize] != self.durable.roots[TreeId::Key as usize] {
+            writers.record(source.stamp(self.checkpoint));
+        }
+
         let meta = Meta {
+            writers,
             applied: self.state.applied,
             counters: self.state.counters,
             roots,
@@ -378,6 +387,7 @@ impl CheckpointJob {
             delta,
             dictionaries,
             bolt_bytes: meta.bolt_bytes(),
+            writers: meta.writers,
         })
     }
 }

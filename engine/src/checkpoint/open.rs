@@ -87,6 +87,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     delta: index.delta.take(),
                     dictionaries,
                     bolt_bytes: meta.bolt_bytes(),
+                    writers: meta.writers.clone(),
                 };
 
                 if meta.had_large_reserve {

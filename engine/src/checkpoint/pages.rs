@@ -192,10 +192,11 @@ impl<'o> PageWriter<'o> {
             to_cache.push((is_last || self.caches_leaves_of(node.page().tree())).then(|| Box::new(bytes)));
         }
 
-        let links = write_leaves(encoded, self.checkpoint, self)?;
+        let stamp = self.source.stamp(self.checkpoint);
+        let links = write_leaves(encoded, stamp, self)?;
         for (((node, _), link), bytes) in nodes.iter().zip(&links).zip(to_cache) {
             if let Some(mut bytes) = bytes {
-                PageMut(&mut bytes).stamp(link.page, self.checkpoint);
+                PageMut(&mut bytes).stamp(link.page, stamp.to_bits());
                 self.source.cache_page(link, &bytes[..]);
             }
             node.written_at.set(self.checkpoint, *link);

@@ -6,6 +6,7 @@
 use trilith_disk::File;
 
 use super::space::{REGIONS_MAX, Space};
+use crate::file::writers::{WRITER_BYTES, WRITERS_MAX, Writers};
 use crate::page::dictionary::{DICTIONARIES_MAX, DICTIONARY_BYTES_MAX};
 use crate::page::extent::Extent;
 use crate::page::link::{Form, Sizes};
@@ -51,6 +52,7 @@ const ROOTS_AT: usize = 192;
 const ROOT_BYTES: usize = 48;
 /// One root for each tree, and one for the index delta.
 const ROOTS_USED: u32 = TREES as u32 + 1;
+const WRITERS_AT: usize = 896;
 const INDEX_TOTAL_SIZE_AT: usize = 1664;
 const INDEX_LIVE_SIZE_AT: usize = 1672;
 const DICTIONARIES_AT: usize = 1680;
@@ -74,7 +76,8 @@ const DICTIONARY_NUMBER_AT: usize = 22;
 
 const _: () = {
     assert!(COUNTERS_AT + 8 * COUNTERS == ROOTS_AT, "the roots follow the counters");
-    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= INDEX_TOTAL_SIZE_AT, "the roots fit their area");
+    assert!(ROOTS_AT + ROOT_BYTES * ROOTS_USED as usize <= WRITERS_AT, "the roots fit their area");
+    assert!(WRITERS_AT + WRITER_BYTES * WRITERS_MAX <= INDEX_TOTAL_SIZE_AT, "the writers fit their area");
     let dictionaries_end = DICTIONARIES_AT + DICTIONARY_REF_BYTES * DICTIONARIES_MAX as usize;
     assert!(dictionaries_end <= BITMAP_SLOTS_AT, "the dictionaries fit their area");
     assert!(BITMAP_SLOTS_AT + REGIONS_MAX / 8 == CHECKSUM_AT, "the bitmap slots fill the rest of the page");
@@ -140,6 +143,7 @@ pub(crate) struct Meta {
     pub(crate) bitmaps_check: u32,
     /// Whether the file has had room for deleting all keys, which puts must then leave free.
     pub(crate) had_large_reserve: bool,
+    pub(crate) writers: Writers,
 }
 
 /// The reason why a meta page cannot be decoded.
@@ -166,6 +170,7 @@ impl Meta {
             bitmap_slots: Vec::new(),
             bitmaps_check: 0,
             had_large_reserve: false,
+            writers: Writers::default(),
         }
     }
 
@@ -223,6 +228,7 @@ impl Meta {
         put_u32(&mut page, ROOT_COUNT_AT, ROOTS_USED);
         put_u32(&mut page, BITMAPS_CHECK_AT, self.bitmaps_check);
         page[LARGE_RESERVE_AT] = self.had_large_reserve.into();
+        self.writers.write(&mut page[WRITERS_AT..]);
         if let Some(index) = self.roots[TreeId::Index as usize] {
             put_u64(&mut page, INDEX_TOTAL_SIZE_AT, index.sums.sizes.total);
             put_u64(&mut page, INDEX_LIVE_SIZE_AT, index.sums.sizes.live);
@@ -298,6 +304,7 @@ impl Meta {
         meta.format = version;
         meta.bitmaps_check = get_u32(page, BITMAPS_CHECK_AT);
         meta.had_large_reserve = page[LARGE_RESERVE_AT] != 0;
+        meta.writers = Writers::read(&page[WRITERS_AT..]);
         meta.applied = (get_u64(page, APPLIED_INDEX_AT), get_u64(page, APPLIED_TERM_AT));
         for (i, counter) in meta.counters.iter_mut().enumerate() {
             *counter = get_u64(page, COUNTERS_AT + 8 * i);
@@ -357,6 +364,7 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("trees", ROOT_COUNT_AT),
     ("counters", COUNTERS_AT),
     ("roots", ROOTS_AT),
+    ("writers", WRITERS_AT),
     ("dictionaries", DICTIONARIES_AT),
     ("first page of the first copy", DICTIONARY_PAGES_AT[0]),
     ("first page of the second copy", DICTIONARY_PAGES_AT[1]),

@@ -16,3 +16,4 @@ pub(crate) mod source;
 pub(crate) mod space;
 pub(crate) mod spare_meta;
 pub(crate) mod window;
+pub(crate) mod writers;

@@ -7,6 +7,7 @@
 
 mod allocation;
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use super::damage::DamageLog;
 use super::memory::Memory;
 use super::os_cache::OsCache;
 use crate::error::StoreError;
+use crate::file::writers::Stamp;
 use crate::options::Options;
 use crate::page::dictionary::{DICTIONARIES_MAX, Dictionary};
 use crate::page::extent::{Extent, LargeRef};
@@ -55,6 +57,8 @@ pub(crate) struct Source {
     /// The file's length.
     file_pages: AtomicU64,
     pub(crate) allocation: Allocation,
+    /// The id with which this opening of the file stamps its leaves.
+    writer: u32,
     pub(super) cache: Cache,
     pub(super) os_cache: OsCache,
     /// The first fatal error. The store refuses changes after it.
@@ -79,6 +83,12 @@ impl Source {
     /// Starts with an empty cache. Errors: Io.
     pub(crate) fn new(options: &Options, file: Arc<dyn File>) -> Result<Source, StoreError> {
         let memory = Memory::default();
+        // A simulation must be repeatable.
+        let writer = match file.fd() {
+            Some(_) => RandomState::new().hash_one(()) as u32,
+            None => crc32c::crc32c(options.path.as_os_str().as_encoded_bytes()),
+        };
+
         let source = Source {
             path: options.path.clone(),
             disk: options.disk.clone(),
@@ -87,6 +97,7 @@ impl Source {
             file,
             file_pages: AtomicU64::new(0),
             allocation: Allocation::default(),
+            writer: writer.max(1),
             stopped: OnceLock::new(),
             torn: AtomicBool::new(false),
             compress: options.compress,
@@ -112,6 +123,10 @@ impl Source {
     /// Keeps the file in memory.
     pub(crate) fn lock_in_memory(&self) -> io::Result<()> {
         self.os_cache.lock()
+    }
+
+    pub(crate) fn stamp(&self, checkpoint: u64) -> Stamp {
+        Stamp::new(self.writer, checkpoint)
     }
 
     pub(crate) fn compresses(&self) -> bool {

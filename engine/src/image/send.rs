@@ -12,6 +12,7 @@ use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::meta::{DictionaryRef, HISTORY_ID, Meta, UNSWEPT_REPAIRS};
 use crate::file::window::Window;
+use crate::file::writers::Stamp;
 use crate::page::compress::Compressor;
 use crate::page::encoded::EncodedLeaf;
 use crate::page::extent::{CellPart, Extent};
@@ -47,6 +48,7 @@ pub struct Image {
 struct Records {
     bytes: BytesMut,
     placement: Placement,
+    stamp: Stamp,
 }
 
 #[derive(Debug, Clone)]
@@ -216,7 +218,7 @@ impl Visit {
     /// Emits the completed copy of a branch, after its leaves. Returns the link for its parent.
     fn finish_branch(mut self, records: &mut Records) -> Result<Link, StoreError> {
         let mut copy = PageMut(&mut self.copy);
-        for (i, link) in write_leaves(self.leaves, 0, records)?.into_iter().enumerate() {
+        for (i, link) in write_leaves(self.leaves, records.stamp, records)?.into_iter().enumerate() {
             copy.set_child(i, Location::Disk(link));
         }
         let link = copy.seal_branch(records.next_page()?, 0, self.sums);
@@ -230,7 +232,7 @@ impl Image {
     pub fn new(root: Root) -> Image {
         let mut bytes = BytesMut::from(&MAGIC[..]);
         bytes.put_u32_le(IMAGE_VERSION);
-        let records = Records { bytes, placement: Placement::new() };
+        let records = Records { bytes, placement: Placement::new(), stamp: root.0.source.stamp(0) };
         let mut image = Image {
             dictionaries: root.0.dictionaries.references(),
             root,
@@ -304,9 +306,9 @@ impl Image {
         let sums = sums::for_link(&self.root.0.source, page, visit.sums)?;
 
         match (self.path.last_mut(), page.is_leaf().then(|| EncodedLeaf::new(page, compressor))) {
-            (None, Some(leaf)) => {
-                self.roots.push(write_leaves(vec![(leaf, sums)], 0, &mut self.records)?.pop())
-            }
+            (None, Some(leaf)) => self
+                .roots
+                .push(write_leaves(vec![(leaf, sums)], self.records.stamp, &mut self.records)?.pop()),
             (None, None) => self.roots.push(Some(visit.finish_branch(&mut self.records)?)),
             (Some(parent), Some(leaf)) => parent.add_leaf(leaf, sums),
             (Some(parent), None) => {
@@ -325,6 +327,7 @@ impl Image {
         meta.roots.copy_from_slice(&self.roots[..TREES]);
         meta.dictionaries.clone_from(&self.dictionaries);
         meta.applied = self.root.applied();
+        meta.writers.record(self.records.stamp);
         meta.counters = self.root.0.counters;
         // Members on equal disks should refuse puts at the same size.
         meta.had_large_reserve = self.root.0.source.allocation.had_large_reserve();

@@ -91,8 +91,8 @@ impl EncodedLeaf {
     }
 
     /// Completes the leaf for its offset in the file, and returns the link to it.
-    pub(crate) fn place(&mut self, offset: u64, generation: u64, sums: Sums) -> Link {
-        put_u64(&mut self.bytes, GENERATION_AT, generation);
+    pub(crate) fn place(&mut self, offset: u64, stamp: u64, sums: Sums) -> Link {
+        put_u64(&mut self.bytes, GENERATION_AT, stamp);
         let seal_at = self.bytes.len() - SEAL_BYTES;
         let seal = seal(offset, &self.bytes[..seal_at]);
         put_u32(&mut self.bytes, seal_at, seal);

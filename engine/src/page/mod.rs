@@ -37,6 +37,7 @@ pub(crate) type PageBytes = [u8; PAGE];
 pub(crate) const HEADER: usize = 32;
 const ID_AT: usize = 0;
 const GENERATION_AT: usize = 8;
+const WRITER_AT: usize = 12;
 pub(crate) const KIND_AT: usize = 16;
 const LEVEL_AT: usize = 17;
 const TREE_AT: usize = 18;
@@ -193,7 +194,12 @@ impl<'p> PageView<'p> {
     }
     /// The checkpoint that wrote the page.
     pub(crate) fn generation(self) -> u64 {
-        get_u64(self.0, GENERATION_AT)
+        get_u32(self.0, GENERATION_AT).into()
+    }
+
+    /// The id of the process that wrote an encoded leaf.
+    pub(crate) fn writer(self) -> u32 {
+        get_u32(self.0, WRITER_AT)
     }
     pub(crate) fn is_leaf(self) -> bool {
         self.0[KIND_AT] == KIND_LEAF
@@ -647,6 +653,7 @@ impl PageMut<'_> {
 pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("page number", ID_AT),
     ("generation", GENERATION_AT),
+    ("writer", WRITER_AT),
     ("kind", KIND_AT),
     ("level", LEVEL_AT),
     ("tree", TREE_AT),

@@ -4,9 +4,7 @@
 //! never changes, so any undamaged copy of its pair will do: from an outdated page, or from the log.
 //!
 //! But a lost write can expose the blocks of a deleted store, in which the revisions after a restore were others. So
-//! once anything contradicts a pair from a scan, such pairs count only if they give the sums of their gap.
-
-use std::collections::BTreeSet;
+//! a leaf from a scan proves its pairs only if the meta page lists its writer.
 
 use super::candidates::{Candidates, LOGGED_PUTS_MAX};
 use super::pages::Pages;
@@ -39,8 +37,6 @@ const MISSING: TreeId = TreeId::Key;
 const CHECKSUMS: TreeId = TreeId::Meta;
 /// The revisions whose pairs are intact, but may not belong to the checkpoint.
 const UNPROVEN: TreeId = TreeId::Lease;
-/// The revisions that a scan has supplied.
-const SCANNED: TreeId = TreeId::Alarm;
 
 const INDEX_ORDER: Order = Order::KeyThenRevision;
 
@@ -136,10 +132,9 @@ impl History<'_> {
             let (index_gaps, indexed) = self.add_index(TreeId::Index, &gaps)?;
             let (delta_gaps, _) = self.add_index(TreeId::IndexDelta, &gaps)?;
             let has_index = !self.is_guessed && index_gaps.is_empty() && delta_gaps.is_empty();
-            let is_contradicted = self.add_from_scan(&gaps, self.is_guessed.then_some(&last), has_index)?;
+            self.add_from_scan(&gaps, self.is_guessed.then_some(&last), has_index)?;
             for gap in &gaps {
                 self.add_from_log(gap)?;
-                self.check_scanned(gap, is_contradicted)?;
             }
             hidden = self.find_hidden(&gaps, index_gaps, indexed, delta_gaps)?;
         }
@@ -191,10 +186,7 @@ impl History<'_> {
     fn add_pair(&mut self, revision: &[u8], pair: &[u8], is_proven: bool) -> Result<(), StoreError> {
         let record = record_of(revision, pair)?;
         match is_proven {
-            true => {
-                self.work.remove(MISSING, revision)?;
-                self.work.insert(SCANNED, revision, b"")?;
-            }
+            true => _ = self.work.remove(MISSING, revision)?,
             false => self.work.insert(MISSING, revision, &record.key)?,
         }
         if self.work.view().get(KNOWN, &record.key)?.as_deref() != Some(&record.value) {
@@ -251,25 +243,22 @@ impl History<'_> {
     }
 
     /// Takes pairs from any leaf in the file. If the root is a guess, `last` is its last key. `has_index` says
-    /// that every revision is listed. Returns whether an intact leaf contradicts the index.
+    /// that every revision is listed.
     fn add_from_scan(
         &mut self,
         gaps: &[Gap],
         last: Option<&[u8]>,
         has_index: bool,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let pages = self.pages;
         let checksums = pages.checksums(TreeId::Key);
         // An older pair that the index does not list may be that of a deleted key.
         let uncompacted = self.out.view().compact_revision() + 1..=self.out.view().revision();
-        let lost_pages: BTreeSet<u64> = gaps.iter().flat_map(|gap| gap.lost_pages.clone()).collect();
-        let mut is_contradicted = false;
 
         for (link, bytes) in pages.scan(TreeId::Key).filter(|(_, bytes)| PageView(bytes).is_leaf()) {
             let page = PageView(&bytes);
             let is_intact = link.is_encoded() || checksums.contains(&(link.page, link.check));
-            // An intact leaf in the place of another page shows a lost write, and may be that of any store.
-            let is_exposed = is_intact && lost_pages.contains(&link.page);
+            let is_own = self.is_own(page);
             for i in 0..page.count() {
                 let revision = page.key(i).0;
                 let missing = self.work.view().get(MISSING, revision)?.map(|record| record.to_vec());
@@ -284,25 +273,26 @@ impl History<'_> {
                 let belongs =
                     last.is_none() || gaps.iter().any(|gap| gap.span.contains(Order::Bytes, revision));
                 match missing {
-                    Some(missing) if missing != record.key || self.contradicts_index(&record)? => {
-                        is_contradicted |= is_intact
-                    }
+                    Some(missing) if missing != record.key || self.contradicts_index(&record)? => {}
                     Some(_) if !belongs => {}
-                    Some(_) if !is_exposed && (is_intact || page.has_large_value(i)) => {
+                    Some(_) if is_own && (is_intact || page.has_large_value(i)) => {
                         self.add_pair(revision, &pair, true)?
                     }
                     Some(_) => self.out.insert_blocking(TreeId::Key, revision, &pair)?,
                     None if last.is_some_and(|last| revision > last) => {
                         self.add_pair(revision, &pair, false)?
                     }
-                    None if !is_intact || !uncompacted.contains(&main) => {}
-                    None if has_index => is_contradicted = true,
-                    None if is_exposed => {}
+                    None if has_index || !is_own || !is_intact || !uncompacted.contains(&main) => {}
                     None => self.add_pair(revision, &pair, true)?,
                 }
             }
         }
-        Ok(is_contradicted)
+        Ok(())
+    }
+
+    /// Whether a leaf from a scan is this store's. That is assumed in older formats, and without a meta page.
+    fn is_own(&self, leaf: PageView<'_>) -> bool {
+        self.meta.is_legacy() || self.is_guessed || self.meta.writers.have_written(leaf)
     }
 
     /// Whether the index gives a revision another length, lease or version.
@@ -319,22 +309,6 @@ impl History<'_> {
         Ok(cursor.key().is_some_and(|revision| span.contains(Order::Bytes, revision)))
     }
 
-    /// Marks the scanned pairs of a gap as unproven, if its sums or another leaf speak against them.
-    fn check_scanned(&mut self, gap: &Gap, is_contradicted: bool) -> Result<(), StoreError> {
-        let found = self.sums_in(gap)?;
-        // During a compaction, the index adds revisions that the history has dropped.
-        let is_compacting = self.out.view().finished_compaction()? < self.out.view().compact_revision();
-        let is_filled =
-            !is_compacting && found.count >= gap.sums.count && !self.has_any(MISSING, &gap.span)?;
-
-        if !self.is_guessed && !found.has_entries_of(gap.sums) && (is_filled || is_contradicted) {
-            each(&mut self.work, SCANNED, &gap.span, |work, revision, _| {
-                work.insert_blocking(UNPROVEN, revision, b"")
-            })?;
-        }
-        Ok(())
-    }
-
     /// Takes the compacted pairs of lost ranges from any intact leaf. Only the index says whether they are current,
     /// so their keys count as unknown.
     fn add_unlisted(&mut self, gaps: &[Gap], hidden: &Hidden) -> Result<(), StoreError> {
@@ -348,7 +322,9 @@ impl History<'_> {
         for (link, bytes) in pages.scan(TreeId::Key).filter(|(_, bytes)| PageView(bytes).is_leaf()) {
             let page = PageView(&bytes);
             let is_intact = link.is_encoded() || checksums.contains(&(link.page, link.check));
-            for i in (0..page.count()).filter(|i| is_intact || page.has_large_value(*i)) {
+            for i in
+                (0..page.count()).filter(|i| self.is_own(page) && (is_intact || page.has_large_value(*i)))
+            {
                 let revision = page.key(i).0;
                 if main_revision(TreeId::Key, revision).is_some_and(|main| main <= compacted)
                     && covering(&mut lost, |span| span, Order::Bytes, revision).is_some()
@@ -460,7 +436,7 @@ impl History<'_> {
                 count += u64::from(main_revision(TreeId::Key, key) >= Some(first));
                 Ok(())
             })?;
-            if count != gap.sums.count || self.has_any(UNPROVEN, &gap.span)? {
+            if count != gap.sums.count {
                 before = before.max(gap.span.to.clone().unwrap_or(vec![u8::MAX]));
             }
         }

@@ -5,7 +5,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use super::pages::{Pages, root_of};
 use crate::checkpoint::open::read_bitmaps;
@@ -31,8 +30,6 @@ type Visit<'a> = &'a mut dyn FnMut(&[u8], Result<&[u8], u32>) -> Result<(), Stor
 pub(super) struct Gap {
     pub(super) span: KeySpan,
     pub(super) sums: Sums,
-    /// The pages of its root, if that is unreadable.
-    pub(super) lost_pages: Range<u64>,
     /// The parts of the span that can have lost entries.
     pub(super) unread: Vec<KeySpan>,
 }
@@ -87,7 +84,7 @@ pub(super) fn walk<'a>(
                 None => unread.push(span.clone()),
             }
         }
-        walk.add_gap(Gap { span, sums, lost_pages: link.extent().range(), unread });
+        walk.add_gap(Gap { span, sums, unread });
     }
     Ok(walk.gaps)
 }
@@ -147,7 +144,7 @@ impl Walk<'_> {
         let page = PageView(&bytes);
         if page.is_leaf() {
             let unread = self.leaf(page, lost_cell, &span)?;
-            self.add_gap(Gap { span, sums: link.sums, lost_pages: 0..0, unread });
+            self.add_gap(Gap { span, sums: link.sums, unread });
             return Ok(());
         }
 

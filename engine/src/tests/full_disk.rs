@@ -343,6 +343,7 @@ fn a_restart_keeps_the_reserve() {
     let done = store.begin_checkpoint().unwrap().run().unwrap();
     store.finish_checkpoint(done).unwrap();
     assert_eq!(disk.used(), before);
+    store.plan_reserve(BASE_BYTES);
     store.reserve_job().run();
     assert_eq!(store.plan_reserve(BASE_BYTES), ReserveLevel::Reached);
 }

@@ -234,17 +234,17 @@ fn a_salvage_takes_no_failed_put_for_the_value_with_the_same_checksum() {
 #[test]
 fn a_salvage_takes_no_value_from_the_blocks_of_a_deleted_store() {
     for earlier in [&["k", "old"][..], &["k", "longer"], &["k", "old", "other", "old"]] {
-        let [(deleted, _), (disk, leaf)] = [earlier, &["k", "new"]].map(|pairs| {
-            let disk = SimDisk::new();
-            let mut store = open(&disk);
+        let disk = SimDisk::new();
+        let [_, leaf] = [("d/deleted", earlier), ("d/db", &["k", "new"])].map(|(path, pairs)| {
+            let mut store = Store::open(crate::Options { path: path.into(), ..sim_options(&disk) }).unwrap();
             let mut txn = store.txn();
             pairs.chunks(2).for_each(|pair| txn.put(pair[0].as_bytes(), pair[1].as_bytes(), 0).unwrap());
             txn.end();
             store.checkpoint().unwrap();
-            (disk.fork(), store.checkpoints.durable.roots[TreeId::Key as usize].unwrap().page * PAGE as u64)
+            store.checkpoints.durable.roots[TreeId::Key as usize].unwrap().page * PAGE as u64
         });
         let mut block = [0; PAGE];
-        deleted.open(Path::new("d/db"), Open::Existing).unwrap().read_exact_at(&mut block, leaf).unwrap();
+        disk.open(Path::new("d/deleted"), Open::Existing).unwrap().read_exact_at(&mut block, leaf).unwrap();
         disk.open(Path::new("d/db"), Open::Existing).unwrap().write_all_at(&block, leaf).unwrap();
 
         let mut states = Vec::new();

@@ -1,6 +1,7 @@
 //! Lays out the encoded leaves of one branch in the pages of a file, for a checkpoint or an image.
 
 use crate::error::StoreError;
+use crate::file::writers::Stamp;
 use crate::page::encoded::EncodedLeaf;
 use crate::page::{Link, PAGE, Sums};
 
@@ -17,7 +18,7 @@ pub(crate) trait PageSink {
 /// So every free page is usable, and each leaf takes one read.
 pub(crate) fn write_leaves(
     leaves: Vec<(EncodedLeaf, Sums)>,
-    generation: u64,
+    stamp: Stamp,
     sink: &mut dyn PageSink,
 ) -> Result<Vec<Link>, StoreError> {
     let mut links = Vec::with_capacity(leaves.len());
@@ -38,7 +39,7 @@ pub(crate) fn write_leaves(
             }
             pages.end = page + 1;
         }
-        links.push(leaf.place(pages.start * PAGE as u64 + bytes.len() as u64, generation, sums));
+        links.push(leaf.place(pages.start * PAGE as u64 + bytes.len() as u64, stamp.to_bits(), sums));
         bytes.extend_from_slice(leaf.bytes());
     }
     sink.put(pages.start, &bytes)?;

@@ -609,7 +609,7 @@ class Reader:
         need(stored[5] in (0, 1), "flags of", name)
         seal = zlib.crc32(struct.pack("<Q", span.start) + stored[:-4])
         need(seal == integer(stored, len(stored) - 4, 4), "seal of", name)
-        node = Node(name, stored[4], 0, integer(stored, 8, 8))
+        node = Node(name, stored[4], 0, integer(stored, 8, 4))
 
         # Only siblings share a page. They have one generation, since a checkpoint never adds to a page in use.
         for page in link.leaf_pages():

@@ -367,3 +367,18 @@ fn any_failed_sync_fails_the_import() {
         assert_eq!(names(&disk), ["snapshot"]);
     }
 }
+
+#[test]
+fn an_import_with_a_lost_write_is_complete_or_does_not_open() {
+    for write in 0.. {
+        let disk = disk_with(SNAPSHOT);
+        disk.spoil_write(write, trilith_disk::sim::WriteFault::Lost);
+        let imported = import_on(&disk, 0, 0);
+        if disk.will_spoil_write() {
+            break;
+        }
+        if let (Ok(imported), Ok(store)) = (imported, Store::open(crate::tests::model_options(&disk))) {
+            assert_eq!(store.view().revision(), imported.revision, "write {write}");
+        }
+    }
+}

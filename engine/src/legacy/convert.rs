@@ -164,8 +164,6 @@ fn copy(old: &Opened, to: &Options) -> Result<Store, StoreError> {
     {
         loader.store.set_counter(slot, value);
     }
-    // Both meta pages must have the whole store, since opening may fall back on the older one.
-    loader.begin_checkpoint()?;
     loader.finish()?;
 
     let store = Store::of_opened(to, open(to)?)?;

@@ -119,6 +119,8 @@ impl Loader {
 
     /// Writes the rest, and makes the file durable.
     pub(crate) fn finish(mut self) -> Result<(), StoreError> {
+        // Both meta pages must have the whole store, since opening may fall back on the older one.
+        self.begin_checkpoint()?;
         self.begin_checkpoint()?;
         self.finish_checkpoint()?;
         self.begin_sync()?;

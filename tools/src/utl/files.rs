@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
-use trilith_engine::{Options, Root, Store, StoreError, convert, needs_conversion};
+use trilith_engine::{Header, Options, Root, Store, StoreError, convert, needs_conversion};
 use trilith_state::apply::quota::Quota;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -71,6 +71,23 @@ pub(super) fn open_store(path: &Path) -> Result<Store, Failure> {
 /// Opens a store for reading only. The file is not changed, and need not be writable. One of an older format is
 /// converted in `TMPDIR`.
 pub(super) fn read_store(path: &Path) -> Result<Store, Failure> {
+    let store = open_or_convert(path)?;
+
+    // A member would apply the missing entries again from its log, but a tool reads the file alone.
+    if let Ok(Some(newest)) = Header::read(&*disk(), path)
+        && newest.applied.0 > store.applied().0
+    {
+        print_err(format_args!(
+            "Warning: the newest checkpoint of {} is damaged, so any revisions after {} are missing. \
+             'etcdutl salvage' can recover them from the member's data directory",
+            path.display(),
+            store.view().revision()
+        ));
+    }
+    Ok(store)
+}
+
+fn open_or_convert(path: &Path) -> Result<Store, Failure> {
     let read_only = Arc::new(Layered(disk(), DiscardWrites));
     // Opening reports why the file is unreadable.
     if !needs_conversion(&UnnamedDisk, path).unwrap_or(false) {

@@ -510,3 +510,33 @@ fn an_export_leaves_no_replaced_entries_beyond_the_store() {
     .unwrap();
     host.assert_value("--data-dir d", "kept");
 }
+
+#[test]
+fn a_restore_from_the_older_checkpoint_of_a_store_says_so() {
+    let host = Host::new();
+    let path = host.dir.join("copy");
+    let mut store = trilith_engine::Store::open(trilith_engine::Options {
+        path: path.clone(),
+        disk: std::sync::Arc::new(trilith_disk::RealDisk),
+        cache_bytes: 2 << 20,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 20,
+        compress: false,
+    })
+    .unwrap();
+    for (index, value) in [(1, b"older"), (2, b"NEWER")] {
+        store.txn().put(b"k", value, 0).unwrap();
+        store.set_applied(index, 1);
+        store.checkpoint().unwrap();
+    }
+    drop(store);
+
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(5).position(|value| value == b"NEWER").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+
+    let output = host.output(ETCDUTL, "snapshot restore copy --skip-hash-check --data-dir r");
+    let notes = String::from_utf8(output.stderr).unwrap();
+    assert!(notes.contains("is damaged, so any revisions after 2 are missing"), "{notes}");
+}

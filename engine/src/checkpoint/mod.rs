@@ -362,7 +362,7 @@ impl CheckpointJob {
             roots,
             delta: delta.as_ref().map(|delta| delta.root),
             dictionaries: dictionaries.references(),
-            had_large_reserve: source.allocation.had_large_reserve(),
+            had_large_reserve: source.allocation.records_large_reserve(),
             ..Meta::empty(self.checkpoint).with_space(&self.space)
         };
 

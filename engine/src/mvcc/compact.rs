@@ -33,6 +33,8 @@ use crate::tree_id::TreeId;
 
 /// The lists of a piece may use the budget for dirty nodes divided by this.
 const PIECE_MEMORY_DIVISOR: usize = 4;
+/// The most work in one step on a full disk, where the copied leaves must fit into the free pages: about 32 leaves.
+const FULL_DISK_WORK_MAX: usize = 512;
 
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
@@ -140,6 +142,8 @@ impl Store {
         }
 
         self.mvcc.removal.batch = self.state.batch;
+        let work =
+            if self.state.source.allocation.fell_short() { work.min(FULL_DISK_WORK_MAX) } else { work };
         let mut left = work.max(1);
         for (tree, list) in [(TreeId::Key, &mut obsolete.history), (TreeId::Index, &mut obsolete.index)] {
             while list.removed < list.loaded.end {

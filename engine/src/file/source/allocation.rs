@@ -45,7 +45,7 @@ pub(crate) struct Allocation {
     /// The pages that have space, if these are more than the file's length.
     reserved_pages: AtomicU64,
     is_scarce: AtomicBool,
-    /// Whether the file has had the large reserve since space became scarce. The meta page keeps this.
+    /// Whether the file has had the large reserve since space became scarce.
     had_large_reserve: AtomicBool,
     is_tight: AtomicBool,
     /// Whether the latest preallocation found too little space.
@@ -71,6 +71,12 @@ impl Allocation {
 
     pub(crate) fn had_large_reserve(&self) -> bool {
         self.had_large_reserve.load(Relaxed)
+    }
+
+    /// Whether the meta page should record the large reserve. One past the end of the file needs no record, since it is
+    /// complete, and must have none, since a copy of the file lacks it.
+    pub(crate) fn records_large_reserve(&self) -> bool {
+        self.had_large_reserve() && self.is_tight()
     }
 
     pub(crate) fn confirm_large_reserve(&self) {

@@ -321,7 +321,7 @@ fn large_puts_that_wait_for_their_turn_leave_the_reserve_alone() {
 }
 
 #[test]
-fn puts_in_flight_copy_no_more_of_the_index_than_a_full_disk_can_take() {
+fn the_small_reserve_has_room_for_deleting_some_random_keys() {
     let mut filling = Filling::new(1);
     let mut rng = Rng::new(1);
     let mut random_puts = |count| {
@@ -337,13 +337,12 @@ fn puts_in_flight_copy_no_more_of_the_index_than_a_full_disk_can_take() {
     filling.node.advance(Duration::from_secs(20));
 
     let node = &mut filling.node;
-    let handle = node.handle.clone();
-    let mut calls: Vec<_> =
-        (0..60).map(|_| Box::pin(handle.propose(&Command::Txn(random_puts(20))))).collect();
-    calls.iter_mut().for_each(|call| assert!(node.poll(call.as_mut()).is_none()));
-    calls.into_iter().for_each(|call| drop(node.run(call).unwrap()));
+    while node.txn(random_puts(100)).is_ok() {}
+    assert!(node.delete(delete("a", "q")).unwrap().deleted > 1000);
+    node.compact(node.revision(), true).unwrap();
 
     // A defragmentation ends only if checkpoints fit.
+    let handle = node.handle.clone();
     let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
     filling.wait_until("defragment", |node| node.poll(call.as_mut()).map(Result::unwrap).is_some());
 }

@@ -16,6 +16,14 @@ use crate::plan::{Plan, Planner};
 /// A request to a single endpoint may take two election timeouts, but at least this.
 const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
+/// A voter that could win an election.
+struct Electable {
+    id: u64,
+    contact: Contact,
+    /// Including itself.
+    voters_reached: usize,
+}
+
 /// A cluster, as its client ports show it.
 pub struct Cluster<C> {
     client: C,
@@ -144,27 +152,47 @@ impl<C: Client> Cluster<C> {
     /// A follower without a connection to the leader serves no client, so the most connections decide. No report
     /// proves that a member can take over, so equals take turns in [`Cluster::move_leader`], in their order.
     pub async fn choose_leader(&mut self, members: &[Member], candidates: &[u64]) -> Option<u64> {
+        let mut electable = self.electable(members, candidates).await;
+        electable.retain(|voter| !voter.contact.is_silent() && self.fault_of(voter.id).is_none());
+        let best = electable.iter().min_by_key(|voter| {
+            let attempts = self.handovers.get(&voter.id).copied().unwrap_or(0);
+            (Reverse(voter.voters_reached), attempts, voter.contact != Contact::Answers)
+        });
+        best.map(|voter| voter.id)
+    }
+
+    /// Fails if the members report, as of the last [`Cluster::contact`], that the other voters could elect no leader.
+    /// The cluster's own test knows only the connections of the member that gets the request.
+    pub async fn check_removal(&mut self, members: &[Member], id: u64) -> Result<(), Obstacle> {
+        let voters = members.iter().filter(|member| !member.is_learner).map(|voter| voter.id);
+        let (leaving, staying): (Vec<u64>, Vec<u64>) = voters.partition(|voter| *voter == id);
+        if !leaving.is_empty() && self.electable(members, &staying).await.is_empty() {
+            return Err(Obstacle::Temporary(format!(
+                "without member {id:x}, no voter would be connected to a quorum"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The voters that reach a quorum of the given ones. A connection counts unless a member reports its loss.
+    async fn electable(&mut self, members: &[Member], voters: &[u64]) -> Vec<Electable> {
         let mut running = Vec::new();
-        for &id in candidates {
-            let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
-            if !contact.is_silent() {
-                running.push((id, contact));
+        for &id in voters {
+            match contact::find(&mut self.endpoints, members, id, self.election_timeout).await {
+                Contact::LostBy(_) => {}
+                contact => running.push((id, contact)),
             }
         }
 
-        let reports = self.endpoints.iter_mut().map(|endpoint| endpoint.broken_links(candidates));
+        let reports = self.endpoints.iter_mut().map(|endpoint| endpoint.broken_links(voters));
         let broken = join_all(reports).await.concat();
         let are_linked = |a, b| !broken.contains(&[a, b]) && !broken.contains(&[b, a]);
-        let voters_reached = |id| running.iter().filter(|(other, _)| are_linked(id, *other)).count();
 
-        let eligible = running
-            .iter()
-            .filter(|(id, _)| self.fault_of(*id).is_none() && voters_reached(*id) > candidates.len() / 2);
-        let best = eligible.min_by_key(|(id, contact)| {
-            let attempts = self.handovers.get(id).copied().unwrap_or(0);
-            (Reverse(voters_reached(*id)), attempts, *contact != Contact::Answers)
+        let counted = running.iter().map(|&(id, contact)| {
+            let voters_reached = running.iter().filter(|(other, _)| are_linked(id, *other)).count();
+            Electable { id, contact, voters_reached }
         });
-        best.map(|(id, _)| *id)
+        counted.filter(|voter| voter.voters_reached > voters.len() / 2).collect()
     }
 
     /// Calls the leader at the endpoint where [`Cluster::contact`] last found it. That may be a load balancer.
@@ -272,6 +300,10 @@ mod tests {
                 assert_eq!(cluster.choose_leader(&[], &[2, 3, 4]).await, Some(target), "{expected:?}");
                 cluster.move_leader(1, target).await.unwrap();
             }
+
+            let three = [1, 2, 3].map(|id| Member { id, ..Member::default() });
+            let needs_first = network.down == 2 || network.broken_link == [2, 3];
+            assert_eq!(cluster.check_removal(&three, 1).await.is_err(), needs_first);
             if network.broken_link != [0, 0] {
                 assert_eq!(
                     cluster.choose_leader(&[], &network.broken_link).await,

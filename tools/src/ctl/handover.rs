@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use trilith_membership::{Client, Cluster, Obstacle};
-use trilith_state::apply::members::Member;
 
-/// How long a handover may delay a removal that lowers the quorum.
+/// How long a handover may delay a removal. Going without one costs an election.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The attempts of one run of a command.
@@ -42,15 +41,8 @@ impl Handover {
         result
     }
 
-    /// Whether the leader should go without a handover.
-    pub(super) fn is_abandoned(&self, members: &[Member]) -> bool {
-        self.has_timed_out && has_surplus_voter(members)
+    /// Whether the attempts have failed for long enough to go on without a handover.
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.has_timed_out
     }
-}
-
-/// Whether removing a voter lowers the quorum, and leaves more than one. Every quorum of the present voters then
-/// contains a quorum of the remaining ones, so the cluster tolerates no fewer failed members.
-pub(super) fn has_surplus_voter(members: &[Member]) -> bool {
-    let voters = members.iter().filter(|member| !member.is_learner).count();
-    voters > 2 && voters.is_multiple_of(2)
 }

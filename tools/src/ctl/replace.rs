@@ -12,7 +12,7 @@ use trilith_membership::{Client as _, Cluster, Contact, Obstacle, Plan, Step};
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_state::apply::members::Member;
 
-use super::handover::{Handover, has_surplus_voter};
+use super::handover::Handover;
 use super::{Session, member};
 use crate::client::{Client, Config};
 use crate::exit::Failure;
@@ -452,7 +452,8 @@ impl Replacement {
         checked.map_err(Obstacle::Final)?;
 
         if let Step::MoveLeader(id) = step
-            && self.handover.is_abandoned(members)
+            && has_surplus_voter(members)
+            && self.handover.has_timed_out()
         {
             print_err(format_args!("  No member takes over, so the leader is removed without a handover"));
             step = Step::Remove(id);
@@ -475,7 +476,10 @@ impl Replacement {
 
         match step {
             Step::AwaitSilence(..) | Step::AwaitStart => {}
-            Step::Remove(id) => self.cluster.remove(id).await?,
+            Step::Remove(id) => {
+                self.cluster.check_removal(members, id).await?;
+                self.cluster.remove(id).await?;
+            }
             Step::AddLearner => _ = self.cluster.add_learner(&self.urls).await?,
             Step::Promote => {
                 self.cluster.promote(new_id).await?;
@@ -597,6 +601,13 @@ impl Replacement {
         }
         print_out(member::settings(&self.name, &parts.join(","), &self.urls.join(",")).as_bytes())
     }
+}
+
+/// Whether removing a voter lowers the quorum, and leaves more than one. Every quorum of the present voters then
+/// contains a quorum of the remaining ones, so the cluster tolerates no fewer failed members.
+fn has_surplus_voter(members: &[Member]) -> bool {
+    let voters = members.iter().filter(|member| !member.is_learner).count();
+    voters > 2 && voters.is_multiple_of(2)
 }
 
 fn urls_in_use(id: u64) -> String {

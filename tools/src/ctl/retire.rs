@@ -69,11 +69,18 @@ async fn step(
         .find(|(member, contact)| contact.is_silent() || cluster.fault_of(member.id).is_some());
     let (old, contact) = *unhealthy.unwrap_or(&contacts[0]);
 
-    if contact == Contact::Leads && !handover.is_abandoned(&members) {
-        // Without a successor, the cluster's own test decides whether the leader may go.
-        if let Some(target) = cluster.choose_leader(&members, &staying).await {
-            return handover.attempt(cluster, old.id, Some(target)).await.map(|()| false);
-        }
+    // A damaged member needs an intact one for its repair.
+    let faults: Vec<&str> = staying.iter().filter_map(|id| cluster.fault_of(*id)).collect();
+    if unhealthy.is_none() && !old.is_learner && faults.len() == staying.len() {
+        return Err(Obstacle::Temporary(format!("every voter that stays reports a fault: {}", faults[0])));
+    }
+    cluster.check_removal(&members, old.id).await?;
+
+    if contact == Contact::Leads
+        && !handover.has_timed_out()
+        && let Some(target) = cluster.choose_leader(&members, &staying).await
+    {
+        return handover.attempt(cluster, old.id, Some(target)).await.map(|()| false);
     }
 
     cluster.remove(old.id).await?;

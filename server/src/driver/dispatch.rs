@@ -56,6 +56,10 @@ impl Peers for Transport {
         Transport::has_full_disk(self, id)
     }
 
+    fn is_damaged(&self, id: u64) -> bool {
+        Transport::is_damaged(self, id)
+    }
+
     fn promote(&self, leader_urls: Vec<String>, id: u64, token: Option<String>) -> Promoting {
         let (transport, limit) = (self.clone(), self.timeout(PROMOTE_TIMEOUT));
         Box::pin(async move {

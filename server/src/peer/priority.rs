@@ -27,6 +27,7 @@ pub(super) struct Report {
     priority: u32,
     is_healthy: bool,
     pub(super) has_full_disk: bool,
+    pub(super) is_damaged: bool,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
     handovers: u64,
     cooldown_ms: u64,
@@ -82,7 +83,7 @@ impl Policy {
     pub(super) fn report(&self, now: Duration, is_healthy: bool) -> Report {
         let Policy { priority, handovers, requested, .. } = *self;
         let cooldown_ms = self.cooldown_end.saturating_sub(now).as_millis() as u64;
-        Report { priority, is_healthy, has_full_disk: false, handovers, cooldown_ms, requested }
+        Report { priority, is_healthy, handovers, cooldown_ms, requested, ..Report::default() }
     }
 
     /// Records a peer's report, or that it has sent none.
@@ -139,8 +140,9 @@ impl Policy {
         self.peers.get(&peer).is_some_and(|report| self.priority > report.priority)
     }
 
-    pub(super) fn has_full_disk(&self, peer: u64) -> bool {
-        self.peers.get(&peer).is_some_and(|report| report.has_full_disk)
+    /// A peer's last report, or an empty one.
+    pub(super) fn report_of(&self, peer: u64) -> Report {
+        self.peers.get(&peer).copied().unwrap_or_default()
     }
 
     pub(super) fn healthy_peers(&self) -> impl Iterator<Item = u64> {

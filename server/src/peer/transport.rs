@@ -191,7 +191,12 @@ impl Transport {
 
     /// Whether the peer has reported a full disk in the last probe.
     pub(crate) fn has_full_disk(&self, id: u64) -> bool {
-        self.0.link.policy().has_full_disk(id)
+        self.0.link.policy().report_of(id).has_full_disk
+    }
+
+    /// Whether it has reported a damaged store then.
+    pub(crate) fn is_damaged(&self, id: u64) -> bool {
+        self.0.link.policy().report_of(id).is_damaged
     }
 
     /// [`Transport::active_since`] as a function that the member can hold. Its reference is weak: a cycle would keep

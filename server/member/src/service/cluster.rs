@@ -32,6 +32,11 @@ pub trait Peers: Send + Sync + Debug {
         false
     }
 
+    /// Whether the member has lately reported damage that it has not repaired.
+    fn is_damaged(&self, _id: u64) -> bool {
+        false
+    }
+
     /// Asks the leader, at its peer URLs, to promote a learner on behalf of the caller with this token. Returns the
     /// members after the promotion. After a failure that a retry may fix, it pauses and returns None.
     fn promote(&self, leader_urls: Vec<String>, id: u64, token: Option<String>) -> Promoting;
@@ -120,6 +125,11 @@ pub async fn member_promote(
     peers: &dyn Peers,
     request: pb::MemberPromoteRequest,
 ) -> Result<Response, Status> {
+    handle.require_root()?;
+    if handle.strict_reconfig_check() {
+        ReconfigCheck::of(handle, peers)?.may_give_vote(request.id)?;
+    }
+
     let promoted =
         timeout(handle.runtime(), handle.request_timeout(), promote(handle, peers, request.id)).await;
     let members = promoted.unwrap_or(Err(status::TIMEOUT)).map_err(|error| match handle.status().leader {
@@ -261,6 +271,8 @@ struct ReconfigCheck<F> {
     active_since: F,
     /// The members with a full disk.
     full: Vec<u64>,
+    /// The members with a damaged store.
+    damaged: Vec<u64>,
 }
 
 impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
@@ -269,7 +281,9 @@ impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
         let own = handle.status().member_id;
         let is_full = |id: &u64| if *id == own { handle.is_disk_full() } else { peers.has_full_disk(*id) };
         let full = members.iter().map(|member| member.id).filter(is_full).collect();
-        Ok(ReconfigCheck { members, own, full, active_since: Box::new(|id| peers.active_since(id)) })
+        let is_damaged = |id: &u64| if *id == own { handle.is_damaged() } else { peers.is_damaged(*id) };
+        let damaged = members.iter().map(|member| member.id).filter(is_damaged).collect();
+        Ok(ReconfigCheck { members, own, full, damaged, active_since: Box::new(|id| peers.active_since(id)) })
     }
 }
 
@@ -320,6 +334,16 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         Ok(())
     }
 
+    /// Checks a promotion beside a full disk, where etcd would not even have added the learner.
+    fn may_give_vote(&self, id: u64) -> Result<(), Status> {
+        let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
+        let is_writable = (self.active_since)(id).is_some() && !self.full.contains(&id);
+        if is_learner && !is_writable && self.would_need_full_disk(self.voters().count() + 1, None) {
+            return Err(status::UNHEALTHY);
+        }
+        Ok(())
+    }
+
     /// Checks that a member can be removed: the remaining voters need a quorum of started and connected members.
     /// Learners can always be removed.
     fn may_remove(&self, id: u64) -> Result<(), Status> {
@@ -339,6 +363,13 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         // A member that is not connected is not part of the present quorum.
         if id != self.own && (self.active_since)(id).is_none() {
             return Ok(());
+        }
+
+        // The others need the last intact copy for their repair, and the last disk with room to accept writes.
+        for faulty in [&self.damaged, &self.full] {
+            if self.voters().map(|voter| voter.id).filter(|voter| !faulty.contains(voter)).eq([id]) {
+                return Err(status::UNHEALTHY);
+            }
         }
 
         let left = self.connected().saturating_sub(1);
@@ -370,6 +401,7 @@ mod tests {
             members: voters.iter().map(member).collect(),
             own: 1,
             full: Vec::new(),
+            damaged: Vec::new(),
             active_since: move |id| {
                 let found = active.iter().find(|(known, _)| *known == id);
                 found.map(|(_, seconds)| Duration::from_secs(*seconds))
@@ -414,9 +446,23 @@ mod tests {
             assert_eq!(with_full(&[full]).may_add(false), Err(status::UNHEALTHY));
             assert_eq!(with_full(&[full]).may_remove(full), Ok(()));
             assert_eq!(with_full(&[full]).may_add(true), Ok(()));
+
+            let mut with_dead_learner = with_full(&[full]);
+            with_dead_learner.members.push(Member { id: 4, is_learner: true, ..Member::default() });
+            assert_eq!(with_dead_learner.may_give_vote(4), Err(status::UNHEALTHY));
         }
+        assert_eq!(with_full(&[1, 2]).may_remove(3), Err(status::UNHEALTHY));
         assert_eq!(with_full(&[1, 2, 3]).may_remove(3), Ok(()), "a full cluster may move to larger disks");
         assert_eq!(with_full(&[1, 2, 3]).may_add(false), Ok(()));
+    }
+
+    #[test]
+    fn the_last_intact_voter_stays() {
+        let with_damaged =
+            |damaged| ReconfigCheck { damaged, ..group(&[(1, STARTED), (2, STARTED)], &[(2, 9)]) };
+        assert_eq!(with_damaged(vec![1]).may_remove(2), Err(status::UNHEALTHY));
+        assert_eq!(with_damaged(vec![1]).may_remove(1), Ok(()));
+        assert_eq!(with_damaged(vec![1, 2]).may_remove(2), Ok(()));
     }
 
     #[test]

@@ -272,8 +272,7 @@ impl Store {
         self.state.source.check_running()?;
         self.record_removal(tree);
         let dirty_before = self.dirty_bytes();
-        // Once no checkpoint fits, more dirty pages would only do harm.
-        let repacks = self.state.source.allocation.fell_short() && !self.no_space();
+        let repacks = self.last_free_bytes().is_some();
         let (mut edit, root) = self.edit(tree);
         let stopped = edit.remove_sorted(root, keys, truncation, run, work, repacks)?;
         self.sizes.compaction_dirty_bytes += self.dirty_bytes().saturating_sub(dirty_before) as u64;
@@ -415,6 +414,7 @@ impl Store {
         let pays_off = |entries| pending_delta.pays_off(durable.delta.as_ref(), self.dirty.index(), entries);
         let is_light = self.dirty.may_keep_index()
             && !self.shrinker.needs_full_checkpoints()
+            && !self.copies_await_checkpoint()
             && durable.index().is_some_and(|index| pays_off(index.sums.count));
         self.begin(if is_light { CheckpointKind::Light } else { CheckpointKind::Busy })
     }

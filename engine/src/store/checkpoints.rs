@@ -23,6 +23,9 @@ use crate::root::State;
 use crate::tree::edit::Garbage;
 use crate::tree::node::Node;
 
+/// A scan lets go of its root within so many retries of a checkpoint. A client's stream may not.
+const PINNED_ATTEMPTS_MAX: u32 = 4;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CheckpointKind {
     Full,
@@ -63,6 +66,9 @@ pub(crate) struct Checkpoints {
     pub(super) next_number: u64,
     /// The last checkpoint, if it was abandoned for lack of space.
     abandoned: Option<Running>,
+    /// How many checkpoints in a row have begun while old roots pinned pages, and have not become durable.
+    pinned_attempts: u32,
+    is_stuck: bool,
     /// The garbage of the batches published since the last checkpoint began.
     pub(super) garbage: Garbage,
     pub(super) pending_delta: PendingDelta,
@@ -79,6 +85,8 @@ impl Checkpoints {
             durable,
             next_number,
             abandoned: None,
+            pinned_attempts: 0,
+            is_stuck: false,
             garbage,
             pending_delta: PendingDelta::default(),
             reclaimer: Reclaimer::default(),
@@ -102,6 +110,11 @@ impl Checkpoints {
 
     pub(super) fn lacks_space(&self) -> bool {
         self.abandoned.is_some()
+    }
+
+    /// Whether the last checkpoint has lacked space, and a retry is not expected to find more.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.is_stuck
     }
 
     fn running(&self) -> Option<Running> {
@@ -159,6 +172,7 @@ impl Checkpoints {
 
         let mut fork = Checkpoints::new(space, self.durable.clone(), self.next_number, Garbage::default());
         fork.abandoned = self.abandoned;
+        fork.is_stuck = self.is_stuck;
         fork.pending_delta.invalidate();
         fork
     }
@@ -177,6 +191,9 @@ impl Checkpoints {
         let memory_bytes = self.memory_at_begin().unwrap_or_else(|| state.source.memory().bytes());
         let running = Running { kind, batch: state.batch, memory_bytes };
         let mut space = self.lend_space(SpaceOwner::Checkpoint(running), &state.generation);
+
+        self.pinned_attempts =
+            if self.pinned_bytes() > 0 { self.pinned_attempts.saturating_add(1) } else { 0 };
 
         let rewrites = self.rewrite.begin();
         if rewrites {
@@ -214,12 +231,15 @@ impl Checkpoints {
         assert_eq!(running.batch, done.state.batch, "the outcome of the running checkpoint");
         self.owner = SpaceOwner::Writer(Box::new(done.space));
         self.abandoned = (done.durable.is_err() && done.repeated.is_none()).then_some(running);
+        self.is_stuck = self.lacks_space()
+            && (self.is_stuck || !(1..PINNED_ATTEMPTS_MAX).contains(&self.pinned_attempts));
 
         let outcome = done.durable.map(|durable| {
             assert!(durable.checkpoint > self.durable.checkpoint, "checkpoint numbers only grow");
             assert_ne!(durable.slot, self.durable.slot, "a checkpoint keeps the previous meta page");
             (self.durable, self.has_spilled) = (durable, false);
             self.rewrite.finish();
+            self.pinned_attempts = 0;
 
             let generation = Generation::new(&done.state.source, self.space().in_use());
             self.add_generation(&generation, take(&mut done.freed.others));

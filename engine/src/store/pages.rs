@@ -42,8 +42,8 @@ impl Store {
         // On a full disk, the running checkpoint may have to be repeated, and must not grow meanwhile.
         let is_disk_full = self.state.source.allocation.fell_short();
         let frozen = if is_disk_full { self.sizes.compaction_frozen_bytes } else { 0 };
-        !self.checkpoints.lacks_space()
-            && frozen + self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max()
+        let has_replaced_enough = frozen + self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max();
+        (has_replaced_enough && !self.checkpoints.is_stuck()) || self.copies_await_checkpoint()
     }
 
     /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of

@@ -113,19 +113,40 @@ impl Store {
         }
     }
 
-    /// Whether further changes should wait for a full checkpoint, because the next one might not fit otherwise. Refusing
+    /// Whether further changes should wait for a full checkpoint, since the next one might not fit otherwise. Refusing
     /// puts cannot ensure that: a few small ones that are already committed may copy much of the index.
     pub fn changes_await_checkpoint(&self) -> bool {
-        let source = &self.state.source;
-        // If no checkpoint fits, only further changes can help.
-        if !source.allocation.fell_short() || self.no_space() {
-            return false;
-        }
-
-        let free = (source.allocated_pages() * PAGE as u64).saturating_sub(self.size_in_use_bytes());
         // The next change may copy as much of the index again.
-        let needed = self.dirty.flushable() as u64 + 2 * self.unwritten_index_bytes();
-        needed > free
+        self.last_free_bytes()
+            .is_some_and(|free| self.dirty.flushable() as u64 + 2 * self.unwritten_index_bytes() > free)
+    }
+
+    /// The same for compactions and shrinking, which copy the history too.
+    pub(super) fn copies_await_checkpoint(&self) -> bool {
+        self.last_free_bytes()
+            .is_some_and(|free| 2 * (self.dirty.flushable() as u64 + self.unwritten_index_bytes()) > free)
+    }
+
+    /// Whether puts have taken from the room that compactions and shrinking need for their copies.
+    pub fn lacks_room_for_copies(&self) -> bool {
+        self.last_free_bytes().is_some_and(|free| {
+            let planned = (self.packed_bytes() / COPIES_DIVISOR).max(ROOMY_BASE_BYTES);
+            // The last puts before the refusals take a part of it, and should not wait.
+            free < planned - planned / 4
+        })
+    }
+
+    /// Whether shrinking is moving pages, or about to.
+    pub fn is_repacking(&self) -> bool {
+        !self.shrinker.passes.is_idle()
+    }
+
+    /// The free pages of a file that cannot grow. None once no checkpoint fits: only further changes can help then.
+    pub(crate) fn last_free_bytes(&self) -> Option<u64> {
+        let source = &self.state.source;
+        let is_limited = source.allocation.fell_short() && !self.checkpoints.is_stuck();
+        let taken = || self.size_in_use_bytes() + self.pinned_bytes();
+        is_limited.then(|| (source.allocated_pages() * PAGE as u64).saturating_sub(taken()))
     }
 
     /// The used pages without those that only replaced leaves take.

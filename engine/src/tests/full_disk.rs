@@ -437,3 +437,30 @@ fn a_compaction_of_scattered_revisions_takes_no_more_pages_on_a_full_disk() {
     store.checkpoint().unwrap();
     assert!(store.size_in_use_bytes() < before, "{} of {before} bytes", store.size_in_use_bytes());
 }
+
+#[test]
+fn changes_wait_for_pinned_pages_during_a_few_checkpoints_only() {
+    let disk = SimDisk::new();
+    let mut store = Store::open(plain(&disk)).unwrap();
+    let mut rng = Rng::new(1);
+    let mut replace = |store: &mut Store| {
+        store.insert(TreeId::Meta, b"k", &rng.bytes(4 << 20)).unwrap();
+        store.publish();
+    };
+    replace(&mut store);
+    checkpoint(&mut store);
+    let old_root = store.reader().root();
+    replace(&mut store);
+    checkpoint(&mut store);
+
+    disk.set_limit(Some(0));
+    replace(&mut store);
+    store.plan_reserve(BASE_BYTES);
+    store.reserve_job().run();
+    assert!(store.checkpoint().unwrap_err().is_no_space());
+    assert!(store.changes_await_checkpoint() && store.lacks_room_for_copies());
+
+    (0..3).for_each(|_| assert!(store.checkpoint().is_err()));
+    assert!(!store.changes_await_checkpoint() && !store.lacks_room_for_copies());
+    drop(old_root);
+}

@@ -73,8 +73,8 @@ impl Allocation {
         self.had_large_reserve.load(Relaxed)
     }
 
-    /// Whether the meta page should record the large reserve. One past the end of the file needs no record, since it is
-    /// complete, and must have none, since a copy of the file lacks it.
+    /// Whether the meta page should record the large reserve. One past the end of the file needs no record, since it
+    /// is complete, and must have none, since a copy of the file lacks it.
     pub(crate) fn records_large_reserve(&self) -> bool {
         self.had_large_reserve() && self.is_tight()
     }

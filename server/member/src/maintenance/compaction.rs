@@ -86,6 +86,11 @@ impl Compactor {
         }
     }
 
+    /// Whether a compaction is under way, and waits for no repair.
+    pub(super) fn is_progressing(&self) -> bool {
+        !matches!(self.stage, Stage::Idle | Stage::Blocked(..))
+    }
+
     pub(super) fn is_scanning(&self) -> bool {
         matches!(self.stage, Stage::Scanning)
     }

@@ -160,6 +160,14 @@ impl Maintenance {
         if yields { node.yield_log_space() } else { Ok(()) }
     }
 
+    /// Whether committed puts must wait for a compaction or shrinking. A follower that catches up would otherwise fill
+    /// its file faster than these free it.
+    pub(crate) fn is_making_room(&self, store: &Store) -> bool {
+        store.lacks_room_for_copies()
+            && (self.compactor.is_progressing() || store.is_repacking())
+            && !self.installer.blocks_store_jobs()
+    }
+
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.
     pub(crate) fn has_store_job(&self) -> bool {
         self.checkpoints.is_running() || self.shrinker.is_scanning() || self.compactor.is_scanning()

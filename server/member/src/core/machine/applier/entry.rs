@@ -25,6 +25,7 @@ use crate::core::latency::AppliedEntry;
 use crate::core::machine::proposer::Proposer;
 use crate::core::machine::replica::Replica;
 use crate::core::proposals::{Timing, Waiter};
+use crate::maintenance::pressure::needs_space;
 
 /// How far [`Applier::apply_entry`] got with an entry.
 pub(super) enum EntryResult {
@@ -34,6 +35,8 @@ pub(super) enum EntryResult {
     Deferred(Box<Deferred>, Waiter),
     /// Nothing has changed: it is a long entry, which a job applies.
     Long,
+    /// Nothing has changed: it needs space that the store is about to free.
+    AwaitsRoom,
 }
 
 impl Applier {
@@ -52,11 +55,17 @@ impl Applier {
 
         match &entry.body {
             Body::Normal(data) if is_noop(replica, data) => Ok(EntryResult::Done),
-            Body::Normal(data) => self.apply_request(replica, proposer, data, entry.index, entry.term),
+            Body::Normal(data) => self.apply_request(replica, proposer, data, entry),
             Body::ConfChange(change) => {
                 apply_conf_change(replica, proposer, change).map(|()| EntryResult::Done)
             }
         }
+    }
+
+    /// Decides whether the next entry must wait for space, and pauses the applier if so.
+    fn awaits_room(&mut self, replica: &Replica, command: &Command) -> bool {
+        self.next_awaits_room = replica.maintenance.is_making_room(&replica.store) && needs_space(command);
+        self.next_awaits_room
     }
 
     fn apply_request(
@@ -64,21 +73,23 @@ impl Applier {
         replica: &mut Replica,
         proposer: &mut Proposer,
         data: &Bytes,
-        index: u64,
-        term: u64,
+        entry: &Committed,
     ) -> Result<EntryResult, ApplyError> {
         trilith_failpoint::hit("beforeApplyOneEntryNormal");
         replica.maintenance.checkpoints.entry_applied(data.len());
         let request = command::decode(data.clone())?;
         let Some(command) = request.command else { return Ok(EntryResult::Done) };
+        if self.awaits_room(replica, &command) {
+            return Ok(EntryResult::AwaitsRoom);
+        }
         self.save_for_rollback(replica, &command);
 
         let (waiter, timing) = proposer.proposals.take(request.id).unzip();
         let mut context = Context {
             quota: replica.enforced_quota().with_earlier_size(self.size_samples.earlier()),
-            header: replica.shared.header(0, term),
+            header: replica.shared.header(0, entry.term),
             now: replica.now,
-            index,
+            index: entry.index,
             identity: request.identity,
             // The response is built only if a client of this member still waits for it.
             needs_response: waiter.as_ref().is_some_and(Waiter::wants_response),
@@ -95,9 +106,7 @@ impl Applier {
         let kind = command.kind();
         let compacts = matches!(command, Command::Compaction(_));
         let sets_version = matches!(command, Command::ClusterVersionSet(_) | Command::DowngradeInfoSet(_));
-        if compacts {
-            trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
-        }
+
         let outcome = execute(&mut replica.store, command, waiter.is_some(), &mut context);
         self.work_in_step += replica.config.long_entry_bytes - context.work.left();
 
@@ -128,7 +137,7 @@ impl Applier {
         }
 
         let took = self.latency.entry_applied();
-        self.report_latency(replica, timing, (request.id, index), took, false);
+        self.report_latency(replica, timing, (request.id, entry.index), took, false);
         replica.observe_entry(kind, data, took, &outcome);
 
         match (outcome, waiter) {
@@ -207,6 +216,9 @@ fn execute(
         "bugApplyTwice",
         execute_twice_without_waiter(store, command, has_waiter, context)
     );
+    if let Command::Compaction(_) = command {
+        trilith_failpoint::hit("compactBeforeCommitScheduledCompact");
+    }
     apply::apply(store, command, context)
 }
 

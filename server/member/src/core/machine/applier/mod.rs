@@ -60,6 +60,8 @@ pub(super) struct Applier {
     /// The hub holds changes that an I/O thread must be woken for.
     has_deferred_changes: bool,
     is_closing: bool,
+    /// Whether the next entry was put back for lack of space.
+    next_awaits_room: bool,
     size_samples: quota::SizeSamples,
     pub(super) entry_feed: Option<Arc<EntryFeed>>,
     pub(super) latency: Latency,
@@ -95,6 +97,7 @@ impl Applier {
             || self.long_entry.is_active()
             || (replica.maintenance.memory.stalls_apply(&replica.store) && !replica.store.no_space())
             || replica.awaits_free_pages()
+            || (self.next_awaits_room && replica.maintenance.is_making_room(&replica.store))
     }
 
     /// Whether the entries that wait in a pause hold too much memory.
@@ -218,7 +221,7 @@ impl Applier {
             let deferred = match self.apply_entry(replica, proposer, &entry) {
                 Ok(EntryResult::Done) => None,
                 Ok(EntryResult::Deferred(deferred, waiter)) => Some((deferred, waiter)),
-                Ok(EntryResult::Long) => {
+                Ok(EntryResult::Long | EntryResult::AwaitsRoom) => {
                     self.queue.put_back(vec![entry]);
                     break;
                 }

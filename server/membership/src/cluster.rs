@@ -1,6 +1,5 @@
 //! The calls that read and change a cluster's membership.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -20,13 +19,15 @@ const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 struct Electable {
     id: u64,
     contact: Contact,
-    /// Including itself.
-    voters_reached: usize,
+    /// The reports of a lost connection between it and another running voter.
+    losses: usize,
 }
 
 /// A cluster, as its client ports show it.
 pub struct Cluster<C> {
     client: C,
+    /// The client's endpoints before any were added.
+    given_urls: Vec<String>,
     endpoints: Vec<Endpoint<C>>,
     election_timeout: Duration,
     planner: Planner,
@@ -39,8 +40,14 @@ impl<C: Client> Cluster<C> {
     pub fn new(client: C, election_timeout: Duration) -> Cluster<C> {
         let urls = client.endpoints().to_vec();
         let planner = Planner::new(election_timeout);
-        let mut cluster =
-            Cluster { client, endpoints: Vec::new(), election_timeout, planner, handovers: HashMap::new() };
+        let mut cluster = Cluster {
+            client,
+            given_urls: urls.clone(),
+            endpoints: Vec::new(),
+            election_timeout,
+            planner,
+            handovers: HashMap::new(),
+        };
         cluster.add_endpoints(&urls);
         cluster
     }
@@ -118,7 +125,15 @@ impl<C: Client> Cluster<C> {
 
     /// Fails while the other voters would have no quorum.
     pub async fn remove(&mut self, id: u64) -> Result<(), Obstacle> {
-        let removed = self.call("MemberRemove", &pb::MemberRemoveRequest { id }).await;
+        // Each member judges by its own connections, so the one that leaves may accept what the others refuse.
+        let is_allowed = |endpoint: &&Endpoint<C>| {
+            self.given_urls.contains(endpoint.url()) || endpoint.member_id.is_some_and(|member| member != id)
+        };
+        let urls = self.endpoints.iter().filter(is_allowed).map(Endpoint::url).cloned().collect();
+        let mut client = self.client.with_endpoints(urls);
+
+        let request = pb::MemberRemoveRequest { id };
+        let removed = Box::pin(client.call("/etcdserverpb.Cluster/MemberRemove", &request)).await;
         removed.map_err(|error| error.context(&format!("the cluster does not remove member {id:x} yet")))
     }
 
@@ -156,7 +171,7 @@ impl<C: Client> Cluster<C> {
         electable.retain(|voter| !voter.contact.is_silent() && self.fault_of(voter.id).is_none());
         let best = electable.iter().min_by_key(|voter| {
             let attempts = self.handovers.get(&voter.id).copied().unwrap_or(0);
-            (Reverse(voter.voters_reached), attempts, voter.contact != Contact::Answers)
+            (voter.losses, attempts, voter.contact != Contact::Answers)
         });
         best.map(|voter| voter.id)
     }
@@ -174,7 +189,8 @@ impl<C: Client> Cluster<C> {
         Ok(())
     }
 
-    /// The voters that reach a quorum of the given ones. A connection counts unless a member reports its loss.
+    /// The voters that reach a quorum of the given ones. A link counts unless both its ends report its loss, since
+    /// raft works if either can connect to the other.
     async fn electable(&mut self, members: &[Member], voters: &[u64]) -> Vec<Electable> {
         let mut running = Vec::new();
         for &id in voters {
@@ -186,13 +202,16 @@ impl<C: Client> Cluster<C> {
 
         let reports = self.endpoints.iter_mut().map(|endpoint| endpoint.broken_links(voters));
         let broken = join_all(reports).await.concat();
-        let are_linked = |a, b| !broken.contains(&[a, b]) && !broken.contains(&[b, a]);
+        let reporting_ends = |a, b| [[a, b], [b, a]].iter().filter(|link| broken.contains(link)).count();
 
-        let counted = running.iter().map(|&(id, contact)| {
-            let voters_reached = running.iter().filter(|(other, _)| are_linked(id, *other)).count();
-            Electable { id, contact, voters_reached }
-        });
-        counted.filter(|voter| voter.voters_reached > voters.len() / 2).collect()
+        let mut electable = Vec::new();
+        for &(id, contact) in &running {
+            let links = || running.iter().map(|(other, _)| reporting_ends(id, *other));
+            if links().filter(|ends| *ends < 2).count() > voters.len() / 2 {
+                electable.push(Electable { id, contact, losses: links().sum() });
+            }
+        }
+        electable
     }
 
     /// Calls the leader at the endpoint where [`Cluster::contact`] last found it. That may be a load balancer.
@@ -244,6 +263,7 @@ mod tests {
         down: u64,
         full: u64,
         broken_link: [u64; 2],
+        is_one_way: bool,
     }
 
     impl Client for Network {
@@ -272,7 +292,9 @@ mod tests {
             } else {
                 let state = |id| trilithpb::MemberState {
                     id,
-                    reachable: id != self.down && self.broken_link != [member_id, id],
+                    reachable: id != self.down
+                        && self.broken_link != [member_id, id]
+                        && (self.is_one_way || self.broken_link != [id, member_id]),
                     ..Default::default()
                 };
                 let members = (1..=4).map(state).collect();
@@ -291,6 +313,7 @@ mod tests {
             (Network { full: 2, ..Default::default() }, [3, 4, 3]),
             (Network { broken_link: [4, 2], ..Default::default() }, [3, 3, 3]),
             (Network { broken_link: [2, 3], ..Default::default() }, [4, 4, 4]),
+            (Network { broken_link: [2, 3], is_one_way: true, ..Default::default() }, [4, 4, 4]),
         ] {
             let urls = (1..=4).map(|id| id.to_string()).collect();
             let mut cluster = Cluster::new(network.with_endpoints(urls), Duration::ZERO);
@@ -302,9 +325,9 @@ mod tests {
             }
 
             let three = [1, 2, 3].map(|id| Member { id, ..Member::default() });
-            let needs_first = network.down == 2 || network.broken_link == [2, 3];
+            let needs_first = network.down == 2 || (network.broken_link == [2, 3] && !network.is_one_way);
             assert_eq!(cluster.check_removal(&three, 1).await.is_err(), needs_first);
-            if network.broken_link != [0, 0] {
+            if network.broken_link != [0, 0] && !network.is_one_way {
                 assert_eq!(
                     cluster.choose_leader(&[], &network.broken_link).await,
                     None,

@@ -300,17 +300,19 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         self.voters().filter(counts).count()
     }
 
-    /// Whether a change that leaves this many voters makes the quorum depend on a full disk. etcd's member exits on a
-    /// full disk, so that etcd refuses such a change. Ours stays connected.
-    fn would_need_full_disk(&self, voters_after: usize, removed: Option<u64>) -> bool {
+    /// Whether a member has a full disk or a damaged store. etcd's would have exited, but ours stays connected.
+    fn is_faulty(&self, id: u64) -> bool {
+        self.full.contains(&id) || self.damaged.contains(&id)
+    }
+
+    /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
+    fn would_need_faulty_voter(&self, voters_after: usize, removed: Option<u64>) -> bool {
         let is_connected = |id: &u64| *id == self.own || (self.active_since)(*id).is_some();
         let connected = self.voters().map(|voter| voter.id).filter(is_connected);
-        let (full, writable): (Vec<u64>, Vec<u64>) = connected.partition(|id| self.full.contains(id));
+        let (faulty, sound): (Vec<u64>, Vec<u64>) = connected.partition(|id| self.is_faulty(*id));
 
-        let remaining = writable.iter().filter(|id| Some(**id) != removed).count();
-        !full.is_empty()
-            && writable.len() >= quorum(self.voters().count())
-            && remaining < quorum(voters_after)
+        let remaining = sound.iter().filter(|id| Some(**id) != removed).count();
+        !faulty.is_empty() && sound.len() >= quorum(self.voters().count()) && remaining < quorum(voters_after)
     }
 
     /// Checks that a member can be added. A new voter needs a started quorum of the grown cluster. Any new member
@@ -323,7 +325,7 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
             if !first_pair && started < quorum(voters + 1) {
                 return Err(status::MEMBER_NOT_ENOUGH_STARTED);
             }
-            if self.would_need_full_disk(voters + 1, None) {
+            if self.would_need_faulty_voter(voters + 1, None) {
                 return Err(status::UNHEALTHY);
             }
         }
@@ -334,11 +336,11 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         Ok(())
     }
 
-    /// Checks a promotion beside a full disk, where etcd would not even have added the learner.
+    /// Checks a promotion beside a faulty voter, where etcd would not even have added the learner.
     fn may_give_vote(&self, id: u64) -> Result<(), Status> {
         let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
-        let is_writable = (self.active_since)(id).is_some() && !self.full.contains(&id);
-        if is_learner && !is_writable && self.would_need_full_disk(self.voters().count() + 1, None) {
+        let is_sound = (self.active_since)(id).is_some() && !self.is_faulty(id);
+        if is_learner && !is_sound && self.would_need_faulty_voter(self.voters().count() + 1, None) {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -374,7 +376,7 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
 
         let left = self.connected().saturating_sub(1);
         if left < 1 + self.voters().count().saturating_sub(1) / 2
-            || self.would_need_full_disk(others, Some(id))
+            || self.would_need_faulty_voter(others, Some(id))
         {
             return Err(status::UNHEALTHY);
         }
@@ -463,6 +465,9 @@ mod tests {
         assert_eq!(with_damaged(vec![1]).may_remove(2), Err(status::UNHEALTHY));
         assert_eq!(with_damaged(vec![1]).may_remove(1), Ok(()));
         assert_eq!(with_damaged(vec![1, 2]).may_remove(2), Ok(()));
+
+        let three = group(&[(1, STARTED), (2, STARTED), (3, STARTED)], &[(2, 9), (3, 9)]);
+        assert_eq!(ReconfigCheck { damaged: vec![1], ..three }.may_remove(3), Err(status::UNHEALTHY));
     }
 
     #[test]

@@ -21,6 +21,8 @@ struct Electable {
     contact: Contact,
     /// The reports of a lost connection between it and another running voter.
     losses: usize,
+    /// Whether it has a quorum without those links. Followers must connect to their leader to renew leases.
+    can_serve_quorum: bool,
 }
 
 /// A cluster, as its client ports show it.
@@ -168,7 +170,9 @@ impl<C: Client> Cluster<C> {
     /// proves that a member can take over, so equals take turns in [`Cluster::move_leader`], in their order.
     pub async fn choose_leader(&mut self, members: &[Member], candidates: &[u64]) -> Option<u64> {
         let mut electable = self.electable(members, candidates).await;
-        electable.retain(|voter| !voter.contact.is_silent() && self.fault_of(voter.id).is_none());
+        electable.retain(|voter| {
+            voter.can_serve_quorum && !voter.contact.is_silent() && self.fault_of(voter.id).is_none()
+        });
         let best = electable.iter().min_by_key(|voter| {
             let attempts = self.handovers.get(&voter.id).copied().unwrap_or(0);
             (voter.losses, attempts, voter.contact != Contact::Answers)
@@ -208,7 +212,8 @@ impl<C: Client> Cluster<C> {
         for &(id, contact) in &running {
             let links = || running.iter().map(|(other, _)| reporting_ends(id, *other));
             if links().filter(|ends| *ends < 2).count() > voters.len() / 2 {
-                electable.push(Electable { id, contact, losses: links().sum() });
+                let can_serve_quorum = links().filter(|ends| *ends == 0).count() > voters.len() / 2;
+                electable.push(Electable { id, contact, can_serve_quorum, losses: links().sum() });
             }
         }
         electable
@@ -327,7 +332,7 @@ mod tests {
             let three = [1, 2, 3].map(|id| Member { id, ..Member::default() });
             let needs_first = network.down == 2 || (network.broken_link == [2, 3] && !network.is_one_way);
             assert_eq!(cluster.check_removal(&three, 1).await.is_err(), needs_first);
-            if network.broken_link != [0, 0] && !network.is_one_way {
+            if network.broken_link != [0, 0] {
                 assert_eq!(
                     cluster.choose_leader(&[], &network.broken_link).await,
                     None,

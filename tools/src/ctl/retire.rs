@@ -64,15 +64,18 @@ async fn step(
     for member in leaving {
         contacts.push((member, cluster.contact(cluster_id, &members, member.id).await));
     }
-    let unhealthy = contacts
-        .iter()
-        .find(|(member, contact)| contact.is_silent() || cluster.fault_of(member.id).is_some());
+    let silent = contacts.iter().find(|(_, contact)| contact.is_silent());
+    let unhealthy =
+        silent.or_else(|| contacts.iter().find(|(member, _)| cluster.fault_of(member.id).is_some()));
     let (old, contact) = *unhealthy.unwrap_or(&contacts[0]);
 
-    // A damaged member needs an intact one for its repair.
+    // A damaged member needs an intact one for its repair. Waiting would be unsafe: a restart ends the report too.
     let faults: Vec<&str> = staying.iter().filter_map(|id| cluster.fault_of(*id)).collect();
     if unhealthy.is_none() && !old.is_learner && faults.len() == staying.len() {
-        return Err(Obstacle::Temporary(format!("every voter that stays reports a fault: {}", faults[0])));
+        return Err(Obstacle::Final(format!(
+            "every voter that stays reports a fault: {}; resolve that, and repeat this command",
+            faults[0]
+        )));
     }
     cluster.check_removal(&members, old.id).await?;
 

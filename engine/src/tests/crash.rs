@@ -243,11 +243,14 @@ fn a_damaged_checkpoint_falls_back_to_the_previous_one() {
         assert_eq!(newest.applied().0, 6);
         let meta_slot = newest.meta_slot();
         let root_page = newest.root_page(crate::TreeId::Auth);
+        // No checksum covers the padding after an encoded leaf.
+        let root_len = newest.checkpoints.durable.roots[crate::TreeId::Auth as usize].unwrap().bytes().len();
         drop(newest);
         let cut = disk.fork();
         // Damages its meta page or one of its root pages.
         let page = if seed % 2 == 0 { meta_slot } else { root_page.unwrap() };
-        cut.corrupt(path, page * 4096 + rng.below(4096) as u64, 1 << rng.below(8)).unwrap();
+        let len = if seed % 2 == 0 { 4096 } else { root_len };
+        cut.corrupt(path, page * 4096 + rng.below(len) as u64, 1 << rng.below(8)).unwrap();
         let store = Store::open(sim_options(&cut)).unwrap();
         assert_eq!(store.applied().0, 5);
         drop(store);

@@ -2,22 +2,17 @@
 //!
 //! An alarm is proposed again until it is applied, so the code that detects a problem only has to report it once.
 //!
-//! The member disarms CORRUPT only if it has raised it for damage. An empty file records that cause across restarts,
-//! because the store may be unable to take a write.
+//! The member disarms CORRUPT only if it has raised it for damage. A marker records that cause across restarts.
 
-use std::io;
-use std::path::PathBuf;
-
-use trilith_disk::Open;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use trilith_rpc::status;
 use trilith_state::apply::command::Command;
 
+use super::marker::Marker;
 use super::proposals::Announcement;
 use crate::config::Config;
 use crate::responses::{Responder, ResponseQueue};
-use crate::storage;
 
 /// The state of a CORRUPT alarm whose cause is damage. Its marker file exists unless this is `Clear`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -41,7 +36,7 @@ pub(super) struct PendingAlarms {
 impl PendingAlarms {
     pub(super) fn load(config: &Config) -> PendingAlarms {
         let damage =
-            if config.disk.exists(&marker(config)) { DamageAlarm::Raised } else { DamageAlarm::Clear };
+            if Marker::DamageAlarm.is_set(config) { DamageAlarm::Raised } else { DamageAlarm::Clear };
         PendingAlarms { damage, ..PendingAlarms::default() }
     }
 
@@ -80,7 +75,7 @@ impl PendingAlarms {
     pub(super) fn raise_for_damage(&mut self, config: &Config) {
         if self.damage == DamageAlarm::Clear {
             self.damage = DamageAlarm::Raised;
-            sync_marker(config, config.disk.open(&marker(config), Open::OpenOrCreate).map(drop));
+            Marker::DamageAlarm.set(true, config);
         }
         self.corrupt.request();
     }
@@ -100,21 +95,8 @@ impl PendingAlarms {
 
         self.damage = if is_resolved { DamageAlarm::Clear } else { DamageAlarm::Raised };
         if is_resolved {
-            let removed = storage::remove_if_exists(config.disk.as_ref(), &marker(config));
-            sync_marker(config, removed.map_err(|failed| failed.error));
+            Marker::DamageAlarm.set(false, config);
         }
-    }
-}
-
-fn marker(config: &Config) -> PathBuf {
-    config.snap_dir().join("db.damaged")
-}
-
-/// Makes the creation or removal of the marker durable. A failure is only logged.
-fn sync_marker(config: &Config, changed: io::Result<()>) {
-    if let Err(error) = changed.and_then(|()| config.disk.sync_dir(&config.snap_dir())) {
-        log::warn!(error:%, path:% = marker(config).display();
-            "failed to record the cause of the CORRUPT alarm; check 'etcdctl alarm list' after a restart");
     }
 }
 

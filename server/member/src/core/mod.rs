@@ -26,6 +26,7 @@ mod latency;
 mod leadership;
 mod leases;
 mod machine;
+mod marker;
 mod member_status;
 mod peers;
 mod proposals;

@@ -111,6 +111,22 @@ fn reads_wait_for_the_repair_of_their_pages() {
 }
 
 #[test]
+fn a_restart_forgets_damage_only_after_its_repair() {
+    let (mut sim, [_, follower, _]) = filled(1);
+    let is_damaged_after_restart = |sim: &mut World| {
+        sim.stop(follower);
+        sim.start(follower);
+        sim.handle(follower).is_damaged()
+    };
+    damage_cold(&mut sim, follower, "value-");
+    assert_eq!(read(&mut sim, follower, 0), Ok(value(0)));
+    assert!(is_damaged_after_restart(&mut sim));
+
+    heal(&mut sim, follower);
+    assert!(!is_damaged_after_restart(&mut sim));
+}
+
+#[test]
 fn a_peer_with_the_same_damage_is_skipped() {
     let (mut sim, _) = filled(2);
     for number in [1, 2] {

@@ -45,6 +45,7 @@ use super::shared::lock;
 use super::timer::Timer;
 use super::transfers::{self, Transfers};
 use crate::config::Config;
+use crate::core::marker::Marker;
 use crate::error::Fatal;
 use crate::maintenance::Maintenance;
 use crate::quarantine::{Cause, Quarantine};
@@ -90,8 +91,9 @@ impl Core {
         };
 
         // A restart forgets which pages were damaged, so the scrub must find them again.
-        if core.proposer.alarms.is_raised_for_damage() {
+        if core.proposer.alarms.is_raised_for_damage() || Marker::Unverified.is_set(&core.replica.config) {
             core.replica.maintenance.suspect_damage();
+            core.replica.shared.set_damaged(true);
         }
         core.replica.reload_membership()?;
         core.applier.publish_status(&core.replica);

@@ -11,6 +11,7 @@ use trilith_rpc::status::Code;
 use super::proposer::Proposer;
 use super::replica::Replica;
 use crate::core::inbox::RepairWait;
+use crate::core::marker::Marker;
 use crate::core::stall::Stall;
 use crate::core::timer::Timer;
 use crate::error::Fatal;
@@ -80,7 +81,10 @@ impl RepairDriver {
         }
 
         replica.peers.outgoing.repairs.append(&mut repairer.outbox.calls);
-        replica.shared.set_damaged(repairer.is_damaged());
+        if replica.shared.is_damaged() != repairer.is_damaged() {
+            Marker::Unverified.set(repairer.is_damaged(), &replica.config);
+            replica.shared.set_damaged(repairer.is_damaged());
+        }
         Ok(())
     }
 

@@ -56,6 +56,10 @@ impl Peers for Transport {
         Transport::has_full_disk(self, id)
     }
 
+    fn is_halted(&self, id: u64) -> bool {
+        Transport::is_halted(self, id)
+    }
+
     fn is_damaged(&self, id: u64) -> bool {
         Transport::is_damaged(self, id)
     }

@@ -27,6 +27,8 @@ pub(super) struct Report {
     priority: u32,
     is_healthy: bool,
     pub(super) has_full_disk: bool,
+    /// Whether the full disk keeps the member from writing or applying entries.
+    is_halted: bool,
     pub(super) is_damaged: bool,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
     handovers: u64,
@@ -61,6 +63,7 @@ pub(super) struct Policy {
     own_id: u64,
     /// 0 while the member starts or shuts down.
     pub(super) priority: u32,
+    pub(super) is_halted: bool,
     /// The reports of the peers that responded last time.
     peers: BTreeMap<u64, Report>,
     handovers: u64,
@@ -81,9 +84,9 @@ impl Policy {
     }
 
     pub(super) fn report(&self, now: Duration, is_healthy: bool) -> Report {
-        let Policy { priority, handovers, requested, .. } = *self;
+        let Policy { priority, is_halted, handovers, requested, .. } = *self;
         let cooldown_ms = self.cooldown_end.saturating_sub(now).as_millis() as u64;
-        Report { priority, is_healthy, handovers, cooldown_ms, requested, ..Report::default() }
+        Report { priority, is_healthy, is_halted, handovers, cooldown_ms, requested, ..Report::default() }
     }
 
     /// Records a peer's report, or that it has sent none.
@@ -143,6 +146,10 @@ impl Policy {
     /// A peer's last report, or an empty one.
     pub(super) fn report_of(&self, peer: u64) -> Report {
         self.peers.get(&peer).copied().unwrap_or_default()
+    }
+
+    pub(super) fn is_halted(&self, id: u64) -> bool {
+        if id == self.own_id { self.is_halted } else { self.report_of(id).is_halted }
     }
 
     pub(super) fn healthy_peers(&self) -> impl Iterator<Item = u64> {

@@ -162,6 +162,10 @@ impl Monitor {
                 self.divert(None);
             }
             self.peers.set_stalled(self.stall.get().is_some());
+
+            let [_full_disk, work @ ..] = &standstills;
+            let has_stopped = work.iter().any(|standstill| standstill.ticks >= STALL_TICKS);
+            self.peers.set_halted(has_stopped && self.core.is_disk_full());
         }
     }
 

@@ -32,6 +32,11 @@ pub trait Peers: Send + Sync + Debug {
         false
     }
 
+    /// Whether a full disk has ended the member's progress too. This member may ask about itself.
+    fn is_halted(&self, _id: u64) -> bool {
+        false
+    }
+
     /// Whether the member has lately reported damage that it has not repaired.
     fn is_damaged(&self, _id: u64) -> bool {
         false
@@ -271,6 +276,8 @@ struct ReconfigCheck<F> {
     active_since: F,
     /// The members with a full disk.
     full: Vec<u64>,
+    /// Those of them that no longer write or apply entries.
+    halted: Vec<u64>,
     /// The members with a damaged store.
     damaged: Vec<u64>,
 }
@@ -283,7 +290,15 @@ impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
         let full = members.iter().map(|member| member.id).filter(is_full).collect();
         let is_damaged = |id: &u64| if *id == own { handle.is_damaged() } else { peers.is_damaged(*id) };
         let damaged = members.iter().map(|member| member.id).filter(is_damaged).collect();
-        Ok(ReconfigCheck { members, own, full, damaged, active_since: Box::new(|id| peers.active_since(id)) })
+        let halted = members.iter().map(|member| member.id).filter(|id| peers.is_halted(*id)).collect();
+        Ok(ReconfigCheck {
+            members,
+            own,
+            full,
+            halted,
+            damaged,
+            active_since: Box::new(|id| peers.active_since(id)),
+        })
     }
 }
 
@@ -307,9 +322,15 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
 
     /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
     fn would_need_faulty_voter(&self, voters_after: usize, removed: Option<u64>) -> bool {
+        // A quorum that already needs a faulty voter may still work, but not with a halted one.
+        self.would_need(|id| self.is_faulty(id), voters_after, removed)
+            || self.would_need(|id| self.halted.contains(&id), voters_after, removed)
+    }
+
+    fn would_need(&self, is_faulty: impl Fn(u64) -> bool, voters_after: usize, removed: Option<u64>) -> bool {
         let is_connected = |id: &u64| *id == self.own || (self.active_since)(*id).is_some();
         let connected = self.voters().map(|voter| voter.id).filter(is_connected);
-        let (faulty, sound): (Vec<u64>, Vec<u64>) = connected.partition(|id| self.is_faulty(*id));
+        let (faulty, sound): (Vec<u64>, Vec<u64>) = connected.partition(|id| is_faulty(*id));
 
         let remaining = sound.iter().filter(|id| Some(**id) != removed).count();
         !faulty.is_empty() && sound.len() >= quorum(self.voters().count()) && remaining < quorum(voters_after)
@@ -403,6 +424,7 @@ mod tests {
             members: voters.iter().map(member).collect(),
             own: 1,
             full: Vec::new(),
+            halted: Vec::new(),
             damaged: Vec::new(),
             active_since: move |id| {
                 let found = active.iter().find(|(known, _)| *known == id);
@@ -456,6 +478,15 @@ mod tests {
         assert_eq!(with_full(&[1, 2]).may_remove(3), Err(status::UNHEALTHY));
         assert_eq!(with_full(&[1, 2, 3]).may_remove(3), Ok(()), "a full cluster may move to larger disks");
         assert_eq!(with_full(&[1, 2, 3]).may_add(false), Ok(()));
+    }
+
+    #[test]
+    fn a_second_full_disk_does_not_let_the_quorum_depend_on_a_halted_voter() {
+        let three = group(&[(1, STARTED), (2, STARTED), (3, STARTED)], &[(2, 9), (3, 9)]);
+        let check = ReconfigCheck { full: vec![2, 3], halted: vec![3], ..three };
+        assert_eq!(check.may_remove(2), Err(status::UNHEALTHY));
+        assert_eq!(check.may_add(false), Err(status::UNHEALTHY));
+        assert_eq!(check.may_remove(3), Ok(()));
     }
 
     #[test]

@@ -41,7 +41,7 @@ enum Kind {
     /// The unwritten changes or the copies.
     Small,
     /// Also a delete of all keys. See [`Store::plan_reserve_beside`].
-    Large { disposable_bytes: u64 },
+    Large { disposable_bytes: u64, replaced_bytes: u64 },
 }
 
 /// The space that the file should have.
@@ -83,7 +83,7 @@ impl Store {
         let is_scarce = allocation.is_scarce();
 
         let mut plan = if is_scarce {
-            self.plan(base_bytes, Kind::Large { disposable_bytes: 0 })
+            self.plan(base_bytes, Kind::Large { disposable_bytes: 0, replaced_bytes: 0 })
         } else {
             self.plan(base_min, Kind::Small)
         };
@@ -101,7 +101,10 @@ impl Store {
             plan = self.plan(base_min, Kind::Small);
         } else if is_disk_full {
             let base_bytes = (allocated / BASE_DIVISOR).clamp(base_min, base_bytes);
-            plan = self.plan(base_bytes, Kind::Large { disposable_bytes });
+            // Shrinking is about to free the replaced leaves, so they are no reason to refuse a put.
+            let replaced_bytes =
+                if self.is_repacking() { self.size_in_use_bytes() - self.packed_bytes() } else { 0 };
+            plan = self.plan(base_bytes, Kind::Large { disposable_bytes, replaced_bytes });
         }
 
         if allocated >= plan.file_bytes + plan.lead_bytes / 2 {
@@ -172,9 +175,9 @@ impl Store {
         let unwritten = flushable + self.unwritten_index_bytes();
         let copies = packed / COPIES_DIVISOR;
 
-        let room = if let Kind::Large { disposable_bytes } = kind {
+        let room = if let Kind::Large { disposable_bytes, replaced_bytes } = kind {
             // The puts that are under way when the disk becomes full get the other half of the base.
-            let delete = self.delete_bytes(packed).saturating_sub(base_bytes / 2);
+            let delete = self.delete_bytes(packed).saturating_sub(base_bytes / 2 + replaced_bytes);
             let recovery = (delete + copies).saturating_sub(disposable_bytes);
             unwritten.max(inserts + recovery) + base_bytes
         } else {

@@ -37,9 +37,9 @@ fn checkpoints_on_a_disk_that_is_full_at_times_equal_the_model() {
     let (mut stage, mut pinned) = (Stage::Idle, Vec::<(Root, Model)>::new());
     let (mut abandoned, mut written) = (0, 0);
     let ops = model_ops(length(15_000, 30_000));
-    for op in 0..4 * ops {
+    for op in 0..16 * ops {
         // Some seeds need longer to fill the disk often enough.
-        if op >= ops && abandoned > 10 {
+        if op >= ops && abandoned > 10 && written > 10 {
             break;
         }
         change(&mut rng, &mut store, &mut model, 1500, op / 4000 % 2 == 0);
@@ -109,7 +109,12 @@ fn record(disk: &SimDisk, rng: &mut Rng) -> Vec<Point> {
     let mut model = Model::new();
     let mut points = vec![Point { acknowledged_at: disk.op_count(), model: model.clone(), applied: 0 }];
     let mut abandoned = 0;
-    for n in 1..=16 {
+    for n in 1..=64 {
+        // Some seeds need longer to get enough checkpoints of both kinds.
+        if n > 16 && abandoned > 2 && points.len() > 4 {
+            break;
+        }
+
         // Enough changes to make the file grow each time.
         for _ in 0..rng.below(80) + 100 {
             change(rng, &mut store, &mut model, 3000, true);
@@ -346,6 +351,38 @@ fn a_restart_keeps_the_reserve() {
     store.plan_reserve(BASE_BYTES);
     store.reserve_job().run();
     assert_eq!(store.plan_reserve(BASE_BYTES), ReserveLevel::Reached);
+}
+
+#[test]
+fn a_restart_remembers_that_the_reserve_was_complete() {
+    let mut rng = Rng::new(1);
+    let disk = SimDisk::new();
+    drop(fill_to_reserve(&disk, || (0..1000).map(|_| rng.bytes(60)).collect()));
+
+    let store = Store::open(sim_options(&disk)).unwrap();
+    assert!(store.state.source.allocation.had_large_reserve());
+}
+
+#[test]
+fn replaced_leaves_that_shrinking_frees_stop_no_put() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(DISK_BYTES));
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    let mut rng = Rng::new(1);
+    let keys: Vec<_> = (0..12_000).map(|_| rng.bytes(270)).collect();
+    let mut write = |keys: &[Vec<u8>], step: usize| {
+        keys.iter().step_by(step).for_each(|key| store.txn().put(key, b"v", 0).unwrap());
+        checkpoint(&mut store);
+        store.plan_reserve(BASE_BYTES);
+        store.reserve_job().run();
+        store.plan_reserve(BASE_BYTES)
+    };
+
+    write(&keys[..1], 1);
+    assert_eq!(write(&keys, 1), ReserveLevel::Ample);
+    for round in 0..8 {
+        assert_ne!(write(&keys[round..], 80), ReserveLevel::Reached, "round {round}");
+    }
 }
 
 #[test]

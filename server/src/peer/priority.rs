@@ -28,7 +28,7 @@ pub(super) struct Report {
     is_healthy: bool,
     pub(super) has_full_disk: bool,
     /// Whether the full disk keeps the member from writing or applying entries.
-    is_halted: bool,
+    pub(super) is_halted: bool,
     pub(super) is_damaged: bool,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
     handovers: u64,

@@ -360,6 +360,10 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
     /// Checks a promotion beside a faulty voter, where etcd would not even have added the learner.
     fn may_give_vote(&self, id: u64) -> Result<(), Status> {
         let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
+        if is_learner && self.halted.contains(&id) {
+            return Err(status::LEARNER_NOT_READY);
+        }
+
         let is_sound = (self.active_since)(id).is_some() && !self.is_faulty(id);
         if is_learner && !is_sound && self.would_need_faulty_voter(self.voters().count() + 1, None) {
             return Err(status::UNHEALTHY);
@@ -487,6 +491,10 @@ mod tests {
         assert_eq!(check.may_remove(2), Err(status::UNHEALTHY));
         assert_eq!(check.may_add(false), Err(status::UNHEALTHY));
         assert_eq!(check.may_remove(3), Ok(()));
+
+        let mut pair = ReconfigCheck { halted: vec![2], ..group(&[(1, STARTED), (2, STARTED)], &[(2, 9)]) };
+        pair.members[1].is_learner = true;
+        assert_eq!(pair.may_give_vote(2), Err(status::LEARNER_NOT_READY));
     }
 
     #[test]

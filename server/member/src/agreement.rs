@@ -111,10 +111,8 @@ impl Digest {
 
 /// Computes the digest for a peer at this position.
 pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, Status> {
-    if handle.is_damaged() {
-        return Err(status::CORRUPT);
-    }
-    let (root, status) = (handle.root(), handle.status());
+    let root = handle.comparable_root().ok_or(status::CORRUPT)?;
+    let status = handle.status();
     let digest = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer)?)).await?;
     let leader_term = if status.leader == status.member_id { status.term } else { 0 };
     Ok(Digest { leader_term, last_index: status.last_index, member_id: status.member_id, ..digest })
@@ -181,12 +179,9 @@ impl Agreement {
     /// This member cannot read its own store.
     pub async fn check(&mut self, handle: &Handle, peers: &impl Peers) -> Result<Option<Divergence>, Status> {
         let earlier_checks = std::mem::take(&mut self.checks_without_majority);
-        // A repair may leave out revisions that the peers have compacted.
-        if handle.is_damaged() {
-            return Ok(None);
-        }
+        let Some(root) = handle.comparable_root() else { return Ok(None) };
 
-        let (root, status) = (handle.root(), handle.status());
+        let status = handle.status();
         let own = Position::of(&root);
         let mut others = members::list(root.view())?;
         others.retain(|member| !member.is_learner);

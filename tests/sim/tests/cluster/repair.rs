@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use trilith_disk::sim::Survivors;
 use trilith_disk::{Disk, Open};
+use trilith_member::agreement::{Position, digest_for_peer};
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service::kv;
@@ -121,6 +122,10 @@ fn a_restart_forgets_damage_only_after_its_repair() {
     damage_cold(&mut sim, follower, "value-");
     assert_eq!(read(&mut sim, follower, 0), Ok(value(0)));
     assert!(is_damaged_after_restart(&mut sim));
+
+    // The others may have been restored meanwhile, so the comparison of keys must go on.
+    let handle = sim.handle(follower);
+    sim.run(digest_for_peer(&handle, Position::default())).unwrap();
 
     heal(&mut sim, follower);
     assert!(!is_damaged_after_restart(&mut sim));

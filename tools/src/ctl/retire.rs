@@ -69,7 +69,7 @@ async fn step(
         silent.or_else(|| contacts.iter().find(|(member, _)| cluster.fault_of(member.id).is_some()));
     let (old, contact) = *unhealthy.unwrap_or(&contacts[0]);
 
-    // A damaged member needs an intact one for its repair. Waiting would be unsafe: a restart ends the report too.
+    // A damaged member needs an intact one for its repair. Waiting would be unsafe: an outage ends the report too.
     let faults: Vec<&str> = staying.iter().filter_map(|id| cluster.fault_of(*id)).collect();
     if unhealthy.is_none() && !old.is_learner && faults.len() == staying.len() {
         return Err(Obstacle::Final(format!(

@@ -322,10 +322,12 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
 
     /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
     fn would_need_faulty_voter(&self, voters_after: usize, removed: Option<u64>) -> bool {
-        // A quorum that already needs a faulty voter may still work, but not with a halted one.
-        self.would_need(|id| self.is_faulty(id), voters_after, removed)
-            || self.would_need(|id| self.halted.contains(&id), voters_after, removed)
-    }
+        // A quorum that already needs a faulty voter may still work, so it must not come to need a worse one.
+let is_halted = |id| self.halted.contains(&id);
+self.would_need(|id| self.is_faulty(id), voters_after, removed)
+|| self.would_need(|id| is_halted(id) || self.damaged.contains(&id), voters_after, removed)
+|| self.would_need(is_halted, voters_after, removed)
+}
 
     fn would_need(&self, is_faulty: impl Fn(u64) -> bool, voters_after: usize, removed: Option<u64>) -> bool {
         let is_connected = |id: &u64| *id == self.own || (self.active_since)(*id).is_some();
@@ -392,14 +394,13 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
             return Ok(());
         }
 
-        // The others need the last intact copy for their repair, and the last disk with room to accept writes.
-        for faulty in [&self.damaged, &self.full] {
-            if self.voters().map(|voter| voter.id).filter(|voter| !faulty.contains(voter)).eq([id]) {
-                return Err(status::UNHEALTHY);
-            }
-        }
+        // Damaged members repair each other too, unless they have lost the same pages.
+let ids = || self.voters().map(|voter| voter.id);
+let leaves_only_damage = ids().filter(|voter| *voter != id).all(|voter| self.damaged.contains(&voter));
+let has_last_space = ids().filter(|voter| !self.full.contains(voter)).eq([id]);
+if leaves_only_damage || has_last_space { return Err(status::UNHEALTHY); }
 
-        let left = self.connected().saturating_sub(1);
+let left = self.connected().saturating_sub(1);
         if left < 1 + self.voters().count().saturating_sub(1) / 2
             || self.would_need_faulty_voter(others, Some(id))
         {
@@ -503,10 +504,15 @@ mod tests {
             |damaged| ReconfigCheck { damaged, ..group(&[(1, STARTED), (2, STARTED)], &[(2, 9)]) };
         assert_eq!(with_damaged(vec![1]).may_remove(2), Err(status::UNHEALTHY));
         assert_eq!(with_damaged(vec![1]).may_remove(1), Ok(()));
-        assert_eq!(with_damaged(vec![1, 2]).may_remove(2), Ok(()));
+        assert_eq!(with_damaged(vec![1, 2]).may_remove(2), Err(status::UNHEALTHY));
 
         let three = group(&[(1, STARTED), (2, STARTED), (3, STARTED)], &[(2, 9), (3, 9)]);
-        assert_eq!(ReconfigCheck { damaged: vec![1], ..three }.may_remove(3), Err(status::UNHEALTHY));
+        let mut check = ReconfigCheck { damaged: vec![1], ..three };
+assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
+
+check.full = vec![3];
+assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
+assert_eq!(check.may_remove(1), Ok(()));
     }
 
     #[test]

@@ -98,6 +98,10 @@ pub(crate) struct Shrink {
     /// The spare pages as of the newest checkpoint, and their minimum since the last pass began.
     spare_pages: u64,
     stuck_spare_pages: u64,
+    /// The other used pages for each page of uncompressed content, and the minimum since the last pass began. Nothing
+    /// counts the removed values that share an extent with live ones, but they raise this ratio.
+    storage_ratio: f64,
+    stuck_storage_ratio: f64,
     /// Whether the file could not get all of its reserve.
     pub(crate) is_disk_full: bool,
 }
@@ -225,10 +229,13 @@ impl Shrink {
         self.occupancy.high_water > needed + needed / SLACK_DIVISOR + SLACK_PAGES
     }
 
-    /// Whether a full disk needs the space of replaced leaves. Unlike free pages, it is of no use to the reserve.
+    /// Whether a full disk needs the space of replaced leaves and removed values. Unlike free pages, it is of no use
+    /// to the reserve.
     fn needs_spare_pages(&self) -> bool {
         let gain_min = GAIN_PAGES.max(self.occupancy.used / GAIN_DIVISOR);
-        self.is_disk_full && self.spare_pages > self.stuck_spare_pages + gain_min
+        let leaves = self.spare_pages - self.stuck_spare_pages;
+        let values = self.occupancy.used as f64 * (1.0 - self.stuck_storage_ratio / self.storage_ratio);
+        self.is_disk_full && leaves.max(values as u64) > gain_min
     }
 
     /// Advances the state after a durable checkpoint of `trees`. `spare_pages` are those of its roots, and `is_busy`
@@ -243,7 +250,12 @@ impl Shrink {
         self.occupancy = occupancy;
         self.spare_pages = spare_pages;
         self.stuck_spare_pages = self.stuck_spare_pages.min(spare_pages);
-        self.ideal = ideal_pages(trees).min(occupancy.used.saturating_sub(spare_pages));
+
+        let content = ideal_pages(trees);
+        let packed = occupancy.used.saturating_sub(spare_pages);
+        self.storage_ratio = packed.max(1) as f64 / content.max(1) as f64;
+        self.stuck_storage_ratio = self.stuck_storage_ratio.min(self.storage_ratio);
+        self.ideal = content.min(packed);
         if !self.is_oversized(0) {
             self.stuck_excess = None;
         }
@@ -285,6 +297,7 @@ impl Shrink {
         }
         // Writes may add spare pages during the pass, so only those that it has found count as stuck.
         self.stuck_spare_pages = self.spare_pages;
+        self.stuck_storage_ratio = self.storage_ratio;
         let (occupancy, next) = (self.occupancy, Some((Round::Branches, ScanPosition::default())));
         self.pass = Some(Pass { target_end: occupancy.target_end, occupancy, next, found: false });
     }

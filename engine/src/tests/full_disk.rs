@@ -386,6 +386,29 @@ fn replaced_leaves_that_shrinking_frees_stop_no_put() {
 }
 
 #[test]
+fn a_full_disk_gets_back_the_space_of_scattered_large_values() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(DISK_BYTES));
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    let mut rng = Rng::new(1);
+    let mut used = Vec::new();
+    for step in [1, 7] {
+        for key in (0..3300u32).step_by(step) {
+            store.txn().put(&key.to_be_bytes(), &rng.bytes(4000).repeat(2), 0).unwrap();
+        }
+        store.compact(store.view().revision()).unwrap();
+        checkpoint(&mut store);
+        store.plan_reserve(BASE_BYTES);
+        store.reserve_job().run();
+        store.plan_reserve(BASE_BYTES);
+        store.reserve_job().run();
+        store.maintain(crate::Maintenance::Routine).unwrap();
+        used.push(store.size_in_use_bytes());
+    }
+    assert!(used[1] < used[0] + used[0] / 20, "{used:?}");
+}
+
+#[test]
 fn a_gap_in_the_file_is_as_good_as_room_at_its_end() {
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();

@@ -434,6 +434,26 @@ fn without_pages(seed: u64, wanted: impl Fn(u8, u8) -> bool) -> (Member, Salvage
 }
 
 #[test]
+fn records_of_a_deleted_log_after_the_end_are_not_applied() {
+    let [mut member, mut deleted] = [1, 1].map(Member::new);
+    let applied = *member.checkpoints.last().unwrap();
+    (0..50).for_each(|_| member.request());
+    (0..100).for_each(|_| deleted.request());
+    let [own, old] = [&member, &deleted].map(|member| {
+        member.write_log(applied);
+        member.disk.open("wal/0000000000000000-0000000000000000.wal".as_ref(), Open::Existing).unwrap()
+    });
+
+    // The exposed blocks begin in the middle of the deleted log.
+    let mut bytes = vec![0; old.len().unwrap() as usize];
+    old.read_exact_at(&mut bytes, 0).unwrap();
+    own.write_all_at(&bytes[PAGE..], own.len().unwrap()).unwrap();
+
+    let salvaged = member.salvage();
+    assert!(all_pairs(salvaged.root.view()) == all_pairs(member.store.view()));
+}
+
+#[test]
 fn the_log_replaces_a_lost_checkpoint_that_both_meta_pages_depend_on() {
     for seed in 0..6 {
         let mut member = Member::new(seed);

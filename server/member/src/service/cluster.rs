@@ -323,11 +323,11 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
     /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
     fn would_need_faulty_voter(&self, voters_after: usize, removed: Option<u64>) -> bool {
         // A quorum that already needs a faulty voter may still work, so it must not come to need a worse one.
-let is_halted = |id| self.halted.contains(&id);
-self.would_need(|id| self.is_faulty(id), voters_after, removed)
-|| self.would_need(|id| is_halted(id) || self.damaged.contains(&id), voters_after, removed)
-|| self.would_need(is_halted, voters_after, removed)
-}
+        let is_halted = |id| self.halted.contains(&id);
+        self.would_need(|id| self.is_faulty(id), voters_after, removed)
+            || self.would_need(|id| is_halted(id) || self.damaged.contains(&id), voters_after, removed)
+            || self.would_need(is_halted, voters_after, removed)
+    }
 
     fn would_need(&self, is_faulty: impl Fn(u64) -> bool, voters_after: usize, removed: Option<u64>) -> bool {
         let is_connected = |id: &u64| *id == self.own || (self.active_since)(*id).is_some();
@@ -395,12 +395,15 @@ self.would_need(|id| self.is_faulty(id), voters_after, removed)
         }
 
         // Damaged members repair each other too, unless they have lost the same pages.
-let ids = || self.voters().map(|voter| voter.id);
-let leaves_only_damage = ids().filter(|voter| *voter != id).all(|voter| self.damaged.contains(&voter));
-let has_last_space = ids().filter(|voter| !self.full.contains(voter)).eq([id]);
-if leaves_only_damage || has_last_space { return Err(status::UNHEALTHY); }
+        let ids = || self.voters().map(|voter| voter.id);
+        let leaves_only_damage =
+            ids().filter(|voter| *voter != id).all(|voter| self.damaged.contains(&voter));
+        let has_last_space = ids().filter(|voter| !self.full.contains(voter)).eq([id]);
+        if leaves_only_damage || has_last_space {
+            return Err(status::UNHEALTHY);
+        }
 
-let left = self.connected().saturating_sub(1);
+        let left = self.connected().saturating_sub(1);
         if left < 1 + self.voters().count().saturating_sub(1) / 2
             || self.would_need_faulty_voter(others, Some(id))
         {
@@ -508,11 +511,11 @@ mod tests {
 
         let three = group(&[(1, STARTED), (2, STARTED), (3, STARTED)], &[(2, 9), (3, 9)]);
         let mut check = ReconfigCheck { damaged: vec![1], ..three };
-assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
+        assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
 
-check.full = vec![3];
-assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
-assert_eq!(check.may_remove(1), Ok(()));
+        check.full = vec![3];
+        assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
+        assert_eq!(check.may_remove(1), Ok(()));
     }
 
     #[test]

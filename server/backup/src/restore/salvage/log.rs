@@ -22,8 +22,19 @@ const ENTRIES: TreeId = TreeId::Key;
 /// Maps a key and the position of a put, newest first, to its value.
 const PUTS: TreeId = TreeId::Meta;
 
+/// Whose records are being read. Damage breaks the chain of checksums, and a lost write can expose an older log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Provenance {
+    Own,
+    /// Between damage and the next entry.
+    Unknown,
+    /// That entry has contradicted the earlier records.
+    Foreign,
+}
+
 pub(super) struct Log {
     store: Store,
+    provenance: Provenance,
     /// Has [`PUTS`], from its first use on. Most salvages never need it.
     puts: RefCell<Store>,
     has_puts: Cell<bool>,
@@ -49,6 +60,7 @@ impl Log {
     ) -> Result<Log, StoreError> {
         let mut log = Log {
             store,
+            provenance: Provenance::Own,
             puts: RefCell::new(puts),
             has_puts: Cell::new(false),
             end: 0,
@@ -89,7 +101,20 @@ impl Log {
     }
 
     fn add(&mut self, item: Item, place: impl Fn(&str) -> String) -> Result<(), StoreError> {
+        self.provenance = match (&item, self.provenance) {
+            (Item::Damage(_), _) => Provenance::Unknown,
+            (Item::Metadata(_), _) => Provenance::Own,
+            (Item::Entry(entry), Provenance::Unknown) if self.contradicts(entry)? => {
+                self.add_damage(place("the following records are those of an older log, and are left out"));
+                Provenance::Foreign
+            }
+            (Item::Entry(_), Provenance::Unknown) => Provenance::Own,
+            (_, unchanged) => unchanged,
+        };
+
         match item {
+_ if self.provenance == Provenance::Foreign => {}
+Item::HardState(_) if self.provenance == Provenance::Unknown => {}
             Item::Entry(entry) if entry.r#type.unwrap_or(0) == 0 || !entry.data().is_empty() => {
                 self.add_entry(entry)?
             }
@@ -112,6 +137,12 @@ impl Log {
             Item::Metadata(_) | Item::Snapshot(_) => {}
         }
         Ok(())
+    }
+
+    /// Raft replaces only uncommitted entries, and only by those of another term.
+    fn contradicts(&self, entry: &raftpb::Entry) -> Result<bool, StoreError> {
+        let replaced = self.next_after(entry.index().saturating_sub(1))?;
+        Ok(replaced.is_some_and(|own| entry.index() <= self.committed || own.term == entry.term()))
     }
 
     fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {

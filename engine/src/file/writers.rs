@@ -49,6 +49,15 @@ impl Writers {
         self.0.iter().any(|last| last.writer == leaf.writer() && leaf.generation() <= last.generation.into())
     }
 
+    /// Whether such a leaf is known to come from elsewhere. It is not if its writer may have dropped off the list, or
+    /// has only gone on past this checkpoint.
+    pub(crate) fn rule_out(&self, leaf: PageView<'_>) -> bool {
+        let (Some(oldest), Some(newest)) = (self.0.first(), self.0.last()) else { return false };
+        let is_unstamped = leaf.writer() == 0;
+        let may_be_forgotten = self.0.len() == WRITERS_MAX && leaf.generation() <= oldest.generation.into();
+        !(is_unstamped || may_be_forgotten || leaf.writer() == newest.writer || self.have_written(leaf))
+    }
+
     pub(super) fn write(&self, bytes: &mut [u8]) {
         for (stamp, bytes) in self.0.iter().zip(bytes.chunks_mut(WRITER_BYTES)) {
             put_u32(bytes, 0, stamp.generation);
@@ -82,6 +91,7 @@ mod tests {
         for (writer, checkpoint, expected) in [(2, 0, true), (2, 5, true), (2, 6, false), (1, 5, false)] {
             PageMut(&mut bytes).stamp(9, Stamp::new(writer, checkpoint).to_bits());
             assert_eq!(writers.have_written(PageView(&bytes)), expected, "{writer}, {checkpoint}");
+            assert_eq!(writers.rule_out(PageView(&bytes)), checkpoint == 6, "{writer}, {checkpoint}");
         }
     }
 }

@@ -257,6 +257,10 @@ impl History<'_> {
 
         for (link, bytes) in pages.scan(TreeId::Key).filter(|(_, bytes)| PageView(bytes).is_leaf()) {
             let page = PageView(&bytes);
+            if self.meta.writers.rule_out(page) {
+                continue;
+            }
+
             let is_intact = link.is_encoded() || checksums.contains(&(link.page, link.check));
             let is_own = self.is_own(page);
             for i in 0..page.count() {

@@ -18,7 +18,7 @@ use self::history::History;
 use self::pages::Pages;
 use crate::checkpoint::open::read_meta;
 use crate::error::StoreError;
-use crate::file::meta::{FORMAT_MIN, Meta};
+use crate::file::meta::{FORMAT_MIN, HISTORY_ID, Meta};
 use crate::file::source::Source;
 use crate::file::spare_meta;
 use crate::load::sort::Sorter;
@@ -114,7 +114,10 @@ impl DamagedFile {
 
         let has_meta_page = !metas.is_empty();
         if metas.len() < 2 {
-            metas.extend(spare_meta::find(&source));
+            // A lost write can expose the spares of the store before a restore, which has another history id.
+            let own_id = metas.first().map(|meta| meta.counters[HISTORY_ID]).filter(|id| *id != 0);
+            let is_own = |spare: &Meta| own_id.is_none_or(|id| spare.counters[HISTORY_ID] == id);
+            metas.extend(spare_meta::find(&source, is_own));
         }
         metas.sort_by_key(|meta| Reverse(meta.checkpoint));
         metas.dedup_by_key(|meta| (meta.applied, meta.roots, meta.delta));

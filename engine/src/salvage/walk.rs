@@ -200,6 +200,7 @@ impl Walk<'_> {
             }
             if page.is_leaf()
                 && page.generation() <= meta.checkpoint
+                && !(tree == TreeId::Key && meta.writers.rule_out(page))
                 && let (Some(first), Some(last)) =
                     (self.pages.key(page, 0), self.pages.key(page, page.count() - 1))
                 && let Some((span, _, orphans)) = covering(&mut self.lost, |lost| &lost.0, self.order, &first)

@@ -178,6 +178,26 @@ fn without_pages(disk: &SimDisk, pages: &[u64]) -> SimDisk {
 }
 
 #[test]
+fn a_salvage_ignores_the_spare_meta_page_of_a_deleted_store() {
+    let [own, deleted] = [1, 2].map(|id| {
+        let disk = SimDisk::new();
+        let mut store = open(&disk);
+        store.set_counter(crate::HISTORY_ID, id);
+        store.set_applied(id, 1);
+        (0..2 * id).for_each(|_| _ = store.checkpoint().unwrap());
+        without_pages(&disk, &[0])
+    });
+    let file = |disk: &SimDisk| disk.open(Path::new("d/db"), Open::Existing).unwrap();
+    let spare_at = 63 * PAGE as u64;
+    let mut spare = [0; PAGE];
+    file(&deleted).read_exact_at(&mut spare, spare_at).unwrap();
+    assert!(spare.starts_with(b"TRILITH"));
+    file(&own).write_all_at(&spare, spare_at).unwrap();
+
+    assert_eq!(DamagedFile::open(&sim_options(&own)).unwrap().checkpoints(), [Some((1, 1))]);
+}
+
+#[test]
 fn a_salvage_finds_the_live_leaves_below_a_lost_branch() {
     let disk = SimDisk::new();
     let mut store = open(&disk);
@@ -233,12 +253,17 @@ fn a_salvage_takes_no_failed_put_for_the_value_with_the_same_checksum() {
 
 #[test]
 fn a_salvage_takes_no_value_from_the_blocks_of_a_deleted_store() {
-    for earlier in [&["k", "old"][..], &["k", "longer"], &["k", "old", "other", "old"]] {
+    // Values that end with their own checksum all have the same sums.
+    let [old, new] =
+        [b"old", b"new"].map(|value| [&value[..], &crc32c::crc32c(value).to_le_bytes()].concat());
+    let cases: [&[&[u8]]; 4] =
+        [&[b"k", b"earlier"], &[b"k", &old], &[b"k", b"other length"], &[b"k", &old, b"other", &old]];
+    for earlier in cases {
         let disk = SimDisk::new();
-        let [_, leaf] = [("d/deleted", earlier), ("d/db", &["k", "new"])].map(|(path, pairs)| {
+        let [_, leaf] = [("d/deleted", earlier), ("d/db", &[b"k", &new])].map(|(path, pairs)| {
             let mut store = Store::open(crate::Options { path: path.into(), ..sim_options(&disk) }).unwrap();
             let mut txn = store.txn();
-            pairs.chunks(2).for_each(|pair| txn.put(pair[0].as_bytes(), pair[1].as_bytes(), 0).unwrap());
+            pairs.chunks(2).for_each(|pair| txn.put(pair[0], pair[1], 0).unwrap());
             txn.end();
             store.checkpoint().unwrap();
             store.checkpoints.durable.roots[TreeId::Key as usize].unwrap().page * PAGE as u64

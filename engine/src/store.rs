@@ -414,7 +414,7 @@ impl Store {
         let pays_off = |entries| pending_delta.pays_off(durable.delta.as_ref(), self.dirty.index(), entries);
         let is_light = self.dirty.may_keep_index()
             && !self.shrinker.needs_full_checkpoints()
-            && !self.copies_await_checkpoint()
+            && !self.changes_await_checkpoint()
             && durable.index().is_some_and(|index| pays_off(index.sums.count));
         self.begin(if is_light { CheckpointKind::Light } else { CheckpointKind::Busy })
     }

@@ -43,7 +43,7 @@ impl Store {
         let is_disk_full = self.state.source.allocation.fell_short();
         let frozen = if is_disk_full { self.sizes.compaction_frozen_bytes } else { 0 };
         let has_replaced_enough = frozen + self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max();
-        (has_replaced_enough && !self.checkpoints.is_stuck()) || self.copies_await_checkpoint()
+        (has_replaced_enough && !self.checkpoints.is_stuck()) || self.changes_await_checkpoint()
     }
 
     /// Whether a full checkpoint would keep the file small: a compaction has ended, or writes have replaced so much of

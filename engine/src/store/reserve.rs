@@ -119,13 +119,7 @@ impl Store {
     /// Whether further changes should wait for a full checkpoint, since the next one might not fit otherwise. Refusing
     /// puts cannot ensure that: a few small ones that are already committed may copy much of the index.
     pub fn changes_await_checkpoint(&self) -> bool {
-        // The next change may copy as much of the index again.
-        self.last_free_bytes()
-            .is_some_and(|free| self.dirty.flushable() as u64 + 2 * self.unwritten_index_bytes() > free)
-    }
-
-    /// The same for compactions and shrinking, which copy the history too.
-    pub(super) fn copies_await_checkpoint(&self) -> bool {
+        // The next change may be as large again.
         self.last_free_bytes()
             .is_some_and(|free| 2 * (self.dirty.flushable() as u64 + self.unwritten_index_bytes()) > free)
     }

@@ -141,13 +141,13 @@ impl Store {
     pub fn shrink_has_work(&self) -> bool {
         self.shrinker.defragmentation.has_work()
             || (self.shrinker.passes.has_work(self.dirty_bytes(), self.dirty.limit)
-                && !self.copies_await_checkpoint())
+                && !self.changes_await_checkpoint())
     }
 
     /// Whether shrinking is waiting for a checkpoint.
     pub fn shrink_wants_checkpoint(&self) -> bool {
         self.shrinker.passes.wants_checkpoint(self.dirty_bytes(), self.dirty.limit)
-            || (self.is_repacking() && self.copies_await_checkpoint())
+            || (self.is_repacking() && self.changes_await_checkpoint())
             || self.shrinker.dictionaries.change().is_some()
             || self.state.dictionaries.must_move()
             || self.defragment_wants_checkpoint()

@@ -499,6 +499,16 @@ fn a_compaction_of_scattered_revisions_takes_no_more_pages_on_a_full_disk() {
 }
 
 #[test]
+fn large_puts_wait_while_their_checkpoint_still_fits() {
+    let mut rng = Rng::new(1);
+    let mut store = fill_to_reserve(&SimDisk::new(), || (0..1000).map(|_| rng.bytes(60)).collect());
+    while !store.changes_await_checkpoint() {
+        store.txn().put(b"k", &rng.bytes(50_000), 0).unwrap();
+    }
+    store.checkpoint().unwrap();
+}
+
+#[test]
 fn changes_wait_for_pinned_pages_during_a_few_checkpoints_only() {
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();

@@ -5,14 +5,15 @@
 //! holds the two sums that HashKV consists of, and costs a few descents whatever the size of the store.
 //!
 //! Each member judges only itself. Two digests are compared over the revisions that both members have, so lag and
-//! running compactions never look like a difference.
+//! running compactions never look like a difference. Nor does a repair: its patches have the lost sums, or lack only
+//! revisions that an unfinished compaction of this member removes.
 //!
 //! While no majority is on either side, a member gives way to a leader with other keys. It may be the right one, but
 //! that leader would otherwise overwrite it.
 
 use trilith_engine::{Root, StoreError};
 use trilith_rpc::blocking;
-use trilith_rpc::status::{self, Status};
+use trilith_rpc::status::Status;
 use trilith_state::apply::members::{self, Member};
 
 use crate::core::Handle;
@@ -111,7 +112,7 @@ impl Digest {
 
 /// Computes the digest for a peer at this position.
 pub async fn digest_for_peer(handle: &Handle, peer: Position) -> Result<Digest, Status> {
-    let root = handle.comparable_root().ok_or(status::CORRUPT)?;
+    let root = handle.root();
     let status = handle.status();
     let digest = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer)?)).await?;
     let leader_term = if status.leader == status.member_id { status.term } else { 0 };
@@ -179,8 +180,7 @@ impl Agreement {
     /// This member cannot read its own store.
     pub async fn check(&mut self, handle: &Handle, peers: &impl Peers) -> Result<Option<Divergence>, Status> {
         let earlier_checks = std::mem::take(&mut self.checks_without_majority);
-        let Some(root) = handle.comparable_root() else { return Ok(None) };
-
+        let root = handle.root();
         let status = handle.status();
         let own = Position::of(&root);
         let mut others = members::list(root.view())?;

@@ -78,8 +78,6 @@ pub(super) struct Shared {
     /// Whether a snapshot has begun to arrive since the core last looked.
     pub(super) expects_snapshot: AtomicBool,
     damaged: AtomicBool,
-    /// Whether the running repair has changed the store.
-    pub(super) is_patched: AtomicBool,
     in_long_entry: AtomicBool,
     now_nanos: AtomicU64,
     auth_revision: AtomicU64,
@@ -148,7 +146,6 @@ impl Shared {
             awaits_space: watch::Sender::new(false),
             expects_snapshot: AtomicBool::new(false),
             damaged: AtomicBool::new(false),
-            is_patched: AtomicBool::new(false),
             in_long_entry: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),
             auth_revision: AtomicU64::new(0),

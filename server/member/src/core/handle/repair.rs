@@ -1,10 +1,8 @@
 //! Lets requests wait for the repair of this member's store, and serves the repair requests of peers.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use trilith_engine::Root;
 use trilith_rpc::blocking;
 use trilith_rpc::status::{Code, Status};
 
@@ -16,13 +14,6 @@ impl Handle {
     /// Whether the store has damage that is not repaired and verified yet.
     pub fn is_damaged(&self) -> bool {
         self.shared.is_damaged()
-    }
-
-    /// The current root, unless a running repair may have left out revisions that the peers have compacted.
-    pub(crate) fn comparable_root(&self) -> Option<Root> {
-        // The core sets the flag before it publishes a patch.
-        let root = self.root();
-        (!self.shared.is_patched.load(Ordering::Acquire)).then_some(root)
     }
 
     /// Waits until a read that has failed with `error` is worth repeating on a new root. `since` is the time of its

@@ -3,7 +3,6 @@
 //!
 //! CORRUPT stops the writes of the whole cluster, so it is raised only once data counts as lost.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use trilith_proto::etcdserverpb::AlarmType;
@@ -59,7 +58,6 @@ impl RepairDriver {
             return Ok(());
         }
 
-        replica.shared.is_patched.fetch_or(replica.maintenance.repairer.has_patches(), Ordering::Release);
         let peers = || replica.group.peers(|id| replica.shared.connections.is_up(id));
         if replica.maintenance.repairer.step(replica.now, &mut replica.store, peers)? {
             self.retry(replica, stall);
@@ -83,7 +81,6 @@ impl RepairDriver {
         }
 
         replica.peers.outgoing.repairs.append(&mut repairer.outbox.calls);
-        replica.shared.is_patched.fetch_and(repairer.is_damaged(), Ordering::Release);
         if replica.shared.is_damaged() != repairer.is_damaged() {
             Marker::Unverified.set(repairer.is_damaged(), &replica.config);
             replica.shared.set_damaged(repairer.is_damaged());

@@ -151,7 +151,7 @@ impl Repairer {
         assert!(self.is_damaged(), "an intact store is not repaired");
 
         let round_ended = self.pages.step(now, peers, &mut self.outbox);
-        let had_patches = self.has_patches();
+        let had_patches = !self.pages.patches.is_empty();
         self.install_patches(store)?;
 
         // The pages that called for a snapshot may have been rebuilt meanwhile.
@@ -180,14 +180,9 @@ impl Repairer {
         Ok(())
     }
 
-    /// Whether the next step installs patches.
-    pub(crate) fn has_patches(&self) -> bool {
-        !self.pages.patches.is_empty()
-    }
-
     /// The next step is due at once while patches wait.
     pub(super) fn deadline(&self) -> Option<Duration> {
-        self.has_patches().then_some(Duration::ZERO)
+        (!self.pages.patches.is_empty()).then_some(Duration::ZERO)
     }
 
     /// Whether to ask for the leader's whole store. `is_stalled` means that committed entries wait for the repair.

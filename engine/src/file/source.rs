@@ -28,7 +28,7 @@ use crate::error::StoreError;
 use crate::file::writers::Stamp;
 use crate::options::Options;
 use crate::page::dictionary::{DICTIONARIES_MAX, Dictionary};
-use crate::page::extent::{Extent, LargeRef};
+use crate::page::extent::{Extent, LargeRef, plain_checksum};
 use crate::page::order::Order;
 use crate::page::value::Value;
 use crate::page::{Link, ORDER_AT, PAGE, PageView, encoded};
@@ -349,11 +349,18 @@ impl Source {
 
     /// Checks the stored bytes of a large key or value.
     pub(crate) fn verify_large(&self, large: &LargeRef, stored: &[u8]) -> Result<(), StoreError> {
-        let (expected, found) = (u64::from(large.stored_crc), u64::from(crc32c::crc32c(stored)));
-        if found != expected {
-            return Err(self.corrupt(large.extent.page, "extent checksum", expected, found));
+        let check = |expected: u32, found: u32| match found == expected {
+            true => Ok(()),
+            false => Err(self.corrupt(large.extent.page, "extent checksum", expected.into(), found.into())),
+        };
+
+        // Older formats repeat the CRC-32C of uncompressed bytes.
+        let crc = crc32c::crc32c(stored);
+        if large.is_compressed() || large.stored_crc == large.crc {
+            return check(large.stored_crc, crc);
         }
-        Ok(())
+        check(large.crc, crc)?;
+        check(large.stored_crc, plain_checksum(stored, crc))
     }
 
     /// Decompresses stored bytes that are verified. So is the dictionary, and a reader needs no second checksum.

@@ -69,12 +69,18 @@ pub(crate) struct LargeRef {
     pub(crate) dictionary: u8,
     /// Bytes in the extent.
     pub(crate) stored: u32,
-    /// CRC-32C of those bytes.
+    /// CRC-32C of those bytes if they are compressed, and otherwise their [`plain_checksum`].
     pub(crate) stored_crc: u32,
     /// The length of the key or value itself. It exceeds `stored` if the value is compressed.
     pub(crate) len: u32,
     /// CRC-32C of the key or value itself.
     pub(crate) crc: u32,
+}
+
+/// The checksum of uncompressed bytes with this CRC-32C. That alone is the same for all values that end with their own
+/// CRC-32C, so it would not notice an older one after a lost write.
+pub(crate) fn plain_checksum(bytes: &[u8], crc: u32) -> u32 {
+    crc ^ crc32fast::hash(bytes)
 }
 
 impl LargeRef {
@@ -125,9 +131,6 @@ impl LargeRef {
                 field: "stored bytes of a large key or value",
                 found: u64::from(self.stored),
             });
-        }
-        if !self.is_compressed() && self.crc != self.stored_crc {
-            return Some(Malformed { field: "checksum of a large key or value", found: u64::from(self.crc) });
         }
         if self.dictionary > DICTIONARIES_MAX || (self.dictionary != 0 && !self.is_compressed()) {
             return Some(Malformed { field: "dictionary of a value", found: u64::from(self.dictionary) });

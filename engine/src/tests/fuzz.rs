@@ -19,7 +19,7 @@ use super::index_delta::light_checkpoint;
 use super::model::{Model, change, sim_options};
 use super::whole_leaves::expand_leaves;
 use crate::bolt::{BoltError, Export};
-use crate::page::extent::LARGE_REF_BYTES;
+use crate::page::extent::{LARGE_REF_BYTES, plain_checksum};
 use crate::page::{Link, Location, PAGE, PageView};
 use crate::{KeyRange, Scrub, Store, StoreError, TreeId};
 
@@ -55,6 +55,7 @@ struct LargePart {
     at: usize,
     bytes: usize,
     reference_at: usize,
+    is_compressed: bool,
 }
 
 /// A valid store file, and the locations of its pages and large values.
@@ -137,6 +138,7 @@ impl ValidFile {
             self.large_refs.push(LargePart {
                 at: large.extent.page as usize * PAGE + large.at as usize,
                 bytes: large.stored as usize,
+                is_compressed: large.is_compressed(),
                 reference_at: start + key_end + if after_key { LARGE_REF_BYTES } else { 0 },
             });
         }
@@ -149,8 +151,10 @@ impl ValidFile {
     /// Recomputes every checksum from the leaves up to the meta page, and those of the bitmaps.
     pub(super) fn fix_checksums(&self, bytes: &mut [u8]) {
         for large in &self.large_refs {
-            let check = crc32c::crc32c(&bytes[large.at..][..large.bytes]).to_le_bytes();
-            put(bytes, large.reference_at + STORED_CRC_AT, &check);
+            let stored = &bytes[large.at..][..large.bytes];
+            let crc = crc32c::crc32c(stored);
+            let check = if large.is_compressed { crc } else { plain_checksum(stored, crc) };
+            put(bytes, large.reference_at + STORED_CRC_AT, &check.to_le_bytes());
         }
         for (link, check_at) in &self.encoded {
             let check = crc32c::crc32c(&bytes[link.page as usize * PAGE..][link.bytes()]);

@@ -178,12 +178,35 @@ fn without_pages(disk: &SimDisk, pages: &[u64]) -> SimDisk {
 }
 
 #[test]
+fn an_older_value_that_ends_with_its_own_checksum_is_damage() {
+    for checksum in [crc32c::crc32c, crc32fast::hash] {
+        let [old, new] = [1, 2].map(|seed| {
+            let bytes = Rng::new(seed).bytes(5000);
+            [&bytes[..], &checksum(&bytes).to_le_bytes()].concat()
+        });
+        let disk = SimDisk::new();
+        let mut store = open(&disk);
+        store.insert(TreeId::Meta, b"k", &new).unwrap();
+        store.checkpoint().unwrap();
+        drop(store);
+
+        let file = disk.open(Path::new("d/db"), Open::Existing).unwrap();
+        let mut content = vec![0; file.len().unwrap() as usize];
+        file.read_exact_at(&mut content, 0).unwrap();
+        let at = content.windows(new.len()).position(|bytes| bytes == new).unwrap();
+        file.write_all_at(&old, at as u64).unwrap();
+        assert!(matches!(open(&disk).view().get(TreeId::Meta, b"k"), Err(StoreError::Corrupt { .. })));
+    }
+}
+
+#[test]
 fn a_salvage_ignores_the_spare_meta_page_of_a_deleted_store() {
     let [own, deleted] = [1, 2].map(|id| {
         let disk = SimDisk::new();
         let mut store = open(&disk);
         store.set_counter(crate::HISTORY_ID, id);
         store.set_applied(id, 1);
+        store.insert(TreeId::Meta, b"k", b"v").unwrap();
         (0..2 * id).for_each(|_| _ = store.checkpoint().unwrap());
         without_pages(&disk, &[0])
     });

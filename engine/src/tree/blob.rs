@@ -13,7 +13,7 @@ use crate::file::memory::{Memory, Reservation};
 use crate::file::source::Source;
 use crate::page::compress::{Compressor, decompress};
 use crate::page::dictionary::Dictionary;
-use crate::page::extent::{CellPart, Extent, LargeRef};
+use crate::page::extent::{CellPart, Extent, LargeRef, plain_checksum};
 use crate::page::value::Value;
 
 /// A large key or value in memory.
@@ -51,8 +51,7 @@ impl Blob {
         memory: &Memory,
     ) -> Arc<Blob> {
         let compressed = large.is_compressed().then(|| Box::new(Compression { large, dictionary }));
-        let crc = if large.is_compressed() { large.crc } else { large.stored_crc };
-        Blob::build(Bytes::copy_from_slice(stored), compressed, crc.into(), memory)
+        Blob::build(Bytes::copy_from_slice(stored), compressed, large.crc.into(), memory)
     }
 
     /// A blob with the same content that no checkpoint has written.
@@ -131,7 +130,7 @@ impl Blob {
             at: 0,
             dictionary: compressed.map_or(0, |_| dictionary),
             stored: bytes(stored.len()),
-            stored_crc: compressed.map_or_else(|| self.crc(), crc32c::crc32c),
+            stored_crc: compressed.map_or_else(|| plain_checksum(&stored, self.crc()), crc32c::crc32c),
             len: bytes(self.len()),
             crc: self.crc(),
         };

@@ -675,9 +675,11 @@ class Reader:
         need(at + stored_size <= len(extent), "end of", name)
         parts.append(range(at, at + stored_size))
         stored = extent[at : at + stored_size]
-        need(crc32c(stored) == stored_crc, "checksum of", name)
+        found = crc32c(stored)
+        second = zlib.crc32(stored) if stored_size == size and stored_crc != crc else 0
+        need(found ^ second == stored_crc, "checksum of", name)
         if stored_size == size:
-            need(crc == stored_crc and dictionary == 0, "reference to", name, "which is not compressed")
+            need(crc == found and dictionary == 0, "reference to", name, "which is not compressed")
             return stored
 
         need(is_value, name, "is a compressed key")

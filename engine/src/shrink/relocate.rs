@@ -78,7 +78,12 @@ impl Edit<'_> {
     }
 
     fn load_extents(&mut self, node: &mut Node, target: ShrinkTarget) -> Result<(), StoreError> {
-        let extents = extents_to_rewrite(node.page(), target);
+        let mut extents = extents_to_rewrite(node.page(), target);
+        let mut dirty_bytes = *self.dirty_bytes;
+        extents.retain(|extent| {
+            dirty_bytes += extent.bytes() as usize;
+            dirty_bytes <= target.dirty_bytes_max
+        });
         if extents.is_empty() { Ok(()) } else { self.load_large(node, |_, extent| extents.contains(&extent)) }
     }
 

@@ -197,7 +197,11 @@ impl Shrink {
     pub(crate) fn target(&self, state: &State) -> Option<ShrinkTarget> {
         let current = state.dictionaries.current(&state.source).filter(|_| self.merges_dictionaries());
         let dictionary = current.map(|current| current.number);
-        self.pass.as_ref().map(|pass| ShrinkTarget { end: pass.target_end, dictionary })
+        self.pass.as_ref().map(|pass| ShrinkTarget {
+            end: pass.target_end,
+            dictionary,
+            dirty_bytes_max: usize::MAX,
+        })
     }
 
     pub(crate) fn next_work(&mut self) -> Option<Group> {

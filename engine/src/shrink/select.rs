@@ -30,6 +30,8 @@ pub(crate) struct ShrinkTarget {
     pub(crate) end: u64,
     /// If set, values that could use the dictionary with this number, but do not, are rewritten.
     pub(crate) dictionary: Option<u8>,
+    /// The writer leaves an extent where it is if the tree's dirty bytes would exceed this.
+    pub(crate) dirty_bytes_max: usize,
 }
 
 impl ShrinkTarget {

@@ -119,9 +119,10 @@ impl Store {
     /// Whether further changes should wait for a full checkpoint, since the next one might not fit otherwise. Refusing
     /// puts cannot ensure that: a few small ones that are already committed may copy much of the index.
     pub fn changes_await_checkpoint(&self) -> bool {
-        // The next change may be as large again.
-        self.last_free_bytes()
-            .is_some_and(|free| 2 * (self.dirty.flushable() as u64 + self.unwritten_index_bytes()) > free)
+        // The next change may be as large again. Large values need runs of pages, and half of the last free pages may
+        // lie in shorter gaps.
+        let needed = || 2 * (2 * self.dirty.flushable() as u64 + self.unwritten_index_bytes());
+        self.last_free_bytes().is_some_and(|free| needed() > free)
     }
 
     /// Whether puts have taken from the room that compactions and shrinking need for their copies.

@@ -17,6 +17,9 @@ use crate::shrink::dictionaries::DictionarySchedule;
 use crate::shrink::job::{Outcome, ShrinkPlan, ShrinkScan, Task};
 use crate::shrink::schedule::{Recompression, Shrink};
 
+/// On a full disk, a step copies at most the free pages divided by this, since one leaf may own megabytes.
+const FULL_DISK_STEP_DIVISOR: u64 = 4;
+
 /// The three state machines that share the scans, steps and checkpoints of shrinking.
 #[derive(Debug, Default)]
 pub(crate) struct Shrinker {
@@ -182,15 +185,19 @@ impl Store {
         if self.shrinker.defragmentation.has_work() {
             return self.defragment_step(pages).map(|()| true);
         }
-        let Some(target) = self.shrinker.passes.target(&self.state).filter(|_| self.shrink_has_work()) else {
+        let Some(mut target) = self.shrinker.passes.target(&self.state).filter(|_| self.shrink_has_work())
+        else {
             return Ok(false);
         };
 
+        let step_bytes =
+            self.last_free_bytes().map_or(usize::MAX, |free| (free / FULL_DISK_STEP_DIVISOR) as usize);
         let mut loaded = 0;
         while loaded < pages
             && let Some(work) = self.shrinker.passes.next_work()
         {
             let (mut edit, root) = self.edit(work.tree);
+            target.dirty_bytes_max = edit.dirty_bytes.saturating_add(step_bytes);
             match edit.relocate(root, &work, target) {
                 Ok(count) => loaded += count,
                 Err(error) => {

@@ -409,6 +409,25 @@ fn a_full_disk_gets_back_the_space_of_scattered_large_values() {
 }
 
 #[test]
+fn a_step_of_shrinking_fits_into_a_full_disk() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(3 << 20));
+    let mut store = Store::open(plain(&disk)).unwrap();
+    // One leaf owns all extents, and a third of each is removed.
+    (0..90).for_each(|key| store.insert(TreeId::Meta, &[key], &[key; 20_000]).unwrap());
+    checkpoint(&mut store);
+    (0..90).step_by(3).for_each(|key| _ = store.remove(TreeId::Meta, &[key]).unwrap());
+    store.insert(TreeId::Lease, b"k", &[0; 400_000]).unwrap();
+    checkpoint(&mut store);
+    store.plan_reserve(crate::RESERVE_BASE_BYTES);
+    store.reserve_job().run();
+
+    let before = store.size_in_use_bytes();
+    store.maintain(crate::Maintenance::Routine).unwrap();
+    assert!(store.size_in_use_bytes() < before);
+}
+
+#[test]
 fn a_gap_in_the_file_is_as_good_as_room_at_its_end() {
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();

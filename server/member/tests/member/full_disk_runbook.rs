@@ -271,6 +271,12 @@ fn a_snapshot_gets_the_reserve_until_the_store_changes_again() {
 
 #[test]
 fn puts_wait_until_a_checkpoint_has_compressed_the_earlier_ones() {
+    assert!(waits_before_its_proposal(1_400_000), "the first put has reached the reserve");
+    assert!(!waits_before_its_proposal(100_000), "the applier pauses before the reserve is reached");
+}
+
+/// Sends puts to a full disk until one waits, and asserts that it succeeds.
+fn waits_before_its_proposal(value_bytes: usize) -> bool {
     let disk = SimDisk::new();
     let large_log = Config { wal_segment_bytes: 32 << 20, checkpoint_log_bytes: 32 << 20, ..config(&disk) };
     let mut node = TestNode::with(large_log, disk.clone()).unwrap();
@@ -278,7 +284,8 @@ fn puts_wait_until_a_checkpoint_has_compressed_the_earlier_ones() {
 
     // The core's steps run no checkpoint, so one of the puts has to wait.
     let handle = node.handle.clone();
-    let mut calls = (0..50).map(|_| Box::pin(handle.propose(&Command::Put(put("k", &"v".repeat(100_000))))));
+    let mut calls =
+        (0..50).map(|_| Box::pin(handle.propose(&Command::Put(put("k", &"v".repeat(value_bytes))))));
     let waiting = loop {
         let mut call = calls.next().expect("the file has no room for all puts");
         let outcome = (0..100).find_map(|_| {
@@ -290,8 +297,10 @@ fn puts_wait_until_a_checkpoint_has_compressed_the_earlier_ones() {
             None => break call,
         }
     };
-    assert!(handle.awaits_space() && !handle.is_disk_full());
+    assert!(!handle.is_disk_full());
+    let awaits_space = handle.awaits_space();
     node.run(waiting).unwrap();
+    awaits_space
 }
 
 #[test]

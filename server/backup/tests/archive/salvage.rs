@@ -454,6 +454,21 @@ fn records_of_a_deleted_log_after_the_end_are_not_applied() {
 }
 
 #[test]
+fn a_later_block_among_the_applied_entries_costs_nothing() {
+    let mut member = Member::new(1);
+    (0..50).for_each(|_| member.request());
+    member.write_log(member.checkpoints.last().unwrap() - 150);
+    let log = member.disk.open("wal/0000000000000000-0000000000000000.wal".as_ref(), Open::Existing).unwrap();
+    let mut block = [0; PAGE];
+    log.read_exact_at(&mut block, 5 * PAGE as u64).unwrap();
+    log.write_all_at(&block, 2 * PAGE as u64).unwrap();
+
+    let salvaged = member.salvage();
+    member.check(&salvaged);
+    assert!(salvaged.is_complete() && !salvaged.log_damage.is_empty());
+}
+
+#[test]
 fn the_log_replaces_a_lost_checkpoint_that_both_meta_pages_depend_on() {
     for seed in 0..6 {
         let mut member = Member::new(seed);

@@ -35,6 +35,8 @@ enum Provenance {
 pub(super) struct Log {
     store: Store,
     provenance: Provenance,
+    /// `end` and `committed` at the first damage of the current segment. Later records may be misplaced.
+    before_damage: Option<(u64, u64)>,
     /// Has [`PUTS`], from its first use on. Most salvages never need it.
     puts: RefCell<Store>,
     has_puts: Cell<bool>,
@@ -61,6 +63,7 @@ impl Log {
         let mut log = Log {
             store,
             provenance: Provenance::Own,
+            before_damage: None,
             puts: RefCell::new(puts),
             has_puts: Cell::new(false),
             end: 0,
@@ -102,8 +105,14 @@ impl Log {
 
     fn add(&mut self, item: Item, place: impl Fn(&str) -> String) -> Result<(), StoreError> {
         self.provenance = match (&item, self.provenance) {
-            (Item::Damage(_), _) => Provenance::Unknown,
-            (Item::Metadata(_), _) => Provenance::Own,
+            (Item::Damage(_), _) => {
+                self.before_damage.get_or_insert((self.end, self.committed));
+                Provenance::Unknown
+            }
+            (Item::Metadata(_), _) => {
+                self.before_damage = None;
+                Provenance::Own
+            }
             (Item::Entry(entry), Provenance::Unknown) if self.contradicts(entry)? => {
                 self.add_damage(place("the following records are those of an older log, and are left out"));
                 Provenance::Foreign
@@ -113,8 +122,8 @@ impl Log {
         };
 
         match item {
-_ if self.provenance == Provenance::Foreign => {}
-Item::HardState(_) if self.provenance == Provenance::Unknown => {}
+            _ if self.provenance == Provenance::Foreign => {}
+            Item::HardState(_) if self.provenance == Provenance::Unknown => {}
             Item::Entry(entry) if entry.r#type.unwrap_or(0) == 0 || !entry.data().is_empty() => {
                 self.add_entry(entry)?
             }
@@ -139,10 +148,13 @@ Item::HardState(_) if self.provenance == Provenance::Unknown => {}
         Ok(())
     }
 
-    /// Raft replaces only uncommitted entries, and only by those of another term.
+    /// Raft replaces only uncommitted entries, and only by those of another term. Terms never fall along a log.
     fn contradicts(&self, entry: &raftpb::Entry) -> Result<bool, StoreError> {
-        let replaced = self.next_after(entry.index().saturating_sub(1))?;
-        Ok(replaced.is_some_and(|own| entry.index() <= self.committed || own.term == entry.term()))
+        let (end, committed) = self.before_damage.unwrap_or_default();
+        let replaced = self.next_after(entry.index().saturating_sub(1))?.filter(|own| own.index <= end);
+        let previous = self.next_after(entry.index().saturating_sub(1).min(committed).saturating_sub(1))?;
+        Ok(replaced.is_some_and(|own| entry.index() <= committed || own.term == entry.term())
+            || previous.is_some_and(|own| own.index <= committed && own.term > entry.term()))
     }
 
     fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {

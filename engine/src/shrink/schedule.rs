@@ -296,14 +296,17 @@ impl Shrink {
     }
 
     fn begin_pass(&mut self) {
-        if !self.is_requested() && !self.is_oversized(2 * self.occupancy.held) && !self.needs_spare_pages() {
+        let shortens = self.is_requested() || self.is_oversized(2 * self.occupancy.held);
+        if !shortens && !self.needs_spare_pages() {
             return self.end_pass();
         }
         // Writes may add spare pages during the pass, so only those that it has found count as stuck.
         self.stuck_spare_pages = self.spare_pages;
         self.stuck_storage_ratio = self.storage_ratio;
         let (occupancy, next) = (self.occupancy, Some((Round::Branches, ScanPosition::default())));
-        self.pass = Some(Pass { target_end: occupancy.target_end, occupancy, next, found: false });
+        // Moving pages frees none, and a large value may fit into no gap.
+        let target_end = if shortens { occupancy.target_end } else { u64::MAX };
+        self.pass = Some(Pass { target_end, occupancy, next, found: false });
     }
 
     fn end_pass(&mut self) {

@@ -28,7 +28,7 @@ use crate::error::StoreError;
 use crate::file::writers::Stamp;
 use crate::options::Options;
 use crate::page::dictionary::{DICTIONARIES_MAX, Dictionary};
-use crate::page::extent::{Extent, LargeRef, plain_checksum};
+use crate::page::extent::{Extent, LargeRef, stored_checksum};
 use crate::page::order::Order;
 use crate::page::value::Value;
 use crate::page::{Link, ORDER_AT, PAGE, PageView, encoded};
@@ -354,13 +354,15 @@ impl Source {
             false => Err(self.corrupt(large.extent.page, "extent checksum", expected.into(), found.into())),
         };
 
-        // Older formats repeat the CRC-32C of uncompressed bytes.
         let crc = crc32c::crc32c(stored);
-        if large.is_compressed() || large.stored_crc == large.crc {
-            return check(large.stored_crc, crc);
+        if !large.is_compressed() {
+            check(large.crc, crc)?;
         }
-        check(large.crc, crc)?;
-        check(large.stored_crc, plain_checksum(stored, crc))
+        // Older formats have only the CRC-32C.
+        if large.stored_crc == crc {
+            return Ok(());
+        }
+        check(large.stored_crc, stored_checksum(stored, crc))
     }
 
     /// Decompresses stored bytes that are verified. So is the dictionary, and a reader needs no second checksum.

@@ -39,12 +39,12 @@ pub(crate) fn write(source: &Source, meta: &Meta, high_water: u64) -> Result<(),
 }
 
 /// The newest intact spare. The file may have had later checkpoints, which the caller must rule out or report.
-pub(crate) fn find(source: &Source, is_own: impl Fn(&Meta) -> bool) -> Option<Meta> {
+pub(crate) fn find(source: &Source) -> Option<Meta> {
     let pages = (GROUP_PAGES - 1..source.file_pages()).step_by(GROUP_PAGES as usize);
     let spares = pages.filter_map(|page| {
         let mut bytes: PageBytes = source.read_medium(page, PAGE).ok()?[..].try_into().ok()?;
         toggle_position(&mut bytes, page);
         Meta::decode(&bytes).ok()
     });
-    spares.filter(is_own).max_by_key(|meta| meta.checkpoint)
+    spares.max_by_key(|meta| meta.checkpoint)
 }

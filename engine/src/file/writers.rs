@@ -53,9 +53,8 @@ impl Writers {
     /// has only gone on past this checkpoint.
     pub(crate) fn rule_out(&self, leaf: PageView<'_>) -> bool {
         let (Some(oldest), Some(newest)) = (self.0.first(), self.0.last()) else { return false };
-        let is_unstamped = leaf.writer() == 0;
         let may_be_forgotten = self.0.len() == WRITERS_MAX && leaf.generation() <= oldest.generation.into();
-        !(is_unstamped || may_be_forgotten || leaf.writer() == newest.writer || self.have_written(leaf))
+        !(may_be_forgotten || leaf.writer() == newest.writer || self.have_written(leaf))
     }
 
     pub(super) fn write(&self, bytes: &mut [u8]) {

@@ -69,7 +69,7 @@ pub(crate) struct LargeRef {
     pub(crate) dictionary: u8,
     /// Bytes in the extent.
     pub(crate) stored: u32,
-    /// CRC-32C of those bytes if they are compressed, and otherwise their [`plain_checksum`].
+    /// Their [`stored_checksum`].
     pub(crate) stored_crc: u32,
     /// The length of the key or value itself. It exceeds `stored` if the value is compressed.
     pub(crate) len: u32,
@@ -77,9 +77,9 @@ pub(crate) struct LargeRef {
     pub(crate) crc: u32,
 }
 
-/// The checksum of uncompressed bytes with this CRC-32C. That alone is the same for all values that end with their own
+/// The checksum of stored bytes with this CRC-32C. That alone is the same for all values that end with their own
 /// CRC-32C, so it would not notice an older one after a lost write.
-pub(crate) fn plain_checksum(bytes: &[u8], crc: u32) -> u32 {
+pub(crate) fn stored_checksum(bytes: &[u8], crc: u32) -> u32 {
     crc ^ crc32fast::hash(bytes)
 }
 

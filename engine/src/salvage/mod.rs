@@ -18,7 +18,7 @@ use self::history::History;
 use self::pages::Pages;
 use crate::checkpoint::open::read_meta;
 use crate::error::StoreError;
-use crate::file::meta::{FORMAT_MIN, HISTORY_ID, Meta};
+use crate::file::meta::{FORMAT_MIN, Meta};
 use crate::file::source::Source;
 use crate::file::spare_meta;
 use crate::load::sort::Sorter;
@@ -113,11 +113,9 @@ impl DamagedFile {
         }
 
         let has_meta_page = !metas.is_empty();
-        if metas.len() < 2 {
-            // A lost write can expose the spares of the store before a restore, which has another history id.
-            let own_id = metas.first().map(|meta| meta.counters[HISTORY_ID]).filter(|id| *id != 0);
-            let is_own = |spare: &Meta| own_id.is_none_or(|id| spare.counters[HISTORY_ID] == id);
-            metas.extend(spare_meta::find(&source, is_own));
+        // A lost write can expose the spare of a deleted store. The log reaches back to either meta page.
+        if !has_meta_page {
+            metas.extend(spare_meta::find(&source));
         }
         metas.sort_by_key(|meta| Reverse(meta.checkpoint));
         metas.dedup_by_key(|meta| (meta.applied, meta.roots, meta.delta));
@@ -211,7 +209,11 @@ impl DamagedFile {
     /// their newest page, so they count as lost.
     fn guess_meta(&self) -> Meta {
         let lost = Link { sums: Sums { count: u64::MAX, ..Sums::default() }, ..Link::default() };
-        let mut meta = Meta::empty(u64::MAX);
+        let mut meta = Meta::empty(walk::GUESSED_CHECKPOINT);
+        if let Some(newest) = self.pages.metas.first().filter(|_| self.has_meta_page) {
+            meta.writers = newest.writers.clone();
+        }
+
         let [history, index, delta] = [TreeId::Key, TreeId::Index, TreeId::IndexDelta].map(|tree| {
             let pages = self.pages.scan(tree).map(|(link, bytes)| {
                 (PageView(&bytes).generation(), PageView(&bytes).level(), Link { sums: lost.sums, ..link })

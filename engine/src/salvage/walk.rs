@@ -11,6 +11,7 @@ use crate::checkpoint::open::read_bitmaps;
 use crate::error::StoreError;
 use crate::file::meta::Meta;
 use crate::file::space::REGION_PAGES;
+use crate::file::writers::Writers;
 use crate::legacy::index::summed_part;
 use crate::mvcc::reconstruct::covering;
 use crate::page::order::Order;
@@ -20,6 +21,8 @@ use crate::scrub::KeySpan;
 use crate::tree::sums;
 use crate::tree_id::TreeId;
 
+/// The number of a checkpoint whose roots come from a scan.
+pub(super) const GUESSED_CHECKPOINT: u64 = u64::MAX;
 /// The most generations that are tried as the oldest of the live leaves.
 const GENERATIONS_MAX: usize = 256;
 
@@ -49,6 +52,8 @@ struct Orphan {
 struct Walk<'a> {
     pages: &'a Pages,
     order: Order,
+    /// Set for a guessed root of the history, whose links may be those of a deleted store.
+    writers: Option<Writers>,
     visit: Visit<'a>,
     /// The unreadable pages, in key order.
     lost: Vec<(KeySpan, Link, Vec<Orphan>)>,
@@ -62,7 +67,9 @@ pub(super) fn walk<'a>(
     tree: TreeId,
     visit: Visit<'a>,
 ) -> Result<Vec<Gap>, StoreError> {
-    let mut walk = Walk { pages, order: Order::of(tree), visit, lost: Vec::new(), gaps: Vec::new() };
+    let writers =
+        (tree == TreeId::Key && meta.checkpoint == GUESSED_CHECKPOINT).then(|| meta.writers.clone());
+    let mut walk = Walk { pages, writers, order: Order::of(tree), visit, lost: Vec::new(), gaps: Vec::new() };
     if let Some(root) = root_of(meta, tree) {
         walk.subtree(root, KeySpan::default(), u8::MAX)?;
     }
@@ -135,6 +142,10 @@ impl Walk<'_> {
     fn subtree(&mut self, link: Link, span: KeySpan, parent_level: u8) -> Result<(), StoreError> {
         let read = self.pages.read(&link).map(|bytes| (bytes, None));
         let read = read.or_else(|| flipped_byte::correct(&self.pages.source, &link));
+        let is_foreign = |page: PageView<'_>| {
+            page.is_leaf() && self.writers.as_ref().is_some_and(|writers| writers.rule_out(page))
+        };
+        let read = read.filter(|(bytes, _)| !is_foreign(PageView(bytes)));
         let Some((bytes, lost_cell)) = read.filter(|(bytes, _)| PageView(bytes).level() < parent_level)
         else {
             self.lost.push((span, link, Vec::new()));

@@ -336,7 +336,7 @@ fn the_spare_meta_page_follows_a_file_that_grows_and_shrinks() {
     let mut store = small_store(&disk);
     let assert_is_current = |store: &Store| {
         let source = &store.state.source;
-        assert_eq!(spare_meta::find(source, |_| true), Some(read_meta(source, store.meta_slot()).unwrap()));
+        assert_eq!(spare_meta::find(source), Some(read_meta(source, store.meta_slot()).unwrap()));
     };
     for n in 0..30 {
         put_objects(&mut store, 2, n * 10..n * 10 + 10);

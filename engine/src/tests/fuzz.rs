@@ -19,7 +19,7 @@ use super::index_delta::light_checkpoint;
 use super::model::{Model, change, sim_options};
 use super::whole_leaves::expand_leaves;
 use crate::bolt::{BoltError, Export};
-use crate::page::extent::{LARGE_REF_BYTES, plain_checksum};
+use crate::page::extent::{LARGE_REF_BYTES, stored_checksum};
 use crate::page::{Link, Location, PAGE, PageView};
 use crate::{KeyRange, Scrub, Store, StoreError, TreeId};
 
@@ -55,7 +55,6 @@ struct LargePart {
     at: usize,
     bytes: usize,
     reference_at: usize,
-    is_compressed: bool,
 }
 
 /// A valid store file, and the locations of its pages and large values.
@@ -138,7 +137,6 @@ impl ValidFile {
             self.large_refs.push(LargePart {
                 at: large.extent.page as usize * PAGE + large.at as usize,
                 bytes: large.stored as usize,
-                is_compressed: large.is_compressed(),
                 reference_at: start + key_end + if after_key { LARGE_REF_BYTES } else { 0 },
             });
         }
@@ -152,8 +150,7 @@ impl ValidFile {
     pub(super) fn fix_checksums(&self, bytes: &mut [u8]) {
         for large in &self.large_refs {
             let stored = &bytes[large.at..][..large.bytes];
-            let crc = crc32c::crc32c(stored);
-            let check = if large.is_compressed { crc } else { plain_checksum(stored, crc) };
+            let check = stored_checksum(stored, crc32c::crc32c(stored));
             put(bytes, large.reference_at + STORED_CRC_AT, &check.to_le_bytes());
         }
         for (link, check_at) in &self.encoded {

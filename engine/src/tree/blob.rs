@@ -13,7 +13,7 @@ use crate::file::memory::{Memory, Reservation};
 use crate::file::source::Source;
 use crate::page::compress::{Compressor, decompress};
 use crate::page::dictionary::Dictionary;
-use crate::page::extent::{CellPart, Extent, LargeRef, plain_checksum};
+use crate::page::extent::{CellPart, Extent, LargeRef, stored_checksum};
 use crate::page::value::Value;
 
 /// A large key or value in memory.
@@ -130,7 +130,7 @@ impl Blob {
             at: 0,
             dictionary: compressed.map_or(0, |_| dictionary),
             stored: bytes(stored.len()),
-            stored_crc: compressed.map_or_else(|| plain_checksum(&stored, self.crc()), crc32c::crc32c),
+            stored_crc: stored_checksum(&stored, compressed.map_or_else(|| self.crc(), crc32c::crc32c)),
             len: bytes(self.len()),
             crc: self.crc(),
         };

@@ -676,8 +676,7 @@ class Reader:
         parts.append(range(at, at + stored_size))
         stored = extent[at : at + stored_size]
         found = crc32c(stored)
-        second = zlib.crc32(stored) if stored_size == size and stored_crc != crc else 0
-        need(found ^ second == stored_crc, "checksum of", name)
+        need(stored_crc in (found, found ^ zlib.crc32(stored)), "checksum of", name)
         if stored_size == size:
             need(crc == found and dictionary == 0, "reference to", name, "which is not compressed")
             return stored

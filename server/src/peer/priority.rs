@@ -27,7 +27,7 @@ pub(super) struct Report {
     priority: u32,
     is_healthy: bool,
     pub(super) has_full_disk: bool,
-    /// Whether the full disk keeps the member from writing or applying entries.
+    /// Whether a full or hanging disk keeps the member from writing or applying entries.
     pub(super) is_halted: bool,
     pub(super) is_damaged: bool,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.

@@ -194,12 +194,12 @@ impl Transport {
         self.0.link.policy().report_of(id).has_full_disk
     }
 
-    /// Whether that disk has ended its progress too. The id may be this member's.
+    /// Whether a full or hanging disk has ended its progress. The id may be this member's.
     pub(crate) fn is_halted(&self, id: u64) -> bool {
         self.0.link.policy().is_halted(id)
     }
 
-    /// Sets whether a full disk has ended this member's progress.
+    /// Sets whether a full or hanging disk has ended this member's progress.
     pub(crate) fn set_halted(&self, is_halted: bool) {
         self.0.link.policy().is_halted = is_halted;
     }

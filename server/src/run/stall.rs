@@ -163,9 +163,10 @@ impl Monitor {
             }
             self.peers.set_stalled(self.stall.get().is_some());
 
-            let [_full_disk, work @ ..] = &standstills;
-            let has_stopped = work.iter().any(|standstill| standstill.ticks >= STALL_TICKS);
-            self.peers.set_halted(has_stopped && self.core.is_disk_full());
+            let [_, log_hangs, store_hangs, applies_nothing] =
+                standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
+            self.peers
+                .set_halted(log_hangs || (self.core.is_disk_full() && (store_hangs || applies_nothing)));
         }
     }
 

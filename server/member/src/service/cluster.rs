@@ -32,7 +32,7 @@ pub trait Peers: Send + Sync + Debug {
         false
     }
 
-    /// Whether a full disk has ended the member's progress too. This member may ask about itself.
+    /// Whether a full or hanging disk has ended the member's progress. This member may ask about itself.
     fn is_halted(&self, _id: u64) -> bool {
         false
     }
@@ -276,7 +276,7 @@ struct ReconfigCheck<F> {
     active_since: F,
     /// The members with a full disk.
     full: Vec<u64>,
-    /// Those of them that no longer write or apply entries.
+    /// The members whose disks keep them from writing or applying entries.
     halted: Vec<u64>,
     /// The members with a damaged store.
     damaged: Vec<u64>,
@@ -315,9 +315,9 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         self.voters().filter(counts).count()
     }
 
-    /// Whether a member has a full disk or a damaged store. etcd's would have exited, but ours stays connected.
+    /// Whether a member reports any fault. etcd's exits at most of them, but ours stays connected.
     fn is_faulty(&self, id: u64) -> bool {
-        self.full.contains(&id) || self.damaged.contains(&id)
+        self.full.contains(&id) || self.damaged.contains(&id) || self.halted.contains(&id)
     }
 
     /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
@@ -516,6 +516,11 @@ mod tests {
         check.full = vec![3];
         assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
         assert_eq!(check.may_remove(1), Ok(()));
+
+        check.full.clear();
+        check.halted = vec![3];
+        assert_eq!(check.may_remove(3), Ok(()), "a hanging log is the worse fault");
+        assert_eq!(check.may_remove(1), Err(status::UNHEALTHY));
     }
 
     #[test]

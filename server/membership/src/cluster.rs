@@ -198,9 +198,12 @@ impl<C: Client> Cluster<C> {
     async fn electable(&mut self, members: &[Member], voters: &[u64]) -> Vec<Electable> {
         let mut running = Vec::new();
         for &id in voters {
-            match contact::find(&mut self.endpoints, members, id, self.election_timeout).await {
-                Contact::LostBy(_) => {}
-                contact => running.push((id, contact)),
+            let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
+            // The leader's report proves only that its own link is broken.
+            if !matches!(contact, Contact::LostBy(_))
+                || contact::may_reach_any(&mut self.endpoints, id, voters, self.election_timeout).await
+            {
+                running.push((id, contact));
             }
         }
 
@@ -293,7 +296,9 @@ mod tests {
             let header = Some(pb::ResponseHeader { member_id, ..Default::default() });
             let response = if path.ends_with("/Status") {
                 let errors = Vec::from_iter((member_id == self.full).then(|| "trilith: no space".to_owned()));
-                pb::StatusResponse { header, leader: 1, errors, ..Default::default() }.encode_to_vec()
+                let is_cut_off = self.broken_link == [1, member_id] && !self.is_one_way;
+                let leader = if is_cut_off { 0 } else { 1 };
+                pb::StatusResponse { header, leader, errors, ..Default::default() }.encode_to_vec()
             } else {
                 let state = |id| trilithpb::MemberState {
                     id,
@@ -340,5 +345,18 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_voter_that_the_leader_has_lost_counts_if_it_reaches_one_that_stays() {
+        let network = Network { broken_link: [1, 2], ..Default::default() };
+        let urls = (1..=3).map(|id| id.to_string()).collect();
+        let mut cluster = Cluster::new(network.with_endpoints(urls), Duration::ZERO);
+        let members = [1, 2, 3].map(|id| Member { id, ..Member::default() });
+        assert_eq!(cluster.contact(0, &members, 2).await, Contact::LostBy(1));
+
+        assert!(cluster.check_removal(&members, 1).await.is_ok());
+        assert_eq!(cluster.choose_leader(&members, &[2, 3]).await, Some(3));
+        assert!(cluster.check_removal(&members, 3).await.is_err());
     }
 }

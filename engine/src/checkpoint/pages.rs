@@ -3,6 +3,7 @@
 //! It syncs every few MiB. One large sync would fill the disk's queue and delay the syncs of the log, which clients
 //! wait for.
 
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -233,13 +234,16 @@ impl<'o> PageWriter<'o> {
             Ok(extent)
         };
 
+        let mut groups = BTreeMap::new();
         for (i, part, location) in node.memory_parts() {
             let blob = node.blob(location);
             let (stored, large) = workers.next().unwrap_or_else(|| blob.stored_form(part, &mut compressor));
             assert_eq!(large.crc, blob.crc(), "the threads return the values in order");
+            let packer = blob.group.map_or(&mut packer, |group| groups.entry(group).or_default());
             packer.add(page, (i, part), (&stored, large), put)?;
         }
         packer.finish(page, put)?;
+        groups.values_mut().try_for_each(|packer| packer.finish(page, put))?;
         (self.packer, self.compressor) = (packer, compressor);
 
         for ((.., before), (.., large)) in node.page().large_parts().zip(page.view().large_refs()) {

@@ -221,6 +221,11 @@ impl Space {
         Space { regions: vec![Region::new()], ..Space::default() }
     }
 
+    /// A copy on which allocations can be tried.
+    pub(crate) fn trial(&self) -> Space {
+        Space { regions: self.regions.clone(), undo: None, ..*self }
+    }
+
     pub(crate) fn region_count(&self) -> usize {
         self.regions.len()
     }

@@ -8,8 +8,9 @@
 
 use std::sync::Arc;
 
+use super::gaps::Gaps;
 use super::scan::Group;
-use super::select::{PACKED_BYTES, ShrinkTarget, extents_to_rewrite};
+use super::select::{PACKED_BYTES, ShrinkTarget, extents_to_rewrite, merged_lengths};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes};
@@ -35,6 +36,7 @@ impl Edit<'_> {
         root: &mut TreeRoot,
         work: &Group,
         target: ShrinkTarget,
+        gaps: &mut Gaps,
     ) -> Result<usize, StoreError> {
         let Some(top) = self.load_root(root)? else { return Ok(1) };
 
@@ -42,9 +44,9 @@ impl Edit<'_> {
         let mut loaded = 1;
         if top.page().level() <= work.level {
             let top = self.own(top);
-            self.load_extents(top, target)?;
+            self.load_extents(top, target, gaps)?;
         } else {
-            loaded = self.relocate_below(top, work, target)?;
+            loaded = self.relocate_below(top, work, target, gaps)?;
             self.collapse_root(root);
         }
         Ok(loaded.max(self.dirty_bytes.saturating_sub(before) / PAGE))
@@ -55,12 +57,13 @@ impl Edit<'_> {
         node: &mut Arc<Node>,
         work: &Group,
         target: ShrinkTarget,
+        gaps: &mut Gaps,
     ) -> Result<usize, StoreError> {
         let i = self.tree().covering(&NodeRef::Dirty(node), &work.key)?;
         let branch = self.own(node);
         if branch.page().level() > work.level + 1 {
             let child = self.child_mut(branch, i)?;
-            return self.relocate_below(child, work, target);
+            return self.relocate_below(child, work, target, gaps);
         }
 
         let count = work.count.min(branch.page().count() - i);
@@ -72,19 +75,36 @@ impl Edit<'_> {
             if work.are_sparse {
                 self.child_mut(branch, i)?;
             }
-            self.load_if_misplaced(branch, i, target)?;
+            self.load_if_misplaced(branch, i, target, gaps)?;
         }
         Ok(count)
     }
 
-    fn load_extents(&mut self, node: &mut Node, target: ShrinkTarget) -> Result<(), StoreError> {
+    fn load_extents(
+        &mut self,
+        node: &mut Node,
+        target: ShrinkTarget,
+        gaps: &mut Gaps,
+    ) -> Result<(), StoreError> {
         let mut extents = extents_to_rewrite(node.page(), target);
         let mut dirty_bytes = *self.dirty_bytes;
         extents.retain(|extent| {
             dirty_bytes += extent.bytes() as usize;
             dirty_bytes <= target.dirty_bytes_max
         });
-        if extents.is_empty() { Ok(()) } else { self.load_large(node, |_, extent| extents.contains(&extent)) }
+
+        // These get smaller, so they are worth rewriting even at the end of the file.
+        let mut wasteful = extents_to_rewrite(node.page(), ShrinkTarget { end: u64::MAX, ..target });
+        wasteful.retain(|extent| extents.contains(extent));
+        while !gaps.take_for_rewrite(&merged_lengths(node.page(), &wasteful)) {
+            wasteful.truncate(wasteful.len() / 2);
+        }
+        self.load_large(node, |_, extent| wasteful.contains(&extent))?;
+
+        extents.retain(|extent| {
+            extent.page >= target.end && !wasteful.contains(extent) && gaps.take_for_move(*extent)
+        });
+        self.load_for_move(node, &extents)
     }
 
     /// Loads a child if it is at or after the target end, or has overflow extents that should be rewritten.
@@ -93,6 +113,7 @@ impl Edit<'_> {
         branch: &mut Node,
         i: usize,
         target: ShrinkTarget,
+        gaps: &mut Gaps,
     ) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let has_extents = !extents_to_rewrite(child.page(), target).is_empty();
@@ -103,7 +124,7 @@ impl Edit<'_> {
             let child = self.child_mut(branch, i)?;
             if has_extents {
                 let child = self.own(child);
-                self.load_extents(child, target)?;
+                self.load_extents(child, target, gaps)?;
             }
         }
         Ok(())

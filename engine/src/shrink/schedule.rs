@@ -11,11 +11,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::gaps::Gaps;
 use super::position::ScanPosition;
 use super::scan::{Group, PagePlan, PageScan, Round};
 use super::select::{PACKED_BYTES, ShrinkTarget};
 use crate::error::StoreError;
-use crate::file::space::Occupancy;
+use crate::file::space::{Occupancy, Space};
 use crate::page::{PAGE, Sums};
 use crate::root::State;
 use crate::tree::search::TreeRoot;
@@ -66,9 +67,19 @@ pub(crate) enum Recompression {
     None,
 }
 
+/// What a pass is for. If extents that fit into no gap keep the file large, the last two follow once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Shrink,
+    /// Also vacates this many pages before the target end, which leaves one long gap.
+    OpenGap(u64),
+    FillGap,
+}
+
 /// Two rounds over all trees.
 #[derive(Debug)]
 struct Pass {
+    purpose: Purpose,
     /// The page at which the file should end.
     target_end: u64,
     /// The occupancy when the pass began.
@@ -89,6 +100,7 @@ pub(crate) struct Shrink {
     requested_again: bool,
     pass: Option<Pass>,
     work: VecDeque<Group>,
+    pub(crate) gaps: Gaps,
     /// As of the newest checkpoint.
     occupancy: Occupancy,
     /// Pages that the content would need if all pages were well filled.
@@ -104,6 +116,8 @@ pub(crate) struct Shrink {
     stuck_storage_ratio: f64,
     /// Whether the file could not get all of its reserve.
     pub(crate) is_disk_full: bool,
+    /// Whether a pass may open a gap by copying all content, which can double the file.
+    pub(crate) may_copy_all: bool,
 }
 
 /// Estimates the pages that the frozen trees would need if they were well packed.
@@ -289,24 +303,52 @@ impl Shrink {
                 let shorter = pass.occupancy.high_water.saturating_sub(self.occupancy.high_water);
                 let emptier = pass.occupancy.used.saturating_sub(self.occupancy.used);
                 let enough = GAIN_PAGES.max(pass.occupancy.high_water / GAIN_DIVISOR);
-                if shorter.max(emptier) < enough { self.end_pass() } else { self.begin_pass() }
+                let blocked = self.gaps.blocked_pages;
+                let removable = self.occupancy.high_water.saturating_sub(self.occupancy.target_end);
+                let is_blocked = blocked > 0 && removable > self.occupancy.used / SLACK_DIVISOR;
+                match pass.purpose {
+                    Purpose::OpenGap(_) => self.begin_pass(Purpose::FillGap),
+                    _ if shorter.max(emptier) >= enough => self.begin_pass(Purpose::Shrink),
+                    Purpose::Shrink if is_blocked => self.begin_pass(Purpose::OpenGap(blocked)),
+                    Purpose::Shrink | Purpose::FillGap => self.end_pass(),
+                }
+                if let Some(next) = self.pass.as_mut().filter(|next| next.purpose == Purpose::FillGap) {
+                    // Opening the gap may have grown the file, and undoing that is no gain.
+                    next.occupancy = pass.occupancy;
+                }
             }
-            None => self.begin_pass(),
+            None => self.begin_pass(Purpose::Shrink),
         }
     }
 
-    fn begin_pass(&mut self) {
+    /// Takes the gaps for the next copies from the allocator of a checkpoint that has just ended.
+    pub(crate) fn survey_gaps(&mut self, space: &Space, attainable_pages: u64) {
+        match self.pass {
+            Some(_) => self.gaps.survey(space, attainable_pages),
+            None => self.gaps = Gaps::default(),
+        }
+    }
+
+    fn begin_pass(&mut self, purpose: Purpose) {
         let shortens = self.is_requested() || self.is_oversized(2 * self.occupancy.held);
-        if !shortens && !self.needs_spare_pages() {
+        let has_leftovers = std::mem::take(&mut self.gaps.has_skipped_rewrite);
+        if !shortens && !has_leftovers && !self.needs_spare_pages() {
             return self.end_pass();
         }
         // Writes may add spare pages during the pass, so only those that it has found count as stuck.
         self.stuck_spare_pages = self.spare_pages;
         self.stuck_storage_ratio = self.storage_ratio;
         let (occupancy, next) = (self.occupancy, Some((Round::Branches, ScanPosition::default())));
-        // Moving pages frees none, and a large value may fit into no gap.
-        let target_end = if shortens { occupancy.target_end } else { u64::MAX };
-        self.pass = Some(Pass { target_end, occupancy, next, found: false });
+        let target_end = match purpose {
+            // Moving pages frees none.
+            _ if !shortens => u64::MAX,
+            Purpose::OpenGap(_) if self.may_copy_all => 0,
+            Purpose::OpenGap(pages) => occupancy.target_end.saturating_sub(pages),
+            Purpose::Shrink | Purpose::FillGap => occupancy.target_end,
+        };
+        self.gaps.blocked_pages = 0;
+        self.gaps.allows_detours = self.may_copy_all && matches!(purpose, Purpose::OpenGap(_));
+        self.pass = Some(Pass { purpose, target_end, occupancy, next, found: false });
     }
 
     fn end_pass(&mut self) {

@@ -4,6 +4,7 @@
 
 use crate::page::extent::{Extent, LargeRef, Usage};
 use crate::page::{HEADER, Link, PAGE, PageView, SLOT_BYTES};
+use crate::tree::pack::extent_lengths;
 use crate::tree_id::TreeId;
 
 /// The fill target of a packed page. It leaves room, so that the next insert does not split the page.
@@ -111,7 +112,7 @@ pub(super) fn has_sparse_leaves(branch: PageView<'_>) -> bool {
 pub(super) fn extents_to_rewrite(page: PageView<'_>, target: ShrinkTarget) -> Vec<Extent> {
     let usages = page.usages();
     let to_recompress = extents_to_recompress(page, target);
-    let merges_sparse = is_worth_merging(&usages);
+    let merges_sparse = is_worth_merging(page, &usages);
 
     let is_selected = |usage: &&Usage| {
         usage.extent.page >= target.end
@@ -135,13 +136,20 @@ fn is_sparse(usage: &Usage) -> bool {
 }
 
 /// Whether merging the sparse ones of these extents frees enough pages.
-fn is_worth_merging(usages: &[Usage]) -> bool {
-    let sparse = || usages.iter().filter(|usage| is_sparse(usage));
-    let pages: usize = sparse().map(|usage| usage.extent.pages as usize).sum();
-    let live_bytes: usize = sparse().map(|usage| usage.live as usize).sum();
+fn is_worth_merging(page: PageView<'_>, usages: &[Usage]) -> bool {
+    let sparse: Vec<Extent> =
+        usages.iter().filter(|usage| is_sparse(usage)).map(|usage| usage.extent).collect();
+    let pages: usize = sparse.iter().map(|extent| extent.pages as usize).sum();
+    let merged_pages = merged_lengths(page, &sparse).into_iter().map(|pages| pages as usize).sum();
 
-    let freed_pages = pages - live_bytes.div_ceil(PAGE);
+    let freed_pages = pages.saturating_sub(merged_pages);
     freed_pages > 0 && freed_pages * EXTENT_PAGES_PER_FREED >= pages
+}
+
+/// The pages of each extent that replaces these extents of a page.
+pub(super) fn merged_lengths(page: PageView<'_>, extents: &[Extent]) -> Vec<u32> {
+    let values = page.large_refs().filter(|(.., large)| extents.contains(&large.extent));
+    extent_lengths(values.map(|(.., large)| large.stored))
 }
 
 /// The extents that two pages would need after packing this one. An extent has one owner, so these are rewritten.

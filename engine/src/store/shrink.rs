@@ -44,6 +44,7 @@ impl Shrinker {
         // The frozen root must have all the changes of the stages before.
         if unpublished.is_empty() {
             job.wipe = self.defragmentation.take_wipe();
+            self.passes.gaps.begin_checkpoint();
         }
     }
 
@@ -58,12 +59,15 @@ impl Shrinker {
         let durable = &checkpoints.durable;
         let spare_pages = durable.spare_pages();
         self.passes.is_disk_full = frozen.source.allocation.fell_short();
+        // etcd's defragmentation also takes room for a second copy.
+        self.passes.may_copy_all = self.defragmentation.is_running() && !frozen.source.allocation.is_tight();
         self.passes.checkpoint(
             checkpoints.space().occupancy(),
             &frozen.trees,
             spare_pages,
             kind != CheckpointKind::Full,
         );
+        self.passes.survey_gaps(checkpoints.space(), frozen.source.attainable_pages());
         self.dictionaries.checkpoint(&durable.dictionaries, compressed, durable.history().bytes);
     }
 
@@ -196,9 +200,13 @@ impl Store {
         while loaded < pages
             && let Some(work) = self.shrinker.passes.next_work()
         {
+            let mut gaps = std::mem::take(&mut self.shrinker.passes.gaps);
             let (mut edit, root) = self.edit(work.tree);
             target.dirty_bytes_max = edit.dirty_bytes.saturating_add(step_bytes);
-            match edit.relocate(root, &work, target) {
+            let relocated = edit.relocate(root, &work, target, &mut gaps);
+            self.shrinker.passes.gaps = gaps;
+
+            match relocated {
                 Ok(count) => loaded += count,
                 Err(error) => {
                     self.shrinker.give_up(error);

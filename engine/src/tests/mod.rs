@@ -15,6 +15,7 @@ mod format;
 mod full_disk;
 mod fuzz;
 mod fuzz_write;
+mod gaps;
 mod image;
 mod index_delta;
 mod keys;

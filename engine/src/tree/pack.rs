@@ -16,6 +16,18 @@ pub(crate) const ALIGN_BYTES: usize = 8;
 /// Places and writes an extent, given its bytes and its number of pages.
 pub(crate) type PutExtent<'p> = &'p mut dyn FnMut(&[u8], u32) -> Result<Extent, StoreError>;
 
+/// The pages of each extent that a [`Packer`] makes of values with these stored sizes.
+pub(crate) fn extent_lengths(sizes: impl Iterator<Item = u32>) -> Vec<u32> {
+    let mut extents: Vec<usize> = Vec::new();
+    for size in sizes.map(|size| (size as usize).next_multiple_of(ALIGN_BYTES)) {
+        match extents.last_mut() {
+            Some(bytes) if *bytes + size <= EXTENT_BYTES => *bytes += size,
+            _ => extents.push(size),
+        }
+    }
+    extents.into_iter().map(|bytes| bytes.div_ceil(PAGE) as u32).collect()
+}
+
 /// The extent that is being filled.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Packer {

@@ -44,6 +44,8 @@ pub(crate) struct Allocation {
     wanted_pages: AtomicU64,
     /// The pages that have space, if these are more than the file's length.
     reserved_pages: AtomicU64,
+    /// What the disk had left at the last measurement.
+    free_pages: AtomicU64,
     is_scarce: AtomicBool,
     /// Whether the file has had the large reserve since space became scarce.
     had_large_reserve: AtomicBool,
@@ -83,7 +85,7 @@ impl Allocation {
         self.had_large_reserve.store(true, Relaxed);
     }
 
-    fn is_tight(&self) -> bool {
+    pub(crate) fn is_tight(&self) -> bool {
         self.is_tight.load(Relaxed)
     }
 
@@ -96,6 +98,11 @@ impl Source {
     /// The pages that can be written without new space.
     pub(crate) fn allocated_pages(&self) -> u64 {
         self.file_pages().max(self.allocation.reserved_pages.load(Relaxed))
+    }
+
+    /// The pages to which the file could grow, as last measured. Does no I/O.
+    pub(crate) fn attainable_pages(&self) -> u64 {
+        self.allocated_pages() + self.allocation.free_pages.load(Relaxed)
     }
 
     /// The file's space in bytes, with the reserve of an earlier process.
@@ -179,6 +186,7 @@ impl Source {
         }
         let own = bytes(self.allocated_pages());
         let spare = usage.free.saturating_sub(own);
+        allocation.free_pages.store(usage.free / PAGE as u64, Relaxed);
         allocation.is_tight.store(spare < TIGHT_FREE_BYTES, Relaxed);
         allocation.is_scarce.store(spare < SCARCE_FREE_BYTES, Relaxed);
         allocation.had_large_reserve.fetch_and(spare < SCARCE_FREE_BYTES, Relaxed);

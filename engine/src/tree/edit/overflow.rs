@@ -6,6 +6,7 @@
 //!
 //! An error leaves the node unchanged.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::Edit;
@@ -31,6 +32,20 @@ impl Edit<'_> {
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
     ) -> Result<(), StoreError> {
+        self.load_blobs(node, wanted, |_| None)
+    }
+
+    /// Like [`Edit::load_large`], but the next checkpoint does not merge the extents, so each fits a gap of its size.
+    pub(crate) fn load_for_move(&mut self, node: &mut Node, extents: &[Extent]) -> Result<(), StoreError> {
+        self.load_blobs(node, |_, extent| extents.contains(&extent), |extent| NonZeroU64::new(extent.page))
+    }
+
+    fn load_blobs(
+        &mut self,
+        node: &mut Node,
+        wanted: impl Fn(usize, Extent) -> bool,
+        group_of: impl Fn(Extent) -> Option<NonZeroU64>,
+    ) -> Result<(), StoreError> {
         let (tree, mut window) = (self.tree().with_mode(ReadMode::SinglePass), Window::default());
         let mut loaded: Vec<(usize, CellPart, Extent, Arc<Blob>)> = Vec::new();
         for (i, part, large) in node.page().large_refs().filter(|(i, _, large)| wanted(*i, large.extent)) {
@@ -39,7 +54,10 @@ impl Edit<'_> {
                 tree.access().read_extent_ahead(&large, 0);
             }
             let read = tree.access().stored_in_run(&large, &mut window).and_then(|stored| {
-                Ok(Blob::moved(&stored, large, self.source.dictionary_of(&large)?, self.source.memory()))
+                let mut blob =
+                    Blob::moved(&stored, large, self.source.dictionary_of(&large)?, self.source.memory());
+                Arc::get_mut(&mut blob).expect("the blob is new").group = group_of(large.extent);
+                Ok(blob)
             });
             loaded.push((
                 i,

@@ -1,0 +1,48 @@
+//! Shrinking a file whose gaps are shorter than the values that it should move.
+
+use trilith_disk::sim::SimDisk;
+
+use super::model::sim_options;
+use crate::{Maintenance, Options, RESERVE_BASE_BYTES, ReserveLevel, Store, TreeId};
+
+const MIB: usize = 1 << 20;
+
+/// Writes values of these lengths in turn, and removes those that are not marked to stay.
+fn store_with_gaps(disk: &SimDisk, values: &[(usize, bool)]) -> Store {
+    let mut store = Store::open(Options { compress: false, ..sim_options(disk) }).unwrap();
+    for (key, (len, _)) in values.iter().enumerate() {
+        store.insert(TreeId::Meta, &key.to_be_bytes(), &vec![key as u8; *len]).unwrap();
+        store.checkpoint().unwrap();
+    }
+    for (key, _) in values.iter().enumerate().filter(|(_, (_, stays))| !stays) {
+        store.remove(TreeId::Meta, &key.to_be_bytes()).unwrap();
+    }
+    store.checkpoint().unwrap();
+    store
+}
+
+#[test]
+fn short_gaps_before_long_values_neither_fill_the_disk_nor_stay() {
+    // The shorter values could share an extent, which would fit into no gap either.
+    for (short, long) in [(100_000, 1_000_000), (20_000, 60_000), (8_000, 8_000), (20_000, 33_000)] {
+        let mut values = [(short, true), (short, false)].repeat(18 * MIB / short);
+        values.extend(vec![(long, true); 16 * MIB / long]);
+        let disk = SimDisk::new();
+        let mut store = store_with_gaps(&disk, &values);
+        disk.set_limit(Some(disk.used() + 6 * MIB as u64));
+        store.plan_reserve(RESERVE_BASE_BYTES);
+        store.reserve_job().run();
+
+        store.maintain(Maintenance::Routine).unwrap();
+        assert!(store.size_bytes() < 40 * MIB as u64, "{short}, {long}: {} bytes", store.size_bytes());
+        assert_eq!(store.plan_reserve(RESERVE_BASE_BYTES), ReserveLevel::Ample);
+        store.check().unwrap();
+    }
+}
+
+#[test]
+fn a_defragmentation_closes_gaps_that_no_value_fits() {
+    let mut store = store_with_gaps(&SimDisk::new(), &[(200_000, true), (180_000, false)].repeat(100));
+    store.maintain(Maintenance::Defragment).unwrap();
+    assert!(store.size_bytes() < 23_000_000, "{} bytes", store.size_bytes());
+}

@@ -165,8 +165,7 @@ impl Monitor {
 
             let [_, log_hangs, store_hangs, applies_nothing] =
                 standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
-            self.peers
-                .set_halted(log_hangs || (self.core.is_disk_full() && (store_hangs || applies_nothing)));
+            self.peers.set_halted(log_hangs || store_hangs || (self.core.is_disk_full() && applies_nothing));
         }
     }
 

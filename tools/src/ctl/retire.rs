@@ -10,9 +10,6 @@ use super::{Session, member};
 use crate::exit::Failure;
 use crate::terminal::print_err;
 
-/// etcd's API identifies this refusal only by its message.
-const UNHEALTHY_CLUSTER: &str = "etcdserver: unhealthy cluster";
-
 pub(super) async fn retire(session: &Session) -> Result<(), Failure> {
     let urls: Vec<String> = (0..session.args().len()).map(|at| normalized(&session.text(at))).collect();
     if urls.is_empty() {
@@ -69,46 +66,27 @@ async fn step(
     }
     let silent = contacts.iter().find(|(_, contact)| contact.is_silent());
     let (old, contact) = *silent.unwrap_or(&contacts[0]);
-    let faulty: Vec<_> =
-        contacts.iter().filter(|(member, _)| cluster.fault_of(member.id).is_some()).collect();
+    let has_faulty = contacts.iter().any(|(member, _)| cluster.fault_of(member.id).is_some());
 
     // A damaged member needs an intact one for its repair. Waiting would be unsafe: an outage ends the report too.
     let faults: Vec<&str> = staying.iter().filter_map(|id| cluster.fault_of(*id)).collect();
-    if silent.is_none() && faulty.is_empty() && !old.is_learner && faults.len() == staying.len() {
+    if silent.is_none() && !has_faulty && !old.is_learner && faults.len() == staying.len() {
         return Err(Obstacle::Final(format!(
             "every voter that stays reports a fault: {}; resolve that, and repeat this command",
             faults[0]
         )));
     }
 
-    // The cluster keeps a member for as long as its quorum would otherwise need a faulty one.
-    let mut outcome = advance(cluster, handover, &members, &staying, (old, contact)).await;
-    for next in faulty.into_iter().filter(|(member, _)| member.id != old.id) {
-        if matches!(&outcome, Err(Obstacle::Temporary(error)) if error.contains(UNHEALTHY_CLUSTER)) {
-            outcome = advance(cluster, handover, &members, &staying, *next).await;
-        }
-    }
-    outcome.map(|()| false)
-}
-
-/// Removes a member, or first moves the leadership away from it.
-async fn advance(
-    cluster: &mut Cluster<LazyClient>,
-    handover: &mut Handover,
-    members: &[Member],
-    staying: &[u64],
-    (old, contact): (&Member, Contact),
-) -> Result<(), Obstacle> {
-    cluster.check_removal(members, old.id).await?;
+    cluster.check_removal(&members, old.id).await?;
 
     if contact == Contact::Leads
         && !handover.has_timed_out()
-        && let Some(target) = cluster.choose_leader(members, staying).await
+        && let Some(target) = cluster.choose_leader(&members, &staying).await
     {
-        return handover.attempt(cluster, old.id, Some(target)).await;
+        return handover.attempt(cluster, old.id, Some(target)).await.map(|()| false);
     }
 
     cluster.remove(old.id).await?;
     print_err(format_args!("Removed member {:x} at {}", old.id, old.peer_urls.join(",")));
-    Ok(())
+    Ok(false)
 }

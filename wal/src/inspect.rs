@@ -80,7 +80,19 @@ pub fn items<E: From<WalError>>(
             let case = classify(&Evidence { store_is_ahead: applied > last_index, ..end.evidence });
             let what = format!("{}; {}", end.what, case.reason);
             match case.verdict {
-                Verdict::Clean => {}
+                Verdict::Clean => {
+                    if let Some(next) = names.get(i + 1)
+                        && !continues(disk, &next.path, &mut checksums)?
+                    {
+                        emit(
+                            end.at,
+                            Item::Damage(
+                                "the next segment does not continue the checksum, so records are missing"
+                                    .into(),
+                            ),
+                        )?;
+                    }
+                }
                 Verdict::Repair => emit(end.at, Item::TornTail(what))?,
                 Verdict::Reject if place == DAMAGED_PLACES_MAX => {
                     emit(end.at, Item::Damage(format!("{what}; the rest of the segment is skipped")))?;
@@ -97,6 +109,18 @@ pub fn items<E: From<WalError>>(
         }
     }
     Ok(())
+}
+
+/// Whether a segment may follow the records with these checksums. Only that reveals the loss of their last write.
+fn continues(disk: &dyn Disk, path: &Path, checksums: &mut Checksums) -> Result<bool, WalError> {
+    let segment = Segment::open(disk, path, Open::ReadOnly, false)?;
+    let mut buffer = ReadBuffer::new(&segment)?;
+    buffer.load_frame(0, 0)?;
+    Ok(match record::parse(buffer.contents().1, 0) {
+        // A replaced log begins at 0 again.
+        Frame::Record(first) if first.kind == record::CRC && first.crc != 0 => checksums.verify_crc(&first),
+        _ => true,
+    })
 }
 
 pub(crate) fn decode(record: &Record<'_>) -> Option<Item> {

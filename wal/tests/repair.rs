@@ -5,9 +5,11 @@ mod common;
 
 use common::*;
 use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_disk::{Disk, Open};
 use trilith_proto::walpb;
+use trilith_wal::inspect::Item;
 use trilith_wal::repair::{self, NewLog};
-use trilith_wal::{ScrubPosition, SegmentDamage, Wal};
+use trilith_wal::{ScrubPosition, SegmentDamage, Wal, WalError};
 
 const SEGMENT_BYTES: u64 = 32 << 10;
 
@@ -109,4 +111,26 @@ fn a_crash_leaves_the_damaged_log_or_its_replacement() {
             assert_eq!(Wal::open(sim_options(&after, SEGMENT_BYTES), 2).unwrap().1.last_index, last + 1);
         }
     }
+}
+
+#[test]
+fn an_inspection_finds_the_lost_last_write_of_a_segment() {
+    let disk = SimDisk::new();
+    drop(log_of(&disk, 12));
+    let dir = sim_options(&disk, SEGMENT_BYTES).dir;
+    let first = segments(&disk, &dir).remove(0);
+    let offsets_of = |is_wanted: fn(&Item) -> bool| {
+        let mut offsets = Vec::new();
+        let collect = |path: &std::path::Path, offset, item| {
+            offsets.extend((path == first && is_wanted(&item)).then_some(offset));
+            Ok::<_, WalError>(())
+        };
+        trilith_wal::inspect::items(&disk, &dir, 0, collect).unwrap();
+        offsets
+    };
+
+    let lost = offsets_of(|item| matches!(item, Item::Entry(_))).pop().unwrap();
+    let file = disk.open(&first, Open::Existing).unwrap();
+    file.write_all_at(&vec![0; (SEGMENT_BYTES - lost) as usize], lost).unwrap();
+    assert_eq!(offsets_of(|item| matches!(item, Item::Damage(_))), [lost]);
 }

@@ -43,7 +43,12 @@ pub(super) struct Log {
     /// The highest index that is known to have existed.
     pub(super) end: u64,
     term: u64,
+    /// The entries up to this index are known to be the committed ones.
     committed: u64,
+    /// The highest commit index in any record, which may be misplaced.
+    committed_max: u64,
+    /// An index that the member's own log has reached.
+    applied: u64,
     /// Whether entries after `end` may be lost.
     pub(super) has_lost_tail: bool,
     /// Whether the first entry was applied to an empty store.
@@ -53,14 +58,8 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// `applied` is an index up to which the log was durable. Returns only the errors of the two empty stores.
-    pub(super) fn read(
-        disk: &dyn Disk,
-        dir: &Path,
-        applied: u64,
-        [store, puts]: [Store; 2],
-    ) -> Result<Log, StoreError> {
-        let mut log = Log {
+    fn new(applied: u64, [store, puts]: [Store; 2]) -> Log {
+        Log {
             store,
             provenance: Provenance::Own,
             before_damage: None,
@@ -69,10 +68,22 @@ impl Log {
             end: 0,
             term: 0,
             committed: 0,
+            committed_max: 0,
+            applied,
             has_lost_tail: true,
             began_empty: true,
             damage: Vec::new(),
-        };
+        }
+    }
+
+    /// `applied` is an index up to which the log was durable. Returns only the errors of the two empty stores.
+    pub(super) fn read(
+        disk: &dyn Disk,
+        dir: &Path,
+        applied: u64,
+        stores: [Store; 2],
+    ) -> Result<Log, StoreError> {
+        let mut log = Log::new(applied, stores);
         let mut stored = Ok(());
         let read = inspect::items(disk, dir, applied, |path, offset, item| {
             if stored.is_ok() {
@@ -85,10 +96,15 @@ impl Log {
         if let Err(error) = read {
             log.add_damage(error.to_string());
         }
-        if log.end < applied.max(log.committed).max(1) {
+        // A misplaced block at the end may have overwritten further entries.
+        while let Some(entry) = log.next_after(log.end)? {
+            log.end = entry.index;
+            log.has_lost_tail = true;
+        }
+        if log.end < applied.max(log.committed_max).max(1) {
             let (dir, end) = (dir.display(), log.end);
             log.add_damage(format!("{dir} has no entry after {end}; if the log is elsewhere, use --wal-dir"));
-            log.end = applied.max(log.committed);
+            log.end = applied.max(log.committed_max);
         }
         log.began_empty = match Label::list(disk, dir).unwrap_or_default().first().map(|label| label.origin) {
             Some(Origin::New) => true,
@@ -127,7 +143,11 @@ impl Log {
             Item::Entry(entry) if entry.r#type.unwrap_or(0) == 0 || !entry.data().is_empty() => {
                 self.add_entry(entry)?
             }
-            Item::HardState(state) if state.term() > 0 => self.committed = self.committed.max(state.commit()),
+            Item::HardState(state) if state.term() > 0 => {
+self.drop_unproven_before(state.term())?;
+self.committed = self.committed.max(state.commit());
+self.committed_max = self.committed_max.max(state.commit());
+}
             // No checksum covers the type of a record, and each of these two can be read as the other.
             Item::Entry(_) | Item::HardState(_) => self.add_damage(place("a record does not match its type")),
             Item::Snapshot(marker) if marker.index() > 0 => {
@@ -157,12 +177,26 @@ impl Log {
             || previous.is_some_and(|own| own.index <= committed && own.term > entry.term()))
     }
 
-    fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {
-        // Lost records of a new leader may have replaced uncommitted entries.
-        if self.has_lost_tail && entry.term() > self.term {
+    /// Lost records of a new leader may have replaced uncommitted entries.
+    fn drop_unproven_before(&mut self, term: u64) -> Result<(), StoreError> {
+        if self.has_lost_tail && term > self.term {
             self.truncate_after(self.committed)?;
         }
-        self.truncate_after(entry.index().saturating_sub(1))?;
+        Ok(())
+    }
+
+    fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {
+        self.drop_unproven_before(entry.term())?;
+
+        // After a misdirected write, the records are out of order. A commit index vouches only for the entries that
+        // precede it, and an old entry that was missing replaces none.
+        let previous = entry.index().saturating_sub(1);
+        self.committed = self.committed.min(previous);
+        let fills_hole =
+            |next: Entry| entry.index() < next.index.min(self.applied) && entry.term() <= next.term;
+        if !self.next_after(previous)?.is_none_or(fills_hole) {
+            self.truncate_after(previous)?;
+        }
         (self.end, self.term, self.has_lost_tail) = (entry.index(), entry.term(), false);
 
         let data = if entry.r#type() == EntryType::EntryNormal { entry.data() } else { &[] };
@@ -266,5 +300,71 @@ impl Operations {
                 op => self.ops.push(op.clone()),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::sync::Arc;
+
+    use trilith_disk::sim::SimDisk;
+    use trilith_engine::Options;
+
+    use super::*;
+
+    fn entries(indexes: RangeInclusive<u64>, term: u64) -> Vec<Item> {
+        let entry = |index| raftpb::Entry { index: Some(index), term: Some(term), ..Default::default() };
+        indexes.map(entry).map(Item::Entry).collect()
+    }
+
+    fn commit(index: u64, term: u64) -> Vec<Item> {
+        vec![Item::HardState(raftpb::HardState { term: Some(term), vote: None, commit: Some(index) })]
+    }
+
+    fn damage() -> Vec<Item> {
+        vec![Item::Damage(String::new())]
+    }
+
+    fn kept_indexes(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Vec<u64> {
+        let open = |path: &str| {
+            Store::open(Options {
+                path: path.into(),
+                disk: Arc::new(SimDisk::new()),
+                cache_bytes: 1 << 20,
+                os_cache_bytes: u64::MAX,
+                dirty_bytes_max: 1 << 20,
+                compress: false,
+            })
+            .unwrap()
+        };
+        let mut log = Log::new(applied, ["entries", "puts"].map(open));
+        records.into_iter().flatten().for_each(|item| log.add(item, str::to_owned).unwrap());
+
+        let next = |index: &u64| log.next_after(*index).unwrap().map(|entry| entry.index);
+        std::iter::successors(next(&0), next).collect()
+    }
+
+    #[test]
+    fn a_commit_index_vouches_for_no_entry_across_damage() {
+        // Entries 5 to 8 of term 2 never commit. The write that replaces 5 and 6 is missing from its place.
+        let stale = || [entries(3..=8, 2), commit(4, 2), damage()];
+        let misdirected =
+            [entries(1..=1, 2), commit(1, 2), damage(), entries(6..=6, 3), commit(6, 3), damage()];
+        assert_eq!(
+            kept_indexes(4, misdirected.into_iter().chain(stale()).chain([entries(7..=7, 3)])),
+            [1, 3, 4, 7]
+        );
+
+        let next_segment = [vec![Item::Metadata(Default::default())], commit(6, 3), entries(7..=7, 3)];
+        assert_eq!(kept_indexes(4, stale().into_iter().chain(next_segment)), [3, 4, 7]);
+    }
+
+    #[test]
+    fn an_old_block_at_the_end_replaces_no_entry() {
+        let records = || [entries(1..=1, 2), damage(), entries(4..=6, 2), damage(), entries(3..=3, 2)];
+        assert_eq!(kept_indexes(5, records()), [1, 3, 4, 5, 6]);
+        // The block in the middle may be that of a deleted log, if the member's own can end at 3.
+        assert_eq!(kept_indexes(3, records()), [1, 3]);
     }
 }

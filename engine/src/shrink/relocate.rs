@@ -99,12 +99,15 @@ impl Edit<'_> {
         while !gaps.take_for_rewrite(&merged_lengths(node.page(), &wasteful)) {
             wasteful.truncate(wasteful.len() / 2);
         }
-        self.load_large(node, |_, extent| wasteful.contains(&extent))?;
 
         extents.retain(|extent| {
-            extent.page >= target.end && !wasteful.contains(extent) && gaps.take_for_move(*extent)
+            wasteful.contains(extent) || (extent.page >= target.end && gaps.take_for_move(*extent))
         });
-        self.load_for_move(node, &extents)
+        self.load_large_merging(
+            node,
+            |_, extent| extents.contains(&extent),
+            |extent| wasteful.contains(&extent),
+        )
     }
 
     /// Loads a child if it is at or after the target end, or has overflow extents that should be rewritten.

@@ -67,13 +67,16 @@ pub(crate) enum Recompression {
     None,
 }
 
-/// What a pass is for. If extents that fit into no gap keep the file large, the last two follow once.
+/// What a pass is for. If extents that fit into no gap keep the file large, they follow in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Shrink,
     /// Also vacates this many pages before the target end, which leaves one long gap.
     OpenGap(u64),
     FillGap,
+    /// Copies all content, even to the end of the file. That joins the gaps that no extent fits.
+    CopyAll,
+    MoveBack,
 }
 
 /// Two rounds over all trees.
@@ -116,7 +119,7 @@ pub(crate) struct Shrink {
     stuck_storage_ratio: f64,
     /// Whether the file could not get all of its reserve.
     pub(crate) is_disk_full: bool,
-    /// Whether a pass may open a gap by copying all content, which can double the file.
+    /// Whether [`Purpose::CopyAll`] is allowed, which can double the file.
     pub(crate) may_copy_all: bool,
 }
 
@@ -308,12 +311,14 @@ impl Shrink {
                 let is_blocked = blocked > 0 && removable > self.occupancy.used / SLACK_DIVISOR;
                 match pass.purpose {
                     Purpose::OpenGap(_) => self.begin_pass(Purpose::FillGap),
+                    Purpose::CopyAll => self.begin_pass(Purpose::MoveBack),
                     _ if shorter.max(emptier) >= enough => self.begin_pass(Purpose::Shrink),
                     Purpose::Shrink if is_blocked => self.begin_pass(Purpose::OpenGap(blocked)),
-                    Purpose::Shrink | Purpose::FillGap => self.end_pass(),
+                    Purpose::FillGap if is_blocked && self.may_copy_all => self.begin_pass(Purpose::CopyAll),
+                    _ => self.end_pass(),
                 }
-                if let Some(next) = self.pass.as_mut().filter(|next| next.purpose == Purpose::FillGap) {
-                    // Opening the gap may have grown the file, and undoing that is no gain.
+                if let Some(next) = self.pass.as_mut().filter(|next| next.purpose != Purpose::Shrink) {
+                    // These passes count as one, since taking back their own growth is no gain.
                     next.occupancy = pass.occupancy;
                 }
             }
@@ -342,12 +347,12 @@ impl Shrink {
         let target_end = match purpose {
             // Moving pages frees none.
             _ if !shortens => u64::MAX,
-            Purpose::OpenGap(_) if self.may_copy_all => 0,
+            Purpose::CopyAll => 0,
             Purpose::OpenGap(pages) => occupancy.target_end.saturating_sub(pages),
-            Purpose::Shrink | Purpose::FillGap => occupancy.target_end,
+            Purpose::Shrink | Purpose::FillGap | Purpose::MoveBack => occupancy.target_end,
         };
         self.gaps.blocked_pages = 0;
-        self.gaps.allows_detours = self.may_copy_all && matches!(purpose, Purpose::OpenGap(_));
+        self.gaps.allows_detours = purpose == Purpose::CopyAll;
         self.pass = Some(Pass { purpose, target_end, occupancy, next, found: false });
     }
 

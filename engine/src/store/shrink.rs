@@ -59,8 +59,8 @@ impl Shrinker {
         let durable = &checkpoints.durable;
         let spare_pages = durable.spare_pages();
         self.passes.is_disk_full = frozen.source.allocation.fell_short();
-        // etcd's defragmentation also takes room for a second copy.
-        self.passes.may_copy_all = self.defragmentation.is_running() && !frozen.source.allocation.is_tight();
+        // Otherwise a large disk can spare the gaps, and the copy would raise the file's peak.
+        self.passes.may_copy_all = self.defragmentation.is_running() || frozen.source.allocation.is_tight();
         self.passes.checkpoint(
             checkpoints.space().occupancy(),
             &frozen.trees,

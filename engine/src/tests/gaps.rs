@@ -46,3 +46,33 @@ fn a_defragmentation_closes_gaps_that_no_value_fits() {
     store.maintain(Maintenance::Defragment).unwrap();
     assert!(store.size_bytes() < 23_000_000, "{} bytes", store.size_bytes());
 }
+
+#[test]
+fn a_small_disk_gets_back_gaps_that_no_value_fits() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(32 * MIB as u64));
+    let mut store = store_with_gaps(&disk, &[(70_000, true), (60_000, false)].repeat(160));
+    store.maintain(Maintenance::Routine).unwrap();
+    assert!(store.size_bytes() < 15_000_000, "{} bytes", store.size_bytes());
+}
+
+#[test]
+fn on_a_small_disk_the_rest_of_an_extent_fits_into_the_gap_of_another() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(32 * MIB as u64));
+    let mut store = store_with_gaps(&disk, &[]);
+    // The first two of every three values share an extent.
+    for (key, len) in [20_000, 21_000, 46_000].repeat(300).into_iter().enumerate() {
+        store.insert(TreeId::Meta, &key.to_be_bytes(), &vec![1; len]).unwrap();
+    }
+    store.checkpoint().unwrap();
+    disk.set_limit(Some(disk.used() + MIB as u64));
+
+    for key in (1..900usize).step_by(3) {
+        store.remove(TreeId::Meta, &key.to_be_bytes()).unwrap();
+        if key % 27 == 1 {
+            store.checkpoint().unwrap();
+        }
+    }
+    store.check().unwrap();
+}

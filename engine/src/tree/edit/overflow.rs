@@ -32,19 +32,17 @@ impl Edit<'_> {
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
     ) -> Result<(), StoreError> {
-        self.load_blobs(node, wanted, |_| None)
+        // A merged extent may fit into none of the gaps that its parts leave, so it needs a file that can grow.
+        let can_grow = !self.source.allocation.is_tight();
+        self.load_large_merging(node, wanted, |extent| can_grow || extent.pages <= SMALL_EXTENT_PAGES)
     }
 
-    /// Like [`Edit::load_large`], but the next checkpoint does not merge the extents, so each fits a gap of its size.
-    pub(crate) fn load_for_move(&mut self, node: &mut Node, extents: &[Extent]) -> Result<(), StoreError> {
-        self.load_blobs(node, |_, extent| extents.contains(&extent), |extent| NonZeroU64::new(extent.page))
-    }
-
-    fn load_blobs(
+    /// Like [`Edit::load_large`]. `may_merge` says whether the values of an extent may be packed with others.
+    pub(crate) fn load_large_merging(
         &mut self,
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
-        group_of: impl Fn(Extent) -> Option<NonZeroU64>,
+        may_merge: impl Fn(Extent) -> bool,
     ) -> Result<(), StoreError> {
         let (tree, mut window) = (self.tree().with_mode(ReadMode::SinglePass), Window::default());
         let mut loaded: Vec<(usize, CellPart, Extent, Arc<Blob>)> = Vec::new();
@@ -56,7 +54,10 @@ impl Edit<'_> {
             let read = tree.access().stored_in_run(&large, &mut window).and_then(|stored| {
                 let mut blob =
                     Blob::moved(&stored, large, self.source.dictionary_of(&large)?, self.source.memory());
-                Arc::get_mut(&mut blob).expect("the blob is new").group = group_of(large.extent);
+                if !may_merge(large.extent) {
+                    Arc::get_mut(&mut blob).expect("the blob is new").group =
+                        NonZeroU64::new(large.extent.page);
+                }
                 Ok(blob)
             });
             loaded.push((

@@ -201,7 +201,7 @@ impl<C: Client> Cluster<C> {
             let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
             // The leader's report proves only that its own link is broken.
             if !matches!(contact, Contact::LostBy(_))
-                || contact::may_reach_any(&mut self.endpoints, id, voters, self.election_timeout).await
+                || contact::reaches_any(&mut self.endpoints, id, voters, self.election_timeout).await
             {
                 running.push((id, contact));
             }

@@ -215,21 +215,18 @@ pub(crate) async fn find<C: Client>(
     if endpoints.iter().any(answers_as_advertised) { Contact::NoAnswer } else { Contact::Unknown }
 }
 
-/// Whether one of `peers` reports on a member, and has not lost it.
-pub(crate) async fn may_reach_any<C: Client>(
+/// Whether one of `peers` reports a connection to a member. etcd's followers cannot prove one.
+pub(crate) async fn reaches_any<C: Client>(
     endpoints: &mut [Endpoint<C>],
     id: u64,
     peers: &[u64],
     election_timeout: Duration,
 ) -> bool {
-    let reporters = endpoints.iter_mut().map(async |endpoint| {
-        match endpoint.contact_with(id, election_timeout).await? {
-            (_, Contact::ConnectedTo(reporter)) => Some(reporter),
-            (_, Contact::Unknown) => endpoint.member_id,
-            _ => None,
-        }
-    });
-    join_all(reporters).await.into_iter().flatten().any(|reporter| peers.contains(&reporter))
+    let reports =
+        join_all(endpoints.iter_mut().map(|endpoint| endpoint.contact_with(id, election_timeout))).await;
+    reports
+        .iter()
+        .any(|report| matches!(report, Some((_, Contact::ConnectedTo(peer))) if peers.contains(peer)))
 }
 
 #[cfg(test)]

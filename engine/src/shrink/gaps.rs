@@ -13,7 +13,7 @@ pub(crate) struct Gaps {
     /// The lengths of the copies that no checkpoint has begun to write.
     unwritten: Vec<u32>,
     /// The page up to which copies may grow the file.
-    end: u64,
+    pub(super) end: u64,
     /// Whether an extent may move away from the start of the file.
     pub(super) allows_detours: bool,
     /// The size of the extents that could not move.

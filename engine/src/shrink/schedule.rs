@@ -67,16 +67,16 @@ pub(crate) enum Recompression {
     None,
 }
 
-/// What a pass is for. If extents that fit into no gap keep the file large, they follow in this order.
+/// What a pass is for. If extents that fit into no gap keep the file large, one pass opens a long gap, and the
+/// next one fills it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Shrink,
     /// Also vacates this many pages before the target end, which leaves one long gap.
     OpenGap(u64),
-    FillGap,
     /// Copies all content, even to the end of the file. That joins the gaps that no extent fits.
     CopyAll,
-    MoveBack,
+    FillGap,
 }
 
 /// Two rounds over all trees.
@@ -309,12 +309,15 @@ impl Shrink {
                 let blocked = self.gaps.blocked_pages;
                 let removable = self.occupancy.high_water.saturating_sub(self.occupancy.target_end);
                 let is_blocked = blocked > 0 && removable > self.occupancy.used / SLACK_DIVISOR;
+                let room = self.gaps.end.saturating_sub(self.occupancy.high_water);
+                let can_copy = self.may_copy_all && room > self.occupancy.used / SLACK_DIVISOR;
+
                 match pass.purpose {
-                    Purpose::OpenGap(_) => self.begin_pass(Purpose::FillGap),
-                    Purpose::CopyAll => self.begin_pass(Purpose::MoveBack),
+                    Purpose::OpenGap(_) | Purpose::CopyAll => self.begin_pass(Purpose::FillGap),
                     _ if shorter.max(emptier) >= enough => self.begin_pass(Purpose::Shrink),
+                    Purpose::Shrink if is_blocked && can_copy => self.begin_pass(Purpose::CopyAll),
                     Purpose::Shrink if is_blocked => self.begin_pass(Purpose::OpenGap(blocked)),
-                    Purpose::FillGap if is_blocked && self.may_copy_all => self.begin_pass(Purpose::CopyAll),
+
                     _ => self.end_pass(),
                 }
                 if let Some(next) = self.pass.as_mut().filter(|next| next.purpose != Purpose::Shrink) {
@@ -349,7 +352,7 @@ impl Shrink {
             _ if !shortens => u64::MAX,
             Purpose::CopyAll => 0,
             Purpose::OpenGap(pages) => occupancy.target_end.saturating_sub(pages),
-            Purpose::Shrink | Purpose::FillGap | Purpose::MoveBack => occupancy.target_end,
+            Purpose::Shrink | Purpose::FillGap => occupancy.target_end,
         };
         self.gaps.blocked_pages = 0;
         self.gaps.allows_detours = purpose == Purpose::CopyAll;

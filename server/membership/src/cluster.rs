@@ -97,6 +97,13 @@ impl<C: Client> Cluster<C> {
         contact::find(&mut self.endpoints, members, id, self.election_timeout).await
     }
 
+    /// Whether the leader's counters show messages from a member. One that it cannot connect to may still vote.
+    pub async fn responds_to_leader(&self, id: u64) -> bool {
+        let reports =
+            self.endpoints.iter().map(|endpoint| endpoint.contact_by_metrics(id, self.election_timeout));
+        join_all(reports).await.iter().any(|report| matches!(report, Some(Contact::ConnectedTo(_))))
+    }
+
     /// Whether an endpoint reports a raft message from this member. Members forget that when they restart.
     #[deprecated(note = "`Member::has_started` says whether a member has run")]
     pub async fn has_heard_from(&self, id: u64) -> bool {

@@ -169,7 +169,7 @@ impl<C: Client> Endpoint<C> {
         Some((reporter == overview.leader, Contact::reported(reporter, member.reachable)))
     }
 
-    async fn contact_by_metrics(&self, id: u64, election_timeout: Duration) -> Option<Contact> {
+    pub(crate) async fn contact_by_metrics(&self, id: u64, election_timeout: Duration) -> Option<Contact> {
         let own_id = self.member_id?;
         let report = |is_connected| Contact::reported(own_id, is_connected);
 

@@ -62,7 +62,13 @@ async fn step(
     // Silent members go first, since the quorum may need the others until then. Otherwise the operator knows best.
     let mut contacts = Vec::new();
     for member in leaving {
-        contacts.push((member, cluster.contact(cluster_id, &members, member.id).await));
+        let contact = match cluster.contact(cluster_id, &members, member.id).await {
+            Contact::LostBy(peer) if cluster.responds_to_leader(member.id).await => {
+                Contact::ConnectedTo(peer)
+            }
+            contact => contact,
+        };
+        contacts.push((member, contact));
     }
     let silent = contacts.iter().find(|(_, contact)| contact.is_silent());
     let (old, contact) = *silent.unwrap_or(&contacts[0]);

@@ -180,7 +180,8 @@ impl Store {
         };
 
         // Large values need a run of free pages. A gap may consist of pinned ones.
-        let run = inserts + base_bytes / 2;
+        // Two more of the largest requests may be accepted before the writer sees that the reserve is reached.
+        let run = inserts + if matches!(kind, Kind::Small) { base_bytes / 2 } else { base_bytes };
         let has_gap = self.pinned_bytes() == 0 && self.sizes.longest_gap * PAGE as u64 >= run;
         let with_run = if has_gap { 0 } else { self.size_bytes() + run };
 

@@ -159,6 +159,13 @@ impl Shared {
         self.reads_are_local.store(false, Ordering::Release);
     }
 
+    pub(super) fn limit_large_writes(&self, bytes_max: usize) {
+        let limit = bytes_max.min(LARGE_WRITES_BYTES_MAX);
+        if self.large_writes.limit() != limit {
+            self.large_writes.set_limit(limit);
+        }
+    }
+
     pub(super) fn set_now(&self, now: Duration) {
         self.now_nanos.store(now.as_nanos() as u64, Ordering::Relaxed);
     }

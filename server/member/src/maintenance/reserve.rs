@@ -56,6 +56,7 @@ pub(crate) struct Reserve {
     next_job_at: Duration,
     has_failed: bool,
     is_disk_short: bool,
+    requests_space: bool,
     admission: Admission,
     /// The applied index at which a snapshot began to arrive.
     yielded_at: Option<u64>,
@@ -116,6 +117,7 @@ impl Reserve {
             };
             (self.running, self.has_failed) = (None, free_bytes.is_none());
             self.is_disk_short = free_bytes.is_none_or(|free| free < config.wal_segment_bytes / 2);
+            self.requests_space = self.is_disk_short;
             self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
             level = self.plan(store, config);
         }
@@ -155,6 +157,12 @@ impl Reserve {
         self.next_job_at = Duration::ZERO;
     }
 
+    /// The most bytes of large puts that may be under way. Those cannot be refused any more, so on a nearly full disk
+    /// they must fit into the reserve's run of free pages.
+    pub(crate) fn in_flight_bytes_max(&self) -> usize {
+        if self.is_disk_short { RESERVE_BASE_BYTES as usize / 4 } else { usize::MAX }
+    }
+
     /// Whether puts must be refused.
     pub(crate) fn is_reached(&self) -> bool {
         self.admission == Admission::Refuse
@@ -167,7 +175,7 @@ impl Reserve {
 
     /// Whether the store's disk was found full or nearly so since the last call.
     pub(super) fn take_request_for_space(&mut self) -> bool {
-        std::mem::take(&mut self.is_disk_short)
+        std::mem::take(&mut self.requests_space)
     }
 
     /// Whether a checkpoint may lower the need for space. Unwritten changes count before their compression, and held

@@ -303,14 +303,12 @@ fn waits_before_its_proposal(value_bytes: usize) -> bool {
     awaits_space
 }
 
-#[test]
-fn large_puts_that_wait_for_their_turn_leave_the_reserve_alone() {
-    let Filling { mut node, mut rng, disks, .. } = Filling::new(1);
-    disks.0[0].set_limit(Some(16 << 20));
+/// Sends a hundred puts at once. Returns how many are accepted.
+fn put_burst(node: &mut TestNode, rng: &mut Rng, value_bytes: usize) -> u64 {
     let handle = node.handle.clone();
     let mut calls = Vec::new();
     for n in 0..100 {
-        let request = pb::PutRequest { value: rng.bytes(400_000).into(), ..put(&n.to_string(), "") };
+        let request = pb::PutRequest { value: rng.bytes(value_bytes).into(), ..put(&n.to_string(), "") };
         calls.push(Box::pin(handle.propose(&Command::Put(request))));
     }
 
@@ -326,6 +324,33 @@ fn large_puts_that_wait_for_their_turn_leave_the_reserve_alone() {
         node.now += Duration::from_millis(1);
         node.step().unwrap();
     }
+    accepted
+}
+
+#[test]
+fn accepted_puts_fit_into_a_file_whose_gaps_are_too_short_for_them() {
+    let Filling { mut node, mut rng, disks, config, .. } = Filling::new(1);
+    disks.0[0].set_limit(Some(48 << 20));
+    for n in 0..240 {
+        for (prefix, len) in [("a", 60_000), ("b", 70_000)] {
+            let request = pb::PutRequest { value: rng.bytes(len).into(), ..put(&format!("{prefix}{n}"), "") };
+            node.txn(txn(vec![op(Request::RequestPut(request))], vec![])).unwrap();
+        }
+    }
+    node.delete(delete("a", "b")).unwrap();
+    node.compact(node.revision(), true).unwrap();
+
+    assert!(put_burst(&mut node, &mut rng, 1_000_000) > 10);
+    node.advance(Duration::from_secs(60));
+    let durable = trilith_engine::Header::read(&disks, &config.store_path()).unwrap().unwrap();
+    assert_eq!(durable.applied, node.handle.root().applied());
+}
+
+#[test]
+fn large_puts_that_wait_for_their_turn_leave_the_reserve_alone() {
+    let Filling { mut node, mut rng, disks, .. } = Filling::new(1);
+    disks.0[0].set_limit(Some(16 << 20));
+    let accepted = put_burst(&mut node, &mut rng, 400_000);
     assert!((20..40).contains(&accepted), "{accepted} puts were accepted");
 }
 

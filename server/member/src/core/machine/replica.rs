@@ -156,6 +156,8 @@ impl Replica {
             .disk
             .update(log_is_full, is_in_reserve, |is_full| self.shared.set_disk_full(is_full));
 
+        self.shared.limit_large_writes(self.maintenance.reserve.in_flight_bytes_max());
+
         // This comes second: a request that has waited then checks whether the disk is full.
         let delays_puts = self.maintenance.reserve.delays_puts();
         if *self.shared.awaits_space.borrow() != delays_puts {

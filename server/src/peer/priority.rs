@@ -64,7 +64,7 @@ pub(super) struct Policy {
     /// 0 while the member starts or shuts down.
     pub(super) priority: u32,
     pub(super) is_halted: bool,
-    /// The reports of the peers that responded last time.
+    /// The report in each peer's last response.
     peers: BTreeMap<u64, Report>,
     handovers: u64,
     cooldown_end: Duration,
@@ -102,6 +102,11 @@ impl Policy {
             let left = Duration::from_millis(report.cooldown_ms).min(COOLDOWN);
             self.cooldown_end = self.cooldown_end.max(now + left);
         }
+    }
+
+    /// Records a failed probe. The peer is no candidate any more, but only a response ends its faults.
+    pub(super) fn observe_silence(&mut self, peer: u64) {
+        self.peers.entry(peer).and_modify(|report| report.is_healthy = false);
     }
 
     /// Records a `move-leader` at this member, which leads in `term`.
@@ -298,5 +303,21 @@ mod tests {
 
         other.request_move(8, 2);
         assert_eq!(decisions(&mut other, 8, [7, 20]), [Pinned, Pinned]);
+    }
+
+    #[test]
+    fn only_a_response_ends_a_fault() {
+        let mut policy = Policy::new(1);
+        policy.observe(
+            Duration::ZERO,
+            2,
+            Some(Report { is_healthy: true, is_halted: true, ..Report::default() }),
+        );
+        policy.observe_silence(2);
+        assert!(policy.is_halted(2));
+        assert_eq!(policy.healthy_peers().count(), 0);
+
+        policy.observe(Duration::ZERO, 2, None);
+        assert!(!policy.is_halted(2));
     }
 }

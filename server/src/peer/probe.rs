@@ -24,8 +24,12 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
         let response =
             link.pool.call(dialer, &url, request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
         if let Some(core) = link.sink.local_member() {
-            let report = response.as_ref().ok().and_then(|(head, _)| Report::from_headers(&head.headers));
-            link.policy().observe(core.now(), peer.id, report);
+            match &response {
+                Ok((head, _)) => {
+                    link.policy().observe(core.now(), peer.id, Report::from_headers(&head.headers))
+                }
+                Err(_) => link.policy().observe_silence(peer.id),
+            }
         }
 
         match response {

@@ -197,6 +197,35 @@ impl<C: Client> Cluster<C> {
                 "without member {id:x}, no voter would be connected to a quorum"
             )));
         }
+        if leaving.is_empty() { Ok(()) } else { self.check_faults(members, &staying, id).await }
+    }
+
+    /// Fails if removing a voter makes the quorum need one that reports a fault. Our members refuse that themselves,
+    /// but etcd's expect a faulty peer to exit.
+    async fn check_faults(
+        &mut self,
+        members: &[Member],
+        staying: &[u64],
+        leaving: u64,
+    ) -> Result<(), Obstacle> {
+        let Some(&faulty) = staying.iter().find(|id| self.fault_of(**id).is_some()) else { return Ok(()) };
+
+        let mut sound = Vec::new();
+        for &id in staying.iter().chain([&leaving]) {
+            let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
+            if !contact.is_silent() && self.fault_of(id).is_none() {
+                sound.push(id);
+            }
+        }
+
+        let is_quorum = |count: usize, voters: usize| count > voters / 2;
+        let remaining = sound.iter().filter(|id| **id != leaving).count();
+        if is_quorum(sound.len(), staying.len() + 1) && !is_quorum(remaining, staying.len()) {
+            let fault = self.fault_of(faulty).unwrap_or_default();
+            return Err(Obstacle::Temporary(format!(
+                "without member {leaving:x}, the quorum would need member {faulty:x}, which last reported: {fault}"
+            )));
+        }
         Ok(())
     }
 
@@ -342,7 +371,10 @@ mod tests {
             }
 
             let three = [1, 2, 3].map(|id| Member { id, ..Member::default() });
-            let needs_first = network.down == 2 || (network.broken_link == [2, 3] && !network.is_one_way);
+            assert!(cluster.check_removal(&three, 2).await.is_ok());
+            let needs_first = network.down == 2
+                || network.full == 2
+                || (network.broken_link == [2, 3] && !network.is_one_way);
             assert_eq!(cluster.check_removal(&three, 1).await.is_err(), needs_first);
             if network.broken_link != [0, 0] {
                 assert_eq!(

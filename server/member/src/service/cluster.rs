@@ -323,9 +323,11 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
     /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
     fn would_need_faulty_voter(&self, voters_after: usize, removed: Option<u64>) -> bool {
         // A quorum that already needs a faulty voter may still work, so it must not come to need a worse one.
+        // Either of a full and a damaged voter may be the first to stop.
         let is_halted = |id| self.halted.contains(&id);
         self.would_need(|id| self.is_faulty(id), voters_after, removed)
             || self.would_need(|id| is_halted(id) || self.damaged.contains(&id), voters_after, removed)
+            || self.would_need(|id| is_halted(id) || self.full.contains(&id), voters_after, removed)
             || self.would_need(is_halted, voters_after, removed)
     }
 
@@ -359,15 +361,15 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         Ok(())
     }
 
-    /// Checks a promotion beside a faulty voter, where etcd would not even have added the learner.
+    /// Checks the promotion of a faulty learner, or beside a faulty voter. In etcd, either would have exited.
     fn may_give_vote(&self, id: u64) -> Result<(), Status> {
         let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
-        if is_learner && self.halted.contains(&id) {
+        if is_learner && self.is_faulty(id) {
             return Err(status::LEARNER_NOT_READY);
         }
 
-        let is_sound = (self.active_since)(id).is_some() && !self.is_faulty(id);
-        if is_learner && !is_sound && self.would_need_faulty_voter(self.voters().count() + 1, None) {
+        let is_down = (self.active_since)(id).is_none();
+        if is_learner && is_down && self.would_need_faulty_voter(self.voters().count() + 1, None) {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -499,6 +501,8 @@ mod tests {
         let mut pair = ReconfigCheck { halted: vec![2], ..group(&[(1, STARTED), (2, STARTED)], &[(2, 9)]) };
         pair.members[1].is_learner = true;
         assert_eq!(pair.may_give_vote(2), Err(status::LEARNER_NOT_READY));
+        pair.full = std::mem::take(&mut pair.halted);
+        assert_eq!(pair.may_give_vote(2), Err(status::LEARNER_NOT_READY));
     }
 
     #[test]
@@ -515,7 +519,7 @@ mod tests {
 
         check.full = vec![3];
         assert_eq!(check.may_remove(3), Err(status::UNHEALTHY));
-        assert_eq!(check.may_remove(1), Ok(()));
+        assert_eq!(check.may_remove(1), Err(status::UNHEALTHY));
 
         check.full.clear();
         check.halted = vec![3];

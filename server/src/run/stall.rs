@@ -181,7 +181,13 @@ impl Monitor {
             }
 
             let (health, serving) = self.poll_peers().await;
-            let (others_serve, now) = (health == PeerHealth::Serving, self.ticks.get());
+            // A halted member does not learn of new voters, so the silent ones may have been replaced.
+            let stays_away = health == PeerHealth::Unknown
+                && !serving.is_empty()
+                && self.diversion.reason().is_some()
+                && self.peers.is_halted(self.core.status().member_id);
+            let others_serve = health == PeerHealth::Serving || stays_away;
+            let now = self.ticks.get();
             let agrees = others_serve == self.diversion.reason().is_some();
             // Once the cluster is full everywhere, the operator needs every member at once.
             if agrees

@@ -286,6 +286,11 @@ impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
     fn of(handle: &Handle, peers: &'a dyn Peers) -> Result<Self, Status> {
         let members = members::list(handle.root().view())?;
         let own = handle.status().member_id;
+        // A halted member can still forward a proposal, but it may have missed any number of changes.
+        if peers.is_halted(own) {
+            return Err(status::UNHEALTHY);
+        }
+
         let is_full = |id: &u64| if *id == own { handle.is_disk_full() } else { peers.has_full_disk(*id) };
         let full = members.iter().map(|member| member.id).filter(is_full).collect();
         let is_damaged = |id: &u64| if *id == own { handle.is_damaged() } else { peers.is_damaged(*id) };

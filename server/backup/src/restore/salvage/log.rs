@@ -177,9 +177,9 @@ self.committed_max = self.committed_max.max(state.commit());
             || previous.is_some_and(|own| own.index <= committed && own.term > entry.term()))
     }
 
-    /// Lost records of a new leader may have replaced uncommitted entries.
+    /// Lost records of a new leader may have replaced uncommitted entries, even by those of an earlier term.
     fn drop_unproven_before(&mut self, term: u64) -> Result<(), StoreError> {
-        if self.has_lost_tail && term > self.term {
+        if self.has_lost_tail && term != self.term {
             self.truncate_after(self.committed)?;
         }
         Ok(())
@@ -358,6 +358,12 @@ mod tests {
 
         let next_segment = [vec![Item::Metadata(Default::default())], commit(6, 3), entries(7..=7, 3)];
         assert_eq!(kept_indexes(4, stale().into_iter().chain(next_segment)), [3, 4, 7]);
+    }
+
+    #[test]
+    fn lost_entries_of_an_earlier_term_may_have_replaced_uncommitted_ones() {
+        let records = [entries(1..=2, 2), commit(2, 2), entries(3..=6, 3), damage(), entries(5..=5, 2)];
+        assert_eq!(kept_indexes(2, records), [1, 2, 5]);
     }
 
     #[test]

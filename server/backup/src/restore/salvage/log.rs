@@ -144,10 +144,10 @@ impl Log {
                 self.add_entry(entry)?
             }
             Item::HardState(state) if state.term() > 0 => {
-self.drop_unproven_before(state.term())?;
-self.committed = self.committed.max(state.commit());
-self.committed_max = self.committed_max.max(state.commit());
-}
+                self.drop_unproven_before(state.term())?;
+                self.committed = self.committed.max(state.commit());
+                self.committed_max = self.committed_max.max(state.commit());
+            }
             // No checksum covers the type of a record, and each of these two can be read as the other.
             Item::Entry(_) | Item::HardState(_) => self.add_damage(place("a record does not match its type")),
             Item::Snapshot(marker) if marker.index() > 0 => {

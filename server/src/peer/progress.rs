@@ -31,7 +31,8 @@ pub(super) async fn respond(
     registry: &Registry,
     handle: &Handle,
 ) -> Result<Response<ResponseBody>, ErrorResponse> {
-    if registry.is_stalled.load(Ordering::Relaxed) || handle.is_disk_full() || !handle.is_ready() {
+    // A member that is starting counts: it cannot become ready until a stalled leader has handed over.
+    if registry.is_stalled.load(Ordering::Relaxed) || handle.is_disk_full() {
         return Err(ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "this member cannot make progress"));
     }
     match handle.read_point_of_core().await {

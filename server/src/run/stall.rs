@@ -130,6 +130,8 @@ impl Monitor {
     async fn detect_stalls(&self) {
         let (mut timer, mut standstills) = (self.every(1), <[Standstill; 4]>::default());
         let mut reads_at_symptom = 0;
+        // The applied index and the number of reads at which the member last stood still.
+        let mut stuck_at = None;
         loop {
             timer.tick().await;
             self.ticks.set(self.ticks.get() + 1);
@@ -165,7 +167,13 @@ impl Monitor {
 
             let [_, log_hangs, store_hangs, applies_nothing] =
                 standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
-            self.peers.set_halted(log_hangs || store_hangs || (self.core.is_disk_full() && applies_nothing));
+            // An election starts the count again, but only progress shows that the member has recovered.
+            let position = Some((status.applied, self.reads.get()));
+            if applies_nothing {
+                stuck_at = position;
+            }
+            self.peers
+                .set_halted(log_hangs || store_hangs || (self.core.is_disk_full() && stuck_at == position));
         }
     }
 
@@ -184,7 +192,6 @@ impl Monitor {
             // A halted member does not learn of new voters, so the silent ones may have been replaced.
             let stays_away = health == PeerHealth::Unknown
                 && !serving.is_empty()
-                && self.diversion.reason().is_some()
                 && self.peers.is_halted(self.core.status().member_id);
             let others_serve = health == PeerHealth::Serving || stays_away;
             let now = self.ticks.get();
@@ -196,7 +203,7 @@ impl Monitor {
             {
                 confirmed_at = Some(now);
                 // The election comes first: etcd's client cancels a watch that resumes at a member without a leader.
-                if let Some(successor) = serving.first().filter(|_| others_serve) {
+                if let Some(successor) = serving.first().filter(|_| health == PeerHealth::Serving) {
                     self.hand_over(*successor).await;
                 }
                 self.divert(self.stall.get().filter(|_| others_serve));

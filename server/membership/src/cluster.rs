@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
+use trilith_member::service::faults::{Voter, allow_removal};
 use trilith_proto::etcdserverpb as pb;
 use trilith_state::apply::members::Member;
 
 use crate::client::{Client, Obstacle};
 use crate::contact::{self, Contact, Endpoint};
+use crate::faults::{KnownFaults, describe};
 use crate::plan::{Plan, Planner};
 
 /// A request to a single endpoint may take two election timeouts, but at least this.
@@ -35,6 +37,7 @@ pub struct Cluster<C> {
     planner: Planner,
     /// How often each member was offered the leadership.
     handovers: HashMap<u64, u32>,
+    faults: KnownFaults,
 }
 
 impl<C: Client> Cluster<C> {
@@ -49,6 +52,7 @@ impl<C: Client> Cluster<C> {
             election_timeout,
             planner,
             handovers: HashMap::new(),
+            faults: KnownFaults::default(),
         };
         cluster.add_endpoints(&urls);
         cluster
@@ -208,25 +212,31 @@ impl<C: Client> Cluster<C> {
         staying: &[u64],
         leaving: u64,
     ) -> Result<(), Obstacle> {
-        let Some(&faulty) = staying.iter().find(|id| self.fault_of(**id).is_some()) else { return Ok(()) };
+        let responses = join_all(self.endpoints.iter_mut().map(Endpoint::list_faults)).await;
+        self.faults.update(&Vec::from_iter(responses.into_iter().flatten()));
 
-        let mut sound = Vec::new();
+        let report = |&id: &u64| {
+            Some(format!("member {id:x} has {}", describe(self.faults.of(id, self.fault_of(id)))?))
+        };
+        let reports: Vec<String> = staying.iter().filter_map(report).collect();
+        if reports.is_empty() {
+            return Ok(());
+        }
+
+        let mut voters = Vec::new();
         for &id in staying.iter().chain([&leaving]) {
             let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
-            if !contact.is_silent() && self.fault_of(id).is_none() {
-                sound.push(id);
-            }
+            let is_connected = !contact.is_silent() || self.responds_to_leader(id).await;
+            voters.push(Voter { id, is_connected, faults: self.faults.of(id, self.fault_of(id)) });
         }
 
-        let is_quorum = |count: usize, voters: usize| count > voters / 2;
-        let remaining = sound.iter().filter(|id| **id != leaving).count();
-        if is_quorum(sound.len(), staying.len() + 1) && !is_quorum(remaining, staying.len()) {
-            let fault = self.fault_of(faulty).unwrap_or_default();
-            return Err(Obstacle::Temporary(format!(
-                "without member {leaving:x}, the quorum would need member {faulty:x}, which last reported: {fault}"
-            )));
+        if allow_removal(&voters, leaving) {
+            return Ok(());
         }
-        Ok(())
+        Err(Obstacle::Temporary(format!(
+            "the quorum needs member {leaving:x}, since by the last report {}",
+            reports.join(", and ")
+        )))
     }
 
     /// The voters that reach a quorum of the given ones. A link counts unless both its ends report its loss, since
@@ -306,6 +316,8 @@ mod tests {
         urls: Vec<String>,
         down: u64,
         full: u64,
+        /// Only the peers report this fault.
+        halted: u64,
         broken_link: [u64; 2],
         is_one_way: bool,
     }
@@ -335,6 +347,9 @@ mod tests {
                 let is_cut_off = self.broken_link == [1, member_id] && !self.is_one_way;
                 let leader = if is_cut_off { 0 } else { 1 };
                 pb::StatusResponse { header, leader, errors, ..Default::default() }.encode_to_vec()
+            } else if path.ends_with("/ListFaults") {
+                let halted = trilithpb::MemberFaults { id: self.halted, halted: true, ..Default::default() };
+                trilithpb::ListFaultsResponse { header, members: vec![halted] }.encode_to_vec()
             } else {
                 let state = |id| trilithpb::MemberState {
                     id,
@@ -397,5 +412,19 @@ mod tests {
         assert!(cluster.check_removal(&members, 1).await.is_ok());
         assert_eq!(cluster.choose_leader(&members, &[2, 3]).await, Some(3));
         assert!(cluster.check_removal(&members, 3).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_fault_that_only_a_peer_reports_keeps_the_sound_voters() {
+        let network = Network { halted: 3, ..Default::default() };
+        let mut cluster = Cluster::new(network.with_endpoints(vec!["1".to_owned()]), Duration::ZERO);
+        let members = [1, 2, 3].map(|id| Member { id, ..Member::default() });
+        cluster.contact(0, &members, 2).await;
+
+        let Err(Obstacle::Temporary(error)) = cluster.check_removal(&members, 2).await else {
+            panic!("the removal is allowed")
+        };
+        assert!(error.ends_with("member 3 has a hanging disk"), "{error}");
+        assert!(cluster.check_removal(&members, 3).await.is_ok());
     }
 }

@@ -103,6 +103,13 @@ impl<C: Client> Endpoint<C> {
         }
     }
 
+    /// None for etcd and older releases.
+    pub(crate) async fn list_faults(&mut self) -> Option<trilithpb::ListFaultsResponse> {
+        self.member_id?;
+        let call = self.client.call("/trilithpb.Inspect/ListFaults", &trilithpb::ListFaultsRequest {});
+        timeout(self.limit, call).await.ok()?.ok()
+    }
+
     pub(crate) async fn has_heard_from(&self, id: u64) -> bool {
         metrics::fetch(&self.client, id, self.limit).await.is_some_and(|peer| peer.received_bytes > 0.0)
     }

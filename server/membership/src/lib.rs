@@ -14,6 +14,7 @@
 mod client;
 mod cluster;
 mod contact;
+mod faults;
 mod metrics;
 mod plan;
 pub mod poll;

@@ -160,7 +160,7 @@ fn is_read(method: &str, message: &[u8]) -> bool {
         "Range" | "RangeStream" | "LeaseTimeToLive" | "LeaseLeases" | "MemberList" | "Status" | "Hash"
         | "HashKV" | "Snapshot" | "AuthStatus" | "UserGet" | "UserList" | "RoleGet" | "RoleList" => true,
         "Usage" | "History" | "Find" | "Activity" | "SlowRequests" | "Watchers" | "Overview" => true,
-        "Diagnose" => true,
+        "Diagnose" | "ListFaults" => true,
         // The empty request lists the alarms.
         "Alarm" => message.is_empty(),
         _ => false,

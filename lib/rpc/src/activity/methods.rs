@@ -186,6 +186,7 @@ static METHODS: &[Method] = &[
     method("/trilithpb.Inspect/Watchers", Read, &[]),
     method("/trilithpb.Inspect/Overview", Read, &[]),
     method("/trilithpb.Inspect/Diagnose", Read, &[]),
+    method("/trilithpb.Inspect/ListFaults", Read, &[]),
 ];
 
 /// The leader's revocation of an expired lease, which no client can call.

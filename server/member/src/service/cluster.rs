@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use trilith_proto::raftpb::{ConfChange, ConfChangeType};
-use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_proto::{etcdserverpb as pb, ids, trilithpb};
 use trilith_rpc::response::Response;
 use trilith_rpc::runtime::timeout;
 use trilith_rpc::status::{self, Status};
@@ -17,6 +17,7 @@ use trilith_rpc::url::Url;
 use trilith_state::apply::conf_change::promotion;
 use trilith_state::apply::members::{self, Member};
 
+use super::faults::{self, Faults, Voter, quorum};
 use crate::core::Handle;
 
 /// A member counts as healthy once its connection has been up for this long, as in etcd.
@@ -58,6 +59,27 @@ pub async fn member_list(handle: &Handle, request: pb::MemberListRequest) -> Res
     handle.require_user()?;
     let members = current_members(handle)?;
     Ok(Response::of(&pb::MemberListResponse { header: header(handle), members }))
+}
+
+/// Lists the faults of this member and of its connected peers. Like Status, it is open to every user.
+pub fn list_faults(handle: &Handle, peers: &dyn Peers) -> Result<Response, Status> {
+    handle.require_user()?;
+    let check = ReconfigCheck::observe(handle, peers)?;
+
+    let report = |id| {
+        let faults = check.faults_of(id);
+        trilithpb::MemberFaults {
+            id,
+            full: faults.is_full,
+            damaged: faults.is_damaged,
+            halted: faults.is_halted,
+        }
+    };
+    let connected = check.members.iter().map(|member| member.id).filter(|id| check.is_connected(*id));
+    Ok(Response::of(&trilithpb::ListFaultsResponse {
+        header: header(handle),
+        members: connected.map(report).collect(),
+    }))
 }
 
 /// Adds a voter or a learner. Its id is derived from its peer URLs and the current time.
@@ -254,10 +276,6 @@ fn counts_as_started(member: &Member) -> bool {
     !member.name.is_empty()
 }
 
-fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
 /// Whether the cluster has a quorum of started voters once a started learner has become one of them.
 fn has_quorum_after_promotion(present: &[Member]) -> bool {
     let voters = present.iter().filter(|member| !member.is_learner);
@@ -284,12 +302,16 @@ struct ReconfigCheck<F> {
 
 impl<'a> ReconfigCheck<Box<dyn Fn(u64) -> Option<Duration> + Send + 'a>> {
     fn of(handle: &Handle, peers: &'a dyn Peers) -> Result<Self, Status> {
-        let members = members::list(handle.root().view())?;
-        let own = handle.status().member_id;
         // A halted member can still forward a proposal, but it may have missed any number of changes.
-        if peers.is_halted(own) {
+        if peers.is_halted(handle.status().member_id) {
             return Err(status::UNHEALTHY);
         }
+        Self::observe(handle, peers)
+    }
+
+    fn observe(handle: &Handle, peers: &'a dyn Peers) -> Result<Self, Status> {
+        let members = members::list(handle.root().view())?;
+        let own = handle.status().member_id;
 
         let is_full = |id: &u64| if *id == own { handle.is_disk_full() } else { peers.has_full_disk(*id) };
         let full = members.iter().map(|member| member.id).filter(is_full).collect();
@@ -320,29 +342,21 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
         self.voters().filter(counts).count()
     }
 
-    /// Whether a member reports any fault. etcd's exits at most of them, but ours stays connected.
-    fn is_faulty(&self, id: u64) -> bool {
-        self.full.contains(&id) || self.damaged.contains(&id) || self.halted.contains(&id)
+    fn is_connected(&self, id: u64) -> bool {
+        id == self.own || (self.active_since)(id).is_some()
     }
 
-    /// Whether a change that leaves this many voters makes the quorum depend on a faulty one.
-    fn would_need_faulty_voter(&self, voters_after: usize, removed: Option<u64>) -> bool {
-        // A quorum that already needs a faulty voter may still work, so it must not come to need a worse one.
-        // Either of a full and a damaged voter may be the first to stop.
-        let is_halted = |id| self.halted.contains(&id);
-        self.would_need(|id| self.is_faulty(id), voters_after, removed)
-            || self.would_need(|id| is_halted(id) || self.damaged.contains(&id), voters_after, removed)
-            || self.would_need(|id| is_halted(id) || self.full.contains(&id), voters_after, removed)
-            || self.would_need(is_halted, voters_after, removed)
+    fn faults_of(&self, id: u64) -> Faults {
+        Faults {
+            is_full: self.full.contains(&id),
+            is_damaged: self.damaged.contains(&id),
+            is_halted: self.halted.contains(&id),
+        }
     }
 
-    fn would_need(&self, is_faulty: impl Fn(u64) -> bool, voters_after: usize, removed: Option<u64>) -> bool {
-        let is_connected = |id: &u64| *id == self.own || (self.active_since)(*id).is_some();
-        let connected = self.voters().map(|voter| voter.id).filter(is_connected);
-        let (faulty, sound): (Vec<u64>, Vec<u64>) = connected.partition(|id| is_faulty(*id));
-
-        let remaining = sound.iter().filter(|id| Some(**id) != removed).count();
-        !faulty.is_empty() && sound.len() >= quorum(self.voters().count()) && remaining < quorum(voters_after)
+    fn voters_with_faults(&self) -> Vec<Voter> {
+        let describe = |id| Voter { id, is_connected: self.is_connected(id), faults: self.faults_of(id) };
+        self.voters().map(|voter| describe(voter.id)).collect()
     }
 
     /// Checks that a member can be added. A new voter needs a started quorum of the grown cluster. Any new member
@@ -355,7 +369,7 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
             if !first_pair && started < quorum(voters + 1) {
                 return Err(status::MEMBER_NOT_ENOUGH_STARTED);
             }
-            if self.would_need_faulty_voter(voters + 1, None) {
+            if !faults::allow_growth(&self.voters_with_faults()) {
                 return Err(status::UNHEALTHY);
             }
         }
@@ -369,12 +383,12 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
     /// Checks the promotion of a faulty learner, or beside a faulty voter. In etcd, either would have exited.
     fn may_give_vote(&self, id: u64) -> Result<(), Status> {
         let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
-        if is_learner && self.is_faulty(id) {
+        if is_learner && self.faults_of(id).any() {
             return Err(status::LEARNER_NOT_READY);
         }
 
         let is_down = (self.active_since)(id).is_none();
-        if is_learner && is_down && self.would_need_faulty_voter(self.voters().count() + 1, None) {
+        if is_learner && is_down && !faults::allow_growth(&self.voters_with_faults()) {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -396,24 +410,17 @@ impl<F: Fn(u64) -> Option<Duration>> ReconfigCheck<F> {
             return Err(status::MEMBER_NOT_ENOUGH_STARTED);
         }
 
-        // A member that is not connected is not part of the present quorum.
-        if id != self.own && (self.active_since)(id).is_none() {
-            return Ok(());
-        }
-
-        // Damaged members repair each other too, unless they have lost the same pages.
-        let ids = || self.voters().map(|voter| voter.id);
-        let leaves_only_damage =
-            ids().filter(|voter| *voter != id).all(|voter| self.damaged.contains(&voter));
-        let has_last_space = ids().filter(|voter| !self.full.contains(voter)).eq([id]);
-        if leaves_only_damage || has_last_space {
+        if !faults::allow_removal(&self.voters_with_faults(), id) {
             return Err(status::UNHEALTHY);
         }
 
+        // A member that is not connected is not part of the present quorum.
+        if !self.is_connected(id) {
+            return Ok(());
+        }
+
         let left = self.connected().saturating_sub(1);
-        if left < 1 + self.voters().count().saturating_sub(1) / 2
-            || self.would_need_faulty_voter(others, Some(id))
-        {
+        if left < 1 + self.voters().count().saturating_sub(1) / 2 {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -508,6 +515,19 @@ mod tests {
         assert_eq!(pair.may_give_vote(2), Err(status::LEARNER_NOT_READY));
         pair.full = std::mem::take(&mut pair.halted);
         assert_eq!(pair.may_give_vote(2), Err(status::LEARNER_NOT_READY));
+    }
+
+    #[test]
+    fn a_voter_that_may_recover_stays_beside_a_halted_one() {
+        let three = [(1, STARTED), (2, STARTED), (3, STARTED)];
+        let third_is_down = ReconfigCheck { halted: vec![2], ..group(&three, &[(2, 9)]) };
+        assert_eq!(third_is_down.may_remove(3), Err(status::UNHEALTHY));
+
+        let both_are_halted = ReconfigCheck { halted: vec![2, 3], ..group(&three, &[(2, 9), (3, 9)]) };
+        assert_eq!(both_are_halted.may_remove(3), Err(status::UNHEALTHY));
+
+        let second_still_votes = ReconfigCheck { full: vec![2], ..group(&three, &[(2, 9)]) };
+        assert_eq!(second_still_votes.may_remove(3), Ok(()));
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod downgrade;
 mod duplicate_keys;
 pub mod election;
+pub mod faults;
 pub mod inspect;
 pub mod kv;
 pub mod lease;

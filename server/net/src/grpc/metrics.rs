@@ -18,8 +18,17 @@ use super::tracing::Span;
 const METHODS_TABLE: &str = include_str!("../../../../proto/reference/rpcs.tsv");
 /// Trilith's own service and its methods, which are all unary.
 const INSPECT_SERVICE: &str = "trilithpb.Inspect";
-const INSPECT_METHODS: [&str; 8] =
-    ["Usage", "History", "Find", "Activity", "SlowRequests", "Watchers", "Overview", "Diagnose"];
+const INSPECT_METHODS: [&str; 9] = [
+    "Usage",
+    "History",
+    "Find",
+    "Activity",
+    "SlowRequests",
+    "Watchers",
+    "Overview",
+    "Diagnose",
+    "ListFaults",
+];
 /// These methods come first in the table, since they are called most often.
 const FREQUENT_METHODS: [&str; 4] = ["Put", "Range", "Txn", "DeleteRange"];
 

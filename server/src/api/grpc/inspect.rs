@@ -1,9 +1,9 @@
 //! Routes the calls of Inspect, Trilith's own service.
 
 use trilith_member::core::Handle;
-use trilith_member::service::{activity, inspect, overview};
+use trilith_member::service::{activity, cluster, inspect, overview};
 use trilith_net::grpc::server::{Call, no_such_method};
-use trilith_proto::trilithpb::OverviewRequest;
+use trilith_proto::trilithpb::{ListFaultsRequest, OverviewRequest};
 
 use super::Api;
 
@@ -21,6 +21,10 @@ pub(super) fn route(api: &Api, core: Handle, path: &str, call: Call) {
         "Overview" => {
             let disk_check = *api.disk_check;
             call.unary(async move |_: OverviewRequest| overview::overview(&core, disk_check));
+        }
+        "ListFaults" => {
+            let peers = api.peers.clone();
+            call.unary(async move |_: ListFaultsRequest| cluster::list_faults(&core, &*peers));
         }
         "Diagnose" => match api.doctor.clone() {
             Some(doctor) => call.unary(async move |request| doctor.diagnose(&core, request).await),

@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn all_methods_and_routes_are_found() {
-        assert_eq!(methods().len(), 60);
-        assert_eq!(methods().iter().flat_map(gateway_paths).count(), 59);
+        assert_eq!(methods().len(), 61);
+        assert_eq!(methods().iter().flat_map(gateway_paths).count(), 60);
         let revoke = method("Lease.LeaseRevoke").unwrap();
         assert_eq!(grpc_path(&revoke), "/etcdserverpb.Lease/LeaseRevoke");
         assert_eq!(gateway_paths(&revoke), ["/v3/lease/revoke", "/v3/kv/lease/revoke"]);

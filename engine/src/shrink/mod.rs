@@ -22,7 +22,7 @@ pub(crate) mod fast_cover;
 mod gaps;
 pub(crate) mod job;
 mod position;
-mod relocate;
+pub(crate) mod relocate;
 pub(crate) mod renewal;
 pub(crate) mod scan;
 pub(crate) mod schedule;

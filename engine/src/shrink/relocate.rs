@@ -6,6 +6,7 @@
 //! The content of the tree never changes, even after an error. The scan's result may be stale, so each candidate is
 //! checked again.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::gaps::Gaps;
@@ -13,6 +14,7 @@ use super::scan::Group;
 use super::select::{PACKED_BYTES, ShrinkTarget, extents_to_rewrite, merged_lengths};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
+use crate::page::extent::Extent;
 use crate::page::{KEY_INLINE_MAX, Location, PAGE, SLOT_BYTES, branch_cell_bytes};
 use crate::tree::edit::Edit;
 use crate::tree::node::{Child, Node, NodeRef};
@@ -28,6 +30,40 @@ struct Packing {
     keys: Vec<Vec<u8>>,
 }
 
+/// One call of [`Edit::relocate`]. A leaf may own more values than fit into memory, so a group can take several.
+pub(crate) struct Step<'a> {
+    pub(crate) gaps: &'a mut Gaps,
+    /// The step ends with the extent that uses these up.
+    pub(crate) bytes_left: u64,
+    /// See [`Group::before_page`].
+    pub(crate) before_page: u64,
+    /// The part of the group that is left for the next step.
+    pub(crate) rest: Option<Group>,
+}
+
+impl Step<'_> {
+    /// Keeps the extents whose turn it is: those nearest to the end of the file.
+    fn select(&mut self, extents: &mut Vec<Extent>) {
+        extents.retain(|extent| extent.page < self.before_page);
+        let mut in_turn = extents.clone();
+        in_turn.sort_unstable_by_key(|extent| Reverse(extent.page));
+
+        let last = in_turn.iter().find(|extent| {
+            self.bytes_left = self.bytes_left.saturating_sub(extent.bytes());
+            self.bytes_left == 0
+        });
+        if let Some(last) = last {
+            extents.retain(|extent| extent.page >= last.page);
+            self.before_page = last.page;
+        }
+    }
+
+    /// Leaves `count` nodes to the next step, beginning with the current one, which covers `key`.
+    fn pause(&mut self, work: &Group, key: Vec<u8>, count: usize) {
+        self.rest = Some(Group { key, count, before_page: self.before_page, are_sparse: false, ..*work });
+    }
+}
+
 impl Edit<'_> {
     /// Packs a group of neighbours, and loads those at or after the target end. Returns the work done, in pages.
     /// Errors: Io, Corrupt.
@@ -36,7 +72,7 @@ impl Edit<'_> {
         root: &mut TreeRoot,
         work: &Group,
         target: ShrinkTarget,
-        gaps: &mut Gaps,
+        step: &mut Step<'_>,
     ) -> Result<usize, StoreError> {
         let Some(top) = self.load_root(root)? else { return Ok(1) };
 
@@ -44,9 +80,12 @@ impl Edit<'_> {
         let mut loaded = 1;
         if top.page().level() <= work.level {
             let top = self.own(top);
-            self.load_extents(top, target, gaps)?;
+            self.load_extents(top, target, step)?;
+            if step.bytes_left == 0 {
+                step.pause(work, work.key.clone(), 1);
+            }
         } else {
-            loaded = self.relocate_below(top, work, target, gaps)?;
+            loaded = self.relocate_below(top, work, target, step)?;
             self.collapse_root(root);
         }
         Ok(loaded.max(self.dirty_bytes.saturating_sub(before) / PAGE))
@@ -57,13 +96,13 @@ impl Edit<'_> {
         node: &mut Arc<Node>,
         work: &Group,
         target: ShrinkTarget,
-        gaps: &mut Gaps,
+        step: &mut Step<'_>,
     ) -> Result<usize, StoreError> {
         let i = self.tree().covering(&NodeRef::Dirty(node), &work.key)?;
         let branch = self.own(node);
         if branch.page().level() > work.level + 1 {
             let child = self.child_mut(branch, i)?;
-            return self.relocate_below(child, work, target, gaps);
+            return self.relocate_below(child, work, target, step);
         }
 
         let count = work.count.min(branch.page().count() - i);
@@ -71,11 +110,24 @@ impl Edit<'_> {
         if self.may_pack(branch, i, count)? {
             left = self.pack(branch, i, count)?;
         }
-        for i in i..i + left {
-            if work.are_sparse {
-                self.child_mut(branch, i)?;
+        if work.are_sparse {
+            for at in i..i + left {
+                self.child_mut(branch, at)?;
             }
-            self.load_if_misplaced(branch, i, target, gaps)?;
+        }
+
+        for at in i..i + left {
+            self.load_if_misplaced(branch, at, target, step)?;
+            if step.bytes_left == 0 {
+                let key = if at == i {
+                    work.key.clone()
+                } else {
+                    self.tree().key(&NodeRef::Dirty(branch), at)?.to_vec()
+                };
+                step.pause(work, key, i + left - at);
+                break;
+            }
+            step.before_page = u64::MAX;
         }
         Ok(count)
     }
@@ -84,9 +136,10 @@ impl Edit<'_> {
         &mut self,
         node: &mut Node,
         target: ShrinkTarget,
-        gaps: &mut Gaps,
+        step: &mut Step<'_>,
     ) -> Result<(), StoreError> {
         let mut extents = extents_to_rewrite(node.page(), target);
+        step.select(&mut extents);
         let mut dirty_bytes = *self.dirty_bytes;
         extents.retain(|extent| {
             dirty_bytes += extent.bytes() as usize;
@@ -96,12 +149,12 @@ impl Edit<'_> {
         // These get smaller, so they are worth rewriting even at the end of the file.
         let mut wasteful = extents_to_rewrite(node.page(), ShrinkTarget { end: u64::MAX, ..target });
         wasteful.retain(|extent| extents.contains(extent));
-        while !gaps.take_for_rewrite(&merged_lengths(node.page(), &wasteful)) {
+        while !step.gaps.take_for_rewrite(&merged_lengths(node.page(), &wasteful)) {
             wasteful.truncate(wasteful.len() / 2);
         }
 
         extents.retain(|extent| {
-            wasteful.contains(extent) || (extent.page >= target.end && gaps.take_for_move(*extent))
+            wasteful.contains(extent) || (extent.page >= target.end && step.gaps.take_for_move(*extent))
         });
         self.load_large_merging(
             node,
@@ -116,7 +169,7 @@ impl Edit<'_> {
         branch: &mut Node,
         i: usize,
         target: ShrinkTarget,
-        gaps: &mut Gaps,
+        step: &mut Step<'_>,
     ) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let has_extents = !extents_to_rewrite(child.page(), target).is_empty();
@@ -127,7 +180,7 @@ impl Edit<'_> {
             let child = self.child_mut(branch, i)?;
             if has_extents {
                 let child = self.own(child);
-                self.load_extents(child, target, gaps)?;
+                self.load_extents(child, target, step)?;
             }
         }
         Ok(())

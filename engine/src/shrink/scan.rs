@@ -45,6 +45,8 @@ pub(crate) struct Group {
     pub(crate) count: usize,
     /// Whether they are written again wherever they are.
     pub(crate) are_sparse: bool,
+    /// The first node's extents from this page on have had their turn.
+    pub(crate) before_page: u64,
 }
 
 /// A scan of a published root.
@@ -145,6 +147,7 @@ impl<'a> Walk<'_, 'a> {
         if dirty_pages > 0 {
             self.budget.dirty -= dirty_pages;
             self.work.push_back(Group {
+                before_page: u64::MAX,
                 tree: self.tree.id,
                 level,
                 key: Vec::new(),
@@ -259,6 +262,7 @@ impl<'a> Walk<'_, 'a> {
             self.preload(&parent.node, i..i + size.nodes)?;
             let key = self.lower_bound(parent, i)?;
             self.work.push_back(Group {
+                before_page: u64::MAX,
                 tree: self.tree.id,
                 level,
                 key,

@@ -225,6 +225,11 @@ impl Shrink {
         self.work.pop_front()
     }
 
+    /// Returns a group whose extents have not all had their turn.
+    pub(crate) fn resume_later(&mut self, group: Group) {
+        self.work.push_front(group);
+    }
+
     /// Advances the state after a step of the writer.
     pub(crate) fn finish_step(&mut self, is_checkpointing: bool) {
         if self.work.is_empty() {

@@ -356,7 +356,9 @@ impl Store {
     }
 
     fn piece_bytes(&self) -> u64 {
-        (self.size_in_use_bytes() / PIECE_DIVISOR).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+        (self.size_in_use_bytes() / PIECE_DIVISOR)
+            .clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+            .min(self.copied_bytes_max())
     }
 
     /// The next job of stages 2 to 4, if one is due.

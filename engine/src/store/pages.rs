@@ -8,6 +8,8 @@ const REPLACED_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 1 << 20;
 /// The minimum on a full disk: a quarter of the smallest reserve.
 const FULL_DISK_REPLACED_BYTES_MIN: u64 = 256 << 10;
+/// The pages that a checkpoint replaces are reusable three checkpoints later, so this many share the room.
+const COPYING_CHECKPOINTS: u64 = 4;
 
 impl Store {
     /// Length of the file.
@@ -36,13 +38,26 @@ impl Store {
         (self.size_in_use_bytes() / REPLACED_DIVISOR).max(minimum)
     }
 
+    /// What maintenance may copy for one checkpoint. On a small disk, large values may fit only the longest free run.
+    pub(super) fn copied_bytes_max(&self) -> u64 {
+        let source = &self.state.source;
+        if !source.allocation.is_tight() {
+            return u64::MAX;
+        }
+
+        let tail = source.attainable_pages().saturating_sub(self.sizes.high_water);
+        let run_bytes = tail.max(self.sizes.longest_gap) * PAGE as u64;
+        (run_bytes / COPYING_CHECKPOINTS).max(FULL_DISK_REPLACED_BYTES_MIN)
+    }
+
     /// Whether the compaction should pause for a checkpoint. Otherwise it could rewrite the whole store before one
     /// page is reusable. If no checkpoint fits, it continues, since it may free the nodes that do not fit.
     pub fn compaction_awaits_checkpoint(&self) -> bool {
         // On a full disk, the running checkpoint may have to be repeated, and must not grow meanwhile.
         let is_disk_full = self.state.source.allocation.fell_short();
         let frozen = if is_disk_full { self.sizes.compaction_frozen_bytes } else { 0 };
-        let has_replaced_enough = frozen + self.sizes.compaction_dirty_bytes >= self.replaced_bytes_max();
+        let bytes_max = self.replaced_bytes_max().min(self.copied_bytes_max());
+        let has_replaced_enough = frozen + self.sizes.compaction_dirty_bytes >= bytes_max;
         (has_replaced_enough && !self.checkpoints.is_stuck()) || self.changes_await_checkpoint()
     }
 

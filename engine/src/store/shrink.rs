@@ -15,10 +15,14 @@ use crate::page::compress::Compressed;
 use crate::root::State;
 use crate::shrink::dictionaries::DictionarySchedule;
 use crate::shrink::job::{Outcome, ShrinkPlan, ShrinkScan, Task};
+use crate::shrink::relocate::Step;
 use crate::shrink::schedule::{Recompression, Shrink};
 
 /// On a full disk, a step copies at most the free pages divided by this, since one leaf may own megabytes.
 const FULL_DISK_STEP_DIVISOR: u64 = 4;
+/// A step loads about the budget for dirty nodes divided by this from one group, or the minimum.
+const STEP_MEMORY_DIVISOR: usize = 4;
+const STEP_MEMORY_BYTES_MIN: usize = 4 << 20;
 
 /// The three state machines that share the scans, steps and checkpoints of shrinking.
 #[derive(Debug, Default)]
@@ -196,6 +200,7 @@ impl Store {
 
         let step_bytes =
             self.last_free_bytes().map_or(usize::MAX, |free| (free / FULL_DISK_STEP_DIVISOR) as usize);
+        let loaded_bytes_max = (self.dirty.limit / STEP_MEMORY_DIVISOR).max(STEP_MEMORY_BYTES_MIN) as u64;
         let mut loaded = 0;
         while loaded < pages
             && let Some(work) = self.shrinker.passes.next_work()
@@ -203,7 +208,14 @@ impl Store {
             let mut gaps = std::mem::take(&mut self.shrinker.passes.gaps);
             let (mut edit, root) = self.edit(work.tree);
             target.dirty_bytes_max = edit.dirty_bytes.saturating_add(step_bytes);
-            let relocated = edit.relocate(root, &work, target, &mut gaps);
+            let mut step = Step {
+                bytes_left: loaded_bytes_max,
+                gaps: &mut gaps,
+                before_page: work.before_page,
+                rest: None,
+            };
+            let relocated = edit.relocate(root, &work, target, &mut step);
+            let rest = step.rest;
             self.shrinker.passes.gaps = gaps;
 
             match relocated {
@@ -212,6 +224,10 @@ impl Store {
                     self.shrinker.give_up(error);
                     return Ok(true);
                 }
+            }
+            if let Some(rest) = rest {
+                self.shrinker.passes.resume_later(rest);
+                break;
             }
         }
         self.shrinker.passes.finish_step(self.checkpoints.is_running());

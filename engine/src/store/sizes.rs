@@ -60,7 +60,7 @@ pub(crate) struct Sizes {
     /// Oldest first.
     compactions: VecDeque<PendingCompaction>,
     /// What compactions have made dirty since the last checkpoint began.
-    pub(super) compaction_dirty_bytes: u64,
+    pub(crate) compaction_dirty_bytes: u64,
     /// What they have made dirty before that, and no checkpoint has made durable.
     pub(super) compaction_frozen_bytes: u64,
 }

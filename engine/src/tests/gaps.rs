@@ -76,3 +76,39 @@ fn on_a_small_disk_the_rest_of_an_extent_fits_into_the_gap_of_another() {
     }
     store.check().unwrap();
 }
+
+/// Has 20 MiB of gaps that none of its values fits, and room for 5 MiB more.
+fn nearly_full_store_with_short_gaps(disk: &SimDisk) -> Store {
+    let store = store_with_gaps(disk, &[(70_000, true), (60_000, false)].repeat(350));
+    disk.set_limit(Some(disk.used() + 5 * MIB as u64));
+    store.plan_reserve(RESERVE_BASE_BYTES);
+    store.reserve_job().run();
+    store
+}
+
+#[test]
+fn the_values_of_one_leaf_move_in_several_steps() {
+    let values = [vec![(MIB, false); 32], vec![(MIB, true); 30]].concat();
+    let mut store = store_with_gaps(&SimDisk::new(), &values);
+    while !store.shrink_is_idle() {
+        store.publish();
+        if let Some(scan) = store.begin_shrink_scan() {
+            store.finish_shrink_scan(scan.run());
+        }
+        store.shrink_step(usize::MAX).unwrap();
+        assert!(store.dirty_bytes() < 6 * MIB, "{} bytes", store.dirty_bytes());
+        store.checkpoint().unwrap();
+    }
+    assert!(store.size_bytes() < 37 * MIB as u64, "{} bytes", store.size_bytes());
+}
+
+#[test]
+fn a_compaction_copies_no_more_than_the_longest_run_takes() {
+    let disk = SimDisk::new();
+    let mut store = nearly_full_store_with_short_gaps(&disk);
+    store.insert(TreeId::Meta, b"last", &vec![1; 4 * MIB]).unwrap();
+    store.checkpoint().unwrap();
+
+    store.sizes.compaction_dirty_bytes = 700 << 10;
+    assert!(store.compaction_awaits_checkpoint());
+}

@@ -47,6 +47,8 @@ pub(super) struct Log {
     committed: u64,
     /// The highest commit index in any record, which may be misplaced.
     committed_max: u64,
+    /// The highest term and index of an entry or a snapshot marker that may be misplaced.
+    newest: (u64, u64),
     /// An index that the member's own log has reached.
     applied: u64,
     /// Whether entries after `end` may be lost.
@@ -69,6 +71,7 @@ impl Log {
             term: 0,
             committed: 0,
             committed_max: 0,
+            newest: (0, 0),
             applied,
             has_lost_tail: true,
             began_empty: true,
@@ -96,11 +99,7 @@ impl Log {
         if let Err(error) = read {
             log.add_damage(error.to_string());
         }
-        // A misplaced block at the end may have overwritten further entries.
-        while let Some(entry) = log.next_after(log.end)? {
-            log.end = entry.index;
-            log.has_lost_tail = true;
-        }
+        log.find_end()?;
         if log.end < applied.max(log.committed_max).max(1) {
             let (dir, end) = (dir.display(), log.end);
             log.add_damage(format!("{dir} has no entry after {end}; if the log is elsewhere, use --wal-dir"));
@@ -112,6 +111,26 @@ impl Log {
             _ => log.began_empty && log.damage.is_empty(),
         };
         Ok(log)
+    }
+
+    /// Decides whether the last record that was read is the last one that was written.
+    fn find_end(&mut self) -> Result<(), StoreError> {
+        // The last write has landed at an earlier place.
+        self.has_lost_tail |= self.newest > (self.term, self.end);
+
+        // A misplaced block at the end may have overwritten further entries.
+        while let Some(entry) = self.next_after(self.end)? {
+            self.end = entry.index;
+            self.has_lost_tail = true;
+        }
+        Ok(())
+    }
+
+    /// Records the position of an entry or a marker. Only one after damage can be misplaced.
+    fn observe(&mut self, term: u64, index: u64) {
+        if self.before_damage.is_some() {
+            self.newest = self.newest.max((term, index));
+        }
     }
 
     fn add_damage(&mut self, what: String) {
@@ -153,13 +172,18 @@ impl Log {
             Item::Snapshot(marker) if marker.index() > 0 => {
                 // Only a restore takes a snapshot in the first term.
                 self.began_empty &= marker.term() > 1;
+                self.observe(marker.term(), marker.index());
                 let own = self.next_after(marker.index() - 1)?.map(|entry| (entry.index, entry.term));
                 if marker.index() > self.committed && own != Some((marker.index(), marker.term())) {
                     self.truncate_after(self.committed)?;
-                    (self.end, self.has_lost_tail) = (marker.index(), false);
+                    self.end = marker.index();
+                    self.term = marker.term();
+                    self.has_lost_tail = self.provenance == Provenance::Unknown;
                 }
             }
             Item::Damage(what) => self.add_damage(place(&what)),
+            // A misplaced block that has overwritten the last records ends in the same way.
+            Item::TornTail(what) if self.before_damage.is_some() => self.add_damage(place(&what)),
             Item::TornTail(what) => self.damage.push(place(&format!(
                 "the last write is incomplete, and is left out; after a crash, it was never acknowledged: {what}"
             ))),
@@ -186,6 +210,7 @@ impl Log {
     }
 
     fn add_entry(&mut self, entry: raftpb::Entry) -> Result<(), StoreError> {
+        self.observe(entry.term(), entry.index());
         self.drop_unproven_before(entry.term())?;
 
         // After a misdirected write, the records are out of order. A commit index vouches only for the entries that
@@ -326,7 +351,7 @@ mod tests {
         vec![Item::Damage(String::new())]
     }
 
-    fn kept_indexes(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Vec<u64> {
+    fn read(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Log {
         let open = |path: &str| {
             Store::open(Options {
                 path: path.into(),
@@ -340,7 +365,12 @@ mod tests {
         };
         let mut log = Log::new(applied, ["entries", "puts"].map(open));
         records.into_iter().flatten().for_each(|item| log.add(item, str::to_owned).unwrap());
+        log.find_end().unwrap();
+        log
+    }
 
+    fn kept_indexes(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Vec<u64> {
+        let log = read(applied, records);
         let next = |index: &u64| log.next_after(*index).unwrap().map(|entry| entry.index);
         std::iter::successors(next(&0), next).collect()
     }
@@ -372,5 +402,21 @@ mod tests {
         assert_eq!(kept_indexes(5, records()), [1, 3, 4, 5, 6]);
         // The block in the middle may be that of a deleted log, if the member's own can end at 3.
         assert_eq!(kept_indexes(3, records()), [1, 3]);
+    }
+
+    #[test]
+    fn a_last_write_at_an_earlier_place_shows_that_the_tail_is_lost() {
+        let with_block = |block| read(6, [entries(1..=2, 2), damage(), block, damage(), entries(6..=7, 2)]);
+        let marker = trilith_proto::walpb::Snapshot { index: Some(20), term: Some(2), ..Default::default() };
+        assert!(with_block(entries(8..=9, 2)).has_lost_tail);
+        assert!(with_block(vec![Item::Snapshot(marker)]).has_lost_tail);
+        assert!(!with_block(entries(4..=4, 2)).has_lost_tail);
+    }
+
+    #[test]
+    fn a_torn_tail_after_damage_may_hide_acknowledged_entries() {
+        let torn = || vec![Item::TornTail(String::new())];
+        assert!(!read(2, [entries(1..=2, 2), torn()]).has_lost_tail);
+        assert!(read(2, [entries(1..=2, 2), damage(), entries(4..=5, 2), torn()]).has_lost_tail);
     }
 }

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use trilith_engine::salvage::{DamagedFile, Gaps, KeyState};
 use trilith_engine::{KeySpan, Options, Root, Store, StoreError, TreeId};
-use trilith_state::apply::ApplyError;
+use trilith_state::apply::{ApplyError, auth};
 
 use self::key_states::KeyStates;
 use self::log::Log;
@@ -134,7 +134,7 @@ impl Salvage {
                 && newest.is_some()
                 && !copy.gaps.ranges.is_empty()
                 && let Some(file) = &mut file
-                && self.redo_history(file, &copy.store, &log).or_else(as_failed_guess)?
+                && self.redo_history(file, &copy.store, &log)?
             {
                 drop(copy);
                 copy = self.copy(Some(file), 0, &log, checkpoints.len() + 1)?;
@@ -191,12 +191,32 @@ impl Salvage {
         checkpoint: &Store,
         log: &Log,
     ) -> Result<bool, ApplyError> {
-        let mut scanned = self.temporary("scan", 0)?;
-        let work = self.temporary("scan", 1)?;
+        // A put needs its lease, which it had either before or afterwards.
+        if self.redo_with(file, checkpoint, log, &[TreeId::Lease], "scan").or_else(as_failed_guess)? {
+            return Ok(true);
+        }
+
+        // A put may have been denied. This guess comes second, since the permissions may have changed meanwhile.
+        let trees = [TreeId::Lease, TreeId::Auth, TreeId::AuthUsers, TreeId::AuthRoles];
+        Ok(auth::user(checkpoint.view(), auth::ROOT)?.is_some()
+            && self.redo_with(file, checkpoint, log, &trees, "rescan").or_else(as_failed_guess)?)
+    }
+
+    /// Makes one guess; see [`redo::up_to`]. `name` is that of the temporary stores.
+    fn redo_with(
+        &self,
+        file: &mut DamagedFile,
+        checkpoint: &Store,
+        log: &Log,
+        trees: &[TreeId],
+        name: &str,
+    ) -> Result<bool, ApplyError> {
+        let mut scanned = self.temporary(name, 0)?;
+        let work = self.temporary(name, 1)?;
         file.copy(file.checkpoints().len(), (&mut scanned, work), &|_, _| Ok(()), &mut |_, _| Ok(()))?;
 
         let redone_after = scanned.view().revision();
-        let history = redo::up_to(checkpoint, scanned, log)?;
+        let history = redo::up_to(checkpoint, scanned, log, trees)?;
         let (applied, _) = checkpoint.applied();
         Ok(file.offer_history(history, redone_after, &|key, visit| {
             log.puts(key, applied, |_, value| visit(value))

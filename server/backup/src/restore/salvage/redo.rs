@@ -3,8 +3,11 @@
 //! A small checkpoint writes its part of the history beside the root of the index, so one lost write takes both. Any
 //! key may then have changed unnoticed. Everything here is a guess: the checkpoint's sums decide whether it is right.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 use trilith_engine::{Maintenance, Root, Store, StoreError, TreeId, parse_revision_key};
+use trilith_proto::leasepb::Lease;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_state::apply::ApplyError;
 use trilith_state::apply::command::{self, Command};
@@ -13,17 +16,24 @@ use super::log::Log;
 use super::replay::{SETTINGS, replace_lost_leases};
 use crate::restore::machine::Machine;
 
-/// Applies the log to what a scan has found, up to the incomplete copy of a checkpoint.
-pub(super) fn up_to(checkpoint: &Store, mut scanned: Store, log: &Log) -> Result<Root, ApplyError> {
+/// Applies the log to what a scan has found, up to the incomplete copy of a checkpoint. The entries of that
+/// checkpoint's `trees` are taken for those at the beginning.
+pub(super) fn up_to(
+    checkpoint: &Store,
+    mut scanned: Store,
+    log: &Log,
+    trees: &[TreeId],
+) -> Result<Root, ApplyError> {
     let (applied, _) = checkpoint.applied();
     let goal = checkpoint.view();
 
-    // A put needs its lease, which it had either before or afterwards.
     replace_lost_leases(&mut scanned)?;
-    let mut leases = goal.seek(TreeId::Lease, b"")?;
-    while let (Some(id), Some(lease)) = (leases.key(), leases.value()?) {
-        scanned.insert_blocking(TreeId::Lease, id, &lease)?;
-        leases.next()?;
+    for &tree in trees {
+        let mut cursor = goal.seek(tree, b"")?;
+        while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
+            scanned.insert_blocking(tree, key, &value)?;
+            cursor.next()?;
+        }
     }
 
     let mut index = log.next_after(0)?.map_or(0, |entry| entry.index - 1);
@@ -36,6 +46,11 @@ pub(super) fn up_to(checkpoint: &Store, mut scanned: Store, log: &Log) -> Result
             }
             !is_equal
         })?;
+    }
+
+    for id in revoked_leases(log, index, applied)? {
+        let lease = Lease { id, ttl: SETTINGS.min_lease_ttl, remaining_ttl: 0 };
+        scanned.insert_blocking(TreeId::Lease, &id.to_be_bytes(), &lease.encode_to_vec())?;
     }
 
     scanned.set_applied(index, 0);
@@ -53,6 +68,34 @@ pub(super) fn up_to(checkpoint: &Store, mut scanned: Store, log: &Log) -> Result
         machine.store.maintain(Maintenance::Minimal)?;
     }
     Ok(machine.root()?)
+}
+
+/// The leases that the entries after `start` revoke, unless the log shows that they did not exist at `start`.
+fn revoked_leases(log: &Log, start: u64, applied: u64) -> Result<Vec<i64>, StoreError> {
+    let mut existed = BTreeMap::new();
+    visit_lease_changes(log, start, applied, |id, is_grant| _ = existed.entry(id).or_insert(!is_grant))?;
+    visit_lease_changes(log, 0, start, |id, is_grant| {
+        _ = existed.entry(id).and_modify(|exists| *exists = is_grant)
+    })?;
+    Ok(existed.into_iter().filter_map(|(id, exists)| exists.then_some(id)).collect())
+}
+
+/// Passes the lease's id, and whether it is granted or revoked, for the entries after `index` up to `last`.
+fn visit_lease_changes(
+    log: &Log,
+    mut index: u64,
+    last: u64,
+    mut visit: impl FnMut(i64, bool),
+) -> Result<(), StoreError> {
+    while let Some(entry) = log.next_after(index)?.filter(|entry| entry.index <= last) {
+        index = entry.index;
+        match command::decode(entry.data).ok().and_then(|request| request.command) {
+            Some(Command::LeaseGrant(grant)) => visit(grant.id, true),
+            Some(Command::LeaseRevoke(revoke)) => visit(revoke.id, false),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// The highest index after which the entries up to `applied` can have made this many revisions.

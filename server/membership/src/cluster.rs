@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
-use trilith_member::service::faults::{Voter, allow_removal};
+use trilith_member::service::faults::{Faults, Voter, allow_removal};
 use trilith_proto::etcdserverpb as pb;
 use trilith_state::apply::members::Member;
 
@@ -166,6 +166,21 @@ impl<C: Client> Cluster<C> {
         fault.map(String::as_str)
     }
 
+    /// Names a fault that a member or one of its peers reports, at the endpoints of the last [`Cluster::contact`].
+    pub async fn ask_for_fault(&mut self, id: u64) -> Option<&'static str> {
+        self.poll_faults().await;
+        describe(self.faults_of(id))
+    }
+
+    async fn poll_faults(&mut self) {
+        let responses = join_all(self.endpoints.iter_mut().map(Endpoint::list_faults)).await;
+        self.faults.update(&Vec::from_iter(responses.into_iter().flatten()));
+    }
+
+    fn faults_of(&self, id: u64) -> Faults {
+        self.faults.of(id, self.fault_of(id))
+    }
+
     /// The commit index at the last [`Cluster::contact`], and the entries that a member lacks, if a leader tells.
     pub async fn lag_of(&mut self, id: u64) -> Option<(u64, u64)> {
         join_all(self.endpoints.iter_mut().map(|endpoint| endpoint.lag_of(id)))
@@ -180,9 +195,10 @@ impl<C: Client> Cluster<C> {
     /// A follower without a connection to the leader serves no client, so the most connections decide. No report
     /// proves that a member can take over, so equals take turns in [`Cluster::move_leader`], in their order.
     pub async fn choose_leader(&mut self, members: &[Member], candidates: &[u64]) -> Option<u64> {
+        self.poll_faults().await;
         let mut electable = self.electable(members, candidates).await;
         electable.retain(|voter| {
-            voter.can_serve_quorum && !voter.contact.is_silent() && self.fault_of(voter.id).is_none()
+            voter.can_serve_quorum && !voter.contact.is_silent() && !self.faults_of(voter.id).any()
         });
         let best = electable.iter().min_by_key(|voter| {
             let attempts = self.handovers.get(&voter.id).copied().unwrap_or(0);
@@ -212,30 +228,32 @@ impl<C: Client> Cluster<C> {
         staying: &[u64],
         leaving: u64,
     ) -> Result<(), Obstacle> {
-        let responses = join_all(self.endpoints.iter_mut().map(Endpoint::list_faults)).await;
-        self.faults.update(&Vec::from_iter(responses.into_iter().flatten()));
-
-        let report = |&id: &u64| {
-            Some(format!("member {id:x} has {}", describe(self.faults.of(id, self.fault_of(id)))?))
-        };
+        self.poll_faults().await;
+        let report = |&id: &u64| Some(format!("member {id:x} has {}", describe(self.faults_of(id))?));
         let reports: Vec<String> = staying.iter().filter_map(report).collect();
         if reports.is_empty() {
             return Ok(());
+        }
+
+        let reports = reports.join(", and ");
+        if !join_all(self.endpoints.iter_mut().map(Endpoint::commits)).await.contains(&true) {
+            return Err(Obstacle::Temporary(format!(
+                "the cluster commits nothing; by the last report {reports}"
+            )));
         }
 
         let mut voters = Vec::new();
         for &id in staying.iter().chain([&leaving]) {
             let contact = contact::find(&mut self.endpoints, members, id, self.election_timeout).await;
             let is_connected = !contact.is_silent() || self.responds_to_leader(id).await;
-            voters.push(Voter { id, is_connected, faults: self.faults.of(id, self.fault_of(id)) });
+            voters.push(Voter { id, is_connected, faults: self.faults_of(id) });
         }
 
         if allow_removal(&voters, leaving) {
             return Ok(());
         }
         Err(Obstacle::Temporary(format!(
-            "the quorum needs member {leaving:x}, since by the last report {}",
-            reports.join(", and ")
+            "the quorum needs member {leaving:x}, since by the last report {reports}"
         )))
     }
 
@@ -426,5 +444,7 @@ mod tests {
         };
         assert!(error.ends_with("member 3 has a hanging disk"), "{error}");
         assert!(cluster.check_removal(&members, 3).await.is_ok());
+        assert_eq!(cluster.ask_for_fault(3).await, Some("a hanging disk"));
+        assert_eq!(cluster.choose_leader(&members, &[3, 2]).await, Some(2));
     }
 }

@@ -110,6 +110,13 @@ impl<C: Client> Endpoint<C> {
         timeout(self.limit, call).await.ok()?.ok()
     }
 
+    /// Whether an entry commits. Listing the alarms goes through the log, and changes nothing.
+    pub(crate) async fn commits(&mut self) -> bool {
+        let request = pb::AlarmRequest::default();
+        let call = self.client.call("/etcdserverpb.Maintenance/Alarm", &request);
+        self.member_id.is_some() && matches!(timeout(self.limit, call).await, Ok(Ok(())))
+    }
+
     pub(crate) async fn has_heard_from(&self, id: u64) -> bool {
         metrics::fetch(&self.client, id, self.limit).await.is_some_and(|peer| peer.received_bytes > 0.0)
     }

@@ -21,21 +21,25 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerHealth {
     Serving,
+    /// It can vote and lead, but takes no clients yet. Under a stalled leader, it never will.
+    Starting,
     Stalled,
     /// Unreachable, slow or without a leader.
     Unknown,
 }
 
-/// Responds with 200 after a linearizable read, or with 503 if this member is stalled itself.
+/// Responds with 200 after a linearizable read, or 425 while this member starts. 503 says that it is stalled itself.
 pub(super) async fn respond(
     registry: &Registry,
     handle: &Handle,
 ) -> Result<Response<ResponseBody>, ErrorResponse> {
-    // A member that is starting counts: it cannot become ready until a stalled leader has handed over.
     if registry.is_stalled.load(Ordering::Relaxed) || handle.is_disk_full() {
         return Err(ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "this member cannot make progress"));
     }
     match handle.read_point_of_core().await {
+        Ok(()) if !handle.is_ready() => {
+            Err(ErrorResponse::new(StatusCode::TOO_EARLY, "this member is starting"))
+        }
         Ok(()) => Ok(with_type("text/plain", "true")),
         Err(status) => Err(ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)),
     }
@@ -53,6 +57,7 @@ pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
         match response {
             // etcd 3.4 may have neither path. It would have exited if its disk were full.
             Ok(_) | Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving,
+            Err(PeerError::Refused { code: 425, .. }) => return PeerHealth::Starting,
             Err(PeerError::Refused { code: 503, .. }) => return PeerHealth::Stalled,
             Err(error) => log::debug!(error:%; "a peer has not confirmed that it makes progress"),
         }

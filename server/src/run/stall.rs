@@ -74,6 +74,14 @@ struct Voters {
     quorum: usize,
 }
 
+/// The responses of the other voters.
+struct PeerPoll {
+    /// That of the best quorum among them.
+    health: PeerHealth,
+    serving: Vec<u64>,
+    starting: Vec<u64>,
+}
+
 struct Monitor {
     core: Handle,
     peers: Transport,
@@ -188,9 +196,15 @@ impl Monitor {
                 continue;
             }
 
-            let (health, serving) = self.poll_peers().await;
+            let PeerPoll { health, serving, starting } = self.poll_peers().await;
+            if health == PeerHealth::Starting
+                && let Some(successor) = serving.first().or(starting.first())
+            {
+                self.hand_over(*successor).await;
+            }
+
             // A halted member does not learn of new voters, so the silent ones may have been replaced.
-            let stays_away = health == PeerHealth::Unknown
+            let stays_away = matches!(health, PeerHealth::Unknown | PeerHealth::Starting)
                 && !serving.is_empty()
                 && self.peers.is_halted(self.core.status().member_id);
             let others_serve = health == PeerHealth::Serving || stays_away;
@@ -211,25 +225,38 @@ impl Monitor {
         }
     }
 
-    /// Returns whether the other voters form a quorum that serves, and those that are known to serve.
-    async fn poll_peers(&self) -> (PeerHealth, Vec<u64>) {
-        let (mut polls, mut serving, quorum) =
-            (JoinSet::new(), Vec::new(), self.voters.borrow().quorum.max(1));
+    /// Asks the other voters, until it is clear whether they form a quorum that serves.
+    async fn poll_peers(&self) -> PeerPoll {
+        let quorum = self.voters.borrow().quorum.max(1);
+        let mut polls = JoinSet::new();
         for peer in self.voters.borrow().others.iter() {
             let (peers, peer) = (self.peers.clone(), peer.clone());
             polls.spawn_local(async move { (peer.id, peers.health_of(&peer).await) });
         }
 
+        let mut serving = Vec::new();
+        let mut starting = Vec::new();
         let mut not_stalled = polls.len();
         while serving.len() < quorum && not_stalled >= quorum {
             match polls.join_next().await {
                 Some(Ok((id, PeerHealth::Serving))) => serving.push(id),
+                Some(Ok((id, PeerHealth::Starting))) => starting.push(id),
                 Some(Ok((_, PeerHealth::Stalled))) => not_stalled -= 1,
                 Some(_) => {}
-                None => return (PeerHealth::Unknown, serving),
+                None => break,
             }
         }
-        (if not_stalled < quorum { PeerHealth::Stalled } else { PeerHealth::Serving }, serving)
+
+        let health = if not_stalled < quorum {
+            PeerHealth::Stalled
+        } else if serving.len() >= quorum {
+            PeerHealth::Serving
+        } else if serving.len() + starting.len() >= quorum {
+            PeerHealth::Starting
+        } else {
+            PeerHealth::Unknown
+        };
+        PeerPoll { health, serving, starting }
     }
 
     fn divert(&self, reason: Option<&'static str>) {

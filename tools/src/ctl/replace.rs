@@ -536,6 +536,10 @@ impl Replacement {
             });
         }
 
+        if let Some(fault) = self.cluster.ask_for_fault(id).await {
+            return Err(format!("has {fault}, by the last report"));
+        }
+
         // The cluster's own test accepts a learner that has stalled at nine tenths of the log. Under load every member
         // lacks some entries, so the target is that of the previous poll.
         if let Some((commit, behind)) = self.cluster.lag_of(id).await {

@@ -1,6 +1,9 @@
 //! Decides which changes of membership are safe beside faulty voters. The server and the commands share these rules.
 //!
 //! etcd's member exits at a full disk or a damaged store, so etcd only has to count connections. Ours stays connected.
+//!
+//! The rules assume that the cluster commits now, which the caller must prove. Faulty voters can keep a leader in
+//! office that commits nothing. A change would wait in its log, and take effect when other voters have recovered.
 
 /// What a member reports about its own storage.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -45,13 +48,11 @@ pub fn allow_removal(voters: &[Voter], id: u64) -> bool {
     let Some(leaving) = voters.iter().find(|voter| voter.id == id) else { return true };
     let staying: Vec<Voter> = voters.iter().filter(|voter| voter.id != id).copied().collect();
 
-    // This also holds while nothing commits: the proposal would commit once the leaving voter has recovered.
-    let halted = staying.iter().filter(|voter| voter.is_connected && voter.faults.is_halted).count();
-    if staying.len() - halted < quorum(staying.len()) {
-        return false;
-    }
     if !leaving.is_connected {
         return true;
+    }
+    if staying.iter().filter(|voter| !voter.faults.is_halted).count() < quorum(staying.len()) {
+        return false;
     }
 
     // Damaged members repair each other too, unless they have lost the same pages.
@@ -72,7 +73,8 @@ fn comes_to_need_fault(voters: &[Voter], staying: &[Voter], count_after: usize) 
     ];
 
     kinds.into_iter().any(|has_fault| {
-        let occurs = voters.iter().any(|voter| voter.is_connected && has_fault(voter.faults));
+        // A voter that refuses snapshots is connected only now and then.
+        let occurs = voters.iter().any(|voter| has_fault(voter.faults));
         let sound =
             |all: &[Voter]| all.iter().filter(|voter| voter.is_connected && !has_fault(voter.faults)).count();
         occurs && sound(voters) >= quorum(voters.len()) && sound(staying) < quorum(count_after)

@@ -1,27 +1,40 @@
 //! Combines what the members report about their own and their peers' storage.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use trilith_member::service::faults::Faults;
 use trilith_proto::trilithpb::{ListFaultsResponse, MemberFaults};
+
+/// A member that has just received its data reports a full disk within about this time.
+pub const FAULT_DELAY: Duration = Duration::from_secs(1);
 
 /// The last known faults of each member. Only a newer report ends one: the command may have removed its reporter.
 #[derive(Default)]
 pub(crate) struct KnownFaults(HashMap<u64, Faults>);
 
 impl KnownFaults {
-    /// Takes the responses of one poll. A member's own report decides; otherwise any peer's fault counts.
+    /// Takes the responses of one poll. A member's own report decides, then those of connected peers, then the others.
+    /// Among equals, any fault counts.
     pub(crate) fn update(&mut self, responses: &[ListFaultsResponse]) {
         let mut own = HashMap::new();
         let mut by_peers = HashMap::new();
+        let mut outdated = HashMap::new();
         for response in responses {
             let reporter = response.header.unwrap_or_default().member_id;
             for report in &response.members {
-                let reports = if report.id == reporter { &mut own } else { &mut by_peers };
+                let reports = if report.id == reporter {
+                    &mut own
+                } else if report.disconnected {
+                    &mut outdated
+                } else {
+                    &mut by_peers
+                };
                 add(reports.entry(report.id).or_default(), report);
             }
         }
 
+        self.0.extend(outdated);
         self.0.extend(by_peers);
         self.0.extend(own);
     }
@@ -79,5 +92,17 @@ mod tests {
             known.update(&denial);
             assert!(!known.of(3, None).any());
         }
+    }
+
+    #[test]
+    fn a_connected_peer_knows_better() {
+        let mut outdated = about_third(1, true);
+        outdated.members[0].disconnected = true;
+
+        let mut known = KnownFaults::default();
+        known.update(std::slice::from_ref(&outdated));
+        assert!(known.of(3, None).is_full);
+        known.update(&[about_third(2, false), outdated]);
+        assert!(!known.of(3, None).any());
     }
 }

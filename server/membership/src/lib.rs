@@ -22,4 +22,5 @@ pub mod poll;
 pub use client::{Client, Obstacle};
 pub use cluster::Cluster;
 pub use contact::Contact;
+pub use faults::FAULT_DELAY;
 pub use plan::{Plan, SILENT_ELECTION_TIMEOUTS, Step};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
-use trilith_membership::{Client as _, Cluster, Contact, Obstacle, Plan, Step};
+use trilith_membership::{Client as _, Cluster, Contact, FAULT_DELAY, Obstacle, Plan, Step};
 use trilith_proto::{etcdserverpb as pb, ids};
 use trilith_state::apply::members::Member;
 
@@ -24,8 +24,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Members notice within this time that a peer's host has died: their reads time out after 5 seconds.
 const DISCONNECT_DELAY_MAX: Duration = Duration::from_secs(7);
-/// A member that has just received its data reports a full disk within about this time.
-const FAULT_DELAY: Duration = Duration::from_secs(1);
 /// Parts of the errors that waiting does not resolve.
 const FINAL_ERRORS: [&str; 5] = [
     "permission denied",

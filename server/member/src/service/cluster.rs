@@ -74,6 +74,7 @@ pub fn list_faults(handle: &Handle, peers: &dyn Peers) -> Result<Response, Statu
             full: faults.is_full,
             damaged: faults.is_damaged,
             halted: faults.is_halted,
+            disconnected: !check.is_connected(id),
         }
     };
     let is_known = |id: &u64| check.is_connected(*id) || check.faults_of(*id).any();

@@ -14,7 +14,7 @@ mod joiner;
 use tokio::time::sleep;
 use trilith_member::core::Handle;
 use trilith_member::decision::is_unreached;
-use trilith_membership::Obstacle;
+use trilith_membership::{FAULT_DELAY, Obstacle};
 use trilith_net::tls::Connector;
 
 use self::client::JoinClient;
@@ -50,7 +50,17 @@ pub(super) fn promote(
         if !handle.ready().await {
             return;
         }
+        sleep(FAULT_DELAY).await;
+
         while handle.is_learner() {
+            // The cluster's own check knows of a fault only some seconds later, and etcd has none.
+            if handle.is_disk_full() || handle.is_damaged() {
+                let fault =
+                    if handle.is_disk_full() { "its disk is full" } else { "its database file is damaged" };
+                retry.pause(format!("this member stays a learner while {fault}")).await;
+                continue;
+            }
+
             match Box::pin(joiner.promote(handle.status().member_id)).await {
                 Ok(()) => return,
                 // The member serves by now, so even wrong credentials do not end it.

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use http::{Method, Response, StatusCode};
 use trilith_member::core::Handle;
+use trilith_member::service::overview::failures_tolerated;
+use trilith_state::apply::members;
 
 use super::PeerError;
 use super::link::Link;
@@ -15,12 +17,16 @@ use super::stream::ResponseBody;
 pub(super) const PATH: &str = "/raft/progress";
 /// etcd and older builds lack that path, but they respond here only after a linearizable read.
 const FALLBACK_PATH: &str = "/downgrade/enabled";
+/// The body that stands for [`PeerHealth::Electable`].
+const ELECTABLE: &str = "electable";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a peer, or a quorum of them, can serve clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerHealth {
     Serving,
+    /// It serves, and is connected to a quorum even without the leader.
+    Electable,
     /// It can vote and lead, but takes no clients yet. Under a stalled leader, it never will.
     Starting,
     Stalled,
@@ -40,9 +46,13 @@ pub(super) async fn respond(
         Ok(()) if !handle.is_ready() => {
             Err(ErrorResponse::new(StatusCode::TOO_EARLY, "this member is starting"))
         }
-        Ok(()) => Ok(with_type("text/plain", "true")),
+        Ok(()) => Ok(with_type("text/plain", if can_spare_a_voter(handle) { ELECTABLE } else { "true" })),
         Err(status) => Err(ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)),
     }
+}
+
+fn can_spare_a_voter(handle: &Handle) -> bool {
+    members::list(handle.root().view()).is_ok_and(|members| failures_tolerated(handle, &members) > 0)
 }
 
 /// Asks a peer over new connections, because the thread that drives the pooled ones may be blocked.
@@ -55,6 +65,7 @@ pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
         };
 
         match response {
+            Ok(body) if body == ELECTABLE => return PeerHealth::Electable,
             // etcd 3.4 may have neither path. It would have exited if its disk were full.
             Ok(_) | Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving,
             Err(PeerError::Refused { code: 425, .. }) => return PeerHealth::Starting,

@@ -79,7 +79,8 @@ struct PeerPoll {
     /// That of the best quorum among them.
     health: PeerHealth,
     serving: Vec<u64>,
-    starting: Vec<u64>,
+    /// A voter that can take over, although no quorum is known to serve.
+    successor: Option<u64>,
 }
 
 struct Monitor {
@@ -196,11 +197,9 @@ impl Monitor {
                 continue;
             }
 
-            let PeerPoll { health, serving, starting } = self.poll_peers().await;
-            if health == PeerHealth::Starting
-                && let Some(successor) = serving.first().or(starting.first())
-            {
-                self.hand_over(*successor).await;
+            let PeerPoll { health, serving, successor } = self.poll_peers().await;
+            if let Some(successor) = successor {
+                self.hand_over(successor).await;
             }
 
             // A halted member does not learn of new voters, so the silent ones may have been replaced.
@@ -236,10 +235,15 @@ impl Monitor {
 
         let mut serving = Vec::new();
         let mut starting = Vec::new();
+        let mut electable = None;
         let mut not_stalled = polls.len();
         while serving.len() < quorum && not_stalled >= quorum {
             match polls.join_next().await {
                 Some(Ok((id, PeerHealth::Serving))) => serving.push(id),
+                Some(Ok((id, PeerHealth::Electable))) => {
+                    serving.push(id);
+                    electable = Some(id);
+                }
                 Some(Ok((id, PeerHealth::Starting))) => starting.push(id),
                 Some(Ok((_, PeerHealth::Stalled))) => not_stalled -= 1,
                 Some(_) => {}
@@ -256,7 +260,13 @@ impl Monitor {
         } else {
             PeerHealth::Unknown
         };
-        PeerPoll { health, serving, starting }
+        let successor = match health {
+            PeerHealth::Starting => serving.first().or(starting.first()).copied(),
+            // A silent voter may only be cut off from this member.
+            PeerHealth::Unknown => electable,
+            _ => None,
+        };
+        PeerPoll { health, serving, successor }
     }
 
     fn divert(&self, reason: Option<&'static str>) {

@@ -130,6 +130,8 @@ impl Reserve {
         let verdict = if level == ReserveLevel::Reached { Admission::Refuse } else { Admission::Accept };
 
         self.admission = match self.admission {
+            // The snapshot may not fit either, and the peers must go on seeing the full disk.
+            Admission::Refuse if self.yielded_at.is_some() => Admission::Refuse,
             _ if level == ReserveLevel::Ample => Admission::Accept,
             _ if is_settled => verdict,
             Admission::Accept if level == ReserveLevel::Reached => Admission::Wait { until: now + WAIT_MAX },

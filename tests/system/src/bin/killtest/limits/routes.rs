@@ -77,6 +77,7 @@ async fn reads(session: &Session, list_bytes: usize) -> Result<()> {
         "Inspect.Watchers",
         "Inspect.Overview",
         "Inspect.Diagnose",
+        "Inspect.ListFaults",
     ] {
         session.call(name, json!({})).await?;
     }

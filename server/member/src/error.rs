@@ -176,3 +176,15 @@ pub enum InstallError {
     #[error("the snapshot is at entry {snapshot}, but its database is at entry {database}")]
     IndexMismatch { snapshot: u64, database: u64 },
 }
+
+impl InstallError {
+    pub(crate) fn is_no_space(&self) -> bool {
+        match self {
+            Self::File(FileError { error, .. }) | Self::Database(BoltError::Io { source: error, .. }) => {
+                trilith_disk::is_no_space(error)
+            }
+            Self::Store(error) | Self::Database(BoltError::Store(error)) => error.is_no_space(),
+            _ => false,
+        }
+    }
+}

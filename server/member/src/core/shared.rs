@@ -77,6 +77,10 @@ pub(super) struct Shared {
     pub(super) awaits_space: watch::Sender<bool>,
     /// Whether a snapshot has begun to arrive since the core last looked.
     pub(super) expects_snapshot: AtomicBool,
+    /// The index of the last snapshot that did not fit on the disk, or 0.
+    pub(super) unfit_snapshot: AtomicU64,
+    /// Whether the store's reserve is complete, with space to spare.
+    pub(super) has_spare_space: watch::Sender<bool>,
     damaged: AtomicBool,
     in_long_entry: AtomicBool,
     now_nanos: AtomicU64,
@@ -145,6 +149,8 @@ impl Shared {
             disk_full: AtomicBool::new(false),
             awaits_space: watch::Sender::new(false),
             expects_snapshot: AtomicBool::new(false),
+            unfit_snapshot: AtomicU64::new(0),
+            has_spare_space: watch::Sender::new(false),
             damaged: AtomicBool::new(false),
             in_long_entry: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),

@@ -245,6 +245,12 @@ impl Installer {
         Some(Box::new(InstallJob { config: config.clone(), phase }))
     }
 
+    /// The index of the pending snapshot, if `result` says that its store did not fit on the disk.
+    pub(crate) fn unfit_snapshot(&self, result: &InstallResult) -> Option<u64> {
+        let lacks_space = matches!(result, InstallResult::Built(Err(error)) if error.is_no_space());
+        self.pending().filter(|_| lacks_space).map(|message| metadata(message).index())
+    }
+
     /// Moves to the stage after a job. The sender of the snapshot gets its response when the store is built.
     pub(crate) fn finish_job(&mut self, result: InstallResult, node: &mut Node) {
         self.stage = match (std::mem::take(&mut self.stage), result) {

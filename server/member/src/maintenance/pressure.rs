@@ -60,13 +60,8 @@ impl DiskPressure {
 
     /// Calls `publish` when the disk has become full or has space again. The log reports itself full early, while it
     /// still has room for the requests that continue to be served.
-    pub(crate) fn update(
-        &mut self,
-        log_is_full: bool,
-        store_is_in_reserve: bool,
-        publish: impl FnOnce(bool),
-    ) {
-        let store_is_full = self.retry_at.is_some() || store_is_in_reserve;
+    pub(crate) fn update(&mut self, log_is_full: bool, store_lacks_space: bool, publish: impl FnOnce(bool)) {
+        let store_is_full = self.retry_at.is_some() || store_lacks_space;
         let is_full = store_is_full || log_is_full;
         if is_full == self.is_full {
             return;

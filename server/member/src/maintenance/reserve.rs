@@ -56,6 +56,7 @@ pub(crate) struct Reserve {
     next_job_at: Duration,
     has_failed: bool,
     is_disk_short: bool,
+    has_spare_space: bool,
     requests_space: bool,
     admission: Admission,
     /// The applied index at which a snapshot began to arrive.
@@ -120,6 +121,7 @@ impl Reserve {
             self.requests_space = self.is_disk_short;
             self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
             level = self.plan(store, config);
+            self.has_spare_space = !self.is_disk_short && level == ReserveLevel::Ample;
         }
 
         self.admit(now, level, store);
@@ -163,6 +165,11 @@ impl Reserve {
     /// they must fit into the reserve's run of free pages.
     pub(crate) fn in_flight_bytes_max(&self) -> usize {
         if self.is_disk_short { RESERVE_BASE_BYTES as usize / 4 } else { usize::MAX }
+    }
+
+    /// Whether the last preallocation has completed the reserve, and left space on the disk.
+    pub(crate) fn has_spare_space(&self) -> bool {
+        self.has_spare_space
     }
 
     /// Whether puts must be refused.

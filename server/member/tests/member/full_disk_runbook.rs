@@ -270,6 +270,20 @@ fn a_snapshot_gets_the_reserve_until_the_store_changes_again() {
 }
 
 #[test]
+fn the_disk_is_full_until_the_member_has_reached_a_snapshot_that_did_not_fit() {
+    let mut filling = Filling::new(0);
+    filling.disks.0[0].set_limit(Some(1 << 30));
+    let handle = filling.node.handle.clone();
+    filling.node.run(Box::pin(handle.spare_space()));
+
+    handle.snapshot_did_not_fit(handle.status().applied + 1);
+    filling.wait_until("the report", |node| node.handle.is_disk_full());
+
+    filling.node.run(Box::pin(handle.propose(&Command::Alarm(Default::default())))).unwrap();
+    filling.wait_until("the recovery", |node| !node.handle.is_disk_full());
+}
+
+#[test]
 fn puts_wait_until_a_checkpoint_has_compressed_the_earlier_ones() {
     assert!(waits_before_its_proposal(1_400_000), "the first put has reached the reserve");
     assert!(!waits_before_its_proposal(100_000), "the applier pauses before the reserve is reached");

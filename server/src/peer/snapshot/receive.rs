@@ -12,7 +12,7 @@ use super::metadata_index;
 use crate::peer::codec::decode_message;
 use crate::peer::link::Link;
 use crate::peer::response::ErrorResponse;
-use crate::peer::transfer::{ResumeError, ResumePoint};
+use crate::peer::transfer::{ResumeError, ResumePoint, SaveError};
 
 /// etcd's size limit for the raft message before the database.
 const MESSAGE_BYTES_MAX: u64 = 64 << 20;
@@ -70,6 +70,11 @@ pub(in crate::peer) async fn receive(
     let timer = metrics.received_snapshots.start_timer();
     let writer = link.receiver.begin(index, message.from(), offset).map_err(|error| not_resumed(&error))?;
     let bytes = link.receiver.save(writer, rest, body).await.map_err(|error| {
+        if matches!(&error, SaveError::Disk(error) if trilith_disk::is_no_space(error))
+            && let Some(member) = link.sink.local_member()
+        {
+            member.snapshot_did_not_fit(index);
+        }
         let text = format!("failed to save KV snapshot ({error})");
         log::warn!("remote-snapshot-sender-id" = from.as_str(), "incoming-snapshot-index" = index, error:%;
             "failed to save incoming database snapshot");

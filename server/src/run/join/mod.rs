@@ -11,7 +11,7 @@
 mod client;
 mod joiner;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use trilith_member::core::Handle;
 use trilith_member::decision::is_unreached;
 use trilith_membership::{FAULT_DELAY, Obstacle};
@@ -50,7 +50,8 @@ pub(super) fn promote(
         if !handle.ready().await {
             return;
         }
-        sleep(FAULT_DELAY).await;
+        // On a nearly full disk, the verdict takes a few checkpoints.
+        let _ = timeout(FAULT_DELAY, handle.spare_space()).await;
 
         while handle.is_learner() {
             // The cluster's own check knows of a fault only some seconds later, and etcd has none.

@@ -152,6 +152,12 @@ impl Handle {
         self.shared.is_disk_full()
     }
 
+    /// Waits until the store has allocated its whole reserve, and the disk has space beyond it.
+    pub async fn spare_space(&self) {
+        // The sender lives as long as this handle.
+        let _ = self.shared.has_spare_space.subscribe().wait_for(|has_space| *has_space).await;
+    }
+
     /// Whether requests that add data wait for the store to free space.
     pub fn awaits_space(&self) -> bool {
         *self.shared.awaits_space.borrow()

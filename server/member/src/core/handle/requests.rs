@@ -331,6 +331,11 @@ impl Handle {
         self.shared.expects_snapshot.store(true, Ordering::Relaxed);
     }
 
+    /// Reports that the snapshot at `index` did not fit. The disk counts as full until the member has that entry.
+    pub fn snapshot_did_not_fit(&self, index: u64) {
+        self.shared.unfit_snapshot.store(index, Ordering::Relaxed);
+    }
+
     /// Passes on a MsgSnap whose database the transport has stored. Waits until a durable store is built from it, or
     /// until it turns out not to be needed.
     pub async fn install_snapshot(&self, message: raftpb::Message) -> Result<(), Status> {

@@ -1,5 +1,6 @@
 //! The core's interface for background work: hands out the jobs of `maintenance`, and routes their results.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Core;
@@ -88,7 +89,12 @@ impl Core {
             JobResult::LongEntry(result) => {
                 self.applier.finish_long_entry(&mut self.replica, &mut self.proposer, *result)?
             }
-            JobResult::Install(result) => maintenance.installer.finish_job(result, node),
+            JobResult::Install(result) => {
+                if let Some(index) = maintenance.installer.unfit_snapshot(&result) {
+                    shared.unfit_snapshot.store(index, Ordering::Relaxed);
+                }
+                maintenance.installer.finish_job(result, node);
+            }
         }
         Ok(())
     }

@@ -151,10 +151,19 @@ impl Replica {
             self.maintenance.reserve.yield_to_snapshot(&self.store);
         }
         self.maintenance.reserve.update(self.now, &self.store, &self.config);
-        let (log_is_full, is_in_reserve) = (self.is_log_in_reserve(), self.maintenance.reserve.is_reached());
+
+        // The failed snapshot's files are gone, so the reserve alone would find space.
+        let lacks_snapshot = self.shared.unfit_snapshot.load(Ordering::Relaxed) > self.store.applied().0;
+        let store_lacks_space = lacks_snapshot || self.maintenance.reserve.is_reached();
+        let log_is_full = self.is_log_in_reserve();
         self.maintenance
             .disk
-            .update(log_is_full, is_in_reserve, |is_full| self.shared.set_disk_full(is_full));
+            .update(log_is_full, store_lacks_space, |is_full| self.shared.set_disk_full(is_full));
+
+        let has_spare_space = self.maintenance.reserve.has_spare_space();
+        if *self.shared.has_spare_space.borrow() != has_spare_space {
+            self.shared.has_spare_space.send_replace(has_spare_space);
+        }
 
         self.shared.limit_large_writes(self.maintenance.reserve.in_flight_bytes_max());
 

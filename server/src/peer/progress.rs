@@ -19,6 +19,8 @@ pub(super) const PATH: &str = "/raft/progress";
 const FALLBACK_PATH: &str = "/downgrade/enabled";
 /// The body that stands for [`PeerHealth::Electable`].
 const ELECTABLE: &str = "electable";
+/// The body that stands for [`PeerHealth::Serving`].
+const NEEDS_LEADER: &str = "needs-leader";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a peer, or a quorum of them, can serve clients.
@@ -27,6 +29,8 @@ pub(crate) enum PeerHealth {
     Serving,
     /// It serves, and is connected to a quorum even without the leader.
     Electable,
+    /// It serves, but does not report its connections: it runs etcd or an older release.
+    MaybeElectable,
     /// It can vote and lead, but takes no clients yet. Under a stalled leader, it never will.
     Starting,
     Stalled,
@@ -46,7 +50,9 @@ pub(super) async fn respond(
         Ok(()) if !handle.is_ready() => {
             Err(ErrorResponse::new(StatusCode::TOO_EARLY, "this member is starting"))
         }
-        Ok(()) => Ok(with_type("text/plain", if can_spare_a_voter(handle) { ELECTABLE } else { "true" })),
+        Ok(()) => {
+            Ok(with_type("text/plain", if can_spare_a_voter(handle) { ELECTABLE } else { NEEDS_LEADER }))
+        }
         Err(status) => Err(ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)),
     }
 }
@@ -66,8 +72,9 @@ pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
 
         match response {
             Ok(body) if body == ELECTABLE => return PeerHealth::Electable,
+            Ok(body) if body == NEEDS_LEADER => return PeerHealth::Serving,
             // etcd 3.4 may have neither path. It would have exited if its disk were full.
-            Ok(_) | Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving,
+            Ok(_) | Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::MaybeElectable,
             Err(PeerError::Refused { code: 425, .. }) => return PeerHealth::Starting,
             Err(PeerError::Refused { code: 503, .. }) => return PeerHealth::Stalled,
             Err(error) => log::debug!(error:%; "a peer has not confirmed that it makes progress"),

@@ -136,6 +136,10 @@ impl Monitor {
         self.core.status().leader != 0 && !self.voters.borrow().others.is_empty()
     }
 
+    fn is_halted(&self) -> bool {
+        self.peers.is_halted(self.core.status().member_id)
+    }
+
     async fn detect_stalls(&self) {
         let (mut timer, mut standstills) = (self.every(1), <[Standstill; 4]>::default());
         let mut reads_at_symptom = 0;
@@ -205,7 +209,7 @@ impl Monitor {
             // A halted member does not learn of new voters, so the silent ones may have been replaced.
             let stays_away = matches!(health, PeerHealth::Unknown | PeerHealth::Starting)
                 && !serving.is_empty()
-                && self.peers.is_halted(self.core.status().member_id);
+                && self.is_halted();
             let others_serve = health == PeerHealth::Serving || stays_away;
             let now = self.ticks.get();
             let agrees = others_serve == self.diversion.reason().is_some();
@@ -236,6 +240,7 @@ impl Monitor {
         let mut serving = Vec::new();
         let mut starting = Vec::new();
         let mut electable = None;
+        let mut maybe_electable = None;
         let mut not_stalled = polls.len();
         while serving.len() < quorum && not_stalled >= quorum {
             match polls.join_next().await {
@@ -243,6 +248,10 @@ impl Monitor {
                 Some(Ok((id, PeerHealth::Electable))) => {
                     serving.push(id);
                     electable = Some(id);
+                }
+                Some(Ok((id, PeerHealth::MaybeElectable))) => {
+                    serving.push(id);
+                    maybe_electable = Some(id);
                 }
                 Some(Ok((id, PeerHealth::Starting))) => starting.push(id),
                 Some(Ok((_, PeerHealth::Stalled))) => not_stalled -= 1,
@@ -262,8 +271,9 @@ impl Monitor {
         };
         let successor = match health {
             PeerHealth::Starting => serving.first().or(starting.first()).copied(),
-            // A silent voter may only be cut off from this member.
-            PeerHealth::Unknown => electable,
+            // A silent voter may only be cut off from this member. A halted leader takes that chance even without a
+            // report, since the cluster cannot write under it.
+            PeerHealth::Unknown => electable.or(maybe_electable.filter(|_| self.is_halted())),
             _ => None,
         };
         PeerPoll { health, serving, successor }

@@ -239,6 +239,7 @@ impl Monitor {
 
         let mut serving = Vec::new();
         let mut starting = Vec::new();
+        let mut silent = Vec::new();
         let mut electable = None;
         let mut maybe_electable = None;
         let mut not_stalled = polls.len();
@@ -255,7 +256,8 @@ impl Monitor {
                 }
                 Some(Ok((id, PeerHealth::Starting))) => starting.push(id),
                 Some(Ok((_, PeerHealth::Stalled))) => not_stalled -= 1,
-                Some(_) => {}
+                Some(Ok((id, PeerHealth::Unknown))) => silent.push(id),
+                Some(Err(_)) => {}
                 None => break,
             }
         }
@@ -271,12 +273,28 @@ impl Monitor {
         };
         let successor = match health {
             PeerHealth::Starting => serving.first().or(starting.first()).copied(),
-            // A silent voter may only be cut off from this member. A halted leader takes that chance even without a
-            // report, since the cluster cannot write under it.
-            PeerHealth::Unknown => electable.or(maybe_electable.filter(|_| self.is_halted())),
+            // A silent voter may only be cut off from this member.
+            PeerHealth::Unknown if electable.is_some() || !self.is_halted() => electable,
+            // The cluster cannot write under a halted leader, so that one stays only if the facts say so.
+            PeerHealth::Unknown if serving.is_empty() => {
+                self.successor_by_streams([silent, starting].concat(), quorum)
+            }
+            PeerHealth::Unknown => maybe_electable,
             _ => None,
         };
         PeerPoll { health, serving, successor }
+    }
+
+    /// The connected voter with the longest log, if those form a quorum. Raft's streams can outlast the ability to
+    /// open a connection, for example when a certificate expires.
+    fn successor_by_streams(&self, mut voters: Vec<u64>, quorum: usize) -> Option<u64> {
+        voters.retain(|id| self.peers.active_since(*id).is_some());
+        if voters.len() < quorum {
+            return None;
+        }
+
+        let candidates = self.core.progress().into_iter().filter(|(id, _)| voters.contains(id));
+        candidates.max_by_key(|(_, matched)| *matched).map(|(id, _)| id)
     }
 
     fn divert(&self, reason: Option<&'static str>) {

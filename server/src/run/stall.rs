@@ -78,6 +78,7 @@ struct Voters {
 struct PeerPoll {
     /// That of the best quorum among them.
     health: PeerHealth,
+    /// The electable ones come first, since the quorum of another successor may need this member.
     serving: Vec<u64>,
     /// A voter that can take over, although no quorum is known to serve.
     successor: Option<u64>,
@@ -247,7 +248,7 @@ impl Monitor {
             match polls.join_next().await {
                 Some(Ok((id, PeerHealth::Serving))) => serving.push(id),
                 Some(Ok((id, PeerHealth::Electable))) => {
-                    serving.push(id);
+                    serving.insert(0, id);
                     electable = Some(id);
                 }
                 Some(Ok((id, PeerHealth::MaybeElectable))) => {

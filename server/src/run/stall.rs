@@ -276,7 +276,7 @@ impl Monitor {
             PeerHealth::Starting => serving.first().or(starting.first()).copied(),
             // A silent voter may only be cut off from this member.
             PeerHealth::Unknown if electable.is_some() || !self.is_halted() => electable,
-            // The cluster cannot write under a halted leader, so that one stays only if the facts say so.
+            // A halted leader may block all writes, so it also tries a successor that has not confirmed a quorum.
             PeerHealth::Unknown if serving.is_empty() => {
                 self.successor_by_streams([silent, starting].concat(), quorum)
             }

@@ -50,7 +50,7 @@ pub(super) fn promote(
         if !handle.ready().await {
             return;
         }
-        // On a nearly full disk, the verdict takes a few checkpoints.
+        // With little space, it takes a few checkpoints to know whether the disk is full.
         let _ = timeout(FAULT_DELAY, handle.spare_space()).await;
 
         while handle.is_learner() {

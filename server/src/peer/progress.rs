@@ -1,11 +1,12 @@
-//! Both sides of `POST /raft/progress`, with which a stalled member asks whether a peer can take its clients.
+//! Both sides of `POST /raft/progress`, with which a member asks whether a peer can take its clients, or lead.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::{Method, Response, StatusCode};
+use serde_json::json;
 use trilith_member::core::Handle;
-use trilith_member::service::overview::failures_tolerated;
+
 use trilith_state::apply::members;
 
 use super::PeerError;
@@ -17,20 +18,16 @@ use super::stream::ResponseBody;
 pub(super) const PATH: &str = "/raft/progress";
 /// etcd and older builds lack that path, but they respond here only after a linearizable read.
 const FALLBACK_PATH: &str = "/downgrade/enabled";
-/// The body that stands for [`PeerHealth::Electable`].
-const ELECTABLE: &str = "electable";
-/// The body that stands for [`PeerHealth::Serving`].
-const NEEDS_LEADER: &str = "needs-leader";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a peer, or a quorum of them, can serve clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether a peer can serve clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PeerHealth {
-    Serving,
-    /// It serves, and is connected to a quorum even without the leader.
-    Electable,
-    /// It serves, but does not report its connections: it runs etcd or an older release.
-    MaybeElectable,
+    Serving {
+        /// The peer itself and the members that it is connected to, except for those that it knows to be halted.
+        /// etcd and older releases do not report them.
+        connected: Option<Vec<u64>>,
+    },
     /// It can vote and lead, but takes no clients yet. Under a stalled leader, it never will.
     Starting,
     Stalled,
@@ -50,15 +47,18 @@ pub(super) async fn respond(
         Ok(()) if !handle.is_ready() => {
             Err(ErrorResponse::new(StatusCode::TOO_EARLY, "this member is starting"))
         }
-        Ok(()) => {
-            Ok(with_type("text/plain", if can_spare_a_voter(handle) { ELECTABLE } else { NEEDS_LEADER }))
-        }
+        Ok(()) => Ok(with_type("application/json", json!(connected_members(registry, handle)).to_string())),
         Err(status) => Err(ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, status.message)),
     }
 }
 
-fn can_spare_a_voter(handle: &Handle) -> bool {
-    members::list(handle.root().view()).is_ok_and(|members| failures_tolerated(handle, &members) > 0)
+/// None if the member list is damaged.
+fn connected_members(registry: &Registry, handle: &Handle) -> Option<Vec<u64>> {
+    let own_id = handle.status().member_id;
+    let is_connected =
+        |id| id == own_id || registry.peer(id).is_some_and(|peer| peer.active_since().is_some());
+    let ids = members::list(handle.root().view()).ok()?.into_iter().map(|member| member.id);
+    Some(ids.filter(|id| is_connected(*id) && !registry.link.policy().is_halted(*id)).collect())
 }
 
 /// Asks a peer over new connections, because the thread that drives the pooled ones may be blocked.
@@ -71,10 +71,9 @@ pub(super) async fn fetch(link: &Link, urls: &[String]) -> PeerHealth {
         };
 
         match response {
-            Ok(body) if body == ELECTABLE => return PeerHealth::Electable,
-            Ok(body) if body == NEEDS_LEADER => return PeerHealth::Serving,
+            Ok(body) => return PeerHealth::Serving { connected: serde_json::from_slice(&body).ok() },
             // etcd 3.4 may have neither path. It would have exited if its disk were full.
-            Ok(_) | Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::MaybeElectable,
+            Err(PeerError::Refused { code: 404, .. }) => return PeerHealth::Serving { connected: None },
             Err(PeerError::Refused { code: 425, .. }) => return PeerHealth::Starting,
             Err(PeerError::Refused { code: 503, .. }) => return PeerHealth::Stalled,
             Err(error) => log::debug!(error:%; "a peer has not confirmed that it makes progress"),

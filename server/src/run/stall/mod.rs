@@ -6,6 +6,8 @@
 //! To tell idle from stuck, a member that applies nothing makes one linearizable read a second. A running long entry
 //! counts as progress, even if its own I/O hangs. etcd members can prove a linearizable read, but show no full disk.
 
+mod poll;
+
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::time::Duration;
@@ -17,6 +19,7 @@ use trilith_net::grpc::server::{Diversion, Stop};
 use trilith_process::runtime::spawn_thread;
 use trilith_state::apply::members::{self, Member};
 
+use self::poll::{Poll, QuorumHealth, Voter};
 use crate::peer::Transport;
 use crate::peer::progress::PeerHealth;
 
@@ -39,8 +42,15 @@ const SETTLE_TICKS: u64 = 12;
 pub(super) fn spawn(core: Handle, peers: Transport, diversion: Diversion, stop: &Stop) -> io::Result<()> {
     let stopped = stop.wait_owned();
     let run = move || async move {
-        let (voters, ticks, reads, stall) = Default::default();
-        let monitor = Monitor { core, peers, diversion, voters, ticks, reads, stall };
+        let monitor = Monitor {
+            core,
+            peers,
+            diversion,
+            voters: RefCell::default(),
+            ticks: Cell::new(0),
+            reads: Cell::new(0),
+            stall: Cell::new(None),
+        };
         tokio::select! {
             () = monitor.try_reads() => {}
             () = monitor.detect_stalls() => {}
@@ -72,16 +82,6 @@ struct Voters {
     others: Vec<Member>,
     /// The majority of all voters, including this member if it is one.
     quorum: usize,
-}
-
-/// The responses of the other voters.
-struct PeerPoll {
-    /// That of the best quorum among them.
-    health: PeerHealth,
-    /// The electable ones come first, since the quorum of another successor may need this member.
-    serving: Vec<u64>,
-    /// A voter that can take over, although no quorum is known to serve.
-    successor: Option<u64>,
 }
 
 struct Monitor {
@@ -135,6 +135,11 @@ impl Monitor {
     /// Whether the cluster could go on without this member. One that knows no leader keeps its clients, as in etcd.
     fn should_progress(&self) -> bool {
         self.core.status().leader != 0 && !self.voters.borrow().others.is_empty()
+    }
+
+    fn is_leader(&self) -> bool {
+        let status = self.core.status();
+        status.leader == status.member_id
     }
 
     fn is_halted(&self) -> bool {
@@ -199,103 +204,79 @@ impl Monitor {
             timer.tick().await;
             if self.stall.get().is_none() {
                 confirmed_at = None;
+                if self.is_leader() && self.new_poll().is_blocked() {
+                    self.hand_over(&self.poll_peers().await).await;
+                }
                 continue;
             }
 
-            let PeerPoll { health, serving, successor } = self.poll_peers().await;
-            if let Some(successor) = successor {
-                self.hand_over(successor).await;
-            }
+            // The election comes first: etcd's client cancels a watch that resumes at a member without a leader.
+            let poll = self.poll_peers().await;
+            self.hand_over(&poll).await;
 
             // A halted member does not learn of new voters, so the silent ones may have been replaced.
-            let stays_away = matches!(health, PeerHealth::Unknown | PeerHealth::Starting)
-                && !serving.is_empty()
+            let health = poll.health();
+            let stays_away = matches!(health, QuorumHealth::Unknown | QuorumHealth::Starting)
+                && poll.has_serving_voter()
                 && self.is_halted();
-            let others_serve = health == PeerHealth::Serving || stays_away;
+            let others_serve = health == QuorumHealth::Serving || stays_away;
             let now = self.ticks.get();
             let agrees = others_serve == self.diversion.reason().is_some();
             // Once the cluster is full everywhere, the operator needs every member at once.
             if agrees
-                || health == PeerHealth::Stalled
+                || health == QuorumHealth::Stalled
                 || confirmed_at.is_none_or(|at| now >= at + SETTLE_TICKS)
             {
                 confirmed_at = Some(now);
-                // The election comes first: etcd's client cancels a watch that resumes at a member without a leader.
-                if let Some(successor) = serving.first().filter(|_| health == PeerHealth::Serving) {
-                    self.hand_over(*successor).await;
-                }
                 self.divert(self.stall.get().filter(|_| others_serve));
             }
         }
     }
 
-    /// Asks the other voters, until it is clear whether they form a quorum that serves.
-    async fn poll_peers(&self) -> PeerPoll {
-        let quorum = self.voters.borrow().quorum.max(1);
-        let mut polls = JoinSet::new();
-        for peer in self.voters.borrow().others.iter() {
-            let (peers, peer) = (self.peers.clone(), peer.clone());
-            polls.spawn_local(async move { (peer.id, peers.health_of(&peer).await) });
-        }
-
-        let mut serving = Vec::new();
-        let mut starting = Vec::new();
-        let mut silent = Vec::new();
-        let mut electable = None;
-        let mut maybe_electable = None;
-        let mut not_stalled = polls.len();
-        while serving.len() < quorum && not_stalled >= quorum {
-            match polls.join_next().await {
-                Some(Ok((id, PeerHealth::Serving))) => serving.push(id),
-                Some(Ok((id, PeerHealth::Electable))) => {
-                    serving.insert(0, id);
-                    electable = Some(id);
-                }
-                Some(Ok((id, PeerHealth::MaybeElectable))) => {
-                    serving.push(id);
-                    maybe_electable = Some(id);
-                }
-                Some(Ok((id, PeerHealth::Starting))) => starting.push(id),
-                Some(Ok((_, PeerHealth::Stalled))) => not_stalled -= 1,
-                Some(Ok((id, PeerHealth::Unknown))) => silent.push(id),
-                Some(Err(_)) => {}
-                None => break,
-            }
-        }
-
-        let health = if not_stalled < quorum {
-            PeerHealth::Stalled
-        } else if serving.len() >= quorum {
-            PeerHealth::Serving
-        } else if serving.len() + starting.len() >= quorum {
-            PeerHealth::Starting
-        } else {
-            PeerHealth::Unknown
+    /// What this member knows before it asks its peers.
+    fn new_poll(&self) -> Poll {
+        let voters = self.voters.borrow();
+        let progress = self.core.progress();
+        let voter = |&Member { id, .. }| Voter {
+            id,
+            is_connected: self.peers.active_since(id).is_some(),
+            is_halted: self.peers.is_halted(id),
+            matched: progress.iter().find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| *matched),
+            health: PeerHealth::Unknown,
         };
-        let successor = match health {
-            PeerHealth::Starting => serving.first().or(starting.first()).copied(),
-            // A silent voter may only be cut off from this member.
-            PeerHealth::Unknown if electable.is_some() || !self.is_halted() => electable,
-            // A halted leader may block all writes, so it also tries a successor that has not confirmed a quorum.
-            PeerHealth::Unknown if serving.is_empty() => {
-                self.successor_by_streams([silent, starting].concat(), quorum)
-            }
-            PeerHealth::Unknown => maybe_electable,
-            _ => None,
-        };
-        PeerPoll { health, serving, successor }
+        Poll {
+            own_id: self.core.status().member_id,
+            is_stalled: self.stall.get().is_some(),
+            is_halted: self.is_halted(),
+            quorum: voters.quorum.max(1),
+            others: voters.others.iter().map(voter).collect(),
+        }
     }
 
-    /// The connected voter with the longest log, if those form a quorum. Raft's streams can outlast the ability to
-    /// open a connection, for example when a certificate expires.
-    fn successor_by_streams(&self, mut voters: Vec<u64>, quorum: usize) -> Option<u64> {
-        voters.retain(|id| self.peers.active_since(*id).is_some());
-        if voters.len() < quorum {
-            return None;
+    /// Asks the other voters, until it is clear whether they form a quorum that serves, and which of them can lead.
+    async fn poll_peers(&self) -> Poll {
+        let mut poll = self.new_poll();
+        let mut requests = JoinSet::new();
+        for (index, peer) in self.voters.borrow().others.iter().cloned().enumerate() {
+            let peers = self.peers.clone();
+            requests.spawn_local(async move { (index, peers.health_of(&peer).await) });
         }
 
-        let candidates = self.core.progress().into_iter().filter(|(id, _)| voters.contains(id));
-        candidates.max_by_key(|(_, matched)| *matched).map(|(id, _)| id)
+        while let Some(Ok((index, health))) = requests.join_next().await {
+            poll.others[index].health = health;
+            let is_decided = match poll.health() {
+                QuorumHealth::Serving => !self.is_leader() || poll.proven_successor().is_some(),
+                // A sound leader can still be part of its successor's quorum.
+                QuorumHealth::Stalled => poll.is_stalled,
+                QuorumHealth::Starting | QuorumHealth::Unknown => false,
+            };
+            if is_decided {
+                break;
+            }
+        }
+
+        // The member may have recovered meanwhile.
+        Poll { is_stalled: self.stall.get().is_some(), is_halted: self.is_halted(), ..poll }
     }
 
     fn divert(&self, reason: Option<&'static str>) {
@@ -311,12 +292,11 @@ impl Monitor {
         self.diversion.set(reason);
     }
 
-    /// A stalled leader would also stall the clients of the others, and expire no leases.
-    async fn hand_over(&self, successor: u64) {
-        let status = self.core.status();
-        if status.leader != status.member_id || self.stall.get().is_none() {
-            return;
-        }
+    /// A stalled or blocked leader would also stall the clients of the others, and expire no leases.
+    async fn hand_over(&self, poll: &Poll) {
+        let Some(successor) = poll.successor().filter(|_| self.is_leader()) else { return };
+        log::warn!("transferee-member-id":% = format!("{successor:x}");
+        "transferring leadership: this member, or a voter that it needs, cannot make progress");
 
         // After a failure, the next poll tries again.
         let _ = timeout(self.core.peer_timeout(TICK) * HAND_OVER_TICKS, self.core.transfer_leader(successor))

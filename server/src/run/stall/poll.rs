@@ -1,0 +1,185 @@
+//! What follows from a poll of the other voters: whether they can take the clients, and which of them should lead.
+
+use crate::peer::progress::PeerHealth;
+
+/// The state of the best quorum among the other voters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QuorumHealth {
+    Serving,
+    /// It needs a voter that is starting.
+    Starting,
+    /// Every quorum has a stalled voter.
+    Stalled,
+    Unknown,
+}
+
+/// Another voter, as this member sees it.
+#[derive(Debug, Clone)]
+pub(super) struct Voter {
+    pub(super) id: u64,
+    pub(super) is_connected: bool,
+    /// From its last report.
+    pub(super) is_halted: bool,
+    /// The end of its log, if this member leads.
+    pub(super) matched: u64,
+    /// `Unknown` until it has responded.
+    pub(super) health: PeerHealth,
+}
+
+impl Voter {
+    fn serves(&self) -> bool {
+        matches!(self.health, PeerHealth::Serving { .. })
+    }
+
+    fn is_sound(&self) -> bool {
+        !self.is_halted && self.health != PeerHealth::Stalled
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Poll {
+    pub(super) own_id: u64,
+    pub(super) is_stalled: bool,
+    pub(super) is_halted: bool,
+    /// The majority of all voters, including this member if it is one.
+    pub(super) quorum: usize,
+    pub(super) others: Vec<Voter>,
+}
+
+impl Poll {
+    fn count(&self, condition: impl Fn(&Voter) -> bool) -> usize {
+        self.others.iter().filter(|voter| condition(voter)).count()
+    }
+
+    /// Of the voters that meet `condition`, the one that can take over soonest.
+    fn longest_log(&self, condition: impl Fn(&Voter) -> bool) -> Option<u64> {
+        let candidates = self.others.iter().filter(|voter| condition(voter));
+        candidates.max_by_key(|voter| voter.matched).map(|voter| voter.id)
+    }
+
+    pub(super) fn has_serving_voter(&self) -> bool {
+        self.others.iter().any(Voter::serves)
+    }
+
+    pub(super) fn health(&self) -> QuorumHealth {
+        if self.count(|voter| voter.health != PeerHealth::Stalled) < self.quorum {
+            QuorumHealth::Stalled
+        } else if self.count(Voter::serves) >= self.quorum {
+            QuorumHealth::Serving
+        } else if self.count(|voter| voter.serves() || voter.health == PeerHealth::Starting) >= self.quorum {
+            QuorumHealth::Starting
+        } else {
+            QuorumHealth::Unknown
+        }
+    }
+
+    /// Whether this member, as the leader, is halted or needs a halted voter for its quorum. Such a voter still
+    /// responds to heartbeats, so raft keeps the leader in office although writes fail.
+    pub(super) fn is_blocked(&self) -> bool {
+        let connected = 1 + self.count(|voter| voter.is_connected);
+        let halted = self.count(|voter| voter.is_connected && voter.is_halted);
+        self.is_halted || (connected >= self.quorum && connected - halted < self.quorum)
+    }
+
+    /// A voter that has reported connections to a quorum of sound voters.
+    pub(super) fn proven_successor(&self) -> Option<u64> {
+        self.longest_log(|candidate| {
+            let PeerHealth::Serving { connected: Some(connected) } = &candidate.health else { return false };
+            let own_vote = usize::from(!self.is_stalled && connected.contains(&self.own_id));
+            own_vote + self.count(|voter| voter.is_sound() && connected.contains(&voter.id)) >= self.quorum
+        })
+    }
+
+    /// The voter that should lead instead of this member. A failed election would also end linearizable reads, so
+    /// only a blocked leader hands over without any sign of another quorum.
+    pub(super) fn successor(&self) -> Option<u64> {
+        if !self.is_stalled && !self.is_blocked() {
+            return None;
+        }
+
+        let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
+        let has_stream = |voter: &Voter| voter.is_connected && voter.is_sound();
+        let unproven = match self.health() {
+            QuorumHealth::Serving | QuorumHealth::Starting => unreported
+                .or(self.longest_log(Voter::serves))
+                .or(self.longest_log(|voter| voter.health == PeerHealth::Starting)),
+            QuorumHealth::Stalled => None,
+            QuorumHealth::Unknown if !self.is_blocked() => None,
+            // A silent voter may only be cut off from this member.
+            QuorumHealth::Unknown if self.has_serving_voter() => unreported,
+            // Raft's streams can outlast the ability to open a connection, for example when a certificate expires.
+            QuorumHealth::Unknown if self.count(has_stream) >= self.quorum => self.longest_log(has_stream),
+            QuorumHealth::Unknown => None,
+        };
+        self.proven_successor().or(unproven)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn voter(id: u64, health: PeerHealth) -> Voter {
+        Voter { id, is_connected: true, is_halted: false, matched: id, health }
+    }
+
+    fn serving(id: u64, connected: &[u64]) -> Voter {
+        voter(id, PeerHealth::Serving { connected: Some(connected.to_vec()) })
+    }
+
+    fn etcd(id: u64) -> Voter {
+        voter(id, PeerHealth::Serving { connected: None })
+    }
+
+    fn cut_off(id: u64) -> Voter {
+        Voter { is_connected: false, ..voter(id, PeerHealth::Unknown) }
+    }
+
+    fn halted(id: u64) -> Voter {
+        Voter { is_halted: true, ..voter(id, PeerHealth::Stalled) }
+    }
+
+    /// The successors that member 1 chooses while it is sound, stalled and halted.
+    fn successors(others: &[Voter]) -> [Option<u64>; 3] {
+        let voters = others.len() + 1;
+        [(false, false), (true, false), (true, true)].map(|(is_stalled, is_halted)| {
+            Poll { own_id: 1, is_stalled, is_halted, quorum: voters / 2 + 1, others: others.to_vec() }
+                .successor()
+        })
+    }
+
+    #[test]
+    fn a_leader_that_needs_a_halted_voter_hands_over_to_one_that_does_not() {
+        let with = |third| successors(&[halted(2), third, cut_off(4), cut_off(5)]);
+        assert_eq!(with(serving(3, &[1, 3, 4, 5])), [Some(3); 3]);
+        assert_eq!(with(serving(3, &[1, 3, 4])), [Some(3), None, None]);
+        assert_eq!(with(etcd(3)), [Some(3); 3]);
+        // Member 3 has not yet learnt that member 2 is halted.
+        assert_eq!(with(serving(3, &[1, 2, 3])), [None; 3]);
+    }
+
+    #[test]
+    fn a_voter_that_is_partly_cut_off_is_the_last_choice() {
+        let sound = |id| serving(id, &[1, 2, 3, 4]);
+        let partly_cut_off = || serving(5, &[1, 4, 5]);
+        assert_eq!(successors(&[sound(2), sound(3), etcd(4), partly_cut_off()]), [None, Some(3), Some(3)]);
+        assert_eq!(successors(&[etcd(2), etcd(3), etcd(4), partly_cut_off()]), [None, Some(4), Some(4)]);
+    }
+
+    #[test]
+    fn a_leader_stays_if_the_others_cannot_elect_one() {
+        assert_eq!(successors(&[serving(2, &[1, 2]), cut_off(3)]), [None; 3]);
+        assert_eq!(successors(&[serving(2, &[1, 2, 3]), halted(3)]), [None; 3]);
+        assert_eq!(successors(&[halted(2), cut_off(3)]), [None; 3]);
+        assert_eq!(successors(&[etcd(2)]), [None; 3]);
+    }
+
+    #[test]
+    fn only_a_blocked_leader_hands_over_without_proof() {
+        let silent = |id| voter(id, PeerHealth::Unknown);
+        assert_eq!(successors(&[serving(2, &[1, 2, 3]), cut_off(3)]), [None, Some(2), Some(2)]);
+        assert_eq!(successors(&[etcd(2), voter(3, PeerHealth::Starting)]), [None, Some(2), Some(2)]);
+        assert_eq!(successors(&[etcd(2), cut_off(3)]), [None, None, Some(2)]);
+        assert_eq!(successors(&[silent(2), silent(3)]), [None, None, Some(3)]);
+    }
+}

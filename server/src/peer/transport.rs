@@ -263,6 +263,11 @@ impl Transport {
         poll::ask(&self.0.link.options.dialer, urls, limit).await
     }
 
+    /// While this is set, no leader hands over to this member for its priority.
+    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+        self.0.is_blocked.store(is_blocked, Ordering::Relaxed);
+    }
+
     /// Sets what this member tells peers that ask for its health.
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         self.0.is_stalled.store(is_stalled, Ordering::Relaxed);

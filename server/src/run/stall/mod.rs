@@ -202,9 +202,11 @@ impl Monitor {
         let mut confirmed_at = None;
         loop {
             timer.tick().await;
+            let is_blocked = self.new_poll().is_blocked();
+            self.peers.set_blocked(is_blocked);
             if self.stall.get().is_none() {
                 confirmed_at = None;
-                if self.is_leader() && self.new_poll().is_blocked() {
+                if self.is_leader() && is_blocked {
                     self.hand_over(&self.poll_peers().await).await;
                 }
                 continue;

@@ -73,12 +73,17 @@ impl Poll {
         }
     }
 
-    /// Whether this member, as the leader, is halted or needs a halted voter for its quorum. Such a voter still
-    /// responds to heartbeats, so raft keeps the leader in office although writes fail.
-    pub(super) fn is_blocked(&self) -> bool {
+    /// Whether the voters that this member reaches form a quorum only with a halted one. That one still responds to
+    /// heartbeats, so raft would keep this member in office although writes fail.
+    fn needs_halted_voter(&self) -> bool {
         let connected = 1 + self.count(|voter| voter.is_connected);
         let halted = self.count(|voter| voter.is_connected && voter.is_halted);
-        self.is_halted || (connected >= self.quorum && connected - halted < self.quorum)
+        connected >= self.quorum && connected - halted < self.quorum
+    }
+
+    /// Whether this member, as the leader, may keep the cluster from writing.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_halted || self.needs_halted_voter()
     }
 
     /// A voter that has reported connections to a quorum of sound voters.
@@ -95,6 +100,11 @@ impl Poll {
     pub(super) fn successor(&self) -> Option<u64> {
         if !self.is_stalled && !self.is_blocked() {
             return None;
+        }
+
+        // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
+        if self.is_stalled && self.needs_halted_voter() && !self.has_serving_voter() {
+            return self.longest_log(|voter| voter.is_connected && !voter.is_halted);
         }
 
         let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
@@ -156,6 +166,16 @@ mod tests {
         assert_eq!(with(etcd(3)), [Some(3); 3]);
         // Member 3 has not yet learnt that member 2 is halted.
         assert_eq!(with(serving(3, &[1, 2, 3])), [None; 3]);
+    }
+
+    #[test]
+    fn a_leader_that_was_blocked_from_the_start_hands_over_although_no_peer_serves() {
+        for health in [PeerHealth::Unknown, PeerHealth::Stalled] {
+            assert_eq!(
+                successors(&[voter(2, health), halted(3), cut_off(4), cut_off(5)]),
+                [None, Some(2), Some(2)]
+            );
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@
 mod poll;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -202,7 +203,7 @@ impl Monitor {
         let mut confirmed_at = None;
         loop {
             timer.tick().await;
-            let is_blocked = self.new_poll().is_blocked();
+            let is_blocked = self.poll_with(&BTreeMap::new()).is_blocked();
             self.peers.set_blocked(is_blocked);
             if self.stall.get().is_none() {
                 confirmed_at = None;
@@ -235,8 +236,8 @@ impl Monitor {
         }
     }
 
-    /// What this member knows before it asks its peers.
-    fn new_poll(&self) -> Poll {
+    /// Combines the responses with what this member knows now. It may have recovered or reconnected since it asked.
+    fn poll_with(&self, responses: &BTreeMap<u64, PeerHealth>) -> Poll {
         let voters = self.voters.borrow();
         let progress = self.core.progress();
         let voter = |&Member { id, .. }| Voter {
@@ -244,7 +245,7 @@ impl Monitor {
             is_connected: self.peers.active_since(id).is_some(),
             is_halted: self.peers.is_halted(id),
             matched: progress.iter().find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| *matched),
-            health: PeerHealth::Unknown,
+            health: responses.get(&id).cloned().unwrap_or(PeerHealth::Unknown),
         };
         Poll {
             own_id: self.core.status().member_id,
@@ -257,15 +258,16 @@ impl Monitor {
 
     /// Asks the other voters, until it is clear whether they form a quorum that serves, and which of them can lead.
     async fn poll_peers(&self) -> Poll {
-        let mut poll = self.new_poll();
         let mut requests = JoinSet::new();
-        for (index, peer) in self.voters.borrow().others.iter().cloned().enumerate() {
+        for peer in self.voters.borrow().others.iter().cloned() {
             let peers = self.peers.clone();
-            requests.spawn_local(async move { (index, peers.health_of(&peer).await) });
+            requests.spawn_local(async move { (peer.id, peers.health_of(&peer).await) });
         }
 
-        while let Some(Ok((index, health))) = requests.join_next().await {
-            poll.others[index].health = health;
+        let mut responses = BTreeMap::new();
+        while let Some(Ok((id, health))) = requests.join_next().await {
+            responses.insert(id, health);
+            let poll = self.poll_with(&responses);
             let is_decided = match poll.health() {
                 QuorumHealth::Serving => !self.is_leader() || poll.proven_successor().is_some(),
                 // A sound leader can still be part of its successor's quorum.
@@ -277,8 +279,7 @@ impl Monitor {
             }
         }
 
-        // The member may have recovered meanwhile.
-        Poll { is_stalled: self.stall.get().is_some(), is_halted: self.is_halted(), ..poll }
+        self.poll_with(&responses)
     }
 
     fn divert(&self, reason: Option<&'static str>) {

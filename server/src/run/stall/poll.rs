@@ -108,20 +108,24 @@ impl Poll {
         }
 
         let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
-        let has_stream = |voter: &Voter| voter.is_connected && voter.is_sound();
-        let unproven = match self.health() {
-            QuorumHealth::Serving | QuorumHealth::Starting => unreported
-                .or(self.longest_log(Voter::serves))
-                .or(self.longest_log(|voter| voter.health == PeerHealth::Starting)),
-            QuorumHealth::Stalled => None,
-            QuorumHealth::Unknown if !self.is_blocked() => None,
+        let starting = self.longest_log(|voter| voter.health == PeerHealth::Starting);
+        let possible_votes = self.count(Voter::is_sound) + usize::from(!self.is_stalled);
+        let unproven = if matches!(self.health(), QuorumHealth::Serving | QuorumHealth::Starting) {
+            unreported.or(self.longest_log(Voter::serves)).or(starting)
+        } else if self.is_blocked() && possible_votes >= self.quorum {
             // A silent voter may only be cut off from this member.
-            QuorumHealth::Unknown if self.has_serving_voter() => unreported,
-            // Raft's streams can outlast the ability to open a connection, for example when a certificate expires.
-            QuorumHealth::Unknown if self.count(has_stream) >= self.quorum => self.longest_log(has_stream),
-            QuorumHealth::Unknown => None,
+            unreported.or(starting).or(self.successor_by_streams())
+        } else {
+            None
         };
         self.proven_successor().or(unproven)
+    }
+
+    /// Raft's streams can outlast the ability to open a connection, for example when a certificate expires.
+    fn successor_by_streams(&self) -> Option<u64> {
+        let has_stream = |voter: &Voter| voter.is_connected && voter.is_sound();
+        self.longest_log(has_stream)
+            .filter(|_| !self.has_serving_voter() && self.count(has_stream) >= self.quorum)
     }
 }
 
@@ -164,6 +168,8 @@ mod tests {
         assert_eq!(with(serving(3, &[1, 3, 4, 5])), [Some(3); 3]);
         assert_eq!(with(serving(3, &[1, 3, 4])), [Some(3), None, None]);
         assert_eq!(with(etcd(3)), [Some(3); 3]);
+        assert_eq!(with(voter(3, PeerHealth::Starting)), [Some(3); 3]);
+        assert_eq!(successors(&[halted(2), etcd(3), cut_off(4)]), [Some(3), None, None]);
         // Member 3 has not yet learnt that member 2 is halted.
         assert_eq!(with(serving(3, &[1, 2, 3])), [None; 3]);
     }

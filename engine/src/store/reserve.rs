@@ -116,6 +116,11 @@ impl Store {
         }
     }
 
+    /// Whether the latest preallocation has found too little space. Checkpoints also preallocate.
+    pub fn reserve_fell_short(&self) -> bool {
+        self.state.source.allocation.fell_short()
+    }
+
     /// Whether further changes should wait for a full checkpoint, since the next one might not fit otherwise. Refusing
     /// puts cannot ensure that: a few small ones that are already committed may copy much of the index.
     pub fn changes_await_checkpoint(&self) -> bool {

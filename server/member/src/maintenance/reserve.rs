@@ -55,7 +55,11 @@ pub(crate) struct Reserve {
     etcd_bytes: u64,
     next_job_at: Duration,
     has_failed: bool,
+    /// Whether the last job has failed for lack of space.
+    fell_short: bool,
     is_disk_short: bool,
+    /// What the last job has left on the disk, or 0 if that is nearly full. None before the first job.
+    spare_bytes: Option<u64>,
     has_spare_space: bool,
     requests_space: bool,
     admission: Admission,
@@ -75,7 +79,11 @@ impl Reserve {
             self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
         }
 
-        let is_due = now >= self.next_job_at || (level != ReserveLevel::Ample && !self.has_failed);
+        // Only a failed preallocation stops the puts, so the pause after it must end once the store has forgotten it.
+        let is_failure_outdated = self.fell_short && !store.reserve_fell_short();
+        let is_due = now >= self.next_job_at
+            || is_failure_outdated
+            || (level != ReserveLevel::Ample && !self.has_failed);
         if is_due && self.running.is_none() {
             let (job, (sender, receiver)) = (store.reserve_job(), oneshot::channel());
             let blocks = job.blocks();
@@ -116,9 +124,12 @@ impl Reserve {
                 }
                 Err(_) => None,
             };
-            (self.running, self.has_failed) = (None, free_bytes.is_none());
+            self.running = None;
+            self.has_failed = free_bytes.is_none();
+            self.fell_short = store.reserve_fell_short();
             self.is_disk_short = free_bytes.is_none_or(|free| free < config.wal_segment_bytes / 2);
             self.requests_space = self.is_disk_short;
+            self.spare_bytes = if self.is_disk_short { Some(0) } else { free_bytes };
             self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
             level = self.plan(store, config);
             self.has_spare_space = !self.is_disk_short && level == ReserveLevel::Ample;
@@ -161,10 +172,11 @@ impl Reserve {
         self.next_job_at = Duration::ZERO;
     }
 
-    /// The most bytes of large puts that may be under way. Those cannot be refused any more, so on a nearly full disk
-    /// they must fit into the reserve's run of free pages.
+    /// The most bytes of large puts that may be under way. Those cannot be refused any more, so they must fit into the
+    /// disk's free space, or else into the reserve's run of free pages.
     pub(crate) fn in_flight_bytes_max(&self) -> usize {
-        if self.is_disk_short { RESERVE_BASE_BYTES as usize / 4 } else { usize::MAX }
+        // The log may take the other half.
+        self.spare_bytes.map_or(usize::MAX, |spare| (spare / 2).max(RESERVE_BASE_BYTES / 4) as usize)
     }
 
     /// Whether the last preallocation has completed the reserve, and left space on the disk.

@@ -212,12 +212,17 @@ impl<C: Client> Cluster<C> {
     pub async fn check_removal(&mut self, members: &[Member], id: u64) -> Result<(), Obstacle> {
         let voters = members.iter().filter(|member| !member.is_learner).map(|voter| voter.id);
         let (leaving, staying): (Vec<u64>, Vec<u64>) = voters.partition(|voter| *voter == id);
-        if !leaving.is_empty() && self.electable(members, &staying).await.is_empty() {
+        if leaving.is_empty() {
+            return Ok(());
+        }
+
+        self.check_faults(members, &staying, id).await?;
+        if self.electable(members, &staying).await.is_empty() {
             return Err(Obstacle::Temporary(format!(
                 "without member {id:x}, no voter would be connected to a quorum"
             )));
         }
-        if leaving.is_empty() { Ok(()) } else { self.check_faults(members, &staying, id).await }
+        Ok(())
     }
 
     /// Fails if removing a voter makes the quorum need one that reports a fault. Our members refuse that themselves,
@@ -269,6 +274,12 @@ impl<C: Client> Cluster<C> {
             {
                 running.push((id, contact));
             }
+        }
+
+        // A faulty voter may stop at any time, so it counts only if every quorum needs one.
+        let is_sound = |(id, _): &(u64, Contact)| !self.faults_of(*id).any();
+        if running.iter().filter(|voter| is_sound(voter)).count() > voters.len() / 2 {
+            running.retain(is_sound);
         }
 
         let reports = self.endpoints.iter_mut().map(|endpoint| endpoint.broken_links(voters));
@@ -430,6 +441,19 @@ mod tests {
         assert!(cluster.check_removal(&members, 1).await.is_ok());
         assert_eq!(cluster.choose_leader(&members, &[2, 3]).await, Some(3));
         assert!(cluster.check_removal(&members, 3).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_faulty_voter_does_not_bridge_a_broken_link() {
+        let network = Network { halted: 4, broken_link: [2, 3], ..Default::default() };
+        let urls = (1..=4).map(|id| id.to_string()).collect();
+        let mut cluster = Cluster::new(network.with_endpoints(urls), Duration::ZERO);
+        let members = [1, 2, 3, 4].map(|id| Member { id, ..Member::default() });
+        cluster.contact(0, &members, 1).await;
+
+        assert!(cluster.check_removal(&members, 1).await.is_err());
+        assert!(cluster.check_removal(&members, 2).await.is_ok());
+        assert!(cluster.check_removal(&members, 4).await.is_ok());
     }
 
     #[tokio::test]

@@ -33,10 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// This member's report, as the value of its header.
 pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
-    let is_impaired = registry.is_stalled.load(Ordering::Relaxed)
-        || registry.is_blocked.load(Ordering::Relaxed)
-        || core.is_disk_full()
-        || core.is_damaged();
+    let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
     let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired);
     report.has_full_disk = core.is_disk_full();
     // The stall monitor runs only once the member is ready.

@@ -29,6 +29,8 @@ pub(super) struct Report {
     pub(super) has_full_disk: bool,
     /// Whether a full or hanging disk keeps the member from writing or applying entries.
     pub(super) is_halted: bool,
+    /// Whether the cluster might not write with the member as its leader.
+    pub(super) is_blocked: bool,
     pub(super) is_damaged: bool,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
     handovers: u64,
@@ -64,6 +66,7 @@ pub(super) struct Policy {
     /// 0 while the member starts or shuts down.
     pub(super) priority: u32,
     pub(super) is_halted: bool,
+    pub(super) is_blocked: bool,
     /// The report in each peer's last response.
     peers: BTreeMap<u64, Report>,
     handovers: u64,
@@ -84,9 +87,18 @@ impl Policy {
     }
 
     pub(super) fn report(&self, now: Duration, is_healthy: bool) -> Report {
-        let Policy { priority, is_halted, handovers, requested, .. } = *self;
+        let Policy { priority, is_halted, is_blocked, handovers, requested, .. } = *self;
         let cooldown_ms = self.cooldown_end.saturating_sub(now).as_millis() as u64;
-        Report { priority, is_healthy, is_halted, handovers, cooldown_ms, requested, ..Report::default() }
+        Report {
+            priority,
+            is_healthy: is_healthy && !is_blocked,
+            is_halted,
+            is_blocked,
+            handovers,
+            cooldown_ms,
+            requested,
+            ..Report::default()
+        }
     }
 
     /// Records a peer's report, or that it has sent none.
@@ -303,6 +315,13 @@ mod tests {
 
         other.request_move(8, 2);
         assert_eq!(decisions(&mut other, 8, [7, 20]), [Pinned, Pinned]);
+    }
+
+    #[test]
+    fn a_member_that_would_be_blocked_is_not_chosen() {
+        let mut leader = member(2);
+        leader.observe(at(0), 3, Some(Policy { is_blocked: true, ..member(3) }.report(at(0), true)));
+        assert_eq!(decisions(&mut leader, 1, [0, 5]), [Stay, Stay]);
     }
 
     #[test]

@@ -45,8 +45,6 @@ pub(super) struct Registry {
     pub(super) runtime: Handle,
     /// Whether this member cannot make progress.
     pub(super) is_stalled: AtomicBool,
-    /// Whether the cluster might not write with this member as its leader.
-    pub(super) is_blocked: AtomicBool,
     pub(super) report_source: OnceLock<report::Source>,
     members: Mutex<Members>,
 }
@@ -58,7 +56,6 @@ impl Registry {
             link,
             runtime: Handle::current(),
             is_stalled: AtomicBool::new(false),
-            is_blocked: AtomicBool::new(false),
             report_source: OnceLock::new(),
             members: Mutex::default(),
         }

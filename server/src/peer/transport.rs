@@ -204,6 +204,16 @@ impl Transport {
         self.0.link.policy().is_halted = is_halted;
     }
 
+    /// Whether the peer has reported that the cluster might not write under its leadership.
+    pub(crate) fn is_blocked(&self, id: u64) -> bool {
+        self.0.link.policy().report_of(id).is_blocked
+    }
+
+    /// Sets this member's side of [`Transport::is_blocked`].
+    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+        self.0.link.policy().is_blocked = is_blocked;
+    }
+
     /// Whether the peer has reported a damaged store in the last probe.
     pub(crate) fn is_damaged(&self, id: u64) -> bool {
         self.0.link.policy().report_of(id).is_damaged
@@ -261,11 +271,6 @@ impl Transport {
     /// Asks what is at these peer URLs.
     pub(crate) async fn poll(&self, urls: &[String], limit: Duration) -> Answer {
         poll::ask(&self.0.link.options.dialer, urls, limit).await
-    }
-
-    /// While this is set, no leader hands over to this member for its priority.
-    pub(crate) fn set_blocked(&self, is_blocked: bool) {
-        self.0.is_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Sets what this member tells peers that ask for its health.

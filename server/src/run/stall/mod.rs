@@ -244,6 +244,7 @@ impl Monitor {
             id,
             is_connected: self.peers.active_since(id).is_some(),
             is_halted: self.peers.is_halted(id),
+            is_blocked: self.peers.is_blocked(id),
             matched: progress.iter().find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| *matched),
             health: responses.get(&id).cloned().unwrap_or(PeerHealth::Unknown),
         };

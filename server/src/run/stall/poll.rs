@@ -20,6 +20,8 @@ pub(super) struct Voter {
     pub(super) is_connected: bool,
     /// From its last report.
     pub(super) is_halted: bool,
+    /// Its own [`Poll::is_blocked`], from the same report.
+    pub(super) is_blocked: bool,
     /// The end of its log, if this member leads.
     pub(super) matched: u64,
     /// `Unknown` until it has responded.
@@ -104,7 +106,7 @@ impl Poll {
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
         if self.is_stalled && self.needs_halted_voter() && !self.has_serving_voter() {
-            return self.longest_log(|voter| voter.is_connected && !voter.is_halted);
+            return self.longest_log(|voter| voter.is_connected && !voter.is_halted && !voter.is_blocked);
         }
 
         let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
@@ -134,7 +136,7 @@ mod tests {
     use super::*;
 
     fn voter(id: u64, health: PeerHealth) -> Voter {
-        Voter { id, is_connected: true, is_halted: false, matched: id, health }
+        Voter { id, is_connected: true, is_halted: false, is_blocked: false, matched: id, health }
     }
 
     fn serving(id: u64, connected: &[u64]) -> Voter {
@@ -182,6 +184,12 @@ mod tests {
                 [None, Some(2), Some(2)]
             );
         }
+    }
+
+    #[test]
+    fn two_blocked_voters_do_not_take_turns() {
+        let blocked = Voter { is_blocked: true, ..voter(2, PeerHealth::Stalled) };
+        assert_eq!(successors(&[blocked, halted(3), cut_off(4), cut_off(5)]), [None; 3]);
     }
 
     #[test]

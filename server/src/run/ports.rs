@@ -108,6 +108,11 @@ impl Ports {
         }
     }
 
+    /// Starts the monitor that closes the clients' connections during a stall.
+    pub(super) fn watch_for_stalls(&self, core: &Handle, peers: &Transport) -> io::Result<()> {
+        stall::spawn(core.clone(), peers.clone(), self.diversion.clone(), &self.stopped)
+    }
+
     /// Starts serving clients. The second task ends at once if there are no HTTP-only ports. The sender stops all
     /// ports.
     pub(crate) fn serve_clients(
@@ -133,7 +138,6 @@ impl Ports {
             log_console(if separate_http { &self.http } else { &self.clients })?;
         }
 
-        stall::spawn(core.clone(), peers.clone(), self.diversion.clone(), &self.stopped)?;
         let priority = config.leader_priority();
         spawn_local(peers.clone().follow_priorities(core.clone(), priority, self.stopped.wait_owned()));
         let (runtime, min_ttl) = (config.member.runtime, config.member.min_lease_ttl());

@@ -59,6 +59,7 @@ pub(super) async fn serve(
     // Clients are served only once the member is ready. Until then, only the monitoring ports respond.
     let failure = |error: io::Error| Failure::from(error.to_string());
     ports.monitor(&handle);
+    ports.watch_for_stalls(&handle, transport).map_err(failure)?;
     let doctor = Doctor::start(Reporter::new(config, handle.clone(), ports.site(&handle)), transport.clone());
     let early_signal = tokio::select! {
         ended = &mut core_ended => return early_exit(ended?),

@@ -50,6 +50,7 @@ pub(super) fn spawn(core: Handle, peers: Transport, diversion: Diversion, stop: 
             voters: RefCell::default(),
             ticks: Cell::new(0),
             reads: Cell::new(0),
+            is_stuck: Cell::new(false),
             stall: Cell::new(None),
         };
         tokio::select! {
@@ -93,6 +94,8 @@ struct Monitor {
     ticks: Cell<u64>,
     /// The number of the monitor's linearizable reads that have succeeded.
     reads: Cell<u64>,
+    /// See [`Poll::is_stuck`].
+    is_stuck: Cell<bool>,
     /// The latest symptom, from the beginning of a stall until the member has caught up.
     stall: Cell<Option<&'static str>>,
 }
@@ -135,7 +138,8 @@ impl Monitor {
 
     /// Whether the cluster could go on without this member. One that knows no leader keeps its clients, as in etcd.
     fn should_progress(&self) -> bool {
-        self.core.status().leader != 0 && !self.voters.borrow().others.is_empty()
+        let has_work = self.core.is_ready() || self.is_leader();
+        has_work && self.core.status().leader != 0 && !self.voters.borrow().others.is_empty()
     }
 
     fn is_leader(&self) -> bool {
@@ -176,6 +180,14 @@ impl Monitor {
                 }
             }
 
+            let [_, log_hangs, store_hangs, applies_nothing] =
+                standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
+            self.is_stuck.set(applies_nothing);
+            // A member that starts has no clients yet, but it may already lead.
+            if !self.core.is_ready() {
+                continue;
+            }
+
             if found.is_some() {
                 self.stall.set(found);
                 reads_at_symptom = self.reads.get();
@@ -185,8 +197,6 @@ impl Monitor {
             }
             self.peers.set_stalled(self.stall.get().is_some());
 
-            let [_, log_hangs, store_hangs, applies_nothing] =
-                standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
             // An election starts the count again, but only progress shows that the member has recovered.
             let position = Some((status.applied, self.reads.get()));
             if applies_nothing {
@@ -251,6 +261,7 @@ impl Monitor {
         Poll {
             own_id: self.core.status().member_id,
             is_stalled: self.stall.get().is_some(),
+            is_stuck: self.is_stuck.get(),
             is_halted: self.is_halted(),
             quorum: voters.quorum.max(1),
             others: voters.others.iter().map(voter).collect(),

@@ -42,6 +42,8 @@ impl Voter {
 pub(super) struct Poll {
     pub(super) own_id: u64,
     pub(super) is_stalled: bool,
+    /// Whether this member has neither read nor applied anything for a while in this term.
+    pub(super) is_stuck: bool,
     pub(super) is_halted: bool,
     /// The majority of all voters, including this member if it is one.
     pub(super) quorum: usize,
@@ -105,7 +107,7 @@ impl Poll {
         }
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
-        if self.is_stalled && self.needs_halted_voter() && !self.has_serving_voter() {
+        if self.is_stuck && !self.is_halted && self.needs_halted_voter() && !self.has_serving_voter() {
             return self.longest_log(|voter| voter.is_connected && !voter.is_halted && !voter.is_blocked);
         }
 
@@ -159,8 +161,15 @@ mod tests {
     fn successors(others: &[Voter]) -> [Option<u64>; 3] {
         let voters = others.len() + 1;
         [(false, false), (true, false), (true, true)].map(|(is_stalled, is_halted)| {
-            Poll { own_id: 1, is_stalled, is_halted, quorum: voters / 2 + 1, others: others.to_vec() }
-                .successor()
+            Poll {
+                own_id: 1,
+                is_stalled,
+                is_stuck: false,
+                is_halted,
+                quorum: voters / 2 + 1,
+                others: others.to_vec(),
+            }
+            .successor()
         })
     }
 
@@ -176,20 +185,26 @@ mod tests {
         assert_eq!(with(serving(3, &[1, 2, 3])), [None; 3]);
     }
 
+    /// The successor of a leader that needs a halted voter, and has committed nothing in its term.
+    fn successor_when_stuck(second: Voter) -> Option<u64> {
+        let others = vec![second, halted(3), cut_off(4), cut_off(5)];
+        Poll { own_id: 1, is_stalled: true, is_stuck: true, is_halted: false, quorum: 3, others }.successor()
+    }
+
     #[test]
     fn a_leader_that_was_blocked_from_the_start_hands_over_although_no_peer_serves() {
-        for health in [PeerHealth::Unknown, PeerHealth::Stalled] {
-            assert_eq!(
-                successors(&[voter(2, health), halted(3), cut_off(4), cut_off(5)]),
-                [None, Some(2), Some(2)]
-            );
-        }
+        assert_eq!(successor_when_stuck(voter(2, PeerHealth::Unknown)), Some(2));
+        assert_eq!(successor_when_stuck(voter(2, PeerHealth::Stalled)), Some(2));
     }
 
     #[test]
     fn two_blocked_voters_do_not_take_turns() {
-        let blocked = Voter { is_blocked: true, ..voter(2, PeerHealth::Stalled) };
-        assert_eq!(successors(&[blocked, halted(3), cut_off(4), cut_off(5)]), [None; 3]);
+        assert_eq!(successor_when_stuck(Voter { is_blocked: true, ..voter(2, PeerHealth::Stalled) }), None);
+    }
+
+    #[test]
+    fn a_leader_that_can_still_read_stays_among_full_voters() {
+        assert_eq!(successors(&[voter(2, PeerHealth::Stalled), halted(3), cut_off(4)]), [None; 3]);
     }
 
     #[test]

@@ -343,8 +343,18 @@ fn put_burst(node: &mut TestNode, rng: &mut Rng, value_bytes: usize) -> u64 {
 
 #[test]
 fn accepted_puts_fit_into_a_file_whose_gaps_are_too_short_for_them() {
+    assert!(refill_short_gaps(48, 1_000_000) > 10);
+}
+
+#[test]
+fn puts_under_way_fit_into_the_last_free_space() {
+    assert!(refill_short_gaps(42, 400_000) > 10);
+}
+
+/// Returns how many puts are accepted. All of them must reach the file.
+fn refill_short_gaps(disk_mib: u64, value_bytes: usize) -> u64 {
     let Filling { mut node, mut rng, disks, config, .. } = Filling::new(1);
-    disks.0[0].set_limit(Some(48 << 20));
+    disks.0[0].set_limit(Some(disk_mib << 20));
     for n in 0..240 {
         for (prefix, len) in [("a", 60_000), ("b", 70_000)] {
             let request = pb::PutRequest { value: rng.bytes(len).into(), ..put(&format!("{prefix}{n}"), "") };
@@ -354,10 +364,11 @@ fn accepted_puts_fit_into_a_file_whose_gaps_are_too_short_for_them() {
     node.delete(delete("a", "b")).unwrap();
     node.compact(node.revision(), true).unwrap();
 
-    assert!(put_burst(&mut node, &mut rng, 1_000_000) > 10);
+    let accepted = put_burst(&mut node, &mut rng, value_bytes);
     node.advance(Duration::from_secs(60));
     let durable = trilith_engine::Header::read(&disks, &config.store_path()).unwrap().unwrap();
     assert_eq!(durable.applied, node.handle.root().applied());
+    accepted
 }
 
 #[test]

@@ -107,7 +107,7 @@ impl Poll {
         }
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
-        if self.is_stuck && !self.is_halted && self.needs_halted_voter() && !self.has_serving_voter() {
+        if self.is_stuck && self.needs_halted_voter() && !self.has_serving_voter() {
             return self.longest_log(|voter| voter.is_connected && !voter.is_halted && !voter.is_blocked);
         }
 
@@ -188,7 +188,14 @@ mod tests {
     /// The successor of a leader that needs a halted voter, and has committed nothing in its term.
     fn successor_when_stuck(second: Voter) -> Option<u64> {
         let others = vec![second, halted(3), cut_off(4), cut_off(5)];
-        Poll { own_id: 1, is_stalled: true, is_stuck: true, is_halted: false, quorum: 3, others }.successor()
+        let poll = Poll { own_id: 1, is_stalled: true, is_stuck: true, is_halted: false, quorum: 3, others };
+        let successor = poll.successor();
+        assert_eq!(
+            Poll { is_halted: true, ..poll }.successor(),
+            successor,
+            "its own full disk changes nothing"
+        );
+        successor
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
     let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
     let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired);
     report.has_full_disk = core.is_disk_full();
-    // The stall monitor reports only once the member is ready.
+    // The stall monitor expects no progress from a follower that is not ready.
     report.is_halted |= report.has_full_disk && !core.is_ready();
     report.is_damaged = core.is_damaged();
     report.to_header()

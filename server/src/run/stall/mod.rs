@@ -183,12 +183,9 @@ impl Monitor {
             let [_, log_hangs, store_hangs, applies_nothing] =
                 standstills.each_ref().map(|standstill| standstill.ticks >= STALL_TICKS);
             self.is_stuck.set(applies_nothing);
-            // A member that starts has no clients yet, but it may already lead.
-            if !self.core.is_ready() {
-                continue;
-            }
 
-            if found.is_some() {
+            // A member that starts has no clients to send away, but it already votes, and may lead.
+            if found.is_some() && self.core.is_ready() {
                 self.stall.set(found);
                 reads_at_symptom = self.reads.get();
             } else if self.reads.get() > reads_at_symptom && !self.core.is_disk_full() {

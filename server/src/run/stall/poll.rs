@@ -55,9 +55,10 @@ impl Poll {
         self.others.iter().filter(|voter| condition(voter)).count()
     }
 
-    /// Of the voters that meet `condition`, the one that can take over soonest.
+    /// Of the voters that meet `condition`, the one that can take over soonest. A halted voter never can, although it
+    /// may respond like a sound one while it starts.
     fn longest_log(&self, condition: impl Fn(&Voter) -> bool) -> Option<u64> {
-        let candidates = self.others.iter().filter(|voter| condition(voter));
+        let candidates = self.others.iter().filter(|voter| !voter.is_halted && condition(voter));
         candidates.max_by_key(|voter| voter.matched).map(|voter| voter.id)
     }
 
@@ -108,7 +109,7 @@ impl Poll {
 
         // Before the first commit of a term, no member can read, so all seem stalled. An election cannot do harm then.
         if self.is_stuck && self.needs_halted_voter() && !self.has_serving_voter() {
-            return self.longest_log(|voter| voter.is_connected && !voter.is_halted && !voter.is_blocked);
+            return self.longest_log(|voter| voter.is_connected && !voter.is_blocked);
         }
 
         let unreported = self.longest_log(|voter| voter.health == PeerHealth::Serving { connected: None });
@@ -212,6 +213,13 @@ mod tests {
     #[test]
     fn a_leader_that_can_still_read_stays_among_full_voters() {
         assert_eq!(successors(&[voter(2, PeerHealth::Stalled), halted(3), cut_off(4)]), [None; 3]);
+    }
+
+    #[test]
+    fn a_halted_voter_that_is_starting_is_no_successor() {
+        let starting = || Voter { is_halted: true, ..voter(3, PeerHealth::Starting) };
+        assert_eq!(successors(&[voter(2, PeerHealth::Starting), starting()]), [None, Some(2), Some(2)]);
+        assert_eq!(successors(&[starting(), cut_off(2)]), [None; 3]);
     }
 
     #[test]

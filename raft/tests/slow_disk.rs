@@ -5,7 +5,7 @@
 mod sim;
 
 use sim::Sim;
-use trilith_proto::raftpb::{ConfChange, ConfChangeType, MessageType};
+use trilith_proto::raftpb::{ConfChange, ConfChangeType, Message, MessageType};
 
 /// Runs a test once with a stalled leader and once with a stalled follower. The test gets that member's id.
 fn with_stalled_member(tail_bytes: usize, test: impl Fn(&mut Sim, u64)) {
@@ -142,4 +142,30 @@ fn appends_in_flight_are_limited_by_number_and_by_bytes() {
         sim.settle();
         assert_eq!(sim.normal(slow).len(), count);
     }
+}
+
+#[test]
+fn a_new_term_waits_for_the_log_like_an_entry() {
+    let mut sim = Sim::new(3, 7);
+    let follower = sim.elect() % 3 + 1;
+    assert_eq!(sim.node(follower).awaited_log_position(), None);
+
+    sim.log(follower).stall(true);
+    let term = sim.node(follower).status().term + 1;
+    let heartbeat = Message {
+        r#type: Some(MessageType::MsgHeartbeat as i32),
+        from: Some(follower % 3 + 1),
+        to: Some(follower),
+        term: Some(term),
+        ..Message::default()
+    };
+    sim.node(follower).step(heartbeat).unwrap();
+    sim.run(follower);
+
+    let status = sim.node(follower).status();
+    assert_eq!((status.term, status.persisted), (term, status.last));
+    assert!(sim.node(follower).awaited_log_position().is_some());
+
+    resume(&mut sim, follower);
+    assert_eq!(sim.node(follower).awaited_log_position(), None);
 }

@@ -159,6 +159,11 @@ impl<L: Log> Node<L> {
         index <= self.raw.raft.raft_log.persisted
     }
 
+    /// The number of durable batches, while entries, a term or a vote wait for a later one. Otherwise None.
+    pub fn awaited_log_position(&self) -> Option<u64> {
+        (self.durable < self.barrier).then_some(self.durable.0)
+    }
+
     /// The term of the log's last entry; 0 if the log is empty.
     pub fn last_term(&self) -> u64 {
         self.raw.raft.raft_log.last_term()

@@ -163,7 +163,7 @@ impl Handle {
         *self.shared.awaits_space.borrow()
     }
 
-    /// For the log and the store: a counter of finished writes if entries wait for that file, and otherwise None. A
+    /// For the log and the store: a counter of finished writes if work waits for that file, and otherwise None. A
     /// counter that stands still shows a disk that hangs.
     pub fn disk_waits(&self) -> [Option<u64>; 2] {
         *lock(&self.shared.disk_waits)

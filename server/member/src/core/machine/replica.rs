@@ -187,11 +187,10 @@ impl Replica {
     /// Updates the gauges, and shows the handles which files entries wait for. `awaits_fork` means that a long entry
     /// waits for the running checkpoint.
     pub(super) fn publish_samples(&mut self, awaits_fork: bool) {
-        let status = self.node.status();
         let awaits_checkpoint =
             self.maintenance.memory.stalls_writes(&self.store) || self.awaits_free_pages() || awaits_fork;
         *lock(&self.shared.disk_waits) = [
-            (status.persisted < status.last).then_some(status.persisted),
+            self.node.awaited_log_position(),
             awaits_checkpoint.then(|| self.shared.metrics.store_syncs.get_sample_count()),
         ];
 

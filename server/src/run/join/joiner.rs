@@ -17,8 +17,12 @@ use crate::config::join::Options;
 use crate::run::cluster_version;
 
 const NO_QUORUM: &str = "no member at --trilith-join answers with a quorum";
-/// The time limit of a request to a peer port is an election timeout, but at least this.
-const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// The time limit of a joiner's request to a peer port. With TLS, such a request takes three round trips.
+pub(in crate::run) fn poll_timeout(election_timeout: Duration) -> Duration {
+    POLL_TIMEOUT_MIN.max(2 * election_timeout)
+}
 
 pub(in crate::run) struct Joiner {
     cluster: Cluster<JoinClient>,
@@ -35,7 +39,7 @@ impl Joiner {
         Joiner {
             cluster: Cluster::new(client, config.member.election),
             dialer,
-            poll_timeout: config.member.election.max(POLL_TIMEOUT_MIN),
+            poll_timeout: poll_timeout(config.member.election),
             name: config.member.name.clone(),
             peer_urls: config.advertise_peer_urls.iter().map(ToString::to_string).collect(),
             max_learners: config.member.max_learners,

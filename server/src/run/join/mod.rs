@@ -18,7 +18,7 @@ use trilith_membership::{FAULT_DELAY, Obstacle};
 use trilith_net::tls::Connector;
 
 use self::client::JoinClient;
-pub(super) use self::joiner::Joiner;
+pub(super) use self::joiner::{Joiner, poll_timeout};
 use super::retry::Retry;
 use crate::config::Config;
 use crate::config::join::Options;

@@ -18,8 +18,6 @@ use crate::run::retry::Retry;
 
 /// etcd's time limit for a request to a member of a new cluster. Most often the others are not running yet.
 const FOUNDER_TIMEOUT: Duration = Duration::from_secs(1);
-/// With --trilith-join, the time limit of a request is two election timeouts, but at least this.
-const JOINER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// etcd 3.4 has no linearizable request at its peer port.
 const UNKNOWN_PATH: u16 = 404;
 
@@ -51,7 +49,7 @@ impl Startup<'_> {
         match self.flags.mode {
             Mode::New => self.dialer.timeout(FOUNDER_TIMEOUT),
             Mode::Existing => self.dialer.timeout(FETCH_TIMEOUT),
-            Mode::Join | Mode::FoundOrJoin => JOINER_TIMEOUT_MIN.max(2 * self.config.member.election),
+            Mode::Join | Mode::FoundOrJoin => join::poll_timeout(self.config.member.election),
         }
     }
 

@@ -253,6 +253,19 @@ fn a_learner_gets_entries_although_heartbeats_fill_its_link() {
 }
 
 /// The quorum needs the second member. The third is a learner.
+#[test]
+fn a_member_joins_although_a_poll_takes_longer_than_an_election_timeout() {
+    // A poll names no sender, so only polls are delayed, in both directions.
+    let links = Links::default();
+    links.slow_down(0, 0, Duration::from_millis(550));
+    let mut first = new_launch("join-slow-poll", NAMES[0]);
+    first.proxy_peer_port(async move |port, to| links.relay(port, to.peer, 0).await).unwrap();
+    let cluster = Cluster::start_with(vec![first], &[]);
+
+    let joiner = new_launch("join-slow-poll", NAMES[1]);
+    joiner.spawn_with(&[&join_flag(&cluster.launches)]).wait_for(PROMOTED);
+}
+
 fn start_as_added_members(test: &str, first: Launch) {
     let cluster = Cluster::start_with(vec![first], &[FAST[0], FAST[1], "--strict-reconfig-check=false"]);
     write(cluster.client(0));

@@ -42,6 +42,7 @@ pub trait Client {
     fn tls(&self) -> (trilith_tls::Settings, bool);
 
     /// Makes a unary call within a time limit. It may repeat the call: a cluster rejects a change that it has made.
+    /// After a timeout, the next call begins at another endpoint.
     fn call<R: Message + Default>(
         &mut self,
         path: &str,

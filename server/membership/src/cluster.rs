@@ -32,6 +32,8 @@ pub struct Cluster<C> {
     client: C,
     /// The client's endpoints before any were added.
     given_urls: Vec<String>,
+    /// The client of the last removal. A new one would begin again at an endpoint that has hung.
+    removal_client: Option<C>,
     endpoints: Vec<Endpoint<C>>,
     election_timeout: Duration,
     planner: Planner,
@@ -48,6 +50,7 @@ impl<C: Client> Cluster<C> {
         let mut cluster = Cluster {
             client,
             given_urls: urls.clone(),
+            removal_client: None,
             endpoints: Vec::new(),
             election_timeout,
             planner,
@@ -142,8 +145,10 @@ impl<C: Client> Cluster<C> {
         let is_allowed = |endpoint: &&Endpoint<C>| {
             self.given_urls.contains(endpoint.url()) || endpoint.member_id.is_some_and(|member| member != id)
         };
-        let urls = self.endpoints.iter().filter(is_allowed).map(Endpoint::url).cloned().collect();
-        let mut client = self.client.with_endpoints(urls);
+        let urls: Vec<String> =
+            self.endpoints.iter().filter(is_allowed).map(Endpoint::url).cloned().collect();
+        self.removal_client.take_if(|client| client.endpoints() != urls);
+        let client = self.removal_client.get_or_insert_with(|| self.client.with_endpoints(urls));
 
         let request = pb::MemberRemoveRequest { id };
         let removed = Box::pin(client.call("/etcdserverpb.Cluster/MemberRemove", &request)).await;

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use trilith_gocompat::parse_uint;
 use trilith_membership::{Client as _, Cluster, Contact, FAULT_DELAY, Obstacle, Plan, Step};
 use trilith_proto::{etcdserverpb as pb, ids};
+use trilith_rpc::status::TIMEOUT;
 use trilith_state::apply::members::Member;
 
 use super::handover::Handover;
@@ -37,14 +38,44 @@ const FINAL_ERRORS: [&str; 5] = [
 pub(super) struct LazyClient {
     config: Config,
     connected: Option<Client>,
+    /// How many calls have timed out. A member with a hanging disk still accepts connections and names a leader, so
+    /// each timeout makes the next connection begin one endpoint later.
+    timeouts: usize,
 }
 
 impl LazyClient {
+    fn new(config: Config, connected: Option<Client>) -> LazyClient {
+        LazyClient { config, connected, timeouts: 0 }
+    }
+
+    async fn connect(&self, deadline: Instant) -> Result<Client, String> {
+        let mut config = self.config.clone();
+        let first = self.timeouts.checked_rem(config.endpoints.len()).unwrap_or(0);
+        config.endpoints.rotate_left(first);
+        config.connect(deadline).await.map_err(|failure| failure.text)
+    }
+
     async fn call_encoded(&mut self, path: &str, request: &[u8]) -> Result<bytes::Bytes, String> {
         let deadline = self.config.deadline();
+        let response = self.call_until(deadline, path, request).await;
+
+        // With a long `--command-timeout`, the member gives up first.
+        let is_timeout = |error: &String| Instant::now() >= deadline || error.starts_with(&*TIMEOUT.message);
+        if response.as_ref().is_err_and(is_timeout) {
+            self.timeouts += 1;
+        }
+        response
+    }
+
+    async fn call_until(
+        &mut self,
+        deadline: Instant,
+        path: &str,
+        request: &[u8],
+    ) -> Result<bytes::Bytes, String> {
         let client = match self.connected.take() {
             Some(client) => client.with_deadline(deadline),
-            None => self.config.connect(deadline).await.map_err(|failure| failure.text)?,
+            None => self.connect(deadline).await?,
         };
         let call = async { client.call_encoded(path, request).await.map(tonic::Response::new) };
         let response = client.call(call).await?;
@@ -59,7 +90,7 @@ impl trilith_membership::Client for LazyClient {
     }
 
     fn with_endpoints(&self, endpoints: Vec<String>) -> LazyClient {
-        LazyClient { config: Config { endpoints, ..self.config.clone() }, connected: None }
+        LazyClient::new(Config { endpoints, ..self.config.clone() }, None)
     }
 
     fn tls(&self) -> (trilith_tls::Settings, bool) {
@@ -88,7 +119,7 @@ impl trilith_membership::Client for LazyClient {
 }
 
 pub(super) async fn connect(session: &Session) -> Result<Cluster<LazyClient>, Failure> {
-    let client = LazyClient { config: session.config.clone(), connected: Some(session.connect().await?) };
+    let client = LazyClient::new(session.config.clone(), Some(session.connect().await?));
     Ok(Cluster::new(client, ELECTION_TIMEOUT))
 }
 
@@ -147,10 +178,7 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
     member::check_urls(&urls)?;
 
     let mut cluster = connect(session).await?;
-    let (cluster_id, members) =
-        cluster.members().await.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
-            Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
-        })?;
+    let (cluster_id, members) = list_at_any_endpoint(&mut cluster, session.config.endpoints.len()).await?;
     check_listed(&members).map_err(Failure::error)?;
 
     let mut replacement = Replacement {
@@ -180,6 +208,22 @@ pub(super) async fn replace(session: &Session) -> Result<(), Failure> {
         return print_out(text.as_bytes());
     }
     replacement.run(members).await
+}
+
+/// Lists the members, with one attempt for each endpoint.
+async fn list_at_any_endpoint(
+    cluster: &mut Cluster<LazyClient>,
+    endpoints: usize,
+) -> Result<(u64, Vec<Member>), Failure> {
+    let mut listed = cluster.members().await;
+    for _ in 1..endpoints {
+        if matches!(listed, Err(Obstacle::Temporary(_))) {
+            listed = cluster.members().await;
+        }
+    }
+    listed.map_err(|(Obstacle::Temporary(error) | Obstacle::Final(error))| {
+        Failure::error(format_args!("cannot read the members, which needs a quorum: {error}"))
+    })
 }
 
 fn describe(step: Step, reason: Option<String>) -> String {
@@ -564,10 +608,8 @@ impl Replacement {
             return Some(());
         }
         let Login::User { name, password } = self.config.login.clone() else { return None };
-        let client = |endpoints, login| LazyClient {
-            config: Config { endpoints, login, ..self.config.clone() },
-            connected: None,
-        };
+        let client =
+            |endpoints, login| LazyClient::new(Config { endpoints, login, ..self.config.clone() }, None);
 
         let advertised = self.other_voters(members).into_iter().flat_map(|voter| &voter.client_urls);
         let mut voters =

@@ -4,6 +4,7 @@
 mod addresses;
 mod certificate;
 mod lock;
+mod members;
 mod mock;
 mod snapshot;
 

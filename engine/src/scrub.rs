@@ -281,11 +281,9 @@ impl<'a> Scrubber<'a> {
     fn extent(&mut self, node: &NodeRef<'a>, extent: Extent) {
         self.count(extent.bytes());
         let source = self.tree.source;
-        let read = source.read_medium(extent.page, extent.bytes() as usize);
+        let read = source.extent_on_medium(extent);
         for (i, _, large) in node.page().large_refs().filter(|(_, _, large)| large.extent == extent) {
-            let checked = read.as_ref().map(|bytes| {
-                source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])
-            });
+            let checked = read.as_ref().map(|bytes| source.verify_large(&large, &bytes[large.part()]));
             if let Err(&error) | Ok(Err(error)) = checked.as_ref() {
                 self.damaged(extent.page, self.span_of_cell(node, i), error, node.page_hint(i));
             }

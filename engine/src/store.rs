@@ -39,7 +39,7 @@ use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 use crate::error::StoreError;
 use crate::file::access::Generation;
 use crate::file::damage::Damage;
-use crate::file::meta::BOLT_ENTRY_BYTES;
+use crate::file::meta::{BOLT_ENTRY_BYTES, UNSWEPT_REPAIRS};
 use crate::mvcc_state::compaction::{CompactionHash, with_hash};
 use crate::mvcc_state::newest::NewestCacheWriter;
 use crate::mvcc_state::{COUNTER_NAMES, MvccState};
@@ -296,6 +296,11 @@ impl Store {
         self.batch.record_change();
     }
 
+    /// Records that some used pages belong to no tree, so that a sweep frees them.
+    pub(crate) fn count_leak(&mut self) {
+        self.set_counter(UNSWEPT_REPAIRS, self.view().counter(UNSWEPT_REPAIRS).saturating_add(1));
+    }
+
     /// Like [`Store::try_publish`], for a caller that acknowledges nothing. A stopped store publishes nothing.
     pub fn publish(&mut self) {
         // The error is latched, so the next change reports it.
@@ -449,8 +454,12 @@ impl Store {
         self.sizes.index = done.index_size.or(self.sizes.index);
 
         let (frozen, light, compressed) = (done.state.clone(), done.light, done.compressed);
+        let CheckpointDone { has_leaked, has_unfit_dictionary, .. } = done;
         let outcome = self.checkpoints.finish(done, &mut self.batch.retired);
         self.batch.retire(&frozen);
+        if has_unfit_dictionary && self.checkpoints.is_stuck() {
+            self.shrinker.cancel_dictionary_writes(&self.state);
+        }
         let Committed { kind, generation, orphans } = outcome?;
 
         self.sizes.finish_checkpoint(
@@ -463,6 +472,9 @@ impl Store {
 
         let is_between_batches = self.batch.is_empty();
         self.relink(orphans, light);
+        if has_leaked {
+            self.count_leak();
+        }
         self.state.generation = generation;
         self.state.dictionaries = self.checkpoints.durable.dictionaries.clone();
         drop(frozen);

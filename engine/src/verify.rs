@@ -188,7 +188,9 @@ impl Verification {
         if complete && meta.counters[UNSWEPT_REPAIRS] > 0 {
             // The member will free the pages that a repair has leaked.
             let mut leaked = space.in_use();
-            extents.iter().for_each(|extent| leaked.remove(*extent));
+            // An unreadable page list is reported below.
+            let runs = source.runs_of_all(&extents).unwrap_or_default();
+            runs.into_iter().for_each(|run| leaked.remove(run));
             extents.extend(leaked.data_pages());
         }
         if complete {

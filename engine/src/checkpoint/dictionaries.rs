@@ -76,7 +76,7 @@ impl DictionaryPlan {
             if let Planned::Written(dictionary, pages) = planned {
                 let first = pages[0];
                 let fits = |extent| copy == 0 || are_apart(Extent { page: first, ..extent }, extent);
-                pages[copy] = out.extent_where(&dictionary.bytes, fits)?.page;
+                pages[copy] = out.run_where(&dictionary.bytes, fits)?.page;
             }
         }
         Ok(())

@@ -34,7 +34,7 @@ use crate::checkpoint::pages::{PageWriter, clear_locations};
 use crate::checkpoint::wipe::Wipe;
 use crate::error::StoreError;
 use crate::file::dictionaries::{Dictionaries, DictionaryChange};
-use crate::file::meta::Meta;
+use crate::file::meta::{Meta, UNSWEPT_REPAIRS};
 use crate::file::space::Space;
 use crate::file::spare_meta;
 use crate::file::writers::Writers;
@@ -129,10 +129,14 @@ pub struct CheckpointJob {
     /// Whether moved values get the newest dictionary instead of keeping theirs.
     pub(crate) recompresses: bool,
     pub(crate) wipe: Option<Wipe>,
+    /// The page at which shrinking wants the file to end.
+    pub(crate) target_end: u64,
     /// If it frees this many pages, it takes both meta pages, so that the next checkpoint can reuse them.
     pub(crate) repeat_from_pages: u64,
     /// Whether the writer knows the size of the durable checkpoint's index.
     pub(crate) is_index_measured: bool,
+    /// Set when it cannot write a dictionary.
+    pub(crate) has_unfit_dictionary: bool,
     /// See [`CheckpointJob::with_threads`].
     pub(crate) threads: usize,
 }
@@ -157,6 +161,10 @@ pub struct CheckpointDone {
     pub(crate) compressed: Compressed,
     /// The size of the index in the file, if the checkpoint has measured it.
     pub(crate) index_size: Option<IndexSize>,
+    /// Whether it was abandoned because a dictionary did not fit.
+    pub(crate) has_unfit_dictionary: bool,
+    /// See [`WrittenRoots::has_leaked`].
+    pub(crate) has_leaked: bool,
     pub(crate) wipe: Option<Wipe>,
 }
 
@@ -166,8 +174,10 @@ struct WrittenRoots {
     roots: [Option<Link>; TREES],
     delta: Option<StoredDelta>,
     dictionaries: Dictionaries,
-    /// Freed pages of the previous index delta, and of dictionaries.
-    replaced: Vec<Extent>,
+    /// The runs of pages that the checkpoint has freed.
+    held: Vec<Extent>,
+    /// Whether it could not free a scattered extent, for lack of its page list. A sweep finds those pages.
+    has_leaked: bool,
     compressed: Compressed,
 }
 
@@ -188,8 +198,10 @@ impl CheckpointJob {
 
         self.space.begin();
         let mut compressed = Compressed::default();
+        let mut has_leaked = false;
         let durable = self.write_new().and_then(|written| {
             compressed = written.compressed;
+            has_leaked = written.has_leaked;
             trilith_failpoint::hit("beforeCommit");
             let durable = self.commit(written);
             trilith_failpoint::hit("afterCommit");
@@ -208,9 +220,6 @@ impl CheckpointJob {
         if let (Ok(_), Some(wipe)) = (&durable, &mut self.wipe) {
             wipe.run(&self.state.source, &self.space).inspect_err(|error| self.state.source.stop(error))?;
         }
-        if durable.is_ok() && !self.light {
-            self.freed.others.append(&mut self.freed.index);
-        }
         let freed_pages: u64 = self.freed.others.iter().map(|extent| u64::from(extent.pages)).sum();
         let repeated = match &durable {
             Ok(_) if freed_pages < self.repeat_from_pages => None,
@@ -219,7 +228,8 @@ impl CheckpointJob {
         };
 
         let index_size = durable.as_ref().ok().and_then(|new| self.measure_index(new));
-        let CheckpointJob { state, space, freed, light, pending_delta, wipe, .. } = self;
+        let CheckpointJob { state, space, freed, light, pending_delta, wipe, has_unfit_dictionary, .. } =
+            self;
         let pending_delta = pending_delta.filter(|_| durable.is_err());
         Ok(CheckpointDone {
             repeated,
@@ -231,6 +241,8 @@ impl CheckpointJob {
             pending_delta,
             compressed,
             index_size,
+            has_unfit_dictionary,
+            has_leaked,
             wipe,
         })
     }
@@ -268,37 +280,32 @@ impl CheckpointJob {
         let source = self.state.source.clone();
         let mut written = WrittenRoots::default();
         let mut delta = self.delta();
-        written.replaced = match &mut delta {
+        let mut replaced = match &mut delta {
             Some(delta) => take(&mut delta.replaced),
             None => self.durable.delta.iter().flat_map(|delta| delta.extents.iter().copied()).collect(),
         };
         let change = self.dictionary_change.as_ref();
-        let mut dictionaries = DictionaryPlan::new(&self.durable.dictionaries, change, &mut written.replaced);
-
-        // Freed pages are held, not released: the previous checkpoint still refers to them.
-        let of_index = if self.light { &[][..] } else { &self.freed.index };
-        for extent in self.freed.others.iter().chain(of_index).chain(&written.replaced) {
-            let held = self.space.hold(*extent);
-            held.map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
-            source.invalidate(*extent);
-        }
+        let mut dictionaries = DictionaryPlan::new(&self.durable.dictionaries, change, &mut replaced);
+        self.hold_freed(&replaced, &mut written)?;
 
         let caches_index = !source.fits_os_cache()
             || self.durable.index().is_some_and(|index| index.sums.count >= CACHED_INDEX_ENTRIES_MIN);
         let mut out = PageWriter::new(&source, &mut self.space, self.checkpoint, caches_index);
-        (out.dictionary, out.threads) = (dictionaries.usable().last().cloned(), self.threads);
+        out.dictionary = dictionaries.usable().last().cloned();
+        out.threads = self.threads;
+        out.target_end = self.target_end;
         for dictionary in dictionaries.usable().filter(|_| !self.recompresses) {
             out.compressor.kept = out.compressor.kept.with(dictionary.number);
         }
         // The trees come between the two copies, and fill the gap that these need.
-        dictionaries.write(0, &mut out)?;
+        dictionaries.write(0, &mut out).inspect_err(|_| self.has_unfit_dictionary = true)?;
         for (tree, link) in written.roots.iter_mut().enumerate() {
             *link = match tree == TreeId::Index as usize && self.light {
                 true => self.durable.index(),
                 false => out.root(&self.state.trees[tree])?,
             };
         }
-        dictionaries.write(1, &mut out)?;
+        dictionaries.write(1, &mut out).inspect_err(|_| self.has_unfit_dictionary = true)?;
         (written.dictionaries, written.compressed) = (dictionaries.finish(), out.compressed);
 
         if let Some(delta) = delta {
@@ -312,6 +319,34 @@ impl CheckpointJob {
             source.write(&bytes, page)?;
         }
         Ok(written)
+    }
+
+    /// Holds the pages that the trees have freed, and the `replaced` ones of the index delta and of dictionaries. They
+    /// are not released, since the previous checkpoint still refers to them.
+    fn hold_freed(&mut self, replaced: &[Extent], written: &mut WrittenRoots) -> Result<(), StoreError> {
+        let source = &self.state.source;
+        let of_index = if self.light { &[][..] } else { &self.freed.index };
+        for &extent in self.freed.others.iter().chain(of_index).chain(replaced) {
+            if !extent.is_scattered() {
+                written.held.push(extent);
+                continue;
+            }
+            match source.runs_of(extent) {
+                Ok(runs) => written.held.extend(runs),
+                Err(error) => {
+                    log::warn!(
+                        "cannot read which pages removed values had; searching for them later: {error}"
+                    );
+                    written.has_leaked = true;
+                }
+            }
+        }
+
+        for &run in &written.held {
+            self.space.hold(run).map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
+            source.invalidate(run);
+        }
+        Ok(())
     }
 
     /// Rolls back the checkpoint. Nothing on disk refers to the pages that it wrote.
@@ -344,7 +379,7 @@ impl CheckpointJob {
 
     /// The second phase: switches the file to the new checkpoint by writing its meta page.
     fn commit(&mut self, written: WrittenRoots) -> Result<Durable, StoreError> {
-        let WrittenRoots { roots, delta, dictionaries, mut replaced, .. } = written;
+        let WrittenRoots { roots, delta, dictionaries, held, has_leaked, .. } = written;
         let source = &self.state.source;
         // The pages must be durable before a meta page refers to them.
         source.sync()?;
@@ -355,10 +390,13 @@ impl CheckpointJob {
             writers.record(source.stamp(self.checkpoint));
         }
 
+        let mut counters = self.state.counters;
+        counters[UNSWEPT_REPAIRS] = counters[UNSWEPT_REPAIRS].saturating_add(has_leaked.into());
+
         let meta = Meta {
             writers,
             applied: self.state.applied,
-            counters: self.state.counters,
+            counters,
             roots,
             delta: delta.as_ref().map(|delta| delta.root),
             dictionaries: dictionaries.references(),
@@ -374,7 +412,10 @@ impl CheckpointJob {
         source.sync()?;
         source.end_checkpoint();
 
-        self.freed.others.append(&mut replaced);
+        self.freed.others = held;
+        if !self.light {
+            self.freed.index.clear();
+        }
         self.space.commit();
         self.space.survey();
         source.truncate(spare_meta::position(high_water) + 1)?;

@@ -212,7 +212,7 @@ fn load_space(source: &Source, slot: u64, meta: &Meta) -> Result<Space, StoreErr
     for (id, root) in meta.stored_roots() {
         list_pages(source, id, &root, &mut extents)?;
     }
-    for extent in extents {
+    for extent in source.runs_of_all(&extents)? {
         space
             .mark(extent)
             .map_err(|page| source.corrupt(page, "region", space.region_count() as u64, page))?;

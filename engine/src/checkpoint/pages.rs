@@ -3,7 +3,6 @@
 //! It syncs every few MiB. One large sync would fill the disk's queue and delay the syncs of the log, which clients
 //! wait for.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -14,8 +13,8 @@ use crate::file::space::{REGION_PAGES, REGIONS_MAX, RESERVED_PAGES, Space};
 use crate::page::compress::{Compressed, Compressor};
 use crate::page::dictionary::Dictionary;
 use crate::page::encoded::EncodedLeaf;
-use crate::page::extent::Extent;
-use crate::page::{Link, Location, PAGE, PageMut};
+use crate::page::extent::{Extent, runs};
+use crate::page::{Link, Location, PAGE, PageMut, page_list};
 use crate::tree::edit::overflow::SMALL_EXTENT_PAGES;
 use crate::tree::leaf_run::{PageSink, write_leaves};
 use crate::tree::node::Node;
@@ -71,6 +70,8 @@ pub(crate) struct PageWriter<'o> {
     pub(super) compressor: Compressor,
     /// The dictionary for the values of the history.
     pub(crate) dictionary: Option<Arc<Dictionary>>,
+    /// The page at which shrinking wants the file to end.
+    pub(super) target_end: u64,
     /// The most threads that compress for this one.
     pub(super) threads: usize,
     /// The values of the history that a dictionary may make smaller.
@@ -93,6 +94,7 @@ impl<'o> PageWriter<'o> {
             packer: Packer::default(),
             compressor: Compressor::new(source.compresses()),
             dictionary: None,
+            target_end: u64::MAX,
             threads: 0,
             compressed: Compressed::default(),
             caches_index,
@@ -120,37 +122,70 @@ impl<'o> PageWriter<'o> {
         })
     }
 
-    /// Writes bytes to an extent of their own.
-    pub(super) fn extent(&mut self, bytes: &[u8]) -> Result<Extent, StoreError> {
+    /// Writes an overflow extent. Contiguous pages take one read, so it is scattered only if the file would otherwise
+    /// have to be longer than shrinking or the disk allows.
+    fn overflow_extent(&mut self, bytes: &[u8]) -> Result<Extent, StoreError> {
         let pages = bytes.len().div_ceil(PAGE) as u32;
-        let page = self.allocate(u64::from(pages))?;
-        self.append(page, bytes)?;
-        Ok(Extent { page, pages })
+        let mut end = self.target_end;
+        if self.source.allocation.is_tight() {
+            end = end.min(self.source.allocated_pages());
+        }
+
+        let lacks_run = end < u64::MAX && self.space.lowest_run(pages.into()).is_none_or(|run| run.end > end);
+        if lacks_run && self.space.has_free_pages(page_list::pages_for(bytes.len()).into(), end) {
+            return self.scattered_extent(bytes);
+        }
+
+        match self.allocate(pages.into()) {
+            Ok(page) => self.append(page, bytes).map(|()| Extent::run(page, pages)),
+            Err(error) if error.is_no_space() => self.scattered_extent(bytes),
+            Err(error) => Err(error),
+        }
     }
 
-    /// Like [`PageWriter::extent`], but skips the free extents that `fits` rejects.
-    pub(super) fn extent_where(
+    /// Writes bytes and their page list to the lowest free pages.
+    fn scattered_extent(&mut self, bytes: &[u8]) -> Result<Extent, StoreError> {
+        let count = page_list::pages_for(bytes.len());
+        let pages = (0..count).map(|_| self.take_pages(1)).collect::<Result<Vec<u64>, _>>()?;
+        let (list, tag) = page_list::encode(&pages);
+        let extent = Extent { page: pages[pages.len() - 1], pages: count, list_tag: Some(tag) };
+        self.allocated.push(extent);
+
+        let mut whole = Vec::with_capacity(extent.bytes() as usize);
+        whole.extend_from_slice(bytes);
+        whole.resize(extent.content_bytes(), 0);
+        whole.extend_from_slice(&list);
+
+        let mut rest = &whole[..];
+        for run in runs(&pages) {
+            let part = rest.split_off(..run.bytes() as usize).expect("the runs have the extent's length");
+            self.append(run.page, part)?;
+        }
+        Ok(extent)
+    }
+
+    /// Writes bytes to the lowest run of free pages that `fits` accepts.
+    pub(super) fn run_where(
         &mut self,
         bytes: &[u8],
         fits: impl Fn(Extent) -> bool,
     ) -> Result<Extent, StoreError> {
         let pages = bytes.len().div_ceil(PAGE) as u32;
         let mut skipped = Vec::new();
-        while let Some(page) = self.space.allocate(u64::from(pages)) {
-            let extent = Extent { page, pages };
-            if fits(extent) {
-                // It is now the lowest free extent, so the write below takes it.
-                self.space.free(extent).expect("the extent was just allocated");
-                break;
-            }
-            skipped.push(extent);
+        while let Some(run) = self.space.lowest_run(pages.into()).map(|run| Extent::run(run.start, pages))
+            && !fits(run)
+        {
+            self.space.allocate(pages.into());
+            skipped.push(run);
         }
 
-        let written = self.extent(bytes);
-        skipped
-            .into_iter()
-            .for_each(|extent| self.space.free(extent).expect("the extent was just allocated"));
-        written
+        let allocated = self.allocate(pages.into());
+        for run in skipped {
+            self.space.free(run).expect("the run was just allocated");
+        }
+
+        let page = allocated?;
+        self.append(page, bytes).map(|()| Extent::run(page, pages))
     }
 
     /// Writes a branch after its children. Returns the link for its parent. `is_last`: no node follows on its level.
@@ -227,23 +262,20 @@ impl<'o> PageWriter<'o> {
         let (mut packer, mut compressor) = (take(&mut self.packer), take(&mut self.compressor));
         let mut small = Vec::new();
         let put = &mut |bytes: &[u8], pages| {
-            let extent = self.extent(bytes)?;
+            let extent = self.overflow_extent(bytes)?;
             if is_last && pages <= SMALL_EXTENT_PAGES {
                 small.push((extent.page, bytes.to_vec()));
             }
             Ok(extent)
         };
 
-        let mut groups = BTreeMap::new();
         for (i, part, location) in node.memory_parts() {
             let blob = node.blob(location);
             let (stored, large) = workers.next().unwrap_or_else(|| blob.stored_form(part, &mut compressor));
             assert_eq!(large.crc, blob.crc(), "the threads return the values in order");
-            let packer = blob.group.map_or(&mut packer, |group| groups.entry(group).or_default());
             packer.add(page, (i, part), (&stored, large), put)?;
         }
         packer.finish(page, put)?;
-        groups.values_mut().try_for_each(|packer| packer.finish(page, put))?;
         (self.packer, self.compressor) = (packer, compressor);
 
         for ((.., before), (.., large)) in node.page().large_parts().zip(page.view().large_refs()) {
@@ -261,13 +293,24 @@ impl<'o> PageWriter<'o> {
         Ok(())
     }
 
+    /// Like [`PageWriter::take_pages`], and lists them as an extent.
     fn allocate(&mut self, pages: u64) -> Result<u64, StoreError> {
+        let first = self.take_pages(pages)?;
+        self.allocated.push(Extent::run(first, pages as u32));
+        Ok(first)
+    }
+
+    /// Takes the lowest run of free pages, and makes room for it in the file. After an error, it is still free.
+    fn take_pages(&mut self, pages: u64) -> Result<u64, StoreError> {
         let max = REGIONS_MAX as u64 * REGION_PAGES * PAGE as u64;
         let full = || StoreError::Full { path: self.source.path().to_owned(), max };
         let first = self.space.allocate(pages).ok_or_else(full)?;
         assert!(first % REGION_PAGES >= RESERVED_PAGES, "data never overwrites a meta page or a bitmap");
-        self.source.prepare(first, pages)?;
-        self.allocated.push(Extent { page: first, pages: pages as u32 });
+
+        if let Err(error) = self.source.prepare(first, pages) {
+            self.space.free(Extent::run(first, pages as u32)).expect("the run was just allocated");
+            return Err(error);
+        }
         Ok(first)
     }
 

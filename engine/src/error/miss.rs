@@ -18,6 +18,7 @@ pub(crate) trait PendingRead: Send + Sync {
 pub struct Miss {
     pub(crate) offset: u64,
     pub(crate) len: usize,
+    pub(crate) is_scattered: bool,
     pub(crate) hint: PageHint,
     pub(crate) pending: Box<dyn PendingRead>,
 }
@@ -39,8 +40,17 @@ impl Miss {
         self.len
     }
 
+    /// Whether the blocks are not the contiguous ones that [`Miss::offset`] names. The caller should then call
+    /// [`Miss::read`] on a thread that may block. Otherwise [`Miss::complete`] does.
+    pub fn is_scattered(&self) -> bool {
+        self.is_scattered
+    }
+
     /// Verifies and caches the blocks. Errors: Corrupt or Unreadable, which are recorded as damage; Io.
     pub fn complete(self, read: io::Result<&[u8]>) -> Result<(), StoreError> {
+        if self.is_scattered {
+            return self.read();
+        }
         self.pending.complete(read, self.hint)
     }
 

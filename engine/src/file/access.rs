@@ -13,7 +13,7 @@ use super::source::Source;
 use super::space::InUse;
 use super::window::Window;
 use crate::error::{Miss, PageHint, PendingRead, StoreError};
-use crate::page::extent::LargeRef;
+use crate::page::extent::{Extent, LargeRef};
 use crate::page::value::Value;
 use crate::page::{Link, PAGE, PageView};
 use crate::tree_id::TreeId;
@@ -86,12 +86,24 @@ impl Item {
         }
     }
 
-    /// Its offset in the file and its length, in bytes.
+    /// The key or value, if its extent is scattered.
+    fn scattered(&self) -> Option<&LargeRef> {
+        match self {
+            Item::Large(large) if large.extent.is_scattered() => Some(large),
+            _ => None,
+        }
+    }
+
+    /// Its offset in the file and its length, in bytes. A scattered extent counts as a run that ends where it does.
     fn span(&self) -> (u64, usize) {
-        let start = self.page() * PAGE as u64;
         match self {
             Item::Page(link) => (link.offset(), link.bytes().len()),
-            Item::Large(large) => (start + u64::from(large.at), large.stored as usize),
+            Item::Large(large) => {
+                let Extent { page, pages, .. } = large.extent;
+                let first =
+                    if large.extent.is_scattered() { (page + 1).saturating_sub(pages.into()) } else { page };
+                (first * PAGE as u64 + u64::from(large.at), large.stored as usize)
+            }
         }
     }
 
@@ -132,6 +144,13 @@ impl Item {
             Item::Page(link) => source.verify_page(link, bytes).map(Bytes::from),
             Item::Large(large) => source.verify_large(large, &bytes).map(|()| bytes.into()),
         }
+    }
+
+    /// Reads and verifies a key or value in a scattered extent, which takes several reads.
+    fn read_scattered(large: &LargeRef, source: &Source) -> Result<Bytes, StoreError> {
+        let stored = source.read_part(large.extent, large.part())?;
+        source.os_cache.count_transit(stored.len() + PAGE);
+        source.verify_large(large, &stored).map(|()| stored.into())
     }
 
     fn cache(&self, source: &Source, bytes: Bytes, origin: Origin) {
@@ -242,6 +261,7 @@ impl<'a> Access<'a> {
     pub(crate) fn stored_in_run(&self, large: &LargeRef, window: &mut Window) -> Result<Bytes, StoreError> {
         if self.mode.is_scan()
             && self.source.fits_os_cache()
+            && !large.extent.is_scattered()
             && let Some(stored) = window.read(&self.source.os_cache, large)
         {
             self.source.verify_large(large, &stored)?;
@@ -266,15 +286,10 @@ impl<'a> Access<'a> {
     #[cold]
     fn load(&self, item: Item, is_branch: bool) -> Result<Bytes, StoreError> {
         let source = self.source;
-        match &item {
-            Item::Page(link) => source.check_in_file(link.page, link.bytes().end)?,
-            Item::Large(large) => {
-                source.check_in_file(item.page(), large.at as usize + large.stored as usize)?
-            }
-        }
-
-        let read = self.read_without_waiting(item)?.map_or_else(|| self.read(item), Ok);
-        let bytes = item.verify(source, read)?;
+        let bytes = match item.scattered() {
+            Some(large) => self.load_scattered(large)?,
+            None => self.load_contiguous(item)?,
+        };
         if !self.mode.is_scan() {
             item.cache(source, bytes.clone(), Origin::Demand);
             return Ok(bytes);
@@ -291,6 +306,28 @@ impl<'a> Access<'a> {
             item.cache(source, bytes.clone(), Origin::Scan);
         }
         Ok(bytes)
+    }
+
+    fn load_contiguous(&self, item: Item) -> Result<Bytes, StoreError> {
+        let source = self.source;
+        match &item {
+            Item::Page(link) => source.check_in_file(link.page, link.bytes().end)?,
+            Item::Large(large) => source.check_in_file(item.page(), large.part().end)?,
+        }
+
+        let read = self.read_without_waiting(item)?.map_or_else(|| self.read(item), Ok);
+        item.verify(source, read)
+    }
+
+    fn load_scattered(&self, large: &LargeRef) -> Result<Bytes, StoreError> {
+        let may_miss = self.mode == ReadMode::NonBlocking && self.source.file.fd().is_some();
+        let Some(generation) = self.generation.filter(|_| may_miss) else {
+            return Item::read_scattered(large, self.source);
+        };
+
+        let item = Item::Large(*large);
+        let generation = generation.clone();
+        Err(Pending { generation, tree: self.tree, item, direct: false, origin: Origin::Miss }.into_error())
     }
 
     fn read(&self, item: Item) -> io::Result<Vec<u8>> {
@@ -328,10 +365,7 @@ impl<'a> Access<'a> {
         }
 
         let origin = if is_lookahead { Origin::Scan } else { Origin::Miss };
-        let pending =
-            Box::new(Pending { generation: generation.clone(), tree: self.tree, item, direct, origin });
-        let (offset, len) = item.blocks();
-        Err(StoreError::NotCached(Box::new(Miss { offset, len, hint: PageHint::Leaf, pending })))
+        Err(Pending { generation: generation.clone(), tree: self.tree, item, direct, origin }.into_error())
     }
 
     /// Whether this reader gains from reading ahead, which fills the operating system's cache.
@@ -358,7 +392,7 @@ impl<'a> Access<'a> {
 
     /// Unless the value is cached, starts reading its extent from the value on, and `more_pages` after the extent.
     pub(crate) fn read_extent_ahead(&self, large: &LargeRef, more_pages: u64) {
-        if !self.source.cache.contains(Key::value(large)) {
+        if !large.extent.is_scattered() && !self.source.cache.contains(Key::value(large)) {
             let first = Item::Large(*large).pages().start;
             self.source.os_cache.read_ahead(first..large.extent.range().end + more_pages);
         }
@@ -376,6 +410,13 @@ struct Pending {
 }
 
 impl Pending {
+    fn into_error(self) -> StoreError {
+        let (offset, len) = self.item.blocks();
+        let is_scattered = self.item.scattered().is_some();
+        let miss = Miss { offset, len, is_scattered, hint: PageHint::Leaf, pending: Box::new(self) };
+        StoreError::NotCached(Box::new(miss))
+    }
+
     fn finish(&self, read: io::Result<Vec<u8>>, hint: PageHint) -> Result<(), StoreError> {
         let source = &self.generation.source;
         if self.direct && read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
@@ -384,7 +425,12 @@ impl Pending {
             return Ok(());
         }
 
-        let verified = self.item.verify(source, read);
+        self.accept(self.item.verify(source, read), hint)
+    }
+
+    /// Caches the item, or records its damage.
+    fn accept(&self, verified: Result<Bytes, StoreError>, hint: PageHint) -> Result<(), StoreError> {
+        let source = &self.generation.source;
         let bytes = verified.inspect_err(|error| source.damage_log().record(self.tree, error, hint))?;
         self.item.cache(source, bytes, self.origin);
         if self.origin == Origin::Scan {
@@ -404,6 +450,10 @@ impl PendingRead for Pending {
     }
 
     fn read(&self, hint: PageHint) -> Result<(), StoreError> {
-        self.finish(self.item.read(&self.generation.source, self.direct), hint)
+        let source = &self.generation.source;
+        match self.item.scattered() {
+            Some(large) => self.accept(Item::read_scattered(large, source), hint),
+            None => self.finish(self.item.read(source, self.direct), hint),
+        }
     }
 }

@@ -194,6 +194,10 @@ impl Dictionaries {
         self.0.iter().any(|stored| stored.must_move())
     }
 
+    pub(crate) fn cancel_moves(&self) {
+        self.0.iter().for_each(|stored| stored.must_move.store(false, Ordering::Relaxed));
+    }
+
     /// Requests that the dictionaries with a copy at or after page `end` move. Returns whether any has to move.
     pub(crate) fn request_moves(&self, end: u64) -> bool {
         let past_end = self.0.iter().filter(|stored| stored.reference.pages.iter().any(|page| *page >= end));

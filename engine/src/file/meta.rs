@@ -98,7 +98,7 @@ pub(crate) struct DictionaryRef {
 
 impl DictionaryRef {
     pub(crate) fn extents(&self) -> [Extent; 2] {
-        self.pages.map(|page| Extent { page, pages: self.len.div_ceil(PAGE as u32) })
+        self.pages.map(|page| Extent::run(page, self.len.div_ceil(PAGE as u32)))
     }
 
     fn write(&self, bytes: &mut [u8]) {

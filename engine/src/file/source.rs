@@ -6,6 +6,7 @@
 //! The checkpoint decides where to write, and must only choose free pages.
 
 mod allocation;
+mod scattered;
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -224,7 +225,7 @@ impl Source {
     /// Caches a large key or value out of an extent that a checkpoint writes.
     pub(crate) fn cache_large(&self, large: &LargeRef, extent: &[u8]) {
         // A damaged reference of the same page may name the extent, too.
-        let stored = extent.get(large.at as usize..large.at as usize + large.stored as usize);
+        let stored = extent.get(large.part());
         if let Some(stored) = stored.filter(|stored| self.verify_large(large, stored).is_ok()) {
             self.cache.insert(
                 Key::value(large),

@@ -12,6 +12,7 @@
 //! Invariants are asserted in production, since a wrong bitmap destroys data. Extents and bitmaps from the file are
 //! validated first, so damage gives an error and never reaches an assertion.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::page::extent::Extent;
@@ -171,6 +172,16 @@ impl Region {
         self.taken(word) & mask == 0
     }
 
+    /// The number of free pages before a page, which is relative to the region.
+    fn free_before(&self, end: u64) -> u64 {
+        if end >= REGION_PAGES {
+            return u64::from(self.free);
+        }
+        let (last, mask) = bit(end);
+        let in_words: u32 = (self.low_word..last).map(|word| self.taken(word).count_zeros()).sum();
+        u64::from(in_words + (!self.taken(last) & (mask - 1)).count_ones())
+    }
+
     /// The lowest free page, relative to the region.
     fn first_free(&mut self) -> Option<u64> {
         while self.low_word < WORDS {
@@ -221,17 +232,19 @@ impl Space {
         Space { regions: vec![Region::new()], ..Space::default() }
     }
 
-    /// A copy on which allocations can be tried.
-    pub(crate) fn trial(&self) -> Space {
-        Space { regions: self.regions.clone(), undo: None, ..*self }
-    }
-
     pub(crate) fn region_count(&self) -> usize {
         self.regions.len()
     }
 
     /// Allocates contiguous pages within one region. Returns the first, or None if the file has its maximum size.
     pub(crate) fn allocate(&mut self, pages: u64) -> Option<u64> {
+        let first = self.lowest_run(pages)?.start;
+        self.take(first, pages);
+        Some(first)
+    }
+
+    /// The pages that [`Space::allocate`] would take.
+    pub(crate) fn lowest_run(&mut self, pages: u64) -> Option<Range<u64>> {
         assert!((1..=EXTENT_PAGES_MAX).contains(&pages), "the store bounds the length of keys and values");
 
         while self.regions.get(self.low_region).is_some_and(|r| r.free == 0) {
@@ -253,8 +266,7 @@ impl Space {
             let found = if pages == 1 { region.first_free() } else { region.first_run(pages) };
             if let Some(page) = found {
                 let first = i as u64 * REGION_PAGES + page;
-                self.take(first, pages);
-                return Some(first);
+                return Some(first..first + pages);
             }
         }
         unreachable!("the loop ends at the greatest size")
@@ -382,14 +394,17 @@ impl Space {
         self.regions.iter().flat_map(|r| r.used.iter()).map(|word| u64::from(word.count_ones())).sum()
     }
 
-    /// The longest run of free or held pages below the high-water mark, in whole words of the bitmap.
-    pub(crate) fn longest_gap(&self) -> u64 {
-        let words = self.regions.iter().flat_map(|region| region.used.iter());
-        let runs = words.take((self.high_water() / 64) as usize).scan(0, |run, word| {
-            *run = if *word == 0 { *run + 64 } else { 0 };
-            Some(*run)
-        });
-        runs.max().unwrap_or(0)
+    /// Whether this many pages before page `end` are free.
+    pub(crate) fn has_free_pages(&self, count: u64, end: u64) -> bool {
+        let mut found = 0;
+        for (i, region) in self.regions.iter().enumerate().skip(self.low_region) {
+            let pages = end.saturating_sub(i as u64 * REGION_PAGES);
+            if found >= count || pages == 0 {
+                break;
+            }
+            found += region.free_before(pages);
+        }
+        found >= count
     }
 
     /// One more than the highest page that is used or held.
@@ -452,8 +467,7 @@ impl Space {
                 let data = if word == 0 { !RESERVED_BITS } else { u64::MAX };
                 let used = used_after + u64::from((region.used[word] & data).count_ones());
                 let free = occupancy.free - u64::from(region.taken(word).count_zeros());
-                // Leaves an eighth as margin: moving a page also rewrites its ancestors, and extents need contiguous
-                // space.
+                // Leaves an eighth as margin: a move also rewrites ancestors, and an extent may need a page list.
                 if used + used / 8 > free {
                     return occupancy;
                 }
@@ -639,6 +653,6 @@ mod tests {
 
     #[test]
     fn an_empty_extent_outside_the_file_is_an_error() {
-        assert_eq!(Space::empty().hold(Extent { page: 1 << 40, pages: 0 }), Err(1 << 40));
+        assert_eq!(Space::empty().hold(Extent::run(1 << 40, 0)), Err(1 << 40));
     }
 }

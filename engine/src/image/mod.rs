@@ -41,7 +41,7 @@ impl Placement {
             self.end = self.end.next_multiple_of(REGION_PAGES) + RESERVED_PAGES;
         }
 
-        let extent = Extent { page: self.end, pages };
+        let extent = Extent::run(self.end, pages);
         self.end += u64::from(pages);
         extent
     }

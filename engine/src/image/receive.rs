@@ -129,7 +129,7 @@ impl Input<'_> {
     /// Reads and verifies the next record.
     fn record(&mut self) -> Result<(Extent, &[u8]), StoreError> {
         let (path, head) = (self.path, self.take(RECORD_HEAD_BYTES)?);
-        let (extent, check) = (Extent { page: get_u64(head, 0), pages: get_u32(head, 8) }, get_u32(head, 12));
+        let (extent, check) = (Extent::run(get_u64(head, 0), get_u32(head, 8)), get_u32(head, 12));
         if !(1..=EXTENT_PAGES_MAX).contains(&u64::from(extent.pages)) {
             return Err(corrupt(
                 path,

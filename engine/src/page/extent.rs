@@ -1,7 +1,8 @@
 //! Extents, and references to the large keys and values that are stored in them.
 //!
 //! An *overflow extent* holds keys and values that are too large for a page, one after another. It belongs to the one
-//! page whose cells refer to it, and is freed with the last reference.
+//! page whose cells refer to it, and is freed with the last reference. If no run of free pages is long enough, it is
+//! *scattered* over several (`page_list.rs`). So any free page can serve any value.
 //!
 //! A reference that passes [`LargeRef::fault`] never points outside its extent.
 
@@ -9,6 +10,7 @@ use std::ops::Range;
 
 use super::compress::COMPRESS_BYTES_MIN;
 use super::dictionary::{DICTIONARIES_MAX, DICTIONARY_VALUE_BYTES_MAX};
+use super::page_list::{self, ListTag};
 use super::value::VALUE_MAX;
 use super::{
     CellValue, KEY_INLINE_MAX, Location, Malformed, PAGE, PageView, VALUE_INLINE_MAX, get_u16, get_u32,
@@ -29,24 +31,55 @@ pub(crate) const LEN_AT: usize = 16;
 const STORED_CRC_AT: usize = 20;
 const CRC_AT: usize = 24;
 
-/// A run of contiguous pages.
+/// A reference to a scattered extent has this bit in its page number, and these two fields.
+const SCATTERED: u32 = 1 << 31;
+const SCATTERED_OFFSET_AT: usize = 4;
+const LIST_TAG_AT: usize = 8;
+
+/// The alignment of keys and values within an extent.
+pub(crate) const ALIGN_BYTES: usize = 8;
+
+/// A run of contiguous pages, or a scattered overflow extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Extent {
-    /// The first page.
+    /// The first page of a run. The last page of a scattered extent, which is also its highest.
     pub(crate) page: u64,
     /// The number of pages.
     pub(crate) pages: u32,
+    /// Set if the extent is scattered.
+    pub(crate) list_tag: Option<ListTag>,
+}
+
+/// Joins consecutive page numbers.
+pub(crate) fn runs(pages: &[u64]) -> impl Iterator<Item = Extent> {
+    pages.chunk_by(|a, b| a + 1 == *b).map(|run| Extent::run(run[0], run.len() as u32))
 }
 
 impl Extent {
-    /// The extent of one page.
-    pub(crate) fn single(page: u64) -> Extent {
-        Extent { page, pages: 1 }
+    /// Contiguous pages.
+    pub(crate) fn run(page: u64, pages: u32) -> Extent {
+        Extent { page, pages, list_tag: None }
     }
 
-    /// The page numbers, from first to last. Saturates, since a damaged file can name any page.
+    /// The extent of one page.
+    pub(crate) fn single(page: u64) -> Extent {
+        Extent::run(page, 1)
+    }
+
+    pub(crate) fn is_scattered(self) -> bool {
+        self.list_tag.is_some()
+    }
+
+    /// The page numbers of a run, from first to last. Saturates, since a damaged file can name any page.
     pub(crate) fn range(self) -> Range<u64> {
+        assert!(!self.is_scattered(), "only its list names the pages of a scattered extent");
         self.page..self.page.saturating_add(u64::from(self.pages))
+    }
+
+    /// The bytes that keys and values may take.
+    pub(crate) fn content_bytes(self) -> usize {
+        let list_bytes = if self.is_scattered() { page_list::bytes(self.pages) } else { 0 };
+        (self.bytes() as usize).saturating_sub(list_bytes)
     }
 
     pub(crate) fn bytes(self) -> u64 {
@@ -85,9 +118,17 @@ pub(crate) fn stored_checksum(bytes: &[u8], crc: u32) -> u32 {
 
 impl LargeRef {
     pub(crate) fn read(bytes: &[u8]) -> LargeRef {
+        let mut extent = Extent::run(get_u48(bytes, PAGE_AT), get_u16(bytes, PAGES_AT) as u32);
+        let mut at = get_u32(bytes, OFFSET_AT) & OFFSET_MAX;
+        if get_u32(bytes, PAGE_AT) & SCATTERED != 0 {
+            extent.page = u64::from(get_u32(bytes, PAGE_AT) & !SCATTERED);
+            extent.list_tag = bytes[LIST_TAG_AT..].first_chunk().copied();
+            at = (get_u16(bytes, SCATTERED_OFFSET_AT) * ALIGN_BYTES) as u32;
+        }
+
         LargeRef {
-            extent: Extent { page: get_u48(bytes, PAGE_AT), pages: get_u16(bytes, PAGES_AT) as u32 },
-            at: get_u32(bytes, OFFSET_AT) & OFFSET_MAX,
+            extent,
+            at,
             dictionary: bytes[DICTIONARY_AT],
             stored: get_u32(bytes, STORED_AT),
             stored_crc: get_u32(bytes, STORED_CRC_AT),
@@ -97,15 +138,27 @@ impl LargeRef {
     }
 
     pub(crate) fn write(&self, bytes: &mut [u8]) {
-        put_u48(bytes, PAGE_AT, self.extent.page);
-        put_u16(bytes, PAGES_AT, self.extent.pages as usize);
         assert!(self.at <= OFFSET_MAX, "only short extents have several values");
-        put_u32(bytes, OFFSET_AT, self.at);
+        if let Some(tag) = self.extent.list_tag {
+            put_u32(bytes, PAGE_AT, SCATTERED | self.extent.page as u32);
+            put_u16(bytes, SCATTERED_OFFSET_AT, self.at as usize / ALIGN_BYTES);
+            bytes[LIST_TAG_AT..][..tag.len()].copy_from_slice(&tag);
+        } else {
+            put_u48(bytes, PAGE_AT, self.extent.page);
+            put_u32(bytes, OFFSET_AT, self.at);
+        }
+
+        put_u16(bytes, PAGES_AT, self.extent.pages as usize);
         bytes[DICTIONARY_AT] = self.dictionary;
         put_u32(bytes, STORED_AT, self.stored);
         put_u32(bytes, LEN_AT, self.len);
         put_u32(bytes, STORED_CRC_AT, self.stored_crc);
         put_u32(bytes, CRC_AT, self.crc);
+    }
+
+    /// The position of the stored bytes in the extent.
+    pub(crate) fn part(&self) -> Range<usize> {
+        self.at as usize..self.at as usize + self.stored as usize
     }
 
     pub(crate) fn is_compressed(&self) -> bool {
@@ -135,7 +188,7 @@ impl LargeRef {
         if self.dictionary > DICTIONARIES_MAX || (self.dictionary != 0 && !self.is_compressed()) {
             return Some(Malformed { field: "dictionary of a value", found: u64::from(self.dictionary) });
         }
-        if end > self.extent.bytes() {
+        if end > self.extent.content_bytes() as u64 {
             return Some(Malformed { field: "end of a large key or value", found: end });
         }
         None
@@ -203,6 +256,8 @@ pub(crate) const LAYOUT: &[(&str, usize)] = &[
     ("first page", PAGE_AT),
     ("pages of the extent", PAGES_AT),
     ("offset", OFFSET_AT),
+    ("eighth of the offset", SCATTERED_OFFSET_AT),
+    ("list tag", LIST_TAG_AT),
     ("dictionary", DICTIONARY_AT),
     ("stored bytes", STORED_AT),
     ("bytes of the key", LEN_AT),

@@ -175,7 +175,7 @@ impl Link {
     /// The one or two pages with the stored bytes.
     #[inline]
     pub(crate) fn extent(&self) -> Extent {
-        Extent { page: self.page, pages: self.bytes().end.div_ceil(PAGE) as u32 }
+        Extent::run(self.page, self.bytes().end.div_ceil(PAGE) as u32)
     }
 
     /// Those pages one by one, since each may be freed at another time.

@@ -17,6 +17,7 @@ pub(crate) mod extent;
 mod heads;
 pub(crate) mod link;
 pub(crate) mod order;
+pub(crate) mod page_list;
 mod validate;
 pub(crate) mod value;
 pub(crate) mod varint;

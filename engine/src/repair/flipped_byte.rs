@@ -7,7 +7,7 @@ use crate::file::source::Source;
 use crate::mvcc::reconstruct::Entry;
 use crate::page::encoded::sealed_leaf_at;
 use crate::page::extent::LargeRef;
-use crate::page::{CellValue, Link, Location, PAGE, PageView};
+use crate::page::{CellValue, Link, Location, PageView};
 use crate::tree::sums;
 
 /// The polynomial of CRC-32C, reflected.
@@ -37,10 +37,9 @@ pub(crate) fn correct(source: &Source, link: &Link) -> Option<(Vec<u8>, Option<u
     })
 }
 
-/// The verified stored bytes of a large key or value. Reads no other pages of its extent.
+/// The verified stored bytes of a large key or value. Of its extent, it needs only a page list.
 pub(crate) fn read_stored(source: &Source, large: &LargeRef) -> Option<Vec<u8>> {
-    let (page, skipped) = (large.extent.page + u64::from(large.at) / PAGE as u64, large.at as usize % PAGE);
-    let stored = source.read(page, skipped + large.stored as usize).ok()?.split_off(skipped);
+    let stored = source.read_part(large.extent, large.part()).ok()?;
     source.verify_large(large, &stored).ok().map(|()| stored)
 }
 

@@ -190,9 +190,9 @@ impl<'a> Search<'a> {
             let bytes = tree.large(node, i, Location::Disk(large))?;
             source.verify_decompressed(&large, || crc32c::crc32c(&bytes)).map(|()| bytes)
         };
-        let checked = source.read_medium(extent.page, extent.bytes() as usize).and_then(|bytes| {
+        let checked = source.extent_on_medium(extent).and_then(|bytes| {
             parts().try_for_each(|(i, _, large)| {
-                source.verify_large(&large, &bytes[large.at as usize..][..large.stored as usize])?;
+                source.verify_large(&large, &bytes[large.part()])?;
                 read(i, large).map(drop)
             })
         });

@@ -7,7 +7,6 @@ use std::sync::{Arc, Weak};
 
 use super::lost_subtree::{DamagedItem, LostSubtree};
 use crate::error::StoreError;
-use crate::file::meta::UNSWEPT_REPAIRS;
 use crate::file::source::Source;
 use crate::mvcc::reconstruct::Entry;
 use crate::page::{KEY_INLINE_MAX, Link, Location, PAGE, PageView, VALUE_INLINE_MAX};
@@ -182,7 +181,7 @@ impl Store {
         edit.collapse_root(root);
 
         if patch.leaks {
-            self.set_counter(UNSWEPT_REPAIRS, self.view().counter(UNSWEPT_REPAIRS).saturating_add(1));
+            self.count_leak();
         }
         if patch.compacted_in.is_some() {
             self.mvcc.removal.restart();

@@ -1,8 +1,10 @@
 //! The sweep: frees the pages that only a lost page referred to.
 //!
 //! A repair cannot free them, since it does not know them. It raises a counter instead, which is durable together
-//! with the repair. The sweep walks a later checkpoint. Pages that are in use there, but not reached, are leaked. No
-//! tree can refer to them again, so the result stays true however long the walk takes.
+//! with the repair. So does a checkpoint that cannot read the page list of a freed extent.
+//!
+//! The sweep walks a later checkpoint. Pages that are in use there, but not reached, are leaked. No tree can refer to
+//! them again, so the result stays true however long the walk takes.
 
 use std::sync::Arc;
 
@@ -28,6 +30,8 @@ pub struct Sweep {
     _generation: Arc<Generation>,
     /// The number of repairs whose leaked pages the checkpoint contains.
     repairs: u64,
+    /// The extents of the dictionaries and of the index delta, until the first step has removed them from `unreached`.
+    outside_trees: Vec<Extent>,
     /// The trees that the walk has not entered.
     roots: Vec<(TreeId, Link)>,
     /// The traversal stack: each branch, with the index of its next unvisited child.
@@ -52,6 +56,10 @@ impl Sweep {
 
     /// Visits one page. Returns the leaked pages if none is left.
     fn step(&mut self) -> Result<Option<Vec<Extent>>, StoreError> {
+        for run in self.source.runs_of_all(&std::mem::take(&mut self.outside_trees))? {
+            self.unreached.remove(run);
+        }
+
         let tree = |id| Tree::new(&self.source, id).with_mode(ReadMode::SinglePass);
         let (id, node) = if let Some((id, bytes, i)) = self.path.pop() {
             let branch = NodeRef::Cached(bytes.clone());
@@ -69,7 +77,11 @@ impl Sweep {
 
         let page = node.page();
         page.links().for_each(|(_, link)| self.unreached.remove(link.extent()));
-        page.usages().iter().for_each(|usage| self.unreached.remove(usage.extent));
+        for usage in page.usages() {
+            let runs = tree(id).record_damage(self.source.runs_of(usage.extent), || node.page_hint(0))?;
+            runs.into_iter().for_each(|run| self.unreached.remove(run));
+        }
+
         if !page.is_leaf() {
             self.path.push((id, Bytes::copy_from_slice(page.0), 0));
         }
@@ -86,19 +98,18 @@ impl Store {
             return None;
         }
 
-        let mut unreached = self.state.generation.in_use.clone();
         let delta = self.checkpoints.durable.delta.iter().flat_map(|delta| &delta.extents);
-        delta.for_each(|extent| unreached.remove(*extent));
-        self.state.dictionaries.extents().for_each(|extent| unreached.remove(extent));
+        let outside_trees = self.state.dictionaries.extents().chain(delta.copied()).collect();
 
         let roots = TreeId::ALL.into_iter().zip(self.checkpoints.durable.roots);
         Some(Sweep {
             source: self.state.source.clone(),
             _generation: self.state.generation.clone(),
             repairs,
+            outside_trees,
             roots: roots.filter_map(|(id, link)| Some((id, link?))).collect(),
             path: Vec::new(),
-            unreached,
+            unreached: self.state.generation.in_use.clone(),
             outcome: None,
         })
     }

@@ -101,6 +101,14 @@ impl DictionarySchedule {
         self.phase = Phase::Changed(change);
     }
 
+    /// Drops and returns the change for the next checkpoint, if it brings a new dictionary.
+    pub(crate) fn cancel_new_dictionary(&mut self) -> Option<DictionaryChange> {
+        use DictionaryChange::{Add, Withdraw};
+        let change =
+            self.change().filter(|change| matches!(change, Add(_) | Withdraw { successor: Some(_), .. }));
+        change.cloned().inspect(|_| self.phase = Phase::Idle)
+    }
+
     /// Advances the state after a durable checkpoint.
     pub(crate) fn checkpoint(&mut self, stored: &Dictionaries, compressed: Compressed, history_bytes: u64) {
         if self.change().is_some_and(|change| stored.reflects(change)) {

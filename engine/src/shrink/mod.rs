@@ -3,7 +3,6 @@
 //! Allocation takes the lowest free page, and each checkpoint truncates the unused end of the file. So shrinking only
 //! has to rewrite the pages near the end and pack sparse ones. `schedule` decides when, `scan` finds the pages by the
 //! rules of `select`, and `relocate` makes them dirty. A value that only moves stays compressed, with its dictionary.
-//! It stays in place if `gaps` finds no room for it nearer the start.
 //!
 //! Each member also trains its own zstd dictionaries for the history. They all stay in memory, at about 250 KiB each,
 //! so a read never waits for one. `dictionaries` schedules these steps:
@@ -19,7 +18,6 @@
 
 pub(crate) mod dictionaries;
 pub(crate) mod fast_cover;
-mod gaps;
 pub(crate) mod job;
 mod position;
 pub(crate) mod relocate;

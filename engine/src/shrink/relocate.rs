@@ -9,9 +9,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::gaps::Gaps;
 use super::scan::Group;
-use super::select::{PACKED_BYTES, ShrinkTarget, extents_to_rewrite, merged_lengths};
+use super::select::{PACKED_BYTES, ShrinkTarget, extents_to_rewrite};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::page::extent::Extent;
@@ -31,8 +30,7 @@ struct Packing {
 }
 
 /// One call of [`Edit::relocate`]. A leaf may own more values than fit into memory, so a group can take several.
-pub(crate) struct Step<'a> {
-    pub(crate) gaps: &'a mut Gaps,
+pub(crate) struct Step {
     /// The step ends with the extent that uses these up.
     pub(crate) bytes_left: u64,
     /// See [`Group::before_page`].
@@ -41,7 +39,7 @@ pub(crate) struct Step<'a> {
     pub(crate) rest: Option<Group>,
 }
 
-impl Step<'_> {
+impl Step {
     /// Keeps the extents whose turn it is: those nearest to the end of the file.
     fn select(&mut self, extents: &mut Vec<Extent>) {
         extents.retain(|extent| extent.page < self.before_page);
@@ -72,7 +70,7 @@ impl Edit<'_> {
         root: &mut TreeRoot,
         work: &Group,
         target: ShrinkTarget,
-        step: &mut Step<'_>,
+        step: &mut Step,
     ) -> Result<usize, StoreError> {
         let Some(top) = self.load_root(root)? else { return Ok(1) };
 
@@ -96,7 +94,7 @@ impl Edit<'_> {
         node: &mut Arc<Node>,
         work: &Group,
         target: ShrinkTarget,
-        step: &mut Step<'_>,
+        step: &mut Step,
     ) -> Result<usize, StoreError> {
         let i = self.tree().covering(&NodeRef::Dirty(node), &work.key)?;
         let branch = self.own(node);
@@ -136,7 +134,7 @@ impl Edit<'_> {
         &mut self,
         node: &mut Node,
         target: ShrinkTarget,
-        step: &mut Step<'_>,
+        step: &mut Step,
     ) -> Result<(), StoreError> {
         let mut extents = extents_to_rewrite(node.page(), target);
         step.select(&mut extents);
@@ -145,22 +143,7 @@ impl Edit<'_> {
             dirty_bytes += extent.bytes() as usize;
             dirty_bytes <= target.dirty_bytes_max
         });
-
-        // These get smaller, so they are worth rewriting even at the end of the file.
-        let mut wasteful = extents_to_rewrite(node.page(), ShrinkTarget { end: u64::MAX, ..target });
-        wasteful.retain(|extent| extents.contains(extent));
-        while !step.gaps.take_for_rewrite(&merged_lengths(node.page(), &wasteful)) {
-            wasteful.truncate(wasteful.len() / 2);
-        }
-
-        extents.retain(|extent| {
-            wasteful.contains(extent) || (extent.page >= target.end && step.gaps.take_for_move(*extent))
-        });
-        self.load_large_merging(
-            node,
-            |_, extent| extents.contains(&extent),
-            |extent| wasteful.contains(&extent),
-        )
+        self.load_large(node, |_, extent| extents.contains(&extent))
     }
 
     /// Loads a child if it is at or after the target end, or has overflow extents that should be rewritten.
@@ -169,7 +152,7 @@ impl Edit<'_> {
         branch: &mut Node,
         i: usize,
         target: ShrinkTarget,
-        step: &mut Step<'_>,
+        step: &mut Step,
     ) -> Result<(), StoreError> {
         let child = self.tree().child(&NodeRef::Dirty(branch), i)?;
         let has_extents = !extents_to_rewrite(child.page(), target).is_empty();

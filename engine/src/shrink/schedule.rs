@@ -11,12 +11,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::gaps::Gaps;
 use super::position::ScanPosition;
 use super::scan::{Group, PagePlan, PageScan, Round};
 use super::select::{PACKED_BYTES, ShrinkTarget};
 use crate::error::StoreError;
-use crate::file::space::{Occupancy, Space};
+use crate::file::space::Occupancy;
 use crate::page::{PAGE, Sums};
 use crate::root::State;
 use crate::tree::search::TreeRoot;
@@ -67,22 +66,9 @@ pub(crate) enum Recompression {
     None,
 }
 
-/// What a pass is for. If extents that fit into no gap keep the file large, one pass opens a long gap, and the
-/// next one fills it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Shrink,
-    /// Also vacates this many pages before the target end, which leaves one long gap.
-    OpenGap(u64),
-    /// Copies all content, even to the end of the file. That joins the gaps that no extent fits.
-    CopyAll,
-    FillGap,
-}
-
 /// Two rounds over all trees.
 #[derive(Debug)]
 struct Pass {
-    purpose: Purpose,
     /// The page at which the file should end.
     target_end: u64,
     /// The occupancy when the pass began.
@@ -103,7 +89,6 @@ pub(crate) struct Shrink {
     requested_again: bool,
     pass: Option<Pass>,
     work: VecDeque<Group>,
-    pub(crate) gaps: Gaps,
     /// As of the newest checkpoint.
     occupancy: Occupancy,
     /// Pages that the content would need if all pages were well filled.
@@ -119,8 +104,6 @@ pub(crate) struct Shrink {
     stuck_storage_ratio: f64,
     /// Whether the file could not get all of its reserve.
     pub(crate) is_disk_full: bool,
-    /// Whether [`Purpose::CopyAll`] is allowed, which can double the file.
-    pub(crate) may_copy_all: bool,
 }
 
 /// Estimates the pages that the frozen trees would need if they were well packed.
@@ -208,6 +191,11 @@ impl Shrink {
             free.min((dirty_bytes_max / DIRTY_SCAN_DIVISOR / PAGE) as u64).min(SCAN_PAGES_MAX) as usize;
         self.phase = Phase::Scanning;
         Some(PageScan { state, target, pages_max, round, from })
+    }
+
+    /// The page at which the running pass wants the file to end.
+    pub(crate) fn target_end(&self) -> u64 {
+        self.pass.as_ref().map_or(u64::MAX, |pass| pass.target_end)
     }
 
     /// The target of the running pass.
@@ -311,57 +299,29 @@ impl Shrink {
                 let shorter = pass.occupancy.high_water.saturating_sub(self.occupancy.high_water);
                 let emptier = pass.occupancy.used.saturating_sub(self.occupancy.used);
                 let enough = GAIN_PAGES.max(pass.occupancy.high_water / GAIN_DIVISOR);
-                let blocked = self.gaps.blocked_pages;
-                let removable = self.occupancy.high_water.saturating_sub(self.occupancy.target_end);
-                let is_blocked = blocked > 0 && removable > self.occupancy.used / SLACK_DIVISOR;
-                let room = self.gaps.end.saturating_sub(self.occupancy.high_water);
-                let can_copy = self.may_copy_all && room > self.occupancy.used / SLACK_DIVISOR;
-
-                match pass.purpose {
-                    Purpose::OpenGap(_) | Purpose::CopyAll => self.begin_pass(Purpose::FillGap),
-                    _ if shorter.max(emptier) >= enough => self.begin_pass(Purpose::Shrink),
-                    Purpose::Shrink if is_blocked && can_copy => self.begin_pass(Purpose::CopyAll),
-                    Purpose::Shrink if is_blocked => self.begin_pass(Purpose::OpenGap(blocked)),
-
-                    _ => self.end_pass(),
-                }
-                if let Some(next) = self.pass.as_mut().filter(|next| next.purpose != Purpose::Shrink) {
-                    // These passes count as one, since taking back their own growth is no gain.
-                    next.occupancy = pass.occupancy;
-                }
+                if shorter.max(emptier) >= enough { self.begin_pass() } else { self.end_pass() }
             }
-            None => self.begin_pass(Purpose::Shrink),
+            None => self.begin_pass(),
         }
     }
 
-    /// Takes the gaps for the next copies from the allocator of a checkpoint that has just ended.
-    pub(crate) fn survey_gaps(&mut self, space: &Space, attainable_pages: u64) {
-        match self.pass {
-            Some(_) => self.gaps.survey(space, attainable_pages),
-            None => self.gaps = Gaps::default(),
-        }
-    }
-
-    fn begin_pass(&mut self, purpose: Purpose) {
+    fn begin_pass(&mut self) {
         let shortens = self.is_requested() || self.is_oversized(2 * self.occupancy.held);
-        let has_leftovers = std::mem::take(&mut self.gaps.has_skipped_rewrite);
-        if !shortens && !has_leftovers && !self.needs_spare_pages() {
+        if !shortens && !self.needs_spare_pages() {
             return self.end_pass();
         }
+
         // Writes may add spare pages during the pass, so only those that it has found count as stuck.
         self.stuck_spare_pages = self.spare_pages;
         self.stuck_storage_ratio = self.storage_ratio;
-        let (occupancy, next) = (self.occupancy, Some((Round::Branches, ScanPosition::default())));
-        let target_end = match purpose {
+
+        self.pass = Some(Pass {
             // Moving pages frees none.
-            _ if !shortens => u64::MAX,
-            Purpose::CopyAll => 0,
-            Purpose::OpenGap(pages) => occupancy.target_end.saturating_sub(pages),
-            Purpose::Shrink | Purpose::FillGap => occupancy.target_end,
-        };
-        self.gaps.blocked_pages = 0;
-        self.gaps.allows_detours = purpose == Purpose::CopyAll;
-        self.pass = Some(Pass { purpose, target_end, occupancy, next, found: false });
+            target_end: if shortens { self.occupancy.target_end } else { u64::MAX },
+            occupancy: self.occupancy,
+            next: Some((Round::Branches, ScanPosition::default())),
+            found: false,
+        });
     }
 
     fn end_pass(&mut self) {

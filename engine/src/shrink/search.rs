@@ -10,12 +10,11 @@ use super::position::ScanPosition;
 use super::renewal::Survey;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
-use crate::page::extent::{Extent, LargeRef};
+use crate::page::extent::{ALIGN_BYTES, Extent, LargeRef};
 use crate::page::{Link, Location, PAGE, PageView};
 use crate::root::State;
 use crate::tree::edit::erase::Erasure;
 use crate::tree::node::NodeRef;
-use crate::tree::pack::ALIGN_BYTES;
 use crate::tree::search::{Tree, TreeRoot};
 use crate::tree_id::{TREES, TreeId};
 
@@ -188,7 +187,9 @@ impl Search {
             Goal::Values(number) => {
                 extents_where(page, |parts| Ok(parts.iter().any(|part| part.dictionary == *number)))?
             }
-            Goal::Slack => extents_where(page, |parts| has_dead_part(tree, parts))?,
+            Goal::Slack => extents_where(page, |parts| {
+                tree.record_damage(has_dead_part(tree, parts), || node.page_hint(0))
+            })?,
         };
         if extents.is_empty() && !has_slack {
             return Ok(None);
@@ -247,6 +248,9 @@ fn has_dead_part(tree: Tree<'_>, parts: &[LargeRef]) -> Result<bool, StoreError>
 
 /// Whether an extent has more than padding from byte `end` on.
 fn has_dead_end(tree: Tree<'_>, extent: Extent, end: usize) -> Result<bool, StoreError> {
-    let rest = extent.bytes() as usize - end;
-    Ok(rest >= PAGE || tree.source.read(extent.range().end - 1, PAGE)?[PAGE - rest..] != [0; PAGE][..rest])
+    let rest = end..extent.content_bytes();
+    if rest.len() >= PAGE + ALIGN_BYTES {
+        return Ok(true);
+    }
+    Ok(!rest.is_empty() && tree.source.read_part(extent, rest)?.iter().any(|byte| *byte != 0))
 }

@@ -4,7 +4,7 @@
 
 use crate::page::extent::{Extent, LargeRef, Usage};
 use crate::page::{HEADER, Link, PAGE, PageView, SLOT_BYTES};
-use crate::tree::pack::extent_lengths;
+use crate::tree::pack::packed_pages;
 use crate::tree_id::TreeId;
 
 /// The fill target of a packed page. It leaves room, so that the next insert does not split the page.
@@ -140,16 +140,11 @@ fn is_worth_merging(page: PageView<'_>, usages: &[Usage]) -> bool {
     let sparse: Vec<Extent> =
         usages.iter().filter(|usage| is_sparse(usage)).map(|usage| usage.extent).collect();
     let pages: usize = sparse.iter().map(|extent| extent.pages as usize).sum();
-    let merged_pages = merged_lengths(page, &sparse).into_iter().map(|pages| pages as usize).sum();
+    let values = page.large_refs().filter(|(.., large)| sparse.contains(&large.extent));
+    let merged_pages = packed_pages(values.map(|(.., large)| large.stored));
 
     let freed_pages = pages.saturating_sub(merged_pages);
     freed_pages > 0 && freed_pages * EXTENT_PAGES_PER_FREED >= pages
-}
-
-/// The pages of each extent that replaces these extents of a page.
-pub(super) fn merged_lengths(page: PageView<'_>, extents: &[Extent]) -> Vec<u32> {
-    let values = page.large_refs().filter(|(.., large)| extents.contains(&large.extent));
-    extent_lengths(values.map(|(.., large)| large.stored))
 }
 
 /// The extents that two pages would need after packing this one. An extent has one owner, so these are rewritten.

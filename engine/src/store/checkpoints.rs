@@ -215,8 +215,10 @@ impl Checkpoints {
             dictionary_change: None,
             recompresses: false,
             wipe: None,
+            target_end: u64::MAX,
             repeat_from_pages: u64::MAX,
             is_index_measured: false,
+            has_unfit_dictionary: false,
             threads: 0,
         }
     }

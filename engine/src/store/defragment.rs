@@ -92,6 +92,9 @@ pub(super) struct Defragmentation {
     /// The dictionaries that are still to be replaced, oldest first.
     dictionaries: Vec<u8>,
     has_renewed: bool,
+    /// Whether a new dictionary has found no run of free pages. Shrinking makes one, so the stages are repeated once.
+    has_unfit_dictionary: bool,
+    is_repeated: bool,
     /// What old roots had pinned before anything was rewritten.
     pinned_bytes: u64,
     has_skipped_wait: bool,
@@ -152,6 +155,12 @@ impl Defragmentation {
         if matches!(self.stage, Stage::Shrinking) {
             self.error.get_or_insert(error);
         }
+    }
+
+    /// Records that no checkpoint could store the successor of a dictionary.
+    pub(super) fn dictionary_did_not_fit(&mut self, error: StoreError) {
+        self.has_unfit_dictionary = true;
+        self.error.get_or_insert(error);
     }
 
     /// Records an error, and returns the stage that follows.
@@ -228,7 +237,7 @@ impl Defragmentation {
             }
             // Under load, an automatic pass may follow at once.
             Stage::Shrinking if !passes.is_requested() && (schedule.is_done(state) || !passes.is_idle()) => {
-                Stage::Sweep
+                self.stage_after_shrinking()
             }
             Stage::Sweep if self.has_failed() || state.view().counter(UNSWEPT_REPAIRS) == 0 => {
                 Stage::Wiping(Wipe::default())
@@ -239,6 +248,15 @@ impl Defragmentation {
             }
             waiting => waiting,
         }
+    }
+
+    fn stage_after_shrinking(&mut self) -> Stage {
+        if !self.has_unfit_dictionary || self.is_repeated {
+            return Stage::Sweep;
+        }
+        self.is_repeated = true;
+        self.error = None;
+        Stage::ListDictionaries
     }
 
     fn stage_after(&mut self, goal: Goal, parts: &mut StoreParts<'_>) -> Stage {

@@ -144,10 +144,12 @@ impl Store {
         let (checkpoint, space) = (self.checkpoints.next_number, self.checkpoints.space_mut());
         let source = &self.state.source;
 
-        // No root or checkpoint has seen the pages of earlier spills, so replaced ones are free at once.
+        // No root or checkpoint has seen the pages of earlier spills, so replaced ones are free at once. Scattered
+        // extents are left to the next checkpoint, which can cope with a lost page list.
+        let is_own_run = |extent: &mut Extent| !extent.is_scattered() && !spilling.base.has(extent.page);
         let extents = &mut self.batch.garbage.extents;
         for list in [&mut extents.index, &mut extents.others] {
-            for extent in list.extract_if(.., |extent: &mut Extent| !spilling.base.has(extent.page)) {
+            for extent in list.extract_if(.., is_own_run) {
                 space.free(extent).map_err(|page| source.corrupt(page, "bit of a page in use", 1, 0))?;
             }
         }

@@ -38,16 +38,19 @@ impl Store {
         (self.size_in_use_bytes() / REPLACED_DIVISOR).max(minimum)
     }
 
-    /// What maintenance may copy for one checkpoint. On a small disk, large values may fit only the longest free run.
+    /// What maintenance may copy for one checkpoint without filling the disk.
     pub(super) fn copied_bytes_max(&self) -> u64 {
         let source = &self.state.source;
-        if !source.allocation.is_tight() {
+        let pages = if source.allocation.fell_short() {
+            source.allocated_pages()
+        } else if source.allocation.is_tight() {
+            source.attainable_pages()
+        } else {
             return u64::MAX;
-        }
+        };
 
-        let tail = source.attainable_pages().saturating_sub(self.sizes.high_water);
-        let run_bytes = tail.max(self.sizes.longest_gap) * PAGE as u64;
-        (run_bytes / COPYING_CHECKPOINTS).max(FULL_DISK_REPLACED_BYTES_MIN)
+        let room = (pages * PAGE as u64).saturating_sub(self.size_in_use_bytes() + self.pinned_bytes());
+        (room / COPYING_CHECKPOINTS).max(FULL_DISK_REPLACED_BYTES_MIN)
     }
 
     /// Whether the compaction should pause for a checkpoint. Otherwise it could rewrite the whole store before one

@@ -124,8 +124,7 @@ impl Store {
     /// Whether further changes should wait for a full checkpoint, since the next one might not fit otherwise. Refusing
     /// puts cannot ensure that: a few small ones that are already committed may copy much of the index.
     pub fn changes_await_checkpoint(&self) -> bool {
-        // The next change may be as large again. Large values need runs of pages, and half of the last free pages may
-        // lie in shorter gaps.
+        // The next change may be as large again. Padding to whole pages can double the size of large values.
         let needed = || 2 * (2 * self.dirty.flushable() as u64 + self.unwritten_index_bytes());
         self.last_free_bytes().is_some_and(|free| needed() > free)
     }
@@ -181,17 +180,12 @@ impl Store {
             let recovery = (delete + copies).saturating_sub(disposable_bytes);
             unwritten.max(inserts + recovery) + base_bytes
         } else {
-            unwritten.max(copies).max(base_bytes)
+            // More puts may be accepted before the writer sees that the reserve is reached.
+            unwritten.max(inserts + base_bytes / 2).max(copies).max(base_bytes)
         };
 
-        // Large values need a run of free pages. A gap may consist of pinned ones.
-        // Two more of the largest requests may be accepted before the writer sees that the reserve is reached.
-        let run = inserts + if matches!(kind, Kind::Small) { base_bytes / 2 } else { base_bytes };
-        let has_gap = self.pinned_bytes() == 0 && self.sizes.longest_gap * PAGE as u64 >= run;
-        let with_run = if has_gap { 0 } else { self.size_bytes() + run };
-
         Plan {
-            file_bytes: (used + self.pinned_bytes() + room).max(with_run),
+            file_bytes: used + self.pinned_bytes() + room,
             lead_bytes: base_bytes / 2 + used / 64 + flushable / 4,
         }
     }

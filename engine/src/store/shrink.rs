@@ -2,6 +2,7 @@
 //!
 //! Taking a result changes no tree, so a fork may be out meanwhile.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use super::Store;
@@ -10,6 +11,7 @@ use super::checkpoints::{CheckpointKind, Checkpoints};
 use super::defragment::{Defragmentation, StoreParts};
 use crate::checkpoint::CheckpointJob;
 use crate::error::StoreError;
+use crate::file::dictionaries::DictionaryChange;
 use crate::page::Sums;
 use crate::page::compress::Compressed;
 use crate::root::State;
@@ -18,8 +20,6 @@ use crate::shrink::job::{Outcome, ShrinkPlan, ShrinkScan, Task};
 use crate::shrink::relocate::Step;
 use crate::shrink::schedule::{Recompression, Shrink};
 
-/// On a full disk, a step copies at most the free pages divided by this, since one leaf may own megabytes.
-const FULL_DISK_STEP_DIVISOR: u64 = 4;
 /// A step loads about the budget for dirty nodes divided by this from one group, or the minimum.
 const STEP_MEMORY_DIVISOR: usize = 4;
 const STEP_MEMORY_BYTES_MIN: usize = 4 << 20;
@@ -45,10 +45,20 @@ impl Shrinker {
     pub(super) fn begin_checkpoint(&mut self, job: &mut CheckpointJob, unpublished: &Batch) {
         job.dictionary_change = self.dictionaries.change().cloned();
         job.recompresses = self.passes.merges_dictionaries() && !self.defragmentation.is_rewriting();
+        job.target_end = self.passes.target_end();
         // The frozen root must have all the changes of the stages before.
         if unpublished.is_empty() {
             job.wipe = self.defragmentation.take_wipe();
-            self.passes.gaps.begin_checkpoint();
+        }
+    }
+
+    /// Withdraws the work that would make the next checkpoint write a dictionary. Only dictionaries need contiguous
+    /// pages, and they must not keep the changes that free space from being written.
+    pub(super) fn cancel_dictionary_writes(&mut self, state: &State) {
+        state.dictionaries.cancel_moves();
+        if let Some(DictionaryChange::Withdraw { .. }) = self.dictionaries.cancel_new_dictionary() {
+            let error = state.source.io("replace a dictionary")(ErrorKind::StorageFull.into());
+            self.defragmentation.dictionary_did_not_fit(error);
         }
     }
 
@@ -63,15 +73,12 @@ impl Shrinker {
         let durable = &checkpoints.durable;
         let spare_pages = durable.spare_pages();
         self.passes.is_disk_full = frozen.source.allocation.fell_short();
-        // Otherwise a large disk can spare the gaps, and the copy would raise the file's peak.
-        self.passes.may_copy_all = self.defragmentation.is_running() || frozen.source.allocation.is_tight();
         self.passes.checkpoint(
             checkpoints.space().occupancy(),
             &frozen.trees,
             spare_pages,
             kind != CheckpointKind::Full,
         );
-        self.passes.survey_gaps(checkpoints.space(), frozen.source.attainable_pages());
         self.dictionaries.checkpoint(&durable.dictionaries, compressed, durable.history().bytes);
     }
 
@@ -152,13 +159,18 @@ impl Store {
     pub fn shrink_has_work(&self) -> bool {
         self.shrinker.defragmentation.has_work()
             || (self.shrinker.passes.has_work(self.dirty_bytes(), self.dirty.limit)
-                && !self.changes_await_checkpoint())
+                && !self.copies_await_checkpoint())
+    }
+
+    /// Whether further copies might not fit into the next checkpoint.
+    fn copies_await_checkpoint(&self) -> bool {
+        self.changes_await_checkpoint() || self.dirty.flushable() as u64 >= self.copied_bytes_max()
     }
 
     /// Whether shrinking is waiting for a checkpoint.
     pub fn shrink_wants_checkpoint(&self) -> bool {
         self.shrinker.passes.wants_checkpoint(self.dirty_bytes(), self.dirty.limit)
-            || (self.is_repacking() && self.changes_await_checkpoint())
+            || (self.is_repacking() && self.copies_await_checkpoint())
             || self.shrinker.dictionaries.change().is_some()
             || self.state.dictionaries.must_move()
             || self.defragment_wants_checkpoint()
@@ -198,25 +210,20 @@ impl Store {
             return Ok(false);
         };
 
-        let step_bytes =
-            self.last_free_bytes().map_or(usize::MAX, |free| (free / FULL_DISK_STEP_DIVISOR) as usize);
+        // One leaf may own more values than fit into memory or on the disk.
+        let copied_bytes_max = self.copied_bytes_max();
         let loaded_bytes_max = (self.dirty.limit / STEP_MEMORY_DIVISOR).max(STEP_MEMORY_BYTES_MIN) as u64;
+        let step_bytes = loaded_bytes_max.min(copied_bytes_max / 2);
+
         let mut loaded = 0;
         while loaded < pages
+            && !self.copies_await_checkpoint()
             && let Some(work) = self.shrinker.passes.next_work()
         {
-            let mut gaps = std::mem::take(&mut self.shrinker.passes.gaps);
             let (mut edit, root) = self.edit(work.tree);
-            target.dirty_bytes_max = edit.dirty_bytes.saturating_add(step_bytes);
-            let mut step = Step {
-                bytes_left: loaded_bytes_max,
-                gaps: &mut gaps,
-                before_page: work.before_page,
-                rest: None,
-            };
+            target.dirty_bytes_max = edit.dirty_bytes.saturating_add(copied_bytes_max as usize);
+            let mut step = Step { bytes_left: step_bytes, before_page: work.before_page, rest: None };
             let relocated = edit.relocate(root, &work, target, &mut step);
-            let rest = step.rest;
-            self.shrinker.passes.gaps = gaps;
 
             match relocated {
                 Ok(count) => loaded += count,
@@ -225,7 +232,7 @@ impl Store {
                     return Ok(true);
                 }
             }
-            if let Some(rest) = rest {
+            if let Some(rest) = step.rest {
                 self.shrinker.passes.resume_later(rest);
                 break;
             }

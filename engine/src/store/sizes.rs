@@ -47,8 +47,6 @@ pub(crate) struct Sizes {
     pub(super) used_pages: u64,
     /// What the index takes in the file, once a checkpoint has measured it.
     pub(super) index: Option<IndexSize>,
-    /// See [`Space::longest_gap`].
-    pub(super) longest_gap: u64,
     /// The used pages of the newest checkpoint, without spare ones and without dictionaries: a defragmentation has old
     /// and new ones at once.
     stored_bytes: u64,
@@ -75,7 +73,6 @@ impl Sizes {
     pub(super) fn measure_file(&mut self, space: &Space) {
         self.high_water = space.high_water();
         self.used_pages = space.used_pages();
-        self.longest_gap = space.longest_gap();
     }
 
     pub(super) fn begin_checkpoint(&mut self) {

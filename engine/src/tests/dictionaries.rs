@@ -37,7 +37,7 @@ fn object(template: &[u8], n: u64) -> Vec<u8> {
     object
 }
 
-fn put_objects(store: &mut Store, kind: u64, numbers: Range<u64>) {
+pub(super) fn put_objects(store: &mut Store, kind: u64, numbers: Range<u64>) {
     let template = template(kind);
     for n in numbers {
         store.txn().put(format!("{kind}/{n:05}").as_bytes(), &object(&template, n), 0).unwrap();

@@ -103,10 +103,21 @@ fn the_values_of_one_leaf_move_in_several_steps() {
 }
 
 #[test]
-fn a_compaction_copies_no_more_than_the_longest_run_takes() {
+fn a_nearly_full_disk_takes_as_many_long_values_as_its_short_gaps_hold() {
     let disk = SimDisk::new();
     let mut store = nearly_full_store_with_short_gaps(&disk);
-    store.insert(TreeId::Meta, b"last", &vec![1; 4 * MIB]).unwrap();
+    for key in 0..14 {
+        store.insert(TreeId::Lease, &[key], &vec![key; 3 * MIB / 2]).unwrap();
+    }
+    store.checkpoint().unwrap();
+    store.check().unwrap();
+}
+
+#[test]
+fn a_compaction_copies_no_more_than_the_free_pages_take() {
+    let disk = SimDisk::new();
+    let mut store = nearly_full_store_with_short_gaps(&disk);
+    store.insert(TreeId::Meta, b"last", &vec![1; 24 * MIB]).unwrap();
     store.checkpoint().unwrap();
 
     store.sizes.compaction_dirty_bytes = 700 << 10;

@@ -29,6 +29,7 @@ mod node_pool;
 mod page;
 mod repair;
 mod repair_model;
+mod scattered;
 mod scrub;
 mod shrink;
 mod space;

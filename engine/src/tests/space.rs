@@ -25,7 +25,7 @@ fn allocation_takes_the_lowest_free_pages() {
                 let lowest = (0..).find(|p| (*p..p + pages).all(|p| !taken.contains(&p))).unwrap();
                 assert_eq!(first, lowest);
                 taken.extend(first..first + pages);
-                used.push(Extent { page: first, pages: pages as u32 });
+                used.push(Extent::run(first, pages as u32));
             }
             3 | 4 if !used.is_empty() => {
                 let extent = used.swap_remove(rng.below(used.len()));
@@ -62,30 +62,30 @@ fn unused_trailing_regions_are_dropped() {
     let large = EXTENT_PAGES_MAX;
     let extents: Vec<u64> = (0..4).map(|_| space.allocate(large).unwrap()).collect();
     space.commit();
-    space.hold(Extent { page: extents[2], pages: large as u32 }).unwrap();
-    space.hold(Extent { page: extents[3], pages: large as u32 }).unwrap();
+    space.hold(Extent::run(extents[2], large as u32)).unwrap();
+    space.hold(Extent::run(extents[3], large as u32)).unwrap();
     space.survey();
     assert_eq!(space.used_end(), 2 * REGION_PAGES);
     assert_eq!(space.high_water(), 4 * REGION_PAGES, "what is held stays");
     assert_eq!(space.next_slots().count(), 2, "the meta page omits held regions");
     assert!(space.touched_bitmaps(1).next().is_none());
     space.commit();
-    space.release(Extent { page: extents[3], pages: large as u32 });
+    space.release(Extent::run(extents[3], large as u32));
     space.survey();
     assert_eq!((space.region_count(), space.high_water()), (3, 3 * REGION_PAGES));
     // The region is used again while the previous checkpoint still refers to its bitmap in slot 1.
-    space.release(Extent { page: extents[2], pages: large as u32 });
+    space.release(Extent::run(extents[2], large as u32));
     assert_eq!(space.allocate(7), Some(extents[2]));
     let written: Vec<u64> = space.touched_bitmaps(2).map(|(page, _)| page).collect();
     assert_eq!(written, [bitmap_page(2, 0)]);
-    space.hold(Extent { page: extents[2], pages: 7 }).unwrap();
-    space.release(Extent { page: extents[2], pages: 7 });
+    space.hold(Extent::run(extents[2], 7)).unwrap();
+    space.release(Extent::run(extents[2], 7));
     space.survey();
     assert_eq!(space.region_count(), 2);
-    space.hold(Extent { page: extents[0], pages: large as u32 }).unwrap();
-    space.hold(Extent { page: extents[1], pages: large as u32 }).unwrap();
-    space.release(Extent { page: extents[0], pages: large as u32 });
-    space.release(Extent { page: extents[1], pages: large as u32 });
+    space.hold(Extent::run(extents[0], large as u32)).unwrap();
+    space.hold(Extent::run(extents[1], large as u32)).unwrap();
+    space.release(Extent::run(extents[0], large as u32));
+    space.release(Extent::run(extents[1], large as u32));
     space.survey();
     assert_eq!((space.region_count(), space.high_water()), (1, RESERVED_PAGES));
 }
@@ -111,7 +111,7 @@ fn pages_of_the_previous_checkpoint_are_held_in_any_region() {
 fn bitmaps_round_trip() {
     let mut space = Space::empty();
     let first = space.allocate(100).unwrap();
-    space.hold(Extent { page: first + 10, pages: 5 }).unwrap();
+    space.hold(Extent::run(first + 10, 5)).unwrap();
     let written: Vec<_> = space.touched_bitmaps(7).collect();
     let [(page, bytes)] = &written[..] else { panic!("one region") };
     assert_eq!(*page, bitmap_page(0, 1));
@@ -134,10 +134,10 @@ fn bitmaps_round_trip() {
 fn freeing_an_unused_page_is_an_error() {
     let mut space = Space::empty();
     space.begin();
-    assert_eq!(space.hold(Extent { page: 100, pages: 2 }), Err(100), "free");
-    assert_eq!(space.hold(Extent { page: 3, pages: 1 }), Err(3), "reserved");
-    assert_eq!(space.hold(Extent { page: 1 << 40, pages: 1 }), Err(1 << 40), "beyond the file");
+    assert_eq!(space.hold(Extent::run(100, 2)), Err(100), "free");
+    assert_eq!(space.hold(Extent::run(3, 1)), Err(3), "reserved");
+    assert_eq!(space.hold(Extent::run(1 << 40, 1)), Err(1 << 40), "beyond the file");
     let first = space.allocate(1).unwrap();
-    assert_eq!(space.hold(Extent { page: first, pages: 1 }), Ok(()));
-    assert_eq!(space.hold(Extent { page: first, pages: 1 }), Err(first), "twice");
+    assert_eq!(space.hold(Extent::run(first, 1)), Ok(()));
+    assert_eq!(space.hold(Extent::run(first, 1)), Err(first), "twice");
 }

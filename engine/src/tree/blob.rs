@@ -3,7 +3,6 @@
 //! A value that is only being moved within the file stays compressed, and keeps the checksum of its content. So a move
 //! takes little memory and CPU, and never vouches for a wrong result of a decompression.
 
-use std::num::NonZeroU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -23,8 +22,6 @@ pub(crate) struct Blob {
     /// Compressed if `compressed` is set.
     bytes: Bytes,
     compressed: Option<Box<Compression>>,
-    /// If set, it shares an extent only with blobs of the same group.
-    pub(crate) group: Option<NonZeroU64>,
     /// Where the running checkpoint put it.
     pub(crate) written_at: WrittenAt<LargeRef>,
     /// CRC-32C of the content, computed on first use.
@@ -70,7 +67,7 @@ impl Blob {
     ) -> Arc<Blob> {
         let overhead = size_of::<Blob>() + compressed.as_deref().map_or(0, size_of_val);
         let reservation = memory.reserve(bytes.len() + overhead);
-        Arc::new(Blob { bytes, compressed, group: None, written_at: WrittenAt::default(), crc, reservation })
+        Arc::new(Blob { bytes, compressed, written_at: WrittenAt::default(), crc, reservation })
     }
 
     /// The length of the content.
@@ -129,7 +126,7 @@ impl Blob {
         let stored = compressed.map_or(content, Bytes::copy_from_slice);
         let bytes = |len| u32::try_from(len).expect("the store bounds the length of keys and values");
         let large = LargeRef {
-            extent: Extent { page: 0, pages: 0 },
+            extent: Extent::run(0, 0),
             at: 0,
             dictionary: compressed.map_or(0, |_| dictionary),
             stored: bytes(stored.len()),

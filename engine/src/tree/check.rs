@@ -76,7 +76,7 @@ fn list_pages_below<'a>(
 /// Verifies that the extents cover every used page exactly once, except for the reserved pages.
 pub(crate) fn check_pages(source: &Source, space: &Space, extents: &[Extent]) -> Result<(), StoreError> {
     let mut reached = std::collections::HashSet::new();
-    for extent in extents {
+    for extent in source.runs_of_all(extents)? {
         for page in extent.range() {
             if !space.is_used(page) {
                 return Err(source.corrupt(page, "bit of a page in use", 1, 0));

@@ -4,20 +4,18 @@
 //! and writes the extents.
 
 use crate::error::StoreError;
-use crate::page::extent::{CellPart, Extent, LargeRef};
+use crate::page::extent::{ALIGN_BYTES, CellPart, Extent, LargeRef};
 use crate::page::{Location, PAGE, PageMut};
 
 /// The maximum size of an extent, unless a single value is larger. It is large enough that the unused end of the last
 /// page does not matter, and small enough to fit into gaps and to be rewritten cheaply.
 const EXTENT_BYTES: usize = 64 << 10;
-/// The alignment of keys and values within an extent.
-pub(crate) const ALIGN_BYTES: usize = 8;
 
 /// Places and writes an extent, given its bytes and its number of pages.
 pub(crate) type PutExtent<'p> = &'p mut dyn FnMut(&[u8], u32) -> Result<Extent, StoreError>;
 
-/// The pages of each extent that a [`Packer`] makes of values with these stored sizes.
-pub(crate) fn extent_lengths(sizes: impl Iterator<Item = u32>) -> Vec<u32> {
+/// The pages that a [`Packer`] needs for values with these stored sizes.
+pub(crate) fn packed_pages(sizes: impl Iterator<Item = u32>) -> usize {
     let mut extents: Vec<usize> = Vec::new();
     for size in sizes.map(|size| (size as usize).next_multiple_of(ALIGN_BYTES)) {
         match extents.last_mut() {
@@ -25,7 +23,7 @@ pub(crate) fn extent_lengths(sizes: impl Iterator<Item = u32>) -> Vec<u32> {
             _ => extents.push(size),
         }
     }
-    extents.into_iter().map(|bytes| bytes.div_ceil(PAGE) as u32).collect()
+    extents.into_iter().map(|bytes| bytes.div_ceil(PAGE)).sum()
 }
 
 /// The extent that is being filled.

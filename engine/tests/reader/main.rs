@@ -173,6 +173,33 @@ fn another_reader_finds_the_same() {
 
 #[test]
 #[ignore = "needs Python"]
+fn another_reader_follows_page_lists() {
+    let dir = TempDir::new("scattered");
+    let path = dir.join("db");
+    let mut store = fill(&path, false);
+    let mut rng = Rng::new(4);
+
+    // Shrinking moves the last values into the gaps, which are all too short. The longest has a list of two pages.
+    let lengths = [vec![33_000; 500], vec![20_000; 9], vec![5 << 20]].concat();
+    for (key, len) in lengths.into_iter().enumerate() {
+        store.insert(TreeId::Lease, &key.to_be_bytes(), &rng.bytes(len)).unwrap();
+    }
+    checkpoint(&mut store, false);
+    for key in (0..500usize).step_by(2) {
+        store.remove(TreeId::Lease, &key.to_be_bytes()).unwrap();
+    }
+    store.maintain(Maintenance::Defragment).unwrap();
+
+    let output = read(&path);
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let lines: Vec<&str> = text.lines().collect();
+    assert!(trees(&store).iter().all(|tree| lines.contains(&&tree[..])), "{text}");
+    assert!(lines.iter().any(|line| line.starts_with("scattered ") && *line != "scattered 0"), "{text}");
+}
+
+#[test]
+#[ignore = "needs Python"]
 fn another_reader_notices_a_flipped_bit() {
     let dir = TempDir::new("flipped");
     let path = dir.join("db");

@@ -436,9 +436,10 @@ def check_node(node: Node, parent: Node, keys: list[bytes], bounds: Bounds) -> N
         need(low is None or order(node.tree, low) <= ordered[0], "first key of", node.name)
         need(high is None or ordered[-1] < order(node.tree, high), "last key of", node.name)
 
-    for first, (data, parts) in node.extents.items():
+    for first, (_, parts) in node.extents.items():
         need(disjoint(parts), "parts of extent", first, "overlap")
-        need(len(data) <= 64 << 10 or len(parts) == 1, "extent", first, "has several parts and exceeds 64 KiB")
+        end = max(part.stop for part in parts)
+        need(end <= 64 << 10 or len(parts) == 1, "extent", first, "has several parts and exceeds 64 KiB")
 
 
 def check_cell_area(name: str, page: bytes, cells: list[range]) -> None:
@@ -466,6 +467,7 @@ class Reader:
         self.zstd = Zstd()
         self.reached: set[int] = set()
         self.compressed_values = 0
+        self.scattered_extents = 0
         self.dictionaries = {0: b""}
         self.trees: list[list[Entry]] = [[] for _ in TREES]
 
@@ -481,6 +483,19 @@ class Reader:
             need(page not in self.reached, "page", page, "has two owners")
             self.reached.add(page)
         return self.pages(first, count)
+
+    def claim_scattered(self, last: int, count: int, tag: int) -> bytes:
+        """Reads the pages of a scattered extent for their only owner. Returns what precedes the page list."""
+        list_bytes = 4 * count + 4
+        tail = self.pages(last, 1)
+        while len(tail) < list_bytes:
+            tail = self.pages(integer(tail, len(tail) - 8 - 4 * (len(tail) // PAGE), 4), 1) + tail
+        *numbers, checksum = struct.unpack(f"<{count + 1}I", tail[-list_bytes:])
+        need(checksum == crc32c(tail[-list_bytes:-4]) and checksum % (1 << 24) == tag, "page list of extent", last)
+        need(numbers == sorted(numbers) and numbers[-1] == last, "order of the pages of extent", last)
+
+        self.scattered_extents += 1
+        return b"".join(self.claim(page, 1) for page in numbers)[:-list_bytes]
 
     def meta(self) -> bytes:
         intact = []
@@ -512,6 +527,7 @@ class Reader:
         self.check_bitmaps(meta, may_leak=counters[2] != 0)
         self.check_spare_meta(meta)
         print("compressed", self.compressed_values)
+        print("scattered", self.scattered_extents)
         print("changes", len(self.trees[DELTA]))
 
         self.trees[INDEX] = replay(self.trees[INDEX], self.trees[DELTA])
@@ -664,14 +680,21 @@ class Reader:
         first = integer(reference, 0, 6)
         pages = integer(reference, 6, 2)
         at = integer(reference, 8, 3)
+        is_scattered = bool(integer(reference, 0, 4) >> 31)
+        if is_scattered:
+            first = integer(reference, 0, 4) - (1 << 31)
+            at = 8 * integer(reference, 4, 2)
         dictionary, stored_size, size, stored_crc, crc = struct.unpack_from("<B4I", reference, 11)
         name = f"the part at offset {at} of extent {first}"
         need(0 < stored_size <= size <= 64 << 20 and at % 8 == 0, "reference to", name)
 
         if first not in node.extents:
-            node.extents[first] = (self.claim(first, pages), [])
+            tag = integer(reference, 8, 3)
+            content = self.claim_scattered(first, pages, tag) if is_scattered else self.claim(first, pages)
+            node.extents[first] = (content, [])
         extent, parts = node.extents[first]
-        need(len(extent) == pages * PAGE, "two lengths of extent", first)
+        list_bytes = 4 * pages + 4 if is_scattered else 0
+        need(len(extent) + list_bytes == pages * PAGE, "two lengths of extent", first)
         need(at + stored_size <= len(extent), "end of", name)
         parts.append(range(at, at + stored_size))
         stored = extent[at : at + stored_size]

@@ -32,7 +32,11 @@ impl Load {
     /// Hands a miss to the runtime. The receiver fails if the runtime shuts down first.
     fn start(runtime: &dyn Runtime, miss: Miss) -> oneshot::Receiver<Result<(), StoreError>> {
         let (done, loaded) = oneshot::channel();
-        runtime.load(PageLoad(Box::new(Load { miss, done })));
+        if miss.is_scattered() {
+            runtime.spawn_blocking(Box::new(move || drop(done.send(miss.read()))));
+        } else {
+            runtime.load(PageLoad(Box::new(Load { miss, done })));
+        }
         loaded
     }
 }

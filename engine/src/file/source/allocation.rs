@@ -151,7 +151,7 @@ impl Source {
                 result => result?,
             }
         }
-        self.invalidate(Extent { page: first, pages: pages as u32 });
+        self.invalidate(Extent::run(first, pages as u32));
         Ok(())
     }
 

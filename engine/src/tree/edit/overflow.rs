@@ -6,7 +6,6 @@
 //!
 //! An error leaves the node unchanged.
 
-use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::Edit;
@@ -32,18 +31,6 @@ impl Edit<'_> {
         node: &mut Node,
         wanted: impl Fn(usize, Extent) -> bool,
     ) -> Result<(), StoreError> {
-        // A merged extent may fit into none of the gaps that its parts leave, so it needs a file that can grow.
-        let can_grow = !self.source.allocation.is_tight();
-        self.load_large_merging(node, wanted, |extent| can_grow || extent.pages <= SMALL_EXTENT_PAGES)
-    }
-
-    /// Like [`Edit::load_large`]. `may_merge` says whether the values of an extent may be packed with others.
-    pub(crate) fn load_large_merging(
-        &mut self,
-        node: &mut Node,
-        wanted: impl Fn(usize, Extent) -> bool,
-        may_merge: impl Fn(Extent) -> bool,
-    ) -> Result<(), StoreError> {
         let (tree, mut window) = (self.tree().with_mode(ReadMode::SinglePass), Window::default());
         let mut loaded: Vec<(usize, CellPart, Extent, Arc<Blob>)> = Vec::new();
         for (i, part, large) in node.page().large_refs().filter(|(i, _, large)| wanted(*i, large.extent)) {
@@ -52,13 +39,7 @@ impl Edit<'_> {
                 tree.access().read_extent_ahead(&large, 0);
             }
             let read = tree.access().stored_in_run(&large, &mut window).and_then(|stored| {
-                let mut blob =
-                    Blob::moved(&stored, large, self.source.dictionary_of(&large)?, self.source.memory());
-                if !may_merge(large.extent) {
-                    Arc::get_mut(&mut blob).expect("the blob is new").group =
-                        NonZeroU64::new(large.extent.page);
-                }
-                Ok(blob)
+                Ok(Blob::moved(&stored, large, self.source.dictionary_of(&large)?, self.source.memory()))
             });
             loaded.push((
                 i,

@@ -173,7 +173,7 @@ impl Reserve {
     }
 
     /// The most bytes of large puts that may be under way. Those cannot be refused any more, so they must fit into the
-    /// disk's free space, or else into the reserve's run of free pages.
+    /// disk's free space, or else into the reserve.
     pub(crate) fn in_flight_bytes_max(&self) -> usize {
         // The log may take the other half.
         self.spare_bytes.map_or(usize::MAX, |spare| (spare / 2).max(RESERVE_BASE_BYTES / 4) as usize)

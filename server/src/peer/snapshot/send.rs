@@ -151,7 +151,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
     }
 }
 
-/// Makes one attempt, starting at `offset`. Also returns the database, unless the export thread died.
+/// Makes one attempt, starting at `offset`. Also returns the database, unless its export has failed.
 async fn post(
     link: &Link,
     url: &str,
@@ -183,7 +183,6 @@ async fn post(
         read_response(url, response, 0).await
     };
     let install_timeout = async {
-        // An export error surfaces through the request body.
         (&mut feeding).await;
         sleep_until(Instant::now() + INSTALL_TIMEOUT).await;
     };
@@ -195,7 +194,12 @@ async fn post(
     // Closes the channel, which ends the export thread.
     drop(connection);
     (&mut feeding).await;
-    (outcome, feeding.take_output().and_then(Result::ok))
+    match feeding.take_output() {
+        // It has also broken the connection, but resuming would meet it again. Only a later root has the repair.
+        Some(Ok(Err(error))) => (Err(error.into()), None),
+        Some(Ok(Ok(database))) => (outcome, Some(database)),
+        Some(Err(_)) | None => (outcome, None),
+    }
 }
 
 /// Feeds the request body until the database ends or the body is dropped.
@@ -203,16 +207,17 @@ fn feed(
     mut database: ResumableExport,
     head: Bytes,
     to_send: &mpsc::Sender<io::Result<Bytes>>,
-) -> ResumableExport {
-    let mut next = Ok(Some(head));
-    while let Some(part) = next.map_err(io::Error::other).transpose() {
-        let failed = part.is_err();
-        if to_send.blocking_send(part).is_err() || failed {
-            break;
-        }
-        next = database.next();
+) -> Result<ResumableExport, StoreError> {
+    let mut next = Some(head);
+    while let Some(part) = next
+        && to_send.blocking_send(Ok(part)).is_ok()
+    {
+        // The receiver must not take the end of the body for that of the database.
+        let abort =
+            |error: &StoreError| drop(to_send.blocking_send(Err(io::Error::other(error.to_string()))));
+        next = database.next().inspect_err(abort)?;
     }
-    database
+    Ok(database)
 }
 
 /// Asks whether the receiver accepts our images.

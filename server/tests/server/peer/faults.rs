@@ -2,11 +2,15 @@
 //! transfers resume.
 
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
+use trilith_disk::sim::SimDisk;
+use trilith_engine::Store;
 use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::url::Url;
@@ -217,6 +221,33 @@ fn an_interrupted_snapshot_resumes() {
         a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
         assert_eq!(files(&b.dir), ["000000000000001f.snap.db"]);
         assert!(std::fs::read(b.dir.join("000000000000001f.snap.db")).unwrap() == expected);
+    });
+}
+
+/// Raft then tries again with a later root, which has the repair.
+#[test]
+fn a_snapshot_that_meets_damage_is_not_resumed() {
+    let disk = SimDisk::new();
+    let path = PathBuf::from("db");
+    let mut store = Store::open(trilith_engine::Options {
+        path: path.clone(),
+        disk: Arc::new(disk.clone()),
+        cache_bytes: 0,
+        os_cache_bytes: u64::MAX,
+        dirty_bytes_max: 1 << 30,
+        compress: false,
+    })
+    .unwrap();
+    (0..16).for_each(|key| store.txn().put(&[key], &vec![key; 1 << 20], 0).unwrap());
+    store.checkpoint().unwrap();
+    disk.corrupt(&path, 15 << 20, 1).unwrap();
+
+    block_on(async {
+        let (mut a, _b, _to_a, _to_b) = proxied_pair().await;
+        let began = Instant::now();
+        a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
+        assert!(began.elapsed() < Duration::from_secs(40), "resuming would go on for a minute");
     });
 }
 

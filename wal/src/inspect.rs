@@ -55,7 +55,19 @@ pub fn items<E: From<WalError>>(
     disk: &dyn Disk,
     dir: &Path,
     applied: u64,
+    each: impl FnMut(&Path, u64, Item) -> Result<(), E>,
+) -> Result<(), E> {
+    items_and_unverified(disk, dir, applied, each, |_| {})
+}
+
+/// Like [`items`]. After each damaged place, one record only supplies the checksum that verifies the next ones. If it
+/// looks like an entry, it goes to `unverified`. It may be the damaged record itself, or an intact one out of place.
+pub fn items_and_unverified<E: From<WalError>>(
+    disk: &dyn Disk,
+    dir: &Path,
+    applied: u64,
     mut each: impl FnMut(&Path, u64, Item) -> Result<(), E>,
+    mut unverified: impl FnMut(raftpb::Entry),
 ) -> Result<(), E> {
     let names = names::list(disk, dir)?;
     for (i, name) in names.iter().enumerate() {
@@ -99,7 +111,7 @@ pub fn items<E: From<WalError>>(
                 }
                 Verdict::Reject => {
                     emit(end.at, Item::Damage(what))?;
-                    if let Some(next) = resynchronize(&segment, end.at, end.data_end)? {
+                    if let Some(next) = resynchronize(&segment, end.at, end.data_end, &mut unverified)? {
                         (from, checksums) = next;
                         continue;
                     }
@@ -134,11 +146,13 @@ pub(crate) fn decode(record: &Record<'_>) -> Option<Item> {
     }
 }
 
-/// Finds the first record after the invalid one at `from` that continues its predecessor's rolling checksum.
+/// Finds the first record after the invalid one at `from` that continues its predecessor's rolling checksum. Passes
+/// that predecessor to `unverified`, if it is an entry.
 fn resynchronize(
     segment: &Segment,
     from: usize,
     data_end: usize,
+    unverified: &mut impl FnMut(raftpb::Entry),
 ) -> Result<Option<(usize, Checksums)>, WalError> {
     let mut buffer = ReadBuffer::new(segment)?.starting_at(from);
     buffer.load(from..data_end + record::MAX_PADDING_BYTES)?;
@@ -146,6 +160,13 @@ fn resynchronize(
     Ok((from..data_end).step_by(LENGTH_BYTES).find_map(|at| {
         let Frame::Record(before) = record::parse(bytes, at - start) else { return None };
         let Frame::Record(next) = record::parse(bytes, before.end) else { return None };
-        Checksums::after(&before).verify_crc(&next).then(|| (start + before.end, Checksums::after(&before)))
+        if !Checksums::after(&before).verify_crc(&next) {
+            return None;
+        }
+
+        if let Some(Item::Entry(entry)) = decode(&before) {
+            unverified(entry);
+        }
+        Some((start + before.end, Checksums::after(&before)))
     }))
 }

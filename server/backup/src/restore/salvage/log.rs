@@ -88,18 +88,22 @@ impl Log {
     ) -> Result<Log, StoreError> {
         let mut log = Log::new(applied, stores);
         let mut stored = Ok(());
-        let read = inspect::items(disk, dir, applied, |path, offset, item| {
+        let mut unverified = Vec::new();
+        let add = |path: &Path, offset, item| {
             if stored.is_ok() {
                 stored = log.add(item, |what| format!("{} at offset {offset}: {what}", path.display()));
             }
             Ok::<_, WalError>(())
+        };
+        let read = inspect::items_and_unverified(disk, dir, applied, add, |entry| {
+            unverified.push((entry.term(), entry.index()));
         });
         stored?;
 
         if let Err(error) = read {
             log.add_damage(error.to_string());
         }
-        log.find_end()?;
+        log.find_end(&unverified)?;
         if log.end < applied.max(log.committed_max).max(1) {
             let (dir, end) = (dir.display(), log.end);
             log.add_damage(format!("{dir} has no entry after {end}; if the log is elsewhere, use --wal-dir"));
@@ -113,10 +117,16 @@ impl Log {
         Ok(log)
     }
 
-    /// Decides whether the last record that was read is the last one that was written.
-    fn find_end(&mut self) -> Result<(), StoreError> {
+    /// Decides whether the last record that was read is the last one that was written. `unverified` has term and index
+    /// of the entries that no checksum confirms.
+    fn find_end(&mut self, unverified: &[(u64, u64)]) -> Result<(), StoreError> {
         // The last write has landed at an earlier place.
         self.has_lost_tail |= self.newest > (self.term, self.end);
+
+        // A flipped bit can give an entry any position, so only the very next one counts.
+        let is_next =
+            |&(term, index): &(u64, u64)| term >= self.term && index.checked_sub(1) == Some(self.end);
+        self.has_lost_tail |= unverified.iter().any(is_next);
 
         // A misplaced block at the end may have overwritten further entries.
         while let Some(entry) = self.next_after(self.end)? {
@@ -351,7 +361,7 @@ mod tests {
         vec![Item::Damage(String::new())]
     }
 
-    fn read(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Log {
+    fn stores() -> [Store; 2] {
         let open = |path: &str| {
             Store::open(Options {
                 path: path.into(),
@@ -363,9 +373,13 @@ mod tests {
             })
             .unwrap()
         };
-        let mut log = Log::new(applied, ["entries", "puts"].map(open));
+        ["entries", "puts"].map(open)
+    }
+
+    fn read(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Log {
+        let mut log = Log::new(applied, stores());
         records.into_iter().flatten().for_each(|item| log.add(item, str::to_owned).unwrap());
-        log.find_end().unwrap();
+        log.find_end(&[]).unwrap();
         log
     }
 
@@ -411,6 +425,44 @@ mod tests {
         assert!(with_block(entries(8..=9, 2)).has_lost_tail);
         assert!(with_block(vec![Item::Snapshot(marker)]).has_lost_tail);
         assert!(!with_block(entries(4..=4, 2)).has_lost_tail);
+    }
+
+    #[test]
+    fn a_misplaced_last_write_with_a_single_entry_shows_that_the_tail_is_lost() {
+        use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
+        let disk = SimDisk::new();
+        let options = trilith_wal::Options {
+            dir: "wal".into(),
+            disk: Arc::new(disk.clone()),
+            io: IoChoice::Sync,
+            segment_bytes: 256 << 10,
+            fsync: true,
+            max_segments: 0,
+        };
+        let mut wal = Wal::create(options, Metadata { node_id: 1, cluster_id: 2 }).unwrap();
+        for index in 1..=20 {
+            // No two batches share a block.
+            let entry = EntryRef { kind: EntryType::EntryNormal, term: 2, index, data: &[7; 3500] };
+            let state = raftpb::HardState { term: Some(2), vote: Some(1), commit: Some(index - 1) };
+            wal.append([entry], Some(&state), true);
+            wal.flush().unwrap();
+        }
+
+        let mut places = Vec::new();
+        inspect::items(&disk, Path::new("wal"), 0, |path, offset, item| {
+            places.extend(matches!(item, Item::Entry(_)).then(|| (path.to_owned(), offset)));
+            Ok::<_, WalError>(())
+        })
+        .unwrap();
+        let (path, last) = &places[19];
+        let file = disk.open(path, trilith_disk::Open::Existing).unwrap();
+        let mut block = vec![0; (places[5].1 - places[4].1) as usize];
+        file.read_exact_at(&mut block, *last).unwrap();
+        file.write_all_at(&block, places[4].1).unwrap();
+        file.write_all_at(&vec![0; block.len()], *last).unwrap();
+
+        let log = Log::read(&disk, Path::new("wal"), 10, stores()).unwrap();
+        assert_eq!((log.end, log.has_lost_tail), (19, true));
     }
 
     #[test]

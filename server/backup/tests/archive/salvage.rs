@@ -537,28 +537,49 @@ fn the_index_names_every_key_of_a_lost_history() {
 
 #[test]
 fn a_lost_checkpoint_is_made_again_with_a_lease_that_it_has_revoked() {
-    let id = 77i64;
-    let append = |member: &mut Member, command| {
-        member.log.push((command::encode(1, Default::default(), &command), Vec::new()))
-    };
-    let put = |member: &mut Member, key: &'static str, lease| {
-        let put = pb::PutRequest { key: key.into(), value: "value".into(), lease, ..Default::default() };
-        member.execute(&put);
-        append(member, Command::Put(put));
-    };
-
-    let mut member = Member::new(1);
-    let lease = leasepb::Lease { id, ttl: 60, remaining_ttl: 0 }.encode_to_vec();
-    member.store.insert(TreeId::Lease, &id.to_be_bytes(), &lease).unwrap();
-    append(&mut member, Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 }));
-    put(&mut member, "before", 0);
-
+    let mut member = member_with_unused_lease();
     member.lose_checkpoint_of(|member| {
-        put(member, "lock", id);
-        member.store.txn().delete_attached(id).unwrap();
-        member.store.remove(TreeId::Lease, &id.to_be_bytes()).unwrap();
-        append(member, Command::LeaseRevoke(pb::LeaseRevokeRequest { id }));
+        put_with_lease(member, "lock", LEASE);
+        member.store.txn().delete_attached(LEASE).unwrap();
+        member.store.remove(TreeId::Lease, &LEASE.to_be_bytes()).unwrap();
+        append(member, Command::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }));
     });
     member.write_log(member.checkpoints[1]);
     assert_eq!(member.check(&member.salvage()).len(), 0);
+}
+
+#[test]
+fn a_lost_checkpoint_is_made_again_with_the_first_key_of_a_lost_lease() {
+    let mut member = member_with_unused_lease();
+    member.lose_checkpoint_of(|member| {
+        put_with_lease(member, "lock", LEASE);
+        grant(member, LEASE + 1);
+    });
+    member.write_log(member.checkpoints[1]);
+    assert_eq!(member.check(&member.salvage()).len(), 0);
+}
+
+const LEASE: i64 = 77;
+
+fn member_with_unused_lease() -> Member {
+    let mut member = Member::new(1);
+    grant(&mut member, LEASE);
+    put_with_lease(&mut member, "before", 0);
+    member
+}
+
+fn append(member: &mut Member, command: Command) {
+    member.log.push((command::encode(1, Default::default(), &command), Vec::new()));
+}
+
+fn grant(member: &mut Member, id: i64) {
+    let lease = leasepb::Lease { id, ttl: 60, remaining_ttl: 0 }.encode_to_vec();
+    member.store.insert(TreeId::Lease, &id.to_be_bytes(), &lease).unwrap();
+    append(member, Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 }));
+}
+
+fn put_with_lease(member: &mut Member, key: &'static str, lease: i64) {
+    let put = pb::PutRequest { key: key.into(), value: "value".into(), lease, ..Default::default() };
+    member.execute(&put);
+    append(member, Command::Put(put));
 }

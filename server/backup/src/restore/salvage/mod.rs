@@ -134,7 +134,7 @@ impl Salvage {
                 && newest.is_some()
                 && !copy.gaps.ranges.is_empty()
                 && let Some(file) = &mut file
-                && self.redo_history(file, &copy.store, &log)?
+                && self.redo_history(file, &copy, &log)?
             {
                 drop(copy);
                 copy = self.copy(Some(file), 0, &log, checkpoints.len() + 1)?;
@@ -188,7 +188,7 @@ impl Salvage {
     fn redo_history(
         &self,
         file: &mut DamagedFile,
-        checkpoint: &Store,
+        checkpoint: &Copied,
         log: &Log,
     ) -> Result<bool, ApplyError> {
         // A put needs its lease, which it had either before or afterwards.
@@ -198,7 +198,7 @@ impl Salvage {
 
         // A put may have been denied. This guess comes second, since the permissions may have changed meanwhile.
         let trees = [TreeId::Lease, TreeId::Auth, TreeId::AuthUsers, TreeId::AuthRoles];
-        Ok(auth::user(checkpoint.view(), auth::ROOT)?.is_some()
+        Ok(auth::user(checkpoint.store.view(), auth::ROOT)?.is_some()
             && self.redo_with(file, checkpoint, log, &trees, "rescan").or_else(as_failed_guess)?)
     }
 
@@ -206,7 +206,7 @@ impl Salvage {
     fn redo_with(
         &self,
         file: &mut DamagedFile,
-        checkpoint: &Store,
+        checkpoint: &Copied,
         log: &Log,
         trees: &[TreeId],
         name: &str,
@@ -216,8 +216,9 @@ impl Salvage {
         file.copy(file.checkpoints().len(), (&mut scanned, work), &|_, _| Ok(()), &mut |_, _| Ok(()))?;
 
         let redone_after = scanned.view().revision();
-        let history = redo::up_to(checkpoint, scanned, log, trees)?;
-        let (applied, _) = checkpoint.applied();
+        let lacks_leases = checkpoint.gaps.trees.contains(&TreeId::Lease);
+        let history = redo::up_to(&checkpoint.store, scanned, log, trees, lacks_leases)?;
+        let (applied, _) = checkpoint.store.applied();
         Ok(file.offer_history(history, redone_after, &|key, visit| {
             log.puts(key, applied, |_, value| visit(value))
         })?)

@@ -7,22 +7,24 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use trilith_engine::{Maintenance, Root, Store, StoreError, TreeId, parse_revision_key};
+use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::leasepb::Lease;
 use trilith_proto::mvccpb::KeyValue;
 use trilith_state::apply::ApplyError;
 use trilith_state::apply::command::{self, Command};
 
-use super::log::Log;
+use super::log::{Log, Operations};
 use super::replay::{SETTINGS, replace_lost_leases};
 use crate::restore::machine::Machine;
 
 /// Applies the log to what a scan has found, up to the incomplete copy of a checkpoint. The entries of that
-/// checkpoint's `trees` are taken for those at the beginning.
+/// checkpoint's `trees` are taken for those at the beginning. `lacks_leases` says that the copy has lost some.
 pub(super) fn up_to(
     checkpoint: &Store,
     mut scanned: Store,
     log: &Log,
     trees: &[TreeId],
+    lacks_leases: bool,
 ) -> Result<Root, ApplyError> {
     let (applied, _) = checkpoint.applied();
     let goal = checkpoint.view();
@@ -48,7 +50,7 @@ pub(super) fn up_to(
         })?;
     }
 
-    for id in revoked_leases(log, index, applied)? {
+    for id in missing_leases(log, index, applied, lacks_leases)? {
         let lease = Lease { id, ttl: SETTINGS.min_lease_ttl, remaining_ttl: 0 };
         scanned.insert_blocking(TreeId::Lease, &id.to_be_bytes(), &lease.encode_to_vec())?;
     }
@@ -70,29 +72,53 @@ pub(super) fn up_to(
     Ok(machine.root()?)
 }
 
-/// The leases that the entries after `start` revoke, unless the log shows that they did not exist at `start`.
-fn revoked_leases(log: &Log, start: u64, applied: u64) -> Result<Vec<i64>, StoreError> {
+/// What an entry does with a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaseUse {
+    Grant,
+    Revoke,
+    Put,
+}
+
+/// The leases that the checkpoint's copy may lack, unless the log shows that they did not exist at `start`: those that
+/// later entries revoke, and with `lacks_leases` also those that their puts name.
+fn missing_leases(log: &Log, start: u64, applied: u64, lacks_leases: bool) -> Result<Vec<i64>, StoreError> {
     let mut existed = BTreeMap::new();
-    visit_lease_changes(log, start, applied, |id, is_grant| _ = existed.entry(id).or_insert(!is_grant))?;
-    visit_lease_changes(log, 0, start, |id, is_grant| {
-        _ = existed.entry(id).and_modify(|exists| *exists = is_grant)
+    visit_lease_uses(log, start, applied, |id, lease_use| {
+        if lease_use != LeaseUse::Put || lacks_leases {
+            existed.entry(id).or_insert(lease_use != LeaseUse::Grant);
+        }
+    })?;
+    visit_lease_uses(log, 0, start, |id, lease_use| {
+        if lease_use != LeaseUse::Put {
+            existed.entry(id).and_modify(|exists| *exists = lease_use == LeaseUse::Grant);
+        }
     })?;
     Ok(existed.into_iter().filter_map(|(id, exists)| exists.then_some(id)).collect())
 }
 
-/// Passes the lease's id, and whether it is granted or revoked, for the entries after `index` up to `last`.
-fn visit_lease_changes(
+/// Passes the id of each lease that the entries after `index` up to `last` name.
+fn visit_lease_uses(
     log: &Log,
     mut index: u64,
     last: u64,
-    mut visit: impl FnMut(i64, bool),
+    mut visit: impl FnMut(i64, LeaseUse),
 ) -> Result<(), StoreError> {
     while let Some(entry) = log.next_after(index)?.filter(|entry| entry.index <= last) {
         index = entry.index;
         match command::decode(entry.data).ok().and_then(|request| request.command) {
-            Some(Command::LeaseGrant(grant)) => visit(grant.id, true),
-            Some(Command::LeaseRevoke(revoke)) => visit(revoke.id, false),
-            _ => {}
+            Some(Command::LeaseGrant(grant)) => visit(grant.id, LeaseUse::Grant),
+            Some(Command::LeaseRevoke(revoke)) => visit(revoke.id, LeaseUse::Revoke),
+            Some(command) => {
+                for op in Operations::of(&command).ops {
+                    if let Op::RequestPut(put) = op
+                        && put.lease != 0
+                    {
+                        visit(put.lease, LeaseUse::Put);
+                    }
+                }
+            }
+            None => {}
         }
     }
     Ok(())

@@ -24,6 +24,7 @@
 //! - `load`: fills a new store in key order.
 //! - `legacy`: converts stores of older formats.
 //! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file for a peer.
+//! - `read_back`: the proof that a new file has reached the device.
 //! - `header`, `verify`, `salvage`: the summary, the check and the intact content of a file that is not open.
 
 pub mod bolt;
@@ -39,6 +40,7 @@ mod mvcc;
 mod mvcc_state;
 mod options;
 mod page;
+pub mod read_back;
 mod repair;
 mod revision;
 mod root;

@@ -23,6 +23,7 @@ use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::mvcc::BUCKETS;
+use crate::read_back;
 use crate::root::Root;
 use crate::tree_id::TreeId;
 
@@ -171,8 +172,8 @@ impl Export {
         Ok(Some(chunk))
     }
 
-    /// Writes the rest of the export to a file, which appears only when it is complete and durable. `progress` is
-    /// called with the number of bytes written. Errors: Store; Io, before any write if the file cannot fit.
+    /// Writes the rest of the export to a file, which appears only when it is durable and has been read back.
+    /// `progress` is called with the number of bytes written. Errors: Store; Io, before any write if it cannot fit.
     pub fn save(
         mut self,
         disk: &dyn Disk,
@@ -201,13 +202,15 @@ impl Export {
         }
 
         let mut at = 0;
+        let mut crc = 0;
         while let Some(chunk) = self.next_chunk()? {
             file.write_all_at(&chunk, at).map_err(io("write"))?;
             at += chunk.len() as u64;
+            crc = crc32c::crc32c_append(crc, &chunk);
             progress(at);
         }
 
-        file.sync_data().map_err(io("sync"))?;
+        read_back::file(file.as_ref(), at, crc).map_err(io("sync and read back"))?;
         disk.rename(&part, path).map_err(io("rename"))?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         disk.sync_dir(dir).map_err(io("sync the directory"))

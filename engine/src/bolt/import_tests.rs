@@ -382,3 +382,17 @@ fn an_import_with_a_lost_write_is_complete_or_does_not_open() {
         }
     }
 }
+
+#[test]
+fn an_export_with_a_lost_write_does_not_get_its_name() {
+    let disk = disk_with(SNAPSHOT);
+    import_on(&disk, 0, 0).unwrap();
+    let export = Export::new(open_on(&disk).reader().root()).unwrap();
+    let path = Path::new("d/exported");
+
+    disk.spoil_write(0, trilith_disk::sim::WriteFault::Lost);
+    let error = export.clone().save(&disk, path, &mut |_| {}).unwrap_err().to_string();
+    assert!(error.contains("the disk may have lost a write"), "{error}");
+    assert!(!disk.exists(path));
+    export.save(&disk, path, &mut |_| {}).unwrap();
+}

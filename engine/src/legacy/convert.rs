@@ -20,6 +20,7 @@ use crate::mvcc::Indexer;
 use crate::mvcc::codec::{self, RevisionKey};
 use crate::options::Options;
 use crate::page::{CellValue, Location, PAGE};
+use crate::read_back;
 use crate::root::Root;
 use crate::store::Store;
 use crate::tree::blob::Blob;
@@ -167,6 +168,7 @@ fn copy(old: &Opened, to: &Options) -> Result<Store, StoreError> {
     loader.finish()?;
 
     let store = Store::of_opened(to, open(to)?)?;
+    read_back::store(&store)?;
     store.check()?;
     compare(old, &store, live_keys).map(|()| store)
 }

@@ -142,10 +142,12 @@ fn log_members(cluster: &Cluster) {
 /// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of
 /// etcd's database, it has no hash, so it needs `--skip-hash-check`.
 fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), FillError> {
+    let skip_hash_check = flags.bool("skip-hash-check");
+    let options = Import { bump_revision: bump, ..import_options(db) };
     if kind(snapshot).map_err(FillError::Rejected)? != Kind::Store {
-        return import_bolt(snapshot, db, flags, bump);
+        return import_bolt(snapshot, &Import { skip_hash_check, ..options });
     }
-    if !flags.bool("skip-hash-check") {
+    if !skip_hash_check {
         return Err(FillError::Rejected(Failure::error(HASH_MISSING)));
     }
 
@@ -171,7 +173,7 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
     let created = save_as_bolt(&store, &exported)
         .map_err(with_advice)
         .map_err(FillError::Interrupted)
-        .and_then(|()| import_bolt(&exported, db, flags, bump));
+        .and_then(|()| import_bolt(&exported, &options));
     // A leftover file does no harm: members ignore it.
     let _ = disk().remove(&exported);
     created?;
@@ -184,10 +186,8 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
     Ok(())
 }
 
-pub(super) fn import_bolt(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), FillError> {
-    let options =
-        Import { skip_hash_check: flags.bool("skip-hash-check"), bump_revision: bump, ..import_options(db) };
-    let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, &options));
+pub(super) fn import_bolt(snapshot: &Path, options: &Import) -> Result<(), FillError> {
+    let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, options));
     let imported =
         imported.map_err(|error| match error {
             BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),

@@ -1,8 +1,8 @@
 //! The first start on an etcd data directory: converts its database to a store, and keeps its log.
 //!
-//! The store is built beside the database, and takes its name once it is durable and matches the log. The database is
-//! kept under another name. All checks come before the first rename. A crash leaves either etcd's directory unchanged,
-//! or a complete store that the next start only has to rename.
+//! The store is built beside the database, and takes its name once it is durable, has been read back and matches the
+//! log. The database is kept under another name. All checks come before the first rename. A crash leaves either etcd's
+//! directory unchanged, or a complete store that the next start only has to rename.
 //!
 //! The member keeps its ids, log, term and vote, so it can replace a member of a running cluster. Entries that the
 //! database lacks are applied once they are known to be committed; until then a new leader may overwrite them.
@@ -10,8 +10,8 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Open;
-use trilith_engine::Store;
 use trilith_engine::bolt::{BoltError, BoltFile, Imported, Kind, kind_of};
+use trilith_engine::{Store, read_back};
 use trilith_state::apply::members;
 use trilith_wal::{Replay, Wal};
 
@@ -109,6 +109,10 @@ fn build_store(config: &Config, path: &Path) -> Result<(u64, i64), TakeoverError
     }
 
     storage::seal_import(&mut store, applied, term, storage::history_id(config)?)?;
+
+    // The operator deletes etcd's database afterwards, and a sole member has no peer to repair the store from.
+    drop(store);
+    read_back::store(&Store::open(storage::store_options(config, path))?)?;
     Ok((applied, revision))
 }
 

@@ -2,9 +2,10 @@
 //! converted.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use prost::Message;
-use trilith_disk::sim::{SimDisk, Survivors};
+use trilith_disk::sim::{SimDisk, Survivors, WriteFault};
 use trilith_disk::{Disk, Open};
 use trilith_engine::{KeyRange, Store, TreeId};
 use trilith_member::config::Config;
@@ -92,6 +93,39 @@ fn a_takeover_survives_a_power_cut_at_any_point() {
             assert!(names(&crashed).contains(&"db.etcd".to_owned()), "cut at {cut}, {survivors:?}");
         }
     }
+}
+
+#[test]
+fn a_conversion_with_a_lost_write_is_intact_or_replaces_nothing() {
+    let value = trilith_testkit::Rng::new(1).bytes(20_000);
+    let (original, _) = etcd_directory(|store| store.txn().put(b"large", &value, 0).unwrap());
+    let mut refused = 0;
+    for write in 0.. {
+        let disk = original.fork();
+        disk.spoil_write(write, WriteFault::Lost);
+        let opened = Core::open(config(&disk)).map(drop);
+        if disk.will_spoil_write() {
+            break;
+        }
+        if names(&disk) == ["db"] {
+            refused += usize::from(opened.is_err());
+            continue;
+        }
+
+        let options = trilith_engine::Options {
+            path: "data/member/snap/db".into(),
+            disk: Arc::new(disk.fork()),
+            cache_bytes: 1 << 20,
+            os_cache_bytes: u64::MAX,
+            dirty_bytes_max: 1 << 20,
+            compress: true,
+        };
+        let store = Store::open(options).unwrap();
+        let view = store.view();
+        let large = view.keys(KeyRange { start: b"large", end: None }, 0).unwrap().next().unwrap().unwrap();
+        assert!(view.pair(&large).unwrap().ends_with(&value), "write {write}");
+    }
+    assert!(refused > 0);
 }
 
 const OTHER_MEMBER_JSON: &[u8] = br#"{"id":1,"peerURLs":["http://a:1"]}"#;

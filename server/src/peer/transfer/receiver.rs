@@ -17,6 +17,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 use trilith_disk::{Disk, Open};
+use trilith_engine::{is_image, read_back};
 use trilith_member::core::{RECEIVED_DB_SUFFIX, stored_snapshot};
 use trilith_net::http::client::next_data;
 use trilith_process::worker;
@@ -303,7 +304,12 @@ impl FileWriter {
 
         while let Some(chunk) = chunks.blocking_recv() {
             let Some(bytes) = chunk else {
-                // The content needs no sync: only the store that is built from it outlives this process.
+                // An image has checksums, and needs no sync: only the store that is built from it outlives this
+                // process. In etcd's database, nothing would reveal a lost write.
+                if !is_image(disk, &partial.path)? {
+                    let ResumePoint { bytes, crc } = partial.resume_point(disk)?;
+                    read_back::file(file.as_ref(), bytes, crc)?;
+                }
                 disk.rename(&partial.path, path)?;
                 trilith_failpoint::hit("snapDBRenameBeforeDirSync");
                 if let Some(text) = trilith_failpoint::hit("snapDBDirSyncError") {
@@ -319,5 +325,40 @@ impl FileWriter {
             partial.crc = partial.crc.map(|crc| crc32c::crc32c_append(crc, &bytes));
         }
         Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::HistogramOpts;
+    use trilith_disk::sim::{SimDisk, WriteFault};
+
+    use super::*;
+
+    /// Receives three chunks that are no image. Returns the names in the directory.
+    fn receive(disk: &SimDisk) -> (io::Result<u64>, Vec<PathBuf>) {
+        let syncs = Histogram::with_opts(HistogramOpts::new("syncs", "syncs")).unwrap();
+        let receiver = StoreReceiver::open(Arc::new(disk.clone()), "snap".into(), Duration::ZERO, syncs);
+        let (to_write, chunks) = mpsc::channel(WRITE_QUEUE_CHUNKS);
+        for byte in 1..=3 {
+            to_write.try_send(Some(vec![byte; 5000].into())).unwrap();
+        }
+        to_write.try_send(None).unwrap();
+
+        let written = receiver.begin(7, 1, None).unwrap().write(disk, chunks);
+        (written, disk.list(Path::new("snap")).unwrap())
+    }
+
+    #[test]
+    fn a_database_of_etcd_with_a_lost_write_is_discarded() {
+        let (written, names) = receive(&SimDisk::new());
+        assert_eq!((written.unwrap(), names), (15_000, vec![stored_snapshot(Path::new("snap"), 7)]));
+
+        for write in 0..3 {
+            let disk = SimDisk::new();
+            disk.spoil_write(write, WriteFault::Lost);
+            let (written, names) = receive(&disk);
+            assert!(written.is_err() && names.is_empty(), "write {write}: {written:?}, {names:?}");
+        }
     }
 }

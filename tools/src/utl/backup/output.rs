@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use trilith_engine::Root;
+use trilith_engine::bolt::Import;
 use trilith_gocompat::pflag::FlagSet;
 
 use crate::exit::Failure;
 use crate::utl::destination::{Destination, check_bump};
-use crate::utl::files::{read_store, save_root_as_bolt};
+use crate::utl::files::{import_options, read_store, save_root_as_bolt};
 use crate::utl::restore::{self, import_bolt};
 use crate::utl::trial::Verified;
 
@@ -67,7 +68,7 @@ impl Output {
             Output::Snapshot(path) if !bumps => save_root_as_bolt(root, path).map(|()| state),
             Output::Snapshot(path) => {
                 save_root_as_bolt(root, &snapshot)?;
-                import_bolt(&snapshot, &bumped, flags, bump)?;
+                import_bolt(&snapshot, &Import { bump_revision: bump, ..import_options(&bumped) })?;
                 let store = read_store(&bumped)?;
                 save_root_as_bolt(store.reader().root(), path)?;
                 Ok(Verified::of(store.view())?)

@@ -559,6 +559,20 @@ fn a_lost_checkpoint_is_made_again_with_the_first_key_of_a_lost_lease() {
     assert_eq!(member.check(&member.salvage()).len(), 0);
 }
 
+#[test]
+fn a_lost_checkpoint_is_made_again_without_a_put_whose_lease_was_unknown() {
+    let mut member = member_with_unused_lease();
+    put_with_lease(&mut member, "first", LEASE);
+    member.lose_checkpoint_of(|member| {
+        let refused = pb::PutRequest { key: "late".into(), lease: LEASE + 9, ..Default::default() };
+        append(member, Command::Put(refused));
+        put_with_lease(member, "lock", LEASE);
+        grant(member, LEASE + 1);
+    });
+    member.write_log(member.checkpoints[1]);
+    assert_eq!(member.check(&member.salvage()).len(), 0);
+}
+
 const LEASE: i64 = 77;
 
 fn member_with_unused_lease() -> Member {

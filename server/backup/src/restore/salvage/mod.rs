@@ -192,40 +192,53 @@ impl Salvage {
         log: &Log,
     ) -> Result<bool, ApplyError> {
         // A put needs its lease, which it had either before or afterwards.
-        if self.redo_with(file, checkpoint, log, &[TreeId::Lease], "scan").or_else(as_failed_guess)? {
-            return Ok(true);
-        }
-
+        let mut tree_sets = vec![&[TreeId::Lease][..]];
         // A put may have been denied. This guess comes second, since the permissions may have changed meanwhile.
-        let trees = [TreeId::Lease, TreeId::Auth, TreeId::AuthUsers, TreeId::AuthRoles];
-        Ok(auth::user(checkpoint.store.view(), auth::ROOT)?.is_some()
-            && self.redo_with(file, checkpoint, log, &trees, "rescan").or_else(as_failed_guess)?)
+        if auth::user(checkpoint.store.view(), auth::ROOT)?.is_some() {
+            tree_sets.push(&[TreeId::Lease, TreeId::Auth, TreeId::AuthUsers, TreeId::AuthRoles]);
+        }
+        // If the records of leases are lost, a put with an unknown one may have succeeded, or been refused.
+        let lacks_leases = checkpoint.gaps.trees.contains(&TreeId::Lease);
+        let lease_guesses: &[bool] = if lacks_leases { &[true, false] } else { &[false] };
+
+        for trees in tree_sets {
+            for &puts_had_leases in lease_guesses {
+                let guess = redo::Guess { trees, puts_had_leases };
+                if self.redo_with(file, checkpoint, log, guess).or_else(as_failed_guess)? {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
-    /// Makes one guess; see [`redo::up_to`]. `name` is that of the temporary stores.
+    /// Returns whether the file has accepted the result of one guess.
     fn redo_with(
         &self,
         file: &mut DamagedFile,
         checkpoint: &Copied,
         log: &Log,
-        trees: &[TreeId],
-        name: &str,
+        guess: redo::Guess<'_>,
     ) -> Result<bool, ApplyError> {
-        let mut scanned = self.temporary(name, 0)?;
-        let work = self.temporary(name, 1)?;
+        let mut scanned = self.temporary("scan", 0)?;
+        let work = self.temporary("scan", 1)?;
         file.copy(file.checkpoints().len(), (&mut scanned, work), &|_, _| Ok(()), &mut |_, _| Ok(()))?;
 
         let redone_after = scanned.view().revision();
-        let lacks_leases = checkpoint.gaps.trees.contains(&TreeId::Lease);
-        let history = redo::up_to(&checkpoint.store, scanned, log, trees, lacks_leases)?;
+        let history = redo::up_to(&checkpoint.store, scanned, log, guess)?;
         let (applied, _) = checkpoint.store.applied();
         Ok(file.offer_history(history, redone_after, &|key, visit| {
             log.puts(key, applied, |_, value| visit(value))
         })?)
     }
 
+    /// Creates an empty store. It replaces the one of a failed guess.
     fn temporary(&self, name: &str, attempt: usize) -> Result<Store, StoreError> {
         let path = self.scratch.path.with_extension(format!("{name}{attempt}"));
+        if self.scratch.disk.exists(&path) {
+            let failed = |source| StoreError::Io { path: path.clone(), action: "remove", source };
+            self.scratch.disk.remove(&path).map_err(failed)?;
+        }
         Store::open(Options { path, ..self.scratch.clone() })
     }
 }

@@ -17,20 +17,27 @@ use super::log::{Log, Operations};
 use super::replay::{SETTINGS, replace_lost_leases};
 use crate::restore::machine::Machine;
 
-/// Applies the log to what a scan has found, up to the incomplete copy of a checkpoint. The entries of that
-/// checkpoint's `trees` are taken for those at the beginning. `lacks_leases` says that the copy has lost some.
+/// What a redo assumes about the state at its beginning.
+#[derive(Clone, Copy)]
+pub(super) struct Guess<'a> {
+    /// These trees already had the entries that the checkpoint has.
+    pub(super) trees: &'a [TreeId],
+    /// The lease of each put existed, unless the log shows otherwise.
+    pub(super) puts_had_leases: bool,
+}
+
+/// Applies the log to what a scan has found, up to the incomplete copy of a checkpoint.
 pub(super) fn up_to(
     checkpoint: &Store,
     mut scanned: Store,
     log: &Log,
-    trees: &[TreeId],
-    lacks_leases: bool,
+    guess: Guess<'_>,
 ) -> Result<Root, ApplyError> {
     let (applied, _) = checkpoint.applied();
     let goal = checkpoint.view();
 
     replace_lost_leases(&mut scanned)?;
-    for &tree in trees {
+    for &tree in guess.trees {
         let mut cursor = goal.seek(tree, b"")?;
         while let (Some(key), Some(value)) = (cursor.key(), cursor.value()?) {
             scanned.insert_blocking(tree, key, &value)?;
@@ -50,7 +57,7 @@ pub(super) fn up_to(
         })?;
     }
 
-    for id in missing_leases(log, index, applied, lacks_leases)? {
+    for id in missing_leases(log, index, applied, guess.puts_had_leases)? {
         let lease = Lease { id, ttl: SETTINGS.min_lease_ttl, remaining_ttl: 0 };
         scanned.insert_blocking(TreeId::Lease, &id.to_be_bytes(), &lease.encode_to_vec())?;
     }
@@ -81,11 +88,16 @@ enum LeaseUse {
 }
 
 /// The leases that the checkpoint's copy may lack, unless the log shows that they did not exist at `start`: those that
-/// later entries revoke, and with `lacks_leases` also those that their puts name.
-fn missing_leases(log: &Log, start: u64, applied: u64, lacks_leases: bool) -> Result<Vec<i64>, StoreError> {
+/// later entries revoke, and with `puts_had_leases` also those that their puts name.
+fn missing_leases(
+    log: &Log,
+    start: u64,
+    applied: u64,
+    puts_had_leases: bool,
+) -> Result<Vec<i64>, StoreError> {
     let mut existed = BTreeMap::new();
     visit_lease_uses(log, start, applied, |id, lease_use| {
-        if lease_use != LeaseUse::Put || lacks_leases {
+        if lease_use != LeaseUse::Put || puts_had_leases {
             existed.entry(id).or_insert(lease_use != LeaseUse::Grant);
         }
     })?;

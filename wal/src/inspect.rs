@@ -12,7 +12,7 @@ use crate::error::WalError;
 use crate::names;
 use crate::open::find_history_start;
 use crate::read_buffer::ReadBuffer;
-use crate::record::{self, Checksums, Frame, LENGTH_BYTES, Record, fields};
+use crate::record::{self, Checksums, Frame, LENGTH_BYTES, Record, SECTOR_BYTES, fields};
 use crate::recover::{Evidence, Reader, Verdict, classify, scan};
 use crate::segment::Segment;
 use crate::types::{Metadata, Replay};
@@ -60,14 +60,17 @@ pub fn items<E: From<WalError>>(
     items_and_unverified(disk, dir, applied, each, |_| {})
 }
 
-/// Like [`items`]. After each damaged place, one record only supplies the checksum that verifies the next ones. If it
-/// looks like an entry, it goes to `unverified`. It may be the damaged record itself, or an intact one out of place.
+/// Like [`items`], and passes what may lie out of place to `unverified`:
+///
+/// - After each damaged place, the entry that only supplies the checksum for the next records. It may be the damaged
+///   record itself. The entries of a misdirected write that has landed inside it follow.
+/// - The intact hard states after a torn write.
 pub fn items_and_unverified<E: From<WalError>>(
     disk: &dyn Disk,
     dir: &Path,
     applied: u64,
     mut each: impl FnMut(&Path, u64, Item) -> Result<(), E>,
-    mut unverified: impl FnMut(raftpb::Entry),
+    mut unverified: impl FnMut(Item),
 ) -> Result<(), E> {
     let names = names::list(disk, dir)?;
     for (i, name) in names.iter().enumerate() {
@@ -105,7 +108,10 @@ pub fn items_and_unverified<E: From<WalError>>(
                         )?;
                     }
                 }
-                Verdict::Repair => emit(end.at, Item::TornTail(what))?,
+                Verdict::Repair => {
+                    emit(end.at, Item::TornTail(what))?;
+                    after_torn_write(&segment, end.at, end.data_end, &mut unverified)?;
+                }
                 Verdict::Reject if place == DAMAGED_PLACES_MAX => {
                     emit(end.at, Item::Damage(format!("{what}; the rest of the segment is skipped")))?;
                 }
@@ -147,26 +153,48 @@ pub(crate) fn decode(record: &Record<'_>) -> Option<Item> {
 }
 
 /// Finds the first record after the invalid one at `from` that continues its predecessor's rolling checksum. Passes
-/// that predecessor to `unverified`, if it is an entry.
+/// the entries that this skips to `unverified`.
 fn resynchronize(
     segment: &Segment,
     from: usize,
     data_end: usize,
-    unverified: &mut impl FnMut(raftpb::Entry),
+    unverified: &mut impl FnMut(Item),
 ) -> Result<Option<(usize, Checksums)>, WalError> {
     let mut buffer = ReadBuffer::new(segment)?.starting_at(from);
     buffer.load(from..data_end + record::MAX_PADDING_BYTES)?;
     let (start, bytes) = buffer.contents();
-    Ok((from..data_end).step_by(LENGTH_BYTES).find_map(|at| {
-        let Frame::Record(before) = record::parse(bytes, at - start) else { return None };
-        let Frame::Record(next) = record::parse(bytes, before.end) else { return None };
-        if !Checksums::after(&before).verify_crc(&next) {
-            return None;
-        }
+    let continued = |at: usize| chained_pair(bytes, at - start).map(|(record, _)| record);
+    let first = (from..data_end).step_by(LENGTH_BYTES).find_map(|at| Some((at, continued(at)?)));
+    let Some((at, before)) = first else { return Ok(None) };
+    let end = start + before.end;
 
-        if let Some(Item::Entry(entry)) = decode(&before) {
-            unverified(entry);
-        }
-        Some((start + before.end, Checksums::after(&before)))
-    }))
+    // A misdirected write can land inside a large record, and leave its frame intact. Batches begin at sectors.
+    let inside = ((at + 1).next_multiple_of(SECTOR_BYTES)..end).step_by(SECTOR_BYTES).filter_map(continued);
+    let checksums = Checksums::after(&before);
+    let entries = [before].into_iter().chain(inside).filter(|record| record.kind == record::ENTRY);
+    entries.filter_map(|record| decode(&record)).for_each(unverified);
+    Ok(Some((end, checksums)))
+}
+
+/// Passes each hard state after the torn record at `from` that continues its predecessor's rolling checksum.
+fn after_torn_write(
+    segment: &Segment,
+    from: usize,
+    data_end: usize,
+    unverified: &mut impl FnMut(Item),
+) -> Result<(), WalError> {
+    let mut buffer = ReadBuffer::new(segment)?.starting_at(from);
+    buffer.load(from..data_end + record::MAX_PADDING_BYTES)?;
+    let (start, bytes) = buffer.contents();
+    let pairs = (from..data_end).step_by(LENGTH_BYTES).filter_map(|at| chained_pair(bytes, at - start));
+    let hard_states = pairs.map(|(_, next)| next).filter(|next| next.kind == record::HARD_STATE);
+    hard_states.filter_map(|record| decode(&record)).for_each(unverified);
+    Ok(())
+}
+
+/// The record at an offset and the next one, if that continues its rolling checksum.
+fn chained_pair(bytes: &[u8], at: usize) -> Option<(Record<'_>, Record<'_>)> {
+    let Frame::Record(record) = record::parse(bytes, at) else { return None };
+    let Frame::Record(next) = record::parse(bytes, record.end) else { return None };
+    Checksums::after(&record).verify_crc(&next).then_some((record, next))
 }

@@ -32,6 +32,25 @@ enum Provenance {
     Foreign,
 }
 
+/// What the records say that may lie out of place.
+#[derive(Default)]
+struct Unverified {
+    /// The term and index of each entry.
+    entries: Vec<(u64, u64)>,
+    /// The term and commit index of each hard state.
+    commits: Vec<(u64, u64)>,
+}
+
+impl Unverified {
+    fn add(&mut self, item: Item) {
+        match item {
+            Item::Entry(entry) => self.entries.push((entry.term(), entry.index())),
+            Item::HardState(state) => self.commits.push((state.term(), state.commit())),
+            _ => {}
+        }
+    }
+}
+
 pub(super) struct Log {
     store: Store,
     provenance: Provenance,
@@ -88,16 +107,14 @@ impl Log {
     ) -> Result<Log, StoreError> {
         let mut log = Log::new(applied, stores);
         let mut stored = Ok(());
-        let mut unverified = Vec::new();
+        let mut unverified = Unverified::default();
         let add = |path: &Path, offset, item| {
             if stored.is_ok() {
                 stored = log.add(item, |what| format!("{} at offset {offset}: {what}", path.display()));
             }
             Ok::<_, WalError>(())
         };
-        let read = inspect::items_and_unverified(disk, dir, applied, add, |entry| {
-            unverified.push((entry.term(), entry.index()));
-        });
+        let read = inspect::items_and_unverified(disk, dir, applied, add, |item| unverified.add(item));
         stored?;
 
         if let Err(error) = read {
@@ -117,16 +134,19 @@ impl Log {
         Ok(log)
     }
 
-    /// Decides whether the last record that was read is the last one that was written. `unverified` has term and index
-    /// of the entries that no checksum confirms.
-    fn find_end(&mut self, unverified: &[(u64, u64)]) -> Result<(), StoreError> {
+    /// Decides whether the last record that was read is the last one that was written.
+    fn find_end(&mut self, unverified: &Unverified) -> Result<(), StoreError> {
         // The last write has landed at an earlier place.
         self.has_lost_tail |= self.newest > (self.term, self.end);
 
         // A flipped bit can give an entry any position, so only the very next one counts.
         let is_next =
             |&(term, index): &(u64, u64)| term >= self.term && index.checked_sub(1) == Some(self.end);
-        self.has_lost_tail |= unverified.iter().any(is_next);
+        self.has_lost_tail |= unverified.entries.iter().any(is_next);
+
+        // What looked like an interrupted write held entries that were committed.
+        let is_later = |&(term, commit): &(u64, u64)| term >= self.term && commit > self.end;
+        self.has_lost_tail |= unverified.commits.iter().any(is_later);
 
         // A misplaced block at the end may have overwritten further entries.
         while let Some(entry) = self.next_after(self.end)? {
@@ -379,7 +399,7 @@ mod tests {
     fn read(applied: u64, records: impl IntoIterator<Item = Vec<Item>>) -> Log {
         let mut log = Log::new(applied, stores());
         records.into_iter().flatten().for_each(|item| log.add(item, str::to_owned).unwrap());
-        log.find_end(&[]).unwrap();
+        log.find_end(&Unverified::default()).unwrap();
         log
     }
 
@@ -427,8 +447,8 @@ mod tests {
         assert!(!with_block(entries(4..=4, 2)).has_lost_tail);
     }
 
-    #[test]
-    fn a_misplaced_last_write_with_a_single_entry_shows_that_the_tail_is_lost() {
+    /// Reads a log of 20 entries, whose last write has landed `distance` bytes after the start of entry `hit`.
+    fn with_misplaced_last_write(hit: usize, hit_bytes: usize, distance: u64) -> Log {
         use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
         let disk = SimDisk::new();
         let options = trilith_wal::Options {
@@ -442,7 +462,8 @@ mod tests {
         let mut wal = Wal::create(options, Metadata { node_id: 1, cluster_id: 2 }).unwrap();
         for index in 1..=20 {
             // No two batches share a block.
-            let entry = EntryRef { kind: EntryType::EntryNormal, term: 2, index, data: &[7; 3500] };
+            let data = vec![7; if index == hit as u64 { hit_bytes } else { 3500 }];
+            let entry = EntryRef { kind: EntryType::EntryNormal, term: 2, index, data: &data };
             let state = raftpb::HardState { term: Some(2), vote: Some(1), commit: Some(index - 1) };
             wal.append([entry], Some(&state), true);
             wal.flush().unwrap();
@@ -456,13 +477,31 @@ mod tests {
         .unwrap();
         let (path, last) = &places[19];
         let file = disk.open(path, trilith_disk::Open::Existing).unwrap();
-        let mut block = vec![0; (places[5].1 - places[4].1) as usize];
+        let mut block = vec![0; (places[4].1 - places[3].1) as usize];
         file.read_exact_at(&mut block, *last).unwrap();
-        file.write_all_at(&block, places[4].1).unwrap();
+        file.write_all_at(&block, places[hit - 1].1 + distance).unwrap();
         file.write_all_at(&vec![0; block.len()], *last).unwrap();
 
-        let log = Log::read(&disk, Path::new("wal"), 10, stores()).unwrap();
+        Log::read(&disk, Path::new("wal"), 10, stores()).unwrap()
+    }
+
+    #[test]
+    fn a_misplaced_last_write_with_a_single_entry_shows_that_the_tail_is_lost() {
+        let log = with_misplaced_last_write(5, 3500, 0);
         assert_eq!((log.end, log.has_lost_tail), (19, true));
+    }
+
+    #[test]
+    fn a_last_write_inside_a_large_entry_shows_that_the_tail_is_lost() {
+        let log = with_misplaced_last_write(5, 20_000, 8192);
+        assert_eq!((log.end, log.has_lost_tail), (19, true));
+    }
+
+    #[test]
+    fn a_later_commit_index_shows_that_a_torn_write_was_no_crash() {
+        let log = with_misplaced_last_write(18, 8000, 4096);
+        assert!(log.damage[0].contains("the last write is incomplete"), "{:?}", log.damage);
+        assert_eq!((log.end, log.has_lost_tail), (17, true));
     }
 
     #[test]

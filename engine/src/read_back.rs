@@ -13,24 +13,24 @@ use crate::store::Store;
 const READ_BYTES: u64 = 1 << 20;
 const ADVICE: &str = "the disk may have lost a write; check it, and try again";
 
-/// Syncs a file, and checks that its first `len` bytes have the CRC-32C `written`. An incomplete last block cannot be
-/// read directly, and may come from the page cache.
+/// Makes a file of `len` bytes durable, and checks that they have the CRC-32C `written`.
 pub fn file(file: &dyn File, len: u64, written: u32) -> io::Result<()> {
+    // A direct read needs whole blocks.
+    let padded = len.next_multiple_of(ALIGNMENT as u64);
+    file.set_len(padded)?;
     file.sync_data()?;
 
-    let blocks_end = len - len % ALIGNMENT as u64;
     let mut found = 0;
-    for at in (0..blocks_end).step_by(READ_BYTES as usize) {
-        let blocks = file.read_direct_at(at, (blocks_end - at).min(READ_BYTES) as usize)?;
-        found = crc32c::crc32c_append(found, &blocks);
+    for at in (0..padded).step_by(READ_BYTES as usize) {
+        let blocks = file.read_direct_at(at, (padded - at).min(READ_BYTES) as usize)?;
+        found = crc32c::crc32c_append(found, &blocks[..(len - at).min(READ_BYTES) as usize]);
     }
-    let mut rest = vec![0; (len - blocks_end) as usize];
-    file.read_exact_at(&mut rest, blocks_end)?;
+    if found != written {
+        return Err(io::Error::other(format!("the bytes are not those that were written: {ADVICE}")));
+    }
 
-    if crc32c::crc32c_append(found, &rest) == written {
-        return Ok(());
-    }
-    Err(io::Error::other(format!("the bytes are not those that were written: {ADVICE}")))
+    file.set_len(len)?;
+    file.sync_data()
 }
 
 /// Scrubs a whole store that has no unwritten changes. Errors: Io, also for damage.

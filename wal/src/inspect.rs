@@ -12,7 +12,7 @@ use crate::error::WalError;
 use crate::names;
 use crate::open::find_history_start;
 use crate::read_buffer::ReadBuffer;
-use crate::record::{self, Checksums, Frame, LENGTH_BYTES, Record, SECTOR_BYTES, fields};
+use crate::record::{self, Checksums, Frame, LENGTH_BYTES, Record, fields};
 use crate::recover::{Evidence, Reader, Verdict, classify, scan};
 use crate::segment::Segment;
 use crate::types::{Metadata, Replay};
@@ -168,8 +168,8 @@ fn resynchronize(
     let Some((at, before)) = first else { return Ok(None) };
     let end = start + before.end;
 
-    // A misdirected write can land inside a large record, and leave its frame intact. Batches begin at sectors.
-    let inside = ((at + 1).next_multiple_of(SECTOR_BYTES)..end).step_by(SECTOR_BYTES).filter_map(continued);
+    // A misdirected write can land inside a large record, and leave its frame intact.
+    let inside = (at + LENGTH_BYTES..end).step_by(LENGTH_BYTES).filter_map(continued);
     let checksums = Checksums::after(&before);
     let entries = [before].into_iter().chain(inside).filter(|record| record.kind == record::ENTRY);
     entries.filter_map(|record| decode(&record)).for_each(unverified);

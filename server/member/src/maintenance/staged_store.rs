@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use trilith_disk::Disk;
-use trilith_engine::{BUCKETS, Store, StoreError, TreeId, consume_image, is_image};
+use trilith_engine::{BUCKETS, Store, StoreError, TreeId, consume_image, is_image, read_back};
 use trilith_proto::raftpb::SnapshotMetadata;
 use trilith_proto::walpb;
 use trilith_state::membership;
@@ -43,7 +43,8 @@ pub(crate) fn build(
 fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Result<(), InstallError> {
     discard(config)?;
     let received = stored_snapshot(&config.snap_dir(), snapshot.index());
-    if is_image(config.disk.as_ref(), &received).map_err(FileError::at(&received))? {
+    let has_image = is_image(config.disk.as_ref(), &received).map_err(FileError::at(&received))?;
+    if has_image {
         stage_image(config, &received)?;
     } else {
         storage::import(config, &received, &staged_path(config), &mut |_, _| {})?;
@@ -59,7 +60,12 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Res
     // that does not load would end the member.
     drop(store);
     let store = storage::open_store(config, &staged_path(config))?;
-    read_small_buckets(&store)?;
+    if has_image {
+        read_small_buckets(&store)?;
+    } else {
+        // The sender may be etcd, which cannot repair a page later.
+        read_back::store(&store)?;
+    }
     check_index(&store, snapshot)
 }
 

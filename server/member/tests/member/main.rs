@@ -3,6 +3,7 @@
 
 #[path = "../shared/etcd_dir.rs"]
 mod etcd_dir;
+mod etcd_snapshots;
 #[path = "../shared/import.rs"]
 mod import;
 #[path = "../shared/messages.rs"]

@@ -9,7 +9,7 @@ use trilith_disk::sim::{SimDisk, Survivors, WriteFault};
 use trilith_disk::{Disk, Open};
 use trilith_engine::{KeyRange, Store, TreeId};
 use trilith_member::config::Config;
-use trilith_member::core::{Core, PeerEvent};
+use trilith_member::core::Core;
 use trilith_member::service;
 use trilith_proto::raftpb::ConfChangeType::{
     ConfChangeAddLearnerNode as AddLearner, ConfChangeAddNode as Promote, ConfChangeRemoveNode as Remove,
@@ -29,7 +29,7 @@ use crate::messages::{decode, get_range};
 
 /// Creates a data directory as etcd 3.4 leaves it when it is killed: the log has entries that the database lacks, and
 /// the database has neither a term nor a conf state. Also returns the number of keys.
-fn etcd_directory(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
+pub(crate) fn etcd_directory(change: impl FnOnce(&mut Store)) -> (SimDisk, usize) {
     let mut node = TestNode::new();
     for i in 0..20 {
         node.put(&format!("k{i}"), "of the database");
@@ -128,7 +128,7 @@ fn a_conversion_with_a_lost_write_is_intact_or_replaces_nothing() {
     assert!(refused > 0);
 }
 
-const OTHER_MEMBER_JSON: &[u8] = br#"{"id":1,"peerURLs":["http://a:1"]}"#;
+pub(crate) const OTHER_MEMBER_JSON: &[u8] = br#"{"id":1,"peerURLs":["http://a:1"]}"#;
 
 /// Creates a raft snapshot file as etcd does. `document` is the membership in it.
 fn snapshot_file(disk: &SimDisk, index: u64, document: &[u8]) {
@@ -467,7 +467,7 @@ fn a_change_that_replaces_an_entry_within_its_term_counts() {
     assert_eq!(membership_at_start(&disk).1.voters.len(), 2);
 }
 
-fn learner(id: u64) -> Member {
+pub(crate) fn learner(id: u64) -> Member {
     Member { id, peer_urls: vec![format!("http://a:{id}")], is_learner: true, ..Member::default() }
 }
 
@@ -673,44 +673,6 @@ fn an_unfinished_upgrade_keeps_promotions_and_updated_urls() {
         let (_core, handle) = Core::open(config(&disk)).unwrap();
         assert_eq!(members::get(handle.root().view(), 1).unwrap().unwrap(), voter);
     }
-}
-
-#[test]
-fn a_snapshot_never_takes_the_vote_of_a_listed_member() {
-    check_snapshot_without_own_vote(|own| vec![own]);
-    check_snapshot_without_own_vote(|_| Vec::new());
-}
-
-fn check_snapshot_without_own_vote(learners: fn(u64) -> Vec<u64>) {
-    let mut list = Vec::new();
-    let (sender, _) = etcd_directory(|store| {
-        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
-        let leftover = Member { is_learner: false, ..learner(2) };
-        members::put(store, &leftover).unwrap();
-        list = v2_store::encode(store.view()).unwrap();
-        store.set_applied(0x100, 5);
-    });
-    let file = sender.open(Path::new("data/member/snap/db"), Open::ReadOnly).unwrap();
-    let mut bytes = vec![0; file.len().unwrap() as usize];
-    file.read_exact_at(&mut bytes, 0).unwrap();
-
-    let mut node = TestNode::new();
-    let received = Path::new("data/member/snap/0000000000000100.snap.db");
-    node.disk.open(received, Open::CreateNew).unwrap().write_all_at(&bytes, 0).unwrap();
-    let handle = node.handle.clone();
-    let own = handle.status().member_id;
-    let conf_state =
-        Some(raftpb::ConfState { voters: vec![1], learners: learners(own), ..Default::default() });
-    let metadata = Some(raftpb::SnapshotMetadata { index: Some(0x100), term: Some(5), conf_state });
-
-    let mut message = raftpb::Message { from: Some(1), to: Some(own), term: Some(5), ..Default::default() };
-    message.set_type(raftpb::MessageType::MsgHeartbeat);
-    handle.peer_event(PeerEvent::Message(message.clone())).unwrap();
-    message.set_type(raftpb::MessageType::MsgSnap);
-    message.snapshot = Some(raftpb::Snapshot { metadata, data: Some(list.into()) });
-    node.run(handle.install_snapshot(message)).unwrap();
-    node.advance(std::time::Duration::from_millis(500));
-    assert_eq!(members::conf_state(handle.root().view()).unwrap().voters, [1, own]);
 }
 
 #[test]

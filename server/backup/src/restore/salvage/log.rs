@@ -448,7 +448,9 @@ mod tests {
     }
 
     /// Reads a log of 20 entries, whose last write has landed `distance` bytes after the start of entry `hit`.
-    fn with_misplaced_last_write(hit: usize, hit_bytes: usize, distance: u64) -> Log {
+    /// With `has_marker`, that write begins with a snapshot marker.
+    fn with_misplaced_last_write(hit: usize, hit_bytes: usize, distance: u64, has_marker: bool) -> Log {
+        use trilith_proto::walpb;
         use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
         let disk = SimDisk::new();
         let options = trilith_wal::Options {
@@ -465,6 +467,9 @@ mod tests {
             let data = vec![7; if index == hit as u64 { hit_bytes } else { 3500 }];
             let entry = EntryRef { kind: EntryType::EntryNormal, term: 2, index, data: &data };
             let state = raftpb::HardState { term: Some(2), vote: Some(1), commit: Some(index - 1) };
+            if index == 20 && has_marker {
+                wal.append_snapshot(&walpb::Snapshot { index: Some(10), term: Some(2), conf_state: None });
+            }
             wal.append([entry], Some(&state), true);
             wal.flush().unwrap();
         }
@@ -475,31 +480,34 @@ mod tests {
             Ok::<_, WalError>(())
         })
         .unwrap();
-        let (path, last) = &places[19];
+        let (path, last_entry) = &places[19];
+        let last = last_entry / 512 * 512;
         let file = disk.open(path, trilith_disk::Open::Existing).unwrap();
         let mut block = vec![0; (places[4].1 - places[3].1) as usize];
-        file.read_exact_at(&mut block, *last).unwrap();
+        file.read_exact_at(&mut block, last).unwrap();
         file.write_all_at(&block, places[hit - 1].1 + distance).unwrap();
-        file.write_all_at(&vec![0; block.len()], *last).unwrap();
+        file.write_all_at(&vec![0; block.len()], last).unwrap();
 
         Log::read(&disk, Path::new("wal"), 10, stores()).unwrap()
     }
 
     #[test]
     fn a_misplaced_last_write_with_a_single_entry_shows_that_the_tail_is_lost() {
-        let log = with_misplaced_last_write(5, 3500, 0);
+        let log = with_misplaced_last_write(5, 3500, 0, false);
         assert_eq!((log.end, log.has_lost_tail), (19, true));
     }
 
     #[test]
     fn a_last_write_inside_a_large_entry_shows_that_the_tail_is_lost() {
-        let log = with_misplaced_last_write(5, 20_000, 8192);
-        assert_eq!((log.end, log.has_lost_tail), (19, true));
+        for has_marker in [false, true] {
+            let log = with_misplaced_last_write(5, 20_000, 8192, has_marker);
+            assert_eq!((log.end, log.has_lost_tail), (19, true), "marker: {has_marker}");
+        }
     }
 
     #[test]
     fn a_later_commit_index_shows_that_a_torn_write_was_no_crash() {
-        let log = with_misplaced_last_write(18, 8000, 4096);
+        let log = with_misplaced_last_write(18, 8000, 4096, false);
         assert!(log.damage[0].contains("the last write is incomplete"), "{:?}", log.damage);
         assert_eq!((log.end, log.has_lost_tail), (17, true));
     }

@@ -40,6 +40,8 @@ pub(super) struct ClosedLists<'a> {
     /// Whether each lookup has a greater key than the one before.
     is_ascending: bool,
     probe: Vec<u8>,
+    /// The lookups that had to search the tree, until the caller takes the number.
+    pub(super) searches: usize,
 }
 
 impl<'a> ClosedLists<'a> {
@@ -57,6 +59,7 @@ impl<'a> ClosedLists<'a> {
         let cursor = match &mut self.cursor {
             Some(cursor) => {
                 if !(self.is_ascending && step_to(cursor, key, unseen)?) {
+                    self.searches += 1;
                     cursor.move_before(ListKey::closed(key, unseen).write(&mut self.probe))?;
                     cursor.next()?;
                 }

@@ -24,6 +24,8 @@ use crate::tree_id::TreeId;
 
 /// Passing this many keys costs as much as returning one, which is one step.
 const PASSED_KEYS_PER_STEP: usize = 4;
+/// A search for a closed list costs as much as returning this many keys, since it usually ends in another leaf.
+const STEPS_PER_SEARCH: usize = 8;
 
 impl<'a> View<'a> {
     /// The live keys of the range at `revision`, in key order. 0 or less means the current revision; inside a
@@ -240,7 +242,7 @@ impl<'a> Walk<'a> {
         Ok(None)
     }
 
-    /// Returns the key of a cell that was just taken from `cells`, if it is live. Takes at most one step.
+    /// Returns the key of a cell that was just taken from `cells`, if it is live. Needs one step.
     #[inline]
     fn pass_cell(&mut self, i: usize, steps: &mut usize) -> Result<Option<KeyMeta<'a>>, StoreError> {
         let leaf = leaf_of(&self.cursor);
@@ -256,6 +258,7 @@ impl<'a> Walk<'a> {
         let key = user_key(&self.view, leaf, i)?;
         self.rest.pass(&key)?;
         let version = self.closed.version_before(self.view, (&key, list), self.unseen)?;
+        self.pay_for_searches(steps);
         Ok(version.and_then(|(modified, live)| Some(KeyMeta::new(key, modified, live?))))
     }
 
@@ -305,7 +308,13 @@ impl<'a> Walk<'a> {
 
         let last = if self.rest.descending { cells.start } else { cells.end - 1 };
         self.rest.pass(&user_key(&self.view, leaf, last)?)?;
+        self.pay_for_searches(steps);
         Ok(live)
+    }
+
+    #[inline]
+    fn pay_for_searches(&mut self, steps: &mut usize) {
+        *steps = steps.saturating_sub(std::mem::take(&mut self.closed.searches) * STEPS_PER_SEARCH);
     }
 
     /// Whether the sums of the index can be used. If not, the caller reads a leaf instead, and tries again.

@@ -128,6 +128,8 @@ fn the_head_of_a_queue_costs_a_few_pages_however_many_keys_are_deleted() {
 #[test]
 fn a_key_costs_a_few_steps_and_pages_however_many_versions_it_has() {
     const KEYS: usize = 50;
+    /// An old key may need one search.
+    const OLD_STEPS_MAX: usize = (3 + 8) * KEYS;
     for versions in [30, 400] {
         let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
         for _ in 0..versions {
@@ -140,9 +142,12 @@ fn a_key_costs_a_few_steps_and_pages_however_many_versions_it_has() {
         for (age, descending) in [(0, false), (0, true), (versions / 2, false), (versions / 2, true)] {
             let revision = view.revision() - age;
             pages.store(0, Ordering::Relaxed);
-            let (mut found, mut steps) = (keys(view, ALL, revision, descending), 3 * KEYS);
+            let allowed = if age == 0 { 3 * KEYS } else { OLD_STEPS_MAX };
+            let mut steps = allowed;
+            let mut found = keys(view, ALL, revision, descending);
             let found = std::iter::from_fn(|| found.next_within(&mut steps).unwrap());
             assert_eq!(Vec::from_iter(found.map(|meta| meta.modified.main)), [revision; KEYS]);
+            assert!(age < 200 || allowed - steps > 8 * KEYS, "each search for a closed list is paid for");
             assert!(pages.load(Ordering::Relaxed) < 4 * KEYS as u64, "{pages:?} at age {age}");
         }
 

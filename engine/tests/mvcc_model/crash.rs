@@ -29,6 +29,8 @@ const STEPS: usize = 90;
 const STEPS_AFTER: usize = 25;
 /// The number of entries that a storm writes and deletes, with values of about 6 KiB.
 const STORM_ENTRIES: usize = 160;
+/// The file can be truncated this many checkpoints after its last pages were replaced.
+const RECLAIM_CHECKPOINTS: usize = 3;
 
 /// A durable state.
 struct Point {
@@ -248,6 +250,13 @@ impl<'r> Run<'r> {
         while !self.store().shrink_is_idle() {
             self.shrink();
             if self.store().shrink_wants_checkpoint() {
+                self.checkpoint();
+            }
+        }
+
+        // A pass finds nothing to move if transactions have just replaced the last pages. Checkpoints then free them.
+        for _ in 0..RECLAIM_CHECKPOINTS {
+            if self.shorter == 0 {
                 self.checkpoint();
             }
         }

@@ -97,7 +97,7 @@ fn a_takeover_survives_a_power_cut_at_any_point() {
 
 #[test]
 fn a_conversion_with_a_lost_write_is_intact_or_replaces_nothing() {
-    let value = trilith_testkit::Rng::new(1).bytes(20_000);
+    let value = trilith_testkit::Rng::new(1).bytes(600_000);
     let (original, _) = etcd_directory(|store| store.txn().put(b"large", &value, 0).unwrap());
     let mut refused = 0;
     for write in 0.. {

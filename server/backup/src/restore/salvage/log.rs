@@ -32,7 +32,7 @@ enum Provenance {
     Foreign,
 }
 
-/// What the records say that may lie out of place.
+/// The log positions in records that a misdirected or torn write has cut off from the verified ones.
 #[derive(Default)]
 struct Unverified {
     /// The term and index of each entry.

@@ -11,7 +11,7 @@
 //! - The engine knows neither raft nor gRPC: the applied index is just a number that it stores.
 //!
 //! The modules form layers. Each imports only from those listed before it:
-//! - `error`, `options`, `revision`, `tree_id`: basic types.
+//! - `error`, `options`, `revision`, `tree_id`, `trailer`: basic types.
 //! - `page`: the layout of a page.
 //! - `file`: verified reads and their cache, the meta page and free space.
 //! - `tree`: B+tree searches and edits.
@@ -23,7 +23,8 @@
 //! - `maintenance`: all background work in one blocking call.
 //! - `load`: fills a new store in key order.
 //! - `legacy`: converts stores of older formats.
-//! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file for a peer.
+//! - `bolt`, `image`: a root in etcd's file format, and as the pages of a new file.
+//! - `snapshot`: files in either of those forms, and whether they can be trusted.
 //! - `read_back`: the proof that a new file has reached the device.
 //! - `header`, `verify`, `salvage`: the summary, the check and the intact content of a file that is not open.
 
@@ -47,7 +48,9 @@ mod root;
 pub mod salvage;
 mod scrub;
 mod shrink;
+pub mod snapshot;
 mod store;
+mod trailer;
 mod tree;
 mod tree_id;
 mod verify;
@@ -60,7 +63,7 @@ pub use error::{Miss, StoreError};
 pub use file::damage::Damage;
 pub use file::meta::{COUNTERS, DEFRAGMENTATION_DUE, HISTORY_ID};
 pub use header::Header;
-pub use image::{IMAGE_VERSION, Image, consume_image, install_image, is_image};
+pub use image::{IMAGE_VERSION, Image, begins_image, consume_image, install_image, is_image, view_image};
 pub use legacy::{MigrationPiece, MigrationScan, convert, needs_conversion, read_buckets};
 pub use maintenance::Maintenance;
 pub use mvcc::{

@@ -2,11 +2,12 @@
 
 use super::entries::{BucketAt, Entries, VisitedPages};
 use super::error::BoltError;
-use super::file::{BoltFile, READ_BYTES, Trailer};
+use super::file::{BoltFile, READ_BYTES};
 use super::format::{BUCKET, COUNT_OVERFLOW, HEADER, Header, PAGE_FREELIST};
 use super::{CONSISTENT_INDEX, TERM};
 use crate::load::task::Task;
 use crate::page::get_u64;
+use crate::trailer::Trailer;
 
 /// The most buckets accepted. etcd's file has ten.
 const BUCKETS_MAX: usize = 64;
@@ -83,17 +84,31 @@ impl BoltFile {
     /// Like [`BoltFile::verify`], but returns an error unless the hash matches. After a mismatch, the error names the
     /// first page that is visibly damaged, if there is one. Errors: HashMissing, HashMismatch, Io.
     pub fn require_hash(&self) -> Result<(), BoltError> {
-        match self.verify()? {
+        self.check_hash(&mut |_| {})
+    }
+
+    /// Like [`BoltFile::require_hash`]. `progress` is called with the bytes read so far.
+    pub(crate) fn check_hash(&self, progress: &mut dyn FnMut(u64)) -> Result<(), BoltError> {
+        match self.trailer(progress)? {
             Trailer::Right => Ok(()),
             Trailer::Missing => Err(BoltError::HashMissing { path: self.path().to_owned(), len: self.len }),
             Trailer::Wrong { stored, computed } => {
-                let place = match self.check() {
-                    Ok(()) => "no page is malformed, so keys or values have changed".to_owned(),
-                    Err(broken) => broken.to_string(),
-                };
-                let [stored, computed] = [stored, computed].map(|hash| format!("{hash:?}").replace(',', ""));
-                Err(BoltError::HashMismatch { path: self.path().to_owned(), stored, computed, place })
+                let place =
+                    self.check().err().map(|broken| broken.to_string()).or_else(|| self.length_problem());
+                let place = place
+                    .unwrap_or_else(|| "no page is malformed, so keys or values have changed".to_owned());
+                Err(BoltError::hash_mismatch(self.path(), stored, computed, place))
             }
+        }
+    }
+
+    /// Checks a file without a hash: its end, and then its structure. Errors: Damaged, Io.
+    pub(crate) fn check_database(&self) -> Result<(), BoltError> {
+        match self.length_problem() {
+            Some(problem) if !self.ends_like_database()? => {
+                Err(self.damaged(self.pages(), "end of the file", problem))
+            }
+            _ => self.check(),
         }
     }
 

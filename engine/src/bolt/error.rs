@@ -1,7 +1,7 @@
 //! Errors of bbolt files. Each one names the position in the file.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::error::StoreError;
 
@@ -65,4 +65,16 @@ pub enum BoltError {
     /// An error of the store that is read or created.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+impl BoltError {
+    pub(crate) fn hash_mismatch(
+        path: &Path,
+        stored: [u8; 32],
+        computed: [u8; 32],
+        place: String,
+    ) -> BoltError {
+        let [stored, computed] = [stored, computed].map(|hash| format!("{hash:?}").replace(',', ""));
+        BoltError::HashMismatch { path: path.to_owned(), stored, computed, place }
+    }
 }

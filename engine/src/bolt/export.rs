@@ -12,12 +12,11 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use sha2::{Digest, Sha256};
 use trilith_disk::{Disk, Open};
 
 use super::build::{Builder, Built};
 use super::error::BoltError;
-use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST, TRAILER};
+use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST};
 use super::size::EtcdLayout;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
@@ -25,6 +24,7 @@ use crate::file::access::ReadMode;
 use crate::mvcc::BUCKETS;
 use crate::read_back;
 use crate::root::Root;
+use crate::trailer::{ExportHash, HASH_BYTES};
 use crate::tree_id::TreeId;
 
 /// Size of a chunk in bytes, as in etcd.
@@ -54,22 +54,6 @@ struct Position {
     root: Option<u64>,
     /// Filled only by the first pass.
     etcd_layout: EtcdLayout,
-}
-
-/// The hash that ends a snapshot.
-#[derive(Debug, Clone, Default)]
-pub struct ExportHash(Sha256);
-
-impl ExportHash {
-    /// Adds the next bytes of the database.
-    pub fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
-    }
-
-    /// The 32 bytes that follow the database.
-    pub fn finish(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0.finalize())
-    }
 }
 
 /// An export of a root as a snapshot.
@@ -190,7 +174,7 @@ impl Export {
 
         let file = disk.open(&part, Open::OpenOrCreate).map_err(io("open"))?;
         file.set_len(0).map_err(io("truncate"))?;
-        let (needed, free) = (self.total_bytes() - self.sent + TRAILER, file.usage().free);
+        let (needed, free) = (self.total_bytes() - self.sent + HASH_BYTES, file.usage().free);
         // Root may use more than the free space.
         if free < needed && file.reserve(0, needed).is_err() {
             file.set_len(0).map_err(io("truncate"))?;

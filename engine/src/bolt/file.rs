@@ -7,30 +7,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
-use trilith_disk::{AlignedBuf, Disk, File, Open};
+use trilith_disk::{Disk, File, Open};
 
 use super::error::BoltError;
-use super::format::{META, Meta, NO_FREELIST, PAGE_SIZE_MAX, PAGE_SIZE_MIN, TRAILER};
+use super::format::{META, Meta, NO_FREELIST, PAGE_SIZE_MAX, PAGE_SIZE_MIN};
+use crate::page::get_u64;
+use crate::trailer::{self, HASH_BYTES, Trailer};
 
-/// Size in bytes of the reads for hashing, for a page with overflow pages, and for the freelist. It fits a CPU cache.
+/// Size in bytes of the reads for a page with overflow pages, and for the freelist. It fits a CPU cache.
 pub(super) const READ_BYTES: usize = 256 << 10;
-
-/// The result of checking the SHA-256 at the end of a snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trailer {
-    /// The hash matches.
-    Right,
-    /// The length of the file says that it has no hash.
-    Missing,
-    /// The hash does not match.
-    Wrong {
-        /// The hash at the end of the file.
-        stored: [u8; 32],
-        /// The hash of the content.
-        computed: [u8; 32],
-    },
-}
 
 /// An open bbolt file.
 #[derive(Debug, Clone)]
@@ -120,12 +105,12 @@ impl BoltFile {
 
     /// Whether the length of the file says that it ends with a hash.
     pub fn has_hash(&self) -> bool {
-        self.len % PAGE_SIZE_MIN == TRAILER
+        self.len % PAGE_SIZE_MIN == HASH_BYTES
     }
 
     /// The length of the file in bytes, without the hash.
     fn content_len(&self) -> u64 {
-        if self.has_hash() { self.len - TRAILER } else { self.len }
+        if self.has_hash() { self.len - HASH_BYTES } else { self.len }
     }
 
     /// Reads from the file. The callers have checked the offset and the length.
@@ -139,28 +124,60 @@ impl BoltFile {
 
     /// Reads the whole file and checks its hash. Errors: Io.
     pub fn verify(&self) -> Result<Trailer, BoltError> {
+        self.trailer(&mut |_| {})
+    }
+
+    pub(super) fn trailer(&self, progress: &mut dyn FnMut(u64)) -> Result<Trailer, BoltError> {
         if !self.has_hash() {
             return Ok(Trailer::Missing);
         }
+        let checked = trailer::check(&*self.file, self.len, progress);
+        checked.map_err(|source| BoltError::Io { path: self.path.clone(), action: "read", source })
+    }
 
-        let end = self.content_len();
-        let mut hash = Sha256::new();
-        // On some processors, the kernel copies three times as fast to the start of a page as to a few bytes after it.
-        let mut buf = AlignedBuf::with_capacity(READ_BYTES);
-        buf.pad_to(READ_BYTES);
-        let mut at = 0;
-        while at < end {
-            let chunk = &mut buf[..(end - at).min(READ_BYTES as u64) as usize];
-            self.read(chunk, at)?;
-            hash.update(&*chunk);
-            at += chunk.len() as u64;
+    /// Whether the file ends as bbolt leaves a database. A snapshot does not, unless it has lost exactly its hash.
+    /// Errors: Io.
+    pub fn ends_like_database(&self) -> Result<bool, BoltError> {
+        if !self.len.is_multiple_of(self.page_size()) {
+            return Ok(false);
+        }
+        if self.len == self.size() {
+            return Ok(true);
         }
 
-        let mut stored = [0; TRAILER as usize];
-        self.read(&mut stored, end)?;
-        let computed: [u8; 32] = hash.finalize().into();
-        Ok(if computed == stored { Trailer::Right } else { Trailer::Wrong { stored, computed } })
+        // After the high-water mark, a database may have pages of a transaction that was never committed.
+        let first = self.read_page_at(self.size())?;
+        if get_u64(&first, 0) == self.pages() {
+            return Ok(true);
+        }
+
+        // Later transactions may have overwritten the start of those pages. But bbolt extends its file beyond the last
+        // page that it writes. A snapshot that was extended to whole pages still has its hash at the mark.
+        let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+        let (hash, rest) = first.split_at(HASH_BYTES as usize);
+        let is_padded_hash = !is_zero(hash) && is_zero(rest);
+        Ok(!is_padded_hash && is_zero(&self.read_page_at(self.len - self.page_size())?))
     }
+
+    fn read_page_at(&self, offset: u64) -> Result<Vec<u8>, BoltError> {
+        let mut page = vec![0; self.page_size() as usize];
+        self.read(&mut page, offset).map(|()| page)
+    }
+
+    /// Says how the length differs from that of a snapshot with these pages, if it does.
+    pub(super) fn length_problem(&self) -> Option<String> {
+        let expected = self.size() + HASH_BYTES;
+        let change = if self.len < expected { "truncated" } else { "extended" };
+        let len = self.len;
+        (len != expected)
+            .then(|| format!("{len} bytes, but its pages and a SHA-256 take {expected}: {change}"))
+    }
+}
+
+/// The length in bytes of the snapshot that begins with `start`. None if no valid meta page is there.
+pub fn announced_bytes(start: &[u8]) -> Option<u64> {
+    let meta = Meta::decode(start)?;
+    meta.high_water.checked_mul(meta.page_size)?.checked_add(HASH_BYTES)
 }
 
 /// Reads the meta page at an offset; None if there is no valid one.

@@ -24,8 +24,6 @@ pub(super) const NO_FREELIST: u64 = u64::MAX;
 pub(super) const BOLT_KEY_MAX: usize = 32_768;
 pub(super) const PAGE_SIZE_MIN: u64 = 512;
 pub(super) const PAGE_SIZE_MAX: u64 = 65_536;
-/// Length in bytes of the SHA-256 after the pages of a snapshot.
-pub(super) const TRAILER: u64 = 32;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;

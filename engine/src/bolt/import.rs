@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use trilith_disk::Disk;
 
-use super::entries::Entries;
+use super::entries::{Entries, VisitedPages};
 use super::eras::{self, Era};
 use super::error::BoltError;
 use super::file::BoltFile;
@@ -24,7 +24,7 @@ use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
 use crate::load::loader::Loader;
 use crate::load::sort::Sorter;
-use crate::mvcc::{BUCKETS, Indexer, Record, bump_revision, version_of};
+use crate::mvcc::{BUCKETS, Indexer, Record, version_of};
 use crate::options::Options;
 use crate::page::order::Order;
 use crate::tree::versions::Version;
@@ -63,6 +63,47 @@ impl Import {
     pub fn new(disk: Arc<dyn Disk>, to: PathBuf) -> Import {
         Import { disk, to, skip_hash_check: false, bump_revision: 0, memory: 0, compress: true, cores: 1 }
     }
+
+    /// Lets `build` write a durable store under a temporary name, and then gives it its final one.
+    pub(crate) fn create<T>(
+        &self,
+        build: impl FnOnce(&Path) -> Result<T, BoltError>,
+    ) -> Result<T, BoltError> {
+        let io = |action| move |source| BoltError::Io { path: self.to.clone(), action, source };
+        if self.disk.exists(&self.to) {
+            return Err(io("create")(std::io::ErrorKind::AlreadyExists.into()));
+        }
+
+        let mut name = self.to.clone().into_os_string();
+        name.push(".import");
+        let new = PathBuf::from(name);
+        remove(self.disk.as_ref(), &new).map_err(io("remove what an earlier import left"))?;
+        // The first error matters more than a leftover file.
+        let built = build(&new).inspect_err(|_| drop(remove(self.disk.as_ref(), &new)))?;
+
+        self.disk.rename(&new, &self.to).map_err(io("rename"))?;
+        let dir = self.to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        self.disk.sync_dir(dir).map_err(io("sync the directory"))?;
+        Ok(built)
+    }
+
+    /// The options for the new store while it is at `path`.
+    pub(crate) fn store_options(&self, path: &Path) -> Options {
+        let memory = self.memory.max(MEMORY_MIN);
+        let checkpoint_bytes = self
+            .cores
+            .saturating_mul(CHECKPOINT_BYTES_PER_CORE)
+            .clamp(*CHECKPOINT_BYTES.start(), *CHECKPOINT_BYTES.end());
+        Options {
+            path: path.to_owned(),
+            disk: self.disk.clone(),
+            // The import only appends, so it reads little more than the last page of each level.
+            cache_bytes: memory / 8,
+            os_cache_bytes: u64::MAX,
+            dirty_bytes_max: (memory / 4).min(checkpoint_bytes),
+            compress: self.compress,
+        }
+    }
 }
 
 /// The result of an import.
@@ -90,64 +131,48 @@ pub fn import(
     options: &Import,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, BoltError> {
-    let io = |action| move |source| BoltError::Io { path: options.to.clone(), action, source };
-    if options.disk.exists(&options.to) {
-        return Err(io("create")(std::io::ErrorKind::AlreadyExists.into()));
-    }
-
-    let mut name = options.to.clone().into_os_string();
-    name.push(".import");
-    let new = PathBuf::from(name);
-    remove(options.disk.as_ref(), &new).map_err(io("remove what an earlier import left"))?;
-    let mut build = || build_store(options, file, &new, progress);
-    let built = if options.skip_hash_check { build() } else { file.with_hash_check(options.cores, build) };
-    if built.is_err() {
-        // The first error matters more than a leftover file.
-        let _ = remove(options.disk.as_ref(), &new);
-    }
-    let imported = built?;
-
-    options.disk.rename(&new, &options.to).map_err(io("rename"))?;
-    let dir = options.to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    options.disk.sync_dir(dir).map_err(io("sync the directory"))?;
+    let imported = options.create(|new| {
+        if options.skip_hash_check {
+            let (imported, visited) = build_store(options, file, new, progress)?;
+            return file.check_unvisited(visited).map(|()| imported);
+        }
+        // A matching hash shows that no page was lost on the way, whatever the freelist says.
+        file.with_hash_check(options.cores, || Ok(build_store(options, file, new, progress)?.0))
+    })?;
     progress(file.size(), file.size());
     Ok(imported)
+}
+
+/// Like [`import`], for a caller that gets the file's [verdict](crate::snapshot::verdict) meanwhile. It checks neither
+/// the hash nor the freelist, so the caller must not use the store before it has accepted that verdict.
+pub fn import_unjudged(
+    file: &BoltFile,
+    options: &Import,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Imported, BoltError> {
+    options.create(|new| Ok(build_store(options, file, new, progress)?.0))
 }
 
 fn remove(disk: &dyn Disk, path: &Path) -> std::io::Result<()> {
     if disk.exists(path) { disk.remove(path) } else { Ok(()) }
 }
 
+/// Also returns the pages that the trees of the file use.
 fn build_store(
     options: &Import,
     file: &BoltFile,
     new: &Path,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Imported, BoltError> {
-    let memory = options.memory.max(MEMORY_MIN);
-    let checkpoint_bytes = options
-        .cores
-        .saturating_mul(CHECKPOINT_BYTES_PER_CORE)
-        .clamp(*CHECKPOINT_BYTES.start(), *CHECKPOINT_BYTES.end());
-    let store_options = Options {
-        path: new.to_owned(),
-        disk: options.disk.clone(),
-        // The import only appends, so it reads little more than the last page of each level.
-        cache_bytes: memory / 8,
-        os_cache_bytes: u64::MAX,
-        dirty_bytes_max: (memory / 4).min(checkpoint_bytes),
-        compress: options.compress,
-    };
-
+) -> Result<(Imported, VisitedPages), BoltError> {
     let sorter = |end: &str, order| {
         let mut stem = new.as_os_str().to_owned();
         stem.push(end);
-        Sorter::new(options.disk.clone(), PathBuf::from(stem), order, memory / 4)
+        Sorter::new(options.disk.clone(), PathBuf::from(stem), order, options.memory.max(MEMORY_MIN) / 4)
     };
     let mut importer = Importer {
         file,
         eras: if options.compress { eras::plan(file)?.into() } else { VecDeque::new() },
-        loader: Loader::create(store_options, options.cores)?,
+        loader: Loader::create(options.store_options(new), options.cores)?,
         index: sorter(".index", Order::KeyThenRevision),
         record: Record::default(),
         applied: (0, 0),
@@ -165,21 +190,17 @@ fn build_store(
         }
         Ok(())
     })?;
-    // A matching hash shows that no page was lost on the way, whatever the freelist says.
-    if options.skip_hash_check {
-        file.check_unvisited(visited)?;
-    }
 
-    importer.bump_revision(options.bump_revision)?;
     let (applied, newest, entries) = (importer.applied, importer.newest, importer.entries);
     let mut loader = importer.index_and_attachments(sorter(".attached", Order::Bytes))?;
     loader.store.set_history(newest)?;
+    loader.store.bump_revision(options.bump_revision)?;
     loader.store.set_applied(applied.0, applied.1);
 
     let view = loader.store.view();
     let (revision, compact_revision) = (view.revision(), view.compact_revision());
     loader.finish()?;
-    Ok(Imported { applied, revision, compact_revision, entries, skipped_buckets })
+    Ok((Imported { applied, revision, compact_revision, entries, skipped_buckets }, visited))
 }
 
 /// A running import.
@@ -243,26 +264,6 @@ impl Importer<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Raises the revision by adding an entry.
-    fn bump_revision(&mut self, by: u64) -> Result<(), BoltError> {
-        if by == 0 {
-            return Ok(());
-        }
-        let bumped = i64::try_from(by).ok().and_then(|by| self.newest.checked_add(by));
-        let main = bumped.ok_or_else(|| {
-            StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}", self.newest))
-        })?;
-
-        let (key, (marker, compacted)) = bump_revision(main);
-        let version = version_of(&key, b"").map_err(|problem| {
-            StoreError::Inconsistent(format!("revision {} cannot be bumped by {by}: {problem}", self.newest))
-        })?;
-
-        self.loader.append(TreeId::Key, &key, b"")?;
-        self.loader.append(TreeId::Meta, marker, &compacted)?;
-        Ok(self.add_version(version)?)
     }
 
     fn add_version(&mut self, (key, version): (&[u8], Version)) -> Result<(), StoreError> {

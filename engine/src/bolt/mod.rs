@@ -33,11 +33,13 @@ mod tests;
 pub use buckets::Bucket;
 pub use entries::{Entries, Entry};
 pub use error::BoltError;
-pub use export::{CHUNK_BYTES, Export, ExportHash, exported_entries};
-pub use file::{BoltFile, Trailer};
-pub use import::{Import, Imported, import};
+pub use export::{CHUNK_BYTES, Export, exported_entries};
+pub use file::{BoltFile, announced_bytes};
+pub use import::{Import, Imported, import, import_unjudged};
 pub use kind::{Kind, kind_of};
-pub use status::{Summary, summarize, summarize_root};
+pub use status::{Summary, summarize, summarize_root, summarize_root_with_progress};
+
+pub use crate::trailer::{ExportHash, Trailer};
 
 /// Entries of bucket `meta` that our stores keep in the root instead of a tree: index and term of the last applied
 /// entry, 8 bytes each, big endian.

@@ -4,17 +4,19 @@
 //! passes count the rest.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 
 use super::entries::Entry;
 use super::error::BoltError;
 use super::export::{Export, exported_entries};
 use super::file::BoltFile;
+use super::format::ELEMENT;
 use crate::error::StoreError;
 use crate::mvcc::{BUCKETS, parse_revision_key, version_of};
 use crate::root::Root;
 
-/// The memory that a key in a set takes besides its bytes.
-const KEY_OVERHEAD_BYTES: usize = 64;
+/// The memory that a fingerprint takes in a set.
+const FINGERPRINT_BYTES: usize = 28;
 
 /// The summary of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,13 +63,13 @@ pub fn summarize(
             if bucket.name == b"key" {
                 live.add(file, &entry)?;
             }
-            done += (entry.key.len() + entry.value.len()) as u64;
+            done += (ELEMENT + entry.key.len() + entry.value.len()) as u64;
             progress(done);
         }
 
         summary.live_keys += live.keys.len() as u64;
         while let Some(from) = live.end.take() {
-            live = LiveKeys { memory, from, ..LiveKeys::default() };
+            live = LiveKeys { from, keys: BTreeSet::new(), ..live };
             let mut entries = file.entries(bucket)?;
             while let Some(entry) = entries.next()? {
                 live.add(file, &entry)?;
@@ -87,11 +89,22 @@ pub fn summarize(
 
 /// Returns the summary that an export of the root would have. Errors: Io, Corrupt, Inconsistent.
 pub fn summarize_root(root: &Root) -> Result<Summary, StoreError> {
+    summarize_root_with_progress(root, &mut |_, _| {})
+}
+
+/// Like [`summarize_root`]. `progress` is called with the bytes of the export that are done, and their total.
+pub fn summarize_root_with_progress(
+    root: &Root,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Summary, StoreError> {
     let mut summary = Summary { bytes: Export::new(root.clone())?.total_bytes(), ..Summary::default() };
+    let mut done = 0;
     for (name, tree) in BUCKETS {
         summary.hash = crc32c::crc32c_append(summary.hash, name.as_bytes());
         exported_entries::<StoreError>(root, tree, b"", |key, value| {
             summary.add(name.as_bytes(), key, value);
+            done += (ELEMENT + key.len() + value.len()) as u64;
+            progress(done, summary.bytes);
             Ok(())
         })?;
     }
@@ -100,15 +113,18 @@ pub fn summarize_root(root: &Root) -> Result<Summary, StoreError> {
     Ok(summary)
 }
 
-/// One pass over bucket `key`, which collects as many live keys from `from` on as fit in `memory`.
+/// One pass over bucket `key`, which collects as many live keys as fit in `memory`.
+///
+/// It keeps a fingerprint of 128 bits for each key, so the number of passes does not depend on their length.
 #[derive(Default)]
 struct LiveKeys {
     memory: usize,
-    from: Vec<u8>,
-    /// The key at which the next pass begins, if one is needed.
-    end: Option<Vec<u8>>,
-    keys: BTreeSet<Vec<u8>>,
-    bytes: usize,
+    hasher: RandomState,
+    /// The least fingerprint of this pass.
+    from: u128,
+    /// The fingerprint at which the next pass begins, if one is needed.
+    end: Option<u128>,
+    keys: BTreeSet<u128>,
 }
 
 impl LiveKeys {
@@ -117,21 +133,20 @@ impl LiveKeys {
             let key = entry.key.escape_ascii().to_string();
             BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
         })?;
-        let is_put = put.is_some();
+        let [high, low] = [0u8, 1].map(|half| u128::from(self.hasher.hash_one((half, key))));
+        let fingerprint = high << 64 | low;
         // An entry without a pair belongs to no key. It only raises the revision.
-        if entry.value.is_empty() || key < &self.from[..] || self.end.as_deref().is_some_and(|end| key >= end)
+        if entry.value.is_empty() || fingerprint < self.from || self.end.is_some_and(|end| fingerprint >= end)
         {
             return Ok(());
         }
 
-        if is_put && self.keys.insert(key.to_vec()) {
-            self.bytes += key.len() + KEY_OVERHEAD_BYTES;
-        } else if !is_put && self.keys.remove(key) {
-            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
-        }
-
-        while self.bytes > self.memory && self.keys.len() > 1 {
-            self.end = self.keys.pop_last().inspect(|last| self.bytes -= last.len() + KEY_OVERHEAD_BYTES);
+        match put {
+            Some(_) => self.keys.insert(fingerprint),
+            None => self.keys.remove(&fingerprint),
+        };
+        if self.keys.len() > (self.memory / FINGERPRINT_BYTES).max(1) {
+            self.end = self.keys.pop_last();
         }
         Ok(())
     }

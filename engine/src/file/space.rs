@@ -96,6 +96,11 @@ impl InUse {
         pages.filter(|page| page % REGION_PAGES >= RESERVED_PAGES && self.has(*page)).map(Extent::single)
     }
 
+    /// The number of its pages.
+    pub(crate) fn count(&self) -> u64 {
+        self.0.iter().flat_map(|used| used.iter()).map(|word| u64::from(word.count_ones())).sum()
+    }
+
     pub(crate) fn has(&self, page: u64) -> bool {
         let (word, mask) = bit(page);
         self.0.get((page / REGION_PAGES) as usize).is_some_and(|used| used[word] & mask != 0)

@@ -1,19 +1,25 @@
-//! Images: a root as the pages of a new store file, for a peer that has the same file format.
+//! Images: a root as the pages of a new store file, for a peer with the same file format or for a snapshot.
 //!
 //! Compared with a bbolt file, an image saves the sender decompressing every value, and the receiver compressing it
 //! again and rebuilding the index. `docs/format.md` specifies the stream.
 
 mod receive;
+mod records;
 mod send;
+mod view;
 
-pub use receive::{consume_image, install_image, is_image};
+pub(crate) use receive::install_for_restore;
+pub use receive::{consume_image, install_image};
+pub(crate) use records::check_records;
+pub use records::{begins_image, is_image};
 pub use send::Image;
+pub use view::view_image;
 
 use crate::file::meta::FORMAT;
 use crate::file::space::{REGION_PAGES, RESERVED_PAGES};
 use crate::page::extent::Extent;
 
-/// The version of images. A sender and a receiver must have the same one.
+/// The version of images. A receiver accepts its own and earlier ones.
 pub const IMAGE_VERSION: u32 = FORMAT;
 
 const MAGIC: [u8; 8] = *b"TRILIMG\0";

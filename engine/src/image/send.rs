@@ -246,6 +246,11 @@ impl Image {
         image
     }
 
+    /// An estimate of the length in bytes: the pages that the root's checkpoint uses.
+    pub fn estimated_bytes(&self) -> u64 {
+        self.root.0.generation.in_use.count() * PAGE as u64
+    }
+
     /// Sends copy 0 or 1 of every dictionary.
     fn push_dictionaries(&mut self, copy: usize) {
         for (stored, sent) in self.root.0.dictionaries.0.iter().zip(&mut self.dictionaries) {

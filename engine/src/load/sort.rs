@@ -135,11 +135,14 @@ impl Sorter {
             }
         }
 
-        while let Some(first) = (0..readers.len()).min_by(|a, b| self.compare(&readers[*a], &readers[*b])) {
-            let (key, value) = readers[first].record();
+        // The readers stay in descending order, so a record costs one binary search among the runs.
+        readers.sort_by(|a, b| self.compare(b, a));
+        while let Some(mut least) = readers.pop() {
+            let (key, value) = least.record();
             each(key, value)?;
-            if !readers[first].advance()? {
-                readers.swap_remove(first);
+            if least.advance()? {
+                let at = readers.partition_point(|other| self.compare(other, &least).is_gt());
+                readers.insert(at, least);
             }
         }
         Ok(())

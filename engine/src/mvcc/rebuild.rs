@@ -116,11 +116,39 @@ impl Store {
         self.set_counter(COMPACT_REVISION, (compacted + 1) as u64);
         Ok(())
     }
+
+    /// Raises the revision of the newest entry by `by`, and marks everything before as compacted: etcd's
+    /// `--bump-revision` with `--mark-compacted`. Only for a store that no member uses yet.
+    pub(crate) fn bump_revision(&mut self, by: u64) -> Result<(), StoreError> {
+        if by == 0 {
+            return Ok(());
+        }
+        let last = self.view().last(TreeId::Key)?.key().and_then(RevisionKey::parse);
+        let newest = last.map_or(0, |(revision, _)| revision.main);
+        let refused = |problem| {
+            StoreError::Inconsistent(format!("revision {newest} cannot be bumped by {by}: {problem}"))
+        };
+        let main = i64::try_from(by).map_or(i64::MAX, |by| newest.saturating_add(by));
+
+        // An entry without a pair carries the revision. The index lists it as a put of the empty key.
+        let entry = RevisionKey::new(Revision { main, sub: 0 }, false);
+        let (key, version) = version_of(&entry, b"").map_err(refused)?;
+        self.insert(TreeId::Key, &entry, b"")?;
+        let (name, marker) = scheduled_compaction(main);
+        self.insert(TreeId::Meta, name, &marker)?;
+
+        let open = ListKey::open(key).to_vec();
+        let old_list = self.view().get(TreeId::Index, &open)?.map(|list| list.to_vec()).unwrap_or_default();
+        let mut list = Vec::new();
+        if versions::push(&old_list, version, &mut list) {
+            self.insert(TreeId::Index, &ListKey::closed(key, version.0).to_vec(), &old_list)?;
+        }
+        self.insert(TreeId::Index, &open, &list)?;
+        self.set_history(main)
+    }
 }
 
-/// The key of an entry that raises the revision to `main`, and the record in tree `Meta` that everything before it is
-/// compacted.
-pub(crate) fn bump_revision(main: i64) -> (Vec<u8>, (&'static [u8], Vec<u8>)) {
-    let key = RevisionKey::new(Revision { main, sub: 0 }, false).to_vec();
-    (key.clone(), (SCHEDULED, key))
+/// The entry of tree `Meta` which records that everything before revision `main` is compacted.
+pub(crate) fn scheduled_compaction(main: i64) -> (&'static [u8], RevisionKey) {
+    (SCHEDULED, RevisionKey::new(Revision { main, sub: 0 }, false))
 }

@@ -23,7 +23,7 @@ use crate::file::source::Source;
 use crate::file::spare_meta;
 use crate::load::sort::Sorter;
 use crate::mvcc::reconstruct::main_revision;
-use crate::mvcc::{BUCKETS, bump_revision, version_of};
+use crate::mvcc::{BUCKETS, scheduled_compaction, version_of};
 use crate::mvcc_state::{COMPACT_REVISION, CURRENT_REVISION};
 use crate::options::Options;
 use crate::page::order::Order;
@@ -184,7 +184,7 @@ impl DamagedFile {
             out.set_counter(slot, meta.counters[slot]);
         }
         if meta.counters[COMPACT_REVISION] > 0 {
-            let (_, (name, marker)) = bump_revision(out.view().compact_revision());
+            let (name, marker) = scheduled_compaction(out.view().compact_revision());
             out.insert(TreeId::Meta, name, &marker)?;
         }
 

@@ -32,6 +32,7 @@ mod repair_model;
 mod scattered;
 mod scrub;
 mod shrink;
+mod snapshot;
 mod space;
 mod sums;
 mod usage;

@@ -29,7 +29,9 @@ pub use error::PieceError;
 pub use name::{BaseName, ChainId, Point, SegmentName};
 pub use piece::{Base, EncodedBase, Entry, Hash, Sample, Segment, Settings, encode_base, encode_segment};
 pub use restore::salvage::{Losses, REPLACED_LEASE_TTL_SECONDS, Salvage, Salvaged, UnprovenKeys};
-pub use restore::{ClockStep, Goal, KeyChange, Problem, Restore, RestoreError, Restored, choose};
+pub use restore::{
+    BaseStage, ClockStep, Goal, KeyChange, Problem, Restore, RestoreError, RestoreJob, Restored, choose,
+};
 
 // Former names.
 #[doc(hidden)]

@@ -10,6 +10,7 @@ use trilith_engine::StoreError;
 use trilith_proto::mvccpb::KeyValue;
 
 use super::error::{Problem, RestoreError};
+use super::machine::Scratch;
 use super::replay::Replay;
 use super::segments::Segments;
 use crate::name::BaseName;
@@ -54,7 +55,7 @@ impl<'a> History<'a> {
         mut self,
         bases: &[BaseName],
         segments: impl Fn() -> Segments<'c>,
-        scratch: &trilith_engine::Options,
+        scratch: &Scratch<'_>,
     ) -> Result<Vec<Problem>, RestoreError> {
         let (mut problems, mut next_index) = (Vec::new(), 0);
         for base in bases {

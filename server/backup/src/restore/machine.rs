@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use trilith_disk::{Disk, Open};
-use trilith_engine::bolt::{BoltError, BoltFile, Import, import};
+use trilith_engine::bolt::{BoltError, BoltFile, Import, announced_bytes, import};
 use trilith_engine::{Maintenance, Options, Root, Store, StoreError, TreeId};
 use trilith_rpc::runtime::Inline;
 use trilith_state::apply::alarm::Alarms;
@@ -29,6 +29,22 @@ use crate::piece::{Base, Entry, Settings};
 /// An entry with more work runs on a fork of the store, which bounds its memory.
 const LONG_ENTRY_BYTES: usize = 4 << 20;
 
+/// The stages in which a base becomes a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BaseStage {
+    /// Its snapshot is downloaded and decompressed into a temporary file.
+    Download,
+    /// That file is imported.
+    Import,
+}
+
+/// Where and how a base is loaded.
+pub(super) struct Scratch<'a> {
+    pub(super) options: &'a Options,
+    pub(super) cores: usize,
+    pub(super) progress: &'a dyn Fn(BaseStage, u64, u64),
+}
+
 /// The temporary store, and the state that applying an entry needs beside it.
 pub(super) struct Machine {
     pub(super) store: Store,
@@ -43,18 +59,22 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Replaces the store at `scratch` with the content of a base.
-    pub(super) fn load(name: &BaseName, base: Base, scratch: &Options) -> Result<Machine, RestoreError> {
+    pub(super) fn load(name: &BaseName, base: Base, scratch: &Scratch<'_>) -> Result<Machine, RestoreError> {
+        let Scratch { options: scratch, cores, progress } = *scratch;
         let from = scratch.path.with_extension("base");
         let options = Import {
             memory: scratch.cache_bytes,
             compress: scratch.compress,
+            cores,
             ..Import::new(scratch.disk.clone(), scratch.path.clone())
         };
 
         remove(&*scratch.disk, &options.to)?;
-        let machine = download(base, &*scratch.disk, &from).and_then(|()| {
+        let machine = download(base, &*scratch.disk, &from, progress).and_then(|()| {
             let opened = BoltFile::open(&*scratch.disk, &from)
-                .and_then(|file| import(&file, &options, &mut |_, _| {}))
+                .and_then(|file| {
+                    import(&file, &options, &mut |done, total| progress(BaseStage::Import, done, total))
+                })
                 .and_then(|_| Ok(Machine::of(Store::open(scratch.clone())?)?));
             opened.map_err(|error| match error {
                 BoltError::Io { .. } | BoltError::Store(StoreError::Io { .. }) => error.into(),
@@ -142,14 +162,24 @@ impl Machine {
     }
 }
 
-fn download(mut base: Base, disk: &dyn Disk, path: &Path) -> Result<(), RestoreError> {
+fn download(
+    mut base: Base,
+    disk: &dyn Disk,
+    path: &Path,
+    progress: &dyn Fn(BaseStage, u64, u64),
+) -> Result<(), RestoreError> {
     let failed = |source| BoltError::Io { path: path.to_owned(), action: "write", source };
     remove(disk, path)?;
     let file = disk.open(path, Open::OpenOrCreate).map_err(failed)?;
     let mut offset = 0;
+    let mut total = 0;
     while let Some(block) = base.next_block()? {
+        if offset == 0 {
+            total = announced_bytes(&block).unwrap_or(0);
+        }
         file.write_all_at(&block, offset).map_err(failed)?;
         offset += block.len() as u64;
+        progress(BaseStage::Download, offset, total);
     }
     Ok(())
 }

@@ -22,6 +22,8 @@ pub use self::error::{Problem, RestoreError};
 pub use self::goal::{Goal, choose};
 use self::history::History;
 pub use self::history::KeyChange;
+pub use self::machine::BaseStage;
+use self::machine::Scratch;
 use self::replay::Replay;
 use self::segments::Segments;
 use crate::catalog::Chain;
@@ -53,6 +55,53 @@ pub struct Restored {
 }
 
 impl Restore<'_> {
+    /// Adds what a tool has: `cores` for loading a base, and a function that is called with the bytes done and the
+    /// total of each stage.
+    pub fn job<'j>(&'j self, cores: usize, progress: &'j dyn Fn(BaseStage, u64, u64)) -> RestoreJob<'j> {
+        let scratch = Scratch { options: &self.scratch, cores, progress };
+        RestoreJob { target: self.target, scratch, upcoming: self.upcoming }
+    }
+
+    /// A job that starts no threads, and reports no progress.
+    fn plain_job(&self) -> RestoreJob<'_> {
+        self.job(1, &|_, _, _| {})
+    }
+
+    /// See [`RestoreJob::clock_step`].
+    pub fn clock_step(&self, chain: &Chain, micros: u64) -> Option<ClockStep> {
+        self.plain_job().clock_step(chain, micros)
+    }
+
+    /// See [`RestoreJob::run`].
+    pub fn run(&self, chain: &Chain, goal: Goal) -> Result<Restored, RestoreError> {
+        self.plain_job().run(chain, goal)
+    }
+
+    /// See [`RestoreJob::verify`].
+    pub fn verify(&self, chain: &Chain) -> Result<Restored, RestoreError> {
+        self.plain_job().verify(chain)
+    }
+
+    /// See [`RestoreJob::history`].
+    pub fn history(
+        &self,
+        chain: &Chain,
+        since: u64,
+        is_selected: &dyn Fn(&[u8]) -> bool,
+        visit: &mut dyn FnMut(KeyChange) -> ControlFlow<()>,
+    ) -> Result<Vec<Problem>, RestoreError> {
+        self.plain_job().history(chain, since, is_selected, visit)
+    }
+}
+
+/// A [`Restore`] with the resources for loading its bases.
+pub struct RestoreJob<'a> {
+    target: &'a dyn BackupTarget,
+    scratch: Scratch<'a>,
+    upcoming: &'a dyn Fn(&[SegmentName]),
+}
+
+impl RestoreJob<'_> {
     /// Finds proof that a clock was wrong, if the samples around this time may be affected.
     pub fn clock_step(&self, chain: &Chain, micros: u64) -> Option<ClockStep> {
         let (before, after) = goal::samples_around(self.segments(chain), micros)?;
@@ -60,7 +109,7 @@ impl Restore<'_> {
     }
 
     /// Restores a state of a completely listed chain. A time means its first occurrence in the log, which is the state
-    /// of that time only if there is no [`Restore::clock_step`].
+    /// of that time only if there is no [`RestoreJob::clock_step`].
     pub fn run(&self, chain: &Chain, goal: Goal) -> Result<Restored, RestoreError> {
         if chain.bases.is_empty() {
             return Err(Problem::NoBase(chain.id).after(None));

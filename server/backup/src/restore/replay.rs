@@ -3,11 +3,11 @@
 use std::fmt::Display;
 use std::iter::Peekable;
 
-use trilith_engine::{Options, StoreError};
+use trilith_engine::StoreError;
 use trilith_state::apply::ApplyError;
 
 use super::error::{Problem, RestoreError};
-use super::machine::Machine;
+use super::machine::{Machine, Scratch};
 use super::segments::Segments;
 use crate::name::{BaseName, Point, SegmentName};
 use crate::piece::{Base, Entry, Hash, Sample, Settings};
@@ -37,7 +37,7 @@ impl<'a> Replay<'a> {
     pub(super) fn start(
         name: &BaseName,
         segments: Segments<'a>,
-        scratch: &Options,
+        scratch: &Scratch<'_>,
     ) -> Result<Replay<'a>, RestoreError> {
         let base = Base::open(segments.target, name)?;
         let (term, sample) =

@@ -248,8 +248,11 @@ fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
             });
         }
         "/etcdserverpb.Maintenance/Snapshot" => {
-            call.server_streaming(async move |request, responses: &mut Responses| {
-                send_snapshot(&core, request, responses).await
+            let name = call.headers().get(snapshot::FORMAT_KEY);
+            let format =
+                name.map_or(Ok(snapshot::Format::Etcd), |name| snapshot::Format::parse(name.as_bytes()));
+            call.server_streaming(async move |_: SnapshotRequest, responses: &mut Responses| {
+                send_snapshot(&core, format?, responses).await
             })
         }
         "/v3electionpb.Election/Observe" => {
@@ -344,10 +347,10 @@ async fn observe(core: &Handle, request: LeaderRequest, responses: &mut Response
 /// Streams a snapshot. Another thread reads the next part while one is sent.
 async fn send_snapshot(
     core: &Handle,
-    request: SnapshotRequest,
+    format: snapshot::Format,
     responses: &mut Responses,
 ) -> Result<(), Status> {
-    let mut snapshot = snapshot::begin(core, request)?;
+    let mut snapshot = snapshot::begin_as(core, format)?;
     loop {
         let memory = responses.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
         let part = snapshot.next_part().await?;

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use trilith_engine::bolt::Export;
+use trilith_engine::snapshot::Encoder;
 use trilith_engine::{IMAGE_VERSION, Image, Root, StoreError};
 
 /// The path at which a Trilith member returns the version of the images that it accepts. etcd answers 404.
@@ -35,12 +36,6 @@ impl Format {
     }
 }
 
-#[derive(Debug, Clone)]
-enum Encoder {
-    Bolt(Export),
-    Image(Image),
-}
-
 /// A position in the stream.
 #[derive(Debug, Clone)]
 struct Cursor {
@@ -65,11 +60,7 @@ impl Cursor {
     /// Reads up to `max_bytes`. Returns `None` at the end.
     fn read(&mut self, max_bytes: u64) -> Result<Option<Bytes>, StoreError> {
         if self.rest.is_empty() {
-            let next = match &mut self.encoder {
-                Encoder::Bolt(export) => export.next_chunk(),
-                Encoder::Image(image) => image.next_chunk(),
-            };
-            match next? {
+            match self.encoder.next_chunk()? {
                 Some(chunk) => self.rest = chunk,
                 None => return Ok(None),
             }

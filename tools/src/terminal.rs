@@ -4,7 +4,7 @@
 use std::fmt::Arguments;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
-use indicatif::{ProgressBar, ProgressDrawTarget};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rustix::process::{Signal, getpgrp, kill_current_process_group};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
@@ -32,6 +32,24 @@ pub(crate) fn progress_bar(len: u64) -> ProgressBar {
     let visible = io::stderr().is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb";
     let target = if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
     ProgressBar::with_draw_target(Some(len), target)
+}
+
+/// Like [`progress_bar`], for bytes. `action` says what happens to them, such as "saving the snapshot".
+pub(crate) fn byte_bar(action: &str, total: Option<u64>) -> ProgressBar {
+    let bar = progress_bar(total.unwrap_or(0));
+    match total {
+        Some(_) => label_bar(&bar, action, BYTES_OF_TOTAL),
+        None => label_bar(&bar, action, "{decimal_bytes}"),
+    }
+    bar
+}
+
+/// The figures of a bar that counts bytes, for [`label_bar`].
+pub(crate) const BYTES_OF_TOTAL: &str = "{wide_bar} {decimal_bytes} of {decimal_total_bytes}, {eta} left";
+
+/// Sets what a bar shows. `figures` is a template of indicatif.
+pub(crate) fn label_bar(bar: &ProgressBar, action: &str, figures: &str) {
+    bar.set_style(ProgressStyle::with_template(&format!("{action}: {figures}")).expect("a valid template"));
 }
 
 /// The width of the terminal on standard output. None if there is no terminal, or if it has no size.

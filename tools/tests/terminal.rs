@@ -167,6 +167,8 @@ fn progress_bars_appear_only_where_they_are_wanted() {
             |text| text.contains("[0]$"),
         );
         assert_eq!([text.contains(['█', '░']), text.contains('\x1b')], [setting.is_empty(); 2], "{text:?}");
+        let is_labelled = ["saving the snapshot: ", "B of ", " left"].iter().all(|part| text.contains(part));
+        assert_eq!(is_labelled, setting.is_empty(), "{text:?}");
     }
     assert!(!terminal.screen().contains(['█', '░']));
 }

@@ -17,12 +17,17 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use indicatif::ProgressFinish;
 use rustix::fs::{Advice, fadvise, fstatvfs};
 use serde_json::json;
 use tokio::task::JoinHandle;
-use tonic::{Status, Streaming};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status, Streaming};
 use trilith_backup::{Encrypter, Identities, Recipients};
+use trilith_engine::begins_image;
+use trilith_engine::snapshot::HASH_BYTES;
 use trilith_gocompat::{format_duration, os_error_text};
+use trilith_member::service::snapshot::{FORMAT_KEY, Format};
 use trilith_proto::etcdserverpb as pb;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -30,14 +35,13 @@ use super::Session;
 use crate::client::{DEADLINE_EXCEEDED, rpc_error_text};
 use crate::exit::Failure;
 use crate::stream::{is_stdout, is_stream, open_stream};
-use crate::terminal::{info, print_err, print_out, progress_bar, warn};
+use crate::terminal::{byte_bar, info, print_err, print_out, warn};
 use crate::utl::encrypted;
 use crate::utl::trial::{Verified, verify_snapshot};
 
 /// A database consists of whole sectors. A snapshot also ends with a hash, so its size modulo `SECTOR_BYTES` is
 /// `HASH_BYTES`.
 const SECTOR_BYTES: u64 = 512;
-const HASH_BYTES: u64 = 32;
 /// The size of a write. Each one crosses to another thread, so it combines many messages.
 const WRITE_BYTES: usize = 1 << 20;
 /// The `caller` field of etcd's log lines about snapshots.
@@ -51,6 +55,10 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
         )));
     }
 
+    let format = session.flags.string("format");
+    let format = Format::parse(format.to_ascii_lowercase().as_bytes())
+        .map_err(|_| Failure::bad_args(format_args!("unknown --format {format:?}; use etcd or trilith")))?;
+
     // There is no default limit, because a snapshot may be large.
     let limit = session.flags.changed("command-timeout").then(|| session.deadline());
     let limit = async {
@@ -60,7 +68,7 @@ pub(super) async fn save(session: &Session) -> Result<(), Failure> {
         }
     };
     let (version, verified) = tokio::select! {
-        saved = fetch(session, &name) => saved?,
+        saved = fetch(session, &name, format) => saved?,
         () = limit => return Err(Failure::interrupted(DEADLINE_EXCEEDED)),
         _ = tokio::signal::ctrl_c() => return Err(Failure::interrupted("context canceled")),
     };
@@ -247,7 +255,7 @@ fn encryption(session: &Session) -> Result<(Option<Encrypter>, Identities), Fail
 }
 
 /// Returns the server's version, and the result of `--verify`.
-async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified>), Failure> {
+async fn fetch(session: &Session, name: &str, format: Format) -> Result<(String, Option<Verified>), Failure> {
     let [endpoint] = session.config.endpoints.as_slice() else {
         let all = session.config.endpoints.join(" ");
         return Err(Failure::interrupted(format_args!(
@@ -266,15 +274,24 @@ async fn fetch(session: &Session, name: &str) -> Result<(String, Option<Verified
     let client = session.config.connect(session.deadline()).await.map_err(interrupted)?;
     let started = tokio::time::Instant::now();
     info(CALLER, "opened snapshot stream; downloading", json!({}));
-    let answer = client.maintenance().snapshot(pb::SnapshotRequest {}).await;
+    let mut request = Request::new(pb::SnapshotRequest {});
+    if format != Format::Etcd {
+        request.metadata_mut().insert(FORMAT_KEY, MetadataValue::from_static(format.name()));
+    }
+    let answer = client.maintenance().snapshot(request).await;
     let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
 
     info(CALLER, "fetching snapshot", json!({"endpoint": endpoint}));
-    let (size, version) = receive(&mut stream, encrypter, &mut output).await?;
+    let Received { size, version, last_blob_bytes } =
+        receive(&mut stream, format, encrypter, &mut output).await?;
     info(CALLER, "completed snapshot read; closing", json!({}));
 
-    // A whole database is a multiple of the sector size, and its hash follows it.
-    if size % SECTOR_BYTES != HASH_BYTES {
+    let has_hash = match format {
+        Format::Etcd => size % SECTOR_BYTES == HASH_BYTES,
+        // The length of an image says nothing, but its hash has a message of its own.
+        Format::Trilith => last_blob_bytes == HASH_BYTES,
+    };
+    if !has_hash {
         return Err(Failure::interrupted(format_args!("sha256 checksum not found [bytes: {size}]")));
     }
     info(
@@ -303,47 +320,59 @@ fn report_broken(status: &Status) -> String {
     text
 }
 
-/// Writes the stream to the output. Returns the number of bytes and the server's version.
+/// What a complete stream has delivered.
+#[derive(Default)]
+struct Received {
+    /// The bytes of all messages, and of the last one.
+    size: u64,
+    last_blob_bytes: u64,
+    /// The server's version.
+    version: String,
+}
+
+/// Refuses a snapshot at its first message, before any of it is written.
+fn check_start(first: &pb::SnapshotResponse, format: Format, output: &SnapshotOutput) -> Result<(), Failure> {
+    match format {
+        Format::Etcd => {
+            output.require_space(first.remaining_bytes.saturating_add(first.blob.len() as u64 + HASH_BYTES))
+        }
+        // The server only estimates the size of an image, so a write has to show whether it fits.
+        Format::Trilith if begins_image(&first.blob) => Ok(()),
+        Format::Trilith => Err(Failure::error(
+            "this endpoint cannot send a snapshot with --format trilith: it is etcd, etcd's proxy or an older release \
+             of Trilith. Omit --format, or choose another endpoint",
+        )),
+    }
+}
+
+/// Writes the stream to the output.
 async fn receive(
     stream: &mut Streaming<pb::SnapshotResponse>,
+    format: Format,
     mut encrypter: Option<Encrypter>,
     output: &mut SnapshotOutput,
-) -> Result<(u64, String), Failure> {
-    let bar = progress_bar(0);
-    let (mut size, mut version) = (0, String::new());
-
-    let received = loop {
-        match stream.message().await {
-            Ok(Some(message)) => {
-                let needed = message.remaining_bytes.saturating_add(message.blob.len() as u64 + HASH_BYTES);
-                if size == 0
-                    && let Err(failure) = output.require_space(needed)
-                {
-                    break Err(failure);
-                }
-
-                size += message.blob.len() as u64;
-                let encrypted = encrypter.as_mut().map(|encrypter| encrypter.push(&message.blob));
-                if let Err(failure) = output.write(encrypted.as_deref().unwrap_or(&message.blob)).await {
-                    break Err(failure);
-                }
-                bar.set_length(size + message.remaining_bytes);
-                bar.set_position(size);
-                version = message.version;
-            }
-            Ok(None) => {
-                output.buffer.extend(encrypter.map(Encrypter::finish).unwrap_or_default());
-                break output.flush().await.map(|()| (size, version));
-            }
-            Err(status) => {
-                break Err(Failure::interrupted(format_args!(
-                    "could not write snapshot: {}",
-                    report_broken(&status)
-                )));
-            }
-        }
+) -> Result<Received, Failure> {
+    let bar = byte_bar("saving the snapshot", Some(0)).with_finish(ProgressFinish::AndClear);
+    let broken = |status| {
+        let text = bar.suspend(|| report_broken(&status));
+        Failure::interrupted(format_args!("could not write snapshot: {text}"))
     };
 
-    bar.finish_and_clear();
-    received
+    let mut received = Received::default();
+    while let Some(message) = stream.message().await.map_err(broken)? {
+        if received.size == 0 {
+            check_start(&message, format, output)?;
+        }
+        let encrypted = encrypter.as_mut().map(|encrypter| encrypter.push(&message.blob));
+        output.write(encrypted.as_deref().unwrap_or(&message.blob)).await?;
+
+        received.last_blob_bytes = message.blob.len() as u64;
+        received.size += received.last_blob_bytes;
+        received.version = message.version;
+        bar.set_length(received.size.saturating_add(message.remaining_bytes));
+        bar.set_position(received.size);
+    }
+
+    output.buffer.extend(encrypter.map(Encrypter::finish).unwrap_or_default());
+    output.flush().await.map(|()| received)
 }

@@ -34,6 +34,12 @@ pub(super) type Command = commands::Command<Action>;
 /// Only Trilith has these.
 static SAVE_FLAGS: &[Flag] = &[
     flag("encrypt-to", List, "", "Encrypt the file to this public age key; may be repeated"),
+    flag(
+        "format",
+        Str,
+        "etcd",
+        "The file's format: etcd, or trilith, which is smaller and faster but not for etcd",
+    ),
     IDENTITY_FLAG,
     flag("verify", Bool, "false", "Check the file, and print its revision, keys and HashKV"),
 ];

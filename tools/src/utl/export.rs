@@ -1,17 +1,20 @@
-//! `export`: writes a data directory's store to a snapshot file that etcd can restore.
+//! `export`: writes a data directory's store, or a snapshot, to a snapshot file that etcd can restore.
 //!
-//! The file contains all data that the member had acknowledged, or it is not written. Only a running member can apply
-//! log entries. So if the store lacks entries of the log, the command refuses the data directory.
+//! The export of a member contains all data that it had acknowledged, or it is not written. Only a running member can
+//! apply log entries. So if the store lacks entries of the log, the command refuses the data directory.
 
 use std::path::{Path, PathBuf};
 
 use trilith_disk::RealDisk;
+use trilith_engine::Store;
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_gocompat::pflag::FlagSet;
 
 use super::files::{read_store, save_for_etcd};
 use super::in_place::export_in_place;
+use super::snapshot::{Accept, Snapshot};
 use super::wal::open_log;
+use super::{encrypted, unpack};
 use crate::exit::Failure;
 use crate::terminal::print_out;
 
@@ -20,6 +23,10 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
     let data_dir = flags.string("data-dir");
     if data_dir.is_empty() {
         return Err(Failure::error("required flag(s) \"data-dir\" not set"));
+    }
+
+    if Path::new(data_dir).is_file() {
+        return Err(Failure::bad_args(format_args!("{data_dir} is a file; name a snapshot with --snapshot")));
     }
 
     let member = Path::new(data_dir).join("member");
@@ -55,6 +62,31 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
         )));
     }
 
-    save_for_etcd(&store, to)?;
+    save(&store, to)
+}
+
+/// Runs `export --snapshot`.
+pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure> {
+    if let Some(flag) = ["data-dir", "in-place", "wal-dir"].into_iter().find(|flag| flags.changed(flag)) {
+        return Err(Failure::bad_args(format_args!(
+            "--snapshot reads no data directory; omit it or --{flag}"
+        )));
+    }
+    let from = Path::new(flags.string("snapshot"));
+    // With the two names swapped, the command would replace the snapshot with an older export.
+    if to.symlink_metadata().is_ok() {
+        return Err(Failure::error(format_args!(
+            "{} exists; remove it, or choose another name",
+            to.display()
+        )));
+    }
+
+    super::quarantine::warn(from);
+    unpack::unpack(from, &encrypted::identities(flags)?)?;
+    save(&Snapshot::open(from)?.load(Accept::UnhashedWithWarning)?, to)
+}
+
+fn save(store: &Store, to: &Path) -> Result<(), Failure> {
+    save_for_etcd(store, to)?;
     print_out(format!("Snapshot saved at {}\n", to.display()).as_bytes())
 }

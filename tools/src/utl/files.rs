@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, File, Layer, Layered, Open};
-use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Imported, Kind, import, kind_of};
+use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Kind, kind_of};
 use trilith_engine::{Header, Options, Root, Store, StoreError, convert, needs_conversion};
 use trilith_state::apply::quota::Quota;
 use trilith_telemetry::log_value::human_bytes;
 
 use super::unnamed::{ScratchDir, UnnamedDisk};
 use crate::exit::Failure;
-use crate::terminal::{print_err, progress_bar};
+use crate::terminal::{byte_bar, print_err};
 
 /// The memory that a command may use for sorting and for unwritten data, in bytes.
 pub(super) const MEMORY_BYTES: usize = 256 << 20;
@@ -40,6 +40,12 @@ pub(super) fn path_error(operation: &str, path: &Path, error: &Error) -> Failure
 
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Failure {
+        Failure::error(error)
+    }
+}
+
+impl From<BoltError> for Failure {
+    fn from(error: BoltError) -> Failure {
         Failure::error(error)
     }
 }
@@ -129,7 +135,7 @@ impl Layer for DiscardWrites {
 }
 
 /// Fails with etcd's error if a file does not exist.
-fn require(path: &Path) -> Result<(), Failure> {
+pub(super) fn require(path: &Path) -> Result<(), Failure> {
     match std::fs::metadata(path) {
         Err(error) if !UnnamedDisk.exists(path) => Err(path_error("stat", path, &error)),
         _ => Ok(()),
@@ -165,7 +171,7 @@ pub(super) fn kind(path: &Path) -> Result<Kind, Failure> {
     }
 }
 
-/// Opens a snapshot, or a database of etcd. All commands read such files through this function.
+/// Opens a bbolt file, without judging it. See [`Snapshot`](super::snapshot::Snapshot).
 pub(super) fn open_bolt(path: &Path) -> Result<BoltFile, BoltError> {
     BoltFile::open(&UnnamedDisk, path)
 }
@@ -173,17 +179,6 @@ pub(super) fn open_bolt(path: &Path) -> Result<BoltFile, BoltError> {
 /// The options for creating a store at `to` from a snapshot.
 pub(super) fn import_options(to: &Path) -> Import {
     Import { memory: MEMORY_BYTES, cores: cores(), ..Import::new(disk(), to.to_owned()) }
-}
-
-/// Creates a store from a bbolt file. A terminal shows a progress bar.
-pub(super) fn import_with_progress(file: &BoltFile, options: &Import) -> Result<Imported, BoltError> {
-    let bar = progress_bar(0);
-    let imported = import(file, options, &mut |done, total| {
-        bar.set_length(total);
-        bar.set_position(done);
-    });
-    bar.finish_and_clear();
-    imported
 }
 
 /// Writes a store as a bbolt file, the format of etcd's databases and snapshots.
@@ -211,7 +206,7 @@ pub(super) fn save_for_etcd(store: &Store, to: &Path) -> Result<(), Failure> {
 }
 
 fn save_export(export: Export, to: &Path) -> Result<(), Failure> {
-    let bar = progress_bar(export.total_bytes());
+    let bar = byte_bar("writing etcd's format", Some(export.total_bytes()));
     let saved = export.save(&UnnamedDisk, to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     if saved.is_err() {

@@ -5,13 +5,12 @@
 use std::path::Path;
 
 use trilith_engine::Root;
-use trilith_engine::bolt::Kind;
 use trilith_gocompat::pflag::FlagSet;
 
 pub(crate) use super::backup::Provenance;
-use super::files::{kind, read_store};
+use super::snapshot::{Accept, Snapshot};
 use super::unnamed::ScratchDir;
-use super::{backup, encrypted, trial, unpack};
+use super::{backup, encrypted, unpack};
 use crate::exit::Failure;
 
 /// Restores the backup in `--backup`, with the flags of `etcdutl backup restore`.
@@ -24,9 +23,5 @@ pub(crate) fn load_snapshot(flags: &FlagSet) -> Result<Root, Failure> {
     let path = Path::new(flags.string("snapshot"));
     super::quarantine::warn(path);
     unpack::unpack(path, &encrypted::identities(flags)?)?;
-    if kind(path)? == Kind::Store {
-        return Ok(read_store(path)?.reader().root());
-    }
-
-    Ok(trial::restore_checked(path, &ScratchDir::new()?.path("db"))?.reader().root())
+    Ok(Snapshot::open(path)?.load(Accept::UnhashedWithWarning)?.reader().root())
 }

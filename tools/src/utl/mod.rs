@@ -26,6 +26,7 @@ mod print;
 mod quarantine;
 mod restore;
 mod salvage;
+mod snapshot;
 mod status;
 mod table;
 pub(crate) mod trial;
@@ -125,9 +126,18 @@ fn migrate(_: &Positional, flags: &FlagSet) -> Result<(), Failure> {
 }
 
 fn export(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
+    let file = || one_argument(rest, "export requires exactly one argument");
+    if flags.changed("snapshot") {
+        return export::export_snapshot(&file()?, flags);
+    }
+    if !flags.changed("data-dir") {
+        let missing = "required flag(s) \"data-dir\" not set; to export a snapshot, name it with --snapshot";
+        return Err(with_usage(Failure::error(missing), &["export"]));
+    }
+
     await_data_dir(flags);
     match flags.bool("in-place") {
-        false => export::export(Some(&one_argument(rest, "export requires exactly one argument")?), flags),
+        false => export::export(Some(&file()?), flags),
         true if rest.args.is_empty() => export::export(None, flags),
         true => Err(Failure::bad_args("export --in-place takes no file")),
     }
@@ -164,7 +174,7 @@ fn restore_snapshot(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let identities = encrypted::identities(flags)?;
     unpack::unpack(&file, &identities)?;
     if flags.changed("bump-from-backup") {
-        bump = backup::snapshot_bump(flags, status::revision(&file)?, identities)?;
+        bump = backup::snapshot_bump(flags, status::revision(&file, restore::accepted(flags))?, identities)?;
     }
     restore::restore(&file, flags, bump)
 }

@@ -10,17 +10,17 @@ use std::path::Path;
 
 use serde_json::json;
 use trilith_disk::Open;
-use trilith_engine::bolt::{BoltError, Import, Kind};
+use trilith_engine::bolt::{BoltError, Import};
+use trilith_engine::snapshot::{Format, restore_image};
 use trilith_engine::{Header, StoreError};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_member::restore::{self, NewMember};
 
 use super::cluster::Cluster;
 use super::destination::{Destination, FillError};
-use super::files::{
-    disk, import_options, import_with_progress, kind, open_bolt, path_error, read_store, save_as_bolt,
-};
+use super::files::{disk, import_options, path_error, read_store, save_as_bolt};
 use super::peers::poll_peers;
+use super::snapshot::{Accept, Snapshot};
 use super::wal::SEGMENT_BYTES;
 use crate::exit::Failure;
 use crate::terminal::{column_info as info, print_err};
@@ -56,10 +56,15 @@ pub(super) fn requested_bump(flags: &FlagSet) -> u64 {
     u64::try_from(flags.int("bump-revision")).expect("the flag is unsigned")
 }
 
+/// The verdicts that `--skip-hash-check` allows.
+pub(super) fn accepted(flags: &FlagSet) -> Accept {
+    if flags.bool("skip-hash-check") { Accept::Readable } else { Accept::Verified }
+}
+
 /// Runs `snapshot restore`. A snapshot cannot tell which revisions came after it, so the user has to compare.
 pub(super) fn restore(snapshot: &Path, flags: &FlagSet, bump: u64) -> Result<(), Failure> {
     super::quarantine::warn(snapshot);
-    let revision = create_member(snapshot, flags, bump, |_| Ok(()))?;
+    let revision = create_member(snapshot, accepted(flags), flags, bump, |_| Ok(()))?;
     let message = "if clients have seen a higher revision than the restored one, restart them, or restore again with \
                    --mark-compacted and a --bump-revision that exceeds the difference";
     info(CALLER, message, json!({"revision": revision}));
@@ -70,6 +75,7 @@ pub(super) fn restore(snapshot: &Path, flags: &FlagSet, bump: u64) -> Result<(),
 /// the path of the imported store, while the restore can still fail.
 pub(super) fn create_member(
     snapshot: &Path,
+    accept: Accept,
     flags: &FlagSet,
     bump: u64,
     check: impl FnOnce(&Path) -> Result<(), Failure>,
@@ -112,7 +118,7 @@ pub(super) fn create_member(
     }
 
     let revision = destination.fill(|| {
-        create_store(snapshot, &staged, flags, bump)?;
+        create_store(snapshot, accept, &Import { bump_revision: bump, ..import_options(&staged) })?;
         check(&staged).map_err(FillError::Interrupted)?;
         restore::complete(&disk(), &member).map_err(|error| FillError::Interrupted(Failure::error(error)))
     })?;
@@ -139,18 +145,33 @@ fn log_members(cluster: &Cluster) {
     }
 }
 
-/// Creates the store from a snapshot. A copy of a Trilith store is first converted to a snapshot. Like a copy of
-/// etcd's database, it has no hash, so it needs `--skip-hash-check`.
-fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Result<(), FillError> {
-    let skip_hash_check = flags.bool("skip-hash-check");
-    let options = Import { bump_revision: bump, ..import_options(db) };
-    if kind(snapshot).map_err(FillError::Rejected)? != Kind::Store {
-        return import_bolt(snapshot, &Import { skip_hash_check, ..options });
-    }
-    if !skip_hash_check {
-        return Err(FillError::Rejected(Failure::error(HASH_MISSING)));
-    }
+/// Creates a store from a snapshot, or from a database in its place.
+pub(super) fn create_store(path: &Path, accept: Accept, options: &Import) -> Result<(), FillError> {
+    let snapshot = Snapshot::open(path).map_err(FillError::Rejected)?;
+    let created = snapshot.read(accept, "restoring the snapshot", |progress| match snapshot.format {
+        Format::Bolt => snapshot.import(options, progress).map(|imported| imported.skipped_buckets),
+        Format::Image => restore_image(path, options, progress).map(|()| Vec::new()),
+        // Its two steps have their own progress bars.
+        Format::Store => Ok(Vec::new()),
+    });
+    let skipped_buckets =
+        created.and_then(|created| created).map_err(|error| match error {
+            BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
+            BoltError::Io { .. }
+            | BoltError::Store(
+                StoreError::Io { .. } | StoreError::Unreadable { .. } | StoreError::Full { .. },
+            ) => FillError::Interrupted(Failure::error(error)),
+            error => FillError::Rejected(Failure::error(error)),
+        })?;
 
+    for bucket in skipped_buckets {
+        info(CALLER, "skipped an unknown bucket", json!({"bucket": bucket}));
+    }
+    if snapshot.format == Format::Store { copy_store(path, options) } else { Ok(()) }
+}
+
+/// Creates a store from a copy of another one, by way of a snapshot.
+fn copy_store(snapshot: &Path, options: &Import) -> Result<(), FillError> {
     // Each reference has the checksum of its page. So a copy that mixes two checkpoints fails here or in the export.
     let with_advice = |failure: Failure| {
         Failure::error(format_args!(
@@ -169,11 +190,11 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
         ))));
     }
 
-    let exported = db.with_extension("restore.exported");
+    let exported = options.to.with_extension("restore.exported");
     let created = save_as_bolt(&store, &exported)
         .map_err(with_advice)
         .map_err(FillError::Interrupted)
-        .and_then(|()| import_bolt(&exported, &options));
+        .and_then(|()| create_store(&exported, Accept::Verified, options));
     // A leftover file does no harm: members ignore it.
     let _ = disk().remove(&exported);
     created?;
@@ -183,22 +204,5 @@ fn create_store(snapshot: &Path, db: &Path, flags: &FlagSet, bump: u64) -> Resul
         snapshot.display(),
         store.view().revision()
     ));
-    Ok(())
-}
-
-pub(super) fn import_bolt(snapshot: &Path, options: &Import) -> Result<(), FillError> {
-    let imported = open_bolt(snapshot).and_then(|file| import_with_progress(&file, options));
-    let imported =
-        imported.map_err(|error| match error {
-            BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
-            BoltError::Io { .. }
-            | BoltError::Store(
-                StoreError::Io { .. } | StoreError::Unreadable { .. } | StoreError::Full { .. },
-            ) => FillError::Interrupted(Failure::error(error)),
-            error => FillError::Rejected(Failure::error(error)),
-        })?;
-    for bucket in imported.skipped_buckets {
-        info(CALLER, "skipped an unknown bucket", json!({"bucket": bucket}));
-    }
     Ok(())
 }

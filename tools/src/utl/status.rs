@@ -1,43 +1,35 @@
 //! `snapshot status` and `hashkv`: print the size, revision and hash of a file.
 //!
-//! `snapshot status` also checks the whole file, including its SHA-256 if it has one. For a Trilith store, it
-//! prints the status that its snapshot would have. It writes no file.
+//! `snapshot status` also checks the whole file, including its SHA-256 if it has one. For our own formats, it prints
+//! the status that their export would have. It writes no file.
 
 use std::path::Path;
 
-use trilith_engine::bolt::{BoltError, Kind, Summary, summarize, summarize_root};
+use trilith_engine::bolt::{BoltError, Summary, summarize, summarize_root_with_progress};
+use trilith_engine::snapshot::Format;
 use trilith_telemetry::log_value::human_bytes;
 
-use super::files::{MEMORY_BYTES, cores, kind, open_bolt, read_store};
+use super::files::{MEMORY_BYTES, open_bolt};
 use super::print::{Column, Printer};
-use super::trial;
-use super::unnamed::ScratchDir;
+use super::snapshot::{Accept, Progress, Snapshot};
 use crate::exit::Failure;
-use crate::terminal::progress_bar;
 
-/// Each update of a progress bar reads the clock.
-const PROGRESS_STEP_BYTES: u64 = 1 << 20;
-
-fn summarize_bolt(path: &Path) -> Result<Summary, Failure> {
-    let file = open_bolt(path).map_err(Failure::error)?;
-    let bar = progress_bar(file.size());
-    let mut shown = 0;
-    let mut progress = |done| {
-        if done >= shown + PROGRESS_STEP_BYTES {
-            shown = done;
-            bar.set_position(done);
-        }
-    };
-    let mut work = || summarize(&file, MEMORY_BYTES, &mut progress);
-    let summary = if file.has_hash() { file.with_hash_check(cores(), work) } else { work() };
-    bar.finish_and_clear();
-
-    summary.map_err(|error| match error {
+fn check(snapshot: &Snapshot<'_>, accept: Accept) -> Result<Summary, Failure> {
+    let with_etcds_text = |error| match error {
         BoltError::Damaged { .. } => {
             Failure::error(format_args!("snapshot file integrity check failed. 1 errors found.\n{error}"))
         }
         error => Failure::error(error),
-    })
+    };
+    let work = |progress: Progress<'_>| match snapshot.format {
+        Format::Bolt => open_bolt(snapshot.path)
+            .and_then(|file| summarize(&file, MEMORY_BYTES, &mut |done| progress(done, file.size())))
+            .map_err(with_etcds_text),
+        Format::Image | Format::Store => {
+            Ok(summarize_root_with_progress(&snapshot.store(progress)?.reader().root(), progress)?)
+        }
+    };
+    snapshot.read(accept, "checking the snapshot", work).map_err(with_etcds_text)?
 }
 
 pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
@@ -48,8 +40,8 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
 }
 
 /// Checks a file, and returns its revision.
-pub(super) fn revision(path: &Path) -> Result<i64, Failure> {
-    Ok(read(path, "simple")?.0.revision)
+pub(super) fn revision(path: &Path, accept: Accept) -> Result<i64, Failure> {
+    Ok(check(&Snapshot::open(path)?, accept)?.revision)
 }
 
 /// Prints the status as etcd 3.5 does: the entries of all buckets count as keys, and there is no version.
@@ -60,13 +52,9 @@ pub(super) fn status_of_3_5(path: &Path, format: &str) -> Result<(), Failure> {
 
 /// Reports errors in etcd's order: a missing file, an unknown format, damage.
 fn read(path: &Path, format: &str) -> Result<(Summary, Printer), Failure> {
-    let kind = kind(path)?;
+    let snapshot = Snapshot::open(path)?;
     let printer = Printer::new(format)?;
-    let summary = match kind {
-        Kind::Store => summarize_root(&read_store(path)?.reader().root())?,
-        _ => summarize_bolt(path)?,
-    };
-    Ok((summary, printer))
+    Ok((check(&snapshot, Accept::UnhashedWithWarning)?, printer))
 }
 
 fn common_columns(summary: &Summary, keys: u64) -> Vec<Column> {
@@ -82,11 +70,7 @@ fn common_columns(summary: &Summary, keys: u64) -> Vec<Column> {
 
 /// Runs `hashkv`. A bbolt file is imported into a temporary store first, because the hash needs the store's index.
 pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<(), Failure> {
-    let scratch = (kind(path)? == Kind::Bolt).then(ScratchDir::new).transpose()?;
-    let store = match &scratch {
-        Some(scratch) => trial::restore(path, &scratch.path("db"))?,
-        None => read_store(path)?,
-    };
+    let store = Snapshot::open(path)?.load(Accept::Unhashed)?;
     let (hash, compacted, revision) = store.view().hash_kv(revision).map_err(Failure::error)?;
     printer.print(&[
         Column::number("HASH", "Hash", "hash", i64::from(hash)),

@@ -142,8 +142,9 @@ static BACKUP_RESTORE_FLAGS: &[Flag] = &[
 static HASHKV_FLAGS: &[Flag] =
     &[flag("rev", Int, "0", "maximum revision to hash (default: latest revision)")];
 static EXPORT_FLAGS: &[Flag] = &[
-    flag("data-dir", Str, "", "Required. Data directory of a member that is not running"),
+    flag("data-dir", Str, "", "Data directory of a member that is not running"),
     flag("in-place", Bool, "false", "Convert the data directory itself to etcd's format"),
+    flag("snapshot", Str, "", "Read this snapshot instead of a data directory"),
     flag("wal-dir", Str, "", "Path to the WAL directory (use --data-dir if none given)"),
 ];
 static DEFRAG_FLAGS: &[Flag] =
@@ -234,15 +235,12 @@ pub(super) static COMMANDS: &[Command] = &[
         disk::FLAGS,
         |rest, flags| disk::check(&one_argument(rest, "disk check requires exactly one directory")?, flags),
     ),
-    Command {
-        required: &["data-dir"],
-        ..Command::new(
-            "export (<filename> | --in-place) --data-dir {data dir}",
-            "Exports a data directory for etcd: as a snapshot file, or by converting it in place",
-            EXPORT_FLAGS,
-            super::export,
-        )
-    },
+    Command::new(
+        "export (<filename> | --in-place) (--data-dir {data dir} | --snapshot {file})",
+        "Exports a data directory or a snapshot for etcd: as a snapshot file, or by converting it in place",
+        EXPORT_FLAGS,
+        super::export,
+    ),
     Command::new(
         "hashkv <filename>",
         "Prints the KV history hash of a given file",

@@ -1,14 +1,13 @@
-//! Restores a snapshot into a temporary store, to verify it or to compute its HashKV.
+//! Loads a snapshot as a restore would, to verify it.
 
 use std::fmt;
 use std::path::Path;
 
 use trilith_backup::Identities;
-use trilith_engine::bolt::{BoltError, BoltFile, Import, Imported};
-use trilith_engine::{KeyRange, Store, StoreError, View};
+use trilith_engine::snapshot::Format;
+use trilith_engine::{KeyRange, StoreError, View};
 
-use super::files::{cores, import_options, import_with_progress, open_bolt, read_store};
-use super::unnamed::ScratchDir;
+use super::snapshot::{Accept, Snapshot};
 use super::unpack;
 use crate::exit::Failure;
 
@@ -38,34 +37,20 @@ impl fmt::Display for Verified {
     }
 }
 
-/// Checks the SHA-256, the structure and the entries of a snapshot. Dropping the future removes the temporary store.
+/// Checks the SHA-256, the structure and the entries of a snapshot.
 pub(crate) async fn verify_snapshot(path: &Path, identities: Identities) -> Result<Verified, Failure> {
-    let scratch = ScratchDir::new()?;
-    let (from, to) = (path.to_owned(), scratch.path("db"));
+    let path = path.to_owned();
     let verify = move || {
-        unpack::unpack(&from, &identities)?;
-        let file = open_bolt(&from).map_err(Failure::error)?;
-        file.with_hash_check(cores(), || check_and_import(&file, &to)).map_err(Failure::error)?;
-        Ok(Verified::of(read_store(&to)?.view())?)
+        unpack::unpack(&path, &identities)?;
+        let snapshot = Snapshot::open(&path)?;
+        snapshot.read(Accept::Verified, "verifying the snapshot", |progress| {
+            let store = snapshot.store(progress)?;
+            // An import has read every entry, but the pages of an image are read only on demand.
+            if snapshot.format == Format::Image {
+                store.check()?;
+            }
+            Ok(Verified::of(store.view())?)
+        })?
     };
     tokio::task::spawn_blocking(verify).await.map_err(Failure::error)?
-}
-
-/// Like [`restore`], but also checks the SHA-256 if the file has one.
-pub(super) fn restore_checked(from: &Path, to: &Path) -> Result<Store, Failure> {
-    let file = open_bolt(from).map_err(Failure::error)?;
-    let import = || check_and_import(&file, to);
-    let imported = if file.has_hash() { file.with_hash_check(cores(), import) } else { import() };
-    imported.map_err(Failure::error)?;
-    read_store(to)
-}
-
-/// Checks the structure of a bbolt file, and imports it. The file needs no SHA-256.
-pub(super) fn restore(from: &Path, to: &Path) -> Result<Store, Failure> {
-    open_bolt(from).and_then(|file| check_and_import(&file, to)).map_err(Failure::error)?;
-    read_store(to)
-}
-
-fn check_and_import(file: &BoltFile, to: &Path) -> Result<Imported, BoltError> {
-    import_with_progress(file, &Import { skip_hash_check: true, ..import_options(to) })
 }

@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use trilith_backup::{DecryptError, Identities, is_encrypted};
 use trilith_disk::{Disk, File, Open, RealDisk};
-use trilith_engine::bolt::{Kind, kind_of};
+use trilith_engine::begins_image;
+use trilith_engine::bolt::{Kind, announced_bytes, kind_of};
 use trilith_telemetry::log_value::human_bytes;
 
 use super::unnamed::{self, UnnamedDisk};
 use super::{gzip, zip};
 use crate::exit::Failure;
-use crate::terminal::{print_err, progress_bar};
+use crate::terminal::{byte_bar, print_err};
 
 /// Enough to recognise each packing.
 const SIGNATURE_BYTES: u64 = 512;
@@ -40,6 +41,7 @@ enum Packing {
 impl Packing {
     fn of(start: &[u8]) -> Option<Packing> {
         Some(match start {
+            _ if begins_image(start) => return None,
             [0x1f, 0x8b, 8, ..] => Packing::Gzip,
             // pzstd begins with a skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Packing::Zstd,
@@ -120,7 +122,7 @@ fn unpack_layers(
             Some(Packing::Zip) if is_seekable => snapshot_in_zip(&RealDisk.open(path, Open::ReadOnly)?)?,
             Some(Packing::Zip) => {
                 let archive = unnamed::create()?;
-                append(&*archive, whole)?;
+                append(&*archive, whole, None)?;
                 snapshot_in_zip(&archive)?
             }
             Some(Packing::Unsupported(_)) => {
@@ -144,7 +146,8 @@ fn snapshot_in_zip(archive: &Arc<dyn File>) -> io::Result<Box<dyn Read>> {
     let mut snapshots = Vec::new();
     for file in &files {
         let start = read_start(file.open()?)?;
-        if files.len() == 1 || start.get(16..20) == Some(&BOLT_MAGIC) || Packing::of(&start).is_some() {
+        let is_snapshot = start.get(16..20) == Some(&BOLT_MAGIC) || begins_image(&start);
+        if files.len() == 1 || is_snapshot || Packing::of(&start).is_some() {
             snapshots.push(file);
         }
     }
@@ -163,20 +166,20 @@ fn snapshot_in_zip(archive: &Arc<dyn File>) -> io::Result<Box<dyn Read>> {
 fn store_snapshot(path: &Path, mut content: impl Read) -> io::Result<()> {
     let copy = unnamed::create()?;
     unnamed::substitute(path, Arc::clone(&copy));
-    append(&*copy, content.by_ref().take(COPY_BYTES))?;
-    if !copy.is_empty()? && kind_of(&UnnamedDisk, path)? == Kind::Unknown {
+    let mut start = Vec::new();
+    content.by_ref().take(COPY_BYTES).read_to_end(&mut start)?;
+    append(&*copy, start.as_slice(), None)?;
+    if !start.is_empty() && !begins_image(&start) && kind_of(&UnnamedDisk, path)? == Kind::Unknown {
         return Err(io::Error::other("its content is not a snapshot"));
     }
-    append(&*copy, content)
+    append(&*copy, content, announced_bytes(&start))
 }
 
-/// Appends to a file in `TMPDIR`, and fails before that fills its file system.
-fn append(file: &dyn File, mut content: impl Read) -> io::Result<()> {
+/// Appends to a file in `TMPDIR`, and fails before that fills its file system. `total` is its expected length.
+fn append(file: &dyn File, mut content: impl Read, total: Option<u64>) -> io::Result<()> {
     let spared = (file.usage().free / SPARED_DIVISOR).min(SPARED_BYTES_MAX);
     let (mut block, mut offset) = (Vec::new(), file.len()?);
-    let style =
-        indicatif::ProgressStyle::with_template("unpacked {decimal_bytes}").expect("a valid template");
-    let bar = progress_bar(0).with_style(style);
+    let bar = byte_bar("unpacking the snapshot", total);
 
     while content.by_ref().take(COPY_BYTES).read_to_end(&mut block)? > 0 {
         // Without any free space, only root can write, and nothing is left to spare.

@@ -8,8 +8,8 @@ use trilith_testkit::{Process, real_etcd};
 use super::restores::{ETCDCTL, Host, ready, spawn_member, stop};
 use super::*;
 
-const PUBLIC: &str = "age1rw2t3en7u7tc9tkg7k722lfstrv2m4nel3ahr42p68vc5mh7nvvsq70k8j";
-const SECRET: &str = "AGE-SECRET-KEY-1Q6RK75A4RJYDDMA932D3ZP49KG7P38EE579LTCH9XWGLT2Y6AMASUY4G99";
+pub(super) const PUBLIC: &str = "age1rw2t3en7u7tc9tkg7k722lfstrv2m4nel3ahr42p68vc5mh7nvvsq70k8j";
+pub(super) const SECRET: &str = "AGE-SECRET-KEY-1Q6RK75A4RJYDDMA932D3ZP49KG7P38EE579LTCH9XWGLT2Y6AMASUY4G99";
 const SPARE_PUBLIC: &str = "age1dru5aanywkcdm3f3a5v2ud9mq28h7gfr6pz6vjml5v2pm22m6dfs8s30s0";
 const SPARE_SECRET: &str = "AGE-SECRET-KEY-1F2SWJRGM9ZCVUXUN8DK4T0EF7GFYNKY9JLZE7TXP8DJR9ULV6NPQVKLH27";
 const WRONG_SECRET: &str = "AGE-SECRET-KEY-1786C4PYG2FR5033V2EL0WUYESZZMP89P7UEX0GQA3U73LWG7JE8SMK9MH8";

@@ -10,6 +10,7 @@ mod older_releases;
 mod restores;
 mod salvage;
 mod shared_target;
+mod snapshots;
 mod undo;
 mod unfinished;
 mod verify;

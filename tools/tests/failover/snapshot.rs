@@ -60,3 +60,22 @@ fn a_snapshot_that_cannot_fit_is_refused_at_its_first_message() {
     assert!(code != 0 && text.contains("the snapshot needs 1.2 EB, but only"), "{text}");
     assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0);
 }
+
+#[test]
+fn an_endpoint_that_ignores_the_format_leaves_no_file_and_writes_nothing_to_a_pipe() {
+    let dir = TempDir::new("other-format");
+    for name in [&dir.join("saved").display().to_string(), "/dev/stdout"] {
+        let (code, text) = save(SNAPSHOT, &format!("--verify=false --format trilith {name}"));
+        assert!(code == 1 && text.starts_with('{') && text.contains("cannot send a snapshot with"), "{text}");
+    }
+    assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0);
+}
+
+#[test]
+fn an_image_that_ends_without_its_hash_is_not_saved() {
+    let dir = TempDir::new("short-image");
+    let (code, text) =
+        save(b"TRILIMG\0\x04\0\0\0", &format!("--format trilith {}", dir.join("saved").display()));
+    assert!(code == 5 && text.contains("sha256 checksum not found"), "{text}");
+    assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0);
+}

@@ -6,19 +6,20 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use trilith_backup::{
-    Base, Chain, Decrypting, Goal, Identities, PieceError, Restore, RestoreError, Restored, SegmentName,
-    chains, choose,
+    Base, Chain, Decrypting, Goal, Identities, PieceError, Restore, RestoreError, RestoreJob, Restored,
+    SegmentName, chains, choose,
 };
 use trilith_engine::Options;
 use trilith_gocompat::pflag::FlagSet;
 use trilith_objects::Location;
 
+use super::progress::ReplayProgress;
 use super::read_ahead::{self, ReadAhead};
 use super::report;
 use crate::exit::Failure;
-use crate::terminal::{print_err, progress_bar};
+use crate::terminal::print_err;
 use crate::utl::encrypted::identities;
-use crate::utl::files::{MEMORY_BYTES, disk, store_options};
+use crate::utl::files::{MEMORY_BYTES, cores, disk, store_options};
 
 /// How far the clock of a member may be ahead of the local one.
 const CLOCK_SKEW_SECONDS: u64 = 300;
@@ -143,23 +144,21 @@ impl Archive {
     pub(super) fn replay(
         &self,
         scratch: &Path,
-        run: impl FnOnce(Restore<'_>) -> Result<Restored, RestoreError>,
+        run: impl FnOnce(RestoreJob<'_>) -> Result<Restored, RestoreError>,
     ) -> Result<Restored, RestoreError> {
         self.read(scratch, run).inspect(report::warnings)
     }
 
     /// Runs a replay, with a progress bar and downloads ahead.
-    pub(super) fn read<T>(&self, scratch: &Path, run: impl FnOnce(Restore<'_>) -> T) -> T {
-        let bar = progress_bar(0);
+    pub(super) fn read<T>(&self, scratch: &Path, run: impl FnOnce(RestoreJob<'_>) -> T) -> T {
+        let progress = ReplayProgress::new();
         let upcoming = |segments: &[SegmentName]| {
+            progress.segment(segments.len(), self.target.read_bytes());
             self.target.prefetch(segments);
-            bar.set_length(bar.position() + segments.len() as u64);
-            bar.inc(1);
         };
         let scratch = Options { dirty_bytes_max: MEMORY_BYTES / 4, ..store_options(disk(), scratch) };
-        let outcome = run(Restore { target: &self.target, scratch, upcoming: &upcoming });
-        bar.finish_and_clear();
-        outcome
+        let restore = Restore { target: &self.target, scratch, upcoming: &upcoming };
+        run(restore.job(cores(), &|stage, done, total| progress.base(stage, done, total)))
     }
 }
 

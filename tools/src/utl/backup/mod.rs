@@ -5,6 +5,7 @@
 mod archive;
 mod history;
 mod output;
+mod progress;
 mod read_ahead;
 mod report;
 mod rerun;

@@ -9,7 +9,8 @@ use trilith_gocompat::pflag::FlagSet;
 use crate::exit::Failure;
 use crate::utl::destination::{Destination, check_bump};
 use crate::utl::files::{import_options, read_store, save_root_as_bolt};
-use crate::utl::restore::{self, import_bolt};
+use crate::utl::restore::{self, create_store};
+use crate::utl::snapshot::Accept;
 use crate::utl::trial::Verified;
 
 const DATA_DIR_FLAGS: [&str; 6] = [
@@ -68,7 +69,11 @@ impl Output {
             Output::Snapshot(path) if !bumps => save_root_as_bolt(root, path).map(|()| state),
             Output::Snapshot(path) => {
                 save_root_as_bolt(root, &snapshot)?;
-                import_bolt(&snapshot, &Import { bump_revision: bump, ..import_options(&bumped) })?;
+                create_store(
+                    &snapshot,
+                    Accept::Verified,
+                    &Import { bump_revision: bump, ..import_options(&bumped) },
+                )?;
                 let store = read_store(&bumped)?;
                 save_root_as_bolt(store.reader().root(), path)?;
                 Ok(Verified::of(store.view())?)
@@ -76,7 +81,7 @@ impl Output {
             Output::DataDir => {
                 save_root_as_bolt(root, &snapshot)?;
                 let mut written = state;
-                restore::create_member(&snapshot, flags, bump, |staged| {
+                restore::create_member(&snapshot, Accept::Verified, flags, bump, |staged| {
                     written = Verified::of(read_store(staged)?.view())?;
                     if !bumps && written != state {
                         return Err(Failure::error(format_args!(

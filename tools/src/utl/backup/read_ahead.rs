@@ -5,6 +5,7 @@ use std::io::{self, BufRead, Cursor, Read};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
+use indicatif::ProgressBar;
 use trilith_backup::{Chain, ChainId, SegmentName};
 use trilith_objects::{BackupTarget, Listing};
 
@@ -19,11 +20,18 @@ type Download = JoinHandle<io::Result<Box<dyn Read + Send>>>;
 pub(super) struct ReadAhead {
     target: Arc<dyn BackupTarget>,
     downloads: Mutex<HashMap<String, Download>>,
+    /// Counts the bytes that callers have read. It is never shown.
+    counter: ProgressBar,
 }
 
 impl ReadAhead {
     pub(super) fn new(target: Arc<dyn BackupTarget>) -> ReadAhead {
-        ReadAhead { target, downloads: Mutex::default() }
+        ReadAhead { target, downloads: Mutex::default(), counter: ProgressBar::hidden() }
+    }
+
+    /// The bytes that have been read from all objects.
+    pub(super) fn read_bytes(&self) -> u64 {
+        self.counter.position()
     }
 
     /// Downloads the first of these segments, and abandons all others.
@@ -54,10 +62,11 @@ impl ReadAhead {
 
 impl BackupTarget for ReadAhead {
     fn get(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {
-        match self.downloads().remove(name) {
+        let content = match self.downloads().remove(name) {
             Some(download) => download.join().expect("a download does not panic"),
             None => self.target.get(name),
-        }
+        };
+        Ok(Box::new(self.counter.wrap_read(content?)))
     }
 
     fn list(&self, folder: &str) -> io::Result<Listing> {

@@ -1,15 +1,19 @@
-//! `db dump`: prints etcd's buckets. A store and its export give the same lines. The dump ends at a damaged page.
+//! `db dump`: prints etcd's buckets. A store and its export give the same lines.
+//!
+//! The dump of a database ends at a damaged page. A wrong hash names no page, so such a snapshot prints nothing.
 
 use std::path::Path;
 
-use trilith_engine::bolt::{Kind, exported_entries};
+use trilith_engine::bolt::exported_entries;
+use trilith_engine::snapshot::Format;
 use trilith_engine::{BUCKETS, TreeId, parse_revision_key};
 use trilith_gocompat::pflag::FlagSet;
 
 use super::fields::{Fields, decode, plain, text, word};
 use super::output::{Output, range};
 use crate::exit::Failure;
-use crate::utl::files::{kind, lock, open_bolt, read_store};
+use crate::utl::files::{lock, open_bolt};
+use crate::utl::snapshot::{Accept, Snapshot};
 
 pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> {
     let mut output = Output::new(flags)?;
@@ -24,25 +28,37 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
         }
         output.line([word("bucket", tree.name())].into_iter().chain(entry_fields(tree, key, value)).collect())
     };
-    if kind(path)? == Kind::Store {
+
+    let snapshot = Snapshot::open(path)?;
+    if snapshot.format != Format::Bolt {
         // The store takes the lock itself.
         drop(lock);
-        let store = read_store(path)?;
+        let store = snapshot.load(Accept::Unhashed)?;
         let from = revisions.as_ref().map(|range| range.start().to_be_bytes().to_vec()).unwrap_or_default();
         for tree in trees {
             exported_entries(&store.reader().root(), tree, &from, |key, value| print(tree, key, value))?;
         }
-    } else {
-        let file = open_bolt(path).map_err(Failure::error)?;
-        for tree in trees {
-            let Some(bucket) = file.bucket(tree.name().as_bytes()).map_err(Failure::error)? else { continue };
-            let mut entries = file.entries(&bucket).map_err(Failure::error)?;
-            while let Some(entry) = entries.next().map_err(Failure::error)? {
-                print(tree, entry.key, entry.value)?;
-            }
+        return output.flush();
+    }
+
+    let file = open_bolt(path)?;
+    let judge = || snapshot.read(Accept::Unhashed, "checking the snapshot", |_| ());
+    let is_database = file.ends_like_database()?;
+    if !is_database {
+        judge()?;
+    }
+    for tree in trees {
+        let Some(bucket) = file.bucket(tree.name().as_bytes())? else { continue };
+        let mut entries = file.entries(&bucket)?;
+        while let Some(entry) = entries.next()? {
+            print(tree, entry.key, entry.value)?;
         }
     }
-    output.flush()
+    output.flush()?;
+    if is_database {
+        judge()?;
+    }
+    Ok(())
 }
 
 fn selected_buckets(name: &str, by_revision: bool) -> Result<Vec<TreeId>, Failure> {

@@ -11,7 +11,7 @@ use trilith_telemetry::log_value::human_bytes;
 use super::report::Severity::{Fatal, Note, Recoverable};
 use super::report::{Finding, Report};
 use crate::exit::Failure;
-use crate::terminal::progress_bar;
+use crate::terminal::byte_bar;
 use crate::utl::files::{MEMORY_BYTES, disk, open_bolt, path_error, store_options};
 
 /// The state from which a member would replay its log.
@@ -65,7 +65,7 @@ fn check_bolt(path: &Path, report: &mut Report) -> Result<Option<Applied>, Failu
 }
 
 fn check_store(path: &Path, report: &mut Report) -> Result<Option<Applied>, Failure> {
-    let bar = progress_bar(path.metadata().map_or(0, |file| file.len()));
+    let bar = byte_bar("verifying the store", path.metadata().ok().map(|file| file.len()));
     let result = trilith_engine::verify(&store_options(disk(), path), &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     let result = result.map_err(Failure::error)?;

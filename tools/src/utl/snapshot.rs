@@ -1,0 +1,159 @@
+//! Reads a snapshot of either format, or a database in its place. Every command does that through [`Snapshot::read`].
+//!
+//! The hash is computed while the command reads the content. So a command may see damaged data, but it gets its own
+//! result only after the verdict on the file has been accepted.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use trilith_disk::{Disk, Open};
+use trilith_engine::bolt::{BoltError, Import, Imported, import_unjudged};
+use trilith_engine::snapshot::{Format, Verdict, format_of, verdict};
+use trilith_engine::{Store, view_image};
+
+use super::files::{import_options, open_bolt, path_error, read_store, require};
+use super::unnamed::{self, ScratchDir, UnnamedDisk};
+use crate::exit::Failure;
+use crate::terminal::{byte_bar, print_err};
+
+/// Each update of a progress bar reads the clock.
+const PROGRESS_STEP_BYTES: u64 = 1 << 20;
+
+/// Is called with the bytes that are done, and their total.
+pub(super) type Progress<'p> = &'p mut dyn FnMut(u64, u64);
+
+/// The verdicts that a command accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Accept {
+    /// Only a snapshot that matches its hash.
+    Verified,
+    /// Also a database without a hash, with a warning.
+    UnhashedWithWarning,
+    /// Also a database without a hash, for commands that are made for those.
+    Unhashed,
+    /// `--skip-hash-check`: also a damaged file, with a warning, if its structure is intact.
+    Readable,
+}
+
+/// A file that a command takes for a snapshot. It has been [unpacked](super::unpack).
+pub(super) struct Snapshot<'p> {
+    pub(super) path: &'p Path,
+    pub(super) format: Format,
+}
+
+impl<'p> Snapshot<'p> {
+    /// Detects the format. Fails with etcd's error if the file does not exist.
+    pub(super) fn open(path: &'p Path) -> Result<Snapshot<'p>, Failure> {
+        require(path)?;
+        let format = format_of(&UnnamedDisk, path).map_err(|error| path_error("open", path, &error))?;
+        Ok(Snapshot { path, format })
+    }
+
+    /// Runs `work`, and returns its result if the verdict is accepted. `action` labels the progress bar.
+    pub(super) fn read<T>(
+        &self,
+        accept: Accept,
+        action: &str,
+        work: impl FnOnce(Progress<'_>) -> T,
+    ) -> Result<T, BoltError> {
+        let len = self.len();
+        let bar = byte_bar(action, Some(len));
+        // The bar follows the slower of the two readers. One that reports nothing does not hold it back.
+        let [hashed, worked] = [len, len].map(AtomicU64::new);
+        let report = |own: &AtomicU64, done: u64| {
+            if own.load(Relaxed).abs_diff(done) >= PROGRESS_STEP_BYTES {
+                own.store(done, Relaxed);
+                bar.set_position(hashed.load(Relaxed).min(worked.load(Relaxed)));
+            }
+        };
+        let judge = || verdict(&UnnamedDisk, self.path, &mut |done| report(&hashed, done));
+        let work = || work(&mut |done, total| report(&worked, scale(done, total, len)));
+        let accept = |verdict| bar.suspend(|| self.accept(verdict, accept));
+
+        let result = std::thread::scope(|scope| {
+            // Without a hash, the verdict is quick, and may save the work.
+            match self.claims_hash().then(|| std::thread::Builder::new().spawn_scoped(scope, judge)) {
+                Some(Ok(judging)) => {
+                    let result = work();
+                    judging.join().expect("a verdict does not panic").and_then(accept).map(|()| result)
+                }
+                _ => judge().and_then(accept).map(|()| work()),
+            }
+        });
+        bar.finish_and_clear();
+        result
+    }
+
+    /// The length in bytes. The verdict reports an unreadable file.
+    fn len(&self) -> u64 {
+        UnnamedDisk.open(self.path, Open::ReadOnly).and_then(|file| file.len()).unwrap_or(0)
+    }
+
+    fn claims_hash(&self) -> bool {
+        match self.format {
+            Format::Bolt => open_bolt(self.path).is_ok_and(|file| file.has_hash()),
+            Format::Image => true,
+            Format::Store => false,
+        }
+    }
+
+    fn accept(&self, verdict: Verdict, accept: Accept) -> Result<(), BoltError> {
+        match (verdict, accept) {
+            (Verdict::Verified, _) | (Verdict::Unhashed, Accept::Unhashed | Accept::Readable) => {}
+            (Verdict::Unhashed, Accept::Verified) => {
+                return Err(BoltError::HashMissing { path: self.path.to_owned(), len: self.len() });
+            }
+            (Verdict::Unhashed, Accept::UnhashedWithWarning) => print_err(format_args!(
+                "Warning: {} has no SHA-256: it is a copy of a database, or a snapshot that has lost its end. \
+                 A restore needs --skip-hash-check",
+                self.path.display()
+            )),
+            (Verdict::Damaged(damage), Accept::Readable) => {
+                match self.format {
+                    Format::Image => drop(view_image(&UnnamedDisk, self.path)?),
+                    _ => open_bolt(self.path)?.check()?,
+                }
+                print_err(format_args!(
+                    "Warning: --skip-hash-check accepts a damaged snapshot, so keys or values may be wrong: {damage}"
+                ));
+            }
+            (Verdict::Damaged(damage), _) => return Err(damage),
+        }
+        Ok(())
+    }
+
+    /// Returns the content as a store that is only read. A bbolt file is imported into `TMPDIR` for that.
+    pub(super) fn load(&self, accept: Accept) -> Result<Store, Failure> {
+        self.read(accept, "loading the snapshot", |progress| self.store(progress))?
+    }
+
+    /// Like [`Snapshot::load`], as work for [`Snapshot::read`].
+    pub(super) fn store(&self, progress: Progress<'_>) -> Result<Store, Failure> {
+        match self.format {
+            Format::Store => read_store(self.path),
+            Format::Image => {
+                // No real file can be below the snapshot.
+                let path = self.path.join("store");
+                unnamed::substitute(&path, view_image(&UnnamedDisk, self.path)?);
+                read_store(&path)
+            }
+            Format::Bolt => {
+                let scratch = ScratchDir::new()?;
+                self.import(&import_options(&scratch.path("db")), progress)?;
+                read_store(&scratch.path("db"))
+            }
+        }
+    }
+
+    /// Creates a store from a bbolt file, as work for [`Snapshot::read`].
+    pub(super) fn import(&self, options: &Import, progress: Progress<'_>) -> Result<Imported, BoltError> {
+        // The import plans its dictionaries before it reports anything.
+        progress(0, 1);
+        import_unjudged(&open_bolt(self.path)?, options, progress)
+    }
+}
+
+/// The same share of `len` as `done` is of `total`.
+fn scale(done: u64, total: u64, len: u64) -> u64 {
+    (done as f64 / total.max(done).max(1) as f64 * len as f64) as u64
+}

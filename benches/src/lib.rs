@@ -4,6 +4,7 @@
 pub mod compaction;
 pub mod go_clients;
 pub mod kubernetes;
+pub mod snapshots;
 pub mod stats;
 pub mod target;
 pub mod zones;

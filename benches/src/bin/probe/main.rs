@@ -11,6 +11,7 @@ mod failover;
 mod gateway;
 mod idle;
 mod lag;
+mod large;
 mod lease;
 mod list;
 mod overload;
@@ -21,6 +22,7 @@ mod rounds;
 mod scale;
 mod size;
 mod slow_disk;
+mod snapshots;
 mod space;
 mod stall;
 mod watch;
@@ -90,6 +92,10 @@ enum Mode {
     Scale(scale::Args),
     /// CPU time of Kubernetes' updates and lists, with 150,000 and with 1.5 million pods.
     Pods(pods::Args),
+    /// Time, memory and latency of a member's maintenance with 3 and 30 GB of pods. Needs a writable memory cgroup.
+    Large(large::Args),
+    /// Save, status and restore of a snapshot in both formats, beside the time of its hash. Needs openssl.
+    Snapshots(snapshots::Args),
     /// Events to thousands of watchers of one prefix, and puts per second, through the gRPC proxy.
     Proxy(proxy::Args),
     /// Puts with and without a continuous backup. Measures only Trilith.
@@ -125,6 +131,8 @@ fn main() -> Result<()> {
             Mode::Lag(mode) => lag::run(mode, &targets, &temp_dir).await,
             Mode::Scale(mode) => scale::run(mode, &targets, &temp_dir).await,
             Mode::Pods(mode) => pods::run(mode, &targets, &temp_dir).await,
+            Mode::Large(mode) => large::run(mode, &targets, &temp_dir).await,
+            Mode::Snapshots(mode) => snapshots::run(mode, &targets, &temp_dir).await,
             Mode::Proxy(mode) => proxy::run(mode, &targets, &temp_dir).await,
             Mode::Backup(mode) => backup::run(mode, &targets[0], &temp_dir).await,
             Mode::Overload(mode) => overload::run(mode, &targets, &temp_dir).await,
@@ -137,7 +145,11 @@ fn main() -> Result<()> {
 fn targets(args: &Args) -> Result<Vec<Target>> {
     // These modes add gigabytes of history to gigabytes of data.
     let quota_gib: u64 =
-        if matches!(args.mode, Mode::Cold(_) | Mode::Scale(_) | Mode::Pods(_)) { 64 } else { 8 };
+        if matches!(args.mode, Mode::Cold(_) | Mode::Scale(_) | Mode::Pods(_) | Mode::Large(_)) {
+            64
+        } else {
+            8
+        };
     let quota = format!("--quota-backend-bytes={}", quota_gib << 30);
     let only = if matches!(args.mode, Mode::Backup(_)) { Some("ours") } else { args.only.as_deref() };
     let wanted = |name: &str| only.is_none_or(|only| only == name);

@@ -130,6 +130,12 @@ impl Source {
         Stamp::new(self.writer, checkpoint)
     }
 
+    /// The stamp for an image of this revision. A store that is restored from it may get other changes at the later
+    /// revisions, so the images of those must not have the same writer.
+    pub(crate) fn image_stamp(&self, revision: i64) -> Stamp {
+        Stamp::new(crc32c::crc32c_append(self.writer, &revision.to_le_bytes()).max(1), 0)
+    }
+
     pub(crate) fn compresses(&self) -> bool {
         self.compress
     }

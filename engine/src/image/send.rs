@@ -232,7 +232,8 @@ impl Image {
     pub fn new(root: Root) -> Image {
         let mut bytes = BytesMut::from(&MAGIC[..]);
         bytes.put_u32_le(IMAGE_VERSION);
-        let records = Records { bytes, placement: Placement::new(), stamp: root.0.source.stamp(0) };
+        let stamp = root.0.source.image_stamp(root.view().revision());
+        let records = Records { bytes, placement: Placement::new(), stamp };
         let mut image = Image {
             dictionaries: root.0.dictionaries.references(),
             root,

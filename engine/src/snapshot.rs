@@ -5,11 +5,13 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use trilith_disk::{Disk, Open};
 
 use crate::bolt::{BoltError, BoltFile, Export, Import, Kind, kind_of};
+use crate::checkpoint::open::check_last_checkpoint;
 use crate::error::StoreError;
 use crate::image::{Image, check_records, install_for_restore, is_image};
 use crate::store::Store;
@@ -42,27 +44,44 @@ pub fn format_of(disk: &dyn Disk, path: &Path) -> io::Result<Format> {
 pub enum Verdict {
     /// It matches the SHA-256 at its end.
     Verified,
-    /// It is a database without a hash. One of etcd has a valid structure, but a changed value goes unnoticed. Each
-    /// page of a store has a checksum, which its reader verifies.
+    /// It is a database without a hash. One of etcd has a valid structure, but a changed value goes unnoticed. A
+    /// store opens at its last checkpoint, and each of its pages has a checksum, which its reader verifies.
     Unhashed,
     /// It has been changed, truncated or extended. The error says where.
     Damaged(BoltError),
 }
 
-/// Judges a file. `progress` is called with the bytes that have been hashed. Errors: Io.
-pub fn verdict(disk: &dyn Disk, path: &Path, progress: &mut dyn FnMut(u64)) -> Result<Verdict, BoltError> {
-    let judged = match format_of(disk, path).map_err(read_error(path))? {
-        Format::Store => Ok(Verdict::Unhashed),
-        Format::Image => check_image(disk, path, progress).map(|()| Verdict::Verified),
-        Format::Bolt => BoltFile::open(disk, path).and_then(|file| match file.has_hash() {
+/// Judges a file. `progress` is called with the bytes that have been hashed.
+///
+/// Errors: Io; Store, if a store is in use, cannot be read, or is of a later release.
+pub fn verdict(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Verdict, BoltError> {
+    let judged = match format_of(&**disk, path).map_err(read_error(path))? {
+        Format::Store => check_store(disk, path).map(|()| Verdict::Unhashed),
+        Format::Image => check_image(&**disk, path, progress).map(|()| Verdict::Verified),
+        Format::Bolt => BoltFile::open(&**disk, path).and_then(|file| match file.has_hash() {
             true => file.check_hash(progress).map(|()| Verdict::Verified),
             false => file.check_database().map(|()| Verdict::Unhashed),
         }),
     };
     match judged {
-        Err(error) if !matches!(error, BoltError::Io { .. }) => Ok(Verdict::Damaged(error)),
+        Err(
+            error @ (BoltError::Io { .. }
+            | BoltError::Store(
+                StoreError::Io { .. } | StoreError::Locked { .. } | StoreError::Unsupported { .. },
+            )),
+        ) => Err(error),
+        Err(damage) => Ok(Verdict::Damaged(damage)),
         judged => judged,
     }
+}
+
+/// A member may fall back on an older checkpoint, because its log has the rest. A copy of the store has no log.
+fn check_store(disk: &Arc<dyn Disk>, path: &Path) -> Result<(), BoltError> {
+    Ok(check_last_checkpoint(&Import::new(Arc::clone(disk), path.to_owned()).store_options(path))?)
 }
 
 fn read_error(path: &Path) -> impl Fn(io::Error) -> BoltError {
@@ -117,7 +136,7 @@ pub fn restore_image(
 #[derive(Debug, Clone)]
 pub enum Encoder {
     /// As a bbolt file.
-    Bolt(Export),
+    Bolt(Box<Export>),
     /// As an image.
     Image(Image),
 }

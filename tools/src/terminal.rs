@@ -4,7 +4,7 @@
 use std::fmt::Arguments;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use rustix::process::{Signal, getpgrp, kill_current_process_group};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
@@ -45,11 +45,18 @@ pub(crate) fn byte_bar(action: &str, total: Option<u64>) -> ProgressBar {
 }
 
 /// The figures of a bar that counts bytes, for [`label_bar`].
-pub(crate) const BYTES_OF_TOTAL: &str = "{wide_bar} {decimal_bytes} of {decimal_total_bytes}, {eta} left";
+pub(crate) const BYTES_OF_TOTAL: &str = "{wide_bar} {decimal_bytes} of {decimal_total_bytes}{left}";
 
-/// Sets what a bar shows. `figures` is a template of indicatif.
+/// Sets what a bar shows. `figures` is a template of indicatif, in which `{left}` adds the remaining time.
 pub(crate) fn label_bar(bar: &ProgressBar, action: &str, figures: &str) {
-    bar.set_style(ProgressStyle::with_template(&format!("{action}: {figures}")).expect("a valid template"));
+    let left = |state: &ProgressState, out: &mut dyn std::fmt::Write| {
+        // indicatif estimates 0 as long as it knows no rate.
+        if state.pos() > 0 {
+            let _ = write!(out, ", {:#} left", HumanDuration(state.eta()));
+        }
+    };
+    let style = ProgressStyle::with_template(&format!("{action}: {figures}")).expect("a valid template");
+    bar.set_style(style.with_key("left", left));
 }
 
 /// The width of the terminal on standard output. None if there is no terminal, or if it has no size.

@@ -102,8 +102,12 @@ impl BoltFile {
         }
     }
 
-    /// Checks a file without a hash: its end, and then its structure. Errors: Damaged, Io.
+    /// Checks a file without a hash: its meta pages, its end, and then its structure. Errors: Damaged, Io.
     pub(crate) fn check_database(&self) -> Result<(), BoltError> {
+        if let Some(page) = self.metas.iter().position(Option::is_none) {
+            let problem = "it is not valid, so the last transaction may be missing".to_owned();
+            return Err(self.damaged(page as u64, "meta", problem));
+        }
         match self.length_problem() {
             Some(problem) if !self.ends_like_database()? => {
                 Err(self.damaged(self.pages(), "end of the file", problem))

@@ -24,7 +24,10 @@ pub struct BoltFile {
     file: Arc<dyn File>,
     /// The length of the whole file in bytes, including the hash.
     pub(super) len: u64,
+    /// The newer one of the valid meta pages.
     pub(super) meta: Meta,
+    /// Those of pages 0 and 1. None if the page is damaged.
+    pub(super) metas: [Option<Meta>; 2],
 }
 
 impl BoltFile {
@@ -41,12 +44,13 @@ impl BoltFile {
         let offsets =
             first.map_or_else(|| (9..=16).map(|shift| 1 << shift).collect(), |meta| vec![meta.page_size]);
         // The second meta page is one page size into the file. If the first one is damaged, every page size is tried.
-        let mut found = vec![first];
+        let mut second = None;
         for offset in offsets {
             let meta = read_meta(file.as_ref(), offset, len).map_err(io("read a meta page"))?;
-            found.push(meta.filter(|meta| meta.page_size == offset));
+            second = second.or(meta.filter(|meta| meta.page_size == offset));
         }
-        let newest = found.into_iter().flatten().min_by_key(|meta| std::cmp::Reverse(meta.txid));
+        let metas = [first, second];
+        let newest = metas.into_iter().flatten().min_by_key(|meta| std::cmp::Reverse(meta.txid));
 
         let meta = newest.ok_or_else(|| {
             damaged(
@@ -58,7 +62,7 @@ impl BoltFile {
             return Err(damaged("page size", format!("{} is not supported", meta.page_size)));
         }
 
-        let file = BoltFile { path: path.to_owned(), file, len, meta };
+        let file = BoltFile { path: path.to_owned(), file, len, meta, metas };
         let pages = file.content_len() / meta.page_size;
         if meta.high_water > pages {
             let problem = format!(
@@ -141,27 +145,24 @@ impl BoltFile {
         if !self.len.is_multiple_of(self.page_size()) {
             return Ok(false);
         }
-        if self.len == self.size() {
+        if self.len == self.size() || !self.may_be_snapshot() {
             return Ok(true);
         }
 
-        // After the high-water mark, a database may have pages of a transaction that was never committed.
-        let first = self.read_page_at(self.size())?;
-        if get_u64(&first, 0) == self.pages() {
-            return Ok(true);
-        }
-
-        // Later transactions may have overwritten the start of those pages. But bbolt extends its file beyond the last
-        // page that it writes. A snapshot that was extended to whole pages still has its hash at the mark.
-        let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-        let (hash, rest) = first.split_at(HASH_BYTES as usize);
-        let is_padded_hash = !is_zero(hash) && is_zero(rest);
-        Ok(!is_padded_hash && is_zero(&self.read_page_at(self.len - self.page_size())?))
+        // A snapshot has its hash at the high-water mark. A database has an unused page there, or one of a transaction
+        // that was never committed, which begins with its own number.
+        let mut start = [0; HASH_BYTES as usize];
+        self.read(&mut start, self.size())?;
+        Ok(start == [0; HASH_BYTES as usize] || get_u64(&start, 0) == self.pages())
     }
 
-    fn read_page_at(&self, offset: u64) -> Result<Vec<u8>, BoltError> {
-        let mut page = vec![0; self.page_size() as usize];
-        self.read(&mut page, offset).map(|()| page)
+    /// Whether the meta pages allow that this is a snapshot. bbolt begins one with the same meta page twice, and only
+    /// lowers the transaction id of the second. In a database, they differ unless its last commit changed nothing.
+    fn may_be_snapshot(&self) -> bool {
+        match self.metas {
+            [Some(first), Some(second)] => second == Meta { txid: first.txid.wrapping_sub(1), ..first },
+            _ => true,
+        }
     }
 
     /// Says how the length differs from that of a snapshot with these pages, if it does.

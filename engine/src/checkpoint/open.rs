@@ -106,6 +106,17 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
 }
 
 /// Opens a file and takes its lock.
+/// Fails unless opening would certainly use the file's last checkpoint. It writes nothing.
+///
+/// Errors: Corrupt or Unreadable if either meta page is damaged, or the newest checkpoint; Io, Locked, Unsupported.
+pub(crate) fn check_last_checkpoint(options: &Options) -> Result<(), StoreError> {
+    let source = Source::new(options, open_locked(options, &options.path, Open::ReadOnly)?)?;
+    // A damaged meta page does not tell whether it was the newer one.
+    let metas = [read_meta(&source, 0)?, read_meta(&source, 1)?];
+    let slot = usize::from(metas[1].checkpoint > metas[0].checkpoint);
+    load(&source, slot as u64, &metas[slot]).map(drop)
+}
+
 fn open_locked(options: &Options, path: &Path, how: Open) -> Result<Arc<dyn File>, StoreError> {
     let io = |action| move |source| StoreError::Io { path: path.to_owned(), action, source };
     let file = options.disk.open(path, how).map_err(io("open"))?;

@@ -34,13 +34,19 @@ struct ImageView {
     len: u64,
 }
 
-/// Verifies the records of an image, and returns its store as a file that cannot be written.
+/// Verifies the records of an image, and returns its store as a file that cannot be written. `progress` is called
+/// with the bytes that have been read.
 ///
 /// Errors: Io; Unsupported for another version; Corrupt for a damaged or truncated image.
-pub fn view_image(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn File>, StoreError> {
+pub fn view_image(
+    disk: &dyn Disk,
+    path: &Path,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Arc<dyn File>, StoreError> {
     let image = disk.open(path, Open::ReadOnly).map_err(failed(path, "open"))?;
     let mut mappings = Vec::new();
     let end = read_records(&*image, path, |record| {
+        progress(record.offset);
         let start = record.extent.page * PAGE as u64;
         mappings.push(Mapping { start, end: start + record.extent.bytes(), source: record.offset });
         Ok(())

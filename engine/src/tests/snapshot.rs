@@ -11,7 +11,8 @@ use trilith_testkit::Rng;
 use super::image::chunks;
 use super::model::{seed, sim_options};
 use crate::bolt::{BoltFile, Export, Import, import_unjudged};
-use crate::page::PAGE;
+use crate::file::meta::Meta;
+use crate::page::{PAGE, PageView};
 use crate::snapshot::{Format, Verdict, format_of, restore_image, verdict};
 use crate::{Root, Store, TreeId, install_image, view_image};
 
@@ -26,7 +27,8 @@ fn disk_with(bytes: &[u8]) -> SimDisk {
 }
 
 fn judge(bytes: &[u8]) -> Verdict {
-    verdict(&disk_with(bytes), FROM.as_ref(), &mut |_| {}).unwrap()
+    let disk: Arc<dyn Disk> = Arc::new(disk_with(bytes));
+    verdict(&disk, FROM.as_ref(), &mut |_| {}).unwrap()
 }
 
 /// Has several versions of each key, leases, large values and an unfinished compaction.
@@ -84,20 +86,55 @@ fn every_cut_extension_and_flip_is_damage_unless_only_the_hash_of_a_database_is_
 }
 
 #[test]
-fn a_database_may_end_with_unused_pages_and_those_of_an_uncommitted_transaction() {
-    let database = &ETCD_SNAPSHOT[..ETCD_SNAPSHOT.len() - HASH];
-    let (zeros, stale) = ([0; PAGE], Rng::new(1).bytes(PAGE));
-    let uncommitted = [&(database.len() as u64 / PAGE as u64).to_le_bytes(), &stale[8..]].concat();
-    for tail in
-        [vec![&zeros[..]], vec![&uncommitted], vec![&uncommitted, &stale, &zeros], vec![&stale, &zeros]]
-    {
-        let found = judge(&[database, &tail.concat()].concat());
-        assert!(matches!(found, Verdict::Unhashed), "{} more pages: {found:?}", tail.len());
+fn the_meta_pages_decide_whether_other_bytes_after_the_last_page_are_damage() {
+    let copy = &ETCD_SNAPSHOT[..ETCD_SNAPSHOT.len() - HASH];
+    // Only a commit can leave the newer meta page in second place. The pages keep their headers of 16 bytes.
+    let mut committed = copy.to_vec();
+    let (first, second) = committed.split_at_mut(PAGE);
+    first[16..].swap_with_slice(&mut second[16..PAGE]);
+
+    let zeros = [0; PAGE];
+    let stale = Rng::new(1).bytes(PAGE);
+    let uncommitted = [&(copy.len() as u64 / PAGE as u64).to_le_bytes(), &stale[8..]].concat();
+    for (tail, may_be_hash) in [
+        (vec![&zeros[..]], false),
+        (vec![&uncommitted], false),
+        (vec![&uncommitted, &stale, &zeros], false),
+        (vec![&stale], true),
+        (vec![&stale, &zeros], true),
+    ] {
+        let [of_database, of_copy] = [&committed, copy].map(|start| judge(&[start, &tail.concat()].concat()));
+        assert!(matches!(of_database, Verdict::Unhashed), "{of_database:?}");
+        assert_eq!(matches!(of_copy, Verdict::Damaged(_)), may_be_hash, "{of_copy:?}");
     }
 
-    let mut malformed = database.to_vec();
-    malformed[5 * PAGE + 9] ^= 1;
-    assert!(matches!(judge(&malformed), Verdict::Damaged(error) if error.to_string().contains("page 5")));
+    for (page, offset) in [(0, 40), (1, 40), (5, 9)] {
+        let mut malformed = committed.clone();
+        malformed[page * PAGE + offset] ^= 1;
+        let place = format!("page {page}");
+        assert!(matches!(judge(&malformed), Verdict::Damaged(error) if error.to_string().contains(&place)));
+    }
+}
+
+#[test]
+fn a_store_that_would_open_at_an_older_checkpoint_is_damaged() {
+    let disk = SimDisk::new();
+    let options = sim_options(&disk);
+    let mut store = Store::open(options.clone()).unwrap();
+    for len in [1, 100_000] {
+        store.txn().put(b"k", &Rng::new(1).bytes(len), 0).unwrap();
+        store.checkpoint().unwrap();
+    }
+    drop(store);
+    let whole = content(&*disk.open(&options.path, Open::ReadOnly).unwrap());
+    assert!(matches!(judge(&whole), Verdict::Unhashed));
+
+    assert!(matches!(judge(&whole[..20 * PAGE]), Verdict::Damaged(_)));
+    for page in [0, 1] {
+        let mut bytes = whole.clone();
+        bytes[page * PAGE + 100] ^= 1;
+        assert!(matches!(judge(&bytes), Verdict::Damaged(_)), "page {page}");
+    }
 }
 
 fn restore(bytes: &[u8], bump_revision: u64) -> Store {
@@ -132,6 +169,26 @@ fn both_formats_restore_to_the_same_store_with_and_without_bumps() {
     }
 }
 
+/// A lost write can expose the leaves of a store that was restored from a later snapshot, and then deleted.
+#[test]
+fn a_restored_store_disowns_the_leaves_of_a_later_image() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    let [early, late] = [b"early", b"later"].map(|value| {
+        store.txn().put(b"k", value, 0).unwrap();
+        store.publish();
+        let disk = disk_with(&as_image(store.reader().root()));
+        view_image(&disk, FROM.as_ref(), &mut |_| {}).unwrap()
+    });
+
+    let history_leaf = |file: &dyn trilith_disk::File| {
+        let page = Meta::newest(file).unwrap().roots[TreeId::Key as usize].unwrap().page;
+        content(file)[page as usize * PAGE..][..PAGE].to_vec()
+    };
+    let writers = Meta::newest(&*early).unwrap().writers;
+    assert!(writers.have_written(PageView(&history_leaf(&*early))));
+    assert!(writers.rule_out(PageView(&history_leaf(&*late))));
+}
+
 fn content(file: &dyn trilith_disk::File) -> Vec<u8> {
     let mut bytes = vec![0; file.len().unwrap() as usize];
     // Reads that begin and end anywhere.
@@ -149,7 +206,7 @@ fn fuzz_the_view_of_an_image_equals_its_installed_store_or_both_are_refused() {
         let installed = install_image(&disk, FROM.as_ref(), "d/db".as_ref());
         let installed =
             installed.ok().map(|()| content(&*disk.open("d/db".as_ref(), Open::ReadOnly).unwrap()));
-        assert!(view_image(&disk, FROM.as_ref()).ok().map(|view| content(&*view)) == installed);
+        assert!(view_image(&disk, FROM.as_ref(), &mut |_| {}).ok().map(|view| content(&*view)) == installed);
         installed.is_some()
     };
     assert!(is_accepted(&image));

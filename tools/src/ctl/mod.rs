@@ -299,6 +299,7 @@ mod tests {
                             std::mem::take(&mut own),
                             [
                                 "--encrypt-to:stringSlice:[]",
+                                "--format:string:etcd",
                                 "--identity:stringSlice:[]",
                                 "--verify:bool:false"
                             ]

@@ -282,14 +282,14 @@ async fn fetch(session: &Session, name: &str, format: Format) -> Result<(String,
     let mut stream = answer.map_err(|status| Failure::interrupted(report_broken(&status)))?.into_inner();
 
     info(CALLER, "fetching snapshot", json!({"endpoint": endpoint}));
-    let Received { size, version, last_blob_bytes } =
+    let Received { size, version, final_blobs } =
         receive(&mut stream, format, encrypter, &mut output).await?;
     info(CALLER, "completed snapshot read; closing", json!({}));
 
     let has_hash = match format {
         Format::Etcd => size % SECTOR_BYTES == HASH_BYTES,
-        // The length of an image says nothing, but its hash has a message of its own.
-        Format::Trilith => last_blob_bytes == HASH_BYTES,
+        // The length of an image says nothing, but its hash has a message of its own, after its last part.
+        Format::Trilith => final_blobs == 2,
     };
     if !has_hash {
         return Err(Failure::interrupted(format_args!("sha256 checksum not found [bytes: {size}]")));
@@ -323,9 +323,10 @@ fn report_broken(status: &Status) -> String {
 /// What a complete stream has delivered.
 #[derive(Default)]
 struct Received {
-    /// The bytes of all messages, and of the last one.
+    /// The bytes of all messages.
     size: u64,
-    last_blob_bytes: u64,
+    /// The messages after which no bytes of the database remain.
+    final_blobs: u64,
     /// The server's version.
     version: String,
 }
@@ -366,8 +367,8 @@ async fn receive(
         let encrypted = encrypter.as_mut().map(|encrypter| encrypter.push(&message.blob));
         output.write(encrypted.as_deref().unwrap_or(&message.blob)).await?;
 
-        received.last_blob_bytes = message.blob.len() as u64;
-        received.size += received.last_blob_bytes;
+        received.size += message.blob.len() as u64;
+        received.final_blobs += u64::from(message.remaining_bytes == 0);
         received.version = message.version;
         bar.set_length(received.size.saturating_add(message.remaining_bytes));
         bar.set_position(received.size);

@@ -3,6 +3,7 @@
 //! The export of a member contains all data that it had acknowledged, or it is not written. Only a running member can
 //! apply log entries. So if the store lacks entries of the log, the command refuses the data directory.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use trilith_disk::RealDisk;
@@ -10,11 +11,10 @@ use trilith_engine::Store;
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_gocompat::pflag::FlagSet;
 
-use super::files::{read_store, save_for_etcd};
+use super::files::{part_of, read_store, save_for_etcd};
 use super::in_place::export_in_place;
-use super::snapshot::{Accept, Snapshot};
+use super::snapshot;
 use super::wal::open_log;
-use super::{encrypted, unpack};
 use crate::exit::Failure;
 use crate::terminal::print_out;
 
@@ -72,18 +72,22 @@ pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure>
             "--snapshot reads no data directory; omit it or --{flag}"
         )));
     }
-    let from = Path::new(flags.string("snapshot"));
     // With the two names swapped, the command would replace the snapshot with an older export.
     if to.symlink_metadata().is_ok() {
+        return Err(Failure::error(format_args!("{} exists; name a new file", to.display())));
+    }
+
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let part = part_of(to);
+    if identity(&part).is_some_and(|part| identity(flags.string("snapshot").as_ref()) == Some(part)) {
         return Err(Failure::error(format_args!(
-            "{} exists; remove it, or choose another name",
-            to.display()
+            "{} is first written as {}, which is the snapshot; choose another name",
+            to.display(),
+            part.display()
         )));
     }
 
-    super::quarantine::warn(from);
-    unpack::unpack(from, &encrypted::identities(flags)?)?;
-    save(&Snapshot::open(from)?.load(Accept::UnhashedWithWarning)?, to)
+    save(&snapshot::load_from_flags(flags)?, to)
 }
 
 fn save(store: &Store, to: &Path) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! File access for the commands: stores, databases and locks.
 
 use std::io::{Error, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -182,12 +182,12 @@ pub(super) fn import_options(to: &Path) -> Import {
 }
 
 /// Writes a store as a bbolt file, the format of etcd's databases and snapshots.
-pub(super) fn save_as_bolt(store: &Store, to: &Path) -> Result<(), Failure> {
-    save_root_as_bolt(store.reader().root(), to)
+pub(super) fn save_as_bolt(store: &Store, to: &Path) -> Result<(), BoltError> {
+    save_export(Export::new(store.reader().root())?, to)
 }
 
 pub(super) fn save_root_as_bolt(root: Root, to: &Path) -> Result<(), Failure> {
-    save_export(Export::new(root)?, to)
+    Ok(save_export(Export::new(root)?, to)?)
 }
 
 /// Like [`save_as_bolt`], and tells the user which quota etcd needs for the file.
@@ -205,15 +205,20 @@ pub(super) fn save_for_etcd(store: &Store, to: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn save_export(export: Export, to: &Path) -> Result<(), Failure> {
+fn save_export(export: Export, to: &Path) -> Result<(), BoltError> {
     let bar = byte_bar("writing etcd's format", Some(export.total_bytes()));
     let saved = export.save(&UnnamedDisk, to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     if saved.is_err() {
-        let mut part = to.as_os_str().to_owned();
-        part.push(".part");
         // The first error matters more than a leftover file.
-        let _ = disk().remove(part.as_ref());
+        let _ = disk().remove(&part_of(to));
     }
-    saved.map_err(Failure::error)
+    saved
+}
+
+/// The name of an export until it is complete.
+pub(super) fn part_of(path: &Path) -> PathBuf {
+    let mut part = path.as_os_str().to_owned();
+    part.push(".part");
+    part.into()
 }

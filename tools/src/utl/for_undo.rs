@@ -2,15 +2,12 @@
 //!
 //! Both functions block.
 
-use std::path::Path;
-
 use trilith_engine::Root;
 use trilith_gocompat::pflag::FlagSet;
 
 pub(crate) use super::backup::Provenance;
-use super::snapshot::{Accept, Snapshot};
 use super::unnamed::ScratchDir;
-use super::{backup, encrypted, unpack};
+use super::{backup, snapshot};
 use crate::exit::Failure;
 
 /// Restores the backup in `--backup`, with the flags of `etcdutl backup restore`.
@@ -20,8 +17,5 @@ pub(crate) fn load_backup(flags: &FlagSet) -> Result<(Root, Provenance), Failure
 
 /// Checks and loads the file in `--snapshot`.
 pub(crate) fn load_snapshot(flags: &FlagSet) -> Result<Root, Failure> {
-    let path = Path::new(flags.string("snapshot"));
-    super::quarantine::warn(path);
-    unpack::unpack(path, &encrypted::identities(flags)?)?;
-    Ok(Snapshot::open(path)?.load(Accept::UnhashedWithWarning)?.reader().root())
+    Ok(snapshot::load_from_flags(flags)?.reader().root())
 }

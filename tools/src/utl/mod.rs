@@ -28,6 +28,7 @@ mod restore;
 mod salvage;
 mod snapshot;
 mod status;
+mod store_copy;
 mod table;
 pub(crate) mod trial;
 mod unnamed;
@@ -174,7 +175,7 @@ fn restore_snapshot(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let identities = encrypted::identities(flags)?;
     unpack::unpack(&file, &identities)?;
     if flags.changed("bump-from-backup") {
-        bump = backup::snapshot_bump(flags, status::revision(&file, restore::accepted(flags))?, identities)?;
+        bump = backup::snapshot_bump(flags, status::revision(&file)?, identities)?;
     }
     restore::restore(&file, flags, bump)
 }

@@ -10,9 +10,9 @@ use std::path::Path;
 
 use serde_json::json;
 use trilith_disk::Open;
+use trilith_engine::StoreError;
 use trilith_engine::bolt::{BoltError, Import};
 use trilith_engine::snapshot::{Format, restore_image};
-use trilith_engine::{Header, StoreError};
 use trilith_gocompat::pflag::FlagSet;
 use trilith_member::restore::{self, NewMember};
 
@@ -21,6 +21,7 @@ use super::destination::{Destination, FillError};
 use super::files::{disk, import_options, path_error, read_store, save_as_bolt};
 use super::peers::poll_peers;
 use super::snapshot::{Accept, Snapshot};
+use super::store_copy;
 use super::wal::SEGMENT_BYTES;
 use crate::exit::Failure;
 use crate::terminal::{column_info as info, print_err};
@@ -57,7 +58,7 @@ pub(super) fn requested_bump(flags: &FlagSet) -> u64 {
 }
 
 /// The verdicts that `--skip-hash-check` allows.
-pub(super) fn accepted(flags: &FlagSet) -> Accept {
+fn accepted(flags: &FlagSet) -> Accept {
     if flags.bool("skip-hash-check") { Accept::Readable } else { Accept::Verified }
 }
 
@@ -154,15 +155,7 @@ pub(super) fn create_store(path: &Path, accept: Accept, options: &Import) -> Res
         // Its two steps have their own progress bars.
         Format::Store => Ok(Vec::new()),
     });
-    let skipped_buckets =
-        created.and_then(|created| created).map_err(|error| match error {
-            BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
-            BoltError::Io { .. }
-            | BoltError::Store(
-                StoreError::Io { .. } | StoreError::Unreadable { .. } | StoreError::Full { .. },
-            ) => FillError::Interrupted(Failure::error(error)),
-            error => FillError::Rejected(Failure::error(error)),
-        })?;
+    let skipped_buckets = created.and_then(|created| created).map_err(|error| fill_error(error, ""))?;
 
     for bucket in skipped_buckets {
         info(CALLER, "skipped an unknown bucket", json!({"bucket": bucket}));
@@ -170,39 +163,31 @@ pub(super) fn create_store(path: &Path, accept: Accept, options: &Import) -> Res
     if snapshot.format == Format::Store { copy_store(path, options) } else { Ok(()) }
 }
 
+/// Tells a fault of the disk from one of the source, which gets the `advice`.
+fn fill_error(error: BoltError, advice: &str) -> FillError {
+    match error {
+        BoltError::HashMissing { .. } => FillError::Rejected(Failure::error(HASH_MISSING)),
+        BoltError::Io { .. }
+        | BoltError::Store(StoreError::Io { .. } | StoreError::Unreadable { .. } | StoreError::Full { .. }) => {
+            FillError::Interrupted(Failure::error(error))
+        }
+        error => FillError::Rejected(Failure::error(format_args!("{error}{advice}"))),
+    }
+}
+
 /// Creates a store from a copy of another one, by way of a snapshot.
 fn copy_store(snapshot: &Path, options: &Import) -> Result<(), FillError> {
     // Each reference has the checksum of its page. So a copy that mixes two checkpoints fails here or in the export.
-    let with_advice = |failure: Failure| {
-        Failure::error(format_args!(
-            "{}\nIf this file was copied while its member was writing, copy it again, or use 'etcdctl snapshot save'",
-            failure.text
-        ))
-    };
-    let store = read_store(snapshot).map_err(with_advice).map_err(FillError::Rejected)?;
-    // A new member writes one checkpoint before it serves clients. A restored store has two.
-    let is_unused = store.checkpoint_info().previous_applied_index == 0
-        && matches!(Header::read(&*disk(), snapshot), Ok(Some(header)) if !header.has_data);
-    if store.applied().0 == 0 || is_unused {
-        return Err(FillError::Rejected(Failure::error(format_args!(
-            "{} is empty: its member stopped before the first checkpoint, so its data is only in its log, member/wal",
-            snapshot.display()
-        ))));
-    }
+    let advice = "\nIf this file was copied while its member was writing, copy it again, or use 'etcdctl snapshot save'";
+    let store = read_store(snapshot)
+        .map_err(|failure| FillError::Rejected(Failure::error(format_args!("{}{advice}", failure.text))))?;
+    store_copy::check_usable(snapshot, &store).map_err(FillError::Rejected)?;
 
     let exported = options.to.with_extension("restore.exported");
     let created = save_as_bolt(&store, &exported)
-        .map_err(with_advice)
-        .map_err(FillError::Interrupted)
+        .map_err(|error| fill_error(error, advice))
         .and_then(|()| create_store(&exported, Accept::Verified, options));
     // A leftover file does no harm: members ignore it.
     let _ = disk().remove(&exported);
-    created?;
-
-    print_err(format_args!(
-        "{} is a member's store at revision {}. If the member was writing or had crashed, later revisions are missing",
-        snapshot.display(),
-        store.view().revision()
-    ));
-    Ok(())
+    created
 }

@@ -3,16 +3,21 @@
 //! The hash is computed while the command reads the content. So a command may see damaged data, but it gets its own
 //! result only after the verdict on the file has been accepted.
 
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use trilith_disk::{Disk, Open};
+use trilith_disk::{Disk, File, Open};
 use trilith_engine::bolt::{BoltError, Import, Imported, import_unjudged};
 use trilith_engine::snapshot::{Format, Verdict, format_of, verdict};
 use trilith_engine::{Store, view_image};
+use trilith_gocompat::pflag::FlagSet;
 
-use super::files::{import_options, open_bolt, path_error, read_store, require};
+use super::files::{disk, import_options, open_bolt, path_error, read_store, require};
 use super::unnamed::{self, ScratchDir, UnnamedDisk};
+use super::{encrypted, quarantine, store_copy, unpack};
 use crate::exit::Failure;
 use crate::terminal::{byte_bar, print_err};
 
@@ -39,14 +44,23 @@ pub(super) enum Accept {
 pub(super) struct Snapshot<'p> {
     pub(super) path: &'p Path,
     pub(super) format: Format,
+    file: Arc<dyn File>,
+    /// The file's [`stamp_of`] before anything was read.
+    opened: Option<Stamp>,
 }
+
+/// The length of a file, and the seconds and nanoseconds of its last change.
+type Stamp = (u64, i64, i64);
 
 impl<'p> Snapshot<'p> {
     /// Detects the format. Fails with etcd's error if the file does not exist.
     pub(super) fn open(path: &'p Path) -> Result<Snapshot<'p>, Failure> {
         require(path)?;
-        let format = format_of(&UnnamedDisk, path).map_err(|error| path_error("open", path, &error))?;
-        Ok(Snapshot { path, format })
+        let failed = |error| path_error("open", path, &error);
+        let file = UnnamedDisk.open(path, Open::ReadOnly).map_err(failed)?;
+        let opened = stamp_of(&*file);
+        let format = format_of(&UnnamedDisk, path).map_err(failed)?;
+        Ok(Snapshot { path, format, file, opened })
     }
 
     /// Runs `work`, and returns its result if the verdict is accepted. `action` labels the progress bar.
@@ -66,7 +80,7 @@ impl<'p> Snapshot<'p> {
                 bar.set_position(hashed.load(Relaxed).min(worked.load(Relaxed)));
             }
         };
-        let judge = || verdict(&UnnamedDisk, self.path, &mut |done| report(&hashed, done));
+        let judge = || verdict(&disk(), self.path, &mut |done| report(&hashed, done));
         let work = || work(&mut |done, total| report(&worked, scale(done, total, len)));
         let accept = |verdict| bar.suspend(|| self.accept(verdict, accept));
 
@@ -81,12 +95,19 @@ impl<'p> Snapshot<'p> {
             }
         });
         bar.finish_and_clear();
+
+        // The verdict holds for the work only if both have read the same bytes. A store has its lock for that.
+        if self.format != Format::Store && stamp_of(&*self.file) != self.opened {
+            let source =
+                io::Error::other("another process is writing to it; try again when that has finished");
+            return Err(BoltError::Io { path: self.path.to_owned(), action: "read", source });
+        }
         result
     }
 
     /// The length in bytes. The verdict reports an unreadable file.
     fn len(&self) -> u64 {
-        UnnamedDisk.open(self.path, Open::ReadOnly).and_then(|file| file.len()).unwrap_or(0)
+        self.file.len().unwrap_or(0)
     }
 
     fn claims_hash(&self) -> bool {
@@ -110,8 +131,10 @@ impl<'p> Snapshot<'p> {
             )),
             (Verdict::Damaged(damage), Accept::Readable) => {
                 match self.format {
-                    Format::Image => drop(view_image(&UnnamedDisk, self.path)?),
-                    _ => open_bolt(self.path)?.check()?,
+                    Format::Image => drop(view_image(&UnnamedDisk, self.path, &mut |_| {})?),
+                    Format::Bolt => open_bolt(self.path)?.check()?,
+                    // Its reader verifies every page.
+                    Format::Store => {}
                 }
                 print_err(format_args!(
                     "Warning: --skip-hash-check accepts a damaged snapshot, so keys or values may be wrong: {damage}"
@@ -134,7 +157,11 @@ impl<'p> Snapshot<'p> {
             Format::Image => {
                 // No real file can be below the snapshot.
                 let path = self.path.join("store");
-                unnamed::substitute(&path, view_image(&UnnamedDisk, self.path)?);
+                let len = self.len();
+                unnamed::substitute(
+                    &path,
+                    view_image(&UnnamedDisk, self.path, &mut |done| progress(done, len))?,
+                );
                 read_store(&path)
             }
             Format::Bolt => {
@@ -151,6 +178,25 @@ impl<'p> Snapshot<'p> {
         progress(0, 1);
         import_unjudged(&open_bolt(self.path)?, options, progress)
     }
+}
+
+/// Loads the file that `--snapshot` names, for a command that passes its data on.
+pub(super) fn load_from_flags(flags: &FlagSet) -> Result<Store, Failure> {
+    let path = Path::new(flags.string("snapshot"));
+    quarantine::warn(path);
+    unpack::unpack(path, &encrypted::identities(flags)?)?;
+
+    let snapshot = Snapshot::open(path)?;
+    let store = snapshot.load(Accept::UnhashedWithWarning)?;
+    if snapshot.format == Format::Store {
+        store_copy::check_usable(path, &store)?;
+    }
+    Ok(store)
+}
+
+fn stamp_of(file: &dyn File) -> Option<Stamp> {
+    let metadata = std::fs::File::from(file.fd()?.try_clone_to_owned().ok()?).metadata().ok()?;
+    Some((metadata.len(), metadata.mtime(), metadata.mtime_nsec()))
 }
 
 /// The same share of `len` as `done` is of `total`.

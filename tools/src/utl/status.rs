@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use indicatif::ProgressFinish;
 use trilith_engine::bolt::{BoltError, Summary, summarize, summarize_root_with_progress};
 use trilith_engine::snapshot::Format;
 use trilith_telemetry::log_value::human_bytes;
@@ -13,23 +14,29 @@ use super::files::{MEMORY_BYTES, open_bolt};
 use super::print::{Column, Printer};
 use super::snapshot::{Accept, Progress, Snapshot};
 use crate::exit::Failure;
+use crate::terminal::byte_bar;
 
-fn check(snapshot: &Snapshot<'_>, accept: Accept) -> Result<Summary, Failure> {
-    let with_etcds_text = |error| match error {
+fn with_etcds_text(error: BoltError) -> Failure {
+    match error {
         BoltError::Damaged { .. } => {
             Failure::error(format_args!("snapshot file integrity check failed. 1 errors found.\n{error}"))
         }
         error => Failure::error(error),
-    };
-    let work = |progress: Progress<'_>| match snapshot.format {
+    }
+}
+
+fn summary_of(snapshot: &Snapshot<'_>, progress: Progress<'_>) -> Result<Summary, Failure> {
+    match snapshot.format {
         Format::Bolt => open_bolt(snapshot.path)
             .and_then(|file| summarize(&file, MEMORY_BYTES, &mut |done| progress(done, file.size())))
             .map_err(with_etcds_text),
         Format::Image | Format::Store => {
-            Ok(summarize_root_with_progress(&snapshot.store(progress)?.reader().root(), progress)?)
+            // Opening takes little time beside the summary, which decompresses every value.
+            progress(0, 1);
+            let store = snapshot.store(&mut |_, _| {})?;
+            Ok(summarize_root_with_progress(&store.reader().root(), progress)?)
         }
-    };
-    snapshot.read(accept, "checking the snapshot", work).map_err(with_etcds_text)?
+    }
 }
 
 pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
@@ -39,9 +46,14 @@ pub(super) fn status(path: &Path, format: &str) -> Result<(), Failure> {
     printer.print(&columns)
 }
 
-/// Checks a file, and returns its revision.
-pub(super) fn revision(path: &Path, accept: Accept) -> Result<i64, Failure> {
-    Ok(check(&Snapshot::open(path)?, accept)?.revision)
+/// The revision of a file that is about to be restored. The restore gets the verdict on it.
+pub(super) fn revision(path: &Path) -> Result<i64, Failure> {
+    let bar = byte_bar("reading the snapshot", Some(0)).with_finish(ProgressFinish::AndClear);
+    let mut progress = |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+    };
+    Ok(summary_of(&Snapshot::open(path)?, &mut progress)?.revision)
 }
 
 /// Prints the status as etcd 3.5 does: the entries of all buckets count as keys, and there is no version.
@@ -54,7 +66,9 @@ pub(super) fn status_of_3_5(path: &Path, format: &str) -> Result<(), Failure> {
 fn read(path: &Path, format: &str) -> Result<(Summary, Printer), Failure> {
     let snapshot = Snapshot::open(path)?;
     let printer = Printer::new(format)?;
-    Ok((check(&snapshot, Accept::UnhashedWithWarning)?, printer))
+    let work = |progress: Progress<'_>| summary_of(&snapshot, progress);
+    let summary = snapshot.read(Accept::UnhashedWithWarning, "checking the snapshot", work);
+    Ok((summary.map_err(with_etcds_text)??, printer))
 }
 
 fn common_columns(summary: &Summary, keys: u64) -> Vec<Column> {

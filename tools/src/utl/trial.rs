@@ -7,6 +7,7 @@ use trilith_backup::Identities;
 use trilith_engine::snapshot::Format;
 use trilith_engine::{KeyRange, StoreError, View};
 
+use super::files::open_bolt;
 use super::snapshot::{Accept, Snapshot};
 use super::unpack;
 use crate::exit::Failure;
@@ -43,14 +44,14 @@ pub(crate) async fn verify_snapshot(path: &Path, identities: Identities) -> Resu
     let verify = move || {
         unpack::unpack(&path, &identities)?;
         let snapshot = Snapshot::open(&path)?;
-        snapshot.read(Accept::Verified, "verifying the snapshot", |progress| {
-            let store = snapshot.store(progress)?;
-            // An import has read every entry, but the pages of an image are read only on demand.
-            if snapshot.format == Format::Image {
-                store.check()?;
-            }
-            Ok(Verified::of(store.view())?)
-        })?
+        let store = snapshot.load(Accept::Verified)?;
+        match snapshot.format {
+            // The import has read every entry, but not the freelist.
+            Format::Bolt => open_bolt(&path)?.check()?,
+            // Their pages are read only on demand.
+            Format::Image | Format::Store => store.check()?,
+        }
+        Ok(Verified::of(store.view())?)
     };
     tokio::task::spawn_blocking(verify).await.map_err(Failure::error)?
 }

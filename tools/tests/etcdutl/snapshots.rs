@@ -1,6 +1,7 @@
 //! Every command that reads a snapshot, with both formats: intact, without a hash, and damaged.
 
 use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
 
 use trilith_testkit::{Process, Rng, free_address, real_etcd};
 
@@ -128,6 +129,49 @@ fn a_database_without_a_hash_gets_a_warning_and_needs_the_flag() {
 }
 
 #[test]
+fn a_copy_of_a_store_is_refused_if_it_is_damaged_or_lacks_all_data() {
+    let host = Host::new();
+    let member = host.start("");
+    let unused = host.read("d/member/snap/db");
+    host.ctl("put k v");
+    stop(member);
+    let whole = host.read("d/member/snap/db");
+    let _member = host.start("");
+
+    for meta_page in [0, 1] {
+        let mut bytes = whole.clone();
+        bytes[meta_page * 4096 + 100] ^= 1;
+        host.write("s", &bytes);
+        for (program, line, _) in readers(&host) {
+            assert!(host.run(program, &line, 1).contains("corrupt"), "{line}");
+        }
+    }
+
+    host.write("s", &unused);
+    assert!(host.run(ETCDUTL, "export --snapshot s exported", 1).contains("its data is only in its log"));
+    host.write("s", &whole);
+    assert!(host.run(ETCDUTL, "export --snapshot s exported", 0).contains("later revisions are missing"));
+}
+
+#[test]
+fn a_snapshot_that_changes_while_it_is_read_is_refused() {
+    let (host, _member) = start();
+    let file = std::fs::File::options().write(true).open(host.dir.join("etcd")).unwrap();
+    let mut command = Command::new(ETCDUTL);
+    let mut restore =
+        spawn(command.args(["snapshot", "restore", "etcd", "--data-dir=r"]).current_dir(&*host.dir));
+    // The content stays, so the hash matches at whatever moment it is read.
+    let mut seconds = 1..;
+    while restore.try_wait().unwrap().is_none() {
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds.next().unwrap())).unwrap();
+    }
+
+    let output = restore.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("another process is writing to it"), "{error}");
+}
+
+#[test]
 fn skip_hash_check_restores_a_damaged_snapshot_with_a_warning_if_its_structure_is_intact() {
     let (host, _member) = start();
     let (bolt, image) = (host.read("etcd"), host.read("trilith"));
@@ -163,6 +207,9 @@ fn every_reader_finds_the_same_in_both_formats() {
     host.run(ETCDUTL, "export --snapshot trilith exported", 0);
     assert!(host.read("exported") == host.read("etcd"));
     assert!(host.run(ETCDUTL, "export --snapshot etcd trilith", 1).contains("trilith exists"));
+    host.write("new.part", &host.read("trilith"));
+    assert!(host.run(ETCDUTL, "export --snapshot new.part new", 1).contains("which is the snapshot"));
+    assert!(host.read("new.part") == host.read("trilith"));
 
     // These commands need no temporary file.
     for line in ["snapshot status trilith", "hashkv trilith", "db dump trilith"] {

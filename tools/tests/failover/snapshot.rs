@@ -74,8 +74,9 @@ fn an_endpoint_that_ignores_the_format_leaves_no_file_and_writes_nothing_to_a_pi
 #[test]
 fn an_image_that_ends_without_its_hash_is_not_saved() {
     let dir = TempDir::new("short-image");
-    let (code, text) =
-        save(b"TRILIMG\0\x04\0\0\0", &format!("--format trilith {}", dir.join("saved").display()));
+    // Its only part has the length of a hash.
+    let part = [&b"TRILIMG\0"[..], &[0; 24]].concat();
+    let (code, text) = save(&part, &format!("--format trilith {}", dir.join("saved").display()));
     assert!(code == 5 && text.contains("sha256 checksum not found"), "{text}");
     assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0);
 }

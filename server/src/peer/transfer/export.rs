@@ -77,7 +77,7 @@ impl ResumableExport {
     /// For a bbolt file, scans all trees of the root to compute the length.
     pub(in crate::peer) fn new(root: Root, format: Format) -> Result<ResumableExport, StoreError> {
         let encoder = match format {
-            Format::Bolt => Encoder::Bolt(Export::new(root)?.without_hash()),
+            Format::Bolt => Encoder::Bolt(Box::new(Export::new(root)?.without_hash())),
             Format::Image => Encoder::Image(Image::new(root)),
         };
         let start = Cursor { encoder, rest: Bytes::new(), at: 0, crc: 0 };

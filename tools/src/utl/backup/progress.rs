@@ -39,7 +39,7 @@ impl ReplayProgress {
 
     /// Counts a segment. The listing gives the number of `remaining` ones, but not their sizes.
     pub(super) fn segment(&self, remaining: usize, read_bytes: u64) {
-        if self.enter(Stage::Segments, "replaying segments", "{wide_bar} {pos} of {len}, {msg}, {eta} left") {
+        if self.enter(Stage::Segments, "replaying segments", "{wide_bar} {pos} of {len}, {msg}{left}") {
             self.bytes_before.set(read_bytes);
         }
         self.bar.set_length(self.bar.position() + remaining as u64);

@@ -30,30 +30,35 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
     };
 
     let snapshot = Snapshot::open(path)?;
-    if snapshot.format != Format::Bolt {
+    let judge = || snapshot.read(Accept::Unhashed, "checking the snapshot", |_| ());
+    let is_database = match snapshot.format {
+        Format::Bolt => open_bolt(path)?.ends_like_database()?,
+        Format::Image => false,
+        Format::Store => true,
+    };
+    if !is_database {
+        judge()?;
+    }
+
+    if snapshot.format == Format::Bolt {
+        let file = open_bolt(path)?;
+        for tree in trees {
+            let Some(bucket) = file.bucket(tree.name().as_bytes())? else { continue };
+            let mut entries = file.entries(&bucket)?;
+            while let Some(entry) = entries.next()? {
+                print(tree, entry.key, entry.value)?;
+            }
+        }
+    } else {
         // The store takes the lock itself.
         drop(lock);
-        let store = snapshot.load(Accept::Unhashed)?;
+        let store = snapshot.store(&mut |_, _| {})?;
         let from = revisions.as_ref().map(|range| range.start().to_be_bytes().to_vec()).unwrap_or_default();
         for tree in trees {
             exported_entries(&store.reader().root(), tree, &from, |key, value| print(tree, key, value))?;
         }
-        return output.flush();
     }
 
-    let file = open_bolt(path)?;
-    let judge = || snapshot.read(Accept::Unhashed, "checking the snapshot", |_| ());
-    let is_database = file.ends_like_database()?;
-    if !is_database {
-        judge()?;
-    }
-    for tree in trees {
-        let Some(bucket) = file.bucket(tree.name().as_bytes())? else { continue };
-        let mut entries = file.entries(&bucket)?;
-        while let Some(entry) = entries.next()? {
-            print(tree, entry.key, entry.value)?;
-        }
-    }
     output.flush()?;
     if is_database {
         judge()?;

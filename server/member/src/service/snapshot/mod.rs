@@ -125,7 +125,7 @@ impl BatchReader {
         let (remaining_bytes, mut encoder) = match format {
             Format::Etcd => {
                 let export = Export::new(root)?.without_hash();
-                (export.total_bytes(), Encoder::Bolt(export))
+                (export.total_bytes(), Encoder::Bolt(Box::new(export)))
             }
             Format::Trilith => {
                 let image = Image::new(root);

@@ -95,8 +95,11 @@ impl BoltFile {
             Trailer::Wrong { stored, computed } => {
                 let place =
                     self.check().err().map(|broken| broken.to_string()).or_else(|| self.length_problem());
-                let place = place
-                    .unwrap_or_else(|| "no page is malformed, so keys or values have changed".to_owned());
+                let cause = match self.may_be_snapshot() {
+                    true => "no page is malformed, so keys or values have changed",
+                    false => "a program such as etcd has opened it as a database, and has written to it",
+                };
+                let place = place.unwrap_or_else(|| cause.to_owned());
                 Err(BoltError::hash_mismatch(self.path(), stored, computed, place))
             }
         }

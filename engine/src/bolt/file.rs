@@ -153,12 +153,19 @@ impl BoltFile {
         // that was never committed, which begins with its own number.
         let mut start = [0; HASH_BYTES as usize];
         self.read(&mut start, self.size())?;
-        Ok(start == [0; HASH_BYTES as usize] || get_u64(&start, 0) == self.pages())
+        if start != [0; HASH_BYTES as usize] {
+            return Ok(get_u64(&start, 0) == self.pages());
+        }
+
+        // bbolt has written the page below the mark. If the zeros cover that too, they have replaced a snapshot's end.
+        let mut last = vec![0; self.page_size() as usize];
+        self.read(&mut last, self.size() - self.page_size())?;
+        Ok(last.iter().any(|byte| *byte != 0))
     }
 
     /// Whether the meta pages allow that this is a snapshot. bbolt begins one with the same meta page twice, and only
     /// lowers the transaction id of the second. In a database, they differ unless its last commit changed nothing.
-    fn may_be_snapshot(&self) -> bool {
+    pub(super) fn may_be_snapshot(&self) -> bool {
         match self.metas {
             [Some(first), Some(second)] => second == Meta { txid: first.txid.wrapping_sub(1), ..first },
             _ => true,

@@ -105,7 +105,6 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
     Err(errors.swap_remove(0))
 }
 
-/// Opens a file and takes its lock.
 /// Fails unless opening would certainly use the file's last checkpoint. It writes nothing.
 ///
 /// Errors: Corrupt or Unreadable if either meta page is damaged, or the newest checkpoint; Io, Locked, Unsupported.
@@ -117,6 +116,7 @@ pub(crate) fn check_last_checkpoint(options: &Options) -> Result<(), StoreError>
     load(&source, slot as u64, &metas[slot]).map(drop)
 }
 
+/// Opens a file and takes its lock.
 fn open_locked(options: &Options, path: &Path, how: Open) -> Result<Arc<dyn File>, StoreError> {
     let io = |action| move |source| StoreError::Io { path: path.to_owned(), action, source };
     let file = options.disk.open(path, how).map_err(io("open"))?;

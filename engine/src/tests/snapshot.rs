@@ -117,6 +117,16 @@ fn the_meta_pages_decide_whether_other_bytes_after_the_last_page_are_damage() {
 }
 
 #[test]
+fn a_snapshot_that_is_cut_and_padded_with_zeros_does_not_end_like_a_database() {
+    for (cut, is_database) in [(HASH, true), (HASH + PAGE, false)] {
+        let mut bytes = ETCD_SNAPSHOT[..ETCD_SNAPSHOT.len() - cut].to_vec();
+        bytes.resize(1 << 20, 0);
+        let file = BoltFile::open(&disk_with(&bytes), FROM.as_ref()).unwrap();
+        assert_eq!(file.ends_like_database().unwrap(), is_database);
+    }
+}
+
+#[test]
 fn a_store_that_would_open_at_an_older_checkpoint_is_damaged() {
     let disk = SimDisk::new();
     let options = sim_options(&disk);

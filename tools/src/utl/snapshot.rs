@@ -95,14 +95,18 @@ impl<'p> Snapshot<'p> {
             }
         });
         bar.finish_and_clear();
+        self.check_unchanged().and(result)
+    }
 
-        // The verdict holds for the work only if both have read the same bytes. A store has its lock for that.
+    /// Fails if the file has been written since it was opened. A verdict holds only for the bytes that it has read.
+    pub(super) fn check_unchanged(&self) -> Result<(), BoltError> {
+        // A store has its lock for that.
         if self.format != Format::Store && stamp_of(&*self.file) != self.opened {
             let source =
                 io::Error::other("another process is writing to it; try again when that has finished");
             return Err(BoltError::Io { path: self.path.to_owned(), action: "read", source });
         }
-        result
+        Ok(())
     }
 
     /// The length in bytes. The verdict reports an unreadable file.

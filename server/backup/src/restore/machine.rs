@@ -73,6 +73,8 @@ impl Machine {
         let machine = download(base, &*scratch.disk, &from, progress).and_then(|()| {
             let opened = BoltFile::open(&*scratch.disk, &from)
                 .and_then(|file| {
+                    // The import plans its dictionaries before it reports anything.
+                    progress(BaseStage::Import, 0, file.size());
                     import(&file, &options, &mut |done, total| progress(BaseStage::Import, done, total))
                 })
                 .and_then(|_| Ok(Machine::of(Store::open(scratch.clone())?)?));

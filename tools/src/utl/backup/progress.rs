@@ -32,27 +32,31 @@ impl ReplayProgress {
             BaseStage::Download => "unpacking the backup's base",
             BaseStage::Import => "loading the backup's base",
         };
-        self.enter(Stage::Base(stage), action, BYTES_OF_TOTAL);
+        self.enter(Stage::Base(stage), action, BYTES_OF_TOTAL, total);
+        // After a damaged base, the next one has the same stage.
         self.bar.set_length(total);
         self.bar.set_position(done);
     }
 
     /// Counts a segment. The listing gives the number of `remaining` ones, but not their sizes.
     pub(super) fn segment(&self, remaining: usize, read_bytes: u64) {
-        if self.enter(Stage::Segments, "replaying segments", "{wide_bar} {pos} of {len}, {msg}{left}") {
+        let figures = "{wide_bar} {pos} of {len}{msg}{left}";
+        if self.enter(Stage::Segments, "replaying segments", figures, remaining as u64) {
             self.bytes_before.set(read_bytes);
         }
         self.bar.set_length(self.bar.position() + remaining as u64);
-        self.bar.set_message(human_bytes(read_bytes - self.bytes_before.get()));
+        self.bar.set_message(format!(", {}", human_bytes(read_bytes - self.bytes_before.get())));
         self.bar.inc(1);
     }
 
     /// Returns whether the stage has changed.
-    fn enter(&self, stage: Stage, action: &str, figures: &str) -> bool {
+    fn enter(&self, stage: Stage, action: &str, figures: &str, len: u64) -> bool {
         let is_new = self.stage.replace(Some(stage)) != Some(stage);
         if is_new {
-            label_bar(&self.bar, action, figures);
+            // Each call may draw the bar, which must not show the last stage's figures under the new label.
             self.bar.reset();
+            self.bar.set_length(len);
+            label_bar(&self.bar, action, figures);
         }
         is_new
     }

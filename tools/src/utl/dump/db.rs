@@ -31,17 +31,17 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
 
     let snapshot = Snapshot::open(path)?;
     let judge = || snapshot.read(Accept::Unhashed, "checking the snapshot", |_| ());
-    let is_database = match snapshot.format {
-        Format::Bolt => open_bolt(path)?.ends_like_database()?,
-        Format::Image => false,
-        Format::Store => true,
+    // After the verdict, the name might lead to another file.
+    let bolt = (snapshot.format == Format::Bolt).then(|| open_bolt(path)).transpose()?;
+    let is_database = match &bolt {
+        Some(file) => file.ends_like_database()?,
+        None => snapshot.format == Format::Store,
     };
     if !is_database {
         judge()?;
     }
 
-    if snapshot.format == Format::Bolt {
-        let file = open_bolt(path)?;
+    if let Some(file) = bolt {
         for tree in trees {
             let Some(bucket) = file.bucket(tree.name().as_bytes())? else { continue };
             let mut entries = file.entries(&bucket)?;
@@ -63,7 +63,7 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
     if is_database {
         judge()?;
     }
-    Ok(())
+    Ok(snapshot.check_unchanged()?)
 }
 
 fn selected_buckets(name: &str, by_revision: bool) -> Result<Vec<TreeId>, Failure> {

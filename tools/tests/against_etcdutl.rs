@@ -16,6 +16,8 @@ const OURS: &str = env!("CARGO_BIN_EXE_etcdutl");
 const OLD_SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../engine/tests/bolt/small.snapshot");
 /// The size of the SHA-256 at the end of a snapshot. A copy of a database has no hash.
 const HASH_BYTES: usize = 32;
+const NO_HASH: &str = "Warning: file has no SHA-256: it is a copy of a database, or a snapshot that has lost its end. \
+                       A restore needs --skip-hash-check\n";
 
 /// A working directory for each tool, with the same files in both: etcd's first, then ours.
 struct WorkDirs([TempDir; 2]);
@@ -33,8 +35,15 @@ impl WorkDirs {
 
     /// Runs a command with each tool in its directory, and compares their output.
     fn assert_same(&self, args: &[&str]) -> Output {
+        self.assert_same_after("", args)
+    }
+
+    /// Like [`WorkDirs::assert_same`], for a command with which only our tool first prints `warning`.
+    fn assert_same_after(&self, warning: &str, args: &[&str]) -> Output {
         let theirs = run(&binary("etcdutl"), &self.0[0], args);
-        let ours = run(OURS, &self.0[1], args);
+        let mut ours = run(OURS, &self.0[1], args);
+        assert!(ours.stderr.starts_with(warning.as_bytes()), "{args:?}: {ours:?}");
+        ours.stderr.drain(..warning.len());
         compare(args, &theirs, &ours);
         ours
     }
@@ -70,10 +79,12 @@ fn files_have_the_same_status_and_hashes() {
     let new = snapshot("etcdutl-status");
     let old = std::fs::read(OLD_SNAPSHOT).expect("a stored snapshot");
     for format in ["simple", "json", "fields", "table", "protobuf", "yaml"] {
-        for file in [&new[..], &new[..new.len() - HASH_BYTES], &old] {
+        for (file, warning) in [(&new[..], ""), (&new[..new.len() - HASH_BYTES], NO_HASH), (&old, "")] {
             // etcd's tool writes to a file that it hashes.
             dirs.put("file", file);
-            dirs.assert_same(&["snapshot", "status", "file", "-w", format]);
+            // An unknown format is refused before the file is read.
+            let warning = if format == "yaml" { "" } else { warning };
+            dirs.assert_same_after(warning, &["snapshot", "status", "file", "-w", format]);
             dirs.assert_same(&["hashkv", "file", "-w", format]);
             dirs.assert_same(&["hashkv", "file", "--rev=14", "-w", format]);
         }

@@ -93,8 +93,8 @@ impl BoltFile {
             Trailer::Right => Ok(()),
             Trailer::Missing => Err(BoltError::HashMissing { path: self.path().to_owned(), len: self.len }),
             Trailer::Wrong { stored, computed } => {
-                let place =
-                    self.check().err().map(|broken| broken.to_string()).or_else(|| self.length_problem());
+                let broken = self.check_metas().and_then(|()| self.check()).err();
+                let place = broken.map(|broken| broken.to_string()).or_else(|| self.length_problem());
                 let cause = match self.may_be_snapshot() {
                     true => "no page is malformed, so keys or values have changed",
                     false => "a program such as etcd has opened it as a database, and has written to it",
@@ -105,12 +105,15 @@ impl BoltFile {
         }
     }
 
+    fn check_metas(&self) -> Result<(), BoltError> {
+        let Some(page) = self.metas.iter().position(Option::is_none) else { return Ok(()) };
+        let problem = "it is not valid, so the last transaction may be missing".to_owned();
+        Err(self.damaged(page as u64, "meta", problem))
+    }
+
     /// Checks a file without a hash: its meta pages, its end, and then its structure. Errors: Damaged, Io.
     pub(crate) fn check_database(&self) -> Result<(), BoltError> {
-        if let Some(page) = self.metas.iter().position(Option::is_none) {
-            let problem = "it is not valid, so the last transaction may be missing".to_owned();
-            return Err(self.damaged(page as u64, "meta", problem));
-        }
+        self.check_metas()?;
         match self.length_problem() {
             Some(problem) if !self.ends_like_database()? => {
                 Err(self.damaged(self.pages(), "end of the file", problem))

@@ -44,6 +44,8 @@ pub(super) enum Accept {
 pub(super) struct Snapshot<'p> {
     pub(super) path: &'p Path,
     pub(super) format: Format,
+    /// Whether its format or length says that it ends with a hash.
+    claims_hash: bool,
     file: Arc<dyn File>,
     /// The file's [`stamp_of`] before anything was read.
     opened: Option<Stamp>,
@@ -60,7 +62,12 @@ impl<'p> Snapshot<'p> {
         let file = UnnamedDisk.open(path, Open::ReadOnly).map_err(failed)?;
         let opened = stamp_of(&*file);
         let format = format_of(&UnnamedDisk, path).map_err(failed)?;
-        Ok(Snapshot { path, format, file, opened })
+        let claims_hash = match format {
+            Format::Bolt => open_bolt(path).is_ok_and(|file| file.has_hash()),
+            Format::Image => true,
+            Format::Store => false,
+        };
+        Ok(Snapshot { path, format, claims_hash, file, opened })
     }
 
     /// Runs `work`, and returns its result if the verdict is accepted. `action` labels the progress bar.
@@ -86,7 +93,7 @@ impl<'p> Snapshot<'p> {
 
         let result = std::thread::scope(|scope| {
             // Without a hash, the verdict is quick, and may save the work.
-            match self.claims_hash().then(|| std::thread::Builder::new().spawn_scoped(scope, judge)) {
+            match self.claims_hash.then(|| std::thread::Builder::new().spawn_scoped(scope, judge)) {
                 Some(Ok(judging)) => {
                     let result = work();
                     judging.join().expect("a verdict does not panic").and_then(accept).map(|()| result)
@@ -98,10 +105,10 @@ impl<'p> Snapshot<'p> {
         self.check_unchanged().and(result)
     }
 
-    /// Fails if the file has been written since it was opened. A verdict holds only for the bytes that it has read.
+    /// Fails if the file has been written since it was opened. A hash covers only the bytes that it has read.
     pub(super) fn check_unchanged(&self) -> Result<(), BoltError> {
-        // A store has its lock for that.
-        if self.format != Format::Store && stamp_of(&*self.file) != self.opened {
+        // As with etcd's tools, a user may read the database of a running etcd.
+        if self.claims_hash && stamp_of(&*self.file) != self.opened {
             let source =
                 io::Error::other("another process is writing to it; try again when that has finished");
             return Err(BoltError::Io { path: self.path.to_owned(), action: "read", source });
@@ -112,14 +119,6 @@ impl<'p> Snapshot<'p> {
     /// The length in bytes. The verdict reports an unreadable file.
     fn len(&self) -> u64 {
         self.file.len().unwrap_or(0)
-    }
-
-    fn claims_hash(&self) -> bool {
-        match self.format {
-            Format::Bolt => open_bolt(self.path).is_ok_and(|file| file.has_hash()),
-            Format::Image => true,
-            Format::Store => false,
-        }
     }
 
     fn accept(&self, verdict: Verdict, accept: Accept) -> Result<(), BoltError> {

@@ -68,6 +68,14 @@ impl DictionarySchedule {
         self.is_training_due |= self.since_training != Some(0);
     }
 
+    /// Records that a defragmentation has renewed the dictionaries, and compressed all values again. In a large store,
+    /// those bytes make a training due, and a slightly better dictionary would repeat the whole work.
+    pub(crate) fn count_renewal(&mut self) {
+        self.is_training_due = false;
+        self.since_training = Some(0);
+        self.window = Compressed::default();
+    }
+
     pub(crate) fn request_usage_scan(&mut self) {
         self.is_usage_scan_due = true;
     }

@@ -225,6 +225,9 @@ impl Defragmentation {
                 ))
             }
             Stage::BeginShrinking => {
+                if self.has_renewed && !state.dictionaries.0.is_empty() {
+                    schedule.count_renewal();
+                }
                 match state.dictionaries.0.len() {
                     1 if self.has_renewed => passes.request(Recompression::All),
                     0 | 1 => {

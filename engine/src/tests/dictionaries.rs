@@ -21,7 +21,8 @@ use crate::file::meta::DictionaryRef;
 use crate::file::spare_meta;
 use crate::page::dictionary::Dictionary;
 use crate::page::{Location, PAGE};
-use crate::{FilePart, KeyRange, Options, Store, StoreError, TreeId, View, verify};
+use crate::shrink::job::Task;
+use crate::{DefragmentProgress, FilePart, KeyRange, Options, Store, StoreError, TreeId, View, verify};
 
 const OBJECT_BYTES: usize = 6000;
 
@@ -123,6 +124,35 @@ fn a_store_trains_by_itself_and_again_when_the_data_changes() {
     assert_objects(store.view(), 1, 0..3900);
     assert_objects(store.view(), 2, 0..3000);
     settle(&mut store, &disk);
+}
+
+#[test]
+fn a_defragmentation_trains_only_once_and_changed_data_gets_its_dictionary_later() {
+    let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
+    put_objects(&mut store, 1, 0..900);
+    shrink_fully(&mut store);
+    store.compact(store.view().revision()).unwrap();
+    while !store.compact_step(1000).unwrap() {}
+
+    assert!(store.begin_defragment());
+    let mut has_other_objects = false;
+    while !matches!(store.poll_defragment().unwrap(), DefragmentProgress::Done(Ok(()))) {
+        // Without other data, it would take a GiB of rewritten values to make a training due.
+        if numbers(&store) == [1, 2] && !std::mem::replace(&mut has_other_objects, true) {
+            put_objects(&mut store, 2, 0..3000);
+        }
+        store.publish();
+        if let Some(scan) = store.begin_shrink_scan() {
+            assert!(!matches!(scan.0, Task::Training(_)));
+            store.finish_shrink_scan(scan.run());
+        }
+        store.shrink_step(10_000).unwrap();
+        checkpoint(&mut store);
+    }
+    assert!(has_other_objects && numbers(&store) == [2]);
+
+    put_objects(&mut store, 2, 3000..6000);
+    assert!(matches!(store.begin_shrink_scan().unwrap().0, Task::Training(_)));
 }
 
 #[test]

@@ -178,7 +178,8 @@ fn fill_error(error: BoltError, advice: &str) -> FillError {
 /// Creates a store from a copy of another one, by way of a snapshot.
 fn copy_store(snapshot: &Path, options: &Import) -> Result<(), FillError> {
     // Each reference has the checksum of its page. So a copy that mixes two checkpoints fails here or in the export.
-    let advice = "\nIf this file was copied while its member was writing, copy it again, or use 'etcdctl snapshot save'";
+    let advice = "\nIf this file was copied while its member was writing, copy it again, \
+                  or use 'etcdctl snapshot save'";
     let store = read_store(snapshot)
         .map_err(|failure| FillError::Rejected(Failure::error(format_args!("{}{advice}", failure.text))))?;
     store_copy::check_usable(snapshot, &store).map_err(FillError::Rejected)?;

@@ -44,7 +44,8 @@ pub async fn run(command: &mut Command, dir: &Path) -> Result<Cost> {
     let log = File::create(&log_path)?;
     command.env("TMPDIR", dir).stdout(log.try_clone()?).stderr(log);
 
-    let (started, mut cost) = (Instant::now(), Cost::default());
+    let started = Instant::now();
+    let mut cost = Cost::default();
     let mut child = command.spawn().map_err(|error| format!("cannot run {command:?}: {error}"))?;
     loop {
         cost.sample(child.id());
@@ -122,7 +123,8 @@ pub async fn restore(launch: &Launch, group: &str, source: &Path) -> Result<(Lau
 /// The metrics show that moment. Waiting for a read would add the 7 s that a new etcd member may spend on its
 /// registration.
 pub async fn catch_up(leader: &Launch, command_prefix: Vec<String>) -> Result<Cost> {
-    let (mut learner, metrics) = (sibling(leader, "learner")?, free_address());
+    let mut learner = sibling(leader, "learner")?;
+    let metrics = free_address();
     let url = learner.peer_url();
     learner.name = "learner".into();
     learner.command_prefix = command_prefix;
@@ -136,7 +138,8 @@ pub async fn catch_up(leader: &Launch, command_prefix: Vec<String>) -> Result<Co
     let revision = async |address| Http::new(address).metric("etcd_debugging_mvcc_current_revision").await;
     let wanted = revision(leader.client).await?;
 
-    let (started, mut cost) = (Instant::now(), Cost::default());
+    let started = Instant::now();
+    let mut cost = Cost::default();
     let mut member = learner.spawn()?;
     while !revision(metrics).await.is_ok_and(|revision| revision >= wanted) {
         if member.try_wait()?.is_some() || started.elapsed() > CATCH_UP_TIMEOUT {

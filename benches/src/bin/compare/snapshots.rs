@@ -53,7 +53,8 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<Duration> {
 
 /// The floor: one thread hashes a file, and writes a durable copy if there is one.
 fn hash(path: &Path, mut copy: Option<File>) -> Result<()> {
-    let (mut file, mut hasher) = (File::open(path)?, Context::new(&SHA256));
+    let mut file = File::open(path)?;
+    let mut hasher = Context::new(&SHA256);
     // On some processors, the kernel copies much faster to the start of a page.
     let mut memory = vec![0; COPY_BUFFER_BYTES + PAGE_BYTES];
     let start = memory.as_ptr().align_offset(PAGE_BYTES);

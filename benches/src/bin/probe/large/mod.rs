@@ -236,8 +236,10 @@ impl Run<'_> {
         name: &'static str,
         work: impl AsyncFnOnce(&AtomicBool) -> Result<Cost>,
     ) -> Result<()> {
-        let (stop, mut member) = (Arc::new(AtomicBool::new(false)), Cost::default());
-        let (control, control_stop) = (Arc::clone(&self.control), Arc::clone(&stop));
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut member = Cost::default();
+        let control = Arc::clone(&self.control);
+        let control_stop = Arc::clone(&stop);
         let disk = spawn_blocking(move || disk::write(&control, &control_stop));
         let work = async {
             // Each step gets at least one write of the control.
@@ -254,7 +256,8 @@ impl Run<'_> {
         };
         let (outcome, (), cost) = tokio::join!(self.updates.run(Arc::clone(&stop)), sample, work);
 
-        let (cost, mut outcome) = (cost?, outcome?);
+        let cost = cost?;
+        let mut outcome = outcome?;
         let p99_ms = outcome.latencies.quantile_ms(0.99);
         let disk_ms = disk.await??.quantile_ms(1.0);
         let step =

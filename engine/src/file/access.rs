@@ -259,15 +259,24 @@ impl<'a> Access<'a> {
 
     /// Like [`Access::large_in_run`], without decompressing.
     pub(crate) fn stored_in_run(&self, large: &LargeRef, window: &mut Window) -> Result<Bytes, StoreError> {
-        if self.mode.is_scan()
-            && self.source.fits_os_cache()
-            && !large.extent.is_scattered()
+        if self.prefers_window(large)
             && let Some(stored) = window.read(&self.source.os_cache, large)
         {
             self.source.verify_large(large, &stored)?;
             return Ok(stored);
         }
         self.stored(large)
+    }
+
+    /// Whether this reader takes a value from the operating system's cache, together with its neighbours.
+    fn prefers_window(&self, large: &LargeRef) -> bool {
+        if !self.mode.is_scan() || large.extent.is_scattered() {
+            return false;
+        }
+        // The pages of a file that does not fit are soon dropped. That suffices only for a reader that has just
+        // requested them, and will not return to them.
+        self.source.fits_os_cache()
+            || self.mode == ReadMode::SinglePass && !self.source.cache.contains(Key::value(large))
     }
 
     /// Decompresses the stored bytes of a large key or value, if they are compressed.

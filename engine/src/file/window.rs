@@ -54,7 +54,9 @@ impl Window {
         buffer.resize(len, 0);
         let is_read = os_cache.try_read(&mut buffer, offset) == Attempt::Done;
         if is_read {
-            (self.offset, self.bytes) = (offset, buffer.freeze());
+            self.offset = offset;
+            self.bytes = buffer.freeze();
+            os_cache.count_transit(len);
         }
         is_read
     }

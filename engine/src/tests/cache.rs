@@ -13,7 +13,7 @@ use trilith_testkit::{Rng, TempDir};
 use super::durable::checkpoint;
 use super::model::seed;
 use crate::page::PAGE;
-use crate::{KeyRange, Miss, Options, Scrub, Store, StoreError, TreeId, View};
+use crate::{Image, KeyRange, Miss, Options, Scrub, Store, StoreError, TreeId, View};
 
 const MIB: usize = 1 << 20;
 
@@ -212,6 +212,26 @@ fn a_list_reads_neighbouring_values_together_and_verifies_each() {
     let (mut pairs, listed) = (view.pairs(), view.keys(KeyRange { start: b"", end: Some(b"") }, 0).unwrap());
     let unreadable = listed.map(Result::unwrap).filter(|meta| pairs.get(meta).is_err());
     assert_eq!(unreadable.map(|meta| meta.key.to_vec()).collect::<Vec<_>>(), [key(1234)]);
+}
+
+#[test]
+fn an_image_reads_neighbouring_values_together_even_if_the_file_is_too_long_for_the_os_cache() {
+    let keys = 5000;
+    let mut fixture = Fixture::new(4 * MIB);
+    fill(&mut fixture.open(), 0..keys, 0);
+
+    let [fitting_calls, long_calls] = [u64::MAX, 0].map(|os_cache_bytes| {
+        fixture.options.os_cache_bytes = os_cache_bytes;
+        let store = fixture.open();
+        // With the file cached, the count does not depend on the disk's speed.
+        std::fs::read(&fixture.options.path).unwrap();
+
+        let before = read_calls();
+        let mut image = Image::new(store.reader().root());
+        while image.next_chunk().unwrap().is_some() {}
+        read_calls() - before
+    });
+    assert!(long_calls < 2 * fitting_calls, "{long_calls} calls instead of {fitting_calls}");
 }
 
 /// A hundredth of 3 million keys with 400 MB of cache.

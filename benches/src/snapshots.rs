@@ -101,9 +101,10 @@ fn tool(launch: &Launch, name: &str) -> Command {
     Command::new(launch.binary.with_file_name(name))
 }
 
-/// Another member with the same binary and flags, and an empty directory.
+/// Another member with the same binary and flags, and an empty directory for both its store and its log.
 fn sibling(launch: &Launch, name: &str) -> Result<Launch> {
-    let flags: Vec<&str> = launch.flags.iter().map(String::as_str).collect();
+    let mut flags: Vec<&str> = launch.flags.iter().map(String::as_str).collect();
+    flags.retain(|flag| !flag.starts_with("--wal-dir="));
     Launch::new(&launch.binary, cleared_path(&launch.dir, name)?, &flags)
 }
 

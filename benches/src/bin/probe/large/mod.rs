@@ -1,7 +1,7 @@
 //! Measures the maintenance of a member with as many pods as Kubernetes plans for, under a memory limit.
 //!
-//! Updates run beside every step, and so does a control thread that shows the disk's own stalls. Tools and further
-//! members share the machine, and have no part in the member's limit.
+//! Updates run beside every step, and so does a control thread that shows the data disk's own stalls. Tools and
+//! further members share the machine, and have no part in the member's limit.
 
 mod table;
 mod updates;
@@ -22,6 +22,7 @@ use trilith_system::Result;
 use trilith_system::cgroup::Cgroup;
 use trilith_system::client::{Client, path};
 use trilith_system::member::Launch;
+use trilith_testkit::TempDir;
 
 use self::table::{Column, Step};
 use self::updates::Updates;
@@ -62,6 +63,9 @@ pub(crate) struct Args {
     /// File with the pods' values, for `benchmark kubernetes --objects`. Default: generated ones.
     #[arg(long)]
     objects: Option<PathBuf>,
+    /// Directory on another disk, for the member's log. By default, the log shares the disk that the tools write to.
+    #[arg(long)]
+    log_folder: Option<PathBuf>,
 }
 
 impl Args {
@@ -78,9 +82,12 @@ pub(crate) async fn run(args: &Args, targets: &[Target], dir: &Path) -> Result<(
         for &gigabytes in args.gigabytes.iter().filter(|size| is_ours || **size <= args.etcd_gigabytes_max) {
             let title = format!("{}, {gigabytes} GB", target.name);
             println!("\n{title}:");
-            // Declared before the member, so that it is dropped after it.
+            // Declared before the member, so that they are dropped after it.
             let cgroup = args.cgroup("member")?;
-            let launch = Launch { command_prefix: cgroup.command_prefix(), ..target.launch(dir)? };
+            let log_dir = TempDir::try_below(args.log_folder.as_deref().unwrap_or(dir), "log")?;
+
+            let mut launch = Launch { command_prefix: cgroup.command_prefix(), ..target.launch(dir)? };
+            launch.flags.push(format!("--wal-dir={}", log_dir.join("wal").display()));
             let (running, updates) = load(args, launch, gigabytes).await?;
             let mut run = Run {
                 args,

@@ -57,6 +57,13 @@ impl Terminal {
         self.tmux(&["capture-pane", "-p"]).trim_end().to_owned()
     }
 
+    /// Runs a command that succeeds. Returns all that the terminal received, including what was erased again.
+    fn record(&self, command: &str, log: &Path) -> String {
+        self.tmux(&["pipe-pane", &format!("cat >'{}'", log.display())]);
+        self.enter(command);
+        wait("prompt", || std::fs::read_to_string(log).unwrap_or_default(), |text| text.contains("[0]$"))
+    }
+
     fn shows(&self, text: &str) -> String {
         wait(text, || self.screen(), |screen| screen.contains(text))
     }
@@ -156,21 +163,39 @@ fn ctrl_c_hands_over_locks_and_elections() {
 #[ignore = "needs a real etcd and tmux"]
 fn progress_bars_appear_only_where_they_are_wanted() {
     let (etcd, terminal) = start();
-    // The bar is erased at the end, so the test reads all that the terminal received.
     for (at, setting) in ["", "NO_COLOR=1", "TERM=dumb", "2>log"].into_iter().enumerate() {
         let log = etcd.dir.join(format!("received-{at}"));
-        terminal.tmux(&["pipe-pane", &format!("cat >'{}'", log.display())]);
-        terminal.enter(&format!("{setting} etcdctl snapshot save file"));
-        let text = wait(
-            "prompt",
-            || std::fs::read_to_string(&log).unwrap_or_default(),
-            |text| text.contains("[0]$"),
-        );
+        let text = terminal.record(&format!("{setting} etcdctl snapshot save file"), &log);
         assert_eq!([text.contains(['█', '░']), text.contains('\x1b')], [setting.is_empty(); 2], "{text:?}");
         let is_labelled = ["saving the snapshot: ", "B of ", " left"].iter().all(|part| text.contains(part));
         assert_eq!(is_labelled, setting.is_empty(), "{text:?}");
     }
     assert!(!terminal.screen().contains(['█', '░']));
+}
+
+#[test]
+#[ignore = "needs a real etcd and tmux"]
+fn the_readers_of_a_snapshot_say_what_their_bars_count() {
+    let (etcd, terminal) = start();
+    // A bar moves in steps of a MiB.
+    let value = "v".repeat(100_000);
+    for _ in 0..40 {
+        etcd.prepare(&["put", "k", &value]);
+    }
+    let file = etcd.dir.join("file");
+    etcd.prepare(&["snapshot", "save", &file.display().to_string()]);
+    let total = format!("B of {:.2} MB", file.metadata().expect("a file").len() as f64 / 1e6);
+
+    for (command, label) in [
+        ("snapshot status file", "checking the snapshot"),
+        ("snapshot status - <file", "unpacking the snapshot"),
+        ("snapshot restore file --data-dir restored", "restoring the snapshot"),
+        ("hashkv file", "loading the snapshot"),
+    ] {
+        let text = terminal.record(&format!("etcdutl {command}"), &etcd.dir.join(label));
+        let is_bar = |line: &str| line.contains(&format!("{label}: ")) && line.contains(&total);
+        assert!(text.split('\r').any(is_bar), "{text:?}");
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use trilith_engine::{Header, Options, Root, Store, StoreError, convert, needs_co
 use trilith_state::apply::quota::Quota;
 use trilith_telemetry::log_value::human_bytes;
 
+use super::paced::PacedWrites;
 use super::unnamed::{ScratchDir, UnnamedDisk};
 use crate::exit::Failure;
 use crate::terminal::{byte_bar, print_err};
@@ -207,7 +208,7 @@ pub(super) fn save_for_etcd(store: &Store, to: &Path) -> Result<(), Failure> {
 
 fn save_export(export: Export, to: &Path) -> Result<(), BoltError> {
     let bar = byte_bar("writing etcd's format", Some(export.total_bytes()));
-    let saved = export.save(&UnnamedDisk, to, &mut |done| bar.set_position(done));
+    let saved = export.save(&Layered(disk(), PacedWrites), to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
     if saved.is_err() {
         // The first error matters more than a leftover file.

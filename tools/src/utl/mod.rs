@@ -21,6 +21,7 @@ mod help;
 mod in_place;
 mod maintenance;
 mod owner;
+mod paced;
 mod peers;
 mod print;
 mod quarantine;

@@ -10,9 +10,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 
-use trilith_disk::{Disk, Entry, File, Open, RealDisk};
+use trilith_disk::{Disk, Entry, File, Layered, Open, RealDisk};
 
 use super::owner;
+use super::paced::{PacedWrites, close_unnamed};
 use crate::exit::Failure;
 
 /// The parent of all scratch directories. It is below `TMPDIR`, so that errors point to the right file system.
@@ -33,10 +34,14 @@ fn is_scratch(path: &Path) -> bool {
 
 /// Creates a file in `TMPDIR`. It loses its name before it gets any content.
 pub(super) fn create() -> io::Result<Arc<dyn File>> {
+    create_on(&RealDisk)
+}
+
+fn create_on(disk: &dyn Disk) -> io::Result<Arc<dyn File>> {
     let dir = std::env::temp_dir();
     let path = random_name(&dir);
-    let file = RealDisk.create_dir_all(&dir).and_then(|()| RealDisk.open(&path, Open::CreateNew));
-    file.and_then(|file| RealDisk.remove(&path).map(|()| file)).map_err(|error| {
+    let file = disk.create_dir_all(&dir).and_then(|()| disk.open(&path, Open::CreateNew));
+    file.and_then(|file| disk.remove(&path).map(|()| file)).map_err(|error| {
         let text =
             format!("cannot create a file in {}: {error}; set TMPDIR to a writable directory", dir.display());
         io::Error::new(error.kind(), text)
@@ -46,6 +51,13 @@ pub(super) fn create() -> io::Result<Arc<dyn File>> {
 /// From now on, opening `path` gives `file` instead of the real one.
 pub(super) fn substitute(path: &Path, file: Arc<dyn File>) {
     files().insert(path.to_owned(), file);
+}
+
+/// Forgets a scratch file. Returns whether it existed.
+fn release(path: &Path) -> bool {
+    // Closing a long file takes seconds, so it must not hold the lock.
+    let file = files().remove(path);
+    file.map(close_unnamed).is_some()
 }
 
 /// A directory that exists only on the [`UnnamedDisk`]. Its files are released when it is dropped.
@@ -65,7 +77,10 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        files().retain(|path, _| !path.starts_with(&self.0));
+        let paths: Vec<PathBuf> = files().keys().filter(|path| path.starts_with(&self.0)).cloned().collect();
+        for path in paths {
+            release(&path);
+        }
     }
 }
 
@@ -81,7 +96,8 @@ impl Disk for UnnamedDisk {
             (Some(_), Open::CreateNew) => Err(ErrorKind::AlreadyExists.into()),
             (Some(file), _) => Ok(file),
             (None, Open::CreateNew | Open::OpenOrCreate) if is_scratch(path) => {
-                create().inspect(|file| substitute(path, file.clone()))
+                create_on(&Layered(Arc::new(RealDisk), PacedWrites))
+                    .inspect(|file| substitute(path, file.clone()))
             }
             (None, Open::CreateNew | Open::OpenOrCreate) if path.symlink_metadata().is_err() => {
                 RealDisk.open(path, how).inspect(|_| owner::inherit(path, None))
@@ -104,7 +120,7 @@ impl Disk for UnnamedDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if is_scratch(path) && files().remove(path).is_some() { Ok(()) } else { RealDisk.remove(path) }
+        if is_scratch(path) && release(path) { Ok(()) } else { RealDisk.remove(path) }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {

@@ -175,7 +175,11 @@ fn with_scratch(work: impl FnOnce(&Path) -> Result<(), Failure> + Send + 'static
         let path = scratch.path("db");
         tokio::select! {
             outcome = tokio::task::spawn_blocking(move || work(&path)) => outcome.map_err(Failure::error)?,
-            _ = signals.recv() => Err(Failure::interrupted("interrupted by a signal")),
+            _ = signals.recv() => {
+                // The worker still uses the files. They have no names, so they vanish with the process.
+                std::mem::forget(scratch);
+                Err(Failure::interrupted("interrupted by a signal"))
+            }
         }
     })
 }

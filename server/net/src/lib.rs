@@ -20,6 +20,7 @@ pub mod feed;
 pub mod grpc;
 pub mod http;
 mod json_gateway;
+mod lookup;
 pub mod outbound;
 pub mod overload;
 mod payload;

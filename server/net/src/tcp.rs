@@ -5,8 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
+
+use crate::lookup;
 
 /// How long an attempt may take before the next one starts in parallel. RFC 8305 recommends this value.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
@@ -17,7 +19,7 @@ pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 /// The name has no address, or all have failed. The error is that of the last one.
 pub async fn connect((host, port): (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
     let is_reachable = |to: &SocketAddr| from.is_none_or(|from| from.is_ipv4() == to.is_ipv4());
-    let addresses = lookup_host((host, port)).await?.filter(is_reachable).collect();
+    let addresses = lookup::addresses(host, port).await?.into_iter().filter(is_reachable).collect();
 
     race(addresses, |to| connect_to(to, from)).await.unwrap_or_else(|| {
         let source = from.map_or_else(|| "this machine".to_owned(), |from| from.to_string());

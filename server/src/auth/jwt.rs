@@ -13,10 +13,11 @@ use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::general_purpose::NO_PAD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use trilith_rpc::status::{self, Status};
 use trilith_state::auth::{Identity, SignedTokens};
 
+use super::claims::{Claims, signing_method};
 use super::keys::Key;
 
 /// The size of the cache of verified tokens.
@@ -31,7 +32,7 @@ pub(super) struct Jwt {
     method: String,
     key: Key,
     ttl: Duration,
-    cache: Mutex<HashMap<Box<str>, (Identity, u64)>>,
+    cache: Mutex<HashMap<Box<str>, Claims>>,
 }
 
 impl fmt::Debug for Jwt {
@@ -40,22 +41,10 @@ impl fmt::Debug for Jwt {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 struct Header<'h> {
     alg: &'h str,
-    #[serde(default)]
     typ: &'h str,
-}
-
-/// The claims of a token. Numbers may be fractions, as JSON permits.
-#[derive(Serialize, Deserialize)]
-struct Claims {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    exp: Option<f64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    nbf: Option<f64>,
-    revision: f64,
-    username: String,
 }
 
 /// The claims of a new token, in Go's order and with whole numbers.
@@ -77,7 +66,7 @@ impl Jwt {
         Arc::new(Jwt { method, key, ttl, cache: Mutex::default() })
     }
 
-    fn cache(&self) -> MutexGuard<'_, HashMap<Box<str>, (Identity, u64)>> {
+    fn cache(&self) -> MutexGuard<'_, HashMap<Box<str>, Claims>> {
         self.cache.lock().expect("no holder of this lock panics")
     }
 
@@ -94,38 +83,21 @@ impl Jwt {
         Ok(token)
     }
 
-    fn identity_at(&self, token: &str, now: u64) -> Option<Identity> {
-        if let Some((identity, expiry)) = self.cache().get(token) {
-            return (now < *expiry).then(|| identity.clone());
-        }
+    /// Returns the claims of a token that has a valid signature.
+    fn signed_claims(&self, token: &str) -> Result<Claims, &'static str> {
+        const MALFORMED: &str = "the token is not a JWT";
+        let decode = |part: &str| BASE64.decode(part).map_err(|_| MALFORMED);
+        let (signed, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
+        let (header, claims) = signed.split_once('.').ok_or(MALFORMED)?;
 
-        let (signed, signature) = token.rsplit_once('.')?;
-        let (header, claims) = signed.split_once('.')?;
-        let header = BASE64.decode(header).ok()?;
         // The flags choose the method, never the token.
-        if serde_json::from_slice::<Header<'_>>(&header).ok()?.alg != self.method {
-            return None;
+        if signing_method(&decode(header)?).ok_or(MALFORMED)? != self.method {
+            return Err("the token's signing method is not the sign-method of --auth-token");
         }
-        if !self.key.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
-            return None;
+        if !self.key.verify(signed.as_bytes(), &decode(signature)?) {
+            return Err("the token's signature does not match the key of --auth-token");
         }
-
-        let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
-        if claims.nbf.is_some_and(|from| (now as f64) < from) {
-            return None;
-        }
-        let identity = Identity { user: claims.username, revision: claims.revision as u64 };
-        let expiry = claims.exp.map_or(u64::MAX, |exp| exp as u64);
-        if now >= expiry {
-            return None;
-        }
-
-        let mut cache = self.cache();
-        if cache.len() >= CACHED_TOKENS_MAX {
-            cache.clear();
-        }
-        cache.insert(token.into(), (identity.clone(), expiry));
-        Some(identity)
+        Claims::parse(&decode(claims)?)
     }
 }
 
@@ -135,6 +107,23 @@ impl SignedTokens for Jwt {
     }
 
     fn identity(&self, token: &str) -> Option<Identity> {
-        self.identity_at(token, now())
+        self.verify(token).ok()
+    }
+
+    fn verify(&self, token: &str) -> Result<Identity, &'static str> {
+        let now = now() as i64;
+        if let Some(claims) = self.cache().get(token) {
+            return claims.identity_at(now);
+        }
+
+        let claims = self.signed_claims(token)?;
+        let identity = claims.identity_at(now)?;
+
+        let mut cache = self.cache();
+        if cache.len() >= CACHED_TOKENS_MAX {
+            cache.clear();
+        }
+        cache.insert(token.into(), claims);
+        Ok(identity)
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! No access waits for a step of the core: every field is immutable, atomic, or behind a briefly held lock.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -23,6 +24,7 @@ use trilith_watch::Hub;
 
 use super::inbox::Inbox;
 use super::member_status::{AtomicStatus, MemberStatus};
+use super::timer::Timer;
 use super::write_limits::WriteLimits;
 use crate::config::Config;
 use crate::responses::Mailbox;
@@ -54,6 +56,8 @@ pub(super) struct Shared {
     pub(super) write_limits: Mutex<WriteLimits>,
     pub(super) hub: Arc<Hub>,
     pub(super) logins: Logins,
+    /// Limits the warnings about refused tokens, for each reason.
+    pub(super) token_warnings: Mutex<BTreeMap<&'static str, Timer>>,
     /// The merged permissions of users who have read recently.
     pub(super) rights: Mutex<PermissionCache>,
     pub(super) connections: Connections,
@@ -133,7 +137,8 @@ impl Shared {
             lease_memory: Mutex::new(config.pools.connections.charge(0)),
             write_limits: Mutex::default(),
             hub: Hub::new(reader.clone(), config.runtime, Arc::clone(config.pools.budget())),
-            logins: Logins::new(config.auth.clone(), config.runtime),
+            logins,
+            token_warnings: Mutex::default(),
             rights: Mutex::default(),
             connections: Connections::default(),
             last_request_id: Isolated(AtomicU64::new(first_request_id(ids.member_id, config.start_id()))),

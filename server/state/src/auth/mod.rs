@@ -60,6 +60,11 @@ pub trait SignedTokens: fmt::Debug + Send + Sync {
 
     /// Verifies a token and returns its user. None if it is invalid or has expired.
     fn identity(&self, token: &str) -> Option<Identity>;
+
+    /// Like [`SignedTokens::identity`], with the reason for a refusal.
+    fn verify(&self, token: &str) -> Result<Identity, &'static str> {
+        self.identity(token).ok_or("the token is invalid, or has expired")
+    }
 }
 
 impl Default for Options {

@@ -5,6 +5,7 @@ mod audit;
 mod cold;
 mod errors;
 mod jwt;
+mod jwt_issuers;
 mod limits;
 mod locks;
 mod membership;

@@ -4,6 +4,7 @@
 //! the same root that it reads, so the handler must take the root first.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use trilith_engine::Root;
 use trilith_rpc::status::{self, Status};
@@ -12,6 +13,9 @@ use trilith_state::auth::{Caller, Identity, Logins, Provider, tokens};
 
 use super::Handle;
 use crate::core::shared::lock;
+
+/// The shortest time between two warnings about tokens that are refused for the same reason.
+const TOKEN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Handle {
     /// A handle to the same core with other credentials.
@@ -41,13 +45,29 @@ impl Handle {
         let identify = |name: &str| Identity { user: name.to_owned(), revision };
         if let Some(token) = self.caller.token() {
             let identity = match &self.logins().provider {
-                Provider::Simple => self.logins().tokens.user(token, self.now()).map(|user| identify(&user)),
-                Provider::Jwt(jwt) => jwt.identity(token),
-                Provider::Disabled => None,
+                Provider::Simple => {
+                    let user = self.logins().tokens.user(token, self.now());
+                    user.map(|user| identify(&user))
+                        .ok_or("the token has expired, or is unknown to this member")
+                }
+                Provider::Jwt(jwt) => jwt.verify(token),
+                Provider::Disabled => Err("--auth-token is empty, so this member accepts no tokens"),
             };
-            return identity.ok_or(status::INVALID_AUTH_TOKEN);
+            return identity.map_err(|reason| self.refuse_token(reason));
         }
         Ok(self.caller.common_name().map(identify).unwrap_or_default())
+    }
+
+    /// Logs why a token is refused. As in etcd, the client does not learn the reason.
+    fn refuse_token(&self, reason: &'static str) -> Status {
+        let is_due = lock(&self.shared.token_warnings)
+            .entry(reason)
+            .or_default()
+            .fire(self.now(), TOKEN_WARNING_INTERVAL);
+        if is_due {
+            log::warn!(reason; "invalid auth token");
+        }
+        status::INVALID_AUTH_TOKEN
     }
 
     /// Whether this member may not have applied the caller's login yet. Waiting for a read point resolves that.

@@ -17,6 +17,7 @@ pub mod error;
 pub mod incarnation;
 pub mod maintenance;
 pub mod pace;
+pub mod priority;
 pub mod quarantine;
 pub mod request_log;
 mod responses;

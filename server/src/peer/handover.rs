@@ -1,4 +1,4 @@
-//! Carries out the handovers that `priority` decides on, and serves `POST /raft/handover`.
+//! Carries out the handovers that [`trilith_member::priority`] decides on, and serves `POST /raft/handover`.
 //!
 //! Raft drops the proposals that reach a leader during a transfer. So the leader first has every healthy member hold
 //! back its clients' new writes, and finish those in flight. A member resumes by itself in the next term, or after a
@@ -8,17 +8,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use http::{HeaderMap, Method};
 use tokio::time::{sleep, timeout};
 use trilith_member::core::Handle;
+use trilith_member::priority::{Decision, is_eligible};
 use trilith_rpc::status::{self, Status};
-use trilith_state::apply::alarm::Alarms;
-use trilith_state::apply::members;
 
 use super::headers::id_in;
 use super::link::SHORT_RESPONSE_BYTES_MAX;
-use super::priority::{self, Decision, Report};
+use super::probe::{REPORT_HEADER, probe, report_in};
 use super::registry::Registry;
 
 pub(super) const PATH: &str = "/raft/handover";
@@ -27,6 +26,8 @@ const PAUSE_HEADER: &str = "x-trilith-pause-term";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for the writes in flight. The rest of the pause is for the transfer.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A candidate's last probes end in time for its response to reach the leader.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -34,12 +35,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// This member's report, as the value of its header.
 pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
     let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
-    let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired);
+    let connected = registry.connected_peers();
+    let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired, &connected);
     report.has_full_disk = core.is_disk_full();
     // The stall monitor expects no progress from a follower that is not ready.
     report.is_halted |= report.has_full_disk && !core.is_ready();
     report.is_damaged = core.is_damaged();
-    report.to_header()
+    serde_json::to_string(&report).expect("a struct of numbers always encodes")
 }
 
 /// Checks for a better leader whenever this member leads. Never returns.
@@ -61,28 +63,14 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
                 }
             }
             _ if decision == previous => {}
-            Decision::Pinned => {
-                log::info!("a member has a higher priority, but move-leader has chosen this leader")
-            }
-            Decision::CoolingDown => {
-                log::info!(
-                    "a member has a higher priority, but the last handover was less than five minutes ago"
-                );
-            }
+            Decision::CoolingDown => log::info!(
+                "a member has a higher priority, but the last handover was less than five minutes ago, \
+                 or move-leader has chosen this leader within that time"
+            ),
             Decision::Stay => {}
         }
         previous = decision;
     }
-}
-
-/// A successor is a connected voter without an alarm, which has the log up to `commit`.
-fn is_eligible(registry: &Registry, core: &Handle, commit: u64, id: u64) -> bool {
-    let root = core.root();
-    core.progress().iter().any(|&(peer, matched)| peer == id && matched >= commit)
-        && registry.peer(id).is_some_and(|peer| peer.active_since().is_some())
-        && members::list(root.view())
-            .is_ok_and(|all| all.iter().any(|peer| peer.id == id && !peer.is_learner))
-        && Alarms::restore(root.view()).is_ok_and(|alarms| alarms.list().all(|alarm| alarm.member_id != id))
 }
 
 fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
@@ -91,16 +79,16 @@ fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
         return Decision::Stay;
     }
 
-    let mut policy = registry.link.policy();
-    policy.unpin_after_removal(|id| registry.peer(id).is_some());
-    policy.decide(core.now(), status.term, |id| is_eligible(registry, core, commit, id))
+    let connected = registry.connected_peers();
+    registry.link.policy().decide(core.now(), status.term, &connected, |id| is_eligible(core, commit, id))
 }
 
 /// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
 /// chooses the successor.
 pub(super) async fn resign(registry: &Registry, core: &Handle) {
     let commit = core.status().commit;
-    let successor = registry.link.policy().best_above(0, |id| is_eligible(registry, core, commit, id));
+    let connected = registry.connected_peers();
+    let successor = registry.link.policy().best_above(0, &connected, |id| is_eligible(core, commit, id));
     if let Some(successor) = successor {
         log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
         let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
@@ -119,6 +107,7 @@ async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u
 
     // The responses have brought current reports.
     if decide(registry, core, commit) != Decision::HandOver(successor) {
+        registry.link.policy().postpone(core.now());
         return Err("the cluster has changed meanwhile".to_owned());
     }
     registry.link.policy().begin_cooldown(core.now());
@@ -137,7 +126,7 @@ pub(super) async fn exchange(
     let Some(peer) = registry.peer(id) else { return Ok(()) };
     let (link, url, report) = (&registry.link, peer.url(), own_report(registry, core));
     let request = || {
-        let request = link.request(Method::POST, PATH).header(priority::HEADER, &report);
+        let request = link.request(Method::POST, PATH).header(REPORT_HEADER, &report);
         request.header(PAUSE_HEADER, format!("{pause_term:x}"))
     };
     let dialer = &link.options.dialer;
@@ -145,7 +134,7 @@ pub(super) async fn exchange(
         link.pool.call(dialer, &url, request, Bytes::new(), DRAIN_TIMEOUT, SHORT_RESPONSE_BYTES_MAX).await;
 
     let (head, _) = response.map_err(|error| format!("member {id:x} did not finish its writes: {error}"))?;
-    link.policy().observe(core.now(), id, Report::from_headers(&head.headers));
+    link.policy().observe(core.now(), id, report_in(&head.headers));
     Ok(())
 }
 
@@ -156,13 +145,25 @@ pub(super) async fn respond(
     from: u64,
     headers: &HeaderMap,
 ) -> Result<(), Status> {
-    registry.link.policy().observe(core.now(), from, Report::from_headers(headers));
+    registry.link.policy().observe(core.now(), from, report_in(headers));
     let (status, is_candidate) = (core.status(), registry.link.policy().outranks(from));
     match id_in(headers, PAUSE_HEADER).unwrap_or(0) {
         0 => Ok(()),
-        term if (term, from) == (status.term, status.leader) => pause_writes(core, term, is_candidate).await,
+        term if (term, from) == (status.term, status.leader) => {
+            let probes = OptionFuture::from(is_candidate.then(|| probe_again(registry, core)));
+            let (paused, _) = tokio::join!(pause_writes(core, term, is_candidate), probes);
+            paused
+        }
         _ => Err(status::LEADER_CHANGED),
     }
+}
+
+/// Updates the peers that this member reports as reached. Its routine probes notice a failed link only after seconds.
+async fn probe_again(registry: &Registry, core: &Handle) {
+    let connected = registry.connected_peers();
+    let reached = registry.link.policy().report(core.now(), true, &connected).reached;
+    let peers: Vec<_> = reached.into_iter().filter_map(|id| registry.peer(id)).collect();
+    join_all(peers.iter().map(|peer| probe(&registry.link, peer, PROBE_TIMEOUT))).await;
 }
 
 /// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones. A candidate for

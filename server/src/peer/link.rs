@@ -10,6 +10,7 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use trilith_member::core::PeerEvent;
 use trilith_member::incarnation::{Conflict, Greeting, Incarnation};
+use trilith_member::priority::Policy;
 use trilith_membership::poll::{GREETING_HEADER, greeting_in};
 use trilith_net::http::client::{Pool, call};
 use trilith_proto::ETCD_VERSION;
@@ -23,7 +24,6 @@ use super::headers::{
     SERVER_VERSION_HEADER,
 };
 use super::lease_queue::LeaseQueue;
-use super::priority::Policy;
 use super::queue::{PushError, Queue};
 use super::transfer::{StoreReceiver, StoreSender};
 use super::{Options, PeerError, Sink};

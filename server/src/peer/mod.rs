@@ -47,7 +47,6 @@ mod local;
 mod no_data;
 mod pipeline;
 mod port;
-mod priority;
 mod probe;
 pub(crate) mod progress;
 mod queue;

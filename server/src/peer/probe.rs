@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
+use http::{HeaderMap, Request};
 use tokio::time::{Instant, sleep_until};
+use trilith_member::priority::Report;
 use trilith_net::http::client::IO_TIMEOUT;
 
+use super::PeerError;
 use super::link::{Link, Peer, SHORT_RESPONSE_BYTES_MAX};
-use super::priority::Report;
 
+/// Carries a [`Report`] in the responses to probes, and in both directions of `POST /raft/handover`.
+pub(super) const REPORT_HEADER: &str = "x-trilith-leadership";
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Probes until the task is dropped. A failure is logged as in etcd.
@@ -18,22 +21,9 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
     let mut round_trip = Duration::ZERO;
     loop {
         sleep_until(Instant::now() + PROBE_INTERVAL).await;
-        let (url, started) = (peer.url(), Instant::now());
-        let request = || Request::get("/raft/probing");
-        let (dialer, limit) = (&link.options.dialer, link.timeout(IO_TIMEOUT));
-        let response =
-            link.pool.call(dialer, &url, request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
-        if let Some(core) = link.sink.local_member() {
-            match &response {
-                Ok((head, _)) => {
-                    link.policy().observe(core.now(), peer.id, Report::from_headers(&head.headers))
-                }
-                Err(_) => link.policy().observe_silence(peer.id),
-            }
-        }
-
-        match response {
-            Ok(_) => {
+        let started = Instant::now();
+        match probe(&link, &peer, link.timeout(IO_TIMEOUT)).await {
+            Ok(()) => {
                 round_trip = started.elapsed();
                 peer.metrics.round_trips.observe(round_trip.as_secs_f64());
             }
@@ -48,4 +38,25 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
             }
         }
     }
+}
+
+/// Probes once, and tells the policy the outcome.
+pub(super) async fn probe(link: &Link, peer: &Peer, limit: Duration) -> Result<(), PeerError> {
+    let request = || Request::get("/raft/probing");
+    let dialer = &link.options.dialer;
+    let response =
+        link.pool.call(dialer, &peer.url(), request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
+
+    if let Some(core) = link.sink.local_member() {
+        match &response {
+            Ok((head, _)) => link.policy().observe(core.now(), peer.id, report_in(&head.headers)),
+            Err(_) => link.policy().observe_silence(peer.id),
+        }
+    }
+    response.map(drop)
+}
+
+/// None if the sender is etcd, or an older build.
+pub(super) fn report_in(headers: &HeaderMap) -> Option<Report> {
+    serde_json::from_slice(headers.get(REPORT_HEADER)?.as_bytes()).ok()
 }

@@ -103,6 +103,13 @@ impl Registry {
         self.members().peers.get(&id).map(|running| running.peer.clone())
     }
 
+    /// The known members that this member exchanges raft messages with.
+    pub(super) fn connected_peers(&self) -> Vec<u64> {
+        let members = self.members();
+        let connected = members.peers.iter().filter(|(_, running)| running.peer.active_since().is_some());
+        connected.map(|(id, _)| *id).collect()
+    }
+
     pub(super) fn peer_or_remote(&self, id: u64) -> Option<Arc<Peer>> {
         let members = self.members();
         let running = members.peers.get(&id).or_else(|| members.remotes.get(&id));

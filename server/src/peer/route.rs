@@ -37,7 +37,7 @@ use super::repair::{self, startup_server};
 use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
-use super::{Remote, digest, handover, lease_batch, priority, progress, report, snapshot};
+use super::{Remote, digest, handover, lease_batch, probe, progress, report, snapshot};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
@@ -359,7 +359,7 @@ async fn prepare_handover(registry: &Registry, request: &Request<Incoming>) -> O
 
 fn with_report(registry: &Registry, mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     if let Some(handle) = registry.link.sink.local_member() {
-        add(&mut response, priority::HEADER, &handover::own_report(registry, handle));
+        add(&mut response, probe::REPORT_HEADER, &handover::own_report(registry, handle));
     }
     response
 }

@@ -293,21 +293,12 @@ impl Transport {
         handover::resign(&self.0, core).await;
     }
 
-    /// Tells the target of a `move-leader` to keep the leadership. If this fails, its next probe tells it.
-    pub(crate) async fn announce_move(&self, core: &Handle, target: u64) {
-        let status = core.status();
-        if status.leader == status.member_id {
-            self.0.link.policy().request_move(status.term, target);
-            let _ = handover::exchange(&self.0, core, target, 0).await;
-        }
-    }
-
-    /// Undoes `announce_move` if this member still leads. The target learns of it by its next probe.
-    pub(crate) fn withdraw_move(&self, core: &Handle, target: u64) {
-        let status = core.status();
-        if status.leader == status.member_id {
-            self.0.link.policy().withdraw_move(target);
-        }
+    /// Counts a `move-leader` as a handover, and tells the new leader. If that fails, its next probe tells it.
+    pub(crate) async fn record_move(&self, core: &Handle, leader: u64) {
+        // Just after its start, this member may not know how many handovers there have been.
+        let _ = handover::exchange(&self.0, core, leader, 0).await;
+        self.0.link.policy().begin_cooldown(core.now());
+        let _ = handover::exchange(&self.0, core, leader, 0).await;
     }
 
     /// Asks whether a peer can serve clients. Does not need the transport's thread.

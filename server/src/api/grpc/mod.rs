@@ -214,15 +214,15 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
     }
 }
 
-/// The target learns first that it was chosen, so that it does not hand over to a member with a higher priority.
+/// A `move-leader` that succeeds counts as a handover, so that priorities do not undo it at once.
 fn move_leader(api: &Api, core: Handle, call: Call) {
     let transport = api.transport.clone();
     call.unary(async move |request: MoveLeaderRequest| {
-        core.require_root()?;
-        let Some(transport) = &transport else { return maintenance::move_leader(&core, request).await };
-        let target = request.target_id;
-        transport.announce_move(&core, target).await;
-        maintenance::move_leader(&core, request).await.inspect_err(|_| transport.withdraw_move(&core, target))
+        let response = maintenance::move_leader(&core, request).await?;
+        if let Some(transport) = &transport {
+            transport.record_move(&core, request.target_id).await;
+        }
+        Ok(response)
     });
 }
 

@@ -21,6 +21,7 @@ mod members;
 mod membership;
 mod memory;
 mod overload;
+mod priority;
 mod repair;
 mod slow_disk;
 mod starts;

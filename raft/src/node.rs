@@ -244,6 +244,7 @@ impl<L: Log> Node<L> {
         self.flush_proposals();
         self.deferred_changes.tick();
         self.failover.tick();
+        self.fast_quorum.tick();
         self.step_down_if_stalled();
         self.raw.raft.msgs.extend(self.last_heartbeats.clone());
         // The clock pauses whenever this member must not campaign.

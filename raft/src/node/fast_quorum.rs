@@ -19,6 +19,10 @@ use crate::transcode;
 use crate::types::Output;
 use crate::write_log::Log;
 
+/// A follower gets notices until it has left more heartbeats than this without a response. The leader cannot tell
+/// what a silent follower has committed, so reads would wait for every entry that was announced to it.
+const SILENT_TICKS_MAX: u32 = 2;
+
 #[derive(Default)]
 pub(super) struct FastQuorum {
     is_disabled: bool,
@@ -33,6 +37,8 @@ pub(super) struct FastQuorum {
 struct Follower {
     /// Whether its last response to a heartbeat had a report. A restart may change that within a term.
     takes_notices: bool,
+    /// The ticks since that response.
+    silent_ticks: u32,
     /// The highest index that was announced to it. It may have committed up to there.
     announced: u64,
     /// The commit index in raft's last append for it.
@@ -45,6 +51,12 @@ impl FastQuorum {
     fn followers(&self, raft: &Raft<LogStorage>) -> impl Iterator<Item = &Follower> {
         let is_current = self.term == raft.term;
         self.followers.values().filter(move |_| is_current)
+    }
+
+    pub(super) fn tick(&mut self) {
+        for follower in self.followers.values_mut() {
+            follower.silent_ticks = follower.silent_ticks.saturating_add(1);
+        }
     }
 
     /// Whether this member leads, and forms a quorum with `follower` for all uncommitted entries.
@@ -89,6 +101,7 @@ impl FastQuorum {
 
         let follower = self.followers.entry(response.from).or_default();
         follower.takes_notices = response.index > 0;
+        follower.silent_ticks = 0;
         if follower.takes_notices && sequence > follower.report.0 {
             follower.report = (sequence, response.index);
         }
@@ -165,6 +178,15 @@ impl<L: Log> Node<L> {
         (term == raft.term && fast.is_quorum_with(raft, follower)).then(|| fast.read_index(raft))
     }
 
+    /// The highest index that a follower may commit without this member's knowledge. 0 unless this member leads.
+    pub fn announced_index(&self) -> u64 {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader {
+            return 0;
+        }
+        self.fast_quorum.followers(raft).map(|follower| follower.announced).max().unwrap_or(0)
+    }
+
     /// On the leader: announces the uncommitted entries that have become durable.
     pub(super) fn send_notices(&mut self, out: &mut Output) {
         let (raft, fast) = (&self.raw.raft, &mut self.fast_quorum);
@@ -179,6 +201,7 @@ impl<L: Log> Node<L> {
             if fast.is_quorum_with(raft, to)
                 && let Some(follower) = fast.followers.get_mut(&to)
                 && follower.takes_notices
+                && follower.silent_ticks <= SILENT_TICKS_MAX
                 && index > follower.announced.max(commit)
             {
                 follower.announced = index;

@@ -19,7 +19,7 @@ const STEP_ENTRIES_MAX: usize = 4096;
 const STEP_BYTES_MAX: usize = 4 << 20;
 /// The steps of a transfer may run on a thread that drives connections until they have visited this many entries.
 const SHORT_ENTRIES_MAX: usize = 64;
-/// A message of this length takes no further revision.
+/// A message exceeds this length only if a single revision does.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 
 /// The responses for a [`Span`].
@@ -54,11 +54,13 @@ struct Measured {
     events: Extent,
     /// The main revision of the last event.
     main: i64,
+    /// If the message has earlier revisions than that: their events, and the first change after them.
+    earlier: Option<(Extent, Revision)>,
 }
 
 impl Measured {
     fn at(first: Revision) -> Measured {
-        Measured { first, next: first, events: Extent::default(), main: first.main }
+        Measured { first, next: first, events: Extent::default(), main: first.main, earlier: None }
     }
 }
 
@@ -213,26 +215,31 @@ impl Transfer {
         let fragment_head = WatchResponse { fragment: true, ..self.head.clone() };
         let fragment_head_len = fragment_head.encoded_len() as u64;
         let mut pairs = view.pairs();
-        let mut head = None;
+        let mut end = None;
 
         let has_more = self.advance(view, &mut message.next, budget, |change, before| {
             let len = Event::field_len(change, before.map(|meta| pairs.len_of(&meta)).transpose()?);
             let with_event = fragment_head_len + message.events.bytes + len as u64;
 
-            // A message ends between revisions once it is long enough, and within one only as a fragment.
-            if change.revision.main != message.main && message.events.bytes >= BATCH_BYTES_MAX {
-                head = Some(&self.head);
+            if change.revision.main != message.main && message.events.items > 0 {
+                message.earlier = Some((message.events, change.revision));
+            }
+
+            // A message ends before the revision that makes it too long, and within a revision only as a fragment.
+            if let Some((events, following)) = message.earlier.filter(|_| with_event > BATCH_BYTES_MAX) {
+                message.events = events;
+                end = Some((&self.head, following));
             } else if message.events.items > 0 && self.fragment_bytes.is_some_and(|max| with_event >= max) {
-                head = Some(&fragment_head);
+                end = Some((&fragment_head, change.revision));
             } else {
                 message.events.count(len);
                 message.main = change.revision.main;
             }
-            Ok(head.is_none())
+            Ok(end.is_none())
         })?;
 
-        Ok(match head {
-            Some(head) => begin_message(head, message, Some(message.next)),
+        Ok(match end {
+            Some((head, following)) => begin_message(head, message, Some(following)),
             None if has_more => Phase::Measure(message),
             None => begin_message(&self.head, message, None),
         })

@@ -5,7 +5,7 @@
 //! | requests | [`url`], [`credentials`], [`fields`], [`txn`] |
 //! | responses | [`status`], [`response`] |
 //! | the current call | [`scope`], [`activity`], [`slow_call`], [`text_format`] |
-//! | admission to memory and threads | [`pool`], [`holder`], [`allowance`], [`blocking`], [`runtime`] |
+//! | admission to memory and threads | [`pool`], [`holder`], [`lasting`], [`allowance`], [`blocking`], [`runtime`] |
 #![forbid(unsafe_code)]
 
 pub mod activity;
@@ -15,6 +15,8 @@ pub mod credentials;
 pub mod fields;
 mod gate;
 pub mod holder;
+pub mod lasting;
+mod ledger;
 pub mod pool;
 pub mod response;
 pub mod runtime;

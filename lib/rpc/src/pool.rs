@@ -13,16 +13,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use crate::gate::Gate;
+use crate::ledger::Ledger;
 use crate::scope;
 use crate::turns::{Ticket, Turns};
 
 /// The memory of a lease on the leader, with its place in the queue of expiries.
-const LEASE_BYTES: usize = 256;
+pub(crate) const LEASE_BYTES: usize = 256;
 
 /// The memory of a process for its clients.
 #[derive(Debug, Clone)]
 pub struct Pools {
-    /// Open connections and leases. They stay for any time, so the budget and the store's cache shrink to make room.
+    /// Lasting memory: connections, streams, watchers, leases and tokens. They stay for any time, so the budget and the
+    /// store's cache shrink to make room.
     pub connections: Arc<Pool>,
     /// The same as [`Pools::budget`].
     pub calls: Arc<Pool>,
@@ -46,7 +48,7 @@ impl Pools {
         pools
     }
 
-    /// The memory for all calls, requests, responses, watchers and events.
+    /// The memory for all calls, requests, responses and events.
     pub fn budget(&self) -> &Arc<Pool> {
         &self.calls
     }
@@ -89,6 +91,7 @@ pub struct Pool {
     may_have_waiters: AtomicBool,
     state: Mutex<State>,
     uploads: Gate,
+    pub(crate) ledger: Ledger,
 }
 
 #[derive(Debug)]
@@ -104,8 +107,14 @@ impl Pool {
     /// Creates a pool of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Pool> {
         let state = Mutex::new(State { stalled: 0, stalls: 0, waiting: Turns::new() });
-        let (used, may_have_waiters, uploads) = Default::default();
-        Arc::new(Pool { limit: limit.into(), used, may_have_waiters, state, uploads })
+        Arc::new(Pool {
+            limit: limit.into(),
+            used: AtomicUsize::new(0),
+            may_have_waiters: AtomicBool::new(false),
+            state,
+            uploads: Gate::default(),
+            ledger: Ledger::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
+use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::url::Url;
 
@@ -28,6 +29,8 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How often the largest holders are looked for.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// How often connections learn that their memory is overdrawn.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// The oldest connection reacts this much later than the newest.
@@ -143,17 +146,31 @@ pub(super) async fn run<R: Routes>(
         tokio::task::spawn_local(accept(port, Rc::clone(&dispatcher)));
     }
 
-    while timeout(SHED_INTERVAL, &mut stopped).await.is_err() {
-        if options.pools.connections.headroom() == 0 {
+    tokio::select! {
+        () = &mut stopped => {}
+        () = relieve(&options.pools.connections) => {}
+    }
+    drop(dispatcher);
+    let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;
+    Ok(())
+}
+
+/// Closes connections while lasting memory is overdrawn: the largest holders, or else the newest. Never returns.
+async fn relieve(pool: &Pool) {
+    loop {
+        let is_relieved = lasting::review(pool);
+        let must_shed = pool.headroom() == 0 && !is_relieved;
+        if must_shed {
             log::warn!(
                 "connections and leases exceed their memory: closing connections; raise the memory limit"
             );
             OVERDRAWN.notify_waiters();
         }
+
+        // A server with few clients has no reason to wake often.
+        let is_calm = pool.used() < pool.limit() / 16;
+        sleep(if must_shed || is_calm { SHED_INTERVAL } else { REVIEW_INTERVAL }).await;
     }
-    drop(dispatcher);
-    let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;
-    Ok(())
 }
 
 /// Waits until the limits allow another client.

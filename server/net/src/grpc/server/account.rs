@@ -6,17 +6,19 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
 use trilith_rpc::blocking::CONNECTION_THREADS_MAX;
 use trilith_rpc::holder::Holder;
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::scope::Scope;
 
+use super::tables::{Slots, Tables};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use crate::overload;
 
@@ -59,6 +61,9 @@ pub(super) struct Account {
     /// Unsent responses, which stop growing when no handler runs. If both were one holder, the calls that wait for
     /// its share could be what exceeds it.
     pub(super) responses: Holder,
+    /// What stays for as long as the client likes, such as its watch streams.
+    pub(super) lasting: LastingHolder,
+    pub(super) tables: Rc<Tables>,
     /// The client is in this process. It already holds its uploads, and frees them only by sending them.
     pub(super) is_local: Cell<bool>,
     pub(super) intake: Cell<Intake>,
@@ -82,6 +87,7 @@ pub(super) struct Account {
     /// Each other call has a clone: it has an upload, or no request yet.
     upload_calls: Rc<()>,
     unsampled_bytes: Cell<usize>,
+    unsampled_responses: Cell<usize>,
     /// The handlers that wait until the client has read its responses.
     queue: Mutex<()>,
 }
@@ -90,20 +96,25 @@ pub(super) struct Account {
 #[derive(Debug)]
 pub(super) struct Admission {
     _memory: Reservation,
+    _slots: Slots,
     _exemption: Option<Rc<()>>,
     _urgency: Option<Rc<()>>,
     _kind: Rc<()>,
 }
 
 impl Account {
-    pub(super) fn new(budget: &Arc<Pool>) -> Rc<Account> {
+    pub(super) fn new(pools: &Pools, remote: Option<SocketAddr>) -> Rc<Account> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let budget = pools.budget();
+        let lasting = LastingHolder::new(&pools.connections, remote);
         Rc::new(Account {
             id,
             uploads: Uploads::new(id, budget),
             calls: Holder::new(budget),
             responses: Holder::new(budget),
+            tables: Tables::new(&lasting),
+            lasting,
             is_local: Cell::new(false),
             intake: Cell::new(Intake::Open),
             last_input: Cell::new(Input::Call),
@@ -117,6 +128,7 @@ impl Account {
             small_calls: Rc::default(),
             upload_calls: Rc::default(),
             unsampled_bytes: Cell::new(0),
+            unsampled_responses: Cell::new(0),
             queue: Mutex::default(),
         })
     }
@@ -198,13 +210,36 @@ impl Account {
         let _exemption = is_exempt.then(|| Rc::clone(&self.exempt_calls));
         let _urgency = is_urgent.then(|| Rc::clone(&self.urgent_calls));
         let _kind = Rc::clone(&self.upload_calls);
-        (is_exempt || self.accept_call()).then_some(Admission { _memory, _exemption, _urgency, _kind })
+        let _slots = self.tables.add_calls(1);
+        (is_exempt || self.accept_call()).then_some(Admission {
+            _memory,
+            _slots,
+            _exemption,
+            _urgency,
+            _kind,
+        })
     }
 
-    /// Counts a small response. If it is to be tracked until it is sent, returns the bytes to charge for it.
-    pub(super) fn sample(&self, response_bytes: usize) -> Option<usize> {
+    /// Like [`Account::admit`], for a call that stays open. No pause could help, so it is refused at once.
+    pub(super) fn admit_lasting(&self, bytes: usize, is_urgent: bool) -> Option<Admission> {
+        // A client that leaks watchers must not lose its leases too.
+        let is_exempt = is_urgent && !self.has_urgent_call();
+        (is_exempt || self.lasting.admits(bytes)).then(|| Admission {
+            _memory: self.lasting.charge(bytes),
+            _slots: self.tables.add_stream(),
+            _exemption: None,
+            _urgency: is_urgent.then(|| Rc::clone(&self.urgent_calls)),
+            _kind: Rc::clone(&self.small_calls),
+        })
+    }
+
+    /// Counts a small response. If it is to be tracked until it is sent, returns the bytes to charge for it, and the
+    /// number of responses that it stands for.
+    pub(super) fn sample(&self, response_bytes: usize) -> Option<(usize, usize)> {
+        self.unsampled_responses.update(|count| count + 1);
         self.unsampled_bytes.update(|bytes| bytes + response_bytes + RESPONSE_OVERHEAD_BYTES);
-        (self.unsampled_bytes.get() >= SAMPLE_BYTES).then(|| self.unsampled_bytes.take())
+        (self.unsampled_bytes.get() >= SAMPLE_BYTES)
+            .then(|| (self.unsampled_bytes.take(), self.unsampled_responses.take()))
     }
 
     /// Waits until the responses are within their share. The next waiter goes on when the result is dropped, so that

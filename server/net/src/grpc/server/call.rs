@@ -25,6 +25,7 @@ use trilith_process::runtime::Tokio;
 use trilith_rpc::activity::{self, LastCaller, Observation, Observe, Origin};
 use trilith_rpc::blocking;
 use trilith_rpc::credentials::Caller;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::{Body, Parts, Pieces, Response};
 use trilith_rpc::scope::Scope;
@@ -34,7 +35,7 @@ use trilith_telemetry::metrics::Stopwatch;
 
 use super::account::Account;
 use super::call_log::CallLog;
-use super::class::Class;
+use super::class::{Class, lasting_bytes};
 use super::handlers::NewHandlers;
 use super::large_response::{EVICTED, Evicted, LargeResponse};
 use super::receiver::{RequestReceiver, gathering};
@@ -74,17 +75,17 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// An in-process connection, which has no address and no certificate.
-    pub(super) fn local(options: &Options, stop: Stop) -> Connection {
+    /// A connection without a certificate.
+    pub(super) fn new(options: &Options, remote: Option<SocketAddr>, stop: Stop) -> Connection {
         let Options { receive_limit, slow_call, pools, .. } = *options;
         Connection {
             common_name: None,
-            remote: None,
+            remote,
             local_addr: None,
             receive_limit,
             slow_call,
             stop,
-            account: Account::new(pools.budget()),
+            account: Account::new(pools, remote),
             last_caller: RefCell::default(),
             new_handlers: NewHandlers::default(),
         }
@@ -534,9 +535,13 @@ impl Call {
         }
 
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
-        let (class, header_bytes) =
-            (Class::of(path.path()), head.headers.values().map(|value| value.len()).sum());
-        let Some(admission) = account.admit(header_bytes, class == Class::Urgent) else {
+        let class = Class::of(path.path());
+        let header_bytes: usize = head.headers.values().map(|value| value.len()).sum();
+        let admission = match lasting_bytes(path.path()) {
+            Some(bytes) => account.admit_lasting(bytes + header_bytes, class == Class::Urgent),
+            None => account.admit(header_bytes, class == Class::Urgent),
+        };
+        let Some(admission) = admission else {
             // Fails only if the client is gone.
             let _ =
                 respond.send_response(wire::trailers_only(StatusCode::OK, &status::TOO_MANY_REQUESTS), true);
@@ -585,6 +590,16 @@ impl Call {
     /// Records the client's API version in the metrics.
     pub fn count_version(&self) {
         self.requests.recorder.count_version(&self.headers);
+    }
+
+    /// The holder of what this call makes the server keep, such as watchers and leases.
+    pub fn lasting_holder(&self) -> LastingHolder {
+        let account = &self.requests.connection.account;
+        // The clients of the JSON gateway share its connections, and must not pay for each other.
+        if account.is_local.get() {
+            return LastingHolder::new(account.lasting.pool(), self.requests.remote);
+        }
+        account.lasting.clone()
     }
 
     /// The client's metadata.

@@ -30,3 +30,17 @@ impl Class {
         }
     }
 }
+
+/// The memory of a call that stays open for as long as its client likes: its task, and the state of its handler. None
+/// for other calls. The sizes were measured as the growth of the resident set.
+pub(super) fn lasting_bytes(path: &str) -> Option<usize> {
+    match path {
+        "/etcdserverpb.Watch/Watch"
+        | "/v3lockpb.Lock/Lock"
+        | "/v3electionpb.Election/Campaign"
+        | "/v3electionpb.Election/Observe" => Some(8 << 10),
+        "/etcdserverpb.Lease/LeaseKeepAlive" => Some(5 << 10),
+        "/grpc.health.v1.Health/Watch" => Some(3 << 10),
+        _ => None,
+    }
+}

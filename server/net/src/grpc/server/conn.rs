@@ -4,10 +4,12 @@ use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use h2::server::Builder;
-use h2::{Ping, PingPong};
+use h2::{Ping, PingPong, Reason};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
@@ -21,6 +23,7 @@ use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use super::{Call, Options, PlainRequest, Routes, Stop};
 use crate::cork::{Corked, with_corked};
 use crate::grpc::tracing;
+use crate::overload;
 use crate::rope::Rope;
 use crate::tls::Stream;
 
@@ -28,6 +31,8 @@ use crate::tls::Stream;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a connection that arrives during a diversion takes new calls. Its client must then choose a server again.
 const VISIT_TIME: Duration = Duration::from_secs(1);
+/// How long the calls of an evicted connection may take to end. Its streams are not waited for: clients resume them.
+const EVICTION_GRACE: Duration = Duration::from_millis(500);
 /// Within these bounds, a stream's window holds the largest request, which then needs no further round trip.
 const WINDOW_BYTES_MIN: usize = 2 << 20;
 const WINDOW_BYTES_MAX: usize = 16 << 20;
@@ -80,9 +85,8 @@ async fn serve_until<R: Routes>(
     let plain_handler = routes.pages().map(|pages| pages.http2_handler(&mut stream, options, stop.clone()));
     let shared = Connection {
         common_name: stream.common_name().cloned(),
-        remote: stream.peer_addr(),
         local_addr: tracing::is_on().then(|| stream.local_addr()).flatten(),
-        ..Connection::local(&options, visit_ends.unwrap_or(stop))
+        ..Connection::new(&options, stream.peer_addr(), visit_ends.unwrap_or(stop))
     };
     let shared = Rc::new(shared);
 
@@ -95,7 +99,7 @@ async fn serve_until<R: Routes>(
             diversion.register(stream.downgrade());
         }
         let turn = Turn::default();
-        let filter = FrameFilter::new(stream, policy, turn.clone());
+        let filter = FrameFilter::new(stream, policy, turn.clone(), Rc::clone(&shared.account.tables));
         drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)
     };
     if let Err(error) = with_corked(stream, serve).await {
@@ -113,7 +117,7 @@ pub async fn serve_local<R: Routes>(
     options: Options,
     stop: Stop,
 ) {
-    let shared = Connection { remote, ..Connection::local(&options, stop) };
+    let shared = Connection::new(&options, remote, stop);
     shared.account.is_local.set(true);
     let mut handlers = Handlers::default();
     drive(io, Turn::default(), &mut handlers, routes, None, &options, Rc::new(shared)).await;
@@ -158,6 +162,8 @@ async fn serve_calls<R: Routes>(
     let mut lost = pin!(ping_until_timeout(ping, options));
     let mut stopped = pin!(shared.stop.wait_owned());
     let mut evicted = pin!(shared.account.evicted.notified());
+    let mut displaced = pin!(shared.account.lasting.eviction());
+    let mut calls_ended = None;
     let mut stopping = false;
 
     loop {
@@ -165,6 +171,7 @@ async fn serve_calls<R: Routes>(
             windows.announce(uploads, &mut connection);
             let next = connection.poll_accept(cx);
             if next.is_pending() {
+                shared.account.tables.frames_taken();
                 uploads.connection.register(cx.waker());
                 // h2 may just have read the acknowledgement that a change has waited for.
                 windows.announce(uploads, &mut connection);
@@ -178,6 +185,19 @@ async fn serve_calls<R: Routes>(
                 stopping = true;
                 connection.graceful_shutdown();
                 continue;
+            }
+            // A connection of the JSON gateway serves many clients, so it is never evicted.
+            () = &mut displaced, if calls_ended.is_none() && !shared.account.is_local.get() => {
+                connection.graceful_shutdown();
+                let is_idle = || !shared.account.tables.has_calls();
+                calls_ended = Some(Box::pin(timeout(EVICTION_GRACE, overload::until(is_idle))));
+                continue;
+            }
+            Some(_) = OptionFuture::from(calls_ended.as_mut()) => {
+                // This names the last call that was read, so the client may repeat later ones.
+                connection.abrupt_shutdown(Reason::NO_ERROR);
+                let _ = poll_fn(|cx| Poll::Ready(connection.poll_closed(cx))).await;
+                return;
             }
             () = &mut evicted => {
                 return log::warn!("closed a connection that reads no responses, because others need the memory");

@@ -2,20 +2,22 @@
 //!
 //! One pass does three things that h2 has no hook for. It replaces `:authority` values that h2 would reject
 //! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), and counts calls
-//! before h2 has queued them all (`throttle.rs`).
+//! and frames before h2 has queued them all (`throttle.rs`, `tables.rs`).
 //!
 //! Input is read into h2's buffer and scanned in place. It is copied only when an authority must be replaced, or when
-//! a read ends inside a frame header or a HEADERS frame.
+//! a read ends inside a frame header or a HEADERS frame, or when h2 has enough frames for now.
 
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::{self, REPLACEMENT};
 use super::pings::{GoAway, PingPolicy};
+use super::tables::Tables;
 use super::throttle::{CALL_COST_BYTES, Turn};
 
 /// Length of the client connection preface.
@@ -25,6 +27,8 @@ const FRAME_HEADER_BYTES: usize = 9;
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const READ_BYTES: usize = 16 << 10;
 
+/// The type of a DATA frame.
+const DATA: u8 = 0;
 /// The type of a HEADERS frame, and its flags.
 const HEADERS: u8 = 1;
 const END_HEADERS: u8 = 0x4;
@@ -46,12 +50,16 @@ struct Scanner {
     /// Pings not yet reported to the policy. Acknowledgements do not count.
     pings: u32,
     turn: Turn,
+    tables: Rc<Tables>,
+    /// The last scan has stopped at a frame that h2 must not get yet.
+    is_held: bool,
 }
 
 impl Scanner {
-    /// Returns how many bytes pass unchanged. The rest begins with an incomplete frame, or with a frame that has an
-    /// invalid authority. The range locates that authority within its frame.
+    /// Returns how many bytes pass unchanged. The rest begins with a frame that is incomplete, is held back, or has
+    /// an invalid authority. The range locates that authority within its frame.
     fn scan(&mut self, bytes: &[u8]) -> (usize, Option<Range<usize>>) {
+        self.is_held = false;
         let mut at = 0;
         loop {
             let passed = self.skip_bytes.min(bytes.len() - at);
@@ -62,6 +70,12 @@ impl Scanner {
                 return (at, None);
             };
 
+            let is_queued = matches!(kind, HEADERS | DATA);
+            if is_queued && self.tables.has_enough_frames() {
+                self.is_held = true;
+                return (at, None);
+            }
+
             let frame_bytes = FRAME_HEADER_BYTES + payload_bytes(header);
             if kind == HEADERS && frame_bytes <= FRAME_HEADER_BYTES + PAYLOAD_BYTES_MAX {
                 let Some(frame) = bytes.get(at..at + frame_bytes) else { return (at, None) };
@@ -70,6 +84,9 @@ impl Scanner {
                 }
             }
 
+            if is_queued {
+                self.tables.add_frame();
+            }
             if kind == HEADERS {
                 self.turn.update(|bytes| bytes + CALL_COST_BYTES);
             }
@@ -105,7 +122,7 @@ fn is_only_pings(parts: &[io::IoSlice<'_>]) -> bool {
 pub(super) struct FrameFilter<S> {
     socket: S,
     scanner: Scanner,
-    /// Input that h2 has not read yet. The first `ready_bytes` are scanned; the rest is an incomplete frame.
+    /// Input that h2 has not read yet. The first `ready_bytes` are scanned.
     buffered: Vec<u8>,
     ready_bytes: usize,
     policy: PingPolicy,
@@ -114,8 +131,8 @@ pub(super) struct FrameFilter<S> {
 }
 
 impl<S: AsyncRead + Unpin> FrameFilter<S> {
-    pub(super) fn new(socket: S, policy: PingPolicy, turn: Turn) -> FrameFilter<S> {
-        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, turn };
+    pub(super) fn new(socket: S, policy: PingPolicy, turn: Turn, tables: Rc<Tables>) -> FrameFilter<S> {
+        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, turn, tables, is_held: false };
         FrameFilter { socket, scanner, buffered: Vec::new(), ready_bytes: 0, policy, go_away: None }
     }
 
@@ -135,7 +152,16 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
 
     /// Appends scanned input to `buffer`.
     fn poll_scanned(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.scanner.is_held {
+            self.scan_buffered();
+        }
+
         while self.ready_bytes == 0 {
+            if self.scanner.is_held {
+                // The connection's task runs the calls that h2 has, and then reads on.
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             if self.buffered.is_empty() {
                 // Fast path: scan in the caller's buffer.
                 let before = buffer.filled().len();
@@ -171,6 +197,10 @@ impl<S: AsyncRead + Unpin> FrameFilter<S> {
         buffer.put_slice(&self.buffered[..len]);
         self.buffered.drain(..len);
         self.ready_bytes -= len;
+        if self.buffered.is_empty() {
+            // An idle connection keeps no buffer.
+            self.buffered = Vec::new();
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -232,7 +262,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
-    use std::rc::Rc;
     use std::time::Duration;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -245,8 +274,9 @@ mod tests {
     use crate::grpc::server::tests::options;
 
     fn filter<S: AsyncRead + Unpin>(socket: S) -> FrameFilter<S> {
-        let connection = Rc::new(Connection::local(&options(), Stop::new().1));
-        FrameFilter::new(socket, PingPolicy::new(Some(Duration::ZERO), connection), Turn::default())
+        let connection = Rc::new(Connection::new(&options(), None, Stop::new().1));
+        let tables = Rc::clone(&connection.account.tables);
+        FrameFilter::new(socket, PingPolicy::new(Some(Duration::ZERO), connection), Turn::default(), tables)
     }
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

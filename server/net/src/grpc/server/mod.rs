@@ -12,7 +12,7 @@
 //! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
 //! [`unary`] or other [`large_response`] waits while the budget is full. The [`sender`] of a long-lived stream never
 //! does, and takes smaller steps instead. [`throttle`] and [`uploads`] slow a client down, and [`crate::overload`]
-//! decides when waiting does not help.
+//! decides when waiting does not help. Streams that stay open, and h2's [`tables`], are [`trilith_rpc::lasting`] memory.
 
 mod accept;
 mod account;
@@ -34,6 +34,7 @@ mod pings;
 mod receiver;
 mod sender;
 mod stop;
+mod tables;
 mod threads;
 mod throttle;
 mod txn_size;

@@ -192,12 +192,12 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::io::{Repeat, repeat};
     use tokio::task::{unconstrained, yield_now};
-    use trilith_rpc::pool::Pool;
+    use trilith_rpc::pool::Pools;
 
     use super::*;
 
     fn endless_input() -> Throttled<Repeat> {
-        Throttled::new(repeat(0), Account::new(&Pool::new(1 << 30)), Turn::default())
+        Throttled::new(repeat(0), Account::new(&Pools::new(1 << 30), None), Turn::default())
     }
 
     /// Returns the number of bytes that can be read without a wait.

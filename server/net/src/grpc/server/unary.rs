@@ -20,6 +20,7 @@ use super::account::Account;
 use super::backlog::Backlog;
 use super::class::Class;
 use super::large_response::LargeResponse;
+use super::tables::Slots;
 use super::{txn_size, wire};
 use crate::overload::{Progress, eviction};
 use crate::rope::Rope;
@@ -135,14 +136,18 @@ impl Execution {
         // Sending fails only if the client is gone.
         let mut stream = respond.send_response(wire::head(), false).ok()?;
         let len = response.0.len();
-        let Some(bytes) = (if len > SMALL_RESPONSE_BYTES_MAX { Some(len) } else { account.sample(len) })
-        else {
+        let tracked = if len > SMALL_RESPONSE_BYTES_MAX { Some((len, 1)) } else { account.sample(len) };
+        let Some((bytes, responses)) = tracked else {
             let _ = stream
                 .send_data(response.0.into(), false)
                 .and_then(|()| stream.send_trailers(wire::ok_trailers()));
             return None;
         };
-        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, account.responses.charge(bytes))))
+
+        // While an earlier response is unsent, those since then are likely to wait in h2 too. Their calls have ended.
+        let queued = account.tables.add_calls(if account.responses.held() > 0 { responses - 1 } else { 0 });
+        let memory = account.responses.charge(bytes);
+        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, memory, queued)))
     }
 }
 
@@ -152,6 +157,7 @@ async fn send_tracked(
     mut stream: SendStream<Rope>,
     response: Response,
     memory: Reservation,
+    _queued: Slots,
 ) {
     if response.0.len() > SMALL_RESPONSE_BYTES_MAX {
         let large = LargeResponse::of_built(&account);

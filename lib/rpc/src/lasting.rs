@@ -1,0 +1,175 @@
+//! Decides which client pays when lasting memory is short.
+//!
+//! Connections, streams, watchers, leases and tokens stay for as long as their clients like. They have a pool of their
+//! own, so they never take the memory of calls. Waiting for that pool would not help, so one rule covers whatever a
+//! connection holds:
+//!
+//! 1. Until seven eighths of the pool are used, nothing is refused.
+//! 2. Beyond that, the largest holders get nothing more. They keep what they have.
+//! 3. If smaller holders then fill the pool, the connections of the largest are closed.
+//!
+//! Closing helps only if large holders have a good part of the pool. If leases or plain connections have filled it,
+//! no holder is evicted, and each may have a part of what is left.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::ledger::{Entry, SMALL_BYTES_MAX};
+use crate::pool::{LEASE_BYTES, Pool, Reservation};
+
+/// The lasting memory of one client. Clones share it.
+#[derive(Debug, Clone)]
+pub struct LastingHolder(Arc<Client>);
+
+#[derive(Debug)]
+struct Client {
+    pool: Arc<Pool>,
+    entry: Arc<Entry>,
+    leases: LeaseOwner,
+    /// Only a client's first refusal is logged.
+    was_refused: AtomicBool,
+}
+
+/// Counts a lease as its client's while it lives. The memory itself is charged for all leases together, because every
+/// member has them, and because they outlive the connection.
+#[derive(Debug, Clone, Default)]
+pub struct LeaseOwner(Arc<()>);
+
+impl LastingHolder {
+    /// Creates a holder that holds nothing. `address` names it in the log.
+    pub fn new(pool: &Arc<Pool>, address: Option<SocketAddr>) -> LastingHolder {
+        LastingHolder(Arc::new(Client {
+            pool: Arc::clone(pool),
+            entry: Arc::new(Entry { address, ..Entry::default() }),
+            leases: LeaseOwner::default(),
+            was_refused: AtomicBool::new(false),
+        }))
+    }
+
+    /// The pool that all holders share.
+    pub fn pool(&self) -> &Arc<Pool> {
+        &self.0.pool
+    }
+
+    /// Counts bytes until the result is dropped. It may overdraw the pool.
+    pub fn charge(&self, bytes: usize) -> Reservation {
+        self.0.pool.charge(bytes).held_by(&self.0.entry.held)
+    }
+
+    /// Whether the client may keep further bytes. If not, the caller must refuse its request.
+    pub fn admits(&self, bytes: usize) -> bool {
+        let Client { pool, entry, was_refused, .. } = &*self.0;
+        if pool.used().saturating_add(bytes) <= pool.limit() / 8 * 7 {
+            return true;
+        }
+
+        let held = entry.held.load(Relaxed) + self.lease_bytes();
+        // The distance to the largest holder keeps equal clients from evicting each other in turn.
+        let share = pool.ledger.largest_bytes().map_or(pool.headroom() / 4, |largest| largest / 4 * 3);
+        let is_admitted = bytes < pool.headroom() && held + bytes <= share.max(SMALL_BYTES_MAX);
+
+        if !is_admitted && !was_refused.swap(true, Relaxed) {
+            log::warn!(remote = entry.remote().as_str(), "held-bytes" = held;
+                "memory is short, so a client gets no further streams, watchers or leases; \
+                 check it for leaks, or raise the memory limit");
+        }
+        is_admitted
+    }
+
+    /// Like [`LastingHolder::admits`], for one more than `all_leases`. The result must live as long as the lease.
+    pub fn admit_lease(&self, all_leases: usize) -> Option<LeaseOwner> {
+        // No eviction frees a lease, so the last ones are kept for clients that have few.
+        let are_scarce = all_leases * LEASE_BYTES >= self.0.pool.limit() / 32 * 29;
+        let has_many = self.lease_bytes() >= SMALL_BYTES_MAX;
+        (!(are_scarce && has_many) && self.admits(LEASE_BYTES)).then(|| self.0.leases.clone())
+    }
+
+    fn lease_bytes(&self) -> usize {
+        (Arc::strong_count(&self.0.leases.0) - 1) * LEASE_BYTES
+    }
+
+    /// Completes when the client's connection must close. A holder for which no task waits here is never evicted.
+    /// Call it only once.
+    pub async fn eviction(&self) {
+        self.0.pool.ledger.add(&self.0.entry);
+        self.0.entry.eviction.notified().await;
+    }
+}
+
+/// Finds the largest holders, and evicts them if the pool is full. Returns whether memory is about to become free.
+/// A server calls this several times a second.
+pub fn review(pool: &Pool) -> bool {
+    // The margin lets new clients connect between two reviews.
+    let excess_bytes = pool.used().saturating_sub(pool.limit() / 32 * 31);
+    pool.is_short() && pool.ledger.review(excess_bytes, pool.limit() / 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn client(pool: &Arc<Pool>) -> LastingHolder {
+        let holder = LastingHolder::new(pool, None);
+        assert!(pin!(holder.eviction()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        holder
+    }
+
+    fn is_evicted(holder: &LastingHolder) -> bool {
+        holder.0.entry.is_evicted.load(Relaxed)
+    }
+
+    /// Takes up to `count` MiB, one at a time.
+    fn take(holder: &LastingHolder, count: usize) -> Vec<Reservation> {
+        let take_one = |_| {
+            review(holder.pool());
+            holder.admits(MIB).then(|| holder.charge(MIB))
+        };
+        (0..count).map_while(take_one).collect()
+    }
+
+    #[test]
+    fn the_largest_holder_is_refused_first_and_evicted_once_others_need_its_memory() {
+        let pool = Pool::new(128 * MIB);
+        let greedy = client(&pool);
+        let leaked = take(&greedy, 200);
+        assert_eq!(leaked.len(), 112);
+
+        let modest = client(&pool);
+        let first = take(&modest, 12);
+        assert!(!review(&pool) && !is_evicted(&greedy));
+
+        let second = take(&modest, 10);
+        assert_eq!(first.len() + second.len(), 22);
+        assert!(is_evicted(&greedy) && !is_evicted(&modest));
+    }
+
+    #[test]
+    fn no_holder_is_evicted_for_a_flood_of_plain_connections() {
+        let pool = Pool::new(128 * MIB);
+        let established = client(&pool);
+        let _watchers = take(&established, 1);
+        let _connections = pool.charge(127 * MIB);
+
+        assert_eq!(take(&established, 10).len(), 2);
+        assert!(!is_evicted(&established));
+    }
+
+    #[test]
+    fn leases_count_for_the_client_that_has_asked_for_them() {
+        let pool = Pool::new(MIB);
+        let greedy = client(&pool);
+        let grant =
+            || greedy.admit_lease(pool.used() / LEASE_BYTES).map(|owner| (owner, pool.charge(LEASE_BYTES)));
+        let leases: Vec<_> = std::iter::from_fn(grant).collect();
+
+        assert_eq!(leases.len() * LEASE_BYTES, MIB / 8 * 7);
+        assert!(client(&pool).admit_lease(leases.len()).is_some());
+    }
+}

@@ -1,0 +1,95 @@
+//! Lists the clients that keep lasting memory, and evicts the largest when it runs out.
+
+use std::cmp::Reverse;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::sync::Notify;
+
+/// A client that keeps no more than this is never evicted. It is enough for a watch stream with a few watchers, and a
+/// stream of renewals.
+pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
+
+/// One client's line in the ledger.
+#[derive(Debug, Default)]
+pub(crate) struct Entry {
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) held: Arc<AtomicUsize>,
+    pub(crate) is_evicted: AtomicBool,
+    pub(crate) eviction: Notify,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    entries: Mutex<Vec<Weak<Entry>>>,
+    /// What the largest client kept at the last review. 0 if no client would be evicted.
+    largest_bytes: AtomicUsize,
+}
+
+impl Ledger {
+    fn entries(&self) -> MutexGuard<'_, Vec<Weak<Entry>>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lists a client for as long as its entry lives.
+    pub(crate) fn add(&self, entry: &Arc<Entry>) {
+        let entries = &mut *self.entries();
+        if entries.len() == entries.capacity() {
+            entries.retain(|entry| entry.strong_count() > 0);
+            // With room to spare, the passes take constant time for each client.
+            entries.reserve(entries.len());
+        }
+        entries.push(Arc::downgrade(entry));
+    }
+
+    /// What the client keeps that would be evicted first.
+    pub(crate) fn largest_bytes(&self) -> Option<usize> {
+        Some(self.largest_bytes.load(Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    /// Evicts the largest clients until they free `excess_bytes`, or until the large ones together keep at most
+    /// `tolerated_bytes`. Returns whether any evicted client has yet to free its memory.
+    pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
+        let mut leaving_bytes = 0;
+        let mut large = Vec::new();
+        for entry in self.entries().iter().filter_map(Weak::upgrade) {
+            let held = entry.held.load(Relaxed);
+            if entry.is_evicted.load(Relaxed) {
+                leaving_bytes += held;
+            } else if held > SMALL_BYTES_MAX {
+                large.push((held, entry));
+            }
+        }
+        large.sort_unstable_by_key(|(held, _)| Reverse(*held));
+
+        let mut large_bytes: usize = large.iter().map(|(held, _)| held).sum();
+        let largest = large.first().filter(|_| large_bytes > tolerated_bytes);
+        // Until an evicted client is gone, the others keep the share that it was evicted for.
+        if leaving_bytes == 0 {
+            self.largest_bytes.store(largest.map_or(0, |(held, _)| *held), Relaxed);
+        }
+
+        for (held, entry) in large {
+            if leaving_bytes >= excess_bytes || large_bytes <= tolerated_bytes {
+                break;
+            }
+            log::warn!(remote = entry.remote().as_str(), "held-bytes" = held;
+                "closing the connection that holds the most memory, because other clients need it; \
+                 check that client for leaked watchers and streams, or raise the memory limit");
+            entry.is_evicted.store(true, Relaxed);
+            entry.eviction.notify_one();
+            leaving_bytes += held;
+            large_bytes -= held;
+        }
+        leaving_bytes > 0
+    }
+}
+
+impl Entry {
+    /// The client's address for the log.
+    pub(crate) fn remote(&self) -> String {
+        self.address.map_or_else(|| "local".to_owned(), |address| address.to_string())
+    }
+}

@@ -1,0 +1,113 @@
+//! Charges a connection for h2's tables of streams and frames.
+//!
+//! The tables grow with a burst, and h2 neither shrinks them nor reports their sizes. So this module counts what
+//! enters them, and the charge follows the peaks. The sizes are those of h2 0.4; `killtest holders` compares the total
+//! with the resident set.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::pool::{Pool, Reservation};
+
+/// A stream, and its entry in the index by id.
+const STREAM_BYTES: usize = 400;
+/// The three queued frames of a response: headers, message and trailers.
+const RESPONSE_BYTES: usize = 900;
+/// A received frame that no call has taken yet.
+const FRAME_BYTES: usize = 250;
+/// The charge for a new connection includes tables of this size.
+const INITIAL_BYTES: usize = 6 << 10;
+/// Once a quarter of the pool is used, h2 gets this many frames at a time, unless its table is larger already. Calls
+/// that end at once then never pile up.
+const FRUGAL_FRAMES_MAX: usize = 32;
+
+/// The entries in a table, and the most that it has had.
+#[derive(Debug, Default)]
+struct Level {
+    now: Cell<usize>,
+    peak: Cell<usize>,
+}
+
+#[derive(Debug)]
+pub(super) struct Tables {
+    streams: Level,
+    responses: Level,
+    frames: Level,
+    pool: Arc<Pool>,
+    memory: RefCell<Reservation>,
+}
+
+/// Entries of the tables, which later calls can reuse once this is dropped.
+#[derive(Debug)]
+pub(super) struct Slots {
+    tables: Rc<Tables>,
+    streams: usize,
+    responses: usize,
+}
+
+impl Tables {
+    pub(super) fn new(holder: &LastingHolder) -> Rc<Tables> {
+        Rc::new(Tables {
+            streams: Level::default(),
+            responses: Level::default(),
+            frames: Level::default(),
+            pool: Arc::clone(holder.pool()),
+            memory: RefCell::new(holder.charge(0)),
+        })
+    }
+
+    /// Counts a stream that stays open.
+    pub(super) fn add_stream(self: &Rc<Tables>) -> Slots {
+        self.raise(&self.streams, 1);
+        Slots { tables: Rc::clone(self), streams: 1, responses: 0 }
+    }
+
+    /// Counts calls whose responses may all be queued at the same time.
+    pub(super) fn add_calls(self: &Rc<Tables>, count: usize) -> Slots {
+        self.raise(&self.streams, count);
+        self.raise(&self.responses, count);
+        Slots { tables: Rc::clone(self), streams: count, responses: count }
+    }
+
+    /// Whether any call is in progress, apart from streams that stay open.
+    pub(super) fn has_calls(&self) -> bool {
+        self.responses.now.get() > 0
+    }
+
+    /// Whether further frames must wait for [`Tables::frames_taken`].
+    pub(super) fn has_enough_frames(&self) -> bool {
+        self.frames.now.get() >= self.frames.peak.get().max(FRUGAL_FRAMES_MAX)
+            && self.pool.used() > self.pool.limit() / 4
+    }
+
+    pub(super) fn add_frame(&self) {
+        self.raise(&self.frames, 1);
+    }
+
+    /// Records that the calls now run, and take their frames.
+    pub(super) fn frames_taken(&self) {
+        self.frames.now.set(0);
+    }
+
+    fn raise(&self, level: &Level, count: usize) {
+        level.now.update(|now| now + count);
+        if level.now.get() <= level.peak.get() {
+            return;
+        }
+
+        level.peak.set(level.now.get());
+        let bytes = self.streams.peak.get() * STREAM_BYTES
+            + self.responses.peak.get() * RESPONSE_BYTES
+            + self.frames.peak.get() * FRAME_BYTES;
+        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
+    }
+}
+
+impl Drop for Slots {
+    fn drop(&mut self) {
+        self.tables.streams.now.update(|now| now - self.streams);
+        self.tables.responses.now.update(|now| now - self.responses);
+    }
+}

@@ -87,6 +87,11 @@ impl Messages {
         }
     }
 
+    /// Fails if the current message exceeds `--max-recv-bytes`. It must have started, and be unread.
+    pub(super) fn check_len(&self) -> Result<(), Status> {
+        self.receiver.message_len(&self.pending[..HEADER_BYTES]).map(drop)
+    }
+
     /// Whether a transaction has succeeded. Its response must have started, and be unread.
     pub(super) fn has_succeeded(&self) -> bool {
         // `succeeded` follows the header, and is omitted if it is false.

@@ -82,6 +82,8 @@ pub(super) struct Rewriter {
     content: usize,
     /// Whether the bytes up to the next field are replaced with zeros.
     erases: bool,
+    /// For a watch response: its watcher.
+    pub(super) watch_id: i64,
     /// For a watch response: whether it is marked as a fragment.
     pub(super) is_fragment: bool,
     /// The highest mod revision of a pair. In a watch response, that is the revision of the last event.
@@ -98,6 +100,7 @@ impl Rewriter {
             pending: Vec::new(),
             content: HEADER_BYTES,
             erases: false,
+            watch_id: 0,
             is_fragment: false,
             last_revision: 0,
         }
@@ -154,6 +157,7 @@ impl Rewriter {
         let is_unwrapped = matches!(self.open[..], [_, (Shape::GuardResult, _), _]);
         let field = if is_unwrapped && tag >> 3 == 1 { Field::Removed } else { shape.field(tag >> 3) };
         match (shape, tag >> 3) {
+            (Shape::Watch, 2) => self.watch_id = number as i64,
             (Shape::Watch, 7) => self.is_fragment = number != 0,
             (Shape::Pair, 3) => self.last_revision = self.last_revision.max(number as i64),
             _ => {}

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use trilith_net::grpc::metrics::CallMetrics;
 use trilith_net::grpc::server::{Call, PlainHttp, Routes};
 use trilith_proto::etcdserverpb::MemberListRequest;
-use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::Response;
 
@@ -64,7 +63,6 @@ impl Proxy {
                 namespace,
                 metrics,
                 budget: Arc::clone(budget),
-                watchers: Holder::new(budget),
             }),
             registry: (!flags.advertise.is_empty()).then(|| Arc::clone(registry)),
             calls,

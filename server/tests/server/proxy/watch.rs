@@ -383,3 +383,41 @@ fn a_late_watcher_rejoins_while_writes_continue() {
         wait_for_watchers(cluster.client(0), 1).await;
     });
 }
+
+#[test]
+fn many_keys_share_few_streams_and_the_failure_of_one_watch_spares_the_others() {
+    const KEYS: i64 = 2000;
+    let mut cluster = Cluster::start("proxy-watch-shared", 1, &[]);
+    let proxy = ProxyProcess::start(&[cluster.client(0).to_string()], &["--max-recv-bytes=100000"]);
+    let key = |number: i64| WatchCreateRequest { key: format!("k{number}").into(), ..Default::default() };
+
+    block_on(async {
+        let client = connect(proxy.address()).await;
+        let (mut stream, _) = watch(&client, key(0)).await;
+        for number in 1..KEYS {
+            stream.send(&create(key(number)));
+            assert_eq!(next(&mut stream).await.watch_id, number);
+        }
+        assert!(metric(cluster.client(0), "etcd_debugging_mvcc_watch_stream_total") < 70);
+
+        stream.send(&create(WatchCreateRequest { range_end: "a".into(), ..key(0) }));
+        assert_eq!(next(&mut stream).await.cancel_reason, "mvcc: watcher range is empty");
+        let (mut failing, _) = watch(&client, key(KEYS)).await;
+        client.put(&format!("k{KEYS}"), vec![0; 200_000]).await;
+        assert!(failing.next::<WatchResponse>().await.unwrap_err().starts_with("8 "));
+        wait_for_watchers(cluster.client(0), KEYS as u64).await;
+
+        cluster.kill(0);
+        cluster.restart(0, &[]);
+        let mut revision = 0;
+        for number in [KEYS - 1, KEYS / 2, 0] {
+            revision = put(cluster.client(0), &format!("k{number}"), "v").await.unwrap();
+            let response = next(&mut stream).await;
+            assert_eq!((response.watch_id, revisions(&response)), (number, vec![revision]));
+        }
+
+        wait_for_watchers(cluster.client(0), KEYS as u64).await;
+        stream.send(&PROGRESS);
+        assert_eq!(next(&mut stream).await.header.unwrap().revision, revision);
+    });
+}

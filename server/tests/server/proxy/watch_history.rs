@@ -108,6 +108,12 @@ fn run(specs: Vec<Launch>) {
         let (mut history, mut records) = (Vec::new(), Vec::new());
         let (mut acknowledged, mut compacted) = (1, 0);
         let writer = connect(proxy.address()).await;
+        // Beyond this many ranges, watches share their streams to the cluster.
+        let mut quiet = Vec::new();
+        for letter in 128..228 {
+            quiet.push(watch(&writer, prefix(letter, 0)).await);
+        }
+
         let rounds = Sender::new(0);
         for round in 0..ROUNDS {
             let mut killed = None;

@@ -4,6 +4,7 @@
 //! A catch-up is a feed that reads history for one group. It reads only as fast as the client does, so flow control
 //! leaves the backlog in the cluster's store.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,14 +12,19 @@ use std::time::Duration;
 use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep, timeout};
 use trilith_net::feed::{self, Feed, Limits, Reader, Registry};
+use trilith_proto::etcdserverpb::WatchProgressRequest;
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_rpc::allowance;
 use trilith_rpc::status::Status;
 
 use super::batch::Batch;
-use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, Source, Topic, Update};
+use super::multiplex::Multiplexer;
+use super::source::{
+    Admission, Context, End, PROGRESS_RETRY_DELAY, Received, Source, Topic, Update, WATCH, send_request,
+};
 
-/// The time between routine progress requests. They keep the position of a quiet range ahead of compactions.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The id of a catch-up's watch, which is alone on its stream.
+const CATCH_UP_ID: i64 = 1;
 /// The size of a log while memory is plentiful.
 const LOG_BYTES_MAX: usize = 4 << 20;
 /// A catch-up closes its watch, and so frees its window, when the client has not taken a batch for this long.
@@ -29,6 +35,19 @@ impl feed::Topic for Topic {
     type Filter = ();
     type State = Inbox;
     type End = End;
+}
+
+/// The shared feeds of a proxy, and their streams to the cluster.
+#[derive(Debug, Clone)]
+pub(super) struct Feeds {
+    pub(super) registry: Arc<Registry<Topic>>,
+    streams: Arc<Multiplexer>,
+}
+
+impl Feeds {
+    pub(super) fn new(context: Arc<Context>) -> Feeds {
+        Feeds { registry: Registry::new(), streams: Arc::new(Multiplexer::new(context)) }
+    }
 }
 
 /// What subscribers tell the task of a shared feed.
@@ -52,69 +71,68 @@ fn lock(feed: &Feed<Topic>) -> MutexGuard<'_, State> {
     feed.state.state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Repeats `follow` until it ends for another reason than a broken stream or a switch to another endpoint.
-async fn resume<F: Future<Output = Result<(), End>>>(
-    context: &Context,
-    follow: impl Fn() -> F,
-) -> Result<(), End> {
-    loop {
-        let mut switches = context.upstream.switches();
-        let outcome = tokio::select! {
-            outcome = follow() => outcome,
-            _ = switches.changed() => Err(End::Interrupted),
-        };
-        let Err(End::Interrupted) = outcome else { return outcome };
-        sleep(RETRY_DELAY).await;
-    }
-}
-
-async fn run_shared(context: Arc<Context>, feed: Arc<Feed<Topic>>) {
+async fn run_shared(streams: Arc<Multiplexer>, feed: Arc<Feed<Topic>>) {
     let mut compacted = 0;
-    while let Err(end) = resume(&context, || follow(&context, &feed, compacted)).await {
-        // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
-        let End::Compacted(_, revision) = end else {
-            feed.close(end);
-            break;
-        };
-        compacted = revision;
+    loop {
+        let Err(end) = follow(&streams, &feed, compacted).await;
+        match end {
+            // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
+            End::Compacted(_, revision) => compacted = revision,
+            _ if end.is_temporary() => sleep(end.retry_delay()).await,
+            _ => break feed.close(end),
+        }
     }
     lock(&feed).unasked = None;
 }
 
 /// Opens the watch and publishes its batches until it fails.
-async fn follow(context: &Context, feed: &Feed<Topic>, compacted: i64) -> Result<(), End> {
+async fn follow(streams: &Multiplexer, feed: &Feed<Topic>, compacted: i64) -> Result<Infallible, End> {
+    let context = &streams.context;
     let next = feed.position().max(compacted);
     let mut asked = lock(feed).unasked.take();
     // Overlap by one revision: a member reports no progress to a watcher that starts in its future.
-    let (mut source, position) = Source::open(context, &feed.topic, (next - 1).max(compacted), next).await?;
-    let admission = Admission { header: position.header, cancel_reason: None };
-    publish(context, feed, position);
+    let mut watch = streams.watch(&feed.topic, (next - 1).max(compacted));
+    let admission = match watch.next().await.and_then(Received::into_created) {
+        Err(End::Refused(refusal)) => {
+            // New watchers are refused at once, while established ones may wait for another attempt.
+            for waiting in asked.into_iter().chain(lock(feed).unasked.take()) {
+                let _ = waiting.send(refusal.clone());
+            }
+            return Err(End::Refused(refusal));
+        }
+        created => created?,
+    };
+
+    // An empty batch marks the position.
+    let next = if next == 0 { admission.header.revision.saturating_add(1) } else { next };
+    publish(context, feed, Batch::new(admission.header, next..next, Vec::new(), context.budget.charge(0)));
     let _ = asked.take().map(|asked| asked.send(admission));
 
     let mut requested = 0;
-    let mut progress = pin!(sleep(PROGRESS_INTERVAL));
+    let mut retry = pin!(sleep(PROGRESS_RETRY_DELAY));
     loop {
         let unasked = lock(feed).unasked.take_if(|_| asked.is_none());
         if unasked.is_some() {
             asked = unasked;
-            source.request_admission().await?;
+            watch.request_admission();
         }
 
-        let wanted = Some(lock(feed).wanted).filter(|wanted| *wanted >= feed.position());
-        if progress.is_elapsed() || wanted.is_some_and(|wanted| wanted > requested) {
-            requested = wanted.unwrap_or(requested);
-            source.request_progress().await?;
-            let delay = if wanted.is_some() { PROGRESS_RETRY_DELAY } else { PROGRESS_INTERVAL };
-            progress.as_mut().reset(Instant::now() + delay);
+        let wanted = lock(feed).wanted;
+        let awaits_progress = wanted >= feed.position();
+        if awaits_progress && (wanted > requested || retry.is_elapsed()) {
+            requested = wanted;
+            watch.request_progress();
+            retry.as_mut().reset(Instant::now() + PROGRESS_RETRY_DELAY);
         }
 
         tokio::select! {
-            update = source.next() => match update? {
-                Update::Batch(batch) => publish(context, feed, batch),
-                Update::Admission(admission) => drop(asked.take().map(|asked| asked.send(admission))),
+            received = watch.next() => match received?.into_update(feed.position())? {
+                Some(Update::Batch(batch)) => publish(context, feed, batch),
+                Some(Update::Admission(admission)) => drop(asked.take().map(|asked| asked.send(admission))),
+                None => {}
             },
             () = feed.state.work.notified() => {}
-            () = &mut progress => {}
+            () = &mut retry, if awaits_progress => {}
         }
     }
 }
@@ -131,7 +149,18 @@ fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
 /// Starts a catch-up at a revision. It is not shared, because only a new watch proves that the history still exists.
 pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> Reader<Topic> {
     let run = |feed: Arc<Feed<Topic>>| async move {
-        resume(&context, || read_history(&context, &feed)).await.unwrap_or_else(|end| feed.close(end));
+        loop {
+            let mut switches = context.upstream.switches();
+            let outcome = tokio::select! {
+                outcome = read_history(&context, &feed) => outcome,
+                _ = switches.changed() => Err(End::Interrupted),
+            };
+            match outcome {
+                Ok(()) => break,
+                Err(end) if end.is_temporary() => sleep(end.retry_delay()).await,
+                Err(end) => break feed.close(end),
+            }
+        }
     };
     Registry::new().subscribe(topic, (), next, next, |feed| tokio::spawn(run(feed)).abort_handle())
 }
@@ -140,17 +169,20 @@ pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> 
 async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> {
     // Open no watch while the group has not taken the last batch.
     feed.demand().await;
-    let (mut source, _) = Source::open(context, &feed.topic, feed.position(), feed.position()).await?;
+    let (mut sender, receiver) = context.upstream.open(WATCH, &feed.topic.identity.metadata()).await?;
+    send_request(&mut sender, feed.topic.create_request(CATCH_UP_ID, feed.position())).await?;
+    let mut source = Source::new(context, receiver);
     source.continues_after_drop = false;
+    source.next().await?.into_created()?;
 
     loop {
         timeout(STALL_TIMEOUT, feed.demand()).await.map_err(|_| End::Interrupted)?;
-        let Ok(update) = timeout(PROGRESS_RETRY_DELAY, source.next()).await else {
+        let Ok(received) = timeout(PROGRESS_RETRY_DELAY, source.next()).await else {
             // Only a progress response shows that the history has no more events.
-            source.request_progress().await?;
+            send_request(&mut sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
             continue;
         };
-        if let Update::Batch(batch) = update? {
+        if let Some(Update::Batch(batch)) = received?.into_update(feed.position())? {
             let is_dropped = batch.is_dropped;
             publish(context, feed, batch);
             if is_dropped {
@@ -169,13 +201,9 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Joins the feed of a topic at its end. The position of a new feed is 0 until its watch exists.
-    pub(super) fn new(
-        context: Arc<Context>,
-        feeds: &Arc<Registry<Topic>>,
-        topic: &Arc<Topic>,
-    ) -> Subscription {
-        let spawn = |feed| tokio::spawn(run_shared(context.clone(), feed)).abort_handle();
-        Subscription { reader: feeds.subscribe(topic, (), i64::MAX, 0, spawn), context, watchers: 0 }
+    pub(super) fn new(context: Arc<Context>, feeds: &Feeds, topic: &Arc<Topic>) -> Subscription {
+        let spawn = |feed| tokio::spawn(run_shared(Arc::clone(&feeds.streams), feed)).abort_handle();
+        Subscription { reader: feeds.registry.subscribe(topic, (), i64::MAX, 0, spawn), context, watchers: 0 }
     }
 
     /// Asks the member for its revision, and whether it would create a watcher. Concurrent callers share a request,

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Wake, Waker};
 
 use tokio::sync::mpsc::UnboundedSender;
-use trilith_net::feed::{Reader, Registry};
+use trilith_net::feed::Reader;
 use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
 use super::batch::{Batch, Format, head, send_events};
-use super::feed::{Subscription, catch_up};
+use super::feed::{Feeds, Subscription, catch_up};
 use super::relay::Relay;
 use super::source::{Context, End, Topic};
 
@@ -85,7 +85,7 @@ pub(super) struct Group {
 impl Group {
     pub(super) fn new(
         context: Arc<Context>,
-        feeds: &Arc<Registry<Topic>>,
+        feeds: &Feeds,
         topic: &Arc<Topic>,
         ready: UnboundedSender<Arc<Topic>>,
     ) -> Group {

@@ -1,8 +1,8 @@
 //! The Watch service: watchers with the same range and credentials share one watch on the cluster.
 //!
-//! A [`source`] is one watch on the cluster. It yields [`batch`]es, each of which holds all events of an interval of
-//! revisions. A [`feed`] keeps the batches of a source in a bounded log. A client's [`stream`] has one reader for
-//! each [`group`] of watchers with the same range.
+//! A [`source`] reads a stream from the cluster, which [`multiplex`] shares among watches. A watch yields [`batch`]es,
+//! each of which holds all events of an interval of revisions. A [`feed`] keeps the batches of a watch in a bounded
+//! log. A client's [`stream`] has one reader for each [`group`] of watchers with the same range.
 //!
 //! A watcher accepts a batch only if the interval contains its next revision, so no event is skipped or repeated. Any
 //! gap, whether from an early start revision, a full log or a compaction, is filled by a feed of the group's own.
@@ -13,35 +13,44 @@
 mod batch;
 mod feed;
 mod group;
+mod multiplex;
 mod relay;
 mod source;
 mod stream;
 
 use std::sync::Arc;
 
-use trilith_net::feed::Registry;
 use trilith_net::grpc::server::{Call, Requests, Responses};
 
+use feed::Feeds;
 pub(super) use source::Context;
-use source::Topic;
 
 use super::identity::Identity;
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]
-pub(super) struct Watches(Arc<Context>, Arc<Registry<Topic>>);
+pub(super) struct Watches(Arc<Context>, Feeds);
 
 impl Watches {
     pub(super) fn new(context: Context) -> Watches {
-        Watches(Arc::new(context), Registry::new())
+        let context = Arc::new(context);
+        Watches(Arc::clone(&context), Feeds::new(context))
     }
 
     /// Starts the handler of a Watch call.
     pub(super) fn serve(&self, call: Call) {
-        let (Watches(context, feeds), metadata) = (self.clone(), call.headers().clone());
+        let Watches(context, feeds) = self.clone();
+        let metadata = call.headers().clone();
+        let holder = call.lasting_holder();
         call.streaming(async move |requests: &mut Requests, replies: &mut Responses| {
-            let serve =
-                Box::pin(stream::serve(context.clone(), feeds, Identity::of(&metadata), requests, replies));
+            let serve = Box::pin(stream::serve(
+                context.clone(),
+                feeds,
+                Identity::of(&metadata),
+                holder,
+                requests,
+                replies,
+            ));
             context.leader.guard(&metadata, serve).await
         });
     }

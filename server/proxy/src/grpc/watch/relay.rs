@@ -12,7 +12,7 @@ use trilith_rpc::allowance::STALLED_BYTES_MIN;
 use trilith_rpc::status::Status;
 
 use super::batch::Format;
-use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, RETRY_DELAY, Topic, WATCH, send_request};
+use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, Topic, WATCH, send_request};
 use crate::grpc::messages::Messages;
 use crate::grpc::rewrite::{Rewriter, Shape};
 
@@ -44,7 +44,7 @@ impl<'a> Relay<'a> {
     pub(super) async fn run(&mut self, sender: &mut ResponseSender<'_>) -> Result<(), End> {
         loop {
             match self.watch(sender).await {
-                Err(End::Interrupted) if !self.is_partial => sleep(RETRY_DELAY).await,
+                Err(end) if end.is_temporary() && !self.is_partial => sleep(end.retry_delay()).await,
                 outcome => return outcome,
             }
         }

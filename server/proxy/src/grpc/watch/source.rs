@@ -1,4 +1,4 @@
-//! One watch on the cluster, on a stream of its own, read as batches with adjacent intervals of revisions.
+//! Reads a watch stream from the cluster. Each of its watches yields batches with adjacent intervals of revisions.
 //!
 //! Only events and progress responses advance the position. The header of other responses may be ahead of the events.
 
@@ -8,14 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, message};
 use prost::{DecodeError, Message};
-use trilith_net::grpc::client::Sender;
+use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
-use trilith_proto::etcdserverpb::{
-    ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-};
+use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use trilith_proto::mvccpb;
 use trilith_rpc::allowance::STALLED_BYTES_MIN;
-use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::status::{self, Code, Status};
 
@@ -35,10 +32,11 @@ pub(super) const NO_WATCHER: i64 = -1;
 pub(super) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 /// The pause before a broken watch is opened again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The same after the member has refused it for lack of memory.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time between progress requests while a response is needed. A member ignores them while a watcher lags.
 pub(super) const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const WATCH_ID: i64 = 1;
 /// A batch may take an eighth of the free memory, within these limits.
 const BATCH_BYTES_MIN: usize = 8 << 10;
 const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -52,8 +50,6 @@ pub(in crate::grpc) struct Context {
     pub(in crate::grpc) namespace: Namespace,
     pub(in crate::grpc) metrics: Arc<ProxyMetrics>,
     pub(in crate::grpc) budget: Arc<Pool>,
-    /// The account of all watchers, with their watches on the cluster.
-    pub(in crate::grpc) watchers: Holder,
 }
 
 /// What watchers must have in common to share a watch. The keys include the namespace.
@@ -63,6 +59,22 @@ pub(super) struct Topic {
     pub(super) key: Bytes,
     pub(super) range_end: Bytes,
     pub(super) filters: Vec<i32>,
+}
+
+impl Topic {
+    /// The request for a watch that serves all watchers of the topic, whatever their other options.
+    pub(super) fn create_request(&self, watch_id: i64, start_revision: i64) -> RequestUnion {
+        RequestUnion::CreateRequest(WatchCreateRequest {
+            key: self.key.clone(),
+            range_end: self.range_end.clone(),
+            filters: self.filters.clone(),
+            start_revision,
+            watch_id,
+            progress_notify: true,
+            prev_kv: true,
+            fragment: true,
+        })
+    }
 }
 
 /// The member's response to a create request: its revision, and the cancel reason if it refuses.
@@ -87,12 +99,32 @@ impl From<Status> for End {
     fn from(status: Status) -> End {
         match status.code {
             Code::Unavailable | Code::Canceled | Code::Internal => End::Interrupted,
+            _ if status == status::TOO_MANY_REQUESTS => End::Refused(Admission {
+                header: ResponseHeader::default(),
+                cancel_reason: Some(status.to_string()),
+            }),
             _ => End::Failed(status),
         }
     }
 }
 
 impl End {
+    /// Whether a later attempt can resume the watch. A member that is short of memory ends no established watcher.
+    pub(super) fn is_temporary(&self) -> bool {
+        match self {
+            End::Interrupted => true,
+            End::Refused(admission) => {
+                admission.cancel_reason.as_deref() == Some(&*status::TOO_MANY_REQUESTS.message)
+            }
+            End::Compacted(..) | End::Failed(_) => false,
+        }
+    }
+
+    /// The pause before that attempt.
+    pub(super) fn retry_delay(&self) -> Duration {
+        if matches!(self, End::Interrupted) { RETRY_DELAY } else { REFUSED_RETRY_DELAY }
+    }
+
     /// The status for clients whose watchers cannot continue. After a refusal, such as that of an expired token, it
     /// makes them reconnect and log in again, as they would after losing their own connection to a member.
     pub(super) fn status(self) -> Status {
@@ -109,23 +141,28 @@ impl End {
 
 pub(super) enum Update {
     Batch(Batch),
-    /// The response to [`Source::request_admission`].
+    /// The response to a create request.
     Admission(Admission),
 }
 
+/// The responses of a stream.
 pub(super) struct Source<'c> {
     context: &'c Context,
-    create: WatchCreateRequest,
-    sender: Sender,
     messages: Messages,
     /// The message that is arriving. With a rewriter, it is only scanned.
     current: Option<(MessageStart, Option<Rewriter>)>,
-    /// The first revision of the next batch.
-    next: i64,
+    /// A member sends the fragments of a response one after the other, so all watches share this.
     series: Series,
     /// After events that do not fit, the source reads on to learn where they end. Otherwise it yields a dropped batch
     /// for its next revision at once, and cannot continue.
     pub(super) continues_after_drop: bool,
+}
+
+/// A response with all of its fragments.
+pub(super) struct Received {
+    /// Has no events.
+    pub(super) response: WatchResponse,
+    series: Series,
 }
 
 /// The events of a response, or of a series of fragments, as far as they have arrived.
@@ -135,12 +172,14 @@ struct Series {
     /// The revision of the last event, even if that was dropped.
     last_revision: Option<i64>,
     is_dropped: bool,
+    /// A message exceeds `--max-recv-bytes`. That ends its watch, but not the others on the stream.
+    error: Option<Status>,
 }
 
 impl Series {
     fn new(context: &Context) -> Series {
         let memory = context.budget.charge(0);
-        Series { events: Vec::new(), memory, last_revision: None, is_dropped: false }
+        Series { events: Vec::new(), memory, last_revision: None, is_dropped: false, error: None }
     }
 
     fn drop_events(&mut self) {
@@ -185,60 +224,14 @@ impl Series {
 }
 
 impl<'c> Source<'c> {
-    /// Watches from `start`, and yields the revisions from `next`. Both are 0 to begin after the member's revision.
-    /// Also returns an empty batch that marks the position.
-    pub(super) async fn open(
-        context: &'c Context,
-        topic: &Topic,
-        start: i64,
-        next: i64,
-    ) -> Result<(Source<'c>, Batch), End> {
-        let (sender, receiver) = context.upstream.open(WATCH, &topic.identity.metadata()).await?;
-        let create = WatchCreateRequest {
-            key: topic.key.clone(),
-            range_end: topic.range_end.clone(),
-            filters: topic.filters.clone(),
-            start_revision: start,
-            watch_id: WATCH_ID,
-            progress_notify: true,
-            prev_kv: true,
-            fragment: true,
-        };
-
-        let (messages, series) = (Messages::new(receiver), Series::new(context));
-        let mut source = Source {
+    pub(super) fn new(context: &'c Context, receiver: Receiver) -> Source<'c> {
+        Source {
             context,
-            create,
-            sender,
-            messages,
+            messages: Messages::unlimited(receiver),
             current: None,
-            next,
-            series,
+            series: Series::new(context),
             continues_after_drop: true,
-        };
-
-        source.request_admission().await?;
-        let Update::Admission(admission) = source.next().await? else { return Err(End::Interrupted) };
-        if admission.cancel_reason.is_some() {
-            return Err(End::Refused(admission));
         }
-
-        if next == 0 {
-            source.next = admission.header.revision.saturating_add(1);
-        }
-        let position =
-            Batch::new(admission.header, source.next..source.next, Vec::new(), context.budget.charge(0));
-        Ok((source, position))
-    }
-
-    /// Sends the create request. If it is repeated, the member checks token and permission, reports its revision and
-    /// only then refuses the duplicate id. This needs no second watcher, no read and no quorum.
-    pub(super) async fn request_admission(&mut self) -> Result<(), Status> {
-        send_request(&mut self.sender, RequestUnion::CreateRequest(self.create.clone())).await
-    }
-
-    pub(super) async fn request_progress(&mut self) -> Result<(), Status> {
-        send_request(&mut self.sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await
     }
 
     /// The memory that a batch may take now.
@@ -254,6 +247,11 @@ impl<'c> Source<'c> {
             Some(current) => current,
             None => {
                 let start = self.messages.start().await?.ok_or(End::Interrupted)?;
+                if let Err(error) = self.messages.check_len() {
+                    self.series.error = Some(error);
+                    self.series.drop_events();
+                }
+
                 // Only responses with events are long.
                 let is_kept = start.len <= STALLED_BYTES_MIN
                     || (!self.series.is_dropped
@@ -279,51 +277,78 @@ impl<'c> Source<'c> {
             scanner.rewrite(&part)?;
         }
         self.series.last_revision = Some(scanner.last_revision);
-        let response =
-            WatchResponse { header: Some(start.header), fragment: scanner.is_fragment, ..Default::default() };
+        let response = WatchResponse {
+            header: Some(start.header),
+            watch_id: scanner.watch_id,
+            fragment: scanner.is_fragment,
+            ..Default::default()
+        };
         self.current = None;
         Ok(response)
     }
 
-    /// Waits for the next update. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Update, End> {
+    /// Waits for the next response. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Received, End> {
         loop {
             let response = self.receive().await?;
-            let header = response.header.unwrap_or_default();
-            self.context.watermark.observe(header.revision);
-
-            if response.compact_revision != 0 {
-                return Err(End::Compacted(header, response.compact_revision));
-            }
-            if response.created {
-                let refused = response.canceled && response.cancel_reason != DUPLICATE_ID;
-                return Ok(Update::Admission(Admission {
-                    header,
-                    cancel_reason: refused.then_some(response.cancel_reason),
-                }));
-            }
-            if response.canceled {
-                return Err(End::Interrupted);
-            }
+            self.context.watermark.observe(response.header.unwrap_or_default().revision);
 
             // Fragments accumulate in the series until the last one arrives.
             if self.series.is_dropped && !self.continues_after_drop {
-                self.series.last_revision = Some(self.next);
+                self.series.last_revision = None;
             } else if response.fragment {
                 continue;
             }
+            let series = std::mem::replace(&mut self.series, Series::new(self.context));
+            return Ok(Received { response, series });
+        }
+    }
+}
 
-            let Series { events, memory, last_revision, is_dropped } =
-                std::mem::replace(&mut self.series, Series::new(self.context));
-            let end = last_revision.unwrap_or(header.revision).saturating_add(1);
-            // A lagging member reports progress that is behind the position.
-            if end >= self.next {
-                let revisions = std::mem::replace(&mut self.next, end)..end;
-                let mut batch = Batch::new(header, revisions, events, memory);
-                batch.notification = last_revision.is_none() && response.watch_id != NO_WATCHER;
-                batch.is_dropped = is_dropped;
-                return Ok(Update::Batch(batch));
-            }
+impl Received {
+    /// A copy of a progress response, for one of the watches that it applies to.
+    pub(super) fn copy_progress(&self, context: &Context) -> Received {
+        Received { response: self.response.clone(), series: Series::new(context) }
+    }
+
+    /// What the response means for a watch whose next batch begins at the revision `next`. None if it is outdated.
+    pub(super) fn into_update(self, next: i64) -> Result<Option<Update>, End> {
+        let Received { response, series } = self;
+        let header = response.header.unwrap_or_default();
+        if let Some(error) = series.error {
+            return Err(End::Failed(error));
+        }
+        if response.compact_revision != 0 {
+            return Err(End::Compacted(header, response.compact_revision));
+        }
+        if response.created {
+            let is_refused = response.canceled && response.cancel_reason != DUPLICATE_ID;
+            let cancel_reason = is_refused.then_some(response.cancel_reason);
+            return Ok(Some(Update::Admission(Admission { header, cancel_reason })));
+        }
+        if response.canceled {
+            return Err(End::Interrupted);
+        }
+
+        let last_revision = series.last_revision.or(series.is_dropped.then_some(next));
+        let end = last_revision.unwrap_or(header.revision).saturating_add(1);
+        // A lagging member reports progress that is behind the position.
+        if end < next {
+            return Ok(None);
+        }
+
+        let mut batch = Batch::new(header, next..end, series.events, series.memory);
+        batch.notification = last_revision.is_none() && response.watch_id != NO_WATCHER;
+        batch.is_dropped = series.is_dropped;
+        Ok(Some(Update::Batch(batch)))
+    }
+
+    /// Reads the first response of a watch. Fails unless the member has created it.
+    pub(super) fn into_created(self) -> Result<Admission, End> {
+        match self.into_update(0)? {
+            Some(Update::Admission(admission)) if admission.cancel_reason.is_none() => Ok(admission),
+            Some(Update::Admission(refusal)) => Err(End::Refused(refusal)),
+            _ => Err(End::Interrupted),
         }
     }
 }

@@ -12,17 +12,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use trilith_net::feed::Registry;
 use trilith_net::grpc::server::{Requests, ResponseSender, Responses};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Format, head};
+use super::feed::Feeds;
 use super::group::{Group, Output};
 use super::source::{Admission, Context, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::grpc::identity::Identity;
@@ -44,8 +45,9 @@ const REVISION_UNKNOWN: Status =
 
 struct Stream<'r> {
     context: Arc<Context>,
-    feeds: Arc<Registry<Topic>>,
+    feeds: Feeds,
     identity: Identity,
+    holder: LastingHolder,
     output: Output<'r>,
     groups: HashMap<Arc<Topic>, Group>,
     /// The ids in use. As on a member, that of a compacted watcher stays in use until the client cancels it.
@@ -63,8 +65,9 @@ struct Stream<'r> {
 /// Serves one stream until the client is gone. Events continue after a half-close.
 pub(super) async fn serve(
     context: Arc<Context>,
-    feeds: Arc<Registry<Topic>>,
+    feeds: Feeds,
     identity: Identity,
+    holder: LastingHolder,
     requests: &mut Requests,
     replies: &mut Responses,
 ) -> Result<(), Status> {
@@ -78,6 +81,7 @@ pub(super) async fn serve(
         context,
         feeds,
         identity,
+        holder,
         output: Output { sender, hold_from: i64::MAX, relayed: 0 },
         groups: HashMap::new(),
         ids: HashMap::new(),
@@ -196,19 +200,16 @@ impl Stream<'_> {
         self.output.send(Response::of(&response)).await
     }
 
-    /// Reserves the memory of a watcher. The first watcher of a group or feed pays for that too. A stream may always
-    /// have one watcher, so that one client cannot keep all others from watching.
+    /// Reserves the memory of a watcher. The first watcher of a group or feed pays for that too.
     fn reserve_watcher(&self, topic: &Topic) -> Option<Reservation> {
         let keys = topic.key.len() + topic.range_end.len();
         let bytes = match self.groups.contains_key(topic) {
             true => WATCHER_BYTES,
-            false if self.feeds.has(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
+            false if self.feeds.registry.has(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
             false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys,
         };
 
-        let Context { budget, watchers, .. } = &*self.context;
-        let is_first = self.ids.is_empty() && keys <= GROUP_BYTES;
-        (is_first || watchers.held() + bytes <= budget.headroom()).then(|| watchers.charge(bytes))
+        self.holder.admits(bytes).then(|| self.holder.charge(bytes))
     }
 
     fn choose_id(&mut self, requested: i64) -> Result<i64, String> {

@@ -121,7 +121,7 @@ pub async fn run(
     let mut transfer_deadline = None;
 
     let ended = loop {
-        core.step(start.elapsed())?;
+        core.step_in_real_time(start.elapsed())?;
         jobs.begin_due(&mut core)?;
 
         let before = Instant::now();
@@ -162,7 +162,7 @@ pub async fn run(
             },
             result = jobs.next_result() => {
                 // The step tells the core the time, and so how long the job took.
-                core.step(start.elapsed())?;
+                core.step_in_real_time(start.elapsed())?;
                 core.finish_job(result?)?;
             }
             () = handle.woken() => {}

@@ -15,12 +15,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use trilith_rpc::lasting::LeaseOwner;
 use trilith_rpc::status::{self, Status};
 
 /// The maximum TTL that can be granted, in seconds.
 pub const TTL_MAX_SECONDS: i64 = 9_000_000_000;
 /// How often the owner should scan for expired leases.
 pub const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that a member needs after a pause to receive and handle the renewals that have waited.
+const RESUME_GRACE: Duration = Duration::from_secs(2);
 /// The time between two checkpoints of a lease.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// The maximum number of leases in one checkpoint entry.
@@ -44,6 +47,8 @@ struct Lease {
     queued: Option<Duration>,
     /// When the next checkpoint is due.
     checkpoint_at: Option<Duration>,
+    /// The client that has asked this member for the lease.
+    _owner: Option<LeaseOwner>,
 }
 
 /// A lease, or its absence, before a grant or revocation.
@@ -102,8 +107,15 @@ impl Lessor {
     pub fn restore(&mut self, id: i64, ttl: i64, remaining_ttl: i64) {
         assert!(!self.is_primary, "leases are restored before the promotion that gives them an expiry");
         let ttl = ttl.max(self.min_ttl);
-        let lease =
-            Lease { ttl, remaining_ttl, granted_millis: 0, expiry: None, queued: None, checkpoint_at: None };
+        let lease = Lease {
+            ttl,
+            remaining_ttl,
+            granted_millis: 0,
+            expiry: None,
+            queued: None,
+            checkpoint_at: None,
+            _owner: None,
+        };
         self.leases.insert(id, lease);
     }
 
@@ -139,12 +151,26 @@ impl Lessor {
         let ttl = ttl.max(self.min_ttl);
         let expiry = self.is_primary.then(|| now + seconds(ttl));
         let granted_millis = now.as_millis() as u64;
-        let lease =
-            Lease { ttl, remaining_ttl: 0, granted_millis, expiry, queued: expiry, checkpoint_at: None };
+        let lease = Lease {
+            ttl,
+            remaining_ttl: 0,
+            granted_millis,
+            expiry,
+            queued: expiry,
+            checkpoint_at: None,
+            _owner: None,
+        };
         self.leases.insert(id, lease);
         self.expiries.extend(expiry.map(|at| (at, id)));
         self.schedule_checkpoint(id, now + CHECKPOINT_INTERVAL);
         Ok(ttl)
+    }
+
+    /// Keeps `owner` until the lease is revoked.
+    pub fn set_owner(&mut self, id: i64, owner: LeaseOwner) {
+        if let Some(lease) = self.leases.get_mut(&id) {
+            lease._owner = Some(owner);
+        }
     }
 
     /// Removes a revoked lease and notifies the callers that wait for that.
@@ -326,6 +352,18 @@ impl Lessor {
         };
         self.expiries == recorded(|lease| lease.queued)
             && self.checkpoints.as_ref().is_none_or(|times| *times == recorded(|lease| lease.checkpoint_at))
+    }
+
+    /// Keeps leases from expiring because this member has not run for the time `pause`: their renewals may wait in its
+    /// sockets. No lease gains more than it has lost, so even a member that pauses again and again expires them.
+    pub fn resume(&mut self, now: Duration, pause: Duration) {
+        let grace_end = now + RESUME_GRACE;
+        for (_, id) in self.expiries.iter().take_while(|(queued, _)| *queued < grace_end) {
+            let lease = self.leases.get_mut(id).expect("a revocation removes the lease's expiry");
+            if let Some(expiry) = lease.expiry.filter(|expiry| *expiry < grace_end) {
+                lease.expiry = Some(grace_end.min(expiry + pause));
+            }
+        }
     }
 
     /// Marks the leases that have expired by `now` as due.

@@ -28,13 +28,16 @@ mod transfer;
 #[cfg(test)]
 mod model;
 
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::response::Pieces;
 use trilith_rpc::runtime::Runtime;
@@ -74,6 +77,10 @@ pub struct Hub {
     state: Mutex<State>,
     /// Published changes that `state` does not have yet, and their size. Its lock is taken after that of `state`.
     deferred: Mutex<(Vec<Change>, usize)>,
+    /// The first root after each compaction that is not checked yet. Its lock is taken after that of `state`.
+    compacted_roots: Mutex<VecDeque<Root>>,
+    /// There are such roots, and no job works on them yet.
+    needs_check_job: AtomicBool,
     open_streams: AtomicUsize,
     /// Each stream that is catching up has a clone.
     catching_up: Arc<()>,
@@ -85,8 +92,19 @@ impl Hub {
     pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
-        let (pins, deferred, open_streams, catching_up, previous) = Default::default();
-        Arc::new(Hub { reader, runtime, pool, pins, state, deferred, open_streams, catching_up, previous })
+        Arc::new(Hub {
+            reader,
+            runtime,
+            pool,
+            pins: Pins::default(),
+            state,
+            deferred: Mutex::default(),
+            compacted_roots: Mutex::default(),
+            needs_check_job: AtomicBool::new(false),
+            open_streams: AtomicUsize::new(0),
+            catching_up: Arc::default(),
+            previous: Arc::default(),
+        })
     }
 
     /// Queues changes for their watchers. Must be called after each publication of the store that changed keys, in
@@ -143,12 +161,70 @@ impl Hub {
         }
     }
 
+    /// Announces that the next root compacts these revisions. [`Hub::check_compaction`] must follow.
+    pub fn expect_compaction(&self, revisions: Range<i64>) {
+        self.lock().expect_compaction(revisions);
+    }
+
+    /// Queues the search for the lagging watchers that lose no event in the announced compaction. Must be called after
+    /// its root and changes are published, and before the store removes any of its revisions. Needs no runtime.
+    pub fn check_compaction(&self) {
+        // Deferred changes may make further watchers lag.
+        self.distribute();
+        let mut state = self.lock();
+        if state.skip_needless_check() {
+            return;
+        }
+
+        let mut roots = self.compacted_roots();
+        self.needs_check_job.fetch_or(roots.is_empty(), Ordering::AcqRel);
+        roots.push_back(self.reader.root());
+        let wakers = state.take_lagging_wakers();
+        drop((roots, state));
+        for waker in wakers {
+            waker.wake();
+        }
+    }
+
+    /// Starts the queued checks in the background. Streams call this, and so must the member's driver: the streams
+    /// that need a check may all be stalled, and its root pins pages.
+    pub fn start_checks(self: &Arc<Hub>) {
+        if self.needs_check_job.load(Ordering::Acquire) && self.needs_check_job.swap(false, Ordering::AcqRel)
+        {
+            let hub = Arc::clone(self);
+            self.runtime.spawn_blocking(Box::new(move || hub.run_checks()));
+        }
+    }
+
+    fn run_checks(&self) {
+        let mut next = self.compacted_roots().front().cloned();
+        while let Some(root) = next {
+            let mut check = self.lock().begin_check();
+            check.run(&root.view().scanning());
+            let wakers = self.lock().finish_check(check);
+            for waker in wakers {
+                waker.wake();
+            }
+
+            let mut roots = self.compacted_roots();
+            roots.pop_front();
+            next = roots.front().cloned();
+        }
+    }
+
     /// Opens a stream of watchers for the caller of the current call. Dropping it ends them.
     pub fn open(self: &Arc<Hub>) -> Stream {
         self.open_streams.fetch_add(1, Ordering::Relaxed);
         let key = self.lock().open();
         self.lock().set_caller(key, activity::current_caller());
         Stream { hub: self.clone(), key, long_round: None, catching_up: None, owes_progress: false }
+    }
+
+    /// Like [`Hub::open`], for a client that may create any number of watchers, and so is charged for them.
+    pub fn open_for(self: &Arc<Hub>, holder: LastingHolder) -> Stream {
+        let stream = self.open();
+        self.lock().set_holder(stream.key, holder);
+        stream
     }
 
     /// Loads the previous pairs that these deliveries need concurrently. [`Hub::encode`] would load one at a time.
@@ -236,6 +312,10 @@ impl Hub {
     /// The numbers of streams, watchers and queued changes.
     pub fn counts(&self) -> Counts {
         self.lock().counts()
+    }
+
+    fn compacted_roots(&self) -> MutexGuard<'_, VecDeque<Root>> {
+        self.compacted_roots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn deferred(&self) -> MutexGuard<'_, (Vec<Change>, usize)> {
@@ -338,7 +418,10 @@ impl Stream {
             let work = self.hub.lock().take_work(self.key, cx.waker());
             self.catching_up = matches!(work, Work::Round(_)).then(|| Arc::clone(&self.hub.catching_up));
             let round = match work {
-                Work::None => return Poll::Pending,
+                Work::None => {
+                    self.hub.start_checks();
+                    return Poll::Pending;
+                }
                 Work::Deliveries(deliveries) => {
                     self.owes_progress = false;
                     return Poll::Ready(Ok(deliveries));

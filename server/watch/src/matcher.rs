@@ -51,6 +51,11 @@ fn take<K: Ord>(from: &mut HashMap<Bytes, BTreeSet<K>>, key: &Bytes, watcher: K)
             from.remove(key);
         }
     }
+
+    // No client is charged for the space of watchers that are gone.
+    if from.len() < from.capacity() / 8 {
+        from.shrink_to(2 * from.len());
+    }
 }
 
 impl<K: Copy + Ord> Matcher<K> {

@@ -1,7 +1,7 @@
 //! Model test of the hub with random changes, watchers and reading speeds. Every watcher must receive exactly its part
 //! of the history, in order and by whole transactions. A failing run prints its seed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -14,6 +14,7 @@ use trilith_testkit::{Rng, seed};
 use super::catchup::History;
 use super::delivery::{Delivery, Payload};
 use super::matcher::Interval;
+use super::state::compaction::CompactionCheck;
 use super::state::{Counts, State, Work};
 
 /// A pool for a few large values.
@@ -69,6 +70,8 @@ impl History for Log {
 /// A client's view of a watcher.
 struct Client {
     start: i64,
+    /// The start was compacted when the watcher was created.
+    starts_too_early: bool,
     range: (u8, Option<u8>),
     no_put: bool,
     got: Vec<Change>,
@@ -92,6 +95,9 @@ struct World {
     pool: Arc<Pool>,
     /// Clients replace watchers while rounds run.
     replaces_watchers: bool,
+    /// The compacted revision before each compaction that is not checked yet.
+    unchecked: VecDeque<i64>,
+    check: Option<CompactionCheck>,
 }
 
 impl World {
@@ -112,6 +118,8 @@ impl World {
             value_bytes,
             pool,
             replaces_watchers: true,
+            unchecked: VecDeque::new(),
+            check: None,
         }
     }
 
@@ -132,8 +140,35 @@ impl World {
         let (from, changes) = (self.published, &self.log.changes);
         let mut batch: Vec<_> =
             changes.iter().filter(|c| c.revision.main > from && c.revision.main <= to).cloned().collect();
-        self.state.publish(&mut batch);
+        // A long entry's changes are not published.
+        if self.rng.below(30) == 0 {
+            self.state.restore(to);
+        } else {
+            self.state.publish(&mut batch);
+        }
         self.published = to;
+    }
+
+    fn compact(&mut self) {
+        let room = self.published - self.log.compacted.max(0);
+        let revision = self.published - self.rng.between(0, room) / self.rng.pick(&[1, 20]);
+        if revision > self.log.compacted {
+            self.state.expect_compaction(self.log.compacted..revision);
+            self.unchecked.push_back(self.log.compacted);
+            self.log.compacted = revision;
+        }
+    }
+
+    /// Runs the check of the oldest compaction, or applies its result.
+    fn advance_check(&mut self) {
+        if let Some(check) = self.check.take() {
+            self.state.finish_check(check);
+            self.unchecked.pop_front();
+        } else if let Some(&earlier) = self.unchecked.front() {
+            let compacted = std::mem::replace(&mut self.log.compacted, earlier);
+            self.check.insert(self.state.begin_check()).run(&self.log);
+            self.log.compacted = compacted;
+        }
     }
 
     fn create(&mut self) {
@@ -166,6 +201,7 @@ impl World {
         let start = if start == 0 { created.revision + 1 } else { start };
         let client = Client {
             start,
+            starts_too_early: start < self.log.compacted,
             range: (key, end),
             no_put,
             got: vec![],
@@ -196,6 +232,9 @@ impl World {
                 // The writer continues while a round runs.
                 if self.log.visible > self.published && self.rng.below(2) == 0 {
                     self.publish();
+                }
+                if self.rng.below(8) == 0 {
+                    self.advance_check();
                 }
                 // So does the client: it cancels watchers and creates others with the same ids.
                 if self.replaces_watchers && self.rng.below(8) == 0 {
@@ -251,7 +290,11 @@ impl World {
                 }
             }
             Payload::Compacted { compact_revision } => {
-                assert_eq!(Some(compact_revision), self.clients[&key].compacted);
+                let client = &self.clients[&key];
+                assert_eq!(Some(compact_revision), client.compacted);
+                let lost_an_event =
+                    expected(&self.log.changes, client, compact_revision - 1).len() > client.got.len();
+                assert!(lost_an_event || client.starts_too_early, "a watcher has ended without need");
                 if self.rng.below(2) == 0 {
                     assert!(self.state.cancel(key.0, key.1).is_some(), "the client can still cancel it");
                 }
@@ -305,11 +348,8 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
                 world.state.request_progress(stream);
                 world.state.tick_progress(stream);
             }
-            66 if world.rng.below(10) == 0 => {
-                let compacted = world.log.compacted.max(0) as u64;
-                let room = world.log.visible as u64 - compacted;
-                world.log.compacted = (compacted + world.rng.below_u64(room + 1) / 4) as i64;
-            }
+            66 if world.rng.below(4) == 0 => world.compact(),
+            67 => world.advance_check(),
             // Stream 0 reads at once, the others more and more slowly.
             n => {
                 for (i, stream) in world.streams.clone().into_iter().enumerate() {
@@ -322,6 +362,9 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
     }
     while world.published < world.log.visible {
         world.publish();
+    }
+    while !world.unchecked.is_empty() {
+        world.advance_check();
     }
     // With a small pool, catching up takes so many rounds that this loop would never end if it added watchers.
     world.replaces_watchers = world.pool.limit() > SHORT_POOL_BYTES;
@@ -365,6 +408,29 @@ fn a_round_with_enough_memory_finds_several_responses() {
             deliveries.iter().map(|delivery| (delivery.first_revision(), delivery.events())).collect();
         assert_eq!(found, Vec::from_iter((0..responses).map(|n| (Some(2 + 103 * n), 103))));
     }
+}
+
+#[test]
+fn new_watchers_take_turns_with_a_long_replay() {
+    let change = |main| Change {
+        revision: Revision { main, sub: 0 },
+        deleted: false,
+        key: Bytes::from_static(b"k"),
+        kv: Bytes::from_static(&[0; 100_000]),
+    };
+    let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
+    let mut state = State::new(log.visible, Pool::new(1 << 30));
+    let stream = state.open();
+    for start_revision in [2, 298, 300, 150] {
+        let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+        state.create(stream, &request, log.visible).unwrap();
+    }
+
+    let served = [(); 6].map(|()| {
+        let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
+        state.finish_round(stream, round.run(&log, 1 << 20).unwrap())[0].watch_id
+    });
+    assert_eq!(served, [0, 2, 1, 3, 0, 3]);
 }
 
 #[test]

@@ -31,6 +31,7 @@ trilith_disk_check_sync_seconds\tgauge\tquantile\t\tlatency of log syncs in the 
 trilith_disk_check_syncs_per_second\tgauge\t\t\tlog syncs per second in the saved disk check
 trilith_disk_check_timestamp_seconds\tgauge\t\t\tunix time of the saved disk check
 trilith_build_info\tgauge\trelease,commit,store_format,log_format,backup_format\t\tthe build and its formats: always 1
+trilith_client_memory_bytes\tgauge\tkind\t\tmemory that is charged to clients: for their calls, and for what they keep
 trilith_clients_diverted\tgauge\t\t\tthis member is stalled and sends its clients to the others: 1/0
 trilith_disk_full\tgauge\t\t\twrites are refused for lack of disk space: 1/0
 trilith_disk_sync_seconds\thistogram\t\t\tlatency of this member's log syncs, in the log's own finer buckets

@@ -75,6 +75,8 @@ pub(super) struct Shared {
     pub(super) ready: watch::Sender<bool>,
     pub(super) leader_is_lost: watch::Sender<bool>,
     pub(super) fast_quorum: AtomicBool,
+    /// Whether this member leads, and has announced entries that it has not applied.
+    pub(super) may_trail_followers: AtomicBool,
     reads_are_local: AtomicBool,
     disk_full: AtomicBool,
     /// Whether requests that need space wait for the store to free some.
@@ -114,6 +116,9 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Shared {
     pub(super) fn new(config: &Config, ids: Ids, reader: Reader, lessor: Lessor) -> Shared {
+        let logins = Logins::new(config.auth.clone(), config.runtime);
+        logins.tokens.charge_to(&config.pools.connections);
+
         Shared {
             ids,
             limits: Limits {
@@ -150,6 +155,7 @@ impl Shared {
             ready: watch::Sender::new(false),
             leader_is_lost: watch::Sender::new(false),
             fast_quorum: AtomicBool::new(true),
+            may_trail_followers: AtomicBool::new(false),
             reads_are_local: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
             awaits_space: watch::Sender::new(false),
@@ -198,10 +204,11 @@ impl Shared {
         lock(&self.lessor)
     }
 
-    /// Updates the charge for the leases. Returns whether another one fits.
+    /// Updates the charge for the leases. Returns whether there may be another one.
     pub(super) fn charge_leases(&self) -> bool {
         let count = self.lessor().count();
-        self.pools.charge_leases(&mut lock(&self.lease_memory), count)
+        self.pools.charge_leases(&mut lock(&self.lease_memory), count);
+        count < self.pools.leases_max()
     }
 
     pub(super) fn header(&self, revision: i64, raft_term: u64) -> ResponseHeader {

@@ -25,6 +25,7 @@ use crate::core::Handle;
 ///
 /// A member stamps each write with its own auth revision, and the write fails if that is old. With the fast quorum,
 /// the leader learns of a commit after the follower, whereas etcd's clients can expect it to be first.
+/// [`Handle::catch_up_with_followers`] cannot cover that: writes and serializable reads must not wait for it.
 fn change(
     handle: &Handle,
     command: &Command,

@@ -7,6 +7,7 @@ use trilith_proto::etcdserverpb::{
     ResponseHeader,
 };
 use trilith_rpc::holder::Holder;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
@@ -28,7 +29,16 @@ fn header(handle: &Handle) -> Option<ResponseHeader> {
 }
 
 /// Grants a lease. For id 0 the server chooses an id.
-pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Response, Status> {
+pub async fn grant(handle: &Handle, request: LeaseGrantRequest) -> Result<Response, Status> {
+    grant_to(handle, &LastingHolder::new(&handle.pools().connections, None), request).await
+}
+
+/// Like [`grant`], and counts the lease as this client's.
+pub async fn grant_to(
+    handle: &Handle,
+    holder: &LastingHolder,
+    mut request: LeaseGrantRequest,
+) -> Result<Response, Status> {
     if let Some(refused) = handle.over_quota(quota::LEASE_BYTES) {
         return Err(refused.await);
     }
@@ -36,11 +46,14 @@ pub async fn grant(handle: &Handle, mut request: LeaseGrantRequest) -> Result<Re
     if !handle.has_room_for_lease() {
         return Err(status::TOO_MANY_REQUESTS);
     }
+    let owner = holder.admit_lease(handle.lease_count()).ok_or(status::TOO_MANY_REQUESTS)?;
 
     if request.id == 0 {
         request.id = handle.new_lease_id();
     }
-    handle.propose(&Command::LeaseGrant(request)).await
+    let response = handle.propose(&Command::LeaseGrant(request)).await?;
+    handle.set_lease_owner(request.id, owner);
+    Ok(response)
 }
 
 /// Revokes a lease and deletes its keys, for which the caller needs write permission.

@@ -251,3 +251,42 @@ fn locks_and_observers_follow_a_large_revision() {
     let expected = [("k/first", 100_000), ("k/first", 100_001), ("k/1", 0)];
     assert_eq!(expected.map(|_| observe(&mut node)), expected.map(|(key, len)| (key.to_owned(), len)));
 }
+
+#[test]
+fn a_compaction_ends_only_the_lagging_watchers_that_lose_an_event() {
+    let mut node = filled(64 << 20);
+    let from_now = from_last_revision(&node);
+    let mut quiet = watch(&node, "quiet", "", from_now.clone());
+    let mut affected = watch(&node, "other", "", from_now.clone());
+
+    node.delete(delete("k", "l")).unwrap();
+    for _ in 0..2 {
+        node.put("other", "");
+        node.compact(node.revision(), true).unwrap();
+    }
+    node.put("quiet", "");
+    let mut late = watch(&node, "quiet", "", from_now);
+
+    assert_eq!(poll(&mut node, &mut quiet)[0].events(), 1);
+    for stream in [&mut affected, &mut late] {
+        assert!(matches!(poll(&mut node, stream)[0].payload, Payload::Compacted { .. }));
+    }
+}
+
+#[test]
+fn a_response_ends_before_the_revision_that_would_make_it_too_long() {
+    let mut node = TestNode::new();
+    for (prefix, count) in [("a", 9), ("b", 35)] {
+        for number in 0..count {
+            node.put(&format!("{prefix}{number}"), &"v".repeat(100_000));
+        }
+    }
+    node.delete(delete("a", "b")).unwrap();
+    let request = from_last_revision(&node);
+    node.delete(delete("b", "c")).unwrap();
+
+    let mut stream = watch(&node, "a", "c", request);
+    let mut transfer = begin(&mut node, &mut stream);
+    let responses = responses(run(&mut node, &mut transfer, 1 << 20, usize::MAX).0);
+    assert_eq!(Vec::from_iter(responses.iter().map(|response| response.events.len())), [9, 35]);
+}

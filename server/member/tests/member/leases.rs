@@ -174,3 +174,19 @@ fn g6_nothing_is_renewed_before_the_first_entry_of_the_term_is_applied() {
     drop(core);
     assert_eq!(TestNode::on(disk).keep_alive(1).ttl, 60);
 }
+
+#[test]
+fn a_pause_of_the_member_expires_no_lease_but_prolongs_none_for_long() {
+    let mut node = TestNode::new();
+    for (id, ttl) in [(1, 5), (2, 5), (3, 60)] {
+        node.grant(id, ttl).unwrap();
+    }
+    node.now += SECOND * 11;
+    node.core.step_in_real_time(node.now).unwrap();
+
+    node.advance(SECOND);
+    assert_eq!(node.keep_alive(1).ttl, 5);
+    assert_eq!(node.time_to_live(3).ttl, 47);
+    node.advance(SECOND * 2);
+    assert_eq!(node.leases(), [1, 3]);
+}

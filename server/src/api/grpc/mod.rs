@@ -5,6 +5,7 @@ mod inspect;
 mod precedence;
 mod v2_index;
 mod watch;
+mod watch_requests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,13 +123,20 @@ impl Routes for Api {
         // KV calls are short-lived, so they need credentials only if authentication is already enabled.
         let anonymous = path.starts_with("/etcdserverpb.KV/") && !self.core.auth_enabled();
         let core = if anonymous { self.core.clone() } else { self.core.called_by(call.caller()) };
-        if !core.is_behind_caller() || self.diversion.reason().is_some() {
+        let must_wait = core.is_behind_caller() || (reports_local_state(path) && core.may_trail_followers());
+        if !must_wait || self.diversion.reason().is_some() {
             return self.dispatch(core, path, call);
         }
-        let (api, path) = (self.clone(), path.to_owned());
+
+        let api = self.clone();
+        let path = path.to_owned();
         tokio::task::spawn_local(async move {
-            // Catch up with the login that issued the token. If that fails, the token is rejected as unknown.
-            let _ = core.read_point().await;
+            if core.is_behind_caller() {
+                // Catch up with the login that issued the token. If that fails, the token is rejected as unknown.
+                let _ = core.read_point().await;
+            } else if reports_local_state(&path) {
+                core.catch_up_with_followers().await;
+            }
             api.dispatch(core, &path, call);
         });
     }
@@ -167,7 +175,10 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
             call.unary_in_parts(move |request| kv::delete_range(&core, request))
         }
         "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
-        "/etcdserverpb.Lease/LeaseGrant" => start!(unary, lease::grant),
+        "/etcdserverpb.Lease/LeaseGrant" => {
+            let holder = call.lasting_holder();
+            call.unary(async move |request| lease::grant_to(&core, &holder, request).await)
+        }
         "/etcdserverpb.Lease/LeaseRevoke" => start!(unary, lease::revoke),
         "/etcdserverpb.Lease/LeaseTimeToLive" => start!(unary_in_parts, lease::time_to_live),
         "/etcdserverpb.Lease/LeaseLeases" => start!(unary, lease::leases),
@@ -236,8 +247,10 @@ fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
         }
         "/etcdserverpb.Watch/Watch" => {
             let watches = api.watches.clone();
+            let holder = call.lasting_holder();
             call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
-                until_leader_lost(&core, leader_required, watches.serve(&core, requests, responses)).await
+                until_leader_lost(&core, leader_required, watches.serve(&core, holder, requests, responses))
+                    .await
             });
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
@@ -263,6 +276,19 @@ fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
         "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
         _ => call.refuse(no_such_method(path)),
     }
+}
+
+/// The calls that answer from this member's state, with neither a log entry nor a read index. A watch stream decides
+/// for each of its requests.
+fn reports_local_state(path: &str) -> bool {
+    matches!(
+        path,
+        "/etcdserverpb.Maintenance/Status"
+            | "/etcdserverpb.Maintenance/Hash"
+            | "/etcdserverpb.Maintenance/HashKV"
+            | "/etcdserverpb.Maintenance/Snapshot"
+            | "/etcdserverpb.Lease/LeaseLeases"
+    ) || path.starts_with(inspect::PREFIX)
 }
 
 /// The calls that a member serves while it diverts its clients. A snapshot is not among them: it would be stale.

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use trilith_engine::Root;
@@ -18,8 +17,9 @@ use trilith_member::service::watch::refusal;
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Requests, ResponseSender, Responses};
 use trilith_process::runtime::Tokio;
+use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
-use trilith_proto::etcdserverpb::{ResponseHeader, WatchRequest};
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_rpc::{activity, blocking};
@@ -27,9 +27,7 @@ use trilith_telemetry::metrics::Stopwatch;
 use trilith_watch::{Batch, Delivery, Encoder, Hub, Payload, Refused, Stream, Transfer, allowance};
 
 use super::precedence::{Precedence, ReadBy};
-
-/// A stream handles this many requests between two batches, which takes about a millisecond.
-const REQUESTS_PER_TURN_MAX: usize = 512;
+use super::watch_requests::{RequestBatch, RequestBatches};
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]
@@ -58,6 +56,7 @@ impl Watches {
     pub(super) async fn serve(
         &self,
         core: &Handle,
+        holder: LastingHolder,
         requests: &mut Requests,
         responses: &mut Responses,
     ) -> Result<(), Status> {
@@ -67,7 +66,7 @@ impl Watches {
         }
         let mut sender = ResponseSender::new(responses, core.pools().budget());
         let precedence = Precedence::new(Arc::clone(&self.read_by));
-        match precedence.run(pin!(self.run(core, requests, &mut sender, &precedence))).await {
+        match precedence.run(pin!(self.run(core, holder, requests, &mut sender, &precedence))).await {
             Err(status) if status == status::CANCELED => Ok(()),
             outcome => outcome,
         }
@@ -76,16 +75,18 @@ impl Watches {
     async fn run(
         &self,
         core: &Handle,
+        holder: LastingHolder,
         requests: &mut Requests,
         sender: &mut ResponseSender<'_>,
         precedence: &Precedence,
     ) -> Result<(), Status> {
-        let mut stream = self.hub.open();
+        let mut stream = self.hub.open_for(holder);
         let jitter = RandomState::new().hash_one(0) % 1000;
         let interval = self.progress_interval + self.progress_interval.mul_f64(jitter as f64 / 10_000.0);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
+        let mut requests = RequestBatches::new(core, requests);
         let mut reading = true;
         let mut damaged_since = None;
         loop {
@@ -101,8 +102,8 @@ impl Watches {
             });
 
             tokio::select! {
-                first = requests.next(), if may_read => {
-                    reading = self.handle_requests(core, &mut stream, first, requests, sender, precedence).await?;
+                batch = requests.next(), if may_read => {
+                    reading = self.handle_requests(core, &mut stream, batch, sender, precedence).await?;
                 }
                 deliveries = next_deliveries => {
                     let deliveries = match deliveries {
@@ -255,43 +256,35 @@ impl Watches {
         Ok(())
     }
 
-    /// Handles a request and those that have arrived with it, and sends their responses together. Returns false after
-    /// the client's half-close.
+    /// Handles a batch of requests, and sends their responses together. Returns false after the client's half-close.
     async fn handle_requests(
         &self,
         core: &Handle,
         stream: &mut Stream,
-        first: Result<Option<WatchRequest>, Status>,
-        requests: &mut Requests,
+        batch: RequestBatch,
         sender: &mut ResponseSender<'_>,
         precedence: &Precedence,
     ) -> Result<bool, Status> {
-        let mut left = if sender.pool.is_short() { 1 } else { REQUESTS_PER_TURN_MAX };
-        let (mut next, mut responses) = (Some(first), Vec::new());
-        let is_open = loop {
-            let request = match next {
-                Some(Ok(Some(request))) => request,
-                Some(end) => break end.map(|_| false),
-                None => break Ok(true),
-            };
-
+        let mut responses = Vec::new();
+        for request in batch.requests {
             let mut stopwatch = Stopwatch::start();
             responses.extend(self.handle_request(core, stream, request).map(Pieces::from));
             core.metrics().observe_watch_control(stopwatch.lap());
-            left -= 1;
-            next = if left > 0 && !stream.owes_progress() { requests.next().now_or_never() } else { None };
-        };
+        }
 
         send(sender.queue(responses), stream, Vec::new(), precedence).await?;
-        if left == 0 {
+        if batch.is_full {
             yield_now().await;
         }
-        is_open.inspect_err(|status| core.metrics().receive_failed("watch", status))
+
+        let Some(end) = batch.end else { return Ok(true) };
+        end.inspect_err(|status| core.metrics().receive_failed("watch", status))?;
+        Ok(false)
     }
 
     /// Creates or cancels a watcher, or requests progress. Returns the response, if one is due at once.
-    fn handle_request(&self, core: &Handle, stream: &mut Stream, request: WatchRequest) -> Option<Response> {
-        match request.request_union? {
+    fn handle_request(&self, core: &Handle, stream: &mut Stream, request: RequestUnion) -> Option<Response> {
+        match request {
             RequestUnion::CreateRequest(create) => {
                 let created = match refusal(core, &create) {
                     None => stream.create(&create),

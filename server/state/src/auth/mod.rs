@@ -6,6 +6,7 @@
 
 mod bcrypt;
 pub mod passwords;
+mod token_table;
 pub mod tokens;
 
 use std::fmt;

@@ -3,46 +3,33 @@
 //! The entry of a login contains the random part. The index of the entry before it makes the token unique, as in etcd
 //! 3.7.4. Older builds of this server, which report themselves as version 3.7.1, use the index of the login's own
 //! entry instead. This build accepts both formats. While a member runs an older build, logins return the older format,
-//! which all members accept. The number of tokens is bounded: if there are too many, the user who logs in loses all
-//! earlier tokens.
+//! which all members accept.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use trilith_rpc::pool::Pool;
 use trilith_rpc::status::Status;
 
 use super::passwords::random;
+use super::token_table::TokenTable;
 
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 const RANDOM_LETTERS: usize = 16;
-/// The maximum number of tokens.
-const TOKENS_MAX: usize = 1 << 20;
 
 /// The simple tokens that this member accepts, each with its user and expiry.
 pub struct Tokens {
     ttl: Duration,
-    table: Mutex<Table>,
+    table: Mutex<TokenTable>,
     /// Members that run an older build.
     older_builds: Mutex<BTreeSet<u64>>,
 }
 
-#[derive(Default)]
-struct Table {
-    by_token: HashMap<Arc<str>, Token>,
-    /// When to check each token for its expiry; one entry per token, in order.
-    expiry_checks: VecDeque<(Duration, Arc<str>)>,
-}
-
-struct Token {
-    user: Arc<str>,
-    expiry: Duration,
-}
-
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tokens").field("count", &self.table().by_token.len()).finish_non_exhaustive()
+        f.debug_struct("Tokens").field("count", &self.table().len()).finish_non_exhaustive()
     }
 }
 
@@ -105,28 +92,32 @@ impl Tokens {
         self.older_builds.lock().expect("no holder of this lock panics")
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, TokenTable> {
         self.table.lock().expect("no holder of this lock panics")
     }
 
     /// Adds the token of a login.
     pub fn assign(&self, token: &str, user: &str, now: Duration) {
         let mut table = self.table();
-        table.remove_expired(now, self.ttl);
-        if table.by_token.len() >= TOKENS_MAX {
-            table.forget(user);
-        }
+        table.remove_expired(now);
+        table.insert(token, user, now + self.ttl);
+    }
 
-        let (token, expiry): (Arc<str>, _) = (token.into(), now + self.ttl);
-        table.by_token.insert(Arc::clone(&token), Token { user: user.into(), expiry });
-        table.expiry_checks.push_back((expiry, token));
+    /// Counts the tokens as lasting memory of this pool, which then bounds their number.
+    pub fn charge_to(&self, pool: &Arc<Pool>) {
+        self.table().charge_to(pool);
+    }
+
+    /// Frees the memory of expired tokens.
+    pub fn remove_expired(&self, now: Duration) {
+        self.table().remove_expired(now);
     }
 
     /// The user of a token. Extends the token's lifetime.
     pub fn user(&self, token: &str, now: Duration) -> Option<Arc<str>> {
         let mut table = self.table();
-        let from_older = if table.by_token.contains_key(token) { None } else { from_older_build(token) };
-        let entry = table.by_token.get_mut(from_older.as_deref().unwrap_or(token));
+        let from_older = if table.get_mut(token).is_some() { None } else { from_older_build(token) };
+        let entry = table.get_mut(from_older.as_deref().unwrap_or(token));
         let entry = entry.filter(|entry| now < entry.expiry)?;
         entry.expiry = now + self.ttl;
         Some(Arc::clone(&entry.user))
@@ -134,31 +125,12 @@ impl Tokens {
 
     /// Invalidates all tokens of a user.
     pub fn forget(&self, user: &str) {
-        self.table().forget(user);
+        self.table().remove_user(user);
     }
 
     /// Invalidates all tokens.
     pub fn clear(&self) {
-        *self.table() = Table::default();
-    }
-}
-
-impl Table {
-    fn forget(&mut self, user: &str) {
-        self.by_token.retain(|_, entry| *entry.user != *user);
-    }
-
-    /// Removes expired tokens. Each token is checked once per lifetime, so the cost per login is constant on average.
-    fn remove_expired(&mut self, now: Duration, ttl: Duration) {
-        while let Some((check_at, _)) = self.expiry_checks.front()
-            && *check_at <= now
-        {
-            let Some((_, token)) = self.expiry_checks.pop_front() else { return };
-            match self.by_token.get(&token) {
-                Some(entry) if now < entry.expiry => self.expiry_checks.push_back((now + ttl, token)),
-                _ => drop(self.by_token.remove(&token)),
-            }
-        }
+        self.table().clear();
     }
 }
 
@@ -180,7 +152,7 @@ mod tests {
         assert_eq!(tokens.user("a.3", at(0)), None);
         tokens.assign("b.2", "u", at(1000));
         tokens.assign("c.3", "v", at(1000));
-        assert_eq!(tokens.table().by_token.len(), 2, "expired tokens are removed");
+        assert_eq!(tokens.table().len(), 2, "expired tokens are removed");
         tokens.forget("u");
         assert_eq!(
             (tokens.user("b.2", at(1000)), tokens.user("c.3", at(1000)).as_deref()),
@@ -189,13 +161,28 @@ mod tests {
         for n in 0..10_000 {
             tokens.assign(&format!("d.{n}"), "v", at(2000 + n));
         }
-        let table = tokens.table();
-        assert!(
-            table.by_token.len() < 700 && table.expiry_checks.len() < 700,
-            "{} {}",
-            table.by_token.len(),
-            table.expiry_checks.len()
-        );
+        assert_eq!(tokens.table().len(), 300);
+    }
+
+    #[test]
+    fn the_user_with_the_most_tokens_loses_the_unused_ones() {
+        let pool = Pool::new(1 << 20);
+        let tokens = Tokens::new(at(300));
+        tokens.charge_to(&pool);
+        tokens.assign("idle.1", "modest", at(0));
+        tokens.assign("busy.2", "greedy", at(0));
+
+        for n in 0..10_000 {
+            let now = Duration::from_millis(n);
+            tokens.assign(&format!("t{n}.3"), "greedy", now);
+            assert!(n % 1000 != 0 || tokens.user("busy.2", now).is_some(), "after {n} logins");
+        }
+        assert_eq!(pool.used(), pool.limit() / 8 * 3);
+        let is_valid = |token| tokens.user(token, at(10)).is_some();
+        assert_eq!(["idle.1", "t0.3", "t9999.3"].map(is_valid), [true, false, true]);
+
+        tokens.remove_expired(at(310));
+        assert_eq!(pool.used(), 0);
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod corruption;
 mod discovery;
 mod discovery_tls;
 mod failover;
+mod fast_quorum;
 mod history;
 mod join;
 mod lagging;

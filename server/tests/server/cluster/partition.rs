@@ -11,7 +11,7 @@ use crate::support::block_on;
 use crate::support::cluster::{Cluster, call, get, hash, new_launches, put, until};
 
 /// Prepares three members, and returns the links between them too.
-fn linked(test: &str) -> (Cluster, Links) {
+pub(super) fn linked(test: &str) -> (Cluster, Links) {
     let links = Links::default();
     (Cluster(cluster::Cluster::of(new_launches(test, 3), Network::Proxies(links.clone())).unwrap()), links)
 }

@@ -8,6 +8,7 @@
 //!   queue, and nothing is queued for a lagging watcher.
 //! - A round continues exactly where its watcher stands, so no revision is skipped or repeated.
 
+pub(super) mod compaction;
 pub(super) mod listing;
 #[cfg(test)]
 mod tests;
@@ -19,9 +20,10 @@ use std::task::Waker;
 use trilith_engine::Change;
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_rpc::activity::CallerName;
-use trilith_rpc::holder::Holder;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pool, Reservation};
 
+use self::compaction::UncheckedCompactions;
 use super::allowance::{self, STALLED_BYTES_MIN};
 use super::catchup::{Round, RoundResult, RoundWatcher};
 use super::delivery::{Delivery, NO_WATCHER, OVERHEAD_BYTES, Payload, Selector, change_bytes};
@@ -35,10 +37,8 @@ const ROUND_WATCHERS_MAX: usize = 512;
 /// limit stands for a few milliseconds. Beyond them, streams read the transaction from the store.
 const TXN_HITS_MAX: usize = 1 << 16;
 const TXN_COMPARISONS_MAX: usize = 1 << 20;
-/// The estimated memory of a watcher besides its keys.
-const WATCHER_OVERHEAD_BYTES: usize = 400;
-/// A stream may always have watchers of this total size, so that one client cannot keep all others from watching.
-const STREAM_WATCHER_BYTES_MIN: usize = 4 << 10;
+/// The memory of a watcher besides its keys, measured as the growth of the resident set with distinct keys.
+const WATCHER_OVERHEAD_BYTES: usize = 600;
 
 /// The id and the revision with which the client learns that its watcher was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,8 +116,12 @@ struct Stream {
     taken_memory: Reservation,
     /// The memory of the watchers and of the ids in `compacted`.
     watcher_memory: Reservation,
+    /// The client that pays for them. None for the single watcher of a handler, such as that of a lock.
+    holder: Option<LastingHolder>,
     /// The task waits for its client instead of taking deliveries.
     is_stalled: bool,
+    /// The next round is for the watchers that are least behind, so that a long replay does not hold them up.
+    serves_newest: bool,
     waker: Option<Waker>,
     caller: Option<Arc<CallerName>>,
 }
@@ -141,10 +145,10 @@ pub(super) struct State {
     next_stream: u64,
     next_serial: u64,
     synced: Matcher<WatcherKey>,
+    unchecked: UncheckedCompactions,
     /// A buffer that `publish` reuses: pairs of a watcher and the index of a change in the transaction.
     hits: Vec<(WatcherKey, usize)>,
-    /// All watchers are one holder of the budget.
-    holder: Holder,
+    budget: Arc<Pool>,
 }
 
 impl State {
@@ -155,8 +159,9 @@ impl State {
             next_stream: 0,
             next_serial: 0,
             synced: Matcher::new(),
+            unchecked: UncheckedCompactions::default(),
             hits: Vec::new(),
-            holder: Holder::new(&pool),
+            budget: pool,
         }
     }
 
@@ -181,15 +186,25 @@ impl State {
             next_id: 0,
             queue,
             canceled,
-            queue_memory: self.holder.budget().charge(0),
-            taken_memory: self.holder.budget().charge(0),
-            watcher_memory: self.holder.charge(0),
+            queue_memory: self.budget.charge(0),
+            taken_memory: self.budget.charge(0),
+            watcher_memory: self.budget.charge(0),
+            holder: None,
             is_stalled: false,
+            serves_newest: false,
             waker: None,
             caller: None,
         };
         self.streams.insert(key, stream);
         key
+    }
+
+    /// Charges the watchers of a new stream to a client.
+    pub(super) fn set_holder(&mut self, key: u64, holder: LastingHolder) {
+        let stream = self.stream(key);
+        assert!(stream.watchers.is_empty(), "a stream has its holder before its first watcher");
+        stream.watcher_memory = holder.charge(0);
+        stream.holder = Some(holder);
     }
 
     pub(super) fn close(&mut self, key: u64) {
@@ -232,10 +247,13 @@ impl State {
             return Err(refused("mvcc: watcher range is empty"));
         }
 
+        // The proxy repeats a create request to check a token, so this error precedes a lack of memory.
+        let stream = self.stream(key);
+        if request.watch_id != 0 && stream.has(request.watch_id) {
+            return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
+        }
         let bytes = watcher_bytes(&selector);
-        if !self.holder.may_keep(bytes)
-            && self.stream(key).watcher_memory.bytes() + bytes > STREAM_WATCHER_BYTES_MIN
-        {
+        if stream.holder.as_ref().is_some_and(|holder| !holder.admits(bytes)) {
             return Err(refused("etcdserver: too many requests"));
         }
 
@@ -251,8 +269,6 @@ impl State {
             }
             watch_id = stream.next_id;
             stream.next_id += 1;
-        } else if stream.has(watch_id) {
-            return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
         }
 
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
@@ -414,7 +430,7 @@ impl State {
 
         watcher.quiet = false;
         let (prev_kv, fragment) = (watcher.prev_kv, watcher.fragment);
-        let (budget, queue_bytes) = (self.holder.budget(), stream.queue_memory.bytes() + bytes);
+        let (budget, queue_bytes) = (&self.budget, stream.queue_memory.bytes() + bytes);
         let fits = stream.queue.is_empty() || queue_bytes <= allowance::queue(budget.limit());
         if fits && bytes <= DELIVERY_BYTES_MAX && stream.has_room(budget, bytes) {
             let mut selected = Vec::with_capacity(count);
@@ -438,7 +454,7 @@ impl State {
         stream.taken_memory.resize(0);
         stream.recount_queue();
 
-        let has_room = self.streams[&key].has_room(self.holder.budget(), 0);
+        let has_room = self.streams[&key].has_room(&self.budget, 0);
         if !has_room {
             self.rewind(key, None);
         }
@@ -534,15 +550,17 @@ impl State {
             return Work::Deliveries(queued);
         }
 
-        let stream = self.stream(key);
-        if stream.lagging.is_empty() {
-            return Work::None;
-        }
-
-        // The watchers that need the oldest revisions catch up together. The others wait for a later round.
-        let mut lagging: Vec<(i64, i64)> =
-            stream.lagging.iter().map(|id| (stream.watchers[id].next, *id)).collect();
+        let stream = self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
+        let ready = stream.lagging.iter().filter(|id| !self.unchecked.concern(&stream.watchers[id]));
+        let mut lagging: Vec<(i64, i64)> = ready.map(|id| (stream.watchers[id].next, *id)).collect();
         lagging.sort_unstable();
+        let Some(&(newest, _)) = lagging.last() else { return Work::None };
+
+        // Two kinds of rounds take turns. One begins at the oldest revision, and takes along the watchers that it
+        // reaches, so that history is read once for all. The other serves the watchers that are least behind.
+        if stream.serves_newest {
+            lagging.retain(|(next, _)| *next == newest);
+        }
         lagging.truncate(ROUND_WATCHERS_MAX);
 
         let watchers = lagging.into_iter().map(|(next, watch_id)| {
@@ -564,6 +582,7 @@ impl State {
     pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
         let published = self.revision;
         self.stream(key).taken_memory.resize(result.bytes());
+        let lagging_before = self.stream(key).lagging.len();
         let mut deliveries = Vec::new();
         for advance in result.advances {
             let stream =
@@ -572,6 +591,10 @@ impl State {
             // The client may have canceled the watcher during the round, and reused its id.
             let same = |watcher: &&mut Watcher| watcher.serial == advance.serial;
             let Some(watcher) = stream.watchers.get_mut(&watch_id).filter(same) else { continue };
+            // The check of a compaction has moved the watcher on, or may yet do so.
+            if advance.from < watcher.next || (advance.next.is_none() && self.unchecked.concern(watcher)) {
+                continue;
+            }
 
             let Some(next) = advance.next else {
                 self.remove_watcher(key, watch_id);
@@ -591,6 +614,11 @@ impl State {
             }
             deliveries.extend(advance.deliveries);
         }
+
+        // The newest watchers keep the turn for as long as each round completes some of them.
+        let stream = self.stream(key);
+        let has_completed = stream.lagging.len() < lagging_before;
+        stream.serves_newest = !stream.lagging.is_empty() && (has_completed || !stream.serves_newest);
         deliveries
     }
 }

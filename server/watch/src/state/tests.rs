@@ -270,7 +270,7 @@ fn a_stream_that_stalls_when_memory_is_short_reads_its_changes_again() {
 
     let others = pool.charge(pool.limit() / 2);
     assert!(!state.give_back(stream, Vec::new()) && !state.owes_progress(stream));
-    assert_eq!(pool.used(), others.bytes() + state.holder.held());
+    assert_eq!(pool.used(), others.bytes() + state.stream(stream).watcher_memory.bytes());
     let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
     assert!(format!("{round:?}").contains("next: 3"), "{round:?}");
 }
@@ -287,18 +287,24 @@ fn the_writer_leaves_a_transaction_with_too_many_matches_to_the_streams() {
 }
 
 #[test]
-fn watchers_beyond_their_memory_are_refused_except_the_first_of_a_stream() {
-    let mut state = State::new(1, Pool::new(300 * WATCHER_OVERHEAD_BYTES));
-    let (greedy, modest) = (state.open(), state.open());
-    let created = (0..300).take_while(|_| state.create(greedy, &request("k", b""), 1).is_ok()).count();
-    assert!((100..120).contains(&created), "{created} watchers take about a third of the budget");
+fn only_the_client_with_too_many_watchers_is_refused() {
+    let pool = Pool::new(8000 * (WATCHER_OVERHEAD_BYTES + 1));
+    let mut state = State::new(1, Pool::new(0));
+    let [greedy, modest] = [(); 2].map(|()| state.open());
+    state.set_holder(greedy, LastingHolder::new(&pool, None));
+    state.set_holder(modest, LastingHolder::new(&pool, None));
+
+    let created = (0..8000).take_while(|_| state.create(greedy, &request("k", b""), 1).is_ok()).count();
+    assert_eq!(created, 7000);
     let refused = state.create(greedy, &request("k", b""), 1).unwrap_err();
     assert_eq!(refused.reason, trilith_rpc::status::TOO_MANY_REQUESTS.message);
     state.cancel(greedy, 7).unwrap();
     state.create(greedy, &request("k", b""), 1).unwrap();
-    state.create(modest, &request("k", b""), 1).unwrap();
+    for _ in 0..200 {
+        state.create(modest, &request("k", b""), 1).unwrap();
+    }
 
     state.close(greedy);
     state.close(modest);
-    assert_eq!(state.holder.held(), 0);
+    assert_eq!(pool.used(), 0);
 }

@@ -372,7 +372,7 @@ impl World {
         // A runtime may poll its tasks in any order.
         let mut answers = if self.random.one_in(2) { process.answers() } else { Vec::new() };
         let time = member.clock.at(now) - process.started_at;
-        let stepped = process.core.step(time).and_then(|()| {
+        let stepped = process.core.step_in_real_time(time).and_then(|()| {
             if process.core.run_slice()? {
                 process.core.record_slice_time(Duration::from_micros(100));
             }

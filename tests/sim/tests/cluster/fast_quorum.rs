@@ -147,3 +147,29 @@ fn only_another_voter_in_the_leaders_term_is_a_witness() {
         assert_eq!(world.run(handle.keep_alive_witnessed(LEASE, Some(invalid[case]))), Err(status::TIMEOUT));
     }
 }
+
+#[test]
+fn the_leader_catches_up_with_an_acknowledged_write_and_otherwise_does_not_wait() {
+    let (mut world, [leader, follower, _]) = cluster(3);
+    let leader = world.handle(leader);
+    world.run(lease::grant(&world.handle(follower), LeaseGrantRequest { id: 100, ttl: TTL })).unwrap();
+    assert!(!leader.leases().contains(&100), "the leader is behind");
+
+    world.run(leader.catch_up_with_followers());
+    assert!(leader.leases().contains(&100));
+    assert!(world.poll(std::pin::pin!(leader.catch_up_with_followers())).is_some());
+}
+
+#[test]
+fn a_silent_follower_does_not_make_reads_wait_for_a_slow_write() {
+    let (mut world, [leader, slow, silent]) = cluster(3);
+    world.net.stall(silent, leader, world.now + Duration::from_secs(60));
+    world.run_for(Duration::from_millis(500));
+    world.members[&slow].disk.set_sync_time(20 * DELAY);
+
+    let leader = world.handle(leader);
+    let mut write = Box::pin(kv::put(&leader, put("k", "v")));
+    assert!(world.poll(write.as_mut()).is_none());
+    world.run_for(DELAY);
+    assert_eq!(delays(&mut world, leader.read_point()), 2);
+}

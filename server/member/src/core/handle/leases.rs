@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use trilith_engine::View;
 use trilith_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use trilith_rpc::blocking;
+use trilith_rpc::lasting::LeaseOwner;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_state::apply::command::Command;
 use trilith_state::lease::Renewal;
@@ -37,6 +38,10 @@ impl Handle {
 
     pub(crate) fn has_room_for_lease(&self) -> bool {
         self.shared.charge_leases()
+    }
+
+    pub(crate) fn set_lease_owner(&self, lease: i64, owner: LeaseOwner) {
+        self.shared.lessor().set_owner(lease, owner);
     }
 
     pub(crate) fn lease_count(&self) -> usize {

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use trilith_proto::etcdserverpb::AlarmType;
@@ -37,6 +38,8 @@ use crate::responses::CoreResponse;
 const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
 /// A larger entry waits for its turn before it enters the log.
 const SMALL_WRITE_BYTES_MAX: usize = 4 << 10;
+/// The longest wait of a leader for its followers' reports. Probes and tools give a status only a few seconds.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The rejection of a request that exceeds the quota. It completes once the NOSPACE alarm is raised.
 pub type OverQuota = Pin<Box<dyn Future<Output = Status> + Send>>;
@@ -278,6 +281,23 @@ impl Handle {
     /// responsive. It does not wait for a long entry that is being applied.
     pub async fn read_point_of_core(&self) -> Result<(), Status> {
         self.read_point_with(Need::Progress).await
+    }
+
+    /// Whether [`Handle::catch_up_with_followers`] has anything to wait for.
+    pub fn may_trail_followers(&self) -> bool {
+        self.shared.may_trail_followers.load(Ordering::Acquire)
+    }
+
+    /// On the leader: waits for the writes that a follower may have acknowledged under the fast quorum.
+    ///
+    /// etcd's leader learns of each commit first, and clients rely on that. So every call that answers from this
+    /// member's state without a read index begins here, except for serializable reads. Such calls need no quorum, so
+    /// the wait is short and never fails.
+    pub async fn catch_up_with_followers(&self) {
+        if self.may_trail_followers() {
+            let limit = (self.shared.limits.election_timeout / 2).min(CATCH_UP_WAIT_MAX);
+            let _ = timeout(self.runtime(), limit, self.read_point_of_core()).await;
+        }
     }
 
     /// Like [`Handle::read_point`], but waits only for the entries that revoke this lease.

@@ -53,6 +53,8 @@ use crate::responses::respond;
 
 /// How often timeouts are checked. It also bounds how far the time that handles see can lag.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(100);
+/// A step that is less late than this counts as punctual: a client renews its lease at least a second early.
+const PAUSE_MIN: Duration = Duration::from_millis(400);
 
 /// A member's state machine, owned and stepped by one task.
 #[derive(Debug)]
@@ -106,6 +108,19 @@ impl Core {
     /// Does everything that is possible without waiting. `now` must never decrease.
     pub fn step(&mut self, now: Duration) -> Result<(), Fatal> {
         self.run_step(now).map_err(|error| self.quarantine_after(error))
+    }
+
+    /// Like [`Core::step`], for a driver that runs within the member's runtime, and that keeps every
+    /// [`Core::deadline`] unless its process is paused or its thread blocked. No lease expires because of that.
+    pub fn step_in_real_time(&mut self, now: Duration) -> Result<(), Fatal> {
+        // This precedes the step, which shows the new time to the handlers of renewals.
+        let pause = now.saturating_sub(self.replica.now + HOUSEKEEPING_INTERVAL);
+        if pause >= PAUSE_MIN {
+            self.replica.shared.lessor().resume(now, pause);
+        }
+        self.step(now)?;
+        self.replica.shared.hub.start_checks();
+        Ok(())
     }
 
     fn run_step(&mut self, now: Duration) -> Result<(), Fatal> {

@@ -195,6 +195,7 @@ impl Replica {
         ];
 
         self.shared.charge_leases();
+        self.shared.logins.tokens.remove_expired(self.now);
         self.shared.metrics.installing.set(i64::from(self.maintenance.installer.is_replacing()));
         self.shared.metrics.snapshot_size.set(self.store.snapshot_bytes() as i64, self.config.quota.bytes());
     }

@@ -13,6 +13,7 @@ mod long_entry;
 mod rollback;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use trilith_engine::StoreError;
 use trilith_proto::etcdserverpb::AlarmType;
@@ -281,6 +282,13 @@ impl Applier {
 
         // Before the root, so that no read of the new root can bypass authentication.
         replica.shared.set_auth(replica.auth.switch());
+        // Likewise, so that the new root ends no watcher that the hub has yet to check.
+        let compacted =
+            replica.shared.reader.root().view().compact_revision()..replica.store.view().compact_revision();
+        if !compacted.is_empty() {
+            replica.shared.hub.expect_compaction(compacted.clone());
+        }
+
         trilith_failpoint::hit("beforeWritebackBuf");
         replica.store.try_publish()?;
         trilith_failpoint::hit("afterWritebackBuf");
@@ -294,6 +302,9 @@ impl Applier {
             } else {
                 self.has_deferred_changes |= replica.shared.hub.publish_later(changes);
             }
+        }
+        if !compacted.is_empty() {
+            replica.shared.hub.check_compaction();
         }
         self.end_batch(proposer, index);
         trilith_failpoint::hit("trilithBeforeAnswers");
@@ -347,6 +358,8 @@ impl Applier {
         let reads_are_local = leadership::reads_are_local(&status, applied_term, &replica.group);
         let leader_is_lost = status.leader == 0 && replica.leadership.is_leader_lost(replica.now);
         replica.shared.publish_status(&member_status, reads_are_local, leader_is_lost);
+        // A step ends with this, and its notices are sent only afterwards.
+        replica.shared.may_trail_followers.store(replica.node.announced_index() > applied, Ordering::Release);
     }
 
     /// Advances the installation of a snapshot, if there is one. Returns whether it made progress.

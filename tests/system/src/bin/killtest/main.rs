@@ -15,6 +15,7 @@ mod check;
 mod cluster;
 mod etcdutl;
 mod flips;
+mod holders;
 mod limits;
 mod owners;
 mod repair;
@@ -95,6 +96,8 @@ enum Mode {
     Repair(repair::Args),
     /// Sends large and many requests to three members with a memory limit. Needs a writable memory cgroup.
     Limits(limits::Args),
+    /// Lets random clients hold memory of a member under a limit. It must count that memory, and serve a bystander.
+    Holders(holders::Args),
 }
 
 impl Args {
@@ -118,6 +121,7 @@ fn main() -> Result<ExitCode> {
     let outcome = match &args.mode {
         Some(Mode::Backup(mode)) => block_on(backup::run(mode, &server, &temp_dir, seed)),
         Some(Mode::Repair(mode)) => block_on(repair::run(mode, &server, &temp_dir, seed)),
+        Some(Mode::Holders(mode)) => holders::run(mode, &server, &temp_dir, seed),
         Some(Mode::Limits(mode)) => limits::run(mode, &server, &temp_dir),
         None if args.million => block_on(million(&args, &server, &temp_dir)),
         None if args.members > 1 => cluster::run(&cluster::Plan {

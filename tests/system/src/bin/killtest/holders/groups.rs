@@ -1,0 +1,152 @@
+//! Groups of equal clients. Each client takes what it can get, and then stays idle.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_proto::etcdserverpb::*;
+use trilith_system::Result;
+use trilith_system::client::{Client, Stream, frame, path};
+use trilith_testkit::Rng;
+
+use super::target::{Dialer, LEAKING_USER, login_request};
+
+/// The requests that a client has in flight, unless it sends a burst.
+const IN_FLIGHT: usize = 100;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Sends all of its gets at once.
+    Burst,
+    /// Opens watch streams with one watcher each.
+    Streams,
+    /// Creates watchers of distinct keys on one stream.
+    Watchers,
+    Tokens,
+    Leases,
+    /// Sends all of its puts at once. Unlike gets, they stay open for a while.
+    WriteBurst,
+}
+
+impl Kind {
+    pub(super) const ALL: [Kind; 6] =
+        [Kind::Burst, Kind::Streams, Kind::Watchers, Kind::Tokens, Kind::Leases, Kind::WriteBurst];
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Group {
+    pub(super) kind: Kind,
+    pub(super) clients: usize,
+    /// The calls, streams, watchers, tokens or leases of each client.
+    each: usize,
+    pub(super) uses_tls: bool,
+}
+
+/// The open connections and streams of a group.
+#[derive(Default)]
+pub(super) struct Holdings {
+    clients: Vec<Client>,
+    streams: Vec<Stream>,
+}
+
+impl Group {
+    /// Draws a group that asks for more than fits into 256 MiB.
+    pub(super) fn draw(kind: Kind, rng: &mut Rng) -> Group {
+        let clients = match kind {
+            Kind::Burst | Kind::WriteBurst => rng.pick(&[300, 800, 2000]),
+            _ => rng.pick(&[1, 1, 3, 40, 800, 2000]),
+        };
+        let total = match kind {
+            Kind::Burst | Kind::WriteBurst | Kind::Watchers => 240_000,
+            Kind::Streams => 16_000,
+            Kind::Tokens => 1_000_000,
+            Kind::Leases => 500_000,
+        };
+        let each = (total + rng.below(total / 2)) / clients;
+        Group { kind, clients, each, uses_tls: rng.one_in(3) }
+    }
+
+    /// Runs the clients one after the other, until all are done or the time is up.
+    pub(super) async fn run(self, dialer: &Dialer, limit: Duration) -> Holdings {
+        let mut holdings = Holdings::default();
+        let all = async {
+            for number in 0..self.clients {
+                let Ok(client) = dialer.connect(self.uses_tls).await else { return };
+                holdings.clients.push(client.clone());
+                // A refusal ends only this client's part.
+                let _ = self.take(number, client, &mut holdings.streams).await;
+            }
+        };
+        let _ = timeout(limit, all).await;
+        holdings
+    }
+
+    async fn take(self, number: usize, mut client: Client, streams: &mut Vec<Stream>) -> Result<()> {
+        let key = |index: usize| format!("/held/{number}/{index:08}");
+        let (method, request, in_flight) = match self.kind {
+            Kind::Streams => {
+                for index in 0..self.each {
+                    streams.push(client.stream(path::WATCH).await?);
+                    watch(streams, &[key(index)]).await?;
+                }
+                return Ok(());
+            }
+            Kind::Watchers => {
+                streams.push(client.stream(path::WATCH).await?);
+                for keys in Vec::from_iter((0..self.each).map(key)).chunks(IN_FLIGHT) {
+                    watch(streams, keys).await?;
+                }
+                return Ok(());
+            }
+            Kind::Burst => {
+                (path::RANGE, frame(&RangeRequest { key: "k".into(), ..Default::default() }), self.each)
+            }
+            Kind::WriteBurst => {
+                (path::PUT, frame(&PutRequest { key: "k".into(), ..Default::default() }), self.each)
+            }
+            Kind::Tokens => (path::AUTHENTICATE, frame(&login_request(LEAKING_USER)), IN_FLIGHT),
+            Kind::Leases => (path::LEASE_GRANT, frame(&LeaseGrantRequest { ttl: 100_000, id: 0 }), IN_FLIGHT),
+        };
+
+        for _ in 0..self.each.div_ceil(in_flight) {
+            call_at_once(&mut client, method, &request, in_flight).await?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn watch_request(key: String) -> WatchRequest {
+    let create = WatchCreateRequest { key: key.into(), ..Default::default() };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+/// Creates watchers on the last stream. Fails if one is refused.
+async fn watch(streams: &mut [Stream], keys: &[String]) -> Result<()> {
+    let stream = streams.last_mut().ok_or("no stream is open")?;
+    for key in keys {
+        stream.send(&watch_request(key.clone()))?;
+    }
+
+    let mut are_created = true;
+    for _ in keys {
+        are_created &=
+            matches!(stream.next::<WatchResponse>().await?, Ok(Some(response)) if !response.canceled);
+    }
+    if are_created { Ok(()) } else { Err("refused".into()) }
+}
+
+/// Queues all calls before the connection's task writes any. Fails if one is refused.
+async fn call_at_once(client: &mut Client, method: &str, request: &Bytes, count: usize) -> Result<()> {
+    let mut calls = Vec::new();
+    for _ in 0..count {
+        let mut call = client.clone().stream(method).await?;
+        call.send_bytes(request.clone(), true)?;
+        calls.push(call);
+    }
+
+    for mut call in calls {
+        while call.next_bytes().await?.map_err(|refusal| refusal.message)?.is_some() {}
+    }
+    Ok(())
+}

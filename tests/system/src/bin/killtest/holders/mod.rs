@@ -1,0 +1,142 @@
+//! Draws what clients hold and do, and lets them loose on one member with a memory limit.
+//!
+//! After each group of clients, the member must be alive, its resident set must agree with its own account, and a
+//! bystander must be served. The groups themselves may be refused or disconnected. `groups` has their loads, and
+//! `target` runs the member.
+
+mod groups;
+mod target;
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use trilith_proto::etcdserverpb::*;
+use trilith_system::client::{Client, path};
+use trilith_system::member::cleared_path;
+use trilith_system::{Result, block_on};
+use trilith_testkit::Rng;
+
+use groups::{Group, Kind, watch_request};
+use target::Target;
+
+const MIB: u64 = 1 << 20;
+/// The memory that no client is charged for: the store's cache, the tail of the log, and the allocator's free blocks.
+const UNCHARGED_BYTES_MAX: u64 = 40 * MIB;
+const BYSTANDER_WATCHERS: usize = 20;
+const BYSTANDER_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The number of members to start, one after the other. Six rounds have every kind of load.
+    #[arg(long, default_value_t = 12)]
+    members: usize,
+    /// Memory limit of the member, in MiB.
+    #[arg(long, default_value_t = 256)]
+    memory_mib: u64,
+    /// Time limit for each group of clients, in seconds. It keeps what it has by then.
+    #[arg(long, default_value_t = 60)]
+    group_seconds: u64,
+}
+
+pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
+    let mut rng = Rng::new(seed);
+    let mut failures = 0;
+    for round in 0..args.members {
+        let mut groups = vec![Group::draw(Kind::ALL[round % Kind::ALL.len()], &mut rng)];
+        if rng.one_in(2) {
+            groups.push(Group::draw(rng.pick(&Kind::ALL), &mut rng));
+        }
+        let io_threads = rng.pick(&[1, 4]);
+        println!("  round {round}, with {io_threads} I/O threads:");
+
+        let dir = cleared_path(dir, &format!("round-{round}"))?;
+        // A runtime of its own ends the connections of a round.
+        let outcome = block_on(async {
+            let mut target = Target::start(server, &dir, args.memory_mib * MIB, io_threads).await?;
+            let outcome = play(args, &target, &groups).await;
+            // The death of the member explains any other error.
+            target.check_alive().and(outcome)
+        });
+        match outcome {
+            Ok(()) => std::fs::remove_dir_all(&dir)?,
+            Err(error) => {
+                println!("    FAILED: {error}");
+                failures += 1;
+            }
+        }
+    }
+
+    if failures > 0 {
+        return Err(format!("{failures} of {} rounds failed", args.members).into());
+    }
+    println!("killtest: {} rounds of random holders under {} MiB", args.members, args.memory_mib);
+    Ok(())
+}
+
+async fn play(args: &Args, target: &Target, groups: &[Group]) -> Result<()> {
+    let bystander = target.dialer.connect(false).await?;
+    let resident_at_start = target.resident_bytes()?;
+    let mut holdings = Vec::new();
+    let mut charged_peak = 0;
+
+    for group in groups {
+        println!("    {group:?}");
+        holdings.push(group.run(&target.dialer, Duration::from_secs(args.group_seconds)).await);
+
+        // A member closes no connection for being idle, and cannot take back a lease. If those alone fill it, new
+        // clients wait.
+        let accepts_clients = holdings.len() == 1 && (group.kind != Kind::Leases || group.clients <= 40);
+        let serve_bystanders = async {
+            serve(bystander.clone()).await?;
+            if accepts_clients {
+                serve(target.dialer.connect(group.uses_tls).await?).await?;
+                target.get_through_gateway().await?;
+            }
+            Result::Ok(())
+        };
+        let served =
+            timeout(BYSTANDER_TIMEOUT, serve_bystanders).await.unwrap_or_else(|error| Err(error.into()));
+        served.map_err(|error| format!("a bystander was not served: {error}"))?;
+
+        let grown = target.resident_bytes()?.saturating_sub(resident_at_start);
+        let charged = target.charged_bytes().await?;
+        println!(
+            "      the resident set has grown by {} MiB; clients are charged {}",
+            grown / MIB,
+            charged / MIB
+        );
+        // The allocator cannot return all that an evicted client has freed.
+        charged_peak = charged_peak.max(charged);
+        if grown > charged_peak / 8 * 9 + UNCHARGED_BYTES_MAX || charged > 2 * grown + 8 * MIB {
+            return Err("the member's account does not agree with its resident set".into());
+        }
+    }
+    Ok(())
+}
+
+/// Does what a small application does: watches, writes under a lease, and reads.
+async fn serve(mut client: Client) -> Result<()> {
+    let key = |number: usize| format!("/bystander/{number}");
+    let mut stream = client.stream(path::WATCH).await?;
+    for number in 0..BYSTANDER_WATCHERS {
+        stream.send(&watch_request(key(number)))?;
+        match stream.next::<WatchResponse>().await? {
+            Ok(Some(response)) if !response.canceled => {}
+            refusal => return Err(format!("watcher {number}: {refusal:?}").into()),
+        }
+    }
+
+    let lease: LeaseGrantResponse =
+        client.call(path::LEASE_GRANT, &LeaseGrantRequest { ttl: 600, id: 0 }).await?;
+    let value = Rng::new(1).bytes(100_000);
+    let put = PutRequest { key: key(0).into(), value: value.into(), lease: lease.id, ..Default::default() };
+    let _: PutResponse = client.call(path::PUT, &put).await?;
+
+    let found: RangeResponse =
+        client.call(path::RANGE, &RangeRequest { key: put.key, ..Default::default() }).await?;
+    match stream.next::<WatchResponse>().await? {
+        Ok(Some(response)) if response.events.len() == 1 && found.count == 1 => Ok(()),
+        _ => Err("its put was not read, or not watched".into()),
+    }
+}

@@ -1,0 +1,143 @@
+//! One member with a memory limit, authentication, and client ports with and without TLS.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::Request;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use trilith_proto::etcdserverpb::*;
+use trilith_system::cgroup::Cgroup;
+use trilith_system::client::{Client, path};
+use trilith_system::http::Http;
+use trilith_system::member::{Launch, Member};
+use trilith_system::{Result, host};
+use trilith_testkit::free_address;
+
+/// The user that logs in again and again. All other calls have one token of root, which must stay valid.
+pub(super) const LEAKING_USER: &str = "leaking";
+const PASSWORD: &str = "password";
+/// The store gets its smallest budget, so that it hides little of the clients' memory.
+const FLAGS: [&str; 3] = ["--trilith-memory-budget=16MiB", "--bcrypt-cost=4", "--unsafe-no-fsync"];
+
+pub(super) struct Target {
+    member: Member,
+    /// Declared after the member, because its process must end first.
+    cgroup: Cgroup,
+    metrics: SocketAddr,
+    pub(super) dialer: Dialer,
+}
+
+/// Connects clients that are logged in.
+pub(super) struct Dialer {
+    plain: SocketAddr,
+    secure: SocketAddr,
+    tls: TlsConnector,
+    token: String,
+}
+
+impl Dialer {
+    pub(super) async fn connect(&self, uses_tls: bool) -> Result<Client> {
+        let socket = TcpStream::connect(if uses_tls { self.secure } else { self.plain }).await?;
+        socket.set_nodelay(true)?;
+        let client = match uses_tls {
+            true => Client::over(self.tls.connect(self.secure.ip().into(), socket).await?).await?,
+            false => Client::over(socket).await?,
+        };
+        Ok(client.with_token(&self.token))
+    }
+}
+
+impl Target {
+    pub(super) async fn start(
+        server: &Path,
+        dir: &Path,
+        limit_bytes: u64,
+        io_threads: usize,
+    ) -> Result<Target> {
+        let files = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+        std::fs::create_dir_all(dir)?;
+        let secure = free_address();
+        let metrics = free_address();
+        let tls = create_certificate(dir, secure)?;
+
+        let cgroup = Cgroup::memory("holders", limit_bytes)?;
+        let mut launch = Launch::new(server, dir.to_owned(), &FLAGS)?;
+        launch.command_prefix = cgroup.command_prefix();
+        launch.io_threads = vec![io_threads];
+        launch.flags.extend([
+            format!("--listen-client-urls=http://{},https://{secure}", launch.client),
+            format!("--listen-metrics-urls=http://{metrics}"),
+            format!("--cert-file={}", dir.join("server.crt").display()),
+            format!("--key-file={}", dir.join("server.key").display()),
+        ]);
+        let member = launch.start().await?;
+
+        let token = enable_authentication(Client::connect(launch.client).await?).await?;
+        Ok(Target { member, cgroup, metrics, dialer: Dialer { plain: launch.client, secure, tls, token } })
+    }
+
+    pub(super) fn check_alive(&mut self) -> Result<()> {
+        if self.cgroup.oom_killed()? {
+            return Err("the member was killed for lack of memory".into());
+        }
+        match self.member.try_wait()? {
+            Some(status) => {
+                Err(format!("the member exited with {status}: {}", self.member.log_tail()).into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn resident_bytes(&self) -> Result<u64> {
+        Ok(host::usage(self.member.pid())?.anonymous_bytes)
+    }
+
+    /// The member's own account of its clients' memory.
+    pub(super) async fn charged_bytes(&self) -> Result<u64> {
+        Ok(Http::new(self.metrics).metric("trilith_client_memory_bytes").await? as u64)
+    }
+
+    pub(super) async fn get_through_gateway(&self) -> Result<()> {
+        let request = Request::post("/v3/kv/range").header("authorization", &self.dialer.token);
+        let request = request.body(Bytes::from_static(br#"{"key":"aw=="}"#))?;
+        let response = Http::new(self.dialer.plain).send(request).await?;
+        if response.status().is_success() { Ok(()) } else { Err(format!("the gateway: {response:?}").into()) }
+    }
+}
+
+/// Writes the server's certificate and key. Returns a connector that trusts them.
+fn create_certificate(dir: &Path, address: SocketAddr) -> Result<TlsConnector> {
+    let pair = rcgen::generate_simple_self_signed([address.ip().to_string()])?;
+    std::fs::write(dir.join("server.crt"), pair.cert.pem())?;
+    std::fs::write(dir.join("server.key"), pair.signing_key.serialize_pem())?;
+
+    let mut roots = RootCertStore::empty();
+    roots.add(pair.cert.der().clone())?;
+    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+pub(super) fn login_request(user: &str) -> AuthenticateRequest {
+    AuthenticateRequest { name: user.into(), password: PASSWORD.into() }
+}
+
+/// Returns a token of root.
+async fn enable_authentication(mut client: Client) -> Result<String> {
+    for name in ["root", LEAKING_USER] {
+        let user = AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
+        client.call::<_, ()>(path::USER_ADD, &user).await?;
+    }
+    let grant = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    client.call::<_, ()>(path::USER_GRANT_ROLE, &grant).await?;
+    client.call::<_, ()>(path::AUTH_ENABLE, &AuthEnableRequest {}).await?;
+
+    let login: AuthenticateResponse = client.call(path::AUTHENTICATE, &login_request("root")).await?;
+    Ok(login.token)
+}

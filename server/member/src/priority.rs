@@ -72,6 +72,8 @@ pub struct Policy {
     handovers: u64,
     cooldown_end: Duration,
     retry_at: Duration,
+    /// When this leader last saw that one peer lacks a link to another, to which it was connected itself.
+    missing_links: BTreeMap<(u64, u64), Duration>,
     /// The term and its best candidate, and since when it has been that.
     candidate: Option<((u64, u64), Duration)>,
 }
@@ -163,6 +165,8 @@ impl Policy {
         connected: &[u64],
         is_eligible: impl Fn(u64) -> bool,
     ) -> Decision {
+        self.update_missing_links(now, connected);
+        let is_eligible = |id| is_eligible(id) && self.missing_links.keys().all(|(from, _)| *from != id);
         let Some(best) = self.best_above(self.priority, connected, is_eligible) else {
             self.candidate = None;
             return Decision::Stay;
@@ -177,6 +181,23 @@ impl Policy {
         } else {
             Decision::HandOver(best)
         }
+    }
+
+    /// A missing link outlasts a restart of the member at its other end. A handover during that restart would cut the
+    /// member off when it returns.
+    fn update_missing_links(&mut self, now: Duration, connected: &[u64]) {
+        for (&from, report) in self.peers.iter().filter(|(_, report)| report.is_healthy) {
+            // A peer that has just started has not probed any member yet.
+            if report.reached.is_empty() {
+                continue;
+            }
+            self.missing_links
+                .extend(connected.iter().filter(|to| **to != from).map(|to| ((from, *to), now)));
+            for to in &report.reached {
+                self.missing_links.remove(&(from, *to));
+            }
+        }
+        self.missing_links.retain(|_, seen| now < *seen + COOLDOWN);
     }
 
     /// Records the start of a handover, even if that fails, or the success of a `move-leader`.
@@ -271,6 +292,11 @@ mod tests {
 
         assert_eq!(leader.best_above(1, &[2, 3], |_| true), Some(2));
         assert_eq!(leader.best_above(1, &[3], |_| true), Some(3), "member 2 is down for both");
+
+        // Once the leader has seen the missing link, a restart of member 2 does not hide it.
+        leader.decide(at(0), 1, &[2, 3], |_| true);
+        let decided = [1, 10, 300, 305].map(|now| leader.decide(at(now), 1, &[3], |_| true));
+        assert_eq!(decided, [Stay, Stay, Stay, HandOver(3)]);
     }
 
     #[test]

@@ -16,8 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::ledger::{Entry, SMALL_BYTES_MAX};
-use crate::pool::{LEASE_BYTES, Pool, Reservation};
+use crate::ledger::{Entry, LEASE_BYTES, SMALL_BYTES_MAX};
+use crate::pool::{Pool, Reservation};
+
+/// A smaller client of a proxy, with fewer than about a thousand ranges, has not made a member short of memory.
+const DOMINANT_BYTES_MIN: usize = 8 << 20;
 
 /// The lasting memory of one client. Clones share it.
 #[derive(Debug, Clone)]
@@ -27,15 +30,16 @@ pub struct LastingHolder(Arc<Client>);
 struct Client {
     pool: Arc<Pool>,
     entry: Arc<Entry>,
-    leases: LeaseOwner,
     /// Only a client's first refusal is logged.
     was_refused: AtomicBool,
 }
 
 /// Counts a lease as its client's while it lives. The memory itself is charged for all leases together, because every
 /// member has them, and because they outlive the connection.
-#[derive(Debug, Clone, Default)]
-pub struct LeaseOwner(Arc<()>);
+#[derive(Debug, Clone)]
+pub struct LeaseOwner {
+    _count: Arc<()>,
+}
 
 impl LastingHolder {
     /// Creates a holder that holds nothing. `address` names it in the log.
@@ -43,7 +47,6 @@ impl LastingHolder {
         LastingHolder(Arc::new(Client {
             pool: Arc::clone(pool),
             entry: Arc::new(Entry { address, ..Entry::default() }),
-            leases: LeaseOwner::default(),
             was_refused: AtomicBool::new(false),
         }))
     }
@@ -58,14 +61,23 @@ impl LastingHolder {
         self.0.pool.charge(bytes).held_by(&self.0.entry.held)
     }
 
+    /// Like [`LastingHolder::charge`], for memory that the client cannot give back. It counts for an eviction, but gets
+    /// no request refused.
+    pub fn charge_overhead(&self, bytes: usize) -> Reservation {
+        self.0.pool.charge(bytes).held_by(&self.0.entry.overhead)
+    }
+
     /// Whether the client may keep further bytes. If not, the caller must refuse its request.
     pub fn admits(&self, bytes: usize) -> bool {
-        let Client { pool, entry, was_refused, .. } = &*self.0;
+        self.has_share(self.0.entry.held.load(Relaxed) + self.0.entry.lease_bytes(), bytes)
+    }
+
+    fn has_share(&self, held: usize, bytes: usize) -> bool {
+        let Client { pool, entry, was_refused } = &*self.0;
         if pool.used().saturating_add(bytes) <= pool.limit() / 8 * 7 {
             return true;
         }
 
-        let held = entry.held.load(Relaxed) + self.lease_bytes();
         // The distance to the largest holder keeps equal clients from evicting each other in turn.
         let share = pool.ledger.largest_bytes().map_or(pool.headroom() / 4, |largest| largest / 4 * 3);
         let is_admitted = bytes < pool.headroom() && held + bytes <= share.max(SMALL_BYTES_MAX);
@@ -82,12 +94,22 @@ impl LastingHolder {
     pub fn admit_lease(&self, all_leases: usize) -> Option<LeaseOwner> {
         // No eviction frees a lease, so the last ones are kept for clients that have few.
         let are_scarce = all_leases * LEASE_BYTES >= self.0.pool.limit() / 32 * 29;
-        let has_many = self.lease_bytes() >= SMALL_BYTES_MAX;
-        (!(are_scarce && has_many) && self.admits(LEASE_BYTES)).then(|| self.0.leases.clone())
+        let lease_bytes = self.0.entry.lease_bytes();
+        if are_scarce && lease_bytes >= SMALL_BYTES_MAX {
+            return None;
+        }
+        // Only leases count here: refusing the few that a client with many watchers needs would save nothing.
+        self.has_share(lease_bytes, LEASE_BYTES)
+            .then(|| LeaseOwner { _count: Arc::clone(&self.0.entry.leases) })
     }
 
-    fn lease_bytes(&self) -> usize {
-        (Arc::strong_count(&self.0.leases.0) - 1) * LEASE_BYTES
+    /// For a proxy, all of whose clients are one holder at its member: evicts another client that keeps more than all
+    /// others together. Returns whether there is one, so that a request which the member has refused may soon succeed.
+    pub fn evict_dominant_other(&self) -> bool {
+        let dominant = self.0.pool.ledger.dominant(DOMINANT_BYTES_MIN);
+        let Some(other) = dominant.filter(|entry| !Arc::ptr_eq(entry, &self.0.entry)) else { return false };
+        other.evict();
+        true
     }
 
     /// Completes when the client's connection must close. A holder for which no task waits here is never evicted.
@@ -171,5 +193,31 @@ mod tests {
 
         assert_eq!(leases.len() * LEASE_BYTES, MIB / 8 * 7);
         assert!(client(&pool).admit_lease(leases.len()).is_some());
+    }
+
+    #[test]
+    fn a_client_with_watchers_is_not_evicted_for_the_leases_of_another_and_gets_its_own() {
+        let pool = Pool::new(16 * MIB);
+        let watching = client(&pool);
+        let _watchers = take(&watching, 5);
+        let greedy = client(&pool);
+        let grant = || greedy.admit_lease(0).map(|owner| (owner, pool.charge(LEASE_BYTES)));
+        let leases: Vec<_> = std::iter::from_fn(grant).collect();
+        let _connections = pool.charge(2 * MIB);
+
+        assert!(!review(&pool));
+        assert!(watching.admit_lease(leases.len()).is_some());
+    }
+
+    #[test]
+    fn a_refusal_by_the_member_evicts_only_another_client_that_dominates_a_proxy() {
+        let pool = Pool::new(128 * MIB);
+        let [first, second] = [(); 2].map(|()| client(&pool));
+        let _equal = [first.charge(10 * MIB), second.charge(10 * MIB)];
+        assert!(!second.evict_dominant_other());
+
+        let _leaked = first.charge(50 * MIB);
+        assert!(!first.evict_dominant_other() && !is_evicted(&first));
+        assert!(second.evict_dominant_other() && is_evicted(&first));
     }
 }

@@ -12,11 +12,18 @@ use tokio::sync::Notify;
 /// stream of renewals.
 pub(crate) const SMALL_BYTES_MAX: usize = 24 << 10;
 
+/// The memory of a lease on the leader, with its place in the queue of expiries.
+pub(crate) const LEASE_BYTES: usize = 256;
+
 /// One client's line in the ledger.
 #[derive(Debug, Default)]
 pub(crate) struct Entry {
     pub(crate) address: Option<SocketAddr>,
     pub(crate) held: Arc<AtomicUsize>,
+    /// What only the end of the connection frees.
+    pub(crate) overhead: Arc<AtomicUsize>,
+    /// Each of the client's leases has a clone.
+    pub(crate) leases: Arc<()>,
     pub(crate) is_evicted: AtomicBool,
     pub(crate) eviction: Notify,
 }
@@ -53,9 +60,11 @@ impl Ledger {
     /// `tolerated_bytes`. Returns whether any evicted client has yet to free its memory.
     pub(crate) fn review(&self, excess_bytes: usize, tolerated_bytes: usize) -> bool {
         let mut leaving_bytes = 0;
+        let mut most_lease_bytes = 0;
         let mut large = Vec::new();
         for entry in self.entries().iter().filter_map(Weak::upgrade) {
-            let held = entry.held.load(Relaxed);
+            let held = entry.held.load(Relaxed) + entry.overhead.load(Relaxed);
+            most_lease_bytes = most_lease_bytes.max(entry.lease_bytes());
             if entry.is_evicted.load(Relaxed) {
                 leaving_bytes += held;
             } else if held > SMALL_BYTES_MAX {
@@ -65,6 +74,10 @@ impl Ledger {
         large.sort_unstable_by_key(|(held, _)| Reverse(*held));
 
         let mut large_bytes: usize = large.iter().map(|(held, _)| held).sum();
+        // No eviction frees a lease, and other clients do not pay for one that has filled the pool with them.
+        if most_lease_bytes > large_bytes {
+            large.clear();
+        }
         let largest = large.first().filter(|_| large_bytes > tolerated_bytes);
         // Until an evicted client is gone, the others keep the share that it was evicted for.
         if leaving_bytes == 0 {
@@ -75,19 +88,37 @@ impl Ledger {
             if leaving_bytes >= excess_bytes || large_bytes <= tolerated_bytes {
                 break;
             }
-            log::warn!(remote = entry.remote().as_str(), "held-bytes" = held;
-                "closing the connection that holds the most memory, because other clients need it; \
-                 check that client for leaked watchers and streams, or raise the memory limit");
-            entry.is_evicted.store(true, Relaxed);
-            entry.eviction.notify_one();
+            entry.evict();
             leaving_bytes += held;
             large_bytes -= held;
         }
         leaving_bytes > 0
     }
+
+    /// The client that keeps more than all others together, and more than `bytes_min`.
+    pub(crate) fn dominant(&self, bytes_min: usize) -> Option<Arc<Entry>> {
+        let held = |entry: &Arc<Entry>| entry.held.load(Relaxed);
+        let all: Vec<_> = self.entries().iter().filter_map(Weak::upgrade).collect();
+        let total: usize = all.iter().map(held).sum();
+        all.into_iter().find(|entry| held(entry) > bytes_min.max(total / 2))
+    }
 }
 
 impl Entry {
+    pub(crate) fn lease_bytes(&self) -> usize {
+        (Arc::strong_count(&self.leases) - 1) * LEASE_BYTES
+    }
+
+    pub(crate) fn evict(&self) {
+        if !self.is_evicted.swap(true, Relaxed) {
+            let held = self.held.load(Relaxed) + self.overhead.load(Relaxed);
+            log::warn!(remote = self.remote().as_str(), "held-bytes" = held;
+                "closing the connection that holds the most memory, because other clients need it; \
+                 check that client for leaked watchers and streams, or raise the memory limit");
+            self.eviction.notify_one();
+        }
+    }
+
     /// The client's address for the log.
     pub(crate) fn remote(&self) -> String {
         self.address.map_or_else(|| "local".to_owned(), |address| address.to_string())

@@ -13,12 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use crate::gate::Gate;
-use crate::ledger::Ledger;
+use crate::ledger::{LEASE_BYTES, Ledger};
 use crate::scope;
 use crate::turns::{Ticket, Turns};
-
-/// The memory of a lease on the leader, with its place in the queue of expiries.
-pub(crate) const LEASE_BYTES: usize = 256;
 
 /// The memory of a process for its clients.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@
 //! Streaming responses wait for the client's window. A message that has begun is sent to its end before the status:
 //! without its end, the client would report an unexpected end of the stream instead of the status.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -102,6 +102,8 @@ pub struct Call {
     class: Class,
     /// The common name of a client of the JSON gateway. It is shown to operators, and authenticates nobody.
     gateway_common_name: Option<Arc<str>>,
+    /// The holder of such a client. Its eviction ends the call.
+    gateway_holder: OnceCell<LastingHolder>,
     observation: Observation,
 }
 
@@ -560,7 +562,16 @@ impl Call {
         let (headers, (gateway_common_name, observation)) = (head.headers, Default::default());
         Ok(Some((
             path,
-            Call { headers, requests, respond, deadline, class, gateway_common_name, observation },
+            Call {
+                headers,
+                requests,
+                respond,
+                deadline,
+                class,
+                gateway_common_name,
+                gateway_holder: OnceCell::new(),
+                observation,
+            },
         )))
     }
 
@@ -597,7 +608,8 @@ impl Call {
         let account = &self.requests.connection.account;
         // The clients of the JSON gateway share its connections, and must not pay for each other.
         if account.is_local.get() {
-            return LastingHolder::new(account.lasting.pool(), self.requests.remote);
+            let create = || LastingHolder::new(account.lasting.pool(), self.requests.remote);
+            return self.gateway_holder.get_or_init(create).clone();
         }
         account.lasting.clone()
     }
@@ -755,7 +767,9 @@ impl Call {
         self,
         handler: impl AsyncFnOnce(&mut Requests, &mut Responses) -> Result<(), Status> + 'static,
     ) {
-        let Call { mut requests, respond, deadline, observation, .. } = self;
+        let Call { mut requests, respond, deadline, observation, gateway_holder, .. } = self;
+        let mut eviction =
+            gateway_holder.into_inner().map(|holder| Box::pin(async move { holder.eviction().await }));
         tokio::task::spawn_local(observed(observation, move || async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
@@ -773,6 +787,9 @@ impl Call {
                         gathering(scope.enter(|| work.as_mut().poll(cx)), &inbox, cx)
                     {
                         return Poll::Ready(outcome);
+                    }
+                    if eviction.as_mut().is_some_and(|eviction| eviction.as_mut().poll(cx).is_ready()) {
+                        return Poll::Ready(Err(status::TOO_MANY_REQUESTS));
                     }
                     if is_unary {
                         return Poll::Pending;

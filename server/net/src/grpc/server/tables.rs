@@ -54,7 +54,7 @@ impl Tables {
             responses: Level::default(),
             frames: Level::default(),
             pool: Arc::clone(holder.pool()),
-            memory: RefCell::new(holder.charge(0)),
+            memory: RefCell::new(holder.charge_overhead(0)),
         })
     }
 

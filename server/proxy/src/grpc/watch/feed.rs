@@ -19,6 +19,7 @@ use trilith_rpc::status::Status;
 
 use super::batch::Batch;
 use super::multiplex::Multiplexer;
+use super::retries::Retries;
 use super::source::{
     Admission, Context, End, PROGRESS_RETRY_DELAY, Received, Source, Topic, Update, WATCH, send_request,
 };
@@ -73,13 +74,14 @@ fn lock(feed: &Feed<Topic>) -> MutexGuard<'_, State> {
 
 async fn run_shared(streams: Arc<Multiplexer>, feed: Arc<Feed<Topic>>) {
     let mut compacted = 0;
+    let mut retries = Retries::default();
     loop {
         let Err(end) = follow(&streams, &feed, compacted).await;
-        match end {
-            // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
-            End::Compacted(_, revision) => compacted = revision,
-            _ if end.is_temporary() => sleep(end.retry_delay()).await,
-            _ => break feed.close(end),
+        // Watchers that needed the skipped revisions learn of the compaction when they try to catch up.
+        if let End::Compacted(_, revision) = end {
+            compacted = revision;
+        } else if let Err(end) = retries.after(end).await {
+            break feed.close(end);
         }
     }
     lock(&feed).unasked = None;
@@ -149,16 +151,16 @@ fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
 /// Starts a catch-up at a revision. It is not shared, because only a new watch proves that the history still exists.
 pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> Reader<Topic> {
     let run = |feed: Arc<Feed<Topic>>| async move {
+        let mut retries = Retries::default();
         loop {
             let mut switches = context.upstream.switches();
             let outcome = tokio::select! {
                 outcome = read_history(&context, &feed) => outcome,
                 _ = switches.changed() => Err(End::Interrupted),
             };
-            match outcome {
-                Ok(()) => break,
-                Err(end) if end.is_temporary() => sleep(end.retry_delay()).await,
-                Err(end) => break feed.close(end),
+            let Err(end) = outcome else { break };
+            if let Err(end) = retries.after(end).await {
+                break feed.close(end);
             }
         }
     };

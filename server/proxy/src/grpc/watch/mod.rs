@@ -15,6 +15,7 @@ mod feed;
 mod group;
 mod multiplex;
 mod relay;
+mod retries;
 mod source;
 mod stream;
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use prost::Message;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchResponse};
@@ -12,6 +12,7 @@ use trilith_rpc::allowance::STALLED_BYTES_MIN;
 use trilith_rpc::status::Status;
 
 use super::batch::Format;
+use super::retries::Retries;
 use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, Topic, WATCH, send_request};
 use crate::grpc::messages::Messages;
 use crate::grpc::rewrite::{Rewriter, Shape};
@@ -42,9 +43,10 @@ impl<'a> Relay<'a> {
 
     /// Delivers the revisions.
     pub(super) async fn run(&mut self, sender: &mut ResponseSender<'_>) -> Result<(), End> {
+        let mut retries = Retries::default();
         loop {
             match self.watch(sender).await {
-                Err(end) if end.is_temporary() && !self.is_partial => sleep(end.retry_delay()).await,
+                Err(end) if !self.is_partial => retries.after(end).await?,
                 outcome => return outcome,
             }
         }

@@ -32,8 +32,6 @@ pub(super) const NO_WATCHER: i64 = -1;
 pub(super) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 /// The pause before a broken watch is opened again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The same after the member has refused it for lack of memory.
-const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time between progress requests while a response is needed. A member ignores them while a watcher lags.
 pub(super) const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -84,6 +82,13 @@ pub(super) struct Admission {
     pub(super) cancel_reason: Option<String>,
 }
 
+impl Admission {
+    /// Whether the member has refused the watch for lack of memory.
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.cancel_reason.as_deref() == Some(&*status::TOO_MANY_REQUESTS.message)
+    }
+}
+
 /// Why a watch on the cluster has ended.
 #[derive(Debug, Clone)]
 pub(super) enum End {
@@ -109,22 +114,6 @@ impl From<Status> for End {
 }
 
 impl End {
-    /// Whether a later attempt can resume the watch. A member that is short of memory ends no established watcher.
-    pub(super) fn is_temporary(&self) -> bool {
-        match self {
-            End::Interrupted => true,
-            End::Refused(admission) => {
-                admission.cancel_reason.as_deref() == Some(&*status::TOO_MANY_REQUESTS.message)
-            }
-            End::Compacted(..) | End::Failed(_) => false,
-        }
-    }
-
-    /// The pause before that attempt.
-    pub(super) fn retry_delay(&self) -> Duration {
-        if matches!(self, End::Interrupted) { RETRY_DELAY } else { REFUSED_RETRY_DELAY }
-    }
-
     /// The status for clients whose watchers cannot continue. After a refusal, such as that of an expired token, it
     /// makes them reconnect and log in again, as they would after losing their own connection to a member.
     pub(super) fn status(self) -> Status {

@@ -25,6 +25,7 @@ use trilith_rpc::status::{self, Code, Status};
 use super::batch::{Format, head};
 use super::feed::Feeds;
 use super::group::{Group, Output};
+use super::retries::REFUSALS_MAX;
 use super::source::{Admission, Context, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::grpc::identity::Identity;
 
@@ -229,6 +230,16 @@ impl Stream<'_> {
         let context = &self.context;
         let seen_revision = context.watermark.revision();
         let mut admission = group.subscription.admit().await?;
+        // The member cannot tell the proxy's clients apart, so the largest pays here.
+        if admission.lacks_memory() && self.holder.evict_dominant_other() {
+            for _ in 1..REFUSALS_MAX {
+                admission = group.subscription.admit().await?;
+                if !admission.lacks_memory() {
+                    break;
+                }
+            }
+        }
+
         if admission.cancel_reason.is_none() && admission.header.revision < seen_revision {
             // The member lags, or the cluster was restored from a snapshot. A linearizable read is right either way.
             let key = group.schedule.topic.key.clone().max(Bytes::from_static(&[0]));

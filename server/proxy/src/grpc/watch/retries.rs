@@ -1,0 +1,42 @@
+//! Decides whether the proxy opens a watch on the cluster again after it has ended.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::source::{End, RETRY_DELAY};
+
+/// The pause after the member has refused a watch for lack of memory.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// After this many such refusals in a row, the clients learn of it. They must not take silence for a quiet range.
+pub(super) const REFUSALS_MAX: u32 = 5;
+
+/// The attempts to keep one watch open.
+#[derive(Default)]
+pub(super) struct Retries {
+    refusals: u32,
+}
+
+impl Retries {
+    /// Waits until the next attempt is due. Fails with `end` if there is to be none.
+    pub(super) async fn after(&mut self, end: End) -> Result<(), End> {
+        match &end {
+            End::Interrupted => {
+                self.refusals = 0;
+                sleep(RETRY_DELAY).await;
+            }
+            End::Refused(admission) if admission.lacks_memory() => {
+                self.refusals += 1;
+                if self.refusals >= REFUSALS_MAX {
+                    log::warn!(
+                        "cannot resume a watch: the member is short of memory; raise its memory limit"
+                    );
+                    return Err(end);
+                }
+                sleep(REFUSED_RETRY_DELAY).await;
+            }
+            _ => return Err(end),
+        }
+        Ok(())
+    }
+}

@@ -382,6 +382,14 @@ impl Stream {
         self.hub.lock().create(self.key, request, revision)
     }
 
+    /// Like [`Stream::create`], for a watcher of the present whose request has waited since `revision`.
+    pub fn create_after(&mut self, request: &WatchCreateRequest, revision: i64) -> Result<Created, Refused> {
+        let root = self.hub.reader.root();
+        // Such a watcher never begins with a compaction.
+        let revision = revision.max(root.view().compact_revision() - 1);
+        self.hub.lock().create_after(self.key, request, root.view().revision(), revision)
+    }
+
     /// Cancels a watcher. Returns the revision for the response, or None if there is no such watcher.
     pub fn cancel(&mut self, watch_id: i64) -> Option<i64> {
         self.hub.distribute();

@@ -421,16 +421,18 @@ fn new_watchers_take_turns_with_a_long_replay() {
     let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
     let mut state = State::new(log.visible, Pool::new(1 << 30));
     let stream = state.open();
-    for start_revision in [2, 298, 300, 150] {
-        let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+    for (key, start_revision) in [("k", 2), ("k", 300), ("quiet", 2)] {
+        let request = WatchCreateRequest { key: key.into(), start_revision, ..Default::default() };
         state.create(stream, &request, log.visible).unwrap();
     }
 
-    let served = [(); 6].map(|()| {
+    let mut served = Vec::new();
+    while state.counts().lagging > 1 {
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
-        state.finish_round(stream, round.run(&log, 1 << 20).unwrap())[0].watch_id
-    });
-    assert_eq!(served, [0, 2, 1, 3, 0, 3]);
+        let deliveries = state.finish_round(stream, round.run(&log, 1 << 20).unwrap());
+        served.extend(deliveries.iter().map(|delivery| delivery.watch_id));
+    }
+    assert_eq!(served, [0, 1], "the other watchers are synced after one round of the replay");
 }
 
 #[test]

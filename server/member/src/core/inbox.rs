@@ -74,6 +74,8 @@ pub(super) struct Input {
     pub(super) reads: Vec<ReadRequest>,
     pub(super) node_queries: Vec<NodeQuery>,
     pub(super) in_flight_queries: Vec<oneshot::Sender<bool>>,
+    /// Calls that need the revision after the entries that this leader has announced.
+    pub(super) announced_queries: Vec<oneshot::Sender<i64>>,
     pub(super) defragments: Vec<oneshot::Sender<Result<(), Status>>>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) snapshots: Vec<ReceivedSnapshot>,

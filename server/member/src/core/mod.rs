@@ -14,6 +14,7 @@
 //! - `handle`, `shared`, `inbox`, `relay`, `member_status` and `entry_feed` are the boundary to other tasks.
 
 mod alarm;
+mod announced;
 mod apply_queue;
 mod entry_feed;
 mod followers;

@@ -268,7 +268,7 @@ impl Watches {
         let mut responses = Vec::new();
         for request in batch.requests {
             let mut stopwatch = Stopwatch::start();
-            responses.extend(self.handle_request(core, stream, request).map(Pieces::from));
+            responses.extend(self.handle_request(core, stream, request, batch.revision).map(Pieces::from));
             core.metrics().observe_watch_control(stopwatch.lap());
         }
 
@@ -283,12 +283,21 @@ impl Watches {
     }
 
     /// Creates or cancels a watcher, or requests progress. Returns the response, if one is due at once.
-    fn handle_request(&self, core: &Handle, stream: &mut Stream, request: RequestUnion) -> Option<Response> {
+    fn handle_request(
+        &self,
+        core: &Handle,
+        stream: &mut Stream,
+        request: RequestUnion,
+        revision_at_arrival: Option<i64>,
+    ) -> Option<Response> {
         match request {
             RequestUnion::CreateRequest(create) => {
-                let created = match refusal(core, &create) {
-                    None => stream.create(&create),
-                    Some(reason) => Err(Refused { reason, revision: stream.root().view().revision() }),
+                let created = match (refusal(core, &create), revision_at_arrival) {
+                    (None, Some(revision)) if create.start_revision == 0 => {
+                        stream.create_after(&create, revision)
+                    }
+                    (None, _) => stream.create(&create),
+                    (Some(reason), _) => Err(Refused { reason, revision: stream.root().view().revision() }),
                 };
                 activity::note_watch(
                     &create,

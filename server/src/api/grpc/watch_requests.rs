@@ -1,7 +1,8 @@
 //! Reads the requests of a watch stream in batches, and holds each batch until the member's revision is current.
 
-use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, StreamExt};
 use trilith_member::core::Handle;
 use trilith_net::grpc::server::Requests;
 use trilith_proto::etcdserverpb::WatchRequest;
@@ -10,6 +11,10 @@ use trilith_rpc::status::Status;
 
 /// A stream handles this many requests between two batches of events, which takes about a millisecond.
 const BATCH_REQUESTS_MAX: usize = 512;
+/// A stream reads no further requests while its held ones take this much memory.
+const HELD_BYTES_MAX: usize = 256 << 10;
+/// The memory of a held batch besides its requests: its future, and its waits in the core.
+const BATCH_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Requests that have arrived together. Only the last one may ask for progress.
 #[derive(Default)]
@@ -19,37 +24,57 @@ pub(super) struct RequestBatch {
     pub(super) end: Option<Result<(), Status>>,
     /// More requests may have arrived already.
     pub(super) is_full: bool,
+    /// If the batch was held: the revision after which its watchers of the present start.
+    pub(super) revision: Option<i64>,
+}
+
+impl RequestBatch {
+    fn bytes(&self) -> usize {
+        let requests = self.requests.iter().map(|request| size_of::<RequestUnion>() + request.encoded_len());
+        BATCH_OVERHEAD_BYTES + requests.sum::<usize>()
+    }
 }
 
 pub(super) struct RequestBatches<'s> {
     core: &'s Handle,
     requests: &'s mut Requests,
-    /// The batch that waits for [`Handle::catch_up_with_followers`]. The stream delivers events meanwhile.
-    held: Option<LocalBoxFuture<'s, RequestBatch>>,
+    /// The batches that wait for [`Handle::catch_up_with_followers`]. The stream delivers events meanwhile.
+    held: FuturesOrdered<LocalBoxFuture<'s, RequestBatch>>,
+    held_bytes: usize,
+    has_ended: bool,
 }
 
 impl<'s> RequestBatches<'s> {
     pub(super) fn new(core: &'s Handle, requests: &'s mut Requests) -> RequestBatches<'s> {
-        RequestBatches { core, requests, held: None }
+        RequestBatches { core, requests, held: FuturesOrdered::new(), held_bytes: 0, has_ended: false }
     }
 
-    /// Waits for the next batch. Cancel safe.
+    /// Waits for the next batch. Must not be called after one with an end. Cancel safe.
     pub(super) async fn next(&mut self) -> RequestBatch {
-        if self.held.is_none() {
-            let first = self.requests.next().await;
+        loop {
+            // Reading goes on while batches are held, so that each watcher starts where its request has arrived.
+            let first = tokio::select! {
+                biased;
+                Some(batch) = self.held.next() => {
+                    self.held_bytes -= batch.bytes();
+                    return batch;
+                }
+                first = self.requests.next(), if !self.has_ended && self.held_bytes < HELD_BYTES_MAX => first,
+            };
+
             let batch = self.gather(first);
             let core = self.core;
-            self.held = Some(Box::pin(async move {
-                if batch.requests.iter().any(needs_current_revision) {
-                    core.catch_up_with_followers().await;
-                }
-                batch
+            let must_wait = core.may_trail_followers() && batch.requests.iter().any(needs_current_revision);
+            if !must_wait && self.held.is_empty() {
+                return batch;
+            }
+
+            self.has_ended = batch.end.is_some();
+            self.held_bytes += batch.bytes();
+            self.held.push_back(Box::pin(async move {
+                RequestBatch { revision: Some(core.catch_up_with_followers().await), ..batch }
             }));
         }
-
-        let batch = self.held.as_mut().expect("a batch is held").await;
-        self.held = None;
-        batch
     }
 
     /// Adds the requests that have already arrived to the first one.

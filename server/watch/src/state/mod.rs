@@ -33,6 +33,11 @@ use super::matcher::Matcher;
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
+/// A watcher counts as a replay once a round finds this much for it.
+const REPLAY_BYTES_MIN: usize = 32 << 10;
+/// While other watchers lag too, replays get one of this many rounds. Theirs fills the client's window for megabytes,
+/// whereas the others take about a millisecond each.
+const ROUNDS_PER_REPLAY: u64 = 32;
 /// The writer distributes a transaction only up to this many matches with watchers, and this many comparisons. Each
 /// limit stands for a few milliseconds. Beyond them, streams read the transaction from the store.
 const TXN_HITS_MAX: usize = 1 << 16;
@@ -85,6 +90,8 @@ struct Watcher {
     progress_notify: bool,
     /// No change was queued since the last progress tick.
     quiet: bool,
+    /// The watcher still lags, although a round has found much for it.
+    is_replaying: bool,
 }
 
 impl Watcher {
@@ -120,8 +127,8 @@ struct Stream {
     holder: Option<LastingHolder>,
     /// The task waits for its client instead of taking deliveries.
     is_stalled: bool,
-    /// The next round is for the watchers that are least behind, so that a long replay does not hold them up.
-    serves_newest: bool,
+    /// Counts the turns of the lagging watchers.
+    rounds: u64,
     waker: Option<Waker>,
     caller: Option<Arc<CallerName>>,
 }
@@ -191,7 +198,7 @@ impl State {
             watcher_memory: self.budget.charge(0),
             holder: None,
             is_stalled: false,
-            serves_newest: false,
+            rounds: 0,
             waker: None,
             caller: None,
         };
@@ -281,6 +288,7 @@ impl State {
             fragment: request.fragment,
             progress_notify: request.progress_notify,
             quiet: true,
+            is_replaying: false,
         };
 
         // Even an ended watcher can have a delivery queued, which a new watcher with its id must not get.
@@ -295,6 +303,21 @@ impl State {
         } else {
             stream.lagging.insert(watch_id);
         }
+        Ok(Created { watch_id, revision })
+    }
+
+    /// Creates a watcher of the present as if that had happened at the earlier `revision`.
+    pub(super) fn create_after(
+        &mut self,
+        key: u64,
+        request: &WatchCreateRequest,
+        store_revision: i64,
+        revision: i64,
+    ) -> Result<Created, Refused> {
+        let request = WatchCreateRequest { start_revision: revision + 1, ..request.clone() };
+        let Created { watch_id, .. } = self.create(key, &request, store_revision)?;
+        // A watcher that has asked for a future revision would get no progress responses.
+        self.stream(key).watchers.entry(watch_id).and_modify(|watcher| watcher.start = 0);
         Ok(Created { watch_id, revision })
     }
 
@@ -552,15 +575,23 @@ impl State {
 
         let stream = self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
         let ready = stream.lagging.iter().filter(|id| !self.unchecked.concern(&stream.watchers[id]));
-        let mut lagging: Vec<(i64, i64)> = ready.map(|id| (stream.watchers[id].next, *id)).collect();
-        lagging.sort_unstable();
-        let Some(&(newest, _)) = lagging.last() else { return Work::None };
-
-        // Two kinds of rounds take turns. One begins at the oldest revision, and takes along the watchers that it
-        // reaches, so that history is read once for all. The other serves the watchers that are least behind.
-        if stream.serves_newest {
-            lagging.retain(|(next, _)| *next == newest);
+        let mut replays = Vec::new();
+        let mut others = Vec::new();
+        for id in ready {
+            let watcher = &stream.watchers[id];
+            let group = if watcher.is_replaying { &mut replays } else { &mut others };
+            group.push((watcher.next, *id));
         }
+
+        // Replays take turns with the watchers that need little. Each group reads the history once for all its
+        // members: a round begins with the oldest revision, and takes along the watchers that it reaches.
+        stream.rounds += 1;
+        let is_replays_turn = stream.rounds.is_multiple_of(ROUNDS_PER_REPLAY) && !replays.is_empty();
+        let mut lagging = if is_replays_turn || others.is_empty() { replays } else { others };
+        if lagging.is_empty() {
+            return Work::None;
+        }
+        lagging.sort_unstable();
         lagging.truncate(ROUND_WATCHERS_MAX);
 
         let watchers = lagging.into_iter().map(|(next, watch_id)| {
@@ -582,7 +613,6 @@ impl State {
     pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
         let published = self.revision;
         self.stream(key).taken_memory.resize(result.bytes());
-        let lagging_before = self.stream(key).lagging.len();
         let mut deliveries = Vec::new();
         for advance in result.advances {
             let stream =
@@ -608,17 +638,17 @@ impl State {
             assert!(next >= watcher.next, "a round never takes a watcher back");
             watcher.next = next;
             watcher.quiet &= advance.deliveries.is_empty();
+            let found_bytes: usize = advance.deliveries.iter().map(Delivery::bytes).sum();
+            let is_stored =
+                advance.deliveries.iter().any(|found| matches!(found.payload, Payload::Stored { .. }));
+            watcher.is_replaying |= is_stored || found_bytes >= REPLAY_BYTES_MIN;
             if next > published {
+                watcher.is_replaying = false;
                 stream.lagging.remove(&watch_id);
                 self.synced.insert((key, watch_id), &watcher.selector.interval);
             }
             deliveries.extend(advance.deliveries);
         }
-
-        // The newest watchers keep the turn for as long as each round completes some of them.
-        let stream = self.stream(key);
-        let has_completed = stream.lagging.len() < lagging_before;
-        stream.serves_newest = !stream.lagging.is_empty() && (has_completed || !stream.serves_newest);
         deliveries
     }
 }

@@ -161,6 +161,19 @@ fn the_leader_catches_up_with_an_acknowledged_write_and_otherwise_does_not_wait(
 }
 
 #[test]
+fn the_revision_of_a_catch_up_precedes_later_writes() {
+    let (mut world, [leader, follower, _]) = cluster(3);
+    let leader = world.handle(leader);
+    world.run(kv::put(&world.handle(follower), put("k", "earlier"))).unwrap();
+    let acknowledged = world.handle(follower).root().view().revision();
+
+    let mut catch_up = Box::pin(leader.catch_up_with_followers());
+    assert!(world.poll(catch_up.as_mut()).is_none());
+    world.run(kv::put(&leader, put("k", "later"))).unwrap();
+    assert_eq!(world.run(catch_up), acknowledged);
+}
+
+#[test]
 fn a_silent_follower_does_not_make_reads_wait_for_a_slow_write() {
     let (mut world, [leader, slow, silent]) = cluster(3);
     world.net.stall(silent, leader, world.now + Duration::from_secs(60));

@@ -1,8 +1,10 @@
 //! Requests that go through the core's inbox: proposals, linearizable reads, maintenance, and input from peers.
 
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -293,11 +295,31 @@ impl Handle {
     /// etcd's leader learns of each commit first, and clients rely on that. So every call that answers from this
     /// member's state without a read index begins here, except for serializable reads. Such calls need no quorum, so
     /// the wait is short and never fails.
-    pub async fn catch_up_with_followers(&self) {
-        if self.may_trail_followers() {
-            let limit = (self.shared.limits.election_timeout / 2).min(CATCH_UP_WAIT_MAX);
-            let _ = timeout(self.runtime(), limit, self.read_point_of_core()).await;
+    ///
+    /// Returns a revision that includes those writes, and none that is submitted after the first poll.
+    pub async fn catch_up_with_followers(&self) -> i64 {
+        if !self.may_trail_followers() {
+            return self.root().view().revision();
         }
+
+        let (responder, mut applied) = oneshot::channel();
+        // A core that has stopped drops the responder.
+        let _ = self.shared.inbox.push(|input| input.announced_queries.push(responder));
+        // If the announced entries are slow, a read index shows sooner that no follower has them yet.
+        let limit = (self.shared.limits.election_timeout / 2).min(CATCH_UP_WAIT_MAX);
+        let mut read_point = pin!(timeout(self.runtime(), limit, self.read_point_of_core()));
+
+        poll_fn(|cx| {
+            // Read first: unless the core has responded afterwards, this root ends within the announced entries.
+            let has_read_point = read_point.as_mut().poll(cx).is_ready();
+            let current = self.root().view().revision();
+            match Pin::new(&mut applied).poll(cx) {
+                Poll::Ready(revision) => Poll::Ready(revision.unwrap_or(current)),
+                Poll::Pending if has_read_point => Poll::Ready(applied.try_recv().unwrap_or(current)),
+                Poll::Pending => Poll::Pending,
+            }
+        })
+        .await
     }
 
     /// Like [`Handle::read_point`], but waits only for the entries that revoke this lease.

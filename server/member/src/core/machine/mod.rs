@@ -230,6 +230,10 @@ impl Core {
         for responder in input.in_flight_queries.drain(..) {
             let _ = responder.send(proposer.proposals.has_writes_in_flight());
         }
+        for responder in input.announced_queries.drain(..) {
+            applier.announced.add(replica.node.announced_index(), responder);
+            applier.announced.release(replica.store.applied().0, replica.store.view().revision());
+        }
         self.input = input;
         Ok(())
     }

@@ -27,6 +27,7 @@ use self::long_entry::LongEntry;
 use self::rollback::Batch;
 use super::proposer::Proposer;
 use super::replica::Replica;
+use crate::core::announced::AnnouncedWaiters;
 use crate::core::apply_queue::ApplyQueue;
 use crate::core::entry_feed::EntryFeed;
 use crate::core::latency::Latency;
@@ -66,6 +67,7 @@ pub(super) struct Applier {
     size_samples: quota::SizeSamples,
     pub(super) entry_feed: Option<Arc<EntryFeed>>,
     pub(super) latency: Latency,
+    pub(super) announced: AnnouncedWaiters,
 }
 
 impl Applier {
@@ -231,7 +233,8 @@ impl Applier {
             replica.store.set_applied(index, term);
 
             // A deferred response is built from the root that ends with its entry.
-            let must_publish = deferred.is_some() || self.must_publish_after(&entry);
+            let must_publish =
+                deferred.is_some() || self.announced.waits_for(index) || self.must_publish_after(&entry);
             self.batch.push(entry);
             if must_publish || self.batch.data_bytes() >= MAX_UNPUBLISHED_BYTES {
                 self.publish(replica, proposer, index)?;
@@ -360,6 +363,7 @@ impl Applier {
         replica.shared.publish_status(&member_status, reads_are_local, leader_is_lost);
         // A step ends with this, and its notices are sent only afterwards.
         replica.shared.may_trail_followers.store(replica.node.announced_index() > applied, Ordering::Release);
+        self.announced.release(applied, replica.store.view().revision());
     }
 
     /// Advances the installation of a snapshot, if there is one. Returns whether it made progress.

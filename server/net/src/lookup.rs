@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// The longest time for which a failure replaces further lookups.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);

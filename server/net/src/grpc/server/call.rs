@@ -18,7 +18,7 @@ use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
 use http::header::USER_AGENT;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, StatusCode, request};
+use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tokio::time::{Instant, Sleep};
 use trilith_process::runtime::Tokio;
@@ -38,9 +38,10 @@ use super::call_log::CallLog;
 use super::class::{Class, lasting_bytes};
 use super::handlers::NewHandlers;
 use super::large_response::{EVICTED, Evicted, LargeResponse};
+use super::plain_request::PlainRequest;
 use super::receiver::{RequestReceiver, gathering};
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
-use super::wire::{self, InvalidCall};
+use super::wire;
 use super::{Options, Stop};
 use crate::grpc::flow_control::{poll_send, poll_window};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
@@ -492,28 +493,6 @@ fn observed<F: Future<Output = ()>>(
     async move {
         let mut call = pin!(call());
         poll_fn(|cx| observation.enter(|| call.as_mut().poll(cx))).await;
-    }
-}
-
-/// An HTTP/2 request that is not a valid gRPC call.
-pub struct PlainRequest {
-    pub(crate) head: request::Parts,
-    pub(crate) body: RecvStream,
-    pub(crate) respond: SendResponse<Rope>,
-    invalid: InvalidCall,
-}
-
-impl PlainRequest {
-    /// Whether the content type is not gRPC's.
-    pub(super) fn is_plain_http(&self) -> bool {
-        !wire::is_grpc(&self.head.headers)
-    }
-
-    /// Responds with gRPC's error for this request.
-    pub(super) fn refuse(mut self) {
-        let head = wire::trailers_only(self.invalid.http, &self.invalid.status);
-        // Fails only if the client is gone.
-        let _ = self.respond.send_response(head, true);
     }
 }
 

@@ -193,12 +193,7 @@ async fn serve_calls<R: Routes>(
                 calls_ended = Some(Box::pin(timeout(EVICTION_GRACE, overload::until(is_idle))));
                 continue;
             }
-            Some(_) = OptionFuture::from(calls_ended.as_mut()) => {
-                // This names the last call that was read, so the client may repeat later ones.
-                connection.abrupt_shutdown(Reason::NO_ERROR);
-                let _ = poll_fn(|cx| Poll::Ready(connection.poll_closed(cx))).await;
-                return;
-            }
+            Some(_) = OptionFuture::from(calls_ended.as_mut()) => return close(&mut connection).await,
             () = &mut evicted => {
                 return log::warn!("closed a connection that reads no responses, because others need the memory");
             }
@@ -220,6 +215,13 @@ async fn serve_calls<R: Routes>(
             None => return,
         }
     }
+}
+
+/// Sends a last GOAWAY, without waiting for the client. It names the last call that was read, so the client may repeat
+/// later ones.
+async fn close(connection: &mut h2::server::Connection<impl AsyncRead + AsyncWrite + Unpin, Rope>) {
+    connection.abrupt_shutdown(Reason::NO_ERROR);
+    let _ = poll_fn(|cx| Poll::Ready(connection.poll_closed(cx))).await;
 }
 
 /// The receive windows that h2 has been told.

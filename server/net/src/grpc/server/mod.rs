@@ -12,7 +12,8 @@
 //! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
 //! [`unary`] or other [`large_response`] waits while the budget is full. The [`sender`] of a long-lived stream never
 //! does, and takes smaller steps instead. [`throttle`] and [`uploads`] slow a client down, and [`crate::overload`]
-//! decides when waiting does not help. Streams that stay open, and h2's [`tables`], are [`trilith_rpc::lasting`] memory.
+//! decides when waiting does not help. Streams that stay open, and h2's [`tables`], are [`trilith_rpc::lasting`]
+//! memory.
 
 mod accept;
 mod account;
@@ -31,6 +32,7 @@ mod keep_alive;
 mod large_response;
 mod options;
 mod pings;
+mod plain_request;
 mod receiver;
 mod sender;
 mod stop;
@@ -54,12 +56,13 @@ use trilith_rpc::status::{Code, Status};
 use super::metrics::is_known_service;
 use crate::tls::Stream;
 
-pub use call::{Call, ClientGone, PlainRequest, Requests, Responses};
+pub use call::{Call, ClientGone, Requests, Responses};
 pub use conn::serve_local;
 pub use diversion::Diversion;
 pub use idle::IdleTimer;
 pub use keep_alive::KeepAliveStreams;
 pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
+pub use plain_request::PlainRequest;
 pub use sender::{CHUNK_BYTES_MAX, ResponseSender};
 pub use stop::Stop;
 pub use threads::Server;

@@ -61,8 +61,8 @@ impl LastingHolder {
         self.0.pool.charge(bytes).held_by(&self.0.entry.held)
     }
 
-    /// Like [`LastingHolder::charge`], for memory that the client cannot give back. It counts for an eviction, but gets
-    /// no request refused.
+    /// Like [`LastingHolder::charge`], for memory that the client cannot give back. It counts for an eviction, but
+    /// gets no request refused.
     pub fn charge_overhead(&self, bytes: usize) -> Reservation {
         self.0.pool.charge(bytes).held_by(&self.0.entry.overhead)
     }
@@ -103,13 +103,10 @@ impl LastingHolder {
             .then(|| LeaseOwner { _count: Arc::clone(&self.0.entry.leases) })
     }
 
-    /// For a proxy, all of whose clients are one holder at its member: evicts another client that keeps more than all
-    /// others together. Returns whether there is one, so that a request which the member has refused may soon succeed.
+    /// Like [`evict_largest`], if that client keeps over four times as much as this one. Returns whether there is one,
+    /// so that a request which the member has refused may soon succeed.
     pub fn evict_dominant_other(&self) -> bool {
-        let dominant = self.0.pool.ledger.dominant(DOMINANT_BYTES_MIN);
-        let Some(other) = dominant.filter(|entry| !Arc::ptr_eq(entry, &self.0.entry)) else { return false };
-        other.evict();
-        true
+        self.0.pool.ledger.evict_largest(DOMINANT_BYTES_MIN.max(4 * self.0.entry.held.load(Relaxed)))
     }
 
     /// Completes when the client's connection must close. A holder for which no task waits here is never evicted.
@@ -118,6 +115,12 @@ impl LastingHolder {
         self.0.pool.ledger.add(&self.0.entry);
         self.0.entry.eviction.notified().await;
     }
+}
+
+/// For a proxy whose member is short of memory: evicts the largest client, unless all are small. The member cannot do
+/// that, since to it the proxy is one holder.
+pub fn evict_largest(pool: &Pool) {
+    pool.ledger.evict_largest(DOMINANT_BYTES_MIN);
 }
 
 /// Finds the largest holders, and evicts them if the pool is full. Returns whether memory is about to become free.

@@ -95,12 +95,13 @@ impl Ledger {
         leaving_bytes > 0
     }
 
-    /// The client that keeps more than all others together, and more than `bytes_min`.
-    pub(crate) fn dominant(&self, bytes_min: usize) -> Option<Arc<Entry>> {
+    /// Evicts the largest client if it keeps more than `bytes_min`. Returns whether it does.
+    pub(crate) fn evict_largest(&self, bytes_min: usize) -> bool {
         let held = |entry: &Arc<Entry>| entry.held.load(Relaxed);
-        let all: Vec<_> = self.entries().iter().filter_map(Weak::upgrade).collect();
-        let total: usize = all.iter().map(held).sum();
-        all.into_iter().find(|entry| held(entry) > bytes_min.max(total / 2))
+        let largest = self.entries().iter().filter_map(Weak::upgrade).max_by_key(held);
+        let Some(largest) = largest.filter(|entry| held(entry) > bytes_min) else { return false };
+        largest.evict();
+        true
     }
 }
 

@@ -20,8 +20,8 @@ use crate::turns::{Ticket, Turns};
 /// The memory of a process for its clients.
 #[derive(Debug, Clone)]
 pub struct Pools {
-    /// Lasting memory: connections, streams, watchers, leases and tokens. They stay for any time, so the budget and the
-    /// store's cache shrink to make room.
+    /// Lasting memory: connections, streams, watchers, leases and tokens. They stay for any time, so the budget and
+    /// the store's cache shrink to make room.
     pub connections: Arc<Pool>,
     /// The same as [`Pools::budget`].
     pub calls: Arc<Pool>,

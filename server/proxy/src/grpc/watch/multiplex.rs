@@ -1,8 +1,8 @@
 //! Carries the watches of many feeds on few streams to the cluster. A stream costs a member as much as a dozen
 //! watchers.
 //!
-//! Only watches with the same credentials share a stream. Its task never waits for a feed, and no feed for a client, so
-//! a slow client delays no other. The refusal, compaction or failure of one watch leaves the others alone.
+//! Only watches with the same credentials share a stream. Its task never waits for a feed, and no feed for a client,
+//! so a slow client delays no other. The refusal, compaction or failure of one watch leaves the others alone.
 //!
 //! A progress response does not say which watches it covers, and etcd may send it after the response to a later create
 //! request. For a watch that begins at the present, it is then merely outdated. A watch that begins in the past would

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
+use trilith_process::memory;
+use trilith_rpc::lasting;
 
 use super::source::{End, RETRY_DELAY};
 
@@ -32,6 +34,10 @@ impl Retries {
                         "cannot resume a watch: the member is short of memory; raise its memory limit"
                     );
                     return Err(end);
+                }
+                // The watch of a new watcher is dropped after one refusal, so this one has established watchers.
+                if self.refusals == 2 {
+                    lasting::evict_largest(&memory::pools().connections);
                 }
                 sleep(REFUSED_RETRY_DELAY).await;
             }

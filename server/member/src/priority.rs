@@ -148,8 +148,10 @@ impl Policy {
         is_eligible: impl Fn(u64) -> bool,
     ) -> Option<u64> {
         let priority = |id: &u64| self.peers[id].priority;
-        let reaches_all =
-            |id: &u64| connected.iter().all(|other| other == id || self.peers[id].reached.contains(other));
+        let reaches_all = |id: &u64| {
+            connected.iter().all(|other| other == id || self.peers[id].reached.contains(other))
+                && self.missing_links.keys().all(|(from, _)| from != id)
+        };
         self.healthy_peers()
             .filter(|id| {
                 priority(id) > floor && connected.contains(id) && reaches_all(id) && is_eligible(*id)
@@ -166,7 +168,6 @@ impl Policy {
         is_eligible: impl Fn(u64) -> bool,
     ) -> Decision {
         self.update_missing_links(now, connected);
-        let is_eligible = |id| is_eligible(id) && self.missing_links.keys().all(|(from, _)| *from != id);
         let Some(best) = self.best_above(self.priority, connected, is_eligible) else {
             self.candidate = None;
             return Decision::Stay;

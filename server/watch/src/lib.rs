@@ -382,12 +382,20 @@ impl Stream {
         self.hub.lock().create(self.key, request, revision)
     }
 
-    /// Like [`Stream::create`], for a watcher of the present whose request has waited since `revision`.
-    pub fn create_after(&mut self, request: &WatchCreateRequest, revision: i64) -> Result<Created, Refused> {
-        let root = self.hub.reader.root();
-        // Such a watcher never begins with a compaction.
-        let revision = revision.max(root.view().compact_revision() - 1);
-        self.hub.lock().create_after(self.key, request, root.view().revision(), revision)
+    /// Like [`Stream::create`], for a watcher of the present whose request has waited. It starts after `revision`.
+    /// Meanwhile, a provisional watcher with the same options has collected its changes, on a stream that nothing
+    /// polls. That watcher ends.
+    pub fn create_after(
+        &mut self,
+        request: &WatchCreateRequest,
+        revision: i64,
+        provisional: &Stream,
+        provisional_id: i64,
+    ) -> Result<Created, Refused> {
+        let mut state = self.hub.lock();
+        let Created { watch_id, .. } = state.create(self.key, request, revision)?;
+        state.adopt((self.key, watch_id), (provisional.key, provisional_id), revision);
+        Ok(Created { watch_id, revision })
     }
 
     /// Cancels a watcher. Returns the revision for the response, or None if there is no such watcher.

@@ -27,7 +27,7 @@ use trilith_telemetry::metrics::Stopwatch;
 use trilith_watch::{Batch, Delivery, Encoder, Hub, Payload, Refused, Stream, Transfer, allowance};
 
 use super::precedence::{Precedence, ReadBy};
-use super::watch_requests::{RequestBatch, RequestBatches};
+use super::watch_requests::{Provisional, RequestBatch, RequestBatches};
 
 /// State shared by all watch streams.
 #[derive(Debug, Clone)]
@@ -266,11 +266,16 @@ impl Watches {
         precedence: &Precedence,
     ) -> Result<bool, Status> {
         let mut responses = Vec::new();
-        for request in batch.requests {
+        let provisional = batch.provisional;
+        for (position, request) in batch.requests.into_iter().enumerate() {
             let mut stopwatch = Stopwatch::start();
-            responses.extend(self.handle_request(core, stream, request, batch.revision).map(Pieces::from));
+            responses.extend(
+                self.handle_request(core, stream, request, position, provisional.as_deref())
+                    .map(Pieces::from),
+            );
             core.metrics().observe_watch_control(stopwatch.lap());
         }
+        drop(provisional);
 
         send(sender.queue(responses), stream, Vec::new(), precedence).await?;
         if batch.is_full {
@@ -288,15 +293,14 @@ impl Watches {
         core: &Handle,
         stream: &mut Stream,
         request: RequestUnion,
-        revision_at_arrival: Option<i64>,
+        position: usize,
+        provisional: Option<&Provisional>,
     ) -> Option<Response> {
         match request {
             RequestUnion::CreateRequest(create) => {
-                let created = match (refusal(core, &create), revision_at_arrival) {
-                    (None, Some(revision)) if create.start_revision == 0 => {
-                        stream.create_after(&create, revision)
-                    }
-                    (None, _) => stream.create(&create),
+                let created = match (refusal(core, &create), provisional) {
+                    (None, Some(provisional)) => provisional.create(position, stream, &create),
+                    (None, None) => stream.create(&create),
                     (Some(reason), _) => Err(Refused { reason, revision: stream.root().view().revision() }),
                 };
                 activity::note_watch(

@@ -5,16 +5,17 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use trilith_member::core::Handle;
 use trilith_net::grpc::server::Requests;
-use trilith_proto::etcdserverpb::WatchRequest;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use trilith_rpc::status::Status;
+use trilith_watch::{Created, Refused, Stream};
 
 /// A stream handles this many requests between two batches of events, which takes about a millisecond.
 const BATCH_REQUESTS_MAX: usize = 512;
 /// A stream reads no further requests while its held ones take this much memory.
 const HELD_BYTES_MAX: usize = 256 << 10;
-/// The memory of a held batch besides its requests: its future, and its waits in the core.
-const BATCH_OVERHEAD_BYTES: usize = 1 << 10;
+/// The memory of a held batch besides its requests: its future, its provisional stream and its waits in the core.
+const BATCH_OVERHEAD_BYTES: usize = 2 << 10;
 
 /// Requests that have arrived together. Only the last one may ask for progress.
 #[derive(Default)]
@@ -24,8 +25,46 @@ pub(super) struct RequestBatch {
     pub(super) end: Option<Result<(), Status>>,
     /// More requests may have arrived already.
     pub(super) is_full: bool,
-    /// If the batch was held: the revision after which its watchers of the present start.
-    pub(super) revision: Option<i64>,
+    /// Set if the batch was held.
+    pub(super) provisional: Option<Box<Provisional>>,
+}
+
+/// Watchers that stand in for those of a held batch, so that the wait costs them no event.
+pub(super) struct Provisional {
+    stream: Stream,
+    /// For each request: the id of its provisional watcher, if it asks for the present.
+    ids: Vec<Option<i64>>,
+    /// The revision after which the watchers start.
+    revision: i64,
+}
+
+impl Provisional {
+    /// Watches for the requests until the member has caught up with its followers.
+    async fn hold(core: &Handle, requests: &[RequestUnion]) -> Provisional {
+        let mut stream = core.hub().open();
+        let watch = |request: &RequestUnion| match request {
+            RequestUnion::CreateRequest(create) if create.start_revision == 0 => {
+                let created = stream.create(&WatchCreateRequest { watch_id: 0, ..create.clone() });
+                created.ok().map(|created| created.watch_id)
+            }
+            _ => None,
+        };
+        let ids = requests.iter().map(watch).collect();
+        Provisional { stream, ids, revision: core.catch_up_with_followers().await }
+    }
+
+    /// Creates the watcher of the request at this position of the batch.
+    pub(super) fn create(
+        &self,
+        position: usize,
+        stream: &mut Stream,
+        request: &WatchCreateRequest,
+    ) -> Result<Created, Refused> {
+        match self.ids[position] {
+            Some(id) => stream.create_after(request, self.revision, &self.stream, id),
+            None => stream.create(request),
+        }
+    }
 }
 
 impl RequestBatch {
@@ -72,7 +111,8 @@ impl<'s> RequestBatches<'s> {
             self.has_ended = batch.end.is_some();
             self.held_bytes += batch.bytes();
             self.held.push_back(Box::pin(async move {
-                RequestBatch { revision: Some(core.catch_up_with_followers().await), ..batch }
+                let provisional = Provisional::hold(core, &batch.requests).await;
+                RequestBatch { provisional: Some(Box::new(provisional)), ..batch }
             }));
         }
     }

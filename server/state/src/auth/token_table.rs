@@ -18,8 +18,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The most unexpired tokens that one sweep removes, which takes a few milliseconds.
 const SWEEP_TOKENS_MAX: usize = 20_000;
 
-/// The tokens of one user, each with its expiry when it was queued. A use changes only [`Token::expiry`], and the entry
-/// moves when it has reached the front.
+/// The tokens of one user, each with its expiry when it was queued. A use changes only [`Token::expiry`], and the
+/// entry moves when it has reached the front.
 type Queue = BTreeSet<(Duration, Arc<str>)>;
 
 #[derive(Default)]

@@ -306,19 +306,28 @@ impl State {
         Ok(Created { watch_id, revision })
     }
 
-    /// Creates a watcher of the present as if that had happened at the earlier `revision`.
-    pub(super) fn create_after(
-        &mut self,
-        key: u64,
-        request: &WatchCreateRequest,
-        store_revision: i64,
-        revision: i64,
-    ) -> Result<Created, Refused> {
-        let request = WatchCreateRequest { start_revision: revision + 1, ..request.clone() };
-        let Created { watch_id, .. } = self.create(key, &request, store_revision)?;
-        // A watcher that has asked for a future revision would get no progress responses.
-        self.stream(key).watchers.entry(watch_id).and_modify(|watcher| watcher.start = 0);
-        Ok(Created { watch_id, revision })
+    /// Lets a new watcher continue where a provisional one stands, with its changes after `revision`.
+    pub(super) fn adopt(&mut self, (key, watch_id): WatcherKey, provisional: WatcherKey, revision: i64) {
+        let (from_key, from_id) = provisional;
+        let from = self.stream(from_key);
+        let Watcher { serial, next, .. } = from.watchers[&from_id];
+        let was_lagging = from.lagging.contains(&from_id);
+        let mut queued: Vec<_> = from.queue.extract_if(.., |delivery| delivery.watch_id == from_id).collect();
+        queued.retain(|delivery| delivery.first_revision() > Some(revision));
+        self.cancel(from_key, from_id);
+
+        let stream = self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
+        let next = next.max(revision + 1);
+        let watcher = stream.watchers.get_mut(&watch_id).expect("the watcher has just been created");
+        watcher.serial = serial;
+        watcher.next = next;
+        if was_lagging && next <= self.revision {
+            stream.fall_behind((key, watch_id), next, &mut self.synced);
+        }
+
+        let bytes: usize = queued.iter().map(Delivery::bytes).sum();
+        stream.queue_memory.resize(stream.queue_memory.bytes() + bytes);
+        stream.queue.extend(queued.into_iter().map(|delivery| Delivery { watch_id, ..delivery }));
     }
 
     /// Cancels a watcher. Its queued deliveries are never taken.

@@ -308,3 +308,18 @@ fn only_the_client_with_too_many_watchers_is_refused() {
     state.close(modest);
     assert_eq!(pool.used(), 0);
 }
+
+#[test]
+fn a_held_watcher_is_synced_and_has_the_changes_after_its_revision_without_the_store() {
+    let mut state = State::new(5, Pool::new(1 << 30));
+    let [stream, provisional] = [(); 2].map(|()| state.open());
+    state.create(provisional, &request("k", b""), 5).unwrap();
+    state.publish(&mut [change(6, 0, "k", 0), change(7, 0, "k", 0), change(8, 0, "other", 0)]);
+
+    state.create(stream, &WatchCreateRequest { watch_id: 3, ..request("k", b"") }, 6).unwrap();
+    state.adopt((stream, 3), (provisional, 0), 6);
+    state.request_progress(stream);
+    state.publish(&mut [change(9, 0, "k", 0)]);
+    let expected = [(3, "7:0"), (-1, "progress 8"), (3, "9:0")].map(|(id, text)| (id, text.to_owned()));
+    assert_eq!(deliveries(&mut state, stream), expected);
+}

@@ -142,6 +142,7 @@ impl Core {
         while self.run_round()? {}
         report_damage(&mut self.replica, &mut self.proposer);
         self.applier.publish_status(&self.replica);
+        self.applier.publish_announced(&self.replica);
         Ok(())
     }
 

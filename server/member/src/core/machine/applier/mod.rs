@@ -309,6 +309,7 @@ impl Applier {
         if !compacted.is_empty() {
             replica.shared.hub.check_compaction();
         }
+        self.publish_announced(replica);
         self.end_batch(proposer, index);
         trilith_failpoint::hit("trilithBeforeAnswers");
         Ok(())
@@ -361,7 +362,12 @@ impl Applier {
         let reads_are_local = leadership::reads_are_local(&status, applied_term, &replica.group);
         let leader_is_lost = status.leader == 0 && replica.leadership.is_leader_lost(replica.now);
         replica.shared.publish_status(&member_status, reads_are_local, leader_is_lost);
-        // A step ends with this, and its notices are sent only afterwards.
+    }
+
+    /// Shows the handles whether this leader trails its followers. The hub must have all published changes. A step
+    /// ends with this, and its notices are sent only afterwards.
+    pub(super) fn publish_announced(&mut self, replica: &Replica) {
+        let (applied, _) = replica.store.applied();
         replica.shared.may_trail_followers.store(replica.node.announced_index() > applied, Ordering::Release);
         self.announced.release(applied, replica.store.view().revision());
     }

@@ -80,7 +80,9 @@ impl SimLog {
                 Record::SnapshotMarker(marker) => {
                     let matches_entry =
                         replay.entries.iter().any(|e| (e.index, e.term) == (marker.index, marker.term));
-                    if !matches_entry {
+                    // A checkpoint right after an installation repeats the snapshot's marker.
+                    let is_repeated = replay.snapshots.last().is_some_and(|last| last.index == marker.index);
+                    if !matches_entry && !is_repeated {
                         // The marker records an installed snapshot.
                         replay.entries.clear();
                     }

@@ -1,4 +1,4 @@
-//! `--trilith-leader-priority`. The unit tests of `peer::priority` cover its times.
+//! `--trilith-leader-priority`. The unit tests of `trilith_member::priority` cover its times.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

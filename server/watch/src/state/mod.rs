@@ -462,7 +462,8 @@ impl State {
 
         watcher.quiet = false;
         let (prev_kv, fragment) = (watcher.prev_kv, watcher.fragment);
-        let (budget, queue_bytes) = (&self.budget, stream.queue_memory.bytes() + bytes);
+        let budget = &self.budget;
+        let queue_bytes = stream.queue_memory.bytes() + bytes;
         let fits = stream.queue.is_empty() || queue_bytes <= allowance::queue(budget.limit());
         if fits && bytes <= DELIVERY_BYTES_MAX && stream.has_room(budget, bytes) {
             let mut selected = Vec::with_capacity(count);

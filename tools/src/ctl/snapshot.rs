@@ -13,7 +13,7 @@ use std::fs::File;
 use std::future::pending;
 use std::io::{self, Write};
 use std::num::NonZeroU64;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -115,7 +115,7 @@ impl SnapshotOutput {
         let opened = path.clone();
         let open = move || match is_stream {
             true => open_stream(&opened),
-            false => File::options().write(true).create(true).truncate(true).mode(0o600).open(opened),
+            false => create_temporary(&opened),
         };
         let file = run_blocking(open).await.map_err(|error| {
             let (path, reason) = (path.display(), os_error_text(&error));
@@ -197,7 +197,27 @@ impl SnapshotOutput {
         if trilith_disk::OptionalCall::Fadvise.check().is_ok() {
             let _ = fadvise(&*self.file, 0, None, Advice::DontNeed);
         }
-        verify_snapshot(&self.path, identities).await.map_err(|failure| failed(failure.text))
+        let verified = verify_snapshot(&self.path, identities).await;
+        self.check_not_replaced()?;
+        verified.map_err(|failure| failed(failure.text))
+    }
+
+    /// Fails if the temporary name no longer leads to this command's file.
+    fn check_not_replaced(&self) -> Result<(), Failure> {
+        let is_replaced = match (self.path.metadata(), self.file.metadata()) {
+            (Ok(named), Ok(own)) => named.ino() != own.ino(),
+            (Err(error), _) => error.kind() == io::ErrorKind::NotFound,
+            // On NFS, a file that another host has removed is stale.
+            (_, Err(error)) => error.kind() == io::ErrorKind::StaleNetworkFileHandle,
+        };
+        if is_replaced {
+            return Err(Failure::interrupted(format_args!(
+                "could not save the snapshot: another process has replaced or removed {}; \
+                 give saves that overlap different names",
+                self.path.display()
+            )));
+        }
+        Ok(())
     }
 
     /// Syncs the temporary file, and gives it its final name.
@@ -210,6 +230,7 @@ impl SnapshotOutput {
             Failure::interrupted(format_args!("could not {action} {part} to {name} ({error})"))
         };
         self.file.sync_all().map_err(|error| failed("sync", error))?;
+        self.check_not_replaced()?;
         std::fs::rename(&self.path, name).map_err(|error| failed("rename", error))?;
         let dir = Path::new(name).parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = File::open(dir.unwrap_or(Path::new(".")));
@@ -219,10 +240,19 @@ impl SnapshotOutput {
 
 impl Drop for SnapshotOutput {
     fn drop(&mut self) {
-        if !self.is_stream {
-            // Fails after a successful rename, because the temporary name no longer exists.
+        if !self.is_stream && self.check_not_replaced().is_ok() {
+            // The next save replaces a file that remains.
             let _ = std::fs::remove_file(&self.path);
         }
+    }
+}
+
+/// Creates an empty file in place of any older one. That may belong to a save that still runs, so it is not truncated.
+/// A lock would let one save that hangs stop all later ones.
+fn create_temporary(path: &Path) -> io::Result<File> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => File::options().write(true).create_new(true).mode(0o600).open(path),
     }
 }
 

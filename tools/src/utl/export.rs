@@ -16,6 +16,7 @@ use super::in_place::export_in_place;
 use super::snapshot;
 use super::wal::open_log;
 use crate::exit::Failure;
+use crate::stream::is_stream;
 use crate::terminal::print_out;
 
 /// Runs `export`. `to` is None with `--in-place`.
@@ -35,6 +36,7 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
         given => PathBuf::from(given),
     };
     let Some(to) = to else { return export_in_place(data_dir, &wal_dir) };
+    refuse_stream(to)?;
 
     let db = member.join("snap").join("db");
     if let Ok(Kind::Bolt) = kind_of(&RealDisk, &db) {
@@ -72,6 +74,7 @@ pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure>
             "--snapshot reads no data directory; omit it or --{flag}"
         )));
     }
+    refuse_stream(to)?;
     // With the two names swapped, the command would replace the snapshot with an older export.
     if to.symlink_metadata().is_ok() {
         return Err(Failure::error(format_args!("{} exists; name a new file", to.display())));
@@ -88,6 +91,14 @@ pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure>
     }
 
     save(&snapshot::load_from_flags(flags)?, to)
+}
+
+/// An export is read back and then renamed, which would replace a pipe or a device.
+fn refuse_stream(to: &Path) -> Result<(), Failure> {
+    if is_stream(to) {
+        return Err(Failure::error(format_args!("cannot export to {}; name a regular file", to.display())));
+    }
+    Ok(())
 }
 
 fn save(store: &Store, to: &Path) -> Result<(), Failure> {

@@ -219,7 +219,7 @@ fn save_export(export: Export, to: &Path) -> Result<(), BoltError> {
 
 /// The name of an export until it is complete.
 pub(super) fn part_of(path: &Path) -> PathBuf {
-    let mut part = path.as_os_str().to_owned();
+    let mut part = path.file_name().unwrap_or_default().to_owned();
     part.push(".part");
-    part.into()
+    path.with_file_name(part)
 }

@@ -56,10 +56,15 @@ type Stamp = (u64, i64, i64);
 
 impl<'p> Snapshot<'p> {
     /// Detects the format. Fails with etcd's error if the file does not exist.
+    ///
+    /// From now on, the path leads this process to the same file. Otherwise the verdict and the work could read two
+    /// files, if a newer snapshot takes the name between them.
     pub(super) fn open(path: &'p Path) -> Result<Snapshot<'p>, Failure> {
         require(path)?;
         let failed = |error| path_error("open", path, &error);
         let file = UnnamedDisk.open(path, Open::ReadOnly).map_err(failed)?;
+        unnamed::substitute(path, Arc::clone(&file));
+
         let opened = stamp_of(&*file);
         let format = format_of(&UnnamedDisk, path).map_err(failed)?;
         let claims_hash = match format {

@@ -120,7 +120,12 @@ impl Disk for UnnamedDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if is_scratch(path) && release(path) { Ok(()) } else { RealDisk.remove(path) }
+        if is_scratch(path) && release(path) {
+            return Ok(());
+        }
+        // A substitute may be the real file, and would keep its space.
+        files().remove(path);
+        RealDisk.remove(path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {

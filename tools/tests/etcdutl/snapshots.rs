@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
+use rustix::process::Signal;
 use trilith_testkit::{Process, Rng, free_address, real_etcd};
 
 use super::encrypted::{PUBLIC, SECRET};
@@ -169,6 +170,72 @@ fn a_snapshot_that_changes_while_it_is_read_is_refused() {
     let output = restore.wait_with_output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains("another process is writing to it"), "{error}");
+}
+
+#[test]
+fn a_snapshot_whose_name_another_file_takes_is_judged_and_read_as_one_file() {
+    let dir = TempDir::new("replaced");
+    let (host, _member) = start();
+    let intact = host.read("etcd");
+    let mut damaged = intact.clone();
+    let value = intact.windows(VALUE.len()).position(|bytes| bytes == VALUE.as_bytes()).unwrap();
+    damaged[value] ^= 1;
+    for (name, bytes) in [("intact", &intact), ("damaged", &damaged), ("latest", &intact)] {
+        std::fs::write(dir.join(name), bytes).unwrap();
+    }
+
+    let hashkv = || spawn(Command::new(ETCDUTL).args(["hashkv", "latest"]).current_dir(&*dir));
+    let expected = hashkv().wait_with_output().unwrap();
+    assert!(expected.status.success());
+
+    let mut names = ["damaged", "intact"].into_iter().cycle();
+    for _ in 0..30 {
+        let mut reader = hashkv();
+        while reader.try_wait().unwrap().is_none() {
+            std::fs::hard_link(dir.join(names.next().unwrap()), dir.join("next")).unwrap();
+            std::fs::rename(dir.join("next"), dir.join("latest")).unwrap();
+        }
+        let output = reader.wait_with_output().unwrap();
+        assert!(!output.status.success() || output.stdout == expected.stdout, "the damaged value has passed");
+    }
+}
+
+#[test]
+fn a_save_neither_publishes_nor_removes_the_file_of_a_later_one() {
+    let (host, member) = start();
+    host.write("saved", b"previous");
+    member.signal(Signal::STOP);
+    let begin_save = || {
+        let mut command = Command::new(ETCDCTL);
+        command.args(["snapshot", "save", "saved", "--dial-timeout=60s"]).current_dir(&*host.dir);
+        command.arg(format!("--endpoints={}", host.client));
+        let save = Process::spawn(command);
+        save.wait_for("created temporary db file");
+        save
+    };
+    let earlier = begin_save();
+    let later = begin_save();
+
+    later.signal(Signal::STOP);
+    member.signal(Signal::CONT);
+    let (code, lines) = earlier.wait();
+    assert!(code == Some(5) && lines.concat().contains("another process has replaced"), "{lines:?}");
+    assert_eq!(host.read("saved"), b"previous");
+
+    later.signal(Signal::CONT);
+    assert_eq!(later.wait().0, Some(0));
+    host.ctl("snapshot status saved");
+}
+
+#[test]
+fn an_export_does_not_replace_a_device() {
+    let (host, _member) = start();
+    host.run(ETCDUTL, "snapshot restore etcd --data-dir restored", 0);
+    std::os::unix::fs::symlink("/dev/null", host.dir.join("null")).unwrap();
+    for source in ["--data-dir restored", "--snapshot trilith"] {
+        assert!(host.run(ETCDUTL, &format!("export {source} null"), 1).contains("name a regular file"));
+        assert!(host.dir.join("null").is_symlink());
+    }
 }
 
 #[test]

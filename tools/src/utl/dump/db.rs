@@ -31,7 +31,6 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
 
     let snapshot = Snapshot::open(path)?;
     let judge = || snapshot.read(Accept::Unhashed, "checking the snapshot", |_| ());
-    // After the verdict, the name might lead to another file.
     let bolt = (snapshot.format == Format::Bolt).then(|| open_bolt(path)).transpose()?;
     let is_database = match &bolt {
         Some(file) => file.ends_like_database()?,

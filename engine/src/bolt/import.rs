@@ -36,6 +36,8 @@ const MEMORY_MIN: usize = 8 << 20;
 const CHECKPOINT_BYTES_PER_CORE: usize = 1 << 20;
 /// Larger checkpoints would only touch more memory: the import appends, so no page is written twice.
 const CHECKPOINT_BYTES: RangeInclusive<usize> = 2 << 20..=8 << 20;
+/// An import reports its progress after this many bytes of keys and values.
+const PROGRESS_STEP_BYTES: u64 = 256 << 10;
 
 /// The options of an import.
 #[derive(Debug, Clone)]
@@ -257,8 +259,9 @@ impl Importer<'_> {
             }
 
             self.entries += 1;
+            let step_before = self.done / PROGRESS_STEP_BYTES;
             self.done += (key.len() + value.len()) as u64;
-            if self.entries.is_multiple_of(4096) {
+            if self.done / PROGRESS_STEP_BYTES > step_before {
                 let size = self.file.size();
                 (self.progress)(self.done.min(size), size);
             }

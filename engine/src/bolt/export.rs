@@ -119,6 +119,11 @@ impl Export {
         self.total_bytes().max(self.etcd_layout.file_bytes())
     }
 
+    /// The bytes of complete pages that have not been returned yet. A leaf holds whole values.
+    pub fn buffered_bytes(&self) -> usize {
+        self.builder.out.len()
+    }
+
     fn page_size(&self) -> usize {
         self.builder.page_size()
     }

@@ -1,5 +1,6 @@
 //! Measures what the index takes in the file. Its sums cannot tell: compression may leave all or a tenth of it.
 
+use super::Durable;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::file::source::Source;
@@ -18,17 +19,27 @@ pub(crate) struct IndexSize {
     pub(crate) node_bytes: u64,
     /// The same with the extents of its large keys.
     pub(crate) total_bytes: u64,
+    /// The tree that lists the keys of each lease. It can be much larger than the index, since its keys are not in
+    /// their own order.
+    pub(crate) lease_key_bytes: u64,
 }
 
-/// Measures the index with this root. Errors: Io, Corrupt.
-pub(super) fn measure(source: &Source, root: Option<Link>) -> Result<IndexSize, StoreError> {
-    let tree = Tree::new(source, TreeId::Index).with_mode(ReadMode::SinglePass);
-    let [node_bytes, total_bytes] = match root {
+/// Measures the index of a checkpoint. Errors: Io, Corrupt.
+pub(super) fn measure(source: &Source, durable: &Durable) -> Result<IndexSize, StoreError> {
+    let [node_bytes, total_bytes] = tree_bytes(source, durable, TreeId::Index)?;
+    let [_, lease_key_bytes] = tree_bytes(source, durable, TreeId::LeaseKey)?;
+    Ok(IndexSize { node_bytes, total_bytes, lease_key_bytes })
+}
+
+/// Like [`leaf_bytes`], for a whole tree.
+fn tree_bytes(source: &Source, durable: &Durable, id: TreeId) -> Result<[u64; 2], StoreError> {
+    let tree = Tree::new(source, id).with_mode(ReadMode::SinglePass);
+    let bytes = match durable.roots[id as usize] {
         None => [0.0; 2],
         Some(leaf) if leaf.is_encoded() => leaf_bytes(&leaf),
         Some(root) => subtree_bytes(tree, &tree.root_page(&root)?, SAMPLES)?,
     };
-    Ok(IndexSize { node_bytes: node_bytes as u64, total_bytes: total_bytes as u64 })
+    Ok(bytes.map(|bytes| bytes as u64))
 }
 
 /// The bytes of a leaf without and with its large keys, which are not compressed.

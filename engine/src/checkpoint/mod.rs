@@ -250,12 +250,14 @@ impl CheckpointJob {
     /// Measures the index of the new checkpoint, if the reserve needs that.
     fn measure_index(&self, new: &Durable) -> Option<IndexSize> {
         let source = &self.state.source;
-        let is_known = self.is_index_measured && new.index() == self.durable.index();
+        let is_unchanged = |tree: TreeId| new.roots[tree as usize] == self.durable.roots[tree as usize];
+        let is_known =
+            self.is_index_measured && is_unchanged(TreeId::Index) && is_unchanged(TreeId::LeaseKey);
         if is_known || !source.allocation.has_reserve() {
             return None;
         }
         // Damage is left to the readers that need the page.
-        index_size::measure(source, new.index()).ok()
+        index_size::measure(source, new).ok()
     }
 
     /// Builds the new index delta of a light checkpoint. Falls back to a full checkpoint if that fails.

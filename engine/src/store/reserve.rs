@@ -138,6 +138,12 @@ impl Store {
         })
     }
 
+    /// Whether replaced leaves take more of a file that cannot grow than is still free. Each checkpoint of scattered
+    /// changes adds to them, and only shrinking frees them.
+    pub fn is_filling_with_replaced_leaves(&self) -> bool {
+        self.last_free_bytes().is_some_and(|free| self.size_in_use_bytes() - self.packed_bytes() > free)
+    }
+
     /// Whether shrinking is moving pages, or about to.
     pub fn is_repacking(&self) -> bool {
         !self.shrinker.passes.is_idle()
@@ -207,10 +213,15 @@ impl Store {
         let [index, delta] = self.index_sums();
         // The history has every key too.
         let rough = index.bytes.min(packed_bytes / 2);
-        let stored = self.sizes.index.unwrap_or(IndexSize { node_bytes: rough, total_bytes: rough });
+        let unmeasured = IndexSize { node_bytes: rough, total_bytes: rough, lease_key_bytes: 0 };
+        let stored = self.sizes.index.unwrap_or(unmeasured);
 
         let with_delta = |bytes: u64| bytes.saturating_add(delta.bytes).min(packed_bytes);
-        IndexSize { node_bytes: with_delta(stored.node_bytes), total_bytes: with_delta(stored.total_bytes) }
+        IndexSize {
+            node_bytes: with_delta(stored.node_bytes),
+            total_bytes: with_delta(stored.total_bytes),
+            lease_key_bytes: stored.lease_key_bytes.min(packed_bytes),
+        }
     }
 
     /// Estimates the pages that a delete of all keys writes.
@@ -226,7 +237,9 @@ impl Store {
         let tombstones = live * (size.total_bytes / entries + TOMBSTONE_BYTES);
 
         let unwritten = self.unwritten_insert_bytes().min(self.dirty.index() as u64);
-        copied + tombstones + 2 * unwritten
+        // A delete also copies the leases' lists of keys. Revocations copy little of those, but write their tombstones
+        // in that order, in which they take as much.
+        copied + tombstones + size.lease_key_bytes + 2 * unwritten
     }
 
     /// A job that preallocates what [`Store::plan_reserve`] has asked for.

@@ -52,7 +52,8 @@ impl Pools {
 
     /// Resizes the pools for a process with this `limit`. The budget is sized for `usable` bytes.
     pub fn fit(&self, limit: usize, usable: usize) {
-        self.connections.set_limit(limit / 2);
+        // With its overdraft, this leaves room for the program, and for the smallest budget and cache.
+        self.connections.set_limit(limit / 16 * 11);
         self.budget().set_limit(usable / 16 * 5);
     }
 
@@ -86,6 +87,7 @@ pub struct Pool {
     used: AtomicUsize,
     /// A waiter sets this before it reads `used`, and a release reads it after it has lowered `used`.
     may_have_waiters: AtomicBool,
+    readers_block_writes: AtomicBool,
     state: Mutex<State>,
     uploads: Gate,
     pub(crate) ledger: Ledger,
@@ -108,6 +110,7 @@ impl Pool {
             limit: limit.into(),
             used: AtomicUsize::new(0),
             may_have_waiters: AtomicBool::new(false),
+            readers_block_writes: AtomicBool::new(false),
             state,
             uploads: Gate::default(),
             ledger: Ledger::default(),
@@ -201,6 +204,20 @@ impl Pool {
         state.stalled += bytes;
         state.stalls += 1;
         Stall { pool: self, bytes }
+    }
+
+    /// Whether writes lack disk space while readers pin old pages. Stalled readers must then end, however much memory
+    /// is free.
+    pub fn readers_block_writes(&self) -> bool {
+        self.readers_block_writes.load(SeqCst)
+    }
+
+    /// Sets [`Pool::readers_block_writes`].
+    pub fn set_readers_block_writes(&self, are_blocked: bool) {
+        // A needless store would take the cache line from every thread that charges the pool.
+        if self.readers_block_writes() != are_blocked {
+            self.readers_block_writes.store(are_blocked, SeqCst);
+        }
     }
 
     /// Whether memory is missing while stalled holders have more than half of the pool.
@@ -407,12 +424,12 @@ mod tests {
     }
 
     #[test]
-    fn connections_and_leases_share_half_of_the_memory() {
+    fn connections_and_leases_share_one_pool() {
         let pools = Pools::new(256 << 20);
         let mut leases = pools.connections.charge(0);
         assert!(pools.charge_leases(&mut leases, 400_000));
-        assert!(pools.connections.try_reserve(64 << 20).is_none());
-        let connections = pools.connections.try_reserve(24 << 20).unwrap();
+        assert!(pools.connections.try_reserve(80 << 20).is_none());
+        let connections = pools.connections.try_reserve(72 << 20).unwrap();
         assert!(!pools.charge_leases(&mut leases, 400_000));
 
         drop(connections);

@@ -1,6 +1,6 @@
 //! How long a call waits for memory, and how long the server waits for a client that holds memory.
 //!
-//! None of these timeouts ends a call unless the budget is short.
+//! None of these timeouts ends a call unless the budget is short, or the disk is full.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -119,6 +119,15 @@ pub struct Progress {
 
 /// Completes when the client has stalled and must give its memory to others.
 pub async fn eviction(holder: &Holder, progress: impl Fn() -> Progress) {
+    eviction_if(holder, progress, || false).await;
+}
+
+/// Like [`eviction`], and also completes when the client has stalled while it `blocks_others` in another way.
+pub(crate) async fn eviction_if(
+    holder: &Holder,
+    progress: impl Fn() -> Progress,
+    blocks_others: impl Fn() -> bool,
+) {
     let (mut moved_before, mut idle_checks, mut stall) = (progress().moved_bytes, 0, None);
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -127,7 +136,9 @@ pub async fn eviction(holder: &Holder, progress: impl Fn() -> Progress) {
             (moved_before, idle_checks, stall) = (moved_bytes, 0, None);
         } else if idle_checks + 1 < STALL_CHECKS {
             idle_checks += 1;
-        } else if stall.insert(holder.budget().stall(held_bytes)).must_end(holder.held().max(held_bytes)) {
+        } else if blocks_others()
+            || stall.insert(holder.budget().stall(held_bytes)).must_end(holder.held().max(held_bytes))
+        {
             return;
         }
     }

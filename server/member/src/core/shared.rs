@@ -2,13 +2,13 @@
 //!
 //! No access waits for a step of the core: every field is immutable, atomic, or behind a briefly held lock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use trilith_engine::Reader;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::activity::Activity;
@@ -32,6 +32,8 @@ use crate::start::Ids;
 
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
 const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
+/// The memory of a snapshot's part is known only when it has been read, so only this many are read at a time.
+const SNAPSHOT_READS_MAX: usize = 2;
 
 /// The alignment keeps the reference count, which every request changes, off the cache lines that the core reads.
 #[derive(Debug)]
@@ -51,6 +53,7 @@ pub(super) struct Shared {
     pub(super) relays: Mutex<Vec<Arc<Mailbox>>>,
     /// Large writes, from their submission until they are applied.
     pub(super) large_writes: Arc<Pool>,
+    pub(super) snapshot_reads: Arc<Semaphore>,
     pub(super) lessor: Mutex<Lessor>,
     lease_memory: Mutex<Reservation>,
     pub(super) write_limits: Mutex<WriteLimits>,
@@ -61,6 +64,8 @@ pub(super) struct Shared {
     /// The merged permissions of users who have read recently.
     pub(super) rights: Mutex<PermissionCache>,
     pub(super) connections: Connections,
+    /// See `Handle::set_repair_support`.
+    pub(super) peers_without_repair: Mutex<BTreeSet<u64>>,
     last_request_id: Isolated<AtomicU64>,
 
     // Written by the core only.
@@ -138,6 +143,7 @@ impl Shared {
             inbox: Inbox::default(),
             relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
+            snapshot_reads: Arc::new(Semaphore::new(SNAPSHOT_READS_MAX)),
             lessor: Mutex::new(lessor),
             lease_memory: Mutex::new(config.pools.connections.charge(0)),
             write_limits: Mutex::default(),
@@ -146,6 +152,7 @@ impl Shared {
             token_warnings: Mutex::default(),
             rights: Mutex::default(),
             connections: Connections::default(),
+            peers_without_repair: Mutex::default(),
             last_request_id: Isolated(AtomicU64::new(first_request_id(ids.member_id, config.start_id()))),
             reader,
             status: AtomicStatus::default(),

@@ -24,6 +24,8 @@ const SETTLING_CHECKPOINTS: u64 = 3;
 
 /// The longest time that puts wait for space. Clients often allow five seconds for a request.
 const WAIT_MAX: Duration = Duration::from_secs(3);
+/// Readers that pin less than this are not the reason for a lack of space.
+const PINNED_BYTES_MIN: u64 = RESERVE_BASE_BYTES / 4;
 
 /// What happens to requests that need space.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -139,7 +141,10 @@ impl Reserve {
     }
 
     fn admit(&mut self, now: Duration, level: ReserveLevel, store: &Store) {
-        let is_settled = store.checkpoint_number() >= self.settled_checkpoint && store.shrink_is_idle();
+        // Stalled readers end while puts wait, which frees their pages.
+        let may_unpin = level == ReserveLevel::Reached && store.pinned_bytes() >= PINNED_BYTES_MIN;
+        let is_settled =
+            store.checkpoint_number() >= self.settled_checkpoint && store.shrink_is_idle() && !may_unpin;
         let verdict = if level == ReserveLevel::Reached { Admission::Refuse } else { Admission::Accept };
 
         self.admission = match self.admission {
@@ -184,6 +189,11 @@ impl Reserve {
         self.has_spare_space
     }
 
+    /// Whether puts neither wait nor are refused.
+    pub(crate) fn accepts_puts(&self) -> bool {
+        self.admission == Admission::Accept
+    }
+
     /// Whether puts must be refused.
     pub(crate) fn is_reached(&self) -> bool {
         self.admission == Admission::Refuse
@@ -192,6 +202,11 @@ impl Reserve {
     /// Whether puts must wait until they are either accepted or refused.
     pub(crate) fn delays_puts(&self) -> bool {
         matches!(self.admission, Admission::Wait { .. })
+    }
+
+    /// Whether puts lack space while readers pin a good part of a reserve.
+    pub(crate) fn is_pinned(&self, store: &Store) -> bool {
+        !self.accepts_puts() && store.pinned_bytes() >= PINNED_BYTES_MIN
     }
 
     /// Whether the store's disk was found full or nearly so since the last call.
@@ -204,7 +219,8 @@ impl Reserve {
     pub(super) fn wants_checkpoint(&self, store: &Store, age: Duration) -> bool {
         let is_unsettled = store.checkpoint_number() < self.settled_checkpoint;
         if self.delays_puts() {
-            return is_unsettled || store.shrink_wants_checkpoint();
+            let may_unpin = self.is_pinned(store) && age >= RETRY_INTERVAL;
+            return is_unsettled || store.shrink_wants_checkpoint() || may_unpin;
         }
 
         let is_settling = is_unsettled && age >= RETRY_INTERVAL;

@@ -405,3 +405,35 @@ fn the_small_reserve_has_room_for_deleting_some_random_keys() {
     let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
     filling.wait_until("defragment", |node| node.poll(call.as_mut()).map(Result::unwrap).is_some());
 }
+
+#[test]
+fn revocations_fit_into_the_reserve_if_the_keys_of_each_lease_are_scattered() {
+    const LEASES: i64 = 500;
+    let mut filling = Filling::new(1);
+    let Filling { node, rng, disks, config, .. } = &mut filling;
+    disks.0[0].set_limit(Some(32 << 20));
+    for id in 1..=LEASES {
+        node.grant(id, 100_000).unwrap();
+    }
+
+    // The index stores each prefix once, but no lease has two keys that share one.
+    let mut register_service = || {
+        let prefix = rng.bytes(300);
+        let puts = (0..100).map(|instance: u8| {
+            let key = [&prefix[..], &[instance]].concat().into();
+            let lease = 1 + rng.below(LEASES as usize) as i64;
+            op(Request::RequestPut(pb::PutRequest { key, lease, ..put("", "v") }))
+        });
+        txn(puts.collect(), vec![])
+    };
+    while node.txn(register_service()).is_ok() {
+        disks.0.iter().for_each(SimDisk::settle);
+    }
+
+    for id in 1..=LEASES {
+        node.revoke(id).unwrap();
+    }
+    node.advance(Duration::from_secs(60));
+    let durable = trilith_engine::Header::read(disks, &config.store_path()).unwrap().unwrap();
+    assert_eq!(durable.applied, node.handle.root().applied());
+}

@@ -37,9 +37,9 @@ fn l1_l2_l3_grants() {
 }
 
 #[test]
-fn grants_are_refused_while_leases_take_half_of_the_memory() {
+fn grants_are_refused_while_leases_fill_their_memory() {
     let disk = SimDisk::new();
-    let config = Config { pools: Pools::new(3 * 512), ..config(&disk) };
+    let config = Config { pools: Pools::new(1 << 10), ..config(&disk) };
     let mut node = TestNode::with(config, disk).unwrap();
     for id in 1..=3 {
         node.grant(id, 60).unwrap();

@@ -22,6 +22,7 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, MoveLeaderRequest, Rang
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::activity::{self, Phase};
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_v2::stored::NEXT_EVENT_METHOD;
 use trilith_wal::disk_check::DiskCheck;
@@ -264,8 +265,9 @@ fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
             let name = call.headers().get(snapshot::FORMAT_KEY);
             let format =
                 name.map_or(Ok(snapshot::Format::Etcd), |name| snapshot::Format::parse(name.as_bytes()));
+            let holder = call.lasting_holder();
             call.server_streaming(async move |_: SnapshotRequest, responses: &mut Responses| {
-                send_snapshot(&core, format?, responses).await
+                send_snapshot(&core, &holder, format?, responses).await
             })
         }
         "/v3electionpb.Election/Observe" => {
@@ -373,13 +375,23 @@ async fn observe(core: &Handle, request: LeaderRequest, responses: &mut Response
 /// Streams a snapshot. Another thread reads the next part while one is sent.
 async fn send_snapshot(
     core: &Handle,
+    holder: &LastingHolder,
     format: snapshot::Format,
     responses: &mut Responses,
 ) -> Result<(), Status> {
     let mut snapshot = snapshot::begin_as(core, format)?;
+    let mut kept = holder.charge(0);
     loop {
         let memory = responses.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
         let part = snapshot.next_part().await?;
+
+        // The buffers for large values stay for as long as the client takes.
+        let kept_bytes = snapshot.kept_bytes().saturating_sub(SNAPSHOT_CHUNK_BYTES);
+        if kept_bytes > kept.bytes() && !holder.admits(kept_bytes - kept.bytes()) {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+        kept.resize(kept_bytes);
+
         if part.is_empty() || responses.send_chunk(part, memory).is_err() {
             return Ok(());
         }

@@ -18,6 +18,14 @@ pub(in crate::peer) async fn send(link: Arc<Link>, peer: Option<Arc<Peer>>, call
     if let Err(error) = &response {
         log::debug!(error:%, "remote-peer-id":% = format!("{:x}", call.to); "a repair request failed");
     }
+
+    if let Some(core) = link.sink.local_member() {
+        match &response {
+            Err(PeerError::Refused { code: 404, .. }) => core.set_repair_support(call.to, false),
+            Ok(_) | Err(PeerError::Refused { .. }) => core.set_repair_support(call.to, true),
+            Err(_) => {}
+        }
+    }
     link.notify(PeerEvent::RepairResponse { id: call.id, body: response.ok() });
 }
 

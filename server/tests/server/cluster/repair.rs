@@ -2,8 +2,9 @@
 
 use trilith_proto::etcdserverpb as pb;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_testkit::real_etcd;
 
-use crate::support::cluster::{Cluster, alarms, get, hash, until};
+use crate::support::cluster::{Cluster, alarms, get, hash, new_launches, put, until};
 use crate::support::{Client, block_on};
 
 const KEYS: usize = 200;
@@ -12,9 +13,8 @@ fn value(n: usize) -> String {
     format!("value-{n:03}-{}", "v".repeat(300))
 }
 
-#[test]
-fn a_watcher_of_a_damaged_member_gets_every_event() {
-    let mut cluster = Cluster::start("repair", 3, &[]);
+/// Writes the values, and restarts the third member with damage in them.
+fn fill_and_damage(cluster: &mut Cluster, flags: &[&str]) {
     block_on(async {
         let client = Client::connect(cluster.client(2)).await;
         for n in 0..KEYS {
@@ -30,7 +30,29 @@ fn a_watcher_of_a_damaged_member_gets_every_event() {
         }
     }
     std::fs::write(&path, bytes).unwrap();
-    cluster.restart(2, &[]);
+    cluster.restart(2, flags);
+}
+
+#[test]
+#[ignore = "needs a real etcd"]
+fn a_damaged_member_stops_no_writes_beside_etcd_members() {
+    let mut launches = new_launches("repair-etcd", 3);
+    launches[..2].iter_mut().for_each(|launch| launch.binary = real_etcd("etcd").unwrap());
+    let mut cluster = Cluster::start_with(launches, &[]);
+    fill_and_damage(&mut cluster, &["--trilith-scrub-interval=1s"]);
+
+    // The second warning comes after the time at which the data would count as lost.
+    for _ in 0..2 {
+        cluster.members[2].as_ref().unwrap().wait_for("etcd members supply no data");
+    }
+    assert!(block_on(alarms(cluster.client(0))).is_empty());
+    block_on(put(cluster.client(0), "k", "v")).unwrap();
+}
+
+#[test]
+fn a_watcher_of_a_damaged_member_gets_every_event() {
+    let mut cluster = Cluster::start("repair", 3, &[]);
+    fill_and_damage(&mut cluster, &[]);
     block_on(async {
         let (key, range_end) = ("k".into(), "l".into());
         let create = pb::WatchCreateRequest {

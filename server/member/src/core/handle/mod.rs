@@ -81,6 +81,16 @@ impl Handle {
         self.shared.connections.register(Box::new(uptime));
     }
 
+    /// Records whether a peer knows the requests of a repair. etcd does not.
+    pub fn set_repair_support(&self, peer: u64, is_supported: bool) {
+        let mut peers = lock(&self.shared.peers_without_repair);
+        if is_supported {
+            peers.remove(&peer);
+        } else {
+            peers.insert(peer);
+        }
+    }
+
     /// The latest published root.
     pub fn root(&self) -> Root {
         self.shared.reader.root()
@@ -104,6 +114,11 @@ impl Handle {
     /// The pools that bound the memory of clients.
     pub fn pools(&self) -> &Pools {
         &self.shared.pools
+    }
+
+    /// The turns of all snapshots to read their next part.
+    pub(crate) fn snapshot_reads(&self) -> Arc<tokio::sync::Semaphore> {
+        Arc::clone(&self.shared.snapshot_reads)
     }
 
     pub(crate) fn runtime(&self) -> &'static dyn Runtime {

@@ -12,6 +12,7 @@ use super::proposer::Proposer;
 use super::replica::Replica;
 use crate::core::inbox::RepairWait;
 use crate::core::marker::Marker;
+use crate::core::shared::lock;
 use crate::core::stall::Stall;
 use crate::core::timer::Timer;
 use crate::error::Fatal;
@@ -24,12 +25,15 @@ const MAX_REPAIR_WAIT: Duration = Duration::from_secs(2);
 const HAND_OVER_INTERVAL_TIMEOUTS: u32 = 3;
 /// How often a compaction that met damage starts over while the repair goes on.
 const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a member says that it cannot use the data of its etcd peers.
+const ETCD_PEER_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct RepairDriver {
     waiting_requests: Vec<RepairWait>,
     compaction_retry: Timer,
     hand_over_timer: Timer,
+    etcd_peer_warning: Timer,
     /// The target of the last leadership transfer.
     last_successor: u64,
 }
@@ -68,7 +72,8 @@ impl RepairDriver {
         self.fetch_store_if_needed(replica, stall);
 
         // Without a leader, or while a snapshot may be on its way, failed attempts do not show that data is lost.
-        let is_conclusive = replica.has_leader() && !replica.awaits_store();
+        // Neither do they beside an etcd member, which may have all data and yet sends none.
+        let is_conclusive = replica.has_leader() && !replica.awaits_store() && !has_etcd_peer(replica);
         let has_peers = !replica.group.is_sole_member();
         if replica.maintenance.repairer.check_data_loss(replica.now, has_peers, is_conclusive) {
             raise_damage_alarm(replica, proposer);
@@ -103,6 +108,16 @@ impl RepairDriver {
         let is_retry_due = self.compaction_retry.fire(replica.now, COMPACTION_RETRY_INTERVAL);
         if is_retry_due && unrepairable_code(replica).is_none() {
             replica.maintenance.compactor.unblock();
+        }
+
+        if replica.maintenance.repairer.is_failing()
+            && has_etcd_peer(replica)
+            && self.etcd_peer_warning.fire(replica.now, ETCD_PEER_WARNING_INTERVAL)
+        {
+            log::warn!(
+                "cannot repair the database file yet, and etcd members supply no data; if this repeats, \
+                 use 'etcdctl move-leader' to make another Trilith member the leader, or replace this member"
+            );
         }
 
         // An election may need this member to apply a conf change.
@@ -198,6 +213,11 @@ fn unrepairable_code(replica: &Replica) -> Option<Code> {
         true => Some(Code::Internal),
         false => replica.maintenance.repairer.is_lost().then_some(Code::Unavailable),
     }
+}
+
+fn has_etcd_peer(replica: &Replica) -> bool {
+    let without_repair = lock(&replica.shared.peers_without_repair);
+    replica.group.peers(|_| true).iter().any(|peer| without_repair.contains(peer))
 }
 
 fn raise_damage_alarm(replica: &Replica, proposer: &mut Proposer) {

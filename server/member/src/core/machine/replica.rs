@@ -127,9 +127,15 @@ impl Replica {
         self.maintenance.memory.stalls_writes(&self.store) && !self.store.no_space()
     }
 
-    /// Whether committed entries must wait for a checkpoint on a full disk. None begins during an installation.
+    /// Whether committed entries must wait for a checkpoint or shrinking on a full disk. Neither runs during an
+    /// installation.
     pub(super) fn awaits_free_pages(&self) -> bool {
-        self.store.changes_await_checkpoint() && !self.maintenance.installer.blocks_store_jobs()
+        // Scattered deletes could otherwise outrun shrinking, until it has no room left for its copies.
+        let awaits_shrinking = !self.maintenance.reserve.accepts_puts()
+            && self.store.is_repacking()
+            && self.store.is_filling_with_replaced_leaves();
+        (self.store.changes_await_checkpoint() || awaits_shrinking)
+            && !self.maintenance.installer.blocks_store_jobs()
     }
 
     /// Whether a snapshot that replaces the damaged store is requested or being built.
@@ -166,6 +172,7 @@ impl Replica {
         }
 
         self.shared.limit_large_writes(self.maintenance.reserve.in_flight_bytes_max());
+        self.shared.pools.budget().set_readers_block_writes(self.maintenance.reserve.is_pinned(&self.store));
 
         // This comes second: a request that has waited then checks whether the disk is full.
         let delays_puts = self.maintenance.reserve.delays_puts();

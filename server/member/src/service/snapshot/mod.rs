@@ -12,6 +12,7 @@ use bytes::{Bytes, BytesMut};
 use prometheus::HistogramTimer;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use tokio::sync::Semaphore;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
 use trilith_engine::snapshot::Encoder;
 use trilith_engine::{Image, Root};
@@ -30,6 +31,9 @@ pub const FORMAT_KEY: &str = "trilith-snapshot-format";
 
 /// The number of messages in a batch, which are half a MiB together.
 const BATCH_MESSAGES: usize = (512 << 10) / CHUNK_BYTES;
+/// Large values can fill four buffers: the page that is being sent, the next one, the one that is being filled, and
+/// the value that is being read.
+const VALUE_COPIES: usize = 4;
 /// Field number in SnapshotResponse.
 const FIELD_BLOB: u32 = 3;
 
@@ -71,6 +75,7 @@ pub struct Snapshot {
     format: Format,
     /// None before the first batch.
     reader: Option<Box<BatchReader>>,
+    reads: Arc<Semaphore>,
     hasher: Hasher,
     _timer: HistogramTimer,
 }
@@ -80,6 +85,8 @@ struct BatchReader {
     encoder: Encoder,
     /// Bytes of the encoder's last chunk that are in no message yet.
     rest: Bytes,
+    /// The most that the encoder has produced at once. Its buffers keep their size.
+    largest_output_bytes: usize,
     /// Bytes of the database still to be sent, without the hash that follows it. An estimate for an image.
     remaining_bytes: u64,
     version: String,
@@ -95,7 +102,15 @@ pub fn begin_as(handle: &Handle, format: Format) -> Result<Snapshot, Status> {
     handle.require_root()?;
     let _timer = handle.metrics().snapshots.start_timer();
     let hasher = Hasher::new(handle.runtime(), Arc::clone(handle.pools().budget()));
-    Ok(Snapshot { runtime: handle.runtime(), root: handle.root(), format, reader: None, hasher, _timer })
+    Ok(Snapshot {
+        runtime: handle.runtime(),
+        root: handle.root(),
+        format,
+        reader: None,
+        reads: handle.snapshot_reads(),
+        hasher,
+        _timer,
+    })
 }
 
 impl Snapshot {
@@ -108,7 +123,10 @@ impl Snapshot {
                 blocking::scan(self.runtime, move || BatchReader::new(root, format).map(Box::new)).await?
             }
         };
+
+        let turn = self.reads.acquire().await.map_err(Status::internal)?;
         let (reader, (batch, blobs)) = blocking::read(self.runtime, move || reader.read()).await?;
+        drop(turn);
         let reader = self.reader.insert(reader);
 
         if batch.is_empty() {
@@ -117,12 +135,17 @@ impl Snapshot {
         self.hasher.push(blobs).await?;
         Ok(batch)
     }
+
+    /// The memory that the snapshot may keep between two parts. It follows the largest value so far.
+    pub fn kept_bytes(&self) -> usize {
+        self.reader.as_ref().map_or(0, |reader| VALUE_COPIES * reader.largest_output_bytes)
+    }
 }
 
 impl BatchReader {
     fn new(root: Root, format: Format) -> Result<BatchReader, Status> {
         let version = members::storage_version(root.view())?.unwrap_or_default();
-        let (remaining_bytes, mut encoder) = match format {
+        let (remaining_bytes, encoder) = match format {
             Format::Etcd => {
                 let export = Export::new(root)?.without_hash();
                 (export.total_bytes(), Encoder::Bolt(Box::new(export)))
@@ -132,16 +155,29 @@ impl BatchReader {
                 (image.estimated_bytes(), Encoder::Image(image))
             }
         };
-        let rest = encoder.next_chunk()?.unwrap_or_default();
-        Ok(BatchReader { encoder, rest, remaining_bytes, version })
+        Ok(BatchReader { encoder, rest: Bytes::new(), largest_output_bytes: 0, remaining_bytes, version })
+    }
+
+    fn refill(&mut self) -> Result<(), Status> {
+        self.rest = self.encoder.next_chunk()?.unwrap_or_default();
+        let buffered_bytes = match &self.encoder {
+            Encoder::Bolt(export) => export.buffered_bytes(),
+            Encoder::Image(_) => 0,
+        };
+        self.largest_output_bytes = self.largest_output_bytes.max(self.rest.len() + buffered_bytes);
+        Ok(())
     }
 
     fn read(mut self: Box<Self>) -> Result<(Box<BatchReader>, Batch), Status> {
+        if self.rest.is_empty() {
+            self.refill()?;
+        }
+
         let mut batch = Vec::with_capacity(BATCH_MESSAGES);
         while batch.len() < BATCH_MESSAGES && !self.rest.is_empty() {
             let blob = self.rest.split_to(self.rest.len().min(CHUNK_BYTES));
             if self.rest.is_empty() {
-                self.rest = self.encoder.next_chunk()?.unwrap_or_default();
+                self.refill()?;
             }
 
             // Whatever the estimate, the number is 0 exactly at the end.

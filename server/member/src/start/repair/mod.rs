@@ -196,6 +196,13 @@ impl StartupRepair {
 
         // A start that finds damage has not cleaned up, and the new store may need that space.
         staged_store::remove_leftovers(&self.config)?;
+        let path = self.config.store_path();
+        let old_path = path.with_file_name(OLD_STORE_NAME);
+        if self.config.disk.exists(&path) {
+            // The damaged store is about to take the place of the one from the previous repair.
+            storage::remove_if_exists(&*self.config.disk, &old_path)?;
+        }
+
         let store = peers.store(url, ids).await.map_err(AttemptError::Peer)?;
         let (config, position) = (self.config.clone(), store.clone());
         let (done, built) = oneshot::channel();
@@ -210,8 +217,7 @@ impl StartupRepair {
 
         // The log goes first: a staged store may replace the current one only once the log has its marker.
         self.replace_log(ids, &store, Vec::new())?;
-        let path = self.config.store_path();
-        storage::rename(&self.config, &path, &path.with_file_name(OLD_STORE_NAME))?;
+        storage::rename(&self.config, &path, &old_path)?;
         staged_store::activate(&self.config)?;
         Ok(Fetched::Store)
     }

@@ -58,10 +58,10 @@ impl Group {
             _ => rng.pick(&[1, 1, 3, 40, 800, 2000]),
         };
         let total = match kind {
-            Kind::Burst | Kind::WriteBurst | Kind::Watchers => 240_000,
-            Kind::Streams => 16_000,
+            Kind::Burst | Kind::WriteBurst | Kind::Watchers => 300_000,
+            Kind::Streams => 22_000,
             Kind::Tokens => 1_000_000,
-            Kind::Leases => 500_000,
+            Kind::Leases => 700_000,
         };
         let each = (total + rng.below(total / 2)) / clients;
         Group { kind, clients, each, uses_tls: rng.one_in(3) }
@@ -122,7 +122,7 @@ pub(super) fn watch_request(key: String) -> WatchRequest {
 }
 
 /// Creates watchers on the last stream. Fails if one is refused.
-async fn watch(streams: &mut [Stream], keys: &[String]) -> Result<()> {
+pub(super) async fn watch(streams: &mut [Stream], keys: &[String]) -> Result<()> {
     let stream = streams.last_mut().ok_or("no stream is open")?;
     for key in keys {
         stream.send(&watch_request(key.clone()))?;

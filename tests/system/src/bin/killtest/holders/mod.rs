@@ -2,9 +2,11 @@
 //!
 //! After each group of clients, the member must be alive, its resident set must agree with its own account, and a
 //! bystander must be served. The groups themselves may be refused or disconnected. `groups` has their loads, and
-//! `target` runs the member.
+//! `target` runs the member. The fixed rounds of `relayed` and `snapshots` come last.
 
 mod groups;
+mod relayed;
+mod snapshots;
 mod target;
 
 use std::path::Path;
@@ -25,10 +27,11 @@ const MIB: u64 = 1 << 20;
 const UNCHARGED_BYTES_MAX: u64 = 40 * MIB;
 const BYSTANDER_WATCHERS: usize = 20;
 const BYSTANDER_TIMEOUT: Duration = Duration::from_secs(20);
+const FIXED_ROUND_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The number of members to start, one after the other. Six rounds have every kind of load.
+    /// The number of random rounds, each with a new member. Six rounds have every kind of load.
     #[arg(long, default_value_t = 12)]
     members: usize,
     /// Memory limit of the member, in MiB.
@@ -39,14 +42,48 @@ pub(crate) struct Args {
     group_seconds: u64,
 }
 
+enum Load {
+    Groups(Vec<Group>),
+    GatewayLeak,
+    ProxyLeak,
+    StalledSnapshots,
+}
+
+impl Load {
+    fn draw(round: usize, rng: &mut Rng) -> Load {
+        let mut groups = vec![Group::draw(Kind::ALL[round % Kind::ALL.len()], rng)];
+        if rng.one_in(2) {
+            groups.push(Group::draw(rng.pick(&Kind::ALL), rng));
+        }
+        Load::Groups(groups)
+    }
+
+    async fn run(&self, args: &Args, target: &Target) -> Result<()> {
+        match self {
+            Load::Groups(groups) => play(args, target, groups).await,
+            Load::GatewayLeak => {
+                println!("    a leak through the gateway");
+                timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_gateway(target, args.memory_mib)).await?
+            }
+            Load::StalledSnapshots => {
+                println!("    stalled snapshots");
+                timeout(FIXED_ROUND_TIMEOUT, snapshots::stall(target)).await?
+            }
+            Load::ProxyLeak => {
+                println!("    a leak through the proxy");
+                timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_proxy(target, args.memory_mib)).await?
+            }
+        }
+    }
+}
+
 pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
     let mut rng = Rng::new(seed);
+    let mut loads: Vec<_> = (0..args.members).map(|round| Load::draw(round, &mut rng)).collect();
+    loads.extend([Load::GatewayLeak, Load::ProxyLeak, Load::StalledSnapshots]);
+
     let mut failures = 0;
-    for round in 0..args.members {
-        let mut groups = vec![Group::draw(Kind::ALL[round % Kind::ALL.len()], &mut rng)];
-        if rng.one_in(2) {
-            groups.push(Group::draw(rng.pick(&Kind::ALL), &mut rng));
-        }
+    for (round, load) in loads.iter().enumerate() {
         let io_threads = rng.pick(&[1, 4]);
         println!("  round {round}, with {io_threads} I/O threads:");
 
@@ -54,7 +91,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         // A runtime of its own ends the connections of a round.
         let outcome = block_on(async {
             let mut target = Target::start(server, &dir, args.memory_mib * MIB, io_threads).await?;
-            let outcome = play(args, &target, &groups).await;
+            let outcome = load.run(args, &target).await;
             // The death of the member explains any other error.
             target.check_alive().and(outcome)
         });
@@ -68,9 +105,9 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
     }
 
     if failures > 0 {
-        return Err(format!("{failures} of {} rounds failed", args.members).into());
+        return Err(format!("{failures} of {} rounds failed", loads.len()).into());
     }
-    println!("killtest: {} rounds of random holders under {} MiB", args.members, args.memory_mib);
+    println!("killtest: {} rounds of holders under {} MiB", loads.len(), args.memory_mib);
     Ok(())
 }
 

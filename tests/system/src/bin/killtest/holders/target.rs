@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::cgroup::Cgroup;
 use trilith_system::client::{Client, path};
-use trilith_system::http::Http;
+use trilith_system::http::{Http, ResponseBody};
 use trilith_system::member::{Launch, Member};
 use trilith_system::{Result, host};
 use trilith_testkit::free_address;
@@ -22,13 +22,16 @@ use trilith_testkit::free_address;
 pub(super) const LEAKING_USER: &str = "leaking";
 const PASSWORD: &str = "password";
 /// The store gets its smallest budget, so that it hides little of the clients' memory.
-const FLAGS: [&str; 3] = ["--trilith-memory-budget=16MiB", "--bcrypt-cost=4", "--unsafe-no-fsync"];
+const FLAGS: [&str; 4] =
+    ["--trilith-memory-budget=16MiB", "--bcrypt-cost=4", "--unsafe-no-fsync", "--max-request-bytes=10485760"];
 
 pub(super) struct Target {
     member: Member,
     /// Declared after the member, because its process must end first.
     cgroup: Cgroup,
     metrics: SocketAddr,
+    /// A gRPC proxy in front of the member. It has no memory limit.
+    proxy: Member,
     pub(super) dialer: Dialer,
 }
 
@@ -77,9 +80,23 @@ impl Target {
             format!("--key-file={}", dir.join("server.key").display()),
         ]);
         let member = launch.start().await?;
+        let proxy = launch.start_proxy(server).await?;
 
         let token = enable_authentication(Client::connect(launch.client).await?).await?;
-        Ok(Target { member, cgroup, metrics, dialer: Dialer { plain: launch.client, secure, tls, token } })
+        let dialer = Dialer { plain: launch.client, secure, tls, token };
+        Ok(Target { member, cgroup, metrics, proxy, dialer })
+    }
+
+    pub(super) async fn connect_through_proxy(&self) -> Result<Client> {
+        Ok(Client::connect(self.proxy.address).await?.with_token(&self.dialer.token))
+    }
+
+    /// Sends watch requests in JSON, on a connection of their own.
+    pub(super) async fn watch_through_gateway(&self, requests: String) -> Result<(Http, ResponseBody)> {
+        let request = Request::post("/v3/watch").header("authorization", &self.dialer.token);
+        let mut connection = Http::new(self.dialer.plain);
+        let response = connection.open(request.body(requests.into())?).await?;
+        Ok((connection, response.into_body()))
     }
 
     pub(super) fn check_alive(&mut self) -> Result<()> {

@@ -1,0 +1,90 @@
+//! Leaks watchers through the JSON gateway and the gRPC proxy. Both stand between the member and the client that must
+//! pay.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use trilith_proto::etcdserverpb::*;
+use trilith_system::Result;
+use trilith_system::client::{Client, path};
+
+use super::groups::watch;
+use super::serve;
+use super::target::Target;
+
+/// Long keys fill the memory quickly.
+const KEY_BYTES: usize = 30_000;
+const WATCHERS_PER_JSON_CLIENT: usize = 30;
+/// Idle connections before the leak, for each MiB of the limit. They take memory faster than a leak in a debug build.
+const IDLE_CLIENTS_PER_MIB: u64 = 14;
+/// This many further connections do not fit beside the leak.
+const NEWCOMERS_PER_MIB: u64 = 6;
+
+fn long_key(number: usize) -> String {
+    format!("{number:-<KEY_BYTES$}")
+}
+
+/// JSON clients leak until one is refused. New clients must still be served.
+pub(super) async fn leak_through_gateway(target: &Target, memory_mib: u64) -> Result<()> {
+    let request = |number| {
+        let key = BASE64_STANDARD.encode(long_key(number));
+        format!(r#"{{"create_request":{{"key":"{key}"}}}}"#)
+    };
+
+    let _idle = connect_clients(target, memory_mib * IDLE_CLIENTS_PER_MIB).await?;
+    let mut leaks = Vec::new();
+    let mut is_refused = false;
+    while !is_refused {
+        let numbers = (leaks.len() * WATCHERS_PER_JSON_CLIENT..).take(WATCHERS_PER_JSON_CLIENT);
+        let (connection, mut responses) =
+            target.watch_through_gateway(numbers.map(request).collect()).await?;
+        for _ in 0..WATCHERS_PER_JSON_CLIENT {
+            let Some(line) = responses.line().await? else { break };
+            is_refused |= String::from_utf8_lossy(&line).contains("too many requests");
+        }
+        leaks.push((connection, responses));
+    }
+
+    let _newcomers = connect_clients(target, memory_mib * NEWCOMERS_PER_MIB).await?;
+    serve(target.dialer.connect(false).await?).await
+}
+
+/// One client of the proxy leaks until it is refused, and the member then evicts the proxy's connection. Another
+/// client of the proxy must keep its watcher, and get new ones.
+pub(super) async fn leak_through_proxy(target: &Target, memory_mib: u64) -> Result<()> {
+    const KEY: &str = "/established";
+    let mut bystander = target.connect_through_proxy().await?;
+    let mut established = [bystander.stream(path::WATCH).await?];
+    watch(&mut established, &[KEY.to_owned()]).await?;
+
+    let _idle = connect_clients(target, memory_mib * IDLE_CLIENTS_PER_MIB).await?;
+    let mut leaking = target.connect_through_proxy().await?;
+    let mut leak = [leaking.stream(path::WATCH).await?];
+    let mut number = 0;
+    while watch(&mut leak, &[long_key(number)]).await.is_ok() {
+        number += 1;
+    }
+
+    let mut newcomers = connect_clients(target, memory_mib * NEWCOMERS_PER_MIB).await?;
+    let put = PutRequest { key: KEY.into(), ..Default::default() };
+    let _: PutResponse = newcomers[0].call(path::PUT, &put).await?;
+    match established[0].next::<WatchResponse>().await? {
+        Ok(Some(response)) if response.events.len() == 1 => {}
+        other => return Err(format!("an established watcher got {other:?} instead of its event").into()),
+    }
+
+    // The member refuses new watchers until the proxy has canceled those of the evicted client.
+    while serve(bystander.clone()).await.is_err() {}
+    Ok(())
+}
+
+/// Connects clients that each read a key, and then stay idle.
+async fn connect_clients(target: &Target, count: u64) -> Result<Vec<Client>> {
+    let get = RangeRequest { key: "k".into(), ..Default::default() };
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        let mut client = target.dialer.connect(false).await?;
+        let _: RangeResponse = client.call(path::RANGE, &get).await?;
+        clients.push(client);
+    }
+    Ok(clients)
+}

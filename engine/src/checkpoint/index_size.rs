@@ -54,19 +54,31 @@ fn subtree_bytes<'a>(tree: Tree<'a>, branch: &NodeRef<'a>, samples: usize) -> Re
     let has_leaves = page.level() == 1;
     let step = if has_leaves { 1 } else { page.count().div_ceil(samples) };
 
-    let mut stored = [0.0; 2];
-    let mut sampled = 0.0;
-    for (i, link) in page.links().step_by(step) {
+    let links: Vec<_> = page.links().collect();
+    let mut stored = [PAGE as f64; 2];
+    for group in links.chunks(step.max(1)) {
+        let group_bytes = group.iter().map(|(_, link)| link.sums.bytes as f64).sum();
+        let (i, link) = middle_of(group, group_bytes);
         let [nodes, total] = if has_leaves {
-            leaf_bytes(&link)
+            leaf_bytes(link)
         } else {
-            subtree_bytes(tree, &tree.child(branch, i)?, samples.div_ceil(page.count()))?
+            subtree_bytes(tree, &tree.child(branch, *i)?, samples.div_ceil(page.count()))?
         };
-        stored[0] += nodes;
-        stored[1] += total;
-        sampled += link.sums.bytes as f64;
-    }
 
-    let all: f64 = page.links().map(|(_, link)| link.sums.bytes as f64).sum();
-    Ok(stored.map(|bytes| PAGE as f64 + bytes * all / sampled))
+        let scale = group_bytes / link.sums.bytes.max(1) as f64;
+        stored[0] += nodes * scale;
+        stored[1] += total * scale;
+    }
+    Ok(stored)
+}
+
+/// The child with the middle byte of a group. The first one may be nearly empty, and its branches would then count
+/// many times over.
+fn middle_of(group: &[(usize, Link)], group_bytes: f64) -> &(usize, Link) {
+    let mut passed_bytes = 0.0;
+    let middle = group.iter().find(|(_, link)| {
+        passed_bytes += link.sums.bytes as f64;
+        passed_bytes >= group_bytes / 2.0
+    });
+    middle.expect("the last child completes the sum")
 }

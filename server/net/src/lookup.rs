@@ -7,22 +7,43 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// The longest time for which a failure replaces further lookups.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// An outage is forgotten if no caller has repeated its lookup this long after the backoff.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
+/// A lookup keeps its thread until the resolver gives up, which can be long after its caller has.
+const LOOKUPS_PER_HOST_MAX: usize = 4;
 
 /// The addresses of a host.
 pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     outages().begin_lookup(host, Instant::now())?;
-    let found = tokio::net::lookup_host((host, port)).await;
-    outages().end_lookup(host, Instant::now(), found.as_ref().err());
-    Ok(found?.collect())
+    let turn = turns_of(host).acquire_owned().await.map_err(io::Error::other)?;
+
+    let host = host.to_owned();
+    let lookup = tokio::spawn(async move {
+        let found = tokio::net::lookup_host((host.as_str(), port)).await;
+        outages().end_lookup(&host, Instant::now(), found.as_ref().err());
+        drop(turn);
+        found.map(Iterator::collect)
+    });
+    lookup.await?
+}
+
+fn turns_of(host: &str) -> Arc<Semaphore> {
+    static TURNS: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+    let mut all = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+    all.retain(|_, turns| turns.strong_count() > 0);
+
+    let known = all.get(host).and_then(Weak::upgrade);
+    let turns = known.unwrap_or_else(|| Arc::new(Semaphore::new(LOOKUPS_PER_HOST_MAX)));
+    all.insert(host.to_owned(), Arc::downgrade(&turns));
+    turns
 }
 
 fn outages() -> MutexGuard<'static, Outages> {

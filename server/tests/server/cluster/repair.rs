@@ -41,7 +41,7 @@ fn a_damaged_member_stops_no_writes_beside_etcd_members() {
     let mut cluster = Cluster::start_with(launches, &[]);
     fill_and_damage(&mut cluster, &["--trilith-scrub-interval=1s"]);
 
-    // The second warning comes after the time at which the data would count as lost.
+    // The second warning comes after the time at which the data counts as lost.
     for _ in 0..2 {
         cluster.members[2].as_ref().unwrap().wait_for("etcd members supply no data");
     }

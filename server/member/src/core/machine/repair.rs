@@ -72,8 +72,7 @@ impl RepairDriver {
         self.fetch_store_if_needed(replica, stall);
 
         // Without a leader, or while a snapshot may be on its way, failed attempts do not show that data is lost.
-        // Neither do they beside an etcd member, which may have all data and yet sends none.
-        let is_conclusive = replica.has_leader() && !replica.awaits_store() && !has_etcd_peer(replica);
+        let is_conclusive = replica.has_leader() && !replica.awaits_store();
         let has_peers = !replica.group.is_sole_member();
         if replica.maintenance.repairer.check_data_loss(replica.now, has_peers, is_conclusive) {
             raise_damage_alarm(replica, proposer);
@@ -101,7 +100,9 @@ impl RepairDriver {
         }
 
         let is_stuck = stall.has_lasted(replica.config.election, replica.now);
-        if is_stuck || replica.awaits_store() {
+        // Such a member may stay damaged for long, and as the leader it could send no snapshot.
+        let is_stranded = replica.maintenance.repairer.is_failing() && has_etcd_peer(replica);
+        if is_stuck || is_stranded || replica.awaits_store() {
             self.yield_leadership(replica);
         }
 
@@ -110,10 +111,7 @@ impl RepairDriver {
             replica.maintenance.compactor.unblock();
         }
 
-        if replica.maintenance.repairer.is_failing()
-            && has_etcd_peer(replica)
-            && self.etcd_peer_warning.fire(replica.now, ETCD_PEER_WARNING_INTERVAL)
-        {
+        if is_stranded && self.etcd_peer_warning.fire(replica.now, ETCD_PEER_WARNING_INTERVAL) {
             log::warn!(
                 "cannot repair the database file yet, and etcd members supply no data; if this repeats, \
                  use 'etcdctl move-leader' to make another Trilith member the leader, or replace this member"
@@ -221,7 +219,8 @@ fn has_etcd_peer(replica: &Replica) -> bool {
 }
 
 fn raise_damage_alarm(replica: &Replica, proposer: &mut Proposer) {
-    if !replica.has_own_alarm(AlarmType::Corrupt) {
+    // An etcd member sends no data, but it may have all of it.
+    if !replica.has_own_alarm(AlarmType::Corrupt) && !has_etcd_peer(replica) {
         proposer.alarms.raise_for_damage(&replica.config);
     }
 }

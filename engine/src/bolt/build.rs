@@ -95,6 +95,11 @@ impl Builder {
         self.page_size
     }
 
+    /// The keys and values of the incomplete leaf, in bytes.
+    pub(super) fn pending_leaf_bytes(&self) -> usize {
+        self.levels.first().map_or(0, |leaf| leaf.data.len())
+    }
+
     /// The number of the last page plus one.
     pub(super) fn high_water(&self) -> u64 {
         self.next

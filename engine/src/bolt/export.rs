@@ -119,9 +119,10 @@ impl Export {
         self.total_bytes().max(self.etcd_layout.file_bytes())
     }
 
-    /// The bytes of complete pages that have not been returned yet. A leaf holds whole values.
+    /// The size of its larger buffer: the complete pages that have not been returned yet, or the leaf after them. Both
+    /// hold whole values.
     pub fn buffered_bytes(&self) -> usize {
-        self.builder.out.len()
+        self.builder.out.len().max(self.builder.pending_leaf_bytes())
     }
 
     fn page_size(&self) -> usize {

@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::ledger::{Entry, LEASE_BYTES, SMALL_BYTES_MAX};
-use crate::pool::{Pool, Reservation};
+use crate::pool::{Pool, Reservation, leases_bytes_max};
 
 /// A smaller client of a proxy, with fewer than about a thousand ranges, has not made a member short of memory.
 const DOMINANT_BYTES_MIN: usize = 8 << 20;
@@ -93,7 +93,7 @@ impl LastingHolder {
     /// Like [`LastingHolder::admits`], for one more than `all_leases`. The result must live as long as the lease.
     pub fn admit_lease(&self, all_leases: usize) -> Option<LeaseOwner> {
         // No eviction frees a lease, so the last ones are kept for clients that have few.
-        let are_scarce = all_leases * LEASE_BYTES >= self.0.pool.limit() / 32 * 29;
+        let are_scarce = all_leases * LEASE_BYTES >= leases_bytes_max(&self.0.pool) / 16 * 15;
         let lease_bytes = self.0.entry.lease_bytes();
         if are_scarce && lease_bytes >= SMALL_BYTES_MAX {
             return None;
@@ -194,7 +194,7 @@ mod tests {
             || greedy.admit_lease(pool.used() / LEASE_BYTES).map(|owner| (owner, pool.charge(LEASE_BYTES)));
         let leases: Vec<_> = std::iter::from_fn(grant).collect();
 
-        assert_eq!(leases.len() * LEASE_BYTES, MIB / 8 * 7);
+        assert_eq!(leases.len() * LEASE_BYTES, MIB / 4 * 3 / 16 * 15);
         assert!(client(&pool).admit_lease(leases.len()).is_some());
     }
 

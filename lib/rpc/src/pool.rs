@@ -67,9 +67,10 @@ impl Pools {
         self.budget().used()
     }
 
-    /// The number of leases that fit while no client is connected. They always leave room for some connections.
+    /// The number of leases that fit while no client is connected. They always leave room for some connections,
+    /// also if the process holds more than it has charged.
     pub fn leases_max(&self) -> usize {
-        (self.connections.limit() / 16 * 15).div_ceil(LEASE_BYTES)
+        leases_bytes_max(&self.connections).div_ceil(LEASE_BYTES)
     }
 
     /// Sets `memory`, a charge to [`Pools::connections`], to that of `count` leases. Returns whether another fits.
@@ -78,6 +79,11 @@ impl Pools {
         memory.resize(count.min(self.leases_max()) * LEASE_BYTES);
         self.connections.used() < self.leases_max() * LEASE_BYTES
     }
+}
+
+/// The part of the lasting pool that leases may take.
+pub(crate) fn leases_bytes_max(pool: &Pool) -> usize {
+    pool.limit() / 4 * 3
 }
 
 /// A number of bytes that holders share. It takes a lock only for waiters and stalls.
@@ -206,7 +212,7 @@ impl Pool {
         Stall { pool: self, bytes }
     }
 
-    /// Whether writes lack disk space while readers pin old pages. Stalled readers must then end, however much memory
+    /// Whether writes lack disk space while readers pin old pages. Slow readers must then end, however much memory
     /// is free.
     pub fn readers_block_writes(&self) -> bool {
         self.readers_block_writes.load(SeqCst)

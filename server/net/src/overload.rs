@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::{Pool, Reservation};
-use trilith_rpc::status::{self, Status};
+use trilith_rpc::status::{self, Code, Status};
 
 /// A call that has waited this long for memory is refused.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -26,6 +26,10 @@ const PROGRESS_BYTES_MIN: usize = 48 << 10;
 /// A grant expires unless its upload uses another of this many parts in each interval.
 const GRANT_PARTS: usize = 8;
 const GRANT_INTERVAL: Duration = Duration::from_millis(1500);
+/// A response may always take this long. Puts wait longer than that before they are refused.
+const READER_GRACE: Duration = Duration::from_secs(2);
+/// The same for a response that begins while writes are blocked, and so is not the cause.
+const LATE_READER_GRACE: Duration = Duration::from_secs(30);
 
 /// Waits for memory on behalf of a call that has had no effect yet. Fails if waiting does not help.
 pub async fn wait<F: Future>(memory: F) -> Result<F::Output, Status> {
@@ -119,15 +123,6 @@ pub struct Progress {
 
 /// Completes when the client has stalled and must give its memory to others.
 pub async fn eviction(holder: &Holder, progress: impl Fn() -> Progress) {
-    eviction_if(holder, progress, || false).await;
-}
-
-/// Like [`eviction`], and also completes when the client has stalled while it `blocks_others` in another way.
-pub(crate) async fn eviction_if(
-    holder: &Holder,
-    progress: impl Fn() -> Progress,
-    blocks_others: impl Fn() -> bool,
-) {
     let (mut moved_before, mut idle_checks, mut stall) = (progress().moved_bytes, 0, None);
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -136,10 +131,32 @@ pub(crate) async fn eviction_if(
             (moved_before, idle_checks, stall) = (moved_bytes, 0, None);
         } else if idle_checks + 1 < STALL_CHECKS {
             idle_checks += 1;
-        } else if blocks_others()
-            || stall.insert(holder.budget().stall(held_bytes)).must_end(holder.held().max(held_bytes))
-        {
+        } else if stall.insert(holder.budget().stall(held_bytes)).must_end(holder.held().max(held_bytes)) {
             return;
+        }
+    }
+}
+
+/// Runs the sending of a response that pins old pages. Fails if writes need their space, however fast the client
+/// reads: etcd copies such a response to memory, so its readers never stop a write.
+pub async fn unless_blocking_writes<T>(
+    budget: &Pool,
+    sending: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let grace = if budget.readers_block_writes() { LATE_READER_GRACE } else { READER_GRACE };
+    let blocks_writes = async {
+        sleep(grace).await;
+        while !budget.readers_block_writes() {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+
+    tokio::select! {
+        biased;
+        outcome = sending => outcome,
+        () = blocks_writes => {
+            log::warn!("ended a slow response, because writes need the disk space that it pins");
+            Err(Status::new(Code::Unavailable, "trilith: the disk is full, and this response has taken too long"))
         }
     }
 }

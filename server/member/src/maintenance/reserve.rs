@@ -141,7 +141,7 @@ impl Reserve {
     }
 
     fn admit(&mut self, now: Duration, level: ReserveLevel, store: &Store) {
-        // Stalled readers end while puts wait, which frees their pages.
+        // Slow readers end while puts wait, which frees their pages.
         let may_unpin = level == ReserveLevel::Reached && store.pinned_bytes() >= PINNED_BYTES_MIN;
         let is_settled =
             store.checkpoint_number() >= self.settled_checkpoint && store.shrink_is_idle() && !may_unpin;

@@ -7,10 +7,10 @@
 mod system;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::watch;
-use trilith_rpc::pool::Pools;
+use trilith_rpc::pool::{Pools, Reservation};
 
 pub(crate) use system::size_field;
 pub use system::{limit, resident};
@@ -28,6 +28,8 @@ const CODE_BYTES: usize = 16 << 20;
 const STEPS: usize = 32;
 /// The elastic parts keep this many steps however little is left, because the member must go on serving.
 const STEPS_MIN: usize = 8;
+/// The limit divided by this is left for the inelastic memory that no client is charged for.
+const UNCHARGED_DIVISOR: usize = 16;
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -90,6 +92,27 @@ pub fn follow(limit: u64) {
         POOLS.fit(limit, memory);
         USABLE.send_replace(memory);
     }
+
+    let uncharged = inelastic.saturating_sub(lasting_bytes());
+    correction().resize(correction_bytes(limit, POOLS.connections.limit(), uncharged));
+}
+
+/// The lasting memory that clients are charged for.
+pub fn lasting_bytes() -> usize {
+    let correction = correction();
+    POOLS.connections.used().saturating_sub(correction.bytes())
+}
+
+/// The charges for lasting memory are estimates: buffers grow, and an evicted client may share its pages with others.
+/// So the measured difference counts against that pool too.
+fn correction() -> MutexGuard<'static, Reservation> {
+    static CORRECTION: LazyLock<Mutex<Reservation>> = LazyLock::new(|| POOLS.connections.charge(0).into());
+    CORRECTION.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Clients always keep half of their pool, since the uncharged memory may have another cause.
+fn correction_bytes(limit: usize, pool_bytes: usize, uncharged: usize) -> usize {
+    uncharged.saturating_sub(limit / UNCHARGED_DIVISOR).min(pool_bytes / 2)
 }
 
 /// The largest memory for which the `elastic` parts fit under the limit.
@@ -131,5 +154,11 @@ mod tests {
         let sizes = [(8, 256), (200, 512), (300, 512), (700, 1024), (1100, 1024), (4000, 4096)];
         let tight = sizes.map(|(resident, limit)| is_tight(resident << 20, limit << 20));
         assert_eq!(tight, [true, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn uncharged_memory_takes_up_to_half_of_the_lasting_pool() {
+        let corrections = [10, 50, 200].map(|mib| correction_bytes(256 << 20, 176 << 20, mib << 20) >> 20);
+        assert_eq!(corrections, [0, 34, 88]);
     }
 }

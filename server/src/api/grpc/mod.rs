@@ -10,6 +10,7 @@ mod watch_requests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
@@ -18,6 +19,7 @@ use trilith_net::grpc::server::{
     Call, Diversion, KeepAliveStreams, PlainHttp, Requests, Responses, Routes, no_such_method,
     requires_leader,
 };
+use trilith_net::overload;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, MoveLeaderRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
@@ -33,6 +35,8 @@ use crate::peer::Transport;
 
 /// The memory for a batch of a snapshot's messages, and for the buffers that build it.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+/// This many snapshots at a time are not charged for their large values.
+const EXEMPT_SNAPSHOTS_MAX: usize = 1;
 /// The estimated memory of a renewal's channel, and of its places in queues.
 const RENEWAL_BYTES: usize = 384;
 /// How long the response to a renewal waits for earlier ones, unless this member is applying a long entry. The leader
@@ -352,16 +356,19 @@ async fn range_stream(core: &Handle, request: RangeRequest, responses: &mut Resp
     // A chunk may have twice the size that the stream aims at.
     let chunk_bytes = 2 * core.max_request_bytes();
     let mut stream = kv::range_stream(core, request).await?;
-    loop {
-        activity::enter_phase(Phase::Send);
-        let memory = responses.reserve_chunk(chunk_bytes).await?;
-        activity::enter_phase(Phase::Apply);
-        let (Some(response), rest) = stream.next_chunk().await? else { return Ok(()) };
-        if responses.send_chunk(vec![response.into()], memory).is_err() {
-            return Ok(());
+    let sending = async {
+        loop {
+            activity::enter_phase(Phase::Send);
+            let memory = responses.reserve_chunk(chunk_bytes).await?;
+            activity::enter_phase(Phase::Apply);
+            let (Some(response), rest) = stream.next_chunk().await? else { return Ok(()) };
+            if responses.send_chunk(vec![response.into()], memory).is_err() {
+                return Ok(());
+            }
+            stream = rest;
         }
-        stream = rest;
-    }
+    };
+    overload::unless_blocking_writes(core.pools().budget(), sending).await
 }
 
 /// Streams the leaders of an election until the client disconnects.
@@ -381,12 +388,16 @@ async fn send_snapshot(
 ) -> Result<(), Status> {
     let mut snapshot = snapshot::begin_as(core, format)?;
     let mut kept = holder.charge(0);
+    // A backup must not fail because other clients have filled the memory.
+    static EXEMPT: Semaphore = Semaphore::const_new(EXEMPT_SNAPSHOTS_MAX);
+    let exemption = EXEMPT.try_acquire();
     loop {
         let memory = responses.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
         let part = snapshot.next_part().await?;
 
         // The buffers for large values stay for as long as the client takes.
-        let kept_bytes = snapshot.kept_bytes().saturating_sub(SNAPSHOT_CHUNK_BYTES);
+        let kept_bytes =
+            if exemption.is_ok() { 0 } else { snapshot.kept_bytes().saturating_sub(SNAPSHOT_CHUNK_BYTES) };
         if kept_bytes > kept.bytes() && !holder.admits(kept_bytes - kept.bytes()) {
             return Err(status::TOO_MANY_REQUESTS);
         }

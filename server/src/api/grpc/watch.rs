@@ -16,6 +16,7 @@ use trilith_member::core::Handle;
 use trilith_member::service::watch::refusal;
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Requests, ResponseSender, Responses};
+use trilith_net::overload;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
@@ -149,9 +150,9 @@ impl Watches {
             if count == 0 {
                 let first = deliveries.remove(0);
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
-                return precedence
-                    .wait_for_client(Box::pin(self.send_transfer(core, transfer, sender)))
-                    .await;
+                let sending = Box::pin(self.send_transfer(core, transfer, sender));
+                let sending = Box::pin(overload::unless_blocking_writes(core.pools().budget(), sending));
+                return precedence.wait_for_client(sending).await;
             }
 
             deliveries.drain(..count);

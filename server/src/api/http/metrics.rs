@@ -72,11 +72,9 @@ fn add_member(page: &mut Page, core: &Handle) {
     page.one("etcd_mvcc_db_total_size_in_use_in_bytes", status.db_size_in_use as f64);
     page.one("trilith_disk_full", is(core.is_disk_full()));
     page.one("trilith_store_damaged", is(core.is_damaged()));
-    let pools = [("calls", core.pools().budget()), ("lasting", &core.pools().connections)];
-    page.all(
-        "trilith_client_memory_bytes",
-        pools.map(|(kind, pool)| ([kind.to_owned()], pool.used() as f64)),
-    );
+    let pools =
+        [("calls", core.pools().budget().used()), ("lasting", trilith_process::memory::lasting_bytes())];
+    page.all("trilith_client_memory_bytes", pools.map(|(kind, bytes)| ([kind.to_owned()], bytes as f64)));
     let lost = core.activity().audit.as_ref().map_or(0, |audit| audit.lost());
     page.one("trilith_audit_lost_lines_total", lost as f64);
 }

@@ -2,7 +2,7 @@
 //!
 //! The response begins once its connection is within its share. Each chunk waits while the budget is full, and holds
 //! its memory until h2 has written it. At most two chunks exist at a time. A client that stops reading loses its
-//! stream only if stalled clients make the budget short, or if writes need the disk space that readers pin.
+//! stream only if stalled clients make the budget short.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use trilith_rpc::status::Status;
 
 use super::account::Account;
 use super::backlog::Backlog;
-use crate::overload::{self, Progress, eviction_if};
+use crate::overload::{self, Progress, eviction};
 use crate::rope::Rope;
 
 /// A chunk of more than twice this size is copied into pieces of this size. h2 keeps the piece that it is writing even
@@ -71,9 +71,7 @@ impl LargeResponse {
 
     /// Waits until only the last chunk is left in h2, and until there is memory for another.
     pub(super) async fn next_chunk(&self, bytes: usize) -> Result<Reservation, Evicted> {
-        // A response pins its pages until the last chunk is built.
-        let blocks_writes = || self.account.responses.budget().readers_block_writes();
-        self.unless_evicted(blocks_writes, async {
+        self.unless_evicted(async {
             self.backlog.until(|held| held <= self.last_chunk_bytes.get()).await;
             self.reserve(bytes).await
         })
@@ -108,16 +106,12 @@ impl LargeResponse {
 
     /// Waits until h2 has written everything. Resets the stream if its client has stalled and others need the memory.
     pub(super) async fn finish(&self, stream: &mut SendStream<Rope>) {
-        if self.unless_evicted(|| false, self.backlog.until(|held| held == 0)).await.is_err() {
+        if self.unless_evicted(self.backlog.until(|held| held == 0)).await.is_err() {
             stream.send_reset(EVICTED);
         }
     }
 
-    async fn unless_evicted<F: Future>(
-        &self,
-        blocks_writes: impl Fn() -> bool,
-        wait: F,
-    ) -> Result<F::Output, Evicted> {
+    async fn unless_evicted<F: Future>(&self, wait: F) -> Result<F::Output, Evicted> {
         let progress = || {
             let held_bytes = self.backlog.bytes();
             Progress { moved_bytes: self.total_bytes.get() - held_bytes, held_bytes }
@@ -125,11 +119,8 @@ impl LargeResponse {
         tokio::select! {
             biased;
             output = wait => Ok(output),
-            () = eviction_if(&self.account.responses, progress, blocks_writes) => {
-                log::warn!(
-                    "ended a large response that its client does not read, because others need the memory \
-                     or the disk space"
-                );
+            () = eviction(&self.account.responses, progress) => {
+                log::warn!("ended a large response that its client does not read, because others need the memory");
                 Err(Evicted)
             }
         }

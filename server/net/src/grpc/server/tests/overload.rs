@@ -538,22 +538,15 @@ fn one_stalled_connection_keeps_its_lists_and_leaves_room_for_others() {
 }
 
 #[test]
-fn a_stalled_reader_ends_when_writes_need_its_disk_space() {
-    with_service(async |address, service| {
+fn a_long_response_ends_when_writes_need_its_disk_space() {
+    with_service(async |_, service| {
         let budget = service.pools.budget();
-        budget.set_limit(80 * MIB);
-        let mut client = connect(address).await;
-        let response = send(&mut client, "/t.T/Chunks", &[], request(1, 0)).await;
-        let mut body = response.await.unwrap().into_body();
-
-        budget.set_readers_block_writes(true);
-        // The client never gives its window back.
-        let reset = loop {
-            if let Err(error) = body.data().await.unwrap() {
-                break error.reason();
-            }
+        let endless = async {
+            budget.set_readers_block_writes(true);
+            std::future::pending().await
         };
-        assert_eq!(reset, Some(h2::Reason::ENHANCE_YOUR_CALM));
+        let ended = crate::overload::unless_blocking_writes::<()>(budget, endless).await;
+        assert_eq!(ended.unwrap_err().code, Code::Unavailable);
     });
 }
 

@@ -126,6 +126,7 @@ impl Maintenance {
             || (store.repair_wants_checkpoint() && age >= REPAIR_CHECKPOINT_INTERVAL)
             || self.reserve.wants_checkpoint(store, age)
             || store.changes_await_checkpoint()
+            || (self.entries_await_shrinking(store) && store.shrink_wants_checkpoint())
         {
             return Some(CheckpointKind::Full);
         }
@@ -158,6 +159,12 @@ impl Maintenance {
         let lacks_space = yields || node.log().needs_segment();
         self.truncation.release_surplus(now, store, node, max_wals, lacks_space)?;
         if yields { node.yield_log_space() } else { Ok(()) }
+    }
+
+    /// Whether all committed entries must wait for shrinking. Scattered deletes on a full disk could otherwise outrun
+    /// it, until it has no room left for its copies.
+    pub(crate) fn entries_await_shrinking(&self, store: &Store) -> bool {
+        !self.reserve.accepts_puts() && store.is_repacking() && store.is_filling_with_replaced_leaves()
     }
 
     /// Whether committed puts must wait for a compaction or shrinking. A follower that catches up would otherwise fill

@@ -110,8 +110,14 @@ impl Shrinker {
     }
 
     /// Relocates pages if a step is due. Returns None if it is not, and otherwise whether the store changed.
-    pub(crate) fn step(&mut self, now: Duration, store: &mut Store) -> Result<Option<bool>, StoreError> {
-        if !self.pacer.is_due(now) || !store.shrink_has_work() {
+    /// An urgent step does not wait for the pause after the last one.
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        store: &mut Store,
+        is_urgent: bool,
+    ) -> Result<Option<bool>, StoreError> {
+        if !(is_urgent || self.pacer.is_due(now)) || !store.shrink_has_work() {
             return Ok(None);
         }
 

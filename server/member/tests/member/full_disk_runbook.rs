@@ -162,7 +162,20 @@ impl Filling {
         }
     }
 
+    /// Returns the lease of the keys to delete: `lease_id`, or 0.
+    fn fill_disk(&mut self, lease_id: i64) -> i64 {
+        let lease = if self.rng.chance(25) { self.node.grant(lease_id, 100_000).unwrap().id } else { 0 };
+        self.fill(lease);
+        self.take_all_space();
+        lease
+    }
+
     fn follow_runbook(&mut self, lease: i64) {
+        self.delete_and_compact(lease);
+        self.defragment_and_write();
+    }
+
+    fn delete_and_compact(&mut self, lease: i64) {
         self.interrupt();
         match lease {
             0 => drop(self.node.delete(delete("junk/", "junk0")).unwrap()),
@@ -172,7 +185,9 @@ impl Filling {
         self.interrupt();
         self.node.compact(self.node.revision(), true).unwrap();
         self.interrupt();
+    }
 
+    fn defragment_and_write(&mut self) {
         let handle = self.node.handle.clone();
         let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
         self.wait_until("defragment", |node| node.poll(call.as_mut()).map(Result::unwrap).is_some());
@@ -189,9 +204,7 @@ impl Filling {
 fn recover_twice(seed: u64) {
     let mut filling = Filling::new(seed);
     for round in 1..=2 {
-        let lease = if filling.rng.chance(25) { filling.node.grant(round, 100_000).unwrap().id } else { 0 };
-        filling.fill(lease);
-        filling.take_all_space();
+        let lease = filling.fill_disk(round);
         filling.follow_runbook(lease);
     }
 }
@@ -203,6 +216,21 @@ fn the_runbook_recovers_from_random_fillings() {
     let fails = |seed: &u64| std::panic::catch_unwind(|| recover_twice(*seed)).is_err();
     let failed: Vec<u64> = seeds(from.parse().unwrap()..to.parse().unwrap()).filter(fails).collect();
     assert!(failed.is_empty(), "seeds {failed:?}");
+}
+
+/// With this seed, a restart interrupts shrinking, so the delete lacks the room of the replaced leaves.
+#[test]
+fn the_second_compaction_of_the_runbook_recovers_from_a_delete_before_shrinking() {
+    let mut filling = Filling::new(253_744_102);
+    let lease = filling.fill_disk(1);
+    filling.follow_runbook(lease);
+
+    let lease = filling.fill_disk(2);
+    filling.delete_and_compact(lease);
+    filling.node.advance(Duration::from_secs(30));
+    filling.node.put("/trilith/free-space", "");
+    filling.node.compact(filling.node.revision(), true).unwrap();
+    filling.defragment_and_write();
 }
 
 /// A copy of a data directory lacks the reserve, and so does the directory of an older build.

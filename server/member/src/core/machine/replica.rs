@@ -130,10 +130,7 @@ impl Replica {
     /// Whether committed entries must wait for a checkpoint or shrinking on a full disk. Neither runs during an
     /// installation.
     pub(super) fn awaits_free_pages(&self) -> bool {
-        // Scattered deletes could otherwise outrun shrinking, until it has no room left for its copies.
-        let awaits_shrinking = !self.maintenance.reserve.accepts_puts()
-            && self.store.is_repacking()
-            && self.store.is_filling_with_replaced_leaves();
+        let awaits_shrinking = self.maintenance.entries_await_shrinking(&self.store);
         (self.store.changes_await_checkpoint() || awaits_shrinking)
             && !self.maintenance.installer.blocks_store_jobs()
     }

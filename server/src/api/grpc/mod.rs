@@ -390,11 +390,12 @@ async fn send_snapshot(
     let mut kept = holder.charge(0);
     // A backup must not fail because other clients have filled the memory.
     static EXEMPT: Semaphore = Semaphore::const_new(EXEMPT_SNAPSHOTS_MAX);
-    let exemption = EXEMPT.try_acquire();
+    let mut exemption = EXEMPT.try_acquire();
     loop {
         let memory = responses.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
         let part = snapshot.next_part().await?;
 
+        exemption = exemption.or_else(|_| EXEMPT.try_acquire());
         // The buffers for large values stay for as long as the client takes.
         let kept_bytes =
             if exemption.is_ok() { 0 } else { snapshot.kept_bytes().saturating_sub(SNAPSHOT_CHUNK_BYTES) };

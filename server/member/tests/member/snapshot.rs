@@ -77,3 +77,18 @@ fn a_snapshot_counts_the_large_value_that_it_has_read_ahead() {
     });
     assert_eq!(kept_bytes / 1_400_000, 4);
 }
+
+#[test]
+fn a_message_shares_no_buffer_with_a_large_value() {
+    let mut node = TestNode::new();
+    node.put("large", &"v".repeat(1_400_000));
+
+    let mut stream = snapshot::begin(&node.handle, pb::SnapshotRequest {}).unwrap();
+    let first_part = node.run(async move {
+        let first_part = stream.next_part().await.unwrap();
+        // The hash shares the blobs until the end.
+        while !stream.next_part().await.unwrap().is_empty() {}
+        first_part
+    });
+    assert!(first_part.iter().flat_map(|message| &message.0).all(|piece| piece.is_unique()));
+}

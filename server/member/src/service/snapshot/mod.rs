@@ -175,7 +175,11 @@ impl BatchReader {
 
         let mut batch = Vec::with_capacity(BATCH_MESSAGES);
         while batch.len() < BATCH_MESSAGES && !self.rest.is_empty() {
-            let blob = self.rest.split_to(self.rest.len().min(CHUNK_BYTES));
+            let mut blob = self.rest.split_to(self.rest.len().min(CHUNK_BYTES));
+            if self.largest_output_bytes > BATCH_MESSAGES * CHUNK_BYTES {
+                // A queued message outlives the call and its charge, and a slice would keep the whole value.
+                blob = Bytes::copy_from_slice(&blob);
+            }
             if self.rest.is_empty() {
                 self.refill()?;
             }

@@ -94,6 +94,7 @@ pub struct Pool {
     /// A waiter sets this before it reads `used`, and a release reads it after it has lowered `used`.
     may_have_waiters: AtomicBool,
     readers_block_writes: AtomicBool,
+    write_blockages: AtomicUsize,
     state: Mutex<State>,
     uploads: Gate,
     pub(crate) ledger: Ledger,
@@ -117,6 +118,7 @@ impl Pool {
             used: AtomicUsize::new(0),
             may_have_waiters: AtomicBool::new(false),
             readers_block_writes: AtomicBool::new(false),
+            write_blockages: AtomicUsize::new(0),
             state,
             uploads: Gate::default(),
             ledger: Ledger::default(),
@@ -218,10 +220,16 @@ impl Pool {
         self.readers_block_writes.load(SeqCst)
     }
 
+    /// How often [`Pool::readers_block_writes`] has become true.
+    pub fn write_blockages(&self) -> usize {
+        self.write_blockages.load(SeqCst)
+    }
+
     /// Sets [`Pool::readers_block_writes`].
     pub fn set_readers_block_writes(&self, are_blocked: bool) {
         // A needless store would take the cache line from every thread that charges the pool.
         if self.readers_block_writes() != are_blocked {
+            self.write_blockages.fetch_add(usize::from(are_blocked), SeqCst);
             self.readers_block_writes.store(are_blocked, SeqCst);
         }
     }

@@ -28,7 +28,7 @@ const GRANT_PARTS: usize = 8;
 const GRANT_INTERVAL: Duration = Duration::from_millis(1500);
 /// A response may always take this long. Puts wait longer than that before they are refused.
 const READER_GRACE: Duration = Duration::from_secs(2);
-/// The same for a response that begins while writes are blocked, and so is not the cause.
+/// A response that begins while writes are blocked is not the cause. It gets this much more, while they stay blocked.
 const LATE_READER_GRACE: Duration = Duration::from_secs(30);
 
 /// Waits for memory on behalf of a call that has had no effect yet. Fails if waiting does not help.
@@ -143,9 +143,14 @@ pub async fn unless_blocking_writes<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let grace = if budget.readers_block_writes() { LATE_READER_GRACE } else { READER_GRACE };
+    let blockage = budget.write_blockages();
+    let is_late = budget.readers_block_writes();
     let blocks_writes = async {
-        sleep(grace).await;
+        sleep(READER_GRACE).await;
+        if is_late {
+            // Once writes have resumed, this response may be the cause of their next stop.
+            let _ = timeout(LATE_READER_GRACE, until(|| budget.write_blockages() != blockage)).await;
+        }
         while !budget.readers_block_writes() {
             sleep(CHECK_INTERVAL).await;
         }

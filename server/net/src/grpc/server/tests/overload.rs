@@ -541,11 +541,15 @@ fn one_stalled_connection_keeps_its_lists_and_leaves_room_for_others() {
 fn a_long_response_ends_when_writes_need_its_disk_space() {
     with_service(async |_, service| {
         let budget = service.pools.budget();
+        // The response begins during one blockage, and lasts into the next.
+        budget.set_readers_block_writes(true);
         let endless = async {
+            budget.set_readers_block_writes(false);
             budget.set_readers_block_writes(true);
             std::future::pending().await
         };
-        let ended = crate::overload::unless_blocking_writes::<()>(budget, endless).await;
+        let ended = crate::overload::unless_blocking_writes::<()>(budget, endless);
+        let ended = tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
         assert_eq!(ended.unwrap_err().code, Code::Unavailable);
     });
 }

@@ -15,7 +15,8 @@ use super::target::Target;
 const KEY_BYTES: usize = 30_000;
 const WATCHERS_PER_JSON_CLIENT: usize = 30;
 /// Idle connections before the leak, for each MiB of the limit. They take memory faster than a leak in a debug build.
-const IDLE_CLIENTS_PER_MIB: u64 = 14;
+/// They must leave the leak well over a quarter of the pool, below which no holder is evicted.
+const IDLE_CLIENTS_PER_MIB: u64 = 6;
 /// This many further connections do not fit beside the leak.
 const NEWCOMERS_PER_MIB: u64 = 6;
 

@@ -157,6 +157,10 @@ pub trait Sink: Send + Sync + 'static {
     fn local_member(&self) -> Option<&Handle> {
         None
     }
+    /// Whether writes lack the disk space that old roots pin.
+    fn needs_pinned_space(&self) -> bool {
+        self.local_member().is_some_and(|member| member.pools().budget().readers_block_writes())
+    }
     /// All members.
     fn members(&self) -> Result<Vec<Member>, Status>;
     /// The versions of this member and its cluster.

@@ -92,7 +92,8 @@ async fn send_store(
     let (root, position) = handle.store_for_peer().map_err(unavailable)?;
     let measured = worker::spawn(move || (ResumableExport::new(root, format), permit)).await;
     let (export, permit) = measured.map_err(unavailable)?;
-    let (sender, body) = StoreSender::start(export.map_err(unavailable)?, position, permit);
+    let (sender, body) =
+        StoreSender::start(export.map_err(unavailable)?, position, permit, link.sink.clone());
 
     let resuming_peer = peer.filter(|_| headers.contains_key(OFFSET_HEADER));
     let response = store_response(&sender.position, body, resuming_peer.is_some());

@@ -4,8 +4,10 @@
 //! root and a few chunks.
 //!
 //! If the connection breaks, the sender asks for the resume point (GET on the same path) and sends the rest, without
-//! involving raft. The root stays pinned while the transfer makes progress, plus [`RESUME_TIMEOUT`]. etcd refuses the
-//! GET; raft then sees a failure and starts again with a newer snapshot.
+//! involving raft. etcd refuses the GET; raft then sees a failure and starts again with a newer snapshot.
+//!
+//! After an interruption or the last byte, the root stays pinned only in case the transfer resumes. That ends after
+//! [`RESUME_TIMEOUT`], or when writes need its space.
 
 use std::io;
 use std::pin::pin;
@@ -17,10 +19,11 @@ use futures_util::future::maybe_done;
 use http::{Method, header};
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use trilith_engine::{Root, StoreError};
 use trilith_member::core::PeerEvent;
 use trilith_net::http::client::{Connection, IO_TIMEOUT, Payload, read_response};
+use trilith_net::overload;
 use trilith_process::worker;
 use trilith_proto::raftpb::Message;
 
@@ -34,7 +37,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take to build its store. The log is retained meanwhile, so a hung receiver must not fill
 /// the disk. TCP keepalive detects a dead one sooner.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
-/// How long to keep asking for the resume point.
+/// How long a transfer that makes no progress can be resumed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for one such request. After a restart the receiver must checksum its partial file.
 const RESUME_POINT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,9 +49,7 @@ pub(in crate::peer) async fn send(link: Arc<Link>, peer: Arc<Peer>, message: Mes
     let (id, index) = (format!("{:x}", peer.id), metadata_index(&message));
     log::info!("remote-peer-id" = id.as_str(), "snapshot-index" = index; "sending database snapshot");
     let transfer = link.options.metrics.sends_snapshot(peer.id);
-    let outcome = deliver(&link, &peer, &message, root.clone()).await;
-    // Dropping the last reference may free a lot of memory, which is slow.
-    drop(worker::spawn(move || drop(root)));
+    let outcome = deliver(&link, &peer, &message, root).await;
 
     let delivered = match outcome {
         Ok(bytes) => {
@@ -116,7 +117,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         let url = peer.url();
         let (outcome, returned) = post(link, &url, message, (database, offset)).await;
         let error = match outcome {
-            Ok(()) => return Ok(returned.map_or(0, |database| database.position())),
+            Ok(bytes) => return Ok(bytes),
             Err(error) => error,
         };
         if matches!(error, Failure::Peer(_)) {
@@ -124,10 +125,11 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         }
 
         let Some(rest) = returned.filter(|_| error.is_resumable(offset)) else { return Err(error) };
-        let Some(resume_point) = fetch_resume_point(link, peer, metadata_index(message), deadline).await
-        else {
-            return Err(error);
+        let resume_point = tokio::select! {
+            point = fetch_resume_point(link, peer, metadata_index(message), deadline) => point,
+            () = overload::until(|| link.sink.needs_pinned_space()) => None,
         };
+        let Some(resume_point) = resume_point else { return Err(error) };
 
         // The receiver's bytes must be a prefix of this export, or its file would mix two states.
         let (rest, same) = worker::spawn(move || {
@@ -151,13 +153,13 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
     }
 }
 
-/// Makes one attempt, starting at `offset`. Also returns the database, unless its export has failed.
+/// Makes one attempt, starting at `offset`. Returns the length of the database, and its export if that can resume.
 async fn post(
     link: &Link,
     url: &str,
     message: &Message,
     (database, offset): (ResumableExport, u64),
-) -> (Result<(), Failure>, Option<ResumableExport>) {
+) -> (Result<u64, Failure>, Option<ResumableExport>) {
     assert_eq!(database.position(), offset, "the body continues where the receiver's file ends");
 
     let mut head = BytesMut::with_capacity(8 + message.encoded_len());
@@ -173,32 +175,41 @@ async fn post(
     };
 
     let (to_send, parts) = mpsc::channel(1);
-    let mut feeding = pin!(maybe_done(worker::spawn(move || feed(database, head.freeze(), &to_send))));
+    let feeding = worker::spawn(move || feed(database, head.freeze(), &to_send));
     let request = link
         .request(Method::POST, "/raft/snapshot")
         .header(header::CONTENT_TYPE, "application/octet-stream")
         .header(OFFSET_HEADER, offset);
-    let exchange = async {
+    // Its end drops the connection and so closes the channel, which ends the export thread.
+    let mut exchange = pin!(maybe_done(async move {
         let response = connection.send(request, Payload::Parts { parts, left }).await?;
         read_response(url, response, 0).await
+    }));
+
+    let mut feeding = pin!(feeding);
+    let fed = tokio::select! {
+        fed = &mut feeding => fed,
+        () = &mut exchange => feeding.await,
     };
-    let install_timeout = async {
-        (&mut feeding).await;
-        sleep_until(Instant::now() + INSTALL_TIMEOUT).await;
-    };
-    let outcome = tokio::select! {
-        outcome = exchange => outcome.map(drop).map_err(Failure::from),
-        () = install_timeout => Err(Failure::InstallTimeout),
+    let database = match fed {
+        Ok(Ok(database)) => database,
+        // Resuming would meet the error again. Only a later root has the repair.
+        Ok(Err(error)) => return (Err(error.into()), None),
+        Err(error) => return (Err(error.into()), None),
     };
 
-    // Closes the channel, which ends the export thread.
-    drop(connection);
-    (&mut feeding).await;
-    match feeding.take_output() {
-        // It has also broken the connection, but resuming would meet it again. Only a later root has the repair.
-        Some(Ok(Err(error))) => (Err(error.into()), None),
-        Some(Ok(Ok(database))) => (outcome, Some(database)),
-        Some(Err(_)) | None => (outcome, None),
+    let bytes = database.position();
+    let install_deadline = Instant::now() + INSTALL_TIMEOUT;
+    let is_resumable = tokio::select! {
+        () = &mut exchange => true,
+        _ = timeout(link.timeout(RESUME_TIMEOUT), overload::until(|| link.sink.needs_pinned_space())) => false,
+    };
+    let database = is_resumable.then_some(database);
+
+    let _ = timeout_at(install_deadline, &mut exchange).await;
+    match exchange.take_output() {
+        Some(outcome) => (outcome.map(|_| bytes).map_err(Failure::from), database),
+        None => (Err(Failure::InstallTimeout), None),
     }
 }
 

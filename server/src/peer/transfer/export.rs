@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use trilith_engine::bolt::Export;
 use trilith_engine::snapshot::Encoder;
 use trilith_engine::{IMAGE_VERSION, Image, Root, StoreError};
+use trilith_process::worker;
 
 /// The path at which a Trilith member returns the version of the images that it accepts. etcd answers 404.
 pub(in crate::peer) const IMAGE_VERSION_PATH: &str = "/raft/image-version";
@@ -54,6 +55,19 @@ pub(in crate::peer) struct ResumableExport {
     start: Cursor,
     /// Oldest first.
     saved: VecDeque<Cursor>,
+    /// Declared last, so that it outlives the references of the cursors.
+    _root: LastReference,
+}
+
+/// Drops a root on another thread: its last reference may free a lot of memory, which is slow.
+#[derive(Debug)]
+struct LastReference(Option<Root>);
+
+impl Drop for LastReference {
+    fn drop(&mut self) {
+        let root = self.0.take();
+        drop(worker::spawn(move || drop(root)));
+    }
 }
 
 impl Cursor {
@@ -76,12 +90,13 @@ impl Cursor {
 impl ResumableExport {
     /// For a bbolt file, scans all trees of the root to compute the length.
     pub(in crate::peer) fn new(root: Root, format: Format) -> Result<ResumableExport, StoreError> {
+        let _root = LastReference(Some(root.clone()));
         let encoder = match format {
             Format::Bolt => Encoder::Bolt(Box::new(Export::new(root)?.without_hash())),
             Format::Image => Encoder::Image(Image::new(root)),
         };
         let start = Cursor { encoder, rest: Bytes::new(), at: 0, crc: 0 };
-        Ok(ResumableExport { current: start.clone(), start, saved: VecDeque::new() })
+        Ok(ResumableExport { current: start.clone(), start, saved: VecDeque::new(), _root })
     }
 
     /// The total length in bytes. That of an image is not known in advance.

@@ -1,10 +1,12 @@
 //! Feeds a store into the responses with which a peer pulls it.
 //!
 //! One thread owns the export and its root. After each response it waits for a request to resume, since it cannot know
-//! how much of the response has arrived. It ends after [`RETENTION`], or when the last [`StoreSender`] is dropped.
+//! how much of the response has arrived. It ends after [`RETENTION`], when writes need the space of its root, or when
+//! the last [`StoreSender`] is dropped.
 
-use std::sync::mpsc as blocking;
-use std::time::Duration;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, mpsc as blocking};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -14,9 +16,11 @@ use trilith_proto::raftpb::SnapshotMetadata;
 
 use super::ResumePoint;
 use super::export::ResumableExport;
+use crate::peer::Sink;
 
 /// How long the root stays pinned after a response. The peer may need a minute to notice a stalled connection.
 const RETENTION: Duration = Duration::from_secs(90);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// The bytes of a store from an offset to its end.
@@ -42,6 +46,7 @@ impl StoreSender {
         mut export: ResumableExport,
         position: SnapshotMetadata,
         permit: OwnedSemaphorePermit,
+        member: Arc<dyn Sink>,
     ) -> (StoreSender, StoreBody) {
         let (requests, incoming) = blocking::channel::<(ResumePoint, oneshot::Sender<StoreBody>)>();
         let sender = StoreSender { position, requests };
@@ -50,7 +55,7 @@ impl StoreSender {
         drop(worker::spawn(move || {
             let _permit = permit;
             while feed(&mut export, chunks).is_ok()
-                && let Ok((point, respond)) = incoming.recv_timeout(RETENTION)
+                && let Some((point, respond)) = next_request(&incoming, &*member)
                 && export.seek(point.bytes, point.crc).unwrap_or(false)
             {
                 let (next, body) = open_body(&export);
@@ -68,6 +73,17 @@ impl StoreSender {
         let (respond, body) = oneshot::channel();
         self.requests.send((point, respond)).ok()?;
         body.await.ok()
+    }
+}
+
+/// Waits for a request to resume, for as long as the root may stay pinned.
+fn next_request<T>(incoming: &blocking::Receiver<T>, member: &dyn Sink) -> Option<T> {
+    let deadline = Instant::now() + RETENTION;
+    loop {
+        match incoming.recv_timeout(SPACE_POLL_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) if Instant::now() < deadline && !member.needs_pinned_space() => {}
+            outcome => return outcome.ok(),
+        }
     }
 }
 

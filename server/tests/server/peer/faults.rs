@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use trilith_disk::sim::SimDisk;
-use trilith_engine::Store;
+use trilith_engine::{Store, TreeId};
 use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::url::Url;
@@ -221,6 +221,35 @@ fn an_interrupted_snapshot_resumes() {
         a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
         assert_eq!(files(&b.dir), ["000000000000001f.snap.db"]);
         assert!(std::fs::read(b.dir.join("000000000000001f.snap.db")).unwrap() == expected);
+    });
+}
+
+#[test]
+fn a_sent_snapshot_gives_its_pages_to_writes_while_the_receiver_installs_it() {
+    block_on(async {
+        let mut store = store(100);
+        store.checkpoint().unwrap();
+        let (mut a, mut b, _to_a, _to_b) = proxied_pair().await;
+        let installing = b.core.installing.clone().lock_owned().await;
+        a.transport.send_snapshot(snapshot(1, 2, 0x1f), store.reader().root());
+        assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
+
+        let mut pinned_bytes_after_write = || {
+            store.insert(TreeId::Cluster, b"later", b"").unwrap();
+            store.publish();
+            store.checkpoint().unwrap();
+            store.pinned_bytes()
+        };
+        assert!((0..4).map(|_| pinned_bytes_after_write()).max() > Some(0));
+
+        a.core.needs_pinned_space.store(true, Ordering::Relaxed);
+        let begin = Instant::now();
+        while pinned_bytes_after_write() > 0 {
+            assert!(begin.elapsed() < WAIT_TIMEOUT, "the root stays pinned");
+            tokio::task::yield_now().await;
+        }
+        drop(installing);
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
     });
 }
 

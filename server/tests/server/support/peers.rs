@@ -41,6 +41,7 @@ pub fn block_on<T>(test: impl Future<Output = T>) -> T {
 pub struct FakeCore {
     events: mpsc::UnboundedSender<PeerEvent>,
     pub full: Arc<AtomicBool>,
+    pub needs_pinned_space: Arc<AtomicBool>,
     pub members: Arc<Mutex<Vec<Member>>>,
     pub older_builds: Arc<Mutex<BTreeSet<u64>>>,
     /// A test holds this lock to pause the installation of snapshots.
@@ -54,6 +55,10 @@ impl Sink for FakeCore {
         }
         let _ = self.events.send(event);
         Ok(())
+    }
+
+    fn needs_pinned_space(&self) -> bool {
+        self.needs_pinned_space.load(Ordering::Relaxed)
     }
 
     fn repair(&self, _: u64, request: Bytes) -> BoxFuture<Result<Bytes, Status>> {
@@ -184,6 +189,7 @@ impl BoundNode {
         let core = FakeCore {
             events: sender,
             full: Arc::default(),
+            needs_pinned_space: Arc::default(),
             members: Arc::default(),
             older_builds: Arc::default(),
             installing: Arc::default(),

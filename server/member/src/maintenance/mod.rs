@@ -168,10 +168,12 @@ impl Maintenance {
     }
 
     /// Whether committed puts must wait for a compaction or shrinking. A follower that catches up would otherwise fill
-    /// its file faster than these free it.
-    pub(crate) fn is_making_room(&self, store: &Store) -> bool {
+    /// its file faster than these free it. A compaction that has met damage counts if peers can repair that: on a full
+    /// disk it could never finish.
+    pub(crate) fn is_making_room(&self, store: &Store, has_peers: bool) -> bool {
+        let awaits_repair = has_peers && self.compactor.blocking_page().is_some();
         store.lacks_room_for_copies()
-            && (self.compactor.is_progressing() || store.is_repacking())
+            && (self.compactor.is_progressing() || awaits_repair || store.is_repacking())
             && !self.installer.blocks_store_jobs()
     }
 

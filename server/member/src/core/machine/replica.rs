@@ -140,6 +140,11 @@ impl Replica {
         self.maintenance.repairer.fetch.is_waiting() || self.maintenance.installer.is_repairing()
     }
 
+    /// Whether committed puts must wait for a compaction or shrinking.
+    pub(super) fn is_making_room(&self) -> bool {
+        self.maintenance.is_making_room(&self.store, !self.group.is_sole_member())
+    }
+
     /// Whether the rest of the log's space is kept for requests that free space.
     pub(super) fn is_log_in_reserve(&self) -> bool {
         let log = self.node.log();

@@ -64,7 +64,7 @@ impl Applier {
 
     /// Decides whether the next entry must wait for space, and pauses the applier if so.
     fn awaits_room(&mut self, replica: &Replica, command: &Command) -> bool {
-        self.next_awaits_room = replica.maintenance.is_making_room(&replica.store) && needs_space(command);
+        self.next_awaits_room = replica.is_making_room() && needs_space(command);
         self.next_awaits_room
     }
 

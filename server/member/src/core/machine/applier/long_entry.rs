@@ -134,17 +134,10 @@ impl Applier {
             }
         };
 
-        let revision_before = replica.store.view().revision();
         replica.store.merge(fork);
         let outcome = written.finish(&replica.shared.lessor, &replica.shared.metrics);
         replica.store.set_applied(index, term);
         self.publish(replica, proposer, index)?;
-
-        let revision = replica.store.view().revision();
-        if revision > revision_before {
-            // The changes are not in memory, so watchers read them from the store.
-            replica.shared.hub.restore(revision);
-        }
 
         if let Body::Normal(data) = &entry.body {
             replica.observe_entry(request.kind, data, took, &outcome);

@@ -100,7 +100,7 @@ impl Applier {
             || self.long_entry.is_active()
             || (replica.maintenance.memory.stalls_apply(&replica.store) && !replica.store.no_space())
             || replica.awaits_free_pages()
-            || (self.next_awaits_room && replica.maintenance.is_making_room(&replica.store))
+            || (self.next_awaits_room && replica.is_making_room())
     }
 
     /// Whether the entries that wait in a pause hold too much memory.
@@ -292,6 +292,7 @@ impl Applier {
             replica.shared.hub.expect_compaction(compacted.clone());
         }
 
+        let revision_before = replica.shared.reader.root().view().revision();
         trilith_failpoint::hit("beforeWritebackBuf");
         replica.store.try_publish()?;
         trilith_failpoint::hit("afterWritebackBuf");
@@ -305,6 +306,9 @@ impl Applier {
             } else {
                 self.has_deferred_changes |= replica.shared.hub.publish_later(changes);
             }
+        } else if replica.store.view().revision() > revision_before {
+            // The changes of a long entry are not in memory, so watchers read them from the store.
+            replica.shared.hub.restore(replica.store.view().revision());
         }
         if !compacted.is_empty() {
             replica.shared.hub.check_compaction();

@@ -436,6 +436,32 @@ fn new_watchers_take_turns_with_a_long_replay() {
 }
 
 #[test]
+fn a_new_watcher_takes_turns_with_a_replay_that_many_watchers_share() {
+    let key = |number: i64| Bytes::from(format!("k{}", number % 200));
+    let change = |main| Change {
+        revision: Revision { main, sub: 0 },
+        deleted: false,
+        key: key(main),
+        kv: Bytes::from_static(&[0; 1000]),
+    };
+    let log = Log { changes: (2..=30_000).map(change).collect(), visible: 30_000, compacted: -1 };
+    let mut state = State::new(log.visible, Pool::new(1 << 30));
+    let stream = state.open();
+    for number in 0..=200 {
+        let start_revision = if number < 200 { 2 } else { log.visible };
+        let request = WatchCreateRequest { key: key(number), start_revision, ..Default::default() };
+        state.create(stream, &request, log.visible).unwrap();
+    }
+
+    let serving_round = (1..).find(|_| {
+        let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
+        let deliveries = state.finish_round(stream, round.run(&log, 1 << 20).unwrap());
+        deliveries.iter().any(|delivery| delivery.watch_id == 200)
+    });
+    assert_eq!(serving_round, Some(2));
+}
+
+#[test]
 fn every_watcher_gets_exactly_its_history() {
     let seed = seed(1);
     let (mut changes, mut ended) = (0, 0);

@@ -42,6 +42,9 @@ impl Provisional {
     /// Watches for the requests until the member has caught up with its followers.
     async fn hold(core: &Handle, requests: &[RequestUnion]) -> Provisional {
         let mut stream = core.hub().open();
+        // Nothing polls the stream, so it gets only the memory of a stalled one.
+        stream.give_back(Vec::new());
+
         let watch = |request: &RequestUnion| match request {
             RequestUnion::CreateRequest(create) if create.start_revision == 0 => {
                 let created = stream.create(&WatchCreateRequest { watch_id: 0, ..create.clone() });

@@ -33,7 +33,7 @@ use super::matcher::Matcher;
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
-/// A watcher counts as a replay once a round finds this much for it.
+/// A watcher counts as a replay once a round finds this much for it. The watchers with events in a round share it.
 const REPLAY_BYTES_MIN: usize = 32 << 10;
 /// While other watchers lag too, replays get one of this many rounds. Theirs fills the client's window for megabytes,
 /// whereas the others take about a millisecond each.
@@ -623,6 +623,7 @@ impl State {
     pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
         let published = self.revision;
         self.stream(key).taken_memory.resize(result.bytes());
+        let served = result.advances.iter().filter(|advance| !advance.deliveries.is_empty()).count();
         let mut deliveries = Vec::new();
         for advance in result.advances {
             let stream =
@@ -651,7 +652,7 @@ impl State {
             let found_bytes: usize = advance.deliveries.iter().map(Delivery::bytes).sum();
             let is_stored =
                 advance.deliveries.iter().any(|found| matches!(found.payload, Payload::Stored { .. }));
-            watcher.is_replaying |= is_stored || found_bytes >= REPLAY_BYTES_MIN;
+            watcher.is_replaying |= is_stored || found_bytes * served >= REPLAY_BYTES_MIN;
             if next > published {
                 watcher.is_replaying = false;
                 stream.lagging.remove(&watch_id);

@@ -33,6 +33,8 @@ pub(crate) struct Ledger {
     entries: Mutex<Vec<Weak<Entry>>>,
     /// What the largest client kept at the last review. 0 if no client would be evicted.
     largest_bytes: AtomicUsize,
+    /// The charge for the leases of all clients.
+    pub(crate) lease_bytes: AtomicUsize,
 }
 
 impl Ledger {

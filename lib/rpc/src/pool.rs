@@ -77,7 +77,13 @@ impl Pools {
     pub fn charge_leases(&self, memory: &mut Reservation, count: usize) -> bool {
         // A larger member may have granted more. That must not lock out the client that could revoke them.
         memory.resize(count.min(self.leases_max()) * LEASE_BYTES);
+        self.connections.ledger.lease_bytes.store(memory.bytes(), SeqCst);
         self.connections.used() < self.leases_max() * LEASE_BYTES
+    }
+
+    /// The lasting memory that leases leave to connections.
+    pub fn bytes_beside_leases(&self) -> usize {
+        self.connections.limit().saturating_sub(self.connections.ledger.lease_bytes.load(SeqCst))
     }
 }
 

@@ -94,7 +94,7 @@ pub fn follow(limit: u64) {
     }
 
     let uncharged = inelastic.saturating_sub(lasting_bytes());
-    correction().resize(correction_bytes(limit, POOLS.connections.limit(), uncharged));
+    correction().resize(correction_bytes(limit, &POOLS, uncharged));
 }
 
 /// The lasting memory that clients are charged for.
@@ -110,9 +110,9 @@ fn correction() -> MutexGuard<'static, Reservation> {
     CORRECTION.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Clients always keep half of their pool, since the uncharged memory may have another cause.
-fn correction_bytes(limit: usize, pool_bytes: usize, uncharged: usize) -> usize {
-    uncharged.saturating_sub(limit / UNCHARGED_DIVISOR).min(pool_bytes / 2)
+/// Connections always keep half of what the leases leave, since the uncharged memory may have another cause.
+fn correction_bytes(limit: usize, pools: &Pools, uncharged: usize) -> usize {
+    uncharged.saturating_sub(limit / UNCHARGED_DIVISOR).min(pools.bytes_beside_leases() / 2)
 }
 
 /// The largest memory for which the `elastic` parts fit under the limit.
@@ -157,8 +157,12 @@ mod tests {
     }
 
     #[test]
-    fn uncharged_memory_takes_up_to_half_of_the_lasting_pool() {
-        let corrections = [10, 50, 200].map(|mib| correction_bytes(256 << 20, 176 << 20, mib << 20) >> 20);
-        assert_eq!(corrections, [0, 34, 88]);
+    fn uncharged_memory_takes_up_to_half_of_what_leases_leave() {
+        let pools = Pools::new(256 << 20);
+        let corrections = || [10, 50, 200].map(|mib| correction_bytes(256 << 20, &pools, mib << 20) >> 20);
+        assert_eq!(corrections(), [0, 34, 88]);
+
+        pools.charge_leases(&mut pools.connections.charge(0), pools.leases_max());
+        assert_eq!(corrections(), [0, 22, 22]);
     }
 }

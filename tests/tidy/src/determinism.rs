@@ -33,6 +33,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("lib/objects/src/s3/transport.rs", SLEEP, "the timeout of a request"),
     ("server/src/api/grpc/precedence.rs", CLOCK, "how long writes wait for a watch stream"),
     ("server/src/api/grpc/precedence.rs", SLEEP, "how long writes wait for a watch stream"),
+    ("server/src/api/grpc/snapshots.rs", SLEEP, "how long a stalled snapshot keeps its turn"),
     ("server/src/api/grpc/watch.rs", CLOCK, "the interval between progress notifications"),
     ("server/src/auth/jwt.rs", WALL_CLOCK, "expiry of signed tokens"),
     ("server/src/driver/backup.rs", CLOCK, "passes the time to the backup's writer"),

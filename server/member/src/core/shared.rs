@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use trilith_engine::Reader;
 use trilith_proto::etcdserverpb::ResponseHeader;
 use trilith_rpc::activity::Activity;
@@ -32,8 +32,6 @@ use crate::start::Ids;
 
 /// The log is one queue, so a small write waits for all large ones in flight. This much fills a follower's window.
 const LARGE_WRITES_BYTES_MAX: usize = 4 << 20;
-/// The memory of a snapshot's part is known only when it has been read, so only this many are read at a time.
-const SNAPSHOT_READS_MAX: usize = 2;
 
 /// The alignment keeps the reference count, which every request changes, off the cache lines that the core reads.
 #[derive(Debug)]
@@ -53,7 +51,6 @@ pub(super) struct Shared {
     pub(super) relays: Mutex<Vec<Arc<Mailbox>>>,
     /// Large writes, from their submission until they are applied.
     pub(super) large_writes: Arc<Pool>,
-    pub(super) snapshot_reads: Arc<Semaphore>,
     pub(super) lessor: Mutex<Lessor>,
     lease_memory: Mutex<Reservation>,
     pub(super) write_limits: Mutex<WriteLimits>,
@@ -143,7 +140,6 @@ impl Shared {
             inbox: Inbox::default(),
             relays: Mutex::default(),
             large_writes: Pool::new(LARGE_WRITES_BYTES_MAX),
-            snapshot_reads: Arc::new(Semaphore::new(SNAPSHOT_READS_MAX)),
             lessor: Mutex::new(lessor),
             lease_memory: Mutex::new(config.pools.connections.charge(0)),
             write_limits: Mutex::default(),

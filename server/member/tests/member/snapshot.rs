@@ -65,16 +65,13 @@ fn x10_messages_match_etcd_and_the_file_matches_the_store() {
 }
 
 #[test]
-fn a_snapshot_counts_the_large_value_that_it_has_read_ahead() {
+fn a_snapshot_counts_its_largest_value_before_it_reads_any() {
     let mut node = TestNode::new();
     node.put("smaller", &"v".repeat(600_000));
     node.put("larger", &"v".repeat(1_400_000));
 
-    let mut stream = snapshot::begin(&node.handle, pb::SnapshotRequest {}).unwrap();
-    let kept_bytes = node.run(async move {
-        stream.next_part().await.unwrap();
-        stream.kept_bytes()
-    });
+    let stream = snapshot::begin(&node.handle, pb::SnapshotRequest {}).unwrap();
+    let kept_bytes = node.run(async move { stream.kept_bytes_max().await.unwrap() });
     assert_eq!(kept_bytes / 1_400_000, 4);
 }
 

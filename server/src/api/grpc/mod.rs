@@ -3,6 +3,7 @@
 mod health;
 mod inspect;
 mod precedence;
+mod snapshots;
 mod v2_index;
 mod watch;
 mod watch_requests;
@@ -10,7 +11,6 @@ mod watch_requests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use trilith_member::core::Handle;
 use trilith_member::service::cluster::{self, Peers};
 use trilith_member::service::{auth, downgrade, election, kv, lease, lock, maintenance, snapshot};
@@ -24,7 +24,6 @@ use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, MoveLeaderRequest, Rang
 use trilith_proto::healthpb::HealthListRequest;
 use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::activity::{self, Phase};
-use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_v2::stored::NEXT_EVENT_METHOD;
 use trilith_wal::disk_check::DiskCheck;
@@ -33,10 +32,6 @@ use self::watch::Watches;
 use super::doctor::Doctor;
 use crate::peer::Transport;
 
-/// The memory for a batch of a snapshot's messages, and for the buffers that build it.
-const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// This many snapshots at a time are not charged for their large values.
-const EXEMPT_SNAPSHOTS_MAX: usize = 1;
 /// The estimated memory of a renewal's channel, and of its places in queues.
 const RENEWAL_BYTES: usize = 384;
 /// How long the response to a renewal waits for earlier ones, unless this member is applying a long entry. The leader
@@ -271,7 +266,7 @@ fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
                 name.map_or(Ok(snapshot::Format::Etcd), |name| snapshot::Format::parse(name.as_bytes()));
             let holder = call.lasting_holder();
             call.server_streaming(async move |_: SnapshotRequest, responses: &mut Responses| {
-                send_snapshot(&core, &holder, format?, responses).await
+                snapshots::send(&core, &holder, format?, responses).await
             })
         }
         "/v3electionpb.Election/Observe" => {
@@ -377,37 +372,6 @@ async fn observe(core: &Handle, request: LeaderRequest, responses: &mut Response
     // Sending fails only if the client is gone, so the status does not matter.
     while responses.send(observer.next().await?).await.is_ok() {}
     Ok(())
-}
-
-/// Streams a snapshot. Another thread reads the next part while one is sent.
-async fn send_snapshot(
-    core: &Handle,
-    holder: &LastingHolder,
-    format: snapshot::Format,
-    responses: &mut Responses,
-) -> Result<(), Status> {
-    let mut snapshot = snapshot::begin_as(core, format)?;
-    let mut kept = holder.charge(0);
-    // A backup must not fail because other clients have filled the memory.
-    static EXEMPT: Semaphore = Semaphore::const_new(EXEMPT_SNAPSHOTS_MAX);
-    let mut exemption = EXEMPT.try_acquire();
-    loop {
-        let memory = responses.reserve_chunk(SNAPSHOT_CHUNK_BYTES).await?;
-        let part = snapshot.next_part().await?;
-
-        exemption = exemption.or_else(|_| EXEMPT.try_acquire());
-        // The buffers for large values stay for as long as the client takes.
-        let kept_bytes =
-            if exemption.is_ok() { 0 } else { snapshot.kept_bytes().saturating_sub(SNAPSHOT_CHUNK_BYTES) };
-        if kept_bytes > kept.bytes() && !holder.admits(kept_bytes - kept.bytes()) {
-            return Err(status::TOO_MANY_REQUESTS);
-        }
-        kept.resize(kept_bytes);
-
-        if part.is_empty() || responses.send_chunk(part, memory).is_err() {
-            return Ok(());
-        }
-    }
 }
 
 /// Renews leases until the client half-closes.

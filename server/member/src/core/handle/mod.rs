@@ -116,11 +116,6 @@ impl Handle {
         &self.shared.pools
     }
 
-    /// The turns of all snapshots to read their next part.
-    pub(crate) fn snapshot_reads(&self) -> Arc<tokio::sync::Semaphore> {
-        Arc::clone(&self.shared.snapshot_reads)
-    }
-
     pub(crate) fn runtime(&self) -> &'static dyn Runtime {
         self.shared.runtime
     }

@@ -12,9 +12,8 @@ use bytes::{Bytes, BytesMut};
 use prometheus::HistogramTimer;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use tokio::sync::Semaphore;
 use trilith_engine::bolt::{CHUNK_BYTES, Export};
-use trilith_engine::snapshot::Encoder;
+use trilith_engine::snapshot::{Encoder, largest_value_bytes};
 use trilith_engine::{Image, Root};
 use trilith_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use trilith_rpc::blocking;
@@ -75,7 +74,6 @@ pub struct Snapshot {
     format: Format,
     /// None before the first batch.
     reader: Option<Box<BatchReader>>,
-    reads: Arc<Semaphore>,
     hasher: Hasher,
     _timer: HistogramTimer,
 }
@@ -102,15 +100,7 @@ pub fn begin_as(handle: &Handle, format: Format) -> Result<Snapshot, Status> {
     handle.require_root()?;
     let _timer = handle.metrics().snapshots.start_timer();
     let hasher = Hasher::new(handle.runtime(), Arc::clone(handle.pools().budget()));
-    Ok(Snapshot {
-        runtime: handle.runtime(),
-        root: handle.root(),
-        format,
-        reader: None,
-        reads: handle.snapshot_reads(),
-        hasher,
-        _timer,
-    })
+    Ok(Snapshot { runtime: handle.runtime(), root: handle.root(), format, reader: None, hasher, _timer })
 }
 
 impl Snapshot {
@@ -124,9 +114,7 @@ impl Snapshot {
             }
         };
 
-        let turn = self.reads.acquire().await.map_err(Status::internal)?;
         let (reader, (batch, blobs)) = blocking::read(self.runtime, move || reader.read()).await?;
-        drop(turn);
         let reader = self.reader.insert(reader);
 
         if batch.is_empty() {
@@ -136,9 +124,11 @@ impl Snapshot {
         Ok(batch)
     }
 
-    /// The memory that the snapshot may keep between two parts. It follows the largest value so far.
-    pub fn kept_bytes(&self) -> usize {
-        self.reader.as_ref().map_or(0, |reader| VALUE_COPIES * reader.largest_output_bytes)
+    /// The most memory that the snapshot keeps between two parts. Scans the history to find it.
+    pub async fn kept_bytes_max(&self) -> Result<usize, Status> {
+        let root = self.root.clone();
+        let largest = blocking::scan(self.runtime, move || Ok(largest_value_bytes(&root)?)).await?;
+        Ok(VALUE_COPIES * largest + BATCH_MESSAGES * CHUNK_BYTES)
     }
 }
 

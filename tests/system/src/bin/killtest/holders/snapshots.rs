@@ -1,5 +1,6 @@
-//! Clients that begin a snapshot of large values, and then stop reading.
+//! Many clients save large values at once, behind one that has stopped reading. All of them must get their snapshot.
 
+use tokio::task::JoinSet;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::Result;
 use trilith_system::client::{frame, path};
@@ -20,17 +21,28 @@ pub(super) async fn stall(target: &Target) -> Result<()> {
         let _: PutResponse = bystander.call(path::PUT, &put).await?;
     }
 
-    let mut stalled = Vec::new();
-    for number in 0..CLIENTS {
+    let mut saves = Vec::new();
+    for _ in 0..=CLIENTS {
         let mut client = target.dialer.connect(false).await?;
         let mut snapshot = client.stream(path::SNAPSHOT).await?;
         snapshot.send_bytes(frame(&SnapshotRequest {}), true)?;
-        if let Err(refusal) = snapshot.next_bytes().await?
-            && number == 0
-        {
-            return Err(format!("a single snapshot was refused: {}", refusal.message).into());
+        if saves.is_empty() {
+            snapshot.next_bytes().await?.map_err(|refusal| refusal.message)?;
         }
-        stalled.push((client, snapshot));
+        saves.push((client, snapshot));
     }
-    serve(bystander).await
+    serve(bystander).await?;
+
+    let downloads = saves.drain(1..).map(|(client, mut snapshot)| async move {
+        let _client = client;
+        let mut bytes = 0;
+        while let Some(message) = snapshot.next_bytes().await?.map_err(|refusal| refusal.message)? {
+            bytes += message.len();
+        }
+        if bytes < VALUES * VALUE_BYTES {
+            return Err(format!("a snapshot has ended after {bytes} bytes").into());
+        }
+        Ok(())
+    });
+    downloads.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
 }

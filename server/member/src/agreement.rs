@@ -88,7 +88,13 @@ pub struct Digest {
 
 impl Digest {
     fn of(root: &Root, peer: &Position) -> Result<Digest, StoreError> {
-        let (position, view) = (Position::of(root), root.view().scanning());
+        Digest::at(root, Position::of(root), peer)
+    }
+
+    /// The digest that the store has had at an earlier position, with the same compact revision.
+    fn at(root: &Root, position: Position, peer: &Position) -> Result<Digest, StoreError> {
+        let view = root.view().scanning();
+        assert_eq!(view.compact_revision(), position.compacted, "the root has the revisions of the position");
         let after = position.compacted.max(peer.compacted);
         let shared_hash = view.hash_of_revisions(after, position.revision.min(peer.revision))?;
         Ok(Digest { position, shared_hash, kept_hash: view.hash_of_kept()?, ..Digest::default() })
@@ -188,7 +194,15 @@ impl Agreement {
         let voters = others.len();
         others.retain(|member| member.id != status.member_id);
 
+        // A root must not pin its pages while a peer hangs. A later one does as well, unless it is compacted further.
+        drop(root);
         let digests = peers.digests(&others, own).await;
+        let root = handle.root();
+        if root.view().compact_revision() != own.compacted || root.view().revision() < own.revision {
+            self.checks_without_majority = earlier_checks;
+            return Ok(None);
+        }
+
         let (mut differing, mut unknown) = (Vec::new(), Vec::new());
         let mut dissenter = None;
         for (member, digest) in others.iter().zip(digests) {
@@ -202,7 +216,7 @@ impl Agreement {
                 let (leader, last_index) = (member.id, digest.last_index);
                 return Ok(Some(Divergence::AheadOfLeader { applied: own.index, leader, last_index }));
             }
-            if !agrees(handle, &root, status.last_index, digest).await? {
+            if !agrees(handle, &root, own, status.last_index, digest).await? {
                 differing.push(member.id);
                 if digest.position.revision < own.revision {
                     dissenter = Some(Dissenter { member, revision: digest.position.revision });
@@ -216,7 +230,7 @@ impl Agreement {
         // HashKV makes etcd read its whole database, so etcd members are asked only to settle a difference.
         let mut silent = Vec::new();
         for member in unknown {
-            match has_same_keys(handle, &root, peers, member, dissenter).await? {
+            match has_same_keys(handle, &root, own.revision, peers, member, dissenter).await? {
                 Some(true) => {}
                 Some(false) => differing.push(member.id),
                 None => silent.push(member.id),
@@ -255,7 +269,7 @@ pub async fn is_proven_peer(handle: &Handle, peers: &impl Peers, member: &Member
         .flatten()
         .find(|digest| digest.member_id == member.id && digest.keeps_up_with(&own))
     {
-        Some(digest) => agrees(handle, &root, last_index, digest).await,
+        Some(digest) => agrees(handle, &root, own, last_index, digest).await,
         None => Ok(false),
     }
 }
@@ -289,11 +303,18 @@ pub async fn missed_member(
     Ok(None)
 }
 
-/// `root` and `last_index` are this member's, from before it asked for the digest.
-async fn agrees(handle: &Handle, root: &Root, last_index: u64, peer: Digest) -> Result<bool, Status> {
+/// `position` and `last_index` are this member's, from before it asked for the digest.
+async fn agrees(
+    handle: &Handle,
+    root: &Root,
+    position: Position,
+    last_index: u64,
+    peer: Digest,
+) -> Result<bool, Status> {
     let root = root.clone();
-    let own = blocking::run(handle.runtime(), move || Ok(Digest::of(&root, &peer.position)?)).await?;
-    // Under load the peer is ahead of the root that was taken before the request, which hides a missed compaction.
+    let own =
+        blocking::run(handle.runtime(), move || Ok(Digest::at(&root, position, &peer.position)?)).await?;
+    // Under load the peer is ahead of the position from before the request, which hides a missed compaction.
     let current = Position::of(&handle.root());
     Ok(own.agrees_with(&peer)
         && current.fits(&peer.position)
@@ -312,11 +333,11 @@ struct Dissenter<'a> {
 async fn has_same_keys(
     handle: &Handle,
     root: &Root,
+    revision: i64,
     peers: &impl Peers,
     member: &Member,
     dissenter: Option<Dissenter<'_>>,
 ) -> Result<Option<bool>, Status> {
-    let revision = root.view().revision();
     if let Some(hash) = peers.hash_kv(member, revision).await {
         return is_own_hash_kv(handle, root, hash, revision).await;
     }

@@ -171,12 +171,16 @@ async fn check_all(handle: &Handle, dialer: &Connector) -> Result<usize, Status>
 /// has considered.
 async fn check_compactions(handle: &Handle, dialer: &Connector, checked: &mut i64) -> Result<usize, Status> {
     let own = handle.status().member_id;
-    let root = handle.root();
     let newer: Vec<i64> =
-        root.view().scanning().hashed_compactions().into_iter().filter(|at| at > checked).collect();
+        handle.root().view().scanning().hashed_compactions().into_iter().filter(|at| at > checked).collect();
 
     for (considered, &revision) in (1..).zip(&newer) {
-        let kv_hash = hash_at(root.clone(), revision).await?;
+        // No root pins its pages while a peer hangs, so later compactions may have displaced this hash.
+        let root = handle.root();
+        if !root.view().scanning().hashed_compactions().contains(&revision) {
+            break;
+        }
+        let kv_hash = hash_at(root, revision).await?;
         let peers = fetch_peer_hashes(handle, dialer, revision).await?;
         if peers.is_empty() {
             break;

@@ -32,9 +32,8 @@ pub(in crate::peer) async fn send(link: Arc<Link>, peer: Option<Arc<Peer>>, call
 async fn post(link: &Link, peer: Option<Arc<Peer>>, body: Bytes) -> Result<Bytes, PeerError> {
     let url = peer.ok_or(PeerError::NoUrls)?.url();
     let (dialer, head) = (&link.options.dialer, || link.request(Method::POST, RUNNING_PATH));
-    let (_, response) = link
-        .pool
-        .call(dialer, &url, head, body, link.timeout(RepairCall::TIMEOUT), RepairCall::MAX_BYTES)
-        .await?;
+    // The core must give up first, since it alone tells a slow peer from one that lacks the data.
+    let limit = link.timeout(RepairCall::TIMEOUT_MAX + RepairCall::TIMEOUT);
+    let (_, response) = link.pool.call(dialer, &url, head, body, limit, RepairCall::MAX_BYTES).await?;
     Ok(response)
 }

@@ -23,6 +23,8 @@ pub struct RepairCall {
 impl RepairCall {
     /// How long the core waits for a response at the default election timeout.
     pub const TIMEOUT: Duration = Duration::from_secs(3);
+    /// The same for pages whose repair keeps failing: a large response may need that long on a slow link.
+    pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
     /// The maximum size of a request or response.
     pub const MAX_BYTES: usize = REPAIR_MESSAGE_BYTES_MAX + 1;
 }

@@ -42,8 +42,8 @@ impl DataLoss {
         self.state == State::Recovered
     }
 
-    pub(super) fn restart_timeout(&mut self, now: Duration) {
-        self.restarted_at = now;
+    pub(super) fn restart_timeout(&mut self, at: Duration) {
+        self.restarted_at = self.restarted_at.max(at);
     }
 
     /// Follows the page that has failed for the longest time. Returns whether data has just come to count as lost.

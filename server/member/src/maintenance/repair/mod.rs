@@ -200,6 +200,7 @@ impl Repairer {
         if !is_conclusive || self.fetch.is_offered() {
             self.data_loss.restart_timeout(now);
         }
+        self.data_loss.restart_timeout(self.pages.timed_out_at);
         self.data_loss.update(self.pages.longest_failure(), has_peers)
     }
 

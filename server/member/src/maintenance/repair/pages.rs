@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use trilith_engine::{Damage, Patch, Repair, Unresolved};
 
-use super::call::{Outbox, PendingCall, Request};
+use super::call::{Outbox, PendingCall, RepairCall, Request};
 use super::job::Task;
 
 /// Keeps a round short, since a request may be waiting for the next one.
@@ -83,6 +83,8 @@ pub(crate) struct PageRepair {
     longest_failure: Option<FailurePeriod>,
     needs_store: bool,
     retry_at: Duration,
+    /// When a call has last timed out. That peer may have the data.
+    pub(super) timed_out_at: Duration,
     /// Verified content that the writer has not installed yet.
     pub(super) patches: VecDeque<Patch>,
 }
@@ -225,6 +227,7 @@ impl PageRepair {
         if let Stage::Asking(_, call) = self.stage
             && now >= call.deadline
         {
+            self.timed_out_at = now;
             self.receive(call.id, None);
         }
 
@@ -243,8 +246,14 @@ impl PageRepair {
                 self.peer = *next;
             }
             if let Some(spans) = repair.request() {
-                self.stage =
-                    Stage::Asking(repair, outbox.send(now, self.peer, &Request::Entries(spans.into())));
+                let mut call = outbox.send(now, self.peer, &Request::Entries(spans.into()));
+                // Calls get more time for as long as they keep timing out.
+                if let Some(failure) = self.longest_failure {
+                    let timeout =
+                        self.timed_out_at.saturating_sub(failure.first_at).min(RepairCall::TIMEOUT_MAX);
+                    call.deadline = call.deadline.max(now + timeout);
+                }
+                self.stage = Stage::Asking(repair, call);
                 return false;
             }
             self.leave_peer(&mut repair);

@@ -126,16 +126,30 @@ impl Store {
     pub fn changes_await_checkpoint(&self) -> bool {
         // The next change may be as large again. Padding to whole pages can double the size of large values.
         let needed = || 2 * (2 * self.dirty.flushable() as u64 + self.unwritten_index_bytes());
-        self.last_free_bytes().is_some_and(|free| needed() > free)
+        self.writable_bytes().is_some_and(|free| needed() > free)
     }
 
     /// Whether puts have taken from the room that compactions and shrinking need for their copies.
     pub fn lacks_room_for_copies(&self) -> bool {
-        self.last_free_bytes().is_some_and(|free| {
-            let planned = (self.packed_bytes() / COPIES_DIVISOR).max(ROOMY_BASE_BYTES);
-            // The last puts before the refusals take a part of it, and should not wait.
-            free < planned - planned / 4
-        })
+        self.last_free_bytes().is_some_and(|free| free < self.room_for_copies_bytes())
+    }
+
+    /// Whether a put of this size, together with the unwritten ones, may take from that room.
+    pub fn lacks_room_for_put(&self, bytes: u64) -> bool {
+        // Padding to whole pages can double the size of large values.
+        let needed = || self.room_for_copies_bytes() + 2 * (self.dirty_insert_bytes() + bytes);
+        self.writable_bytes().is_some_and(|free| free < needed())
+    }
+
+    fn room_for_copies_bytes(&self) -> u64 {
+        let planned = (self.packed_bytes() / COPIES_DIVISOR).max(ROOMY_BASE_BYTES);
+        // The last puts before the refusals take a part of it, and should not wait.
+        planned - planned / 4
+    }
+
+    /// Whether a compaction has ended, but only a checkpoint frees its pages.
+    pub fn has_unwritten_compaction(&self) -> bool {
+        self.sizes.has_unwritten_compaction()
     }
 
     /// Whether replaced leaves take more of a file that cannot grow than is still free. Each checkpoint of scattered
@@ -155,6 +169,17 @@ impl Store {
         let is_limited = source.allocation.fell_short() && !self.checkpoints.is_stuck();
         let taken = || self.size_in_use_bytes() + self.pinned_bytes();
         is_limited.then(|| (source.allocated_pages() * PAGE as u64).saturating_sub(taken()))
+    }
+
+    /// Like [`Store::last_free_bytes`], but also on a tight disk that is not full yet. A member that catches up can
+    /// apply more than fits before a preallocation fails.
+    fn writable_bytes(&self) -> Option<u64> {
+        let source = &self.state.source;
+        let is_limited =
+            source.allocation.has_reserve() && source.allocation.is_tight() && !self.checkpoints.is_stuck();
+        let taken = || self.size_in_use_bytes() + self.pinned_bytes();
+        let attainable = || (source.attainable_pages() * PAGE as u64).saturating_sub(taken());
+        self.last_free_bytes().or_else(|| is_limited.then(attainable))
     }
 
     /// The used pages without those that only replaced leaves take.

@@ -126,6 +126,7 @@ impl Maintenance {
             || (store.repair_wants_checkpoint() && age >= REPAIR_CHECKPOINT_INTERVAL)
             || self.reserve.wants_checkpoint(store, age)
             || store.changes_await_checkpoint()
+            || (store.has_unwritten_compaction() && store.reserve_fell_short())
             || (self.entries_await_shrinking(store) && store.shrink_wants_checkpoint())
         {
             return Some(CheckpointKind::Full);
@@ -167,13 +168,15 @@ impl Maintenance {
         !self.reserve.accepts_puts() && store.is_repacking() && store.is_filling_with_replaced_leaves()
     }
 
-    /// Whether committed puts must wait for a compaction or shrinking. A follower that catches up would otherwise fill
-    /// its file faster than these free it. A compaction that has met damage counts if peers can repair that: on a full
-    /// disk it could never finish.
-    pub(crate) fn is_making_room(&self, store: &Store, has_peers: bool) -> bool {
-        let awaits_repair = has_peers && self.compactor.blocking_page().is_some();
-        store.lacks_room_for_copies()
-            && (self.compactor.is_progressing() || awaits_repair || store.is_repacking())
+    /// Whether a committed put of this size must wait for a compaction or shrinking. A follower that catches up would
+    /// otherwise fill its file faster than these free it. A compaction that has met damage counts if peers can repair
+    /// that: on a full disk it could never finish.
+    pub(crate) fn is_making_room(&self, store: &Store, put_bytes: usize, has_peers: bool) -> bool {
+        let is_compacting = self.compactor.is_progressing()
+            || store.has_unwritten_compaction()
+            || (has_peers && self.compactor.blocking_page().is_some());
+        (is_compacting || store.is_repacking())
+            && store.lacks_room_for_put(put_bytes as u64)
             && !self.installer.blocks_store_jobs()
     }
 

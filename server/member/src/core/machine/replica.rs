@@ -140,9 +140,9 @@ impl Replica {
         self.maintenance.repairer.fetch.is_waiting() || self.maintenance.installer.is_repairing()
     }
 
-    /// Whether committed puts must wait for a compaction or shrinking.
-    pub(super) fn is_making_room(&self) -> bool {
-        self.maintenance.is_making_room(&self.store, !self.group.is_sole_member())
+    /// Whether a committed put of this size must wait for a compaction or shrinking.
+    pub(super) fn is_making_room(&self, put_bytes: usize) -> bool {
+        self.maintenance.is_making_room(&self.store, put_bytes, !self.group.is_sole_member())
     }
 
     /// Whether the rest of the log's space is kept for requests that free space.

@@ -63,9 +63,9 @@ impl Applier {
     }
 
     /// Decides whether the next entry must wait for space, and pauses the applier if so.
-    fn awaits_room(&mut self, replica: &Replica, command: &Command) -> bool {
-        self.next_awaits_room = replica.is_making_room() && needs_space(command);
-        self.next_awaits_room
+    fn awaits_room(&mut self, replica: &Replica, command: &Command, bytes: usize) -> bool {
+        self.awaited_room_bytes = (replica.is_making_room(bytes) && needs_space(command)).then_some(bytes);
+        self.awaited_room_bytes.is_some()
     }
 
     fn apply_request(
@@ -79,7 +79,7 @@ impl Applier {
         replica.maintenance.checkpoints.entry_applied(data.len());
         let request = command::decode(data.clone())?;
         let Some(command) = request.command else { return Ok(EntryResult::Done) };
-        if self.awaits_room(replica, &command) {
+        if self.awaits_room(replica, &command, data.len()) {
             return Ok(EntryResult::AwaitsRoom);
         }
         self.save_for_rollback(replica, &command);

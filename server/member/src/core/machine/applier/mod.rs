@@ -62,8 +62,8 @@ pub(super) struct Applier {
     /// The hub holds changes that an I/O thread must be woken for.
     has_deferred_changes: bool,
     is_closing: bool,
-    /// Whether the next entry was put back for lack of space.
-    next_awaits_room: bool,
+    /// The size of the next entry, if it has had to wait for room.
+    awaited_room_bytes: Option<usize>,
     size_samples: quota::SizeSamples,
     pub(super) entry_feed: Option<Arc<EntryFeed>>,
     pub(super) latency: Latency,
@@ -100,7 +100,7 @@ impl Applier {
             || self.long_entry.is_active()
             || (replica.maintenance.memory.stalls_apply(&replica.store) && !replica.store.no_space())
             || replica.awaits_free_pages()
-            || (self.next_awaits_room && replica.is_making_room())
+            || self.awaited_room_bytes.is_some_and(|bytes| replica.is_making_room(bytes))
     }
 
     /// Whether the entries that wait in a pause hold too much memory.

@@ -27,11 +27,20 @@ pub(super) enum Kind {
     Leases,
     /// Sends all of its puts at once. Unlike gets, they stay open for a while.
     WriteBurst,
+    /// Sends one get.
+    Connections,
 }
 
 impl Kind {
-    pub(super) const ALL: [Kind; 6] =
-        [Kind::Burst, Kind::Streams, Kind::Watchers, Kind::Tokens, Kind::Leases, Kind::WriteBurst];
+    pub(super) const ALL: [Kind; 7] = [
+        Kind::Burst,
+        Kind::Streams,
+        Kind::Watchers,
+        Kind::Tokens,
+        Kind::Leases,
+        Kind::WriteBurst,
+        Kind::Connections,
+    ];
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +64,7 @@ impl Group {
     pub(super) fn draw(kind: Kind, rng: &mut Rng) -> Group {
         let clients = match kind {
             Kind::Burst | Kind::WriteBurst => rng.pick(&[300, 800, 2000]),
+            Kind::Connections => 8000,
             _ => rng.pick(&[1, 1, 3, 40, 800, 2000]),
         };
         let total = match kind {
@@ -62,6 +72,7 @@ impl Group {
             Kind::Streams => 22_000,
             Kind::Tokens => 1_000_000,
             Kind::Leases => 700_000,
+            Kind::Connections => clients,
         };
         let each = (total + rng.below(total / 2)) / clients;
         Group { kind, clients, each, uses_tls: rng.one_in(3) }
@@ -99,7 +110,7 @@ impl Group {
                 }
                 return Ok(());
             }
-            Kind::Burst => {
+            Kind::Burst | Kind::Connections => {
                 (path::RANGE, frame(&RangeRequest { key: "k".into(), ..Default::default() }), self.each)
             }
             Kind::WriteBurst => {

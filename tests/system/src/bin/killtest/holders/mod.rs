@@ -31,8 +31,8 @@ const FIXED_ROUND_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The number of random rounds, each with a new member. Six rounds have every kind of load.
-    #[arg(long, default_value_t = 12)]
+    /// The number of random rounds, each with a new member. Seven rounds have every kind of load.
+    #[arg(long, default_value_t = 14)]
     members: usize,
     /// Memory limit of the member, in MiB.
     #[arg(long, default_value_t = 256)]
@@ -123,7 +123,9 @@ async fn play(args: &Args, target: &Target, groups: &[Group]) -> Result<()> {
 
         // A member closes no connection for being idle, and cannot take back a lease. If those alone fill it, new
         // clients wait.
-        let accepts_clients = holdings.len() == 1 && (group.kind != Kind::Leases || group.clients <= 40);
+        let fills_memory =
+            group.kind == Kind::Connections || (group.kind == Kind::Leases && group.clients > 40);
+        let accepts_clients = holdings.len() == 1 && !fills_memory;
         let serve_bystanders = async {
             serve(bystander.clone()).await?;
             if accepts_clients {

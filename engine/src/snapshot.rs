@@ -15,10 +15,10 @@ use crate::checkpoint::open::check_last_checkpoint;
 use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::image::{Image, check_records, install_for_restore, is_image};
+use crate::mvcc::BUCKETS;
 use crate::root::Root;
 use crate::store::Store;
 use crate::trailer::{self, Trailer};
-use crate::tree_id::TreeId;
 
 pub use crate::trailer::HASH_BYTES;
 
@@ -154,14 +154,16 @@ impl Encoder {
     }
 }
 
-/// The length of the largest revision, which an [`Encoder`] holds as a whole. Reads the leaves of the history, but no
+/// The length of the largest value in etcd's buckets, which an [`Encoder`] holds as a whole. Reads the trees, but no
 /// large values. Errors: Io, Corrupt.
 pub fn largest_value_bytes(root: &Root) -> Result<usize, StoreError> {
-    let mut cursor = root.view().with_mode(ReadMode::SinglePass).seek(TreeId::Key, &[])?;
     let mut largest = 0;
-    while let Some(len) = cursor.value_len() {
-        largest = largest.max(len);
-        cursor.next()?;
+    for (_, tree) in BUCKETS {
+        let mut cursor = root.view().with_mode(ReadMode::SinglePass).seek(tree, &[])?;
+        while let Some(len) = cursor.value_len() {
+            largest = largest.max(len);
+            cursor.next()?;
+        }
     }
     Ok(largest)
 }

@@ -70,8 +70,9 @@ fn a_snapshot_counts_its_largest_value_before_it_reads_any() {
     node.put("smaller", &"v".repeat(600_000));
     node.put("larger", &"v".repeat(1_400_000));
 
-    let stream = snapshot::begin(&node.handle, pb::SnapshotRequest {}).unwrap();
-    let kept_bytes = node.run(async move { stream.kept_bytes_max().await.unwrap() });
+    let handle = node.handle.clone();
+    let pending = snapshot::PendingSnapshot::authorize(&handle).unwrap();
+    let kept_bytes = node.run(pending.kept_bytes_max()).unwrap();
     assert_eq!(kept_bytes / 1_400_000, 4);
 }
 

@@ -1,8 +1,8 @@
 //! Streams snapshots to clients, as many at a time as fit in memory.
 //!
-//! A snapshot keeps whole values in its buffers for as long as its client takes. One always runs, so that a backup
-//! does not depend on what other clients hold. Further ones wait for their turn, and none is refused. A client that
-//! has stopped reading loses its turn to one that waits.
+//! A snapshot keeps whole values in its buffers for as long as its client takes. The first needs no room for them,
+//! so that a backup does not depend on what other clients keep. Further ones wait for their turn. A client that has
+//! stopped reading loses its turn to one that waits.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 use trilith_member::core::Handle;
-use trilith_member::service::snapshot::{self, Format, Snapshot};
+use trilith_member::service::snapshot::{Format, PendingSnapshot};
 use trilith_net::grpc::server::Responses;
 use trilith_net::overload;
 use trilith_rpc::lasting::LastingHolder;
@@ -22,8 +22,8 @@ use trilith_rpc::status::{Code, Status};
 const CHUNK_BYTES: usize = 1 << 20;
 /// The snapshots beside the first keep at most the size of the budget divided by this.
 const MEMORY_DIVISOR: usize = 4;
-/// A client that takes no batch for this long has stopped reading.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A client that takes no batch for this long has stopped reading. Go's clients may read 4 MiB before they ask for more.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 // These belong to the process, like its memory.
 static QUEUE: Mutex<()> = Mutex::const_new(());
@@ -54,8 +54,9 @@ pub(super) async fn send(
     format: Format,
     responses: &mut Responses,
 ) -> Result<(), Status> {
-    let mut snapshot = snapshot::begin_as(core, format)?;
-    let _turn = wait_for_turn(&snapshot, core.pools().budget(), holder).await?;
+    let pending = PendingSnapshot::authorize(core)?;
+    let _turn = wait_for_turn(&pending, core.pools().budget(), holder).await?;
+    let mut snapshot = pending.begin(format);
     loop {
         let memory = tokio::select! {
             biased;
@@ -70,7 +71,7 @@ pub(super) async fn send(
 }
 
 async fn wait_for_turn(
-    snapshot: &Snapshot,
+    snapshot: &PendingSnapshot<'_>,
     budget: &Pool,
     holder: &LastingHolder,
 ) -> Result<(Counted, Reservation), Status> {
@@ -93,7 +94,7 @@ async fn wait_for_turn(
 async fn loss_of_turn() -> Status {
     sleep(STALL_TIMEOUT).await;
     overload::until(|| WAITING.load(SeqCst) > 0).await;
-    log::warn!("ended a snapshot that its client does not read, because another one needs the memory");
+    log::warn!("ended a snapshot that has stalled, because another one needs the memory");
     Status::new(
         Code::ResourceExhausted,
         "trilith: this snapshot has stalled, and another one needs its memory",

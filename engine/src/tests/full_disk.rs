@@ -528,6 +528,23 @@ fn large_puts_wait_while_their_checkpoint_still_fits() {
 }
 
 #[test]
+fn a_burst_waits_for_a_checkpoint_before_any_preallocation_has_failed() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(DISK_BYTES));
+    let mut store = Store::open(plain(&disk)).unwrap();
+    store.plan_reserve(BASE_BYTES);
+    store.reserve_job().run().unwrap();
+    assert!(!store.lacks_room_for_put(1000) && store.lacks_room_for_put(DISK_BYTES));
+
+    let mut rng = Rng::new(1);
+    while !store.changes_await_checkpoint() {
+        assert!((store.dirty_bytes() as u64) < DISK_BYTES, "no checkpoint can fit any more");
+        store.txn().put(b"k", &rng.bytes(50_000), 0).unwrap();
+    }
+    store.checkpoint().unwrap();
+}
+
+#[test]
 fn changes_wait_for_pinned_pages_during_a_few_checkpoints_only() {
     let disk = SimDisk::new();
     let mut store = Store::open(plain(&disk)).unwrap();

@@ -110,6 +110,8 @@ pub struct World {
     pub isolated: Vec<u64>,
     /// Set by a test: all repair requests fail, as they do at etcd members.
     pub drops_repair_calls: bool,
+    /// How much longer those calls take than other messages.
+    pub repair_call_delay: Duration,
     /// Whether snapshots travel as images, or as bbolt files.
     pub sends_images: bool,
     /// Set by a test: the checker ignores this member, which has diverged.
@@ -158,6 +160,7 @@ impl World {
             net: Net::new(Random::new(seed, 2)),
             isolated: Vec::new(),
             drops_repair_calls: false,
+            repair_call_delay: Duration::ZERO,
             sends_images: seed.is_multiple_of(2),
             unchecked: None,
             misrouted: BTreeMap::new(),

@@ -83,7 +83,10 @@ impl World {
             return;
         };
         self.trace.event(self.now, &[70, from, to], format_args!("m{from} asks m{to} for a repair"));
-        self.schedule(at, Event::RepairCall(from, self.members[&from].starts, to, call));
+        self.schedule(
+            at + self.repair_call_delay,
+            Event::RepairCall(from, self.members[&from].starts, to, call),
+        );
     }
 
     pub(super) fn deliver_repair_call(&mut self, from: u64, start: u64, to: u64, call: RepairCall) {

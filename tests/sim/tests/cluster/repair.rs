@@ -210,6 +210,19 @@ fn lost_data_raises_an_alarm_that_clears_by_itself_also_after_a_restart() {
 }
 
 #[test]
+fn peers_that_need_longer_than_the_timeout_supply_the_data_without_an_alarm() {
+    let (mut sim, [leader, follower, _]) = filled(7);
+    sim.repair_call_delay = 12 * SECOND;
+    damage_cold(&mut sim, follower, "value-070");
+    assert_eq!(read(&mut sim, follower, 70).unwrap_err().code, Code::Unavailable);
+    for _ in 0..40 {
+        sim.run_for(SECOND);
+        assert!(alarms(&sim, leader).is_empty());
+    }
+    assert_eq!(heal(&mut sim, follower), (1, 0));
+}
+
+#[test]
 fn the_alarm_ends_before_the_scrub_once_the_data_is_back() {
     let (mut sim, [leader, follower, _]) = filled(5);
     sim.drops_repair_calls = true;
@@ -243,13 +256,18 @@ fn puts_leave_the_last_space_to_a_compaction_that_waits_for_a_repair() {
     propose(&mut sim, leader, &Command::Put(put("k70", "new"))).unwrap();
     sim.agree();
     sim.drops_repair_calls = true;
+    // The member would correct a single wrong byte by itself.
     damage_cold(&mut sim, follower, "value-070");
+    damage(&mut sim, follower, "ue-070");
+    sim.members[&follower].disk.set_limit(Some(0));
+    // The member measures its disk meanwhile.
+    sim.run_for(6 * SECOND);
+
     let revision = sim.handle(leader).root().view().revision();
     sim.run(kv::compact(&sim.handle(leader), pb::CompactionRequest { revision, physical: false })).unwrap();
     sim.run_for(SECOND);
 
-    sim.members[&follower].disk.set_limit(Some(0));
-    sim.run_for(6 * SECOND);
+    assert!(sim.handle(follower).root().view().finished_compaction().unwrap() < revision);
     propose(&mut sim, leader, &Command::Put(put("later", "v"))).unwrap();
     sim.run_for(SECOND);
     assert_eq!(sim.handle(follower).status().commit, sim.handle(leader).status().commit);

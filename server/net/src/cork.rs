@@ -26,19 +26,23 @@ thread_local! {
 }
 
 /// Runs `task` on a socket, and sends its output whenever it waits. A task that needs its last bytes delivered must
-/// shut the socket down before it ends.
+/// shut the socket down before it ends. `charge` is told the memory that waits for a full socket.
 ///
 /// # Errors
 /// The socket cannot be written.
 pub(crate) async fn with_corked<S: AsyncWrite + Unpin, F: Future>(
     socket: S,
+    mut charge: impl FnMut(usize),
     task: impl FnOnce(Corked<S>) -> F,
 ) -> io::Result<F::Output> {
     let output = Arc::new(Mutex::new(Output { socket, pending: BytesMut::new(), is_blocked: false }));
     let mut task = pin!(task(Corked(Arc::clone(&output))));
     poll_fn(|context| match (task.as_mut().poll(context), lock(&output).poll_flush(context)) {
         (Poll::Pending, Poll::Ready(Err(error))) => Poll::Ready(Err(error)),
-        (polled, _) => polled.map(Ok),
+        (polled, flushed) => {
+            charge(if flushed.is_pending() { PENDING_BYTES_MAX } else { 0 });
+            polled.map(Ok)
+        }
     })
     .await
 }
@@ -188,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn output_leaves_when_the_task_waits_and_not_before() {
         let (near, mut far) = duplex(100);
-        let task = with_corked(near, async |mut socket: Corked<_>| {
+        let task = with_corked(near, drop, async |mut socket: Corked<_>| {
             for part in ["one ", "two"] {
                 socket.write_all(part.as_bytes()).await.unwrap();
                 socket.flush().await.unwrap();
@@ -209,6 +213,23 @@ mod tests {
         assert!(Pin::new(&mut corked).poll_write(context, &[0; 20]).is_ready());
         assert!(lock(&output).poll_flush(context).is_pending());
         assert!(Pin::new(&mut corked).poll_write(context, &[0]).is_pending());
+    }
+
+    #[tokio::test]
+    async fn a_full_socket_is_charged_for_its_buffer_until_it_drains() {
+        let (near, mut far) = duplex(10);
+        let mut charges = Vec::new();
+        let task = with_corked(
+            near,
+            |bytes| charges.push(bytes),
+            async |mut socket: Corked<_>| {
+                socket.write_all(&[0; 20]).await.unwrap();
+                far.read_exact(&mut [0; 20]).await.unwrap();
+            },
+        );
+        task.await.unwrap();
+        charges.dedup();
+        assert_eq!(charges, [PENDING_BYTES_MAX, 0]);
     }
 
     #[test]
@@ -234,7 +255,7 @@ mod tests {
         let (near, mut far) = duplex(1000);
         let lens = [1, 40_000, 40_000, 40_000, PENDING_BYTES_MAX + 1, 7];
         let parts: Vec<_> = lens.into_iter().zip(0..).map(|(len, byte)| vec![byte; len]).collect();
-        let task = with_corked(near, async |mut socket: Corked<_>| {
+        let task = with_corked(near, drop, async |mut socket: Corked<_>| {
             for part in &parts {
                 socket.write_all(part).await.unwrap();
                 assert!(lock(&socket.0).pending.len() <= PENDING_BYTES_MAX);

@@ -79,7 +79,9 @@ pub fn follow(limit: u64) {
     // What the store holds beyond its budget is pinned by readers.
     let store = STORE.get().map_or(0, |(used, _)| used().min(budget(before)));
     let used = to_usize(system::unreclaimable().unwrap_or(0));
-    let inelastic = used.saturating_sub(store + POOLS.elastic_used());
+    // Likewise, each open stream may overdraw the budget a little, and only its end returns that.
+    let calls = POOLS.elastic_used().min(Pools::elastic_limit(before));
+    let inelastic = used.saturating_sub(store + calls);
     let memory = fitting(limit, inelastic, |memory| budget(memory) + Pools::elastic_limit(memory));
     if memory <= limit / 2 && before > previous / 2 {
         log::warn!(

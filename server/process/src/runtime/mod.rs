@@ -20,6 +20,9 @@ pub use page_loads::disable_io_uring;
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
 const NICE: i32 = 5;
+/// Enough for three full queues of long reads, and the core's jobs. tokio starts a thread whenever none is idle yet,
+/// so a burst of short reads can reach any limit.
+const BLOCKING_THREADS_MAX: usize = 256;
 /// The stack of a thread with a runtime: the usual size of the main thread's, whose work it shares.
 const STACK_BYTES: usize = 8 << 20;
 
@@ -60,6 +63,7 @@ impl Runtime for Tokio {
 /// Creates a single-threaded runtime, whose blocking threads have a lower priority.
 pub fn single_threaded() -> io::Result<runtime::Runtime> {
     let mut builder = runtime::Builder::new_current_thread();
+    builder.max_blocking_threads(BLOCKING_THREADS_MAX);
     builder.enable_all().thread_name("blocking").on_thread_start(lower_thread_priority).build()
 }
 

@@ -98,7 +98,7 @@ impl Connection {
         let (started, requests) = oneshot::channel();
         let counted = Arc::clone(&calls);
         // The calls report the task's errors.
-        let task = tokio::spawn(with_corked(socket, move |socket| {
+        let task = tokio::spawn(with_corked(socket, drop, move |socket| {
             drive(socket, started, keepalive, window_bytes, counted)
         }));
 

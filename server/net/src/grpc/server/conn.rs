@@ -93,6 +93,11 @@ async fn serve_until<R: Routes>(
     let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
     let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
 
+    // rustls has a buffer of the same size.
+    let buffers = if stream.is_tls() { 2 } else { 1 };
+    let mut output_memory = shared.account.lasting.charge_overhead(0);
+    let charge = move |bytes| output_memory.resize(buffers * bytes);
+
     let mut handlers = Handlers::default();
     let serve = |stream: Corked<Stream>| {
         if let Some(diversion) = routes.diversion().filter(|_| !is_visit) {
@@ -102,7 +107,7 @@ async fn serve_until<R: Routes>(
         let filter = FrameFilter::new(stream, policy, turn.clone(), Rc::clone(&shared.account.tables));
         drive(filter, turn, &mut handlers, routes, plain_handler, &options, shared)
     };
-    if let Err(error) = with_corked(stream, serve).await {
+    if let Err(error) = with_corked(stream, charge, serve).await {
         log::debug!(error:% = error; "failed to write to a client connection");
     }
     handlers.finish().await;

@@ -71,8 +71,7 @@ fn a_snapshot_counts_its_largest_value_before_it_reads_any() {
     node.put("larger", &"v".repeat(1_400_000));
 
     let handle = node.handle.clone();
-    let pending = snapshot::PendingSnapshot::authorize(&handle).unwrap();
-    let kept_bytes = node.run(pending.kept_bytes_max()).unwrap();
+    let kept_bytes = node.run(snapshot::kept_bytes_max(&handle)).unwrap();
     assert_eq!(kept_bytes / 1_400_000, 4);
 }
 

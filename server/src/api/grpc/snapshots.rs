@@ -11,18 +11,18 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 use trilith_member::core::Handle;
-use trilith_member::service::snapshot::{Format, PendingSnapshot};
+use trilith_member::service::snapshot::{self, Format};
 use trilith_net::grpc::server::Responses;
 use trilith_net::overload;
 use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status};
 
 /// The memory for a batch of a snapshot's messages, and for the buffers that build it.
 const CHUNK_BYTES: usize = 1 << 20;
 /// The snapshots beside the first keep at most the size of the budget divided by this.
 const MEMORY_DIVISOR: usize = 4;
-/// A client that takes no batch for this long has stopped reading. Go's clients may read 4 MiB before they ask for more.
+/// A client that takes no batch for this long has stopped reading. Go's may read 4 MiB before it asks for more.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 // These belong to the process, like its memory.
@@ -54,9 +54,11 @@ pub(super) async fn send(
     format: Format,
     responses: &mut Responses,
 ) -> Result<(), Status> {
-    let pending = PendingSnapshot::authorize(core)?;
-    let _turn = wait_for_turn(&pending, core.pools().budget(), holder).await?;
-    let mut snapshot = pending.begin(format);
+    core.require_root()?;
+    let _turn = wait_for_turn(core, holder).await?;
+    // Only now, so that a waiting snapshot pins nothing. This checks the permission again, for the data that it gets.
+    let mut snapshot = snapshot::begin_as(core, format)?;
+
     loop {
         let memory = tokio::select! {
             biased;
@@ -70,14 +72,11 @@ pub(super) async fn send(
     }
 }
 
-async fn wait_for_turn(
-    snapshot: &PendingSnapshot<'_>,
-    budget: &Pool,
-    holder: &LastingHolder,
-) -> Result<(Counted, Reservation), Status> {
+async fn wait_for_turn(core: &Handle, holder: &LastingHolder) -> Result<(Counted, Reservation), Status> {
     let _first_in_queue = QUEUE.lock().await;
     // The running snapshots have nearly the same store, so this figure stands for theirs too.
-    let kept_bytes = if RUNNING.load(SeqCst) == 0 { 0 } else { snapshot.kept_bytes_max().await? };
+    let kept_bytes = if RUNNING.load(SeqCst) == 0 { 0 } else { snapshot::kept_bytes_max(core).await? };
+    let budget = core.pools().budget();
     let fits = || RUNNING.load(SeqCst).saturating_mul(kept_bytes) <= budget.limit() / MEMORY_DIVISOR;
     if !fits() {
         log::info!("bytes" = kept_bytes; "a snapshot waits for the memory of earlier ones");

@@ -97,33 +97,18 @@ pub fn begin(handle: &Handle, _: SnapshotRequest) -> Result<Snapshot, Status> {
 
 /// Starts a snapshot of the latest root.
 pub fn begin_as(handle: &Handle, format: Format) -> Result<Snapshot, Status> {
-    Ok(PendingSnapshot::authorize(handle)?.begin(format))
+    let root = handle.root();
+    handle.guard(&root)?.admin()?;
+    let _timer = handle.metrics().snapshots.start_timer();
+    let hasher = Hasher::new(handle.runtime(), Arc::clone(handle.pools().budget()));
+    Ok(Snapshot { runtime: handle.runtime(), root, format, reader: None, hasher, _timer })
 }
 
-/// A snapshot that its caller may take. It pins nothing, however long it waits to begin.
-#[derive(Debug)]
-pub struct PendingSnapshot<'h>(&'h Handle);
-
-impl PendingSnapshot<'_> {
-    /// Checks the caller's permission.
-    pub fn authorize(handle: &Handle) -> Result<PendingSnapshot<'_>, Status> {
-        handle.require_root().map(|()| PendingSnapshot(handle))
-    }
-
-    /// The most memory that a snapshot of the latest root keeps between two parts. Scans the store to find it.
-    pub async fn kept_bytes_max(&self) -> Result<usize, Status> {
-        let root = self.0.root();
-        let largest = blocking::scan(self.0.runtime(), move || Ok(largest_value_bytes(&root)?)).await?;
-        Ok(VALUE_COPIES * largest + BATCH_MESSAGES * CHUNK_BYTES)
-    }
-
-    /// Starts a snapshot of the latest root.
-    pub fn begin(self, format: Format) -> Snapshot {
-        let PendingSnapshot(handle) = self;
-        let _timer = handle.metrics().snapshots.start_timer();
-        let hasher = Hasher::new(handle.runtime(), Arc::clone(handle.pools().budget()));
-        Snapshot { runtime: handle.runtime(), root: handle.root(), format, reader: None, hasher, _timer }
-    }
+/// The most memory that a snapshot of the latest root keeps between two parts. Scans the store to find it.
+pub async fn kept_bytes_max(handle: &Handle) -> Result<usize, Status> {
+    let root = handle.root();
+    let largest = blocking::scan(handle.runtime(), move || Ok(largest_value_bytes(&root)?)).await?;
+    Ok(VALUE_COPIES * largest + BATCH_MESSAGES * CHUNK_BYTES)
 }
 
 impl Snapshot {

@@ -99,6 +99,11 @@ pub fn follow(limit: u64) {
     correction().resize(correction_bytes(limit, &POOLS, uncharged));
 }
 
+/// What the store holds beyond its budget, because slow readers pin changes that have been written since.
+pub fn pinned_bytes() -> usize {
+    STORE.get().map_or(0, |(used, budget)| used().saturating_sub(budget(usable())))
+}
+
 /// The lasting memory that clients are charged for.
 pub fn lasting_bytes() -> usize {
     let correction = correction();

@@ -14,6 +14,7 @@ use trilith_member::core::Handle;
 use trilith_member::service::snapshot::{self, Format};
 use trilith_net::grpc::server::Responses;
 use trilith_net::overload;
+use trilith_process::memory;
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status};
@@ -77,7 +78,10 @@ async fn wait_for_turn(core: &Handle, holder: &LastingHolder) -> Result<(Counted
     // The running snapshots have nearly the same store, so this figure stands for theirs too.
     let kept_bytes = if RUNNING.load(SeqCst) == 0 { 0 } else { snapshot::kept_bytes_max(core).await? };
     let budget = core.pools().budget();
-    let fits = || RUNNING.load(SeqCst).saturating_mul(kept_bytes) <= budget.limit() / MEMORY_DIVISOR;
+    let fits = || match RUNNING.load(SeqCst) {
+        0 => true,
+        running => running * kept_bytes + memory::pinned_bytes() <= budget.limit() / MEMORY_DIVISOR,
+    };
     if !fits() {
         log::info!("bytes" = kept_bytes; "a snapshot waits for the memory of earlier ones");
         let _waiting = Counted::new(&WAITING);

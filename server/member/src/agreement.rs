@@ -194,14 +194,12 @@ impl Agreement {
         let voters = others.len();
         others.retain(|member| member.id != status.member_id);
 
-        // A root must not pin its pages while a peer hangs. A later one does as well, unless it is compacted further.
         drop(root);
         let digests = peers.digests(&others, own).await;
-        let root = handle.root();
-        if root.view().compact_revision() != own.compacted || root.view().revision() < own.revision {
+        let Some(root) = root_with(handle, &own) else {
             self.checks_without_majority = earlier_checks;
             return Ok(None);
-        }
+        };
 
         let (mut differing, mut unknown) = (Vec::new(), Vec::new());
         let mut dissenter = None;
@@ -260,10 +258,10 @@ impl Agreement {
 /// # Errors
 /// This member cannot read its own store.
 pub async fn is_proven_peer(handle: &Handle, peers: &impl Peers, member: &Member) -> Result<bool, Status> {
-    let root = handle.root();
+    let own = Position::of(&handle.root());
     let last_index = handle.status().last_index;
-    let own = Position::of(&root);
     let digests = peers.digests(std::slice::from_ref(member), own).await;
+    let Some(root) = root_with(handle, &own) else { return Ok(false) };
     match digests
         .into_iter()
         .flatten()
@@ -301,6 +299,14 @@ pub async fn missed_member(
         }
     }
     Ok(None)
+}
+
+/// The current root, if it still has all revisions of an earlier position. Keeping the earlier root instead would pin
+/// its pages for as long as a peer hangs.
+fn root_with(handle: &Handle, earlier: &Position) -> Option<Root> {
+    let root = handle.root();
+    let current = Position::of(&root);
+    (current.compacted == earlier.compacted && current.revision >= earlier.revision).then_some(root)
 }
 
 /// `position` and `last_index` are this member's, from before it asked for the digest.

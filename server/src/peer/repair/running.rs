@@ -14,17 +14,13 @@ use crate::peer::link::{Link, Peer};
 
 /// Makes a call, and reports its outcome to the core.
 pub(in crate::peer) async fn send(link: Arc<Link>, peer: Option<Arc<Peer>>, call: RepairCall) {
-    let response = post(&link, peer, call.body).await;
+    let response = post(&link, peer, call.body.clone()).await;
     if let Err(error) = &response {
         log::debug!(error:%, "remote-peer-id":% = format!("{:x}", call.to); "a repair request failed");
     }
 
-    if let Some(core) = link.sink.local_member() {
-        match &response {
-            Err(PeerError::Refused { code: 404, .. }) => core.set_repair_support(call.to, false),
-            Ok(_) | Err(PeerError::Refused { .. }) => core.set_repair_support(call.to, true),
-            Err(_) => {}
-        }
+    if let Some(core) = link.sink.local_member().filter(|_| call.asks_for_entries()) {
+        core.set_repair_support(call.to, response.is_ok());
     }
     link.notify(PeerEvent::RepairResponse { id: call.id, body: response.ok() });
 }

@@ -81,7 +81,7 @@ impl Handle {
         self.shared.connections.register(Box::new(uptime));
     }
 
-    /// Records whether a peer knows the requests of a repair. etcd does not.
+    /// Records whether a peer has responded to the last request for damaged data. etcd never does.
     pub fn set_repair_support(&self, peer: u64, is_supported: bool) {
         let mut peers = lock(&self.shared.peers_without_repair);
         if is_supported {

@@ -25,15 +25,15 @@ const MAX_REPAIR_WAIT: Duration = Duration::from_secs(2);
 const HAND_OVER_INTERVAL_TIMEOUTS: u32 = 3;
 /// How often a compaction that met damage starts over while the repair goes on.
 const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a member says that it cannot use the data of its etcd peers.
-const ETCD_PEER_WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// How often a member says that it cannot get at the data of its peers.
+const STRANDED_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct RepairDriver {
     waiting_requests: Vec<RepairWait>,
     compaction_retry: Timer,
     hand_over_timer: Timer,
-    etcd_peer_warning: Timer,
+    stranded_warning: Timer,
     /// The target of the last leadership transfer.
     last_successor: u64,
 }
@@ -71,9 +71,9 @@ impl RepairDriver {
         }
         self.fetch_store_if_needed(replica, stall);
 
-        // Without a leader, or while a snapshot may be on its way, failed attempts do not show that data is lost.
-        let is_conclusive = replica.has_leader() && !replica.awaits_store();
+        // Without a leader or a connection, or while a snapshot may be on its way, a failure shows no loss of data.
         let has_peers = !replica.group.is_sole_member();
+        let is_conclusive = replica.has_leader() && !reaches_no_peer(replica) && !replica.awaits_store();
         if replica.maintenance.repairer.check_data_loss(replica.now, has_peers, is_conclusive) {
             raise_damage_alarm(replica, proposer);
         }
@@ -101,7 +101,8 @@ impl RepairDriver {
 
         let is_stuck = stall.has_lasted(replica.config.election, replica.now);
         // Such a member may stay damaged for long, and as the leader it could send no snapshot.
-        let is_stranded = replica.maintenance.repairer.is_failing() && has_etcd_peer(replica);
+        let is_stranded = replica.maintenance.repairer.is_failing()
+            && (has_unresponsive_peer(replica) || reaches_no_peer(replica));
         if is_stuck || is_stranded || replica.awaits_store() {
             self.yield_leadership(replica);
         }
@@ -111,10 +112,11 @@ impl RepairDriver {
             replica.maintenance.compactor.unblock();
         }
 
-        if is_stranded && self.etcd_peer_warning.fire(replica.now, ETCD_PEER_WARNING_INTERVAL) {
+        if is_stranded && self.stranded_warning.fire(replica.now, STRANDED_WARNING_INTERVAL) {
             log::warn!(
-                "cannot repair the database file yet, and etcd members supply no data; if this repeats, \
-                 use 'etcdctl move-leader' to make another Trilith member the leader, or replace this member"
+                "cannot repair the database file yet: a peer does not respond, and etcd members supply no data; \
+                 if this repeats, check this member's connections, make another Trilith member the leader with \
+                 'etcdctl move-leader', or replace this member"
             );
         }
 
@@ -213,14 +215,20 @@ fn unrepairable_code(replica: &Replica) -> Option<Code> {
     }
 }
 
-fn has_etcd_peer(replica: &Replica) -> bool {
+/// Whether some peer has failed a request for damaged data: it runs etcd, or this member cannot reach it.
+fn has_unresponsive_peer(replica: &Replica) -> bool {
     let without_repair = lock(&replica.shared.peers_without_repair);
     replica.group.peers(|_| true).iter().any(|peer| without_repair.contains(peer))
 }
 
+fn reaches_no_peer(replica: &Replica) -> bool {
+    !replica.group.is_sole_member()
+        && replica.group.peers(|id| replica.shared.connections.is_up(id)).is_empty()
+}
+
 fn raise_damage_alarm(replica: &Replica, proposer: &mut Proposer) {
-    // An etcd member sends no data, but it may have all of it.
-    if !replica.has_own_alarm(AlarmType::Corrupt) && !has_etcd_peer(replica) {
+    // Only a response shows that a peer lacks the data.
+    if !replica.has_own_alarm(AlarmType::Corrupt) && !has_unresponsive_peer(replica) {
         proposer.alarms.raise_for_damage(&replica.config);
     }
 }

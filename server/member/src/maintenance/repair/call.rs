@@ -27,6 +27,11 @@ impl RepairCall {
     pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
     /// The maximum size of a request or response.
     pub const MAX_BYTES: usize = REPAIR_MESSAGE_BYTES_MAX + 1;
+
+    /// Whether it asks for the content of pages. A peer responds to that even if it lacks the data.
+    pub fn asks_for_entries(&self) -> bool {
+        self.body.first() == Some(&ENTRIES)
+    }
 }
 
 /// The decoded body of a [`RepairCall`].

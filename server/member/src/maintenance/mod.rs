@@ -169,12 +169,9 @@ impl Maintenance {
     }
 
     /// Whether a committed put of this size must wait for a compaction or shrinking. A follower that catches up would
-    /// otherwise fill its file faster than these free it. A compaction that has met damage counts if peers can repair
-    /// that: on a full disk it could never finish.
-    pub(crate) fn is_making_room(&self, store: &Store, put_bytes: usize, has_peers: bool) -> bool {
-        let is_compacting = self.compactor.is_progressing()
-            || store.has_unwritten_compaction()
-            || (has_peers && self.compactor.blocking_page().is_some());
+    /// otherwise fill its file faster than these free it.
+    pub(crate) fn is_making_room(&self, store: &Store, put_bytes: usize) -> bool {
+        let is_compacting = self.compactor.is_progressing() || store.has_unwritten_compaction();
         (is_compacting || store.is_repacking())
             && store.lacks_room_for_put(put_bytes as u64)
             && !self.installer.blocks_store_jobs()

@@ -142,7 +142,7 @@ impl Replica {
 
     /// Whether a committed put of this size must wait for a compaction or shrinking.
     pub(super) fn is_making_room(&self, put_bytes: usize) -> bool {
-        self.maintenance.is_making_room(&self.store, put_bytes, !self.group.is_sole_member())
+        self.maintenance.is_making_room(&self.store, put_bytes)
     }
 
     /// Whether the rest of the log's space is kept for requests that free space.

@@ -58,6 +58,8 @@ use crate::tree_id::TreeId;
 const REVISION_MAX: u64 = 1 << 62;
 /// The cache of newest revisions takes at most the budget divided by this, in addition to the budget.
 const NEWEST_CACHE_DIVISOR: usize = 8;
+/// The cache of a replaced store: room for the upper levels of the trees that its last readers walk.
+const RETIRED_CACHE_BYTES: usize = 4 << 20;
 
 /// The single writer. Its changes become visible to readers with [`Store::publish`].
 #[derive(Debug)]
@@ -127,6 +129,12 @@ impl Store {
     pub fn resize(&mut self, options: &Options) {
         self.dirty.set_limits(options);
         self.state.source.set_cache_budget(options.cache_bytes);
+    }
+
+    /// Closes a store that another one has replaced. Its roots stay valid, but keep only a small cache: no budget
+    /// counts that any more.
+    pub fn retire(self) {
+        self.state.source.set_cache_budget(RETIRED_CACHE_BYTES);
     }
 
     /// Hands out published roots.

@@ -141,6 +141,20 @@ fn a_smaller_budget_evicts_at_once() {
     assert!(store.cached_bytes() <= MIB + MIB / 64);
 }
 
+#[test]
+fn the_readers_of_a_retired_store_keep_only_a_small_cache() {
+    let fixture = Fixture::new(64 * MIB);
+    let store = fixture.cold_store(12_000);
+    let reader = store.reader();
+    let read_all = || (0..12_000).for_each(|n| get(reader.root().view(), n, 0).unwrap());
+    read_all();
+    assert!(reader.memory_bytes() > 8 * MIB);
+
+    store.retire();
+    read_all();
+    assert!(reader.memory_bytes() < 5 * MIB);
+}
+
 /// Repeats a non-blocking read until it succeeds. Returns the number of misses.
 fn retry(read: impl Fn() -> Result<(), StoreError>) -> usize {
     for misses in 0..20 {

@@ -326,7 +326,7 @@ impl InstallJob {
             }
             Phase::Activate => InstallResult::Activated(staged_store::activate(&self.config).map(Box::new)),
             Phase::Drop(old_store) => {
-                drop(old_store);
+                old_store.retire();
                 InstallResult::Dropped
             }
         }

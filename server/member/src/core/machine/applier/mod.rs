@@ -273,8 +273,13 @@ impl Applier {
         index: u64,
     ) -> Result<(), StoreError> {
         assert_eq!(replica.store.applied().0, index, "a root is published with its last applied entry");
+        let root_before = replica.shared.reader.root();
+        let revision_before = root_before.view().revision();
+        let compacted_before = root_before.view().compact_revision();
+        // The store reuses replaced nodes only if no root has them.
+        drop(root_before);
         debug_assert!(
-            replica.store.view().revision() >= replica.store.reader().root().view().revision(),
+            replica.store.view().revision() >= revision_before,
             "the published revision only grows"
         );
 
@@ -286,13 +291,11 @@ impl Applier {
         // Before the root, so that no read of the new root can bypass authentication.
         replica.shared.set_auth(replica.auth.switch());
         // Likewise, so that the new root ends no watcher that the hub has yet to check.
-        let compacted =
-            replica.shared.reader.root().view().compact_revision()..replica.store.view().compact_revision();
+        let compacted = compacted_before..replica.store.view().compact_revision();
         if !compacted.is_empty() {
             replica.shared.hub.expect_compaction(compacted.clone());
         }
 
-        let revision_before = replica.shared.reader.root().view().revision();
         trilith_failpoint::hit("beforeWritebackBuf");
         replica.store.try_publish()?;
         trilith_failpoint::hit("afterWritebackBuf");

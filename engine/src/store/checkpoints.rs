@@ -23,8 +23,8 @@ use crate::root::State;
 use crate::tree::edit::Garbage;
 use crate::tree::node::Node;
 
-/// Changes wait through this many failed checkpoints while readers pin pages. A background scan usually ends by then,
-/// but a client's stream can last indefinitely, and must not block the deletes that free space.
+/// Changes wait through this many failed checkpoints while readers pin pages. The caller ends slow responses by then,
+/// but another reader may last indefinitely, and must not block the deletes that free space.
 const PINNED_ATTEMPTS_MAX: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -129,12 +129,8 @@ impl Store {
         self.writable_bytes().is_some_and(|free| needed() > free)
     }
 
-    /// Whether puts have taken from the room that compactions and shrinking need for their copies.
-    pub fn lacks_room_for_copies(&self) -> bool {
-        self.last_free_bytes().is_some_and(|free| free < self.room_for_copies_bytes())
-    }
-
-    /// Whether a put of this size, together with the unwritten ones, may take from that room.
+    /// Whether a put of this size, together with the unwritten ones, may take from the room that compactions and
+    /// shrinking need for their copies.
     pub fn lacks_room_for_put(&self, bytes: u64) -> bool {
         // Padding to whole pages can double the size of large values.
         let needed = || self.room_for_copies_bytes() + 2 * (self.dirty_insert_bytes() + bytes);
@@ -156,6 +152,16 @@ impl Store {
     /// changes adds to them, and only shrinking frees them.
     pub fn is_filling_with_replaced_leaves(&self) -> bool {
         self.last_free_bytes().is_some_and(|free| self.size_in_use_bytes() - self.packed_bytes() > free)
+    }
+
+    /// Whether shrinking has yet to free the replaced leaves that the reserve counts as room for a large delete.
+    pub fn large_delete_awaits_shrinking(&self) -> bool {
+        let packed = self.packed_bytes();
+        let replaced = self.size_in_use_bytes() - packed;
+        let needed = || self.delete_bytes(packed) + self.room_for_copies_bytes();
+        self.is_repacking()
+            && !self.shrinker.defragmentation.is_rewriting()
+            && self.last_free_bytes().is_some_and(|free| (free..free + replaced).contains(&needed()))
     }
 
     /// Whether shrinking is moving pages, or about to.

@@ -564,9 +564,9 @@ fn changes_wait_for_pinned_pages_during_a_few_checkpoints_only() {
     store.plan_reserve(BASE_BYTES);
     store.reserve_job().run();
     assert!(store.checkpoint().unwrap_err().is_no_space());
-    assert!(store.changes_await_checkpoint() && store.lacks_room_for_copies());
+    assert!(store.changes_await_checkpoint() && store.lacks_room_for_put(0));
 
     (0..3).for_each(|_| assert!(store.checkpoint().is_err()));
-    assert!(!store.changes_await_checkpoint() && !store.lacks_room_for_copies());
+    assert!(!store.changes_await_checkpoint() && !store.lacks_room_for_put(0));
     drop(old_root);
 }

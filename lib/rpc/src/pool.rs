@@ -101,6 +101,7 @@ pub struct Pool {
     may_have_waiters: AtomicBool,
     readers_block_writes: AtomicBool,
     write_blockages: AtomicUsize,
+    reader_evictions: AtomicUsize,
     state: Mutex<State>,
     uploads: Gate,
     pub(crate) ledger: Ledger,
@@ -125,6 +126,7 @@ impl Pool {
             may_have_waiters: AtomicBool::new(false),
             readers_block_writes: AtomicBool::new(false),
             write_blockages: AtomicUsize::new(0),
+            reader_evictions: AtomicUsize::new(0),
             state,
             uploads: Gate::default(),
             ledger: Ledger::default(),
@@ -238,6 +240,16 @@ impl Pool {
             self.write_blockages.fetch_add(usize::from(are_blocked), SeqCst);
             self.readers_block_writes.store(are_blocked, SeqCst);
         }
+    }
+
+    /// Asks all responses and backups that pin pages now to end, because committed entries need that space.
+    pub fn evict_readers(&self) {
+        self.reader_evictions.fetch_add(1, SeqCst);
+    }
+
+    /// How often [`Pool::evict_readers`] has been called.
+    pub fn reader_evictions(&self) -> usize {
+        self.reader_evictions.load(SeqCst)
     }
 
     /// Whether memory is missing while stalled holders have more than half of the pool.

@@ -158,10 +158,32 @@ pub async fn unless_blocking_writes<T>(
 
     tokio::select! {
         biased;
-        outcome = sending => outcome,
-        () = blocks_writes => {
-            log::warn!("ended a slow response, because writes need the disk space that it pins");
-            Err(Status::new(Code::Unavailable, "trilith: the disk is full, and this response has taken too long"))
-        }
+        outcome = unless_evicted(budget, sending) => outcome,
+        () = blocks_writes => Err(end_pinning_response()),
     }
+}
+
+/// Runs work that pins old pages while it waits for a client. Fails if committed entries need their space. Unlike a
+/// request, such an entry cannot be refused, so the client gets no grace.
+pub async fn unless_evicted<T>(
+    budget: &Pool,
+    work: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let evictions_before = budget.reader_evictions();
+    let eviction = async {
+        while budget.reader_evictions() == evictions_before {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+
+    tokio::select! {
+        biased;
+        outcome = work => outcome,
+        () = eviction => Err(end_pinning_response()),
+    }
+}
+
+fn end_pinning_response() -> Status {
+    log::warn!("ended a slow response, because writes need the disk space that it pins");
+    Status::new(Code::Unavailable, "trilith: the disk is full, and this response has taken too long")
 }

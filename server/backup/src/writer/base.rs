@@ -57,7 +57,9 @@ fn run(context: &Context, chain: ChainId, stream: &Weak<Stream>) -> io::Result<(
 }
 
 fn released() -> io::Error {
-    io::Error::other("the base was given up, because the target stalled or the member stops")
+    io::Error::other(
+        "the base was given up, because the target stalled, the member's disk is full, or it stops",
+    )
 }
 
 /// Reads the encoded base, and pauses after each read.

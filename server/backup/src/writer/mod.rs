@@ -127,6 +127,8 @@ pub struct Writer {
 
     bases: Lane,
     upload: Option<BaseUpload>,
+    /// How often the member had evicted its readers at the last step.
+    reader_evictions: usize,
     /// A base that retention could not read back.
     damaged_base: Option<BaseName>,
     /// The size of the entries that this member has stored since the newest base.
@@ -190,6 +192,7 @@ impl Writer {
             is_writable: false,
             bases: Lane::new(MAX_BASE_BACKOFF),
             upload: None,
+            reader_evictions: 0,
             damaged_base: None,
             replay_bytes: 0,
             retention: Lane::new(RETENTION_INTERVAL),
@@ -218,6 +221,7 @@ impl Writer {
         }
         self.role.observe_backlog(now, is_ready && self.is_behind());
         self.handle_stalls(now);
+        self.release_base_if_evicted();
         self.resolve_barrier();
         let restorable = self.position.and_then(|position| position.restorable).map(|end| end.point);
         self.report.update(&self.context, now, restorable, self.role.writes());
@@ -294,6 +298,15 @@ impl Writer {
         let restorable = self.position.and_then(|position| position.restorable);
         self.closing_at
             .is_some_and(|last| !self.role.writes() || restorable.is_some_and(|end| end.last >= last))
+    }
+
+    /// Gives up the running base if committed entries need the pages that it pins.
+    fn release_base_if_evicted(&mut self) {
+        let evictions = self.member.pools().budget().reader_evictions();
+        if evictions != self.reader_evictions {
+            self.reader_evictions = evictions;
+            self.upload = None;
+        }
     }
 
     /// Reports the jobs that the target blocks, and releases what they hold up.

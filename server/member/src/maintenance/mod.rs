@@ -26,6 +26,8 @@ use std::time::Duration;
 
 use trilith_engine::{DefragmentProgress, Store, StoreError};
 use trilith_raft::{Node, RaftError};
+use trilith_rpc::pool::Pool;
+use trilith_rpc::status::Status;
 use trilith_state::apply::quota::Quota;
 
 use self::auto_compaction::AutoCompaction;
@@ -41,11 +43,9 @@ use self::pressure::{DiskPressure, MemoryPressure};
 use self::quota_grace::QuotaGrace;
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
-use self::reserve::Reserve;
+use self::reserve::{PINNED_BYTES_MIN, Reserve};
 use self::scrub::Scrubber;
 pub use self::scrub::{ScrubJob, ScrubProgress};
-use trilith_rpc::status::Status;
-
 use self::shrink::Shrinker;
 use crate::config::Config;
 
@@ -67,6 +67,8 @@ pub(crate) struct Maintenance {
     pub(crate) disk: DiskPressure,
     pub(crate) reserve: Reserve,
     pub(crate) memory: MemoryPressure,
+    /// Whether a long entry is waiting for [`Store::large_delete_awaits_shrinking`] to end.
+    pub(crate) long_entry_awaits_shrinking: bool,
     quota: Quota,
     pub(crate) quota_grace: QuotaGrace,
 }
@@ -90,6 +92,7 @@ impl Maintenance {
             disk: DiskPressure::default(),
             reserve: Reserve::default(),
             memory: MemoryPressure::new(config.memory_budget),
+            long_entry_awaits_shrinking: false,
             quota: config.quota,
             quota_grace: QuotaGrace::default(),
         }
@@ -127,7 +130,7 @@ impl Maintenance {
             || self.reserve.wants_checkpoint(store, age)
             || store.changes_await_checkpoint()
             || (store.has_unwritten_compaction() && store.reserve_fell_short())
-            || (self.entries_await_shrinking(store) && store.shrink_wants_checkpoint())
+            || (self.is_shrinking_urgent(store) && store.shrink_wants_checkpoint())
         {
             return Some(CheckpointKind::Full);
         }
@@ -168,6 +171,11 @@ impl Maintenance {
         !self.reserve.accepts_puts() && store.is_repacking() && store.is_filling_with_replaced_leaves()
     }
 
+    /// Whether shrinking must not pause, because it holds up committed entries.
+    pub(crate) fn is_shrinking_urgent(&self, store: &Store) -> bool {
+        self.long_entry_awaits_shrinking || self.entries_await_shrinking(store)
+    }
+
     /// Whether a committed put of this size must wait for a compaction or shrinking. A follower that catches up would
     /// otherwise fill its file faster than these free it.
     pub(crate) fn is_making_room(&self, store: &Store, put_bytes: usize) -> bool {
@@ -175,6 +183,33 @@ impl Maintenance {
         (is_compacting || store.is_repacking())
             && store.lacks_room_for_put(put_bytes as u64)
             && !self.installer.blocks_store_jobs()
+    }
+
+    /// Whether damage may hold up a compaction, while the disk has little more than the room for the whole store that
+    /// the repair may have to fetch.
+    pub(crate) fn lacks_room_for_repair(&self, store: &Store) -> bool {
+        let is_compacting = self.compactor.is_progressing() || self.compactor.blocking_page().is_some();
+        self.repairer.is_damaged() && is_compacting && store.lacks_room_for_put(store.size_in_use_bytes())
+    }
+
+    /// Schedules the retry of a checkpoint that has found the disk full, and ends the readers that are in its way.
+    pub(crate) fn abandon_checkpoint(
+        &mut self,
+        now: Duration,
+        store: &Store,
+        error: &StoreError,
+        budget: &Pool,
+    ) {
+        self.checkpoints.abandoned();
+        if !store.no_space() {
+            return self.disk.retry_now(now);
+        }
+
+        // Readers that begin after the first failure have the current pages, so ending them would free nothing.
+        if !self.disk.is_backing_off() && store.pinned_bytes() >= PINNED_BYTES_MIN {
+            budget.evict_readers();
+        }
+        self.disk.store_is_full(now, error);
     }
 
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.

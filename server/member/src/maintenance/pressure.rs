@@ -10,8 +10,9 @@
 //! follower drops appends, which the leader sends again.
 //!
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
-//! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. Once no
-//! checkpoint fits, nothing waits, since further entries may free space.
+//! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. A checkpoint
+//! that does not fit ends the responses that pin pages. If that does not help, nothing waits any more, since further
+//! entries may free space.
 
 use std::time::Duration;
 
@@ -39,9 +40,14 @@ impl DiskPressure {
         self.retry_at
     }
 
+    /// Whether the last checkpoint found the disk full, and could make no room.
+    pub(super) fn is_backing_off(&self) -> bool {
+        self.retry_at.is_some() && self.backoff > MIN_BACKOFF
+    }
+
     /// Records that a checkpoint found the disk full, and schedules its retry.
     pub(crate) fn store_is_full(&mut self, now: Duration, error: &StoreError) {
-        if self.retry_at.is_none() || self.backoff == MIN_BACKOFF {
+        if !self.is_backing_off() {
             log::warn!(error:%; "no space on the disk for the database file");
             self.backoff = MIN_BACKOFF;
         }

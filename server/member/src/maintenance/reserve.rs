@@ -25,7 +25,7 @@ const SETTLING_CHECKPOINTS: u64 = 3;
 /// The longest time that puts wait for space. Clients often allow five seconds for a request.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Readers that pin less than this are not the reason for a lack of space.
-const PINNED_BYTES_MIN: u64 = RESERVE_BASE_BYTES / 4;
+pub(super) const PINNED_BYTES_MIN: u64 = RESERVE_BASE_BYTES / 4;
 
 /// What happens to requests that need space.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

@@ -218,6 +218,12 @@ fn the_runbook_recovers_from_random_fillings() {
     assert!(failed.is_empty(), "seeds {failed:?}");
 }
 
+/// With this seed, replaced leaves take a third of the disk, and puts are accepted again just before the delete.
+#[test]
+fn a_large_delete_waits_for_the_room_of_replaced_leaves() {
+    recover_twice(159_288_061);
+}
+
 /// With this seed, a restart interrupts shrinking, so the delete lacks the room of the replaced leaves.
 #[test]
 fn the_second_compaction_of_the_runbook_recovers_from_a_delete_before_shrinking() {

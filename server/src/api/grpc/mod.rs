@@ -363,7 +363,7 @@ async fn range_stream(core: &Handle, request: RangeRequest, responses: &mut Resp
             stream = rest;
         }
     };
-    overload::unless_blocking_writes(core.pools().budget(), sending).await
+    overload::unless_blocking_writes(core.pools().budget(), Box::pin(sending)).await
 }
 
 /// Streams the leaders of an election until the client disconnects.

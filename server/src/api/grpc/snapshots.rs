@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 use trilith_member::core::Handle;
-use trilith_member::service::snapshot::{self, Format};
+use trilith_member::service::snapshot::{self, Format, Snapshot};
 use trilith_net::grpc::server::Responses;
 use trilith_net::overload;
 use trilith_process::memory;
@@ -58,8 +58,13 @@ pub(super) async fn send(
     core.require_root()?;
     let _turn = wait_for_turn(core, holder).await?;
     // Only now, so that a waiting snapshot pins nothing. This checks the permission again, for the data that it gets.
-    let mut snapshot = snapshot::begin_as(core, format)?;
+    let snapshot = snapshot::begin_as(core, format)?;
 
+    // A backup is worth more than the puts that a full disk can refuse, so only committed ones end it.
+    overload::unless_evicted(core.pools().budget(), Box::pin(send_parts(snapshot, responses))).await
+}
+
+async fn send_parts(mut snapshot: Snapshot, responses: &mut Responses) -> Result<(), Status> {
     loop {
         let memory = tokio::select! {
             biased;

@@ -13,6 +13,7 @@ mod encrypted_backup;
 mod etcd_bugs;
 mod failover;
 mod fast_quorum;
+mod full_disk;
 mod history;
 mod log_bound;
 mod long_entries;

@@ -251,6 +251,30 @@ fn a_partition_raises_no_alarm_and_a_repair_keeps_one_with_another_cause() {
 }
 
 #[test]
+fn puts_leave_the_last_space_to_a_repair_for_a_few_seconds_only() {
+    let (mut sim, [leader, follower, _]) = filled(7);
+    propose(&mut sim, leader, &Command::Put(put("k70", "new"))).unwrap();
+    sim.agree();
+    sim.drops_repair_calls = true;
+    // The member would correct a single wrong byte by itself.
+    damage_cold(&mut sim, follower, "value-070");
+    damage(&mut sim, follower, "ue-070");
+    sim.members[&follower].disk.set_limit(Some(0));
+
+    let revision = sim.handle(leader).root().view().revision();
+    sim.run(kv::compact(&sim.handle(leader), pb::CompactionRequest { revision, physical: false })).unwrap();
+    sim.run_for(SECOND);
+    propose(&mut sim, leader, &Command::Put(put("later", "v"))).unwrap();
+    sim.run_for(SECOND);
+    assert_eq!(sim.handle(follower).status().commit, sim.handle(leader).status().commit);
+    assert_eq!(sim.handle(follower).root().view().revision(), revision);
+
+    sim.run_for(2 * SECOND);
+    assert!(sim.handle(follower).root().view().finished_compaction().unwrap() < revision);
+    assert_eq!(sim.handle(follower).root().view().revision(), revision + 1);
+}
+
+#[test]
 fn a_compaction_that_meets_damage_completes_after_the_repair() {
     let (mut sim, [leader, follower, _]) = filled(7);
     propose(&mut sim, leader, &Command::Put(put("k70", "new"))).unwrap();

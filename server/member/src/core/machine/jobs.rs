@@ -136,7 +136,7 @@ impl Core {
         let removed = removed.or_else(|error| maintenance.block_compaction(error, store).map(|()| false))?;
 
         // A slice does one kind of work, and the compaction goes first.
-        let is_urgent = maintenance.entries_await_shrinking(store);
+        let is_urgent = maintenance.is_shrinking_urgent(store);
         let changed = if removed { Some(true) } else { maintenance.shrinker.step(now, store, is_urgent)? };
         if changed == Some(true) {
             maintenance.checkpoints.mark_dirty();

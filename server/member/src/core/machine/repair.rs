@@ -142,8 +142,10 @@ impl RepairDriver {
 
     /// Asks the leader for a snapshot once single pages have failed for long enough.
     fn fetch_store_if_needed(&mut self, replica: &mut Replica, stall: &Stall) {
-        let (now, Maintenance { repairer, installer, .. }) = (replica.now, &mut replica.maintenance);
-        if !repairer.wants_store(stall.is_active()) {
+        let now = replica.now;
+        let is_short_of_space = replica.maintenance.lacks_room_for_repair(&replica.store);
+        let Maintenance { repairer, installer, .. } = &mut replica.maintenance;
+        if !repairer.wants_store(stall.is_active() || is_short_of_space) {
             return;
         }
 

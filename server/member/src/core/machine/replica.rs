@@ -140,9 +140,12 @@ impl Replica {
         self.maintenance.repairer.fetch.is_waiting() || self.maintenance.installer.is_repairing()
     }
 
-    /// Whether a committed put of this size must wait for a compaction or shrinking.
+    /// Whether a committed put of this size must wait for a compaction, shrinking or a repair.
     pub(super) fn is_making_room(&self, put_bytes: usize) -> bool {
-        self.maintenance.is_making_room(&self.store, put_bytes)
+        let awaits_repair = self.maintenance.repairer.has_head_start(self.now)
+            && !self.group.is_sole_member()
+            && self.maintenance.lacks_room_for_repair(&self.store);
+        awaits_repair || self.maintenance.is_making_room(&self.store, put_bytes)
     }
 
     /// Whether the rest of the log's space is kept for requests that free space.
@@ -241,11 +244,12 @@ impl Replica {
     pub(super) fn finish_checkpoint(&mut self, done: CheckpointDone) -> Result<(), Fatal> {
         let info = match self.store.finish_checkpoint(done) {
             Err(error) if error.is_no_space() => {
-                self.maintenance.checkpoints.abandoned();
-                match self.store.no_space() {
-                    true => self.maintenance.disk.store_is_full(self.now, &error),
-                    false => self.maintenance.disk.retry_now(self.now),
-                }
+                self.maintenance.abandon_checkpoint(
+                    self.now,
+                    &self.store,
+                    &error,
+                    self.shared.pools.budget(),
+                );
                 self.check_disk_space();
                 return Ok(());
             }

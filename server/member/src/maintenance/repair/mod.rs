@@ -47,8 +47,11 @@ const ROUND_MEMORY_DIVISOR: usize = 8;
 const PATCHES_PER_STEP: usize = 8;
 /// How long pages are retried before the whole store is fetched. A peer may only be lagging or compacting.
 const STORE_FETCH_DELAY: Duration = Duration::from_secs(10);
-/// The same for a member that cannot apply entries, which has less to gain from waiting.
-const STALLED_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
+/// The same for a member that cannot apply entries or is short of space, which has less to gain from waiting.
+const URGENT_STORE_FETCH_DELAY: Duration = Duration::from_secs(1);
+/// How long committed puts leave the last disk space to a repair: enough to try the pages, and to ask for the store.
+/// The store may not fit, and the entries behind those puts may be what ends the damage.
+const HEAD_START: Duration = Duration::from_secs(3);
 /// How long the peers are tried before a member scans its own trees for a compaction, which costs much more.
 const OWN_REPAIR_DELAY: Duration = Duration::from_secs(5);
 
@@ -64,6 +67,8 @@ enum Health {
 #[derive(Debug)]
 pub(crate) struct Repairer {
     health: Health,
+    /// Since when some page has been waiting for its repair.
+    pending_since: Option<Duration>,
     pub(crate) pages: PageRepair,
     pub(crate) fetch: StoreFetch,
     data_loss: DataLoss,
@@ -84,6 +89,7 @@ impl Repairer {
     pub(super) fn new(config: &Config) -> Repairer {
         Repairer {
             health: Health::Intact,
+            pending_since: None,
             pages: PageRepair::default(),
             fetch: StoreFetch::default(),
             data_loss: DataLoss::new(config.election),
@@ -105,6 +111,11 @@ impl Repairer {
     /// Whether some page is still damaged after an attempt to rebuild it.
     pub(crate) fn is_failing(&self) -> bool {
         self.pages.longest_failure().is_some()
+    }
+
+    /// Whether the repair has only just begun. See [`HEAD_START`].
+    pub(crate) fn has_head_start(&self, now: Duration) -> bool {
+        self.pending_since.is_some_and(|since| now < since + HEAD_START)
     }
 
     /// Whether the data of some page counts as lost.
@@ -153,6 +164,7 @@ impl Repairer {
         let round_ended = self.pages.step(now, peers, &mut self.outbox);
         let had_patches = !self.pages.patches.is_empty();
         self.install_patches(store)?;
+        self.pending_since = (!self.pages.is_done()).then(|| self.pending_since.unwrap_or(now));
 
         // The pages that called for a snapshot may have been rebuilt meanwhile.
         if !self.pages.needs_store() {
@@ -185,9 +197,10 @@ impl Repairer {
         (!self.pages.patches.is_empty()).then_some(Duration::ZERO)
     }
 
-    /// Whether to ask for the leader's whole store. `is_stalled` means that committed entries wait for the repair.
-    pub(crate) fn wants_store(&self, is_stalled: bool) -> bool {
-        let delay = if is_stalled { STALLED_STORE_FETCH_DELAY } else { STORE_FETCH_DELAY };
+    /// Whether to ask for the leader's whole store. `is_urgent` means that committed entries wait for the repair, or
+    /// are about to take the space for that store.
+    pub(crate) fn wants_store(&self, is_urgent: bool) -> bool {
+        let delay = if is_urgent { URGENT_STORE_FETCH_DELAY } else { STORE_FETCH_DELAY };
         let is_overdue = self.pages.longest_failure().is_some_and(|failure| failure.duration() >= delay);
         self.pages.needs_store() && (is_overdue || self.fetch.is_waiting())
     }

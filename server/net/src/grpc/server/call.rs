@@ -381,6 +381,7 @@ async fn send_parts(
         outgoing.borrow_mut().large = Some(Rc::new(large));
         Ok((next_part(&account, parts).await?, memory))
     });
+    let first = pin!(crate::overload::unless_evicted(account.responses.budget(), first));
     let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
         Some(Ok(first)) => first,
         Some(Err(status)) => {

@@ -34,7 +34,7 @@ pub(super) struct LongRequest {
 enum Stage {
     #[default]
     None,
-    /// The store cannot be forked yet, because a checkpoint is running.
+    /// The store cannot be forked yet, because a checkpoint is running, or shrinking must make room first.
     Waiting(LongRequest, Box<Write>),
     /// The job is running. Holding the waiter here keeps its request from timing out.
     Running(LongRequest, Option<(Waiter, Timing)>),
@@ -82,8 +82,10 @@ impl Applier {
         replica: &mut Replica,
         proposer: &mut Proposer,
     ) -> Option<LongEntryJob> {
-        if !self.awaits_fork() || replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store()
-        {
+        let awaits_shrinking = self.awaits_fork() && replica.store.large_delete_awaits_shrinking();
+        replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
+        let awaits_snapshot = replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store();
+        if !self.awaits_fork() || awaits_shrinking || awaits_snapshot {
             return None;
         }
 

@@ -555,6 +555,21 @@ fn a_long_response_ends_when_writes_need_its_disk_space() {
 }
 
 #[test]
+fn an_eviction_ends_a_response_that_began_while_writes_were_blocked() {
+    with_service(async |_, service| {
+        let budget = service.pools.budget();
+        budget.set_readers_block_writes(true);
+        let endless = async {
+            budget.evict_readers();
+            std::future::pending().await
+        };
+        let ended = crate::overload::unless_blocking_writes::<()>(budget, endless);
+        let ended = tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
+        assert_eq!(ended.unwrap_err().code, Code::Unavailable);
+    });
+}
+
+#[test]
 fn stalled_downloads_give_way() {
     with_service(async |address, service| {
         let mut bodies = Vec::new();

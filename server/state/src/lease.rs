@@ -300,10 +300,11 @@ impl Lessor {
 
     /// All lease ids, ordered by expiry.
     pub fn ids(&self) -> Vec<i64> {
-        let mut ids: Vec<_> =
-            self.leases.iter().map(|(id, lease)| (lease.expiry, lease.left(), *id)).collect();
+        // One word, since a list may have millions. It holds the nanoseconds of twice the longest TTL.
+        let rank = |lease: &Lease| lease.expiry.map_or(lease.left() as u64, |at| at.as_nanos() as u64);
+        let mut ids: Vec<_> = self.leases.iter().map(|(id, lease)| (rank(lease), *id)).collect();
         ids.sort_unstable();
-        ids.into_iter().map(|(.., id)| id).collect()
+        ids.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Starts expiring leases, because this member has become the leader. Each lease gets its remaining TTL plus

@@ -19,7 +19,7 @@ use super::lease_keys;
 use crate::core::Handle;
 
 /// The memory that listing takes for each lease: the sorted ids, and the response.
-const LISTED_LEASE_BYTES: usize = 64;
+const LISTED_LEASE_BYTES: usize = 40;
 /// A list of fewer leases is a small response, which does not wait for memory.
 const LONG_LIST_LEASES_MIN: usize = 2000;
 

@@ -117,9 +117,9 @@ fn correction() -> MutexGuard<'static, Reservation> {
     CORRECTION.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Connections always keep half of what the leases leave, since the uncharged memory may have another cause.
+/// Connections always keep a quarter of what the leases leave, since the uncharged memory may have another cause.
 fn correction_bytes(limit: usize, pools: &Pools, uncharged: usize) -> usize {
-    uncharged.saturating_sub(limit / UNCHARGED_DIVISOR).min(pools.bytes_beside_leases() / 2)
+    uncharged.saturating_sub(limit / UNCHARGED_DIVISOR).min(pools.bytes_beside_leases() / 4 * 3)
 }
 
 /// The largest memory for which the `elastic` parts fit under the limit.
@@ -164,12 +164,12 @@ mod tests {
     }
 
     #[test]
-    fn uncharged_memory_takes_up_to_half_of_what_leases_leave() {
+    fn uncharged_memory_takes_up_to_three_quarters_of_what_leases_leave() {
         let pools = Pools::new(256 << 20);
         let corrections = || [10, 50, 200].map(|mib| correction_bytes(256 << 20, &pools, mib << 20) >> 20);
-        assert_eq!(corrections(), [0, 34, 88]);
+        assert_eq!(corrections(), [0, 34, 132]);
 
         pools.charge_leases(&mut pools.connections.charge(0), pools.leases_max());
-        assert_eq!(corrections(), [0, 22, 22]);
+        assert_eq!(corrections(), [0, 33, 33]);
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! Streams never wait for their pool, because a stream whose client does not read would never return its part.
 //! Instead each takes a fraction of the free memory, and works in smaller steps as the pool fills. The minimum steps
-//! may overdraw the pool: they are part of what an open stream costs.
+//! may overdraw the pool, so streams take turns with those.
 
 use crate::pool::Pool;
 
 /// A stream may always keep this much, so that small events need no second read.
 pub const STALLED_BYTES_MIN: usize = 4 << 10;
 /// A client that stops reading from its socket keeps about three chunks of this size, in h2 and the socket's buffer.
-const ACTIVE_BYTES_MIN: usize = 8 << 10;
+pub const ACTIVE_BYTES_MIN: usize = 8 << 10;
 /// Enough for a put of the default maximum size with its previous value.
 const BYTES_MAX: usize = 4 << 20;
 /// The events that a stream may queue, or read in one round, if memory is plentiful. A stream keeps up only if it
@@ -25,6 +25,11 @@ pub fn stalled(pool: &Pool) -> usize {
 /// The bytes that a stream may take for a step that ends without its client's help.
 pub fn active(pool: &Pool) -> usize {
     (pool.limit().saturating_sub(pool.used()) / 16).clamp(ACTIVE_BYTES_MIN, BYTES_MAX)
+}
+
+/// Whether streams must take turns, because stalled ones are down to their minimum.
+pub fn needs_turns(pool: &Pool) -> bool {
+    pool.used() > pool.limit() / 2
 }
 
 /// The bytes that a round of catching up may find.

@@ -9,13 +9,16 @@
 use std::pin::Pin;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use crate::gate::Gate;
 use crate::ledger::{LEASE_BYTES, Ledger};
 use crate::scope;
 use crate::turns::{Ticket, Turns};
+
+/// A minimum step takes up to 32 KiB with its buffers, so all turns together take a quarter of a pool's size.
+const BYTES_PER_STREAM_TURN: usize = 128 << 10;
 
 /// The memory of a process for its clients.
 #[derive(Debug, Clone)]
@@ -104,6 +107,8 @@ pub struct Pool {
     reader_evictions: AtomicUsize,
     state: Mutex<State>,
     uploads: Gate,
+    /// A pool of turns instead of bytes.
+    stream_turns: OnceLock<Arc<Pool>>,
     pub(crate) ledger: Ledger,
 }
 
@@ -129,6 +134,7 @@ impl Pool {
             reader_evictions: AtomicUsize::new(0),
             state,
             uploads: Gate::default(),
+            stream_turns: OnceLock::new(),
             ledger: Ledger::default(),
         })
     }
@@ -201,6 +207,16 @@ impl Pool {
             memory.resize(bytes);
             memory
         })
+    }
+
+    /// Waits for one of the turns that streams take with their minimum steps. See [`crate::allowance`].
+    pub fn reserve_stream_turn(&self) -> Reserve {
+        let turns = self.stream_turns.get_or_init(|| Pool::new(0));
+        let count = self.limit() / BYTES_PER_STREAM_TURN;
+        if turns.limit() != count {
+            turns.set_limit(count);
+        }
+        turns.reserve(1)
     }
 
     /// The most that a waiter should wait for. More might never become free, and would block the queue.

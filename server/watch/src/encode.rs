@@ -10,7 +10,7 @@ use trilith_rpc::response::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Respons
 
 use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
-use super::shared::PreviousPairs;
+use super::shared::SharedPairs;
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
 
@@ -25,7 +25,7 @@ pub struct Encoder {
     pub(super) header: ResponseHeader,
     /// Responses of at least this many bytes are split for clients that accept fragments.
     pub(super) fragment_bytes: usize,
-    pub(super) previous: Arc<PreviousPairs>,
+    pub(super) previous: Arc<SharedPairs>,
 }
 
 /// An event on its way into a response.

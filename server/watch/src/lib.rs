@@ -35,7 +35,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
-use trilith_engine::{Change, Reader, Root, StoreError, View};
+use bytes::Bytes;
+use trilith_engine::{Change, Reader, Revision, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pool, Reservation};
@@ -46,7 +47,7 @@ use trilith_state::cold::{self, Misses};
 
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
-use shared::PreviousPairs;
+use shared::SharedPairs;
 use state::listing::Listed;
 use state::{State, Work};
 
@@ -84,7 +85,10 @@ pub struct Hub {
     open_streams: AtomicUsize,
     /// Each stream that is catching up has a clone.
     catching_up: Arc<()>,
-    previous: Arc<PreviousPairs>,
+    /// Previous pairs, by the change that replaced them.
+    previous: Arc<SharedPairs>,
+    /// What the observers of elections are sending, by the change that wrote it.
+    observed: Arc<SharedPairs>,
 }
 
 impl Hub {
@@ -104,6 +108,7 @@ impl Hub {
             open_streams: AtomicUsize::new(0),
             catching_up: Arc::default(),
             previous: Arc::default(),
+            observed: Arc::default(),
         })
     }
 
@@ -283,8 +288,25 @@ impl Hub {
 
     /// Reads the first `count` changes of a span. Never blocks the thread.
     pub async fn first_changes(&self, span: &Span, count: usize) -> Result<Vec<Change>, StoreError> {
-        let (pin, span) = (self.pin_of(span), span.clone());
-        self.read(pin, false, move |view| transfer::first_changes(&view, &span, count)).await
+        let pin = self.pin_of(span);
+        let span = span.clone();
+        let shared = Arc::clone(&self.observed);
+        let read = move |view: View<'_>| {
+            let mut changes = transfer::first_changes(&view, &span, count)?;
+            for change in &mut changes {
+                // The key may be a slice of the pair, and would keep this copy.
+                change.key = Bytes::copy_from_slice(&change.key);
+                change.kv = shared.deduplicate(change.revision, change.kv.clone());
+            }
+            Ok(changes)
+        };
+        self.read(pin, false, read).await
+    }
+
+    /// Returns another stream's copy of a large value that was written at this revision, if there is one.
+    pub fn deduplicate_value(&self, revision: i64, value: Bytes) -> Bytes {
+        // No change has this sub-revision, so the value does not displace its own pair.
+        self.observed.deduplicate(Revision { main: revision, sub: -1 }, value)
     }
 
     fn pin_of(&self, span: &Span) -> HistoryPin {
@@ -427,6 +449,11 @@ impl Stream {
         self.hub.lock().tick_progress(self.key);
     }
 
+    /// Whether the next poll begins new work. The caller must have sent or given back its earlier deliveries.
+    pub fn has_more_work(&mut self) -> bool {
+        self.long_round.is_none() && self.hub.lock().has_more_work(self.key)
+    }
+
     /// Waits for the next deliveries, in order. The result may be empty after a round of catching up that found
     /// nothing; then the caller polls again. An error of the store changes nothing, so a later poll may succeed.
     pub fn poll_deliveries(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>> {
@@ -459,7 +486,11 @@ impl Stream {
 
             let (pinned, pool) = (pin.clone(), Arc::clone(&hub.pool));
             let run = move |view: View<'_>| run_round(&round, view, &pinned, &pool);
-            self.long_round = Some(Box::pin(async move { hub.read(pin, is_short, run).await }));
+            self.long_round = Some(Box::pin(async move {
+                // Otherwise all streams could begin a round before the first result is charged.
+                let _memory = hub.pool.charge(allowance::ACTIVE_BYTES_MIN);
+                hub.read(pin, is_short, run).await
+            }));
         }
 
         // Meanwhile, deliver the changes of synced watchers.

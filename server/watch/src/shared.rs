@@ -1,5 +1,5 @@
-//! Lets the streams of a hub share the previous pair of an event, if that is large. It is then read and decompressed
-//! only once.
+//! Lets the streams of a hub share a large pair. It is then in memory only once, and the previous pair of an event
+//! is also read and decompressed only once.
 //!
 //! The table owns no pair. One lives for as long as a stream has it in its output, and so is charged to that stream.
 
@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 use trilith_engine::Revision;
+use trilith_rpc::response::PIECE_BYTES_MIN;
 
 /// The number of large pairs that a stream can have in its output.
 const SLOTS: usize = 1024;
@@ -18,9 +19,9 @@ fn slot(change: Revision) -> usize {
 
 type Slot = (Revision, Weak<Bytes>);
 
-/// Recently read pairs, by the change that replaced them. Empty until the first one is added.
+/// Recently read pairs, each under the revision of a change. Empty until the first one is added.
 #[derive(Debug, Default)]
-pub(super) struct PreviousPairs(Mutex<Vec<Slot>>);
+pub(super) struct SharedPairs(Mutex<Vec<Slot>>);
 
 struct Owner(Arc<Bytes>);
 
@@ -30,7 +31,7 @@ impl AsRef<[u8]> for Owner {
     }
 }
 
-impl PreviousPairs {
+impl SharedPairs {
     pub(super) fn get(&self, change: Revision) -> Option<Bytes> {
         let pair = self.slots().get(slot(change)).filter(|(found, _)| *found == change)?.1.upgrade()?;
         Some(Bytes::from_owner(Owner(pair)))
@@ -41,6 +42,14 @@ impl PreviousPairs {
         slots.resize_with(SLOTS, Slot::default);
         slots[slot(change)] = (change, Arc::downgrade(&pair));
         Bytes::from_owner(Owner(pair))
+    }
+
+    /// Returns the copy that another stream has of these bytes, or else offers these to the others.
+    pub(super) fn deduplicate(&self, change: Revision, bytes: Bytes) -> Bytes {
+        if bytes.len() < PIECE_BYTES_MIN {
+            return bytes;
+        }
+        self.get(change).filter(|shared| *shared == bytes).unwrap_or_else(|| self.add(change, bytes))
     }
 
     fn slots(&self) -> MutexGuard<'_, Vec<Slot>> {
@@ -55,7 +64,7 @@ mod tests {
     #[test]
     fn a_pair_is_found_by_its_own_change_while_a_stream_holds_it() {
         let change = |main, sub| Revision { main, sub };
-        let pairs = PreviousPairs::default();
+        let pairs = SharedPairs::default();
         let held = pairs.add(change(7, 1), "pair".into());
         assert_eq!(pairs.get(change(7, 1)).unwrap().as_ptr(), held.as_ptr());
         for other in [change(8, 0), change(7 + SLOTS as i64, 1)] {

@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prost::Message;
-use trilith_engine::Change;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use trilith_engine::{Change, StoreError};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, ResponseHeader, WatchCreateRequest};
@@ -14,13 +16,17 @@ use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use trilith_rpc::response::Response;
+use trilith_rpc::response::{PIECE_BYTES_MIN, Pieces, Response, put_frame_header};
 use trilith_rpc::status::{self, Status};
 use trilith_watch::{Delivery, Payload, Stream};
 
 use super::claim::{self, Claim, as_client_error, txn_if_created_at};
 use super::watch;
 use crate::core::Handle;
+
+/// Field numbers in LeaderResponse and KeyValue.
+const FIELD_KV: u32 = 2;
+const FIELD_VALUE: u32 = 5;
 
 /// Enters an election. Responds once the candidate leads.
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Response, Status> {
@@ -99,14 +105,29 @@ enum LeaderEvent {
     Lost,
 }
 
+/// [`Stream::poll_deliveries`], or a function that delays it.
+pub trait PollDeliveries:
+    Fn(&mut Stream, &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>>
+{
+}
+
+impl<F: Fn(&mut Stream, &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>>> PollDeliveries for F {}
+
 impl Observer {
     /// Creates an observer. It reads nothing before the first call of `next`.
     pub fn new(handle: &Handle, request: LeaderRequest) -> Observer {
-        Observer { handle: handle.clone(), name: request.name, watcher: None, events: VecDeque::new() }
+        // A slice would keep the connection's read buffer.
+        let name = Bytes::copy_from_slice(&request.name);
+        Observer { handle: handle.clone(), name, watcher: None, events: VecDeque::new() }
     }
 
     /// Waits for the next response. The future can be dropped and the method called again.
     pub async fn next(&mut self) -> Result<Response, Status> {
+        Ok(encode_leader(self.next_leader(&Stream::poll_deliveries).await?)?.into())
+    }
+
+    /// Like [`Observer::next`], before the encoding. All observers share a large value.
+    pub async fn next_leader(&mut self, poll: &impl PollDeliveries) -> Result<LeaderResponse, Status> {
         loop {
             match self.events.pop_front() {
                 Some(LeaderEvent::Proclaimed(revision, kv)) => {
@@ -117,18 +138,22 @@ impl Observer {
             }
 
             if let Some(watcher) = &mut self.watcher {
-                self.events = watcher.next_events(&self.handle).await?;
+                self.events = watcher.next_events(&self.handle, poll).await?;
                 continue;
             }
 
-            let (header, kv) = self.leader().await?;
+            let (header, mut kv) = self.leader(poll).await?;
+            // A slice would keep the whole pair for as long as the watcher lives.
+            kv.key = Bytes::copy_from_slice(&kv.key);
             self.watcher = Some(self.watch(kv.key.clone(), Bytes::new(), header.revision + 1, vec![])?);
             return Ok(self.response(header, kv));
         }
     }
 
-    fn response(&self, header: ResponseHeader, kv: KeyValue) -> Response {
-        Response::of(&LeaderResponse { header: Some(header), kv: Some(kv) })
+    fn response(&self, header: ResponseHeader, mut kv: KeyValue) -> LeaderResponse {
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = self.handle.hub().deduplicate_value(kv.mod_revision, kv.value);
+        LeaderResponse { header: Some(header), kv: Some(kv) }
     }
 
     fn header(&self, revision: i64) -> ResponseHeader {
@@ -136,7 +161,7 @@ impl Observer {
     }
 
     /// Returns the leader's pair. Without a leader, waits for the first key under the name.
-    async fn leader(&self) -> Result<(ResponseHeader, KeyValue), Status> {
+    async fn leader(&self, poll: &impl PollDeliveries) -> Result<(ResponseHeader, KeyValue), Status> {
         loop {
             let first = claim::first(&self.handle, &self.name).await.map_err(as_client_error)?;
             let header = first.header.unwrap_or_default();
@@ -149,7 +174,7 @@ impl Observer {
             let mut watcher = self.watch(all.key, all.range_end, header.revision + 1, only_puts)?;
             let mut found = VecDeque::new();
             while found.is_empty() {
-                found = watcher.next_events(&self.handle).await?;
+                found = watcher.next_events(&self.handle, poll).await?;
             }
             if let Some(LeaderEvent::Proclaimed(_, kv)) = found.pop_front() {
                 return Ok((self.header(kv.mod_revision), kv));
@@ -170,6 +195,28 @@ impl Observer {
     }
 }
 
+/// Encodes a response without a copy of its value.
+pub fn encode_leader(mut response: LeaderResponse) -> Result<Pieces, Status> {
+    let len = response.encoded_len();
+    let Some(mut kv) = response.kv.take_if(|kv| kv.value.len() >= PIECE_BYTES_MIN) else {
+        return Ok(Response::of(&response).into());
+    };
+
+    let mut head = BytesMut::new();
+    put_frame_header(&mut head, len as u64)?;
+    response.encode_raw(&mut head);
+    encode_key(FIELD_KV, WireType::LengthDelimited, &mut head);
+    encode_varint(kv.encoded_len() as u64, &mut head);
+
+    // Only the lease follows the value.
+    let value = std::mem::take(&mut kv.value);
+    let tail = KeyValue { lease: std::mem::take(&mut kv.lease), ..KeyValue::default() };
+    kv.encode_raw(&mut head);
+    encode_key(FIELD_VALUE, WireType::LengthDelimited, &mut head);
+    encode_varint(value.len() as u64, &mut head);
+    Ok(Pieces(vec![head.freeze(), value, tail.encode_to_vec().into()]))
+}
+
 #[derive(Debug)]
 struct Watcher {
     stream: Stream,
@@ -179,9 +226,13 @@ struct Watcher {
 
 impl Watcher {
     /// Waits for the next events. The result may be empty.
-    async fn next_events(&mut self, handle: &Handle) -> Result<VecDeque<LeaderEvent>, Status> {
+    async fn next_events(
+        &mut self,
+        handle: &Handle,
+        poll: &impl PollDeliveries,
+    ) -> Result<VecDeque<LeaderEvent>, Status> {
         if self.taken.is_none() {
-            let mut deliveries = poll_fn(|cx| self.stream.poll_deliveries(cx)).await?.into_iter();
+            let mut deliveries = poll_fn(|cx| poll(&mut self.stream, cx)).await?.into_iter();
             self.taken = deliveries.next();
             // The client may never read the response to these events.
             self.stream.give_back(deliveries.collect());

@@ -12,6 +12,7 @@ use trilith_proto::v3electionpb::{
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
+use trilith_watch::Stream;
 
 use crate::harness::TestNode;
 use crate::messages::{bytes, decode, delete, get_range, keys, put, revision_of, text};
@@ -243,4 +244,19 @@ fn k8_an_observer_sees_each_value_and_each_leader() {
     assert_eq!(reported(&mut node), ("e/2".into(), "b".into(), 3, 6));
     node.try_put(put("e/2", "by hand")).unwrap();
     assert_eq!(reported(&mut node), ("e/2".into(), "by hand".into(), 7, 7));
+}
+
+#[test]
+fn observers_share_a_large_value() {
+    let mut node = TestNode::new();
+    node.grant(7, 3600).unwrap();
+    let handle = node.handle.clone();
+    node.run(campaign_call(&handle, "e", 7, &"v".repeat(10_000))).unwrap();
+
+    let [first, second] = [(); 2].map(|()| {
+        let mut observer = election::Observer::new(&handle, LeaderRequest { name: bytes("e") });
+        election::encode_leader(node.run(observer.next_leader(&Stream::poll_deliveries)).unwrap()).unwrap()
+    });
+    assert_eq!(first.0[1].as_ptr(), second.0[1].as_ptr());
+    assert_eq!(first.0.concat(), Response::of(&leader(&mut node, "e").unwrap()).0);
 }

@@ -2,6 +2,7 @@
 
 mod health;
 mod inspect;
+mod observe;
 mod precedence;
 mod snapshots;
 mod v2_index;
@@ -22,7 +23,6 @@ use trilith_net::grpc::server::{
 use trilith_net::overload;
 use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, MoveLeaderRequest, RangeRequest, SnapshotRequest};
 use trilith_proto::healthpb::HealthListRequest;
-use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::activity::{self, Phase};
 use trilith_rpc::status::{self, Code, Status};
 use trilith_v2::stored::NEXT_EVENT_METHOD;
@@ -270,8 +270,14 @@ fn route_stream(api: &Api, core: Handle, path: &str, call: Call) {
             })
         }
         "/v3electionpb.Election/Observe" => {
+            let holder = call.lasting_holder();
             call.server_streaming(async move |request, responses: &mut Responses| {
-                until_leader_lost(&core, leader_required, observe(&core, request, responses)).await
+                until_leader_lost(
+                    &core,
+                    leader_required,
+                    Box::pin(observe::serve(&core, holder, request, responses)),
+                )
+                .await
             })
         }
         "/grpc.health.v1.Health/Watch" => call.server_streaming(health::watch),
@@ -364,14 +370,6 @@ async fn range_stream(core: &Handle, request: RangeRequest, responses: &mut Resp
         }
     };
     overload::unless_blocking_writes(core.pools().budget(), Box::pin(sending)).await
-}
-
-/// Streams the leaders of an election until the client disconnects.
-async fn observe(core: &Handle, request: LeaderRequest, responses: &mut Responses) -> Result<(), Status> {
-    let mut observer = election::Observer::new(core, request);
-    // Sending fails only if the client is gone, so the status does not matter.
-    while responses.send(observer.next().await?).await.is_ok() {}
-    Ok(())
 }
 
 /// Renews leases until the client half-closes.

@@ -7,15 +7,16 @@ use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use trilith_engine::Root;
+use trilith_engine::{Root, StoreError};
 use trilith_member::core::Handle;
 use trilith_member::service::watch::refusal;
 use trilith_net::grpc::frame::HEADER_BYTES;
-use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Requests, ResponseSender, Responses};
+use trilith_net::grpc::server::{CHUNK_BYTES_MAX, Requests, ResponseSender, Responses, StreamTurn};
 use trilith_net::overload;
 use trilith_process::runtime::Tokio;
 use trilith_proto::etcdserverpb::ResponseHeader;
@@ -67,7 +68,9 @@ impl Watches {
         }
         let mut sender = ResponseSender::new(responses, core.pools().budget());
         let precedence = Precedence::new(Arc::clone(&self.read_by));
-        match precedence.run(pin!(self.run(core, holder, requests, &mut sender, &precedence))).await {
+        let turn = StreamTurn::new(core.pools().budget(), holder.clone());
+        let task = pin!(self.run(core, holder, requests, &mut sender, &precedence, &turn));
+        match precedence.run(pin!(turn.run(task))).await {
             Err(status) if status == status::CANCELED => Ok(()),
             outcome => outcome,
         }
@@ -80,6 +83,7 @@ impl Watches {
         requests: &mut Requests,
         sender: &mut ResponseSender<'_>,
         precedence: &Precedence,
+        turn: &StreamTurn,
     ) -> Result<(), Status> {
         let mut stream = self.hub.open_for(holder);
         let jitter = RandomState::new().hash_one(0) % 1000;
@@ -93,8 +97,8 @@ impl Watches {
         loop {
             let may_read = reading && !stream.owes_progress();
             let next_deliveries = poll_fn(|cx| {
-                let polled = stream.poll_deliveries(cx);
-                if polled.is_pending() && stream.is_catching_up() {
+                let polled = poll_in_turn(turn, &mut stream, cx);
+                if polled.is_pending() && (stream.is_catching_up() || turn.is_needed()) {
                     precedence.wait_for_round();
                 } else if polled.is_pending() {
                     precedence.end();
@@ -122,10 +126,11 @@ impl Watches {
                     self.deliver(core, &mut stream, batch.deliveries, sender, precedence).await?;
 
                     let drained = async {
-                        sender.drained().await;
+                        if turn.is_needed() { sender.written().await } else { sender.drained().await }
                         Ok(())
                     };
                     send(drained, &mut stream, Vec::new(), precedence).await?;
+                    turn.end();
                     // A watcher that is catching up is always ready, and would starve other tasks.
                     yield_now().await;
                 }
@@ -229,7 +234,10 @@ impl Watches {
         sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
         let (mut stopwatch, mut events, mut damaged_since) = (Stopwatch::start(), 0, None);
+        // Otherwise all streams could begin a transfer before the first chunk is charged.
+        let mut first_chunk_memory = Some(sender.pool.charge(allowance::ACTIVE_BYTES_MIN));
         while transfer.has_more()? {
+            first_chunk_memory.take_if(|_| transfer.unsent() > 0);
             let window = sender.window(transfer.unsent()).await?;
             let chunk = match self.hub.step(&mut transfer, window).await {
                 Ok(chunk) => chunk,
@@ -321,6 +329,20 @@ impl Watches {
             }
         }
     }
+}
+
+/// Like [`Stream::poll_deliveries`], once it is the stream's turn. The caller ends that when it has sent them.
+pub(super) fn poll_in_turn(
+    turn: &StreamTurn,
+    stream: &mut Stream,
+    cx: &mut Context<'_>,
+) -> Poll<Result<Vec<Delivery>, StoreError>> {
+    ready!(turn.poll_begin(cx, || stream.has_more_work()));
+    let polled = stream.poll_deliveries(cx);
+    if polled.is_pending() && !stream.is_catching_up() {
+        turn.end();
+    }
+    polled
 }
 
 /// Waits until bytes are sent. If that depends on the client, the stream gets the `unsent` deliveries back meanwhile.

@@ -576,6 +576,13 @@ impl State {
         std::mem::take(&mut stream.queue)
     }
 
+    /// Whether a stream has deliveries or lagging watchers. Its task has sent those that it took before.
+    pub(super) fn has_more_work(&mut self, key: u64) -> bool {
+        let stream = self.stream(key);
+        stream.taken_memory.resize(0);
+        !stream.queue.is_empty() || !stream.lagging.is_empty()
+    }
+
     /// Returns the next work of a stream's task. No round may be running.
     pub(super) fn take_work(&mut self, key: u64, waker: &Waker) -> Work {
         let queued = self.take_queue(key, waker);

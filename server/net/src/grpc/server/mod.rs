@@ -36,6 +36,7 @@ mod plain_request;
 mod receiver;
 mod sender;
 mod stop;
+mod stream_turn;
 mod tables;
 mod threads;
 mod throttle;
@@ -65,6 +66,7 @@ pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
 pub use plain_request::PlainRequest;
 pub use sender::{CHUNK_BYTES_MAX, ResponseSender};
 pub use stop::Stop;
+pub use stream_turn::StreamTurn;
 pub use threads::Server;
 
 // Former names.

@@ -9,7 +9,7 @@ use std::task::Poll;
 use bytes::{Buf, Bytes};
 use trilith_rpc::allowance;
 use trilith_rpc::pool::Pool;
-use trilith_rpc::response::{Pieces, Response};
+use trilith_rpc::response::{PIECE_BYTES_MIN, Pieces, Response};
 use trilith_rpc::status::{self, Status};
 
 use super::backlog::{Backlog, Unwritten};
@@ -73,6 +73,24 @@ impl<'r> ResponseSender<'r> {
     /// caller, which can show it and give it up.
     pub async fn drained(&self) {
         self.backlog.until(|bytes| bytes <= CHUNK_BYTES_MAX).await;
+    }
+
+    /// Waits until all that was sent is written.
+    pub async fn written(&self) {
+        self.backlog.until(|bytes| bytes == 0).await;
+    }
+
+    /// Sends a response whose large pieces other streams share. Only what the client's window admits is charged.
+    pub async fn send_shared(&mut self, response: Pieces) -> Result<(), Status> {
+        self.replies.count(response.message_len());
+        for mut piece in Pieces::gather(vec![response]) {
+            while piece.len() >= PIECE_BYTES_MIN {
+                let window = self.window(piece.len()).await?;
+                self.send_chunk(piece.split_to(window)).await?;
+            }
+            self.send_chunk(piece).await?;
+        }
+        Ok(())
     }
 
     /// Makes bytes count for the pool and the backlog until the result is dropped.

@@ -2,8 +2,9 @@
 //!
 //! After each group of clients, the member must be alive, its resident set must agree with its own account, and a
 //! bystander must be served. The groups themselves may be refused or disconnected. `groups` has their loads, and
-//! `target` runs the member. The fixed rounds of `relayed` and `snapshots` come last.
+//! `target` runs the member. The fixed rounds of `relayed`, `snapshots` and `fan_out` come last.
 
+mod fan_out;
 mod groups;
 mod relayed;
 mod snapshots;
@@ -47,6 +48,7 @@ enum Load {
     GatewayLeak,
     ProxyLeak,
     StalledSnapshots,
+    FanOut,
 }
 
 impl Load {
@@ -69,6 +71,10 @@ impl Load {
                 println!("    stalled snapshots");
                 timeout(FIXED_ROUND_TIMEOUT, snapshots::stall(target)).await?
             }
+            Load::FanOut => {
+                println!("    writes that wake all streams");
+                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_all(target, args.memory_mib)).await?
+            }
             Load::ProxyLeak => {
                 println!("    a leak through the proxy");
                 timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_proxy(target, args.memory_mib)).await?
@@ -80,7 +86,7 @@ impl Load {
 pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
     let mut rng = Rng::new(seed);
     let mut loads: Vec<_> = (0..args.members).map(|round| Load::draw(round, &mut rng)).collect();
-    loads.extend([Load::GatewayLeak, Load::ProxyLeak, Load::StalledSnapshots]);
+    loads.extend([Load::GatewayLeak, Load::ProxyLeak, Load::StalledSnapshots, Load::FanOut]);
 
     let mut failures = 0;
     for (round, load) in loads.iter().enumerate() {

@@ -1,0 +1,43 @@
+//! The Observe call: streams the leaders of an election, within the same limits as a watch stream.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Context;
+
+use trilith_member::core::Handle;
+use trilith_member::service::election::{self, Observer};
+use trilith_net::grpc::server::{ResponseSender, Responses, StreamTurn};
+use trilith_proto::v3electionpb::LeaderRequest;
+use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::status::Status;
+use trilith_watch::Stream;
+
+use super::watch::poll_in_turn;
+
+/// Serves one stream until the client disconnects.
+pub(super) async fn serve(
+    core: &Handle,
+    holder: LastingHolder,
+    request: LeaderRequest,
+    responses: &mut Responses,
+) -> Result<(), Status> {
+    let mut observer = Observer::new(core, request);
+    let mut sender = ResponseSender::new(responses, core.pools().budget());
+    let turn = StreamTurn::new(core.pools().budget(), holder);
+
+    let poll = |stream: &mut Stream, cx: &mut Context<'_>| poll_in_turn(&turn, stream, cx);
+    let task = pin!(async {
+        loop {
+            let leader = observer.next_leader(&poll).await?;
+            // The first response is no event, and has had no turn yet.
+            poll_fn(|cx| turn.poll_begin(cx, || true)).await;
+            // Sending fails only if the client is gone, so the status does not matter.
+            if sender.send_shared(election::encode_leader(leader)?).await.is_err() {
+                return Ok(());
+            }
+            sender.written().await;
+            turn.end();
+        }
+    });
+    turn.run(task).await
+}

@@ -156,6 +156,13 @@ impl Store {
         self.published = readers.0.clone();
     }
 
+    /// Like [`Store::publish_to`], for a store whose file has replaced that of `old` on the same disk.
+    pub fn take_over_from(&mut self, old: &Store) {
+        self.publish_to(&old.reader());
+        let earlier = old.checkpoints.replaced_files.iter().filter(|file| file.strong_count() > 0).cloned();
+        self.checkpoints.replaced_files = earlier.chain([Arc::downgrade(&old.state.source)]).collect();
+    }
+
     /// The writer's own state, published or not.
     pub fn view(&self) -> View<'_> {
         self.state.view()

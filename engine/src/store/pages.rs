@@ -32,6 +32,11 @@ impl Store {
         self.checkpoints.pinned_bytes()
     }
 
+    /// Whether old roots keep the file of a store that this one has replaced. See [`Store::take_over_from`].
+    pub fn is_replaced_file_pinned(&self) -> bool {
+        self.checkpoints.is_replaced_file_pinned()
+    }
+
     pub(super) fn replaced_bytes_max(&self) -> u64 {
         let is_disk_full = self.state.source.allocation.fell_short();
         let minimum = if is_disk_full { FULL_DISK_REPLACED_BYTES_MIN } else { REPLACED_BYTES_MIN };

@@ -570,3 +570,19 @@ fn changes_wait_for_pinned_pages_during_a_few_checkpoints_only() {
     assert!(!store.changes_await_checkpoint() && !store.lacks_room_for_put(0));
     drop(old_root);
 }
+
+#[test]
+fn a_root_pins_its_file_through_several_replacements() {
+    let open = || Store::open(plain(&SimDisk::new())).unwrap();
+    let mut store = open();
+    let root = store.reader().root();
+    for _ in 0..2 {
+        let mut next = open();
+        next.take_over_from(&store);
+        std::mem::replace(&mut store, next).retire();
+        assert!(store.is_replaced_file_pinned());
+    }
+
+    drop(root);
+    assert!(!store.is_replaced_file_pinned());
+}

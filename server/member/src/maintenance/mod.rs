@@ -43,7 +43,7 @@ use self::pressure::{DiskPressure, MemoryPressure};
 use self::quota_grace::QuotaGrace;
 use self::repair::Repairer;
 pub use self::repair::{RepairCall, RepairJob, RepairResult};
-use self::reserve::{PINNED_BYTES_MIN, Reserve};
+use self::reserve::{Reserve, readers_pin_space};
 use self::scrub::Scrubber;
 pub use self::scrub::{ScrubJob, ScrubProgress};
 use self::shrink::Shrinker;
@@ -206,7 +206,7 @@ impl Maintenance {
         }
 
         // Readers that begin after the first failure have the current pages, so ending them would free nothing.
-        if !self.disk.is_backing_off() && store.pinned_bytes() >= PINNED_BYTES_MIN {
+        if !self.disk.is_backing_off() && readers_pin_space(store) {
             budget.evict_readers();
         }
         self.disk.store_is_full(now, error);

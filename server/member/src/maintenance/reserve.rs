@@ -25,7 +25,12 @@ const SETTLING_CHECKPOINTS: u64 = 3;
 /// The longest time that puts wait for space. Clients often allow five seconds for a request.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Readers that pin less than this are not the reason for a lack of space.
-pub(super) const PINNED_BYTES_MIN: u64 = RESERVE_BASE_BYTES / 4;
+const PINNED_BYTES_MIN: u64 = RESERVE_BASE_BYTES / 4;
+
+/// Whether ending the readers would free a good part of a reserve.
+pub(super) fn readers_pin_space(store: &Store) -> bool {
+    store.pinned_bytes() >= PINNED_BYTES_MIN || store.is_replaced_file_pinned()
+}
 
 /// What happens to requests that need space.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -142,7 +147,7 @@ impl Reserve {
 
     fn admit(&mut self, now: Duration, level: ReserveLevel, store: &Store) {
         // Slow readers end while puts wait, which frees their pages.
-        let may_unpin = level == ReserveLevel::Reached && store.pinned_bytes() >= PINNED_BYTES_MIN;
+        let may_unpin = level == ReserveLevel::Reached && readers_pin_space(store);
         let is_settled =
             store.checkpoint_number() >= self.settled_checkpoint && store.shrink_is_idle() && !may_unpin;
         let verdict = if level == ReserveLevel::Reached { Admission::Refuse } else { Admission::Accept };
@@ -206,7 +211,7 @@ impl Reserve {
 
     /// Whether puts lack space while readers pin a good part of a reserve.
     pub(crate) fn is_pinned(&self, store: &Store) -> bool {
-        !self.accepts_puts() && store.pinned_bytes() >= PINNED_BYTES_MIN
+        !self.accepts_puts() && readers_pin_space(store)
     }
 
     /// Whether the store's disk was found full or nearly so since the last call.

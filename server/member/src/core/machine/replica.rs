@@ -343,7 +343,7 @@ impl Replica {
         // The skipped entries may have deleted users or changed their passwords.
         self.shared.logins.tokens.clear();
 
-        store.publish_to(&self.store.reader());
+        store.take_over_from(&self.store);
         self.maintenance.installer.retire(std::mem::replace(&mut self.store, store));
 
         self.reload_from_store()?;

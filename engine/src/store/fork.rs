@@ -41,6 +41,12 @@ impl Fork {
         &mut self.0
     }
 
+    /// Whether its changes may not fit into a file that cannot grow, beside the room for their compaction.
+    pub fn may_not_fit(&mut self) -> bool {
+        self.0.sizes.measure_file(self.0.checkpoints.space());
+        self.0.lacks_room_for_changes()
+    }
+
     /// Keeps all changes in memory, however large they are.
     pub fn forbid_spills(&mut self) {
         if let Some(spilling) = &mut self.0.spilling {

@@ -137,6 +137,12 @@ impl Store {
         self.writable_bytes().is_some_and(|free| free < needed())
     }
 
+    /// Whether the unwritten changes may take from that room, in a file that cannot grow.
+    pub(super) fn lacks_room_for_changes(&self) -> bool {
+        let unwritten = self.dirty.flushable() as u64 + self.unwritten_index_bytes();
+        self.last_free_bytes().is_some_and(|free| free < unwritten + self.room_for_copies_bytes())
+    }
+
     fn room_for_copies_bytes(&self) -> u64 {
         let planned = (self.packed_bytes() / COPIES_DIVISOR).max(ROOMY_BASE_BYTES);
         // The last puts before the refusals take a part of it, and should not wait.

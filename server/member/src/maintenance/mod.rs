@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use trilith_engine::{DefragmentProgress, Store, StoreError};
 use trilith_raft::{Node, RaftError};
-use trilith_rpc::pool::Pool;
 use trilith_rpc::status::Status;
 use trilith_state::apply::quota::Quota;
 
@@ -67,7 +66,7 @@ pub(crate) struct Maintenance {
     pub(crate) disk: DiskPressure,
     pub(crate) reserve: Reserve,
     pub(crate) memory: MemoryPressure,
-    /// Whether a long entry is waiting for [`Store::large_delete_awaits_shrinking`] to end.
+    /// Whether a long entry has lacked room, and waits for [`Store::large_delete_awaits_shrinking`] to end.
     pub(crate) long_entry_awaits_shrinking: bool,
     quota: Quota,
     pub(crate) quota_grace: QuotaGrace,
@@ -189,27 +188,24 @@ impl Maintenance {
     /// the repair may have to fetch.
     pub(crate) fn lacks_room_for_repair(&self, store: &Store) -> bool {
         let is_compacting = self.compactor.is_progressing() || self.compactor.blocking_page().is_some();
-        self.repairer.is_damaged() && is_compacting && store.lacks_room_for_put(store.size_in_use_bytes())
+        // A put counts twice, for its padding. A fetched store has none.
+        let put_bytes = store.size_in_use_bytes() / 2;
+        self.repairer.is_damaged() && is_compacting && store.lacks_room_for_put(put_bytes)
     }
 
-    /// Schedules the retry of a checkpoint that has found the disk full, and ends the readers that are in its way.
-    pub(crate) fn abandon_checkpoint(
-        &mut self,
-        now: Duration,
-        store: &Store,
-        error: &StoreError,
-        budget: &Pool,
-    ) {
+    /// Schedules the retry of a checkpoint that has found the disk full. Returns whether the current readers are in
+    /// its way.
+    pub(crate) fn abandon_checkpoint(&mut self, now: Duration, store: &Store, error: &StoreError) -> bool {
         self.checkpoints.abandoned();
         if !store.no_space() {
-            return self.disk.retry_now(now);
+            self.disk.retry_now(now);
+            return false;
         }
 
         // Readers that begin after the first failure have the current pages, so ending them would free nothing.
-        if !self.disk.is_backing_off() && readers_pin_space(store) {
-            budget.evict_readers();
-        }
+        let is_first_failure = !self.disk.is_backing_off();
         self.disk.store_is_full(now, error);
+        is_first_failure && readers_pin_space(store)
     }
 
     /// Whether a job is running whose result belongs to the current store. The store cannot be replaced meanwhile.

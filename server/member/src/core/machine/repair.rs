@@ -143,9 +143,9 @@ impl RepairDriver {
     /// Asks the leader for a snapshot once single pages have failed for long enough.
     fn fetch_store_if_needed(&mut self, replica: &mut Replica, stall: &Stall) {
         let now = replica.now;
-        let is_short_of_space = replica.maintenance.lacks_room_for_repair(&replica.store);
+        let is_urgent = stall.is_active() || replica.must_hurry_repair();
         let Maintenance { repairer, installer, .. } = &mut replica.maintenance;
-        if !repairer.wants_store(stall.is_active() || is_short_of_space) {
+        if !repairer.wants_store(is_urgent) {
             return;
         }
 

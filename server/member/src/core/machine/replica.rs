@@ -142,10 +142,15 @@ impl Replica {
 
     /// Whether a committed put of this size must wait for a compaction, shrinking or a repair.
     pub(super) fn is_making_room(&self, put_bytes: usize) -> bool {
-        let awaits_repair = self.maintenance.repairer.has_head_start(self.now)
-            && !self.group.is_sole_member()
-            && self.maintenance.lacks_room_for_repair(&self.store);
+        let awaits_repair = self.maintenance.repairer.has_head_start(self.now) && self.must_hurry_repair();
         awaits_repair || self.maintenance.is_making_room(&self.store, put_bytes)
+    }
+
+    /// Whether the repair is about to lose its disk space, and the cluster can commit without this member meanwhile.
+    pub(super) fn must_hurry_repair(&self) -> bool {
+        let is_reachable_voter = |id| self.group.has_voter(id) && self.shared.connections.is_up(id);
+        self.maintenance.lacks_room_for_repair(&self.store)
+            && self.group.peers(is_reachable_voter).len() > self.group.conf_state.voters.len() / 2
     }
 
     /// Whether the rest of the log's space is kept for requests that free space.
@@ -244,12 +249,11 @@ impl Replica {
     pub(super) fn finish_checkpoint(&mut self, done: CheckpointDone) -> Result<(), Fatal> {
         let info = match self.store.finish_checkpoint(done) {
             Err(error) if error.is_no_space() => {
-                self.maintenance.abandon_checkpoint(
-                    self.now,
-                    &self.store,
-                    &error,
-                    self.shared.pools.budget(),
-                );
+                let is_pinned = self.maintenance.abandon_checkpoint(self.now, &self.store, &error);
+                // A sole member refuses all further puts instead.
+                if is_pinned && !self.group.is_sole_member() {
+                    self.shared.pools.budget().evict_readers();
+                }
                 self.check_disk_space();
                 return Ok(());
             }

@@ -82,7 +82,8 @@ impl Applier {
         replica: &mut Replica,
         proposer: &mut Proposer,
     ) -> Option<LongEntryJob> {
-        let awaits_shrinking = self.awaits_fork() && replica.store.large_delete_awaits_shrinking();
+        let awaits_shrinking =
+            replica.maintenance.long_entry_awaits_shrinking && replica.store.large_delete_awaits_shrinking();
         replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
         let awaits_snapshot = replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store();
         if !self.awaits_fork() || awaits_shrinking || awaits_snapshot {
@@ -108,7 +109,7 @@ impl Applier {
         proposer: &mut Proposer,
         result: LongEntryResult,
     ) -> Result<(), Fatal> {
-        let LongEntryResult { written, fork, took } = result;
+        let LongEntryResult { written, mut fork, took } = result;
         let Stage::Running(request, waiter) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("only a running entry has a job")
         };
@@ -116,14 +117,21 @@ impl Applier {
         let (index, term) = (entry.index, entry.term);
         assert_eq!(index, replica.store.applied().0 + 1, "no entry is applied while a long one runs");
 
+        // Only the attempt shows how much space the entry needs.
+        let is_disk_full = matches!(&written, Err(ApplyError::Store(error)) if error.is_no_space());
+        let awaits_shrinking =
+            replica.store.large_delete_awaits_shrinking() && (is_disk_full || fork.may_not_fit());
+        replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
+
         let written = match written {
             // A damaged store must not overtake the snapshot that replaces it.
-            Ok(written) if !replica.awaits_store() => written,
+            Ok(written) if !replica.awaits_store() && !awaits_shrinking => written,
             unusable => {
                 replica.store.discard(fork)?;
                 proposer.proposals.put_back(request.id, waiter);
                 match unusable {
-                    Err(ApplyError::Store(error)) if error.is_no_space() => {
+                    Err(_) if is_disk_full && awaits_shrinking => {}
+                    Err(error) if is_disk_full => {
                         log::warn!(error:%, index;
                             "no space on the disk for a large change; keeping it in memory");
                         self.long_entry.lacks_space = true;

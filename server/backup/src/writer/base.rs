@@ -6,6 +6,7 @@
 use std::io::{self, BufReader, Read};
 use std::sync::{Arc, Mutex, Weak};
 
+use trilith_disk::slice;
 use trilith_member::pace::Pacer;
 
 use super::checksum::Recording;
@@ -40,7 +41,12 @@ fn run(context: &Context, chain: ChainId, stream: &Weak<Stream>) -> io::Result<(
     });
 
     let mut pacer = Pacer::default();
-    let encoded = encode_base(&name, root, &mut || context.pause(&mut pacer))?;
+    // The upload gets the root only after this pass, so its reads must fail to release it.
+    let upload = stream.clone();
+    let is_wanted = move || upload.strong_count() > 0;
+    let encoded =
+        slice::run(is_wanted.clone(), || encode_base(&name, root, &mut || context.pause(&mut pacer)))
+            .map_err(|error| if is_wanted() { error } else { released() })?;
     let max_bytes = encoded.max_bytes;
     let content: Box<dyn Read + Send> = match encryption {
         Some((recipients, summary)) => Box::new(encrypt_piece(recipients, &summary, encoded)),

@@ -81,7 +81,13 @@ impl Context {
 
     /// Pauses between two slices of a job that writes or reads a whole base.
     pub(super) fn pause(&self, pacer: &mut Pacer) {
-        self.clock.pause(pacer.end(self.now(), self.feed.newest().index, Urgency::Background));
+        let pause = pacer.end(self.now(), self.feed.newest().index, Urgency::Background);
+        // A pause is meant to help the writes, but these are waiting for the pages that a base pins.
+        let blocks_writes =
+            self.member.upgrade().is_some_and(|member| member.pools().budget().readers_block_writes());
+        if !blocks_writes {
+            self.clock.pause(pause);
+        }
         pacer.begin(self.now());
     }
 

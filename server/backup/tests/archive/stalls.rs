@@ -194,3 +194,18 @@ fn a_hung_base_does_not_keep_the_store_locked() {
     drop((writer, core));
     store.try_lock().unwrap();
 }
+
+#[test]
+fn an_evicted_base_is_given_up_and_tried_again() {
+    let mut member = Member::start(true);
+    member.run_for(10);
+    member.core.handle().pools().budget().evict_readers();
+    member.run_for(1);
+
+    member.target.blocks_bases.store(false, Ordering::Relaxed);
+    member.blocked.clear();
+    member.settle();
+    assert_eq!((member.metrics().bases.get(), member.metrics().failures.get()), (0, 1));
+    member.run_for(10);
+    assert_eq!((member.metrics().bases.get(), member.metrics().failures.get()), (1, 1));
+}

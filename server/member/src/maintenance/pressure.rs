@@ -10,9 +10,9 @@
 //! follower drops appends, which the leader sends again.
 //!
 //! Proposals wait once three quarters of the memory budget are unwritten, and committed entries once all of it is.
-//! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. In a cluster,
-//! a checkpoint that does not fit ends the responses that pin pages. If it still does not fit, nothing waits any more,
-//! since further entries may free space.
+//! Committed entries also wait before their changes outgrow the free pages of a file that cannot grow. A checkpoint
+//! that does not fit ends the responses that pin pages. If it still does not fit, nothing waits any more, since
+//! further entries may free space.
 
 use std::time::Duration;
 

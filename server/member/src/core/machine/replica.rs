@@ -250,8 +250,7 @@ impl Replica {
         let info = match self.store.finish_checkpoint(done) {
             Err(error) if error.is_no_space() => {
                 let is_pinned = self.maintenance.abandon_checkpoint(self.now, &self.store, &error);
-                // A sole member refuses all further puts instead.
-                if is_pinned && !self.group.is_sole_member() {
+                if is_pinned {
                     self.shared.pools.budget().evict_readers();
                 }
                 self.check_disk_space();

@@ -50,6 +50,8 @@ pub(crate) struct Compactor {
     removed_in_batch: usize,
     /// When the first scan of the current compaction began.
     began_at: Option<Duration>,
+    /// The store's used bytes at that time.
+    size_at_begin: u64,
     log: Option<CompactionLog>,
     /// False until a compaction is requested. Any before that was interrupted by a restart.
     was_requested: bool,
@@ -70,6 +72,7 @@ impl Compactor {
             batch_pause,
             removed_in_batch: 0,
             began_at: None,
+            size_at_begin: 0,
             log: None,
             was_requested: false,
             waiting: Vec::new(),
@@ -89,6 +92,12 @@ impl Compactor {
     /// Whether a compaction is under way, and waits for no repair.
     pub(super) fn is_progressing(&self) -> bool {
         !matches!(self.stage, Stage::Idle | Stage::Blocked(..))
+    }
+
+    /// How much the store has grown during the current compaction, if there is one.
+    pub(super) fn growth_bytes(&self, store: &Store) -> Option<u64> {
+        let size = store.size_in_use_bytes() + store.dirty_bytes() as u64;
+        self.began_at.map(|_| size.saturating_sub(self.size_at_begin))
     }
 
     pub(super) fn is_scanning(&self) -> bool {
@@ -123,7 +132,10 @@ impl Compactor {
 
         if let Some(job) = store.begin_compaction()? {
             self.stage = Stage::Scanning;
-            self.began_at.get_or_insert(now);
+            if self.began_at.is_none() {
+                self.began_at = Some(now);
+                self.size_at_begin = store.size_in_use_bytes();
+            }
             self.log.get_or_insert_with(|| CompactionLog::begin(now, store, !self.was_requested));
             return Ok(Some(job));
         }

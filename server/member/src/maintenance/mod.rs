@@ -184,13 +184,12 @@ impl Maintenance {
             && !self.installer.blocks_store_jobs()
     }
 
-    /// Whether damage may hold up a compaction, while the disk has little more than the room for the whole store that
-    /// the repair may have to fetch.
+    /// Whether the history of a damaged store is about to fill the disk: since its compaction began, it has grown by a
+    /// quarter of the space that is left. The repair may need that space for a whole store.
     pub(crate) fn lacks_room_for_repair(&self, store: &Store) -> bool {
-        let is_compacting = self.compactor.is_progressing() || self.compactor.blocking_page().is_some();
-        // A put counts twice, for its padding. A fetched store has none.
-        let put_bytes = store.size_in_use_bytes() / 2;
-        self.repairer.is_damaged() && is_compacting && store.lacks_room_for_put(put_bytes)
+        // A put counts twice.
+        let is_too_much = |growth_bytes| store.lacks_room_for_put(2 * growth_bytes);
+        self.repairer.is_damaged() && self.compactor.growth_bytes(store).is_some_and(is_too_much)
     }
 
     /// Schedules the retry of a checkpoint that has found the disk full. Returns whether the current readers are in

@@ -146,11 +146,9 @@ impl Replica {
         awaits_repair || self.maintenance.is_making_room(&self.store, put_bytes)
     }
 
-    /// Whether the repair is about to lose its disk space, and the cluster can commit without this member meanwhile.
+    /// Whether a repair from peers is about to lose its disk space.
     pub(super) fn must_hurry_repair(&self) -> bool {
-        let is_reachable_voter = |id| self.group.has_voter(id) && self.shared.connections.is_up(id);
-        self.maintenance.lacks_room_for_repair(&self.store)
-            && self.group.peers(is_reachable_voter).len() > self.group.conf_state.voters.len() / 2
+        self.maintenance.lacks_room_for_repair(&self.store) && !self.group.is_sole_member()
     }
 
     /// Whether the rest of the log's space is kept for requests that free space.

@@ -161,6 +161,10 @@ pub trait Sink: Send + Sync + 'static {
     fn needs_pinned_space(&self) -> bool {
         self.local_member().is_some_and(|member| member.pools().budget().readers_block_writes())
     }
+    /// How often the member has told its readers to release their roots, because its changes do not fit.
+    fn reader_evictions(&self) -> usize {
+        self.local_member().map_or(0, |member| member.pools().budget().reader_evictions())
+    }
     /// All members.
     fn members(&self) -> Result<Vec<Member>, Status>;
     /// The versions of this member and its cluster.

@@ -1,7 +1,7 @@
 //! Sends a snapshot (`POST /raft/snapshot`) to a member that is too far behind to catch up from the log.
 //!
 //! A thread exports a published root, slightly ahead of the connection. A stalled receiver pins only that thread, the
-//! root and a few chunks.
+//! root and a few chunks. The transfer fails if committed changes need the space of that root.
 //!
 //! If the connection breaks, the sender asks for the resume point (GET on the same path) and sends the rest, without
 //! involving raft. etcd refuses the GET; raft then sees a failure and starts again with a newer snapshot.
@@ -87,6 +87,8 @@ enum Failure {
     Thread(#[from] oneshot::error::RecvError),
     #[error("no response within {} s after the last byte", INSTALL_TIMEOUT.as_secs())]
     InstallTimeout,
+    #[error("the disk is full, and committed changes need the space that this snapshot pins")]
+    Evicted,
 }
 
 impl Failure {
@@ -102,6 +104,7 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
+    let evictions = link.sink.reader_evictions();
     let format = fetch_format(link, peer).await;
     if let (Format::Bolt, Some(bytes)) = (format, link.options.metrics.snapshot_size.beyond_quota()) {
         let id = format!("{:x}", peer.id);
@@ -115,7 +118,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
     let mut deadline = Instant::now() + link.timeout(RESUME_TIMEOUT);
     loop {
         let url = peer.url();
-        let (outcome, returned) = post(link, &url, message, (database, offset)).await;
+        let (outcome, returned) = post(link, &url, message, (database, offset), evictions).await;
         let error = match outcome {
             Ok(bytes) => return Ok(bytes),
             Err(error) => error,
@@ -159,6 +162,7 @@ async fn post(
     url: &str,
     message: &Message,
     (database, offset): (ResumableExport, u64),
+    evictions_before: usize,
 ) -> (Result<u64, Failure>, Option<ResumableExport>) {
     assert_eq!(database.position(), offset, "the body continues where the receiver's file ends");
 
@@ -186,10 +190,12 @@ async fn post(
         read_response(url, response, 0).await
     }));
 
+    let is_evicted = || link.sink.reader_evictions() != evictions_before;
     let mut feeding = pin!(feeding);
     let fed = tokio::select! {
         fed = &mut feeding => fed,
         () = &mut exchange => feeding.await,
+        () = overload::until(is_evicted) => return (Err(Failure::Evicted), None),
     };
     let database = match fed {
         Ok(Ok(database)) => database,

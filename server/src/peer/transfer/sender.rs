@@ -22,6 +22,8 @@ use crate::peer::Sink;
 const RETENTION: Duration = Duration::from_secs(90);
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUEUED_CHUNKS_MAX: usize = 8;
+/// A full queue lasts this long at 10 Gbit/s.
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The bytes of a store from an offset to its end.
 pub(in crate::peer) struct StoreBody {
@@ -52,9 +54,12 @@ impl StoreSender {
         let sender = StoreSender { position, requests };
         let (mut chunks, first) = open_body(&export);
 
+        let evictions_before = member.reader_evictions();
         drop(worker::spawn(move || {
             let _permit = permit;
-            while feed(&mut export, chunks).is_ok()
+            let is_evicted = || member.reader_evictions() != evictions_before;
+            while feed(&mut export, chunks, is_evicted).is_ok()
+                && !is_evicted()
                 && let Some((point, respond)) = next_request(&incoming, &*member)
                 && export.seek(point.bytes, point.crc).unwrap_or(false)
             {
@@ -93,11 +98,21 @@ fn open_body(export: &ResumableExport) -> (mpsc::Sender<Bytes>, StoreBody) {
     (to_send, StoreBody { offset, len: export.len().map(|len| len.saturating_sub(offset)), chunks })
 }
 
-/// Sends chunks until the store ends or the body is dropped. Dropping `chunks` ends the body.
-fn feed(export: &mut ResumableExport, chunks: mpsc::Sender<Bytes>) -> Result<(), StoreError> {
-    while let Some(chunk) = export.next()?
-        && chunks.blocking_send(chunk).is_ok()
-    {}
+/// Sends chunks until the store ends, the body is dropped, or the root is evicted. Dropping `chunks` ends the body.
+fn feed(
+    export: &mut ResumableExport,
+    chunks: mpsc::Sender<Bytes>,
+    is_evicted: impl Fn() -> bool,
+) -> Result<(), StoreError> {
+    while !chunks.is_closed() && !is_evicted() {
+        // A blocking send would not notice an eviction while the peer hangs.
+        let Ok(slot) = chunks.try_reserve() else {
+            std::thread::sleep(QUEUE_POLL_INTERVAL);
+            continue;
+        };
+        let Some(chunk) = export.next()? else { break };
+        slot.send(chunk);
+    }
     drop(chunks);
     Ok(())
 }

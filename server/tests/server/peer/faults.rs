@@ -253,6 +253,27 @@ fn a_sent_snapshot_gives_its_pages_to_writes_while_the_receiver_installs_it() {
     });
 }
 
+#[test]
+fn an_eviction_ends_a_stalled_snapshot_and_releases_its_root() {
+    block_on(async {
+        let old = store(2000);
+        let (mut a, _b, _to_a, to_b) = proxied_pair().await;
+        to_b.faults.send_replace(Faults { head: "POST /raft/snapshot", stalls: true, ..Faults::default() });
+        a.transport.send_snapshot(snapshot(1, 2, 0x1f), old.reader().root());
+        let mut new = store(1);
+        new.take_over_from(&old);
+        old.retire();
+
+        let begin = Instant::now();
+        while new.is_replaced_file_pinned() {
+            assert!(begin.elapsed() < WAIT_TIMEOUT, "the root stays pinned");
+            a.core.reader_evictions.fetch_add(1, Ordering::Relaxed);
+            tokio::task::yield_now().await;
+        }
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
+    });
+}
+
 /// Raft then tries again with a later root, which has the repair.
 #[test]
 fn a_snapshot_that_meets_damage_is_not_resumed() {

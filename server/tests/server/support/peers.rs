@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -42,6 +42,7 @@ pub struct FakeCore {
     events: mpsc::UnboundedSender<PeerEvent>,
     pub full: Arc<AtomicBool>,
     pub needs_pinned_space: Arc<AtomicBool>,
+    pub reader_evictions: Arc<AtomicUsize>,
     pub members: Arc<Mutex<Vec<Member>>>,
     pub older_builds: Arc<Mutex<BTreeSet<u64>>>,
     /// A test holds this lock to pause the installation of snapshots.
@@ -55,6 +56,10 @@ impl Sink for FakeCore {
         }
         let _ = self.events.send(event);
         Ok(())
+    }
+
+    fn reader_evictions(&self) -> usize {
+        self.reader_evictions.load(Ordering::Relaxed)
     }
 
     fn needs_pinned_space(&self) -> bool {
@@ -190,6 +195,7 @@ impl BoundNode {
             events: sender,
             full: Arc::default(),
             needs_pinned_space: Arc::default(),
+            reader_evictions: Arc::default(),
             members: Arc::default(),
             older_builds: Arc::default(),
             installing: Arc::default(),

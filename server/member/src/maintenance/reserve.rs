@@ -28,7 +28,7 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 const PINNED_BYTES_MIN: u64 = RESERVE_BASE_BYTES / 4;
 
 /// Whether ending the readers would free a good part of a reserve.
-pub(super) fn readers_pin_space(store: &Store) -> bool {
+pub(crate) fn readers_pin_space(store: &Store) -> bool {
     store.pinned_bytes() >= PINNED_BYTES_MIN || store.is_replaced_file_pinned()
 }
 

@@ -288,6 +288,47 @@ fn a_second_compaction_frees_the_tombstones_that_did_not_fit() {
 }
 
 #[test]
+fn a_large_delete_evicts_readers_before_it_stays_in_memory() {
+    let disk = SimDisk::new();
+    let spilling = Config { wal_segment_bytes: 32 << 20, spill_bytes: 256 << 10, ..config(&disk) };
+    let mut node = TestNode::with(spilling, disk.clone()).unwrap();
+    let mut rng = Rng::new(1);
+    for _ in 0..400 {
+        let puts = (0..100).map(|_| {
+            let key = [b"k", &rng.bytes(100)[..]].concat().into();
+            op(Request::RequestPut(pb::PutRequest { key, ..put("", "v") }))
+        });
+        node.txn(txn(puts.collect(), vec![])).unwrap();
+    }
+    for _ in 0..3 {
+        node.try_put(pb::PutRequest { value: rng.bytes(1 << 20).into(), ..put("large", "") }).unwrap();
+    }
+    node.advance(Duration::from_secs(60));
+
+    let handle = node.handle.clone();
+    let pinned = handle.root();
+    node.compact(node.revision(), true).unwrap();
+    for _ in 0..3 {
+        node.put("checkpoint", "");
+        node.advance(Duration::from_secs(20));
+    }
+    disk.set_limit(Some(0));
+
+    let revision = node.revision();
+    let mut call = pin!(service::kv::delete_range(&handle, delete("k", "l")));
+    while handle.pools().budget().reader_evictions() == 0 {
+        assert!(node.poll(call.as_mut()).is_none(), "the delete has not waited for the reader");
+        node.advance(Duration::from_millis(5));
+    }
+    assert_eq!(node.revision(), revision);
+
+    drop(pinned);
+    node.advance(Duration::from_secs(2));
+    node.run(call).unwrap();
+    assert_eq!(node.range(get_range("k", "l")).unwrap().count, 0);
+}
+
+#[test]
 fn a_snapshot_gets_the_reserve_until_the_store_changes_again() {
     for limit in [100 << 20, 1 << 30] {
         let mut filling = Filling::new(0);

@@ -5,11 +5,14 @@
 //! fails, the fork is discarded, and the entry is later applied from its start.
 //!
 //! The fork *spills* whenever it has dirtied a quarter of the memory budget: it writes its nodes to free pages, but
-//! commits nothing, so after a crash the log replays the entry. A retry on a full disk does without spills. Each
-//! member decides by itself which entries are long, since the result is the same.
+//! commits nothing, so after a crash the log replays the entry. On a full disk it first gets the space of readers
+//! and of replaced leaves, and then does without spills. Each member decides by itself which entries are long,
+//! since the result is the same.
 //!
 //! Later writes and linearizable reads wait for a long entry. A health check does not, and a lease renewal waits only
 //! for entries that revoke its lease. Both still confirm the leader.
+
+use std::time::Duration;
 
 use trilith_raft::Body;
 use trilith_state::apply::ApplyError;
@@ -20,7 +23,10 @@ use crate::core::machine::proposer::Proposer;
 use crate::core::machine::replica::Replica;
 use crate::core::proposals::{Timing, Waiter};
 use crate::error::Fatal;
-use crate::maintenance::{LongEntryJob, LongEntryResult};
+use crate::maintenance::{LongEntryJob, LongEntryResult, readers_pin_space};
+
+/// The time for evicted readers to release their roots. They look for an eviction several times a second.
+const EVICTION_TIME: Duration = Duration::from_secs(1);
 
 /// The request of a long entry.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +40,7 @@ pub(super) struct LongRequest {
 enum Stage {
     #[default]
     None,
-    /// The store cannot be forked yet, because a checkpoint is running, or shrinking must make room first.
+    /// The store cannot be forked yet, because a checkpoint is running, or the entry waits for disk space.
     Waiting(LongRequest, Box<Write>),
     /// The job is running. Holding the waiter here keeps its request from timing out.
     Running(LongRequest, Option<(Waiter, Timing)>),
@@ -46,6 +52,8 @@ pub(super) struct LongEntry {
     stage: Stage,
     /// Set from an attempt that found the disk full until one succeeds.
     lacks_space: bool,
+    /// When such an attempt has evicted the readers.
+    evicted_at: Option<Duration>,
 }
 
 impl LongEntry {
@@ -61,6 +69,7 @@ impl LongEntry {
     /// Records that entries were applied. After a compaction, the one that lacked space may not even be long.
     pub(super) fn queue_advanced(&mut self) {
         self.lacks_space = false;
+        self.evicted_at = None;
     }
 
     /// Forgets the entry, because a snapshot covers it.
@@ -86,7 +95,8 @@ impl Applier {
             replica.maintenance.long_entry_awaits_shrinking && replica.store.large_delete_awaits_shrinking();
         replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
         let awaits_snapshot = replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store();
-        if !self.awaits_fork() || awaits_shrinking || awaits_snapshot {
+        let awaits_readers = self.long_entry.evicted_at.is_some_and(|at| replica.now < at + EVICTION_TIME);
+        if !self.awaits_fork() || awaits_readers || awaits_shrinking || awaits_snapshot {
             return None;
         }
 
@@ -123,6 +133,13 @@ impl Applier {
             replica.store.large_delete_awaits_shrinking() && (is_disk_full || fork.may_not_fit());
         replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
 
+        let evicts =
+            is_disk_full && self.long_entry.evicted_at.is_none() && readers_pin_space(&replica.store);
+        if evicts {
+            replica.shared.pools.budget().evict_readers();
+            self.long_entry.evicted_at = Some(replica.now);
+        }
+
         let written = match written {
             // A damaged store must not overtake the snapshot that replaces it.
             Ok(written) if !replica.awaits_store() && !awaits_shrinking => written,
@@ -130,7 +147,7 @@ impl Applier {
                 replica.store.discard(fork)?;
                 proposer.proposals.put_back(request.id, waiter);
                 match unusable {
-                    Err(_) if is_disk_full && awaits_shrinking => {}
+                    Err(_) if is_disk_full && (awaits_shrinking || evicts) => {}
                     Err(error) if is_disk_full => {
                         log::warn!(error:%, index;
                             "no space on the disk for a large change; keeping it in memory");

@@ -431,7 +431,16 @@ fn applied(dir: &Path) -> u64 {
         dirty_bytes_max: 1 << 20,
         compress: true,
     };
-    trilith_engine::Store::open(options).unwrap().applied().0
+    // A process that another test is starting shares the lock of our previous call, until it executes its program.
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        match trilith_engine::Store::open(options.clone()) {
+            Err(trilith_engine::StoreError::Locked { .. }) if Instant::now() < deadline => {
+                std::thread::yield_now()
+            }
+            opened => return opened.unwrap().applied().0,
+        }
+    }
 }
 
 /// Crashes the shutdown checkpoint before and after each of its steps.

@@ -300,7 +300,7 @@ impl Lessor {
 
     /// All lease ids, ordered by expiry.
     pub fn ids(&self) -> Vec<i64> {
-        // One word, since a list may have millions. It holds the nanoseconds of twice the longest TTL.
+        // The sort key is small because there may be millions. A u64 has the nanoseconds of twice the longest TTL.
         let rank = |lease: &Lease| lease.expiry.map_or(lease.left() as u64, |at| at.as_nanos() as u64);
         let mut ids: Vec<_> = self.leases.iter().map(|(id, lease)| (rank(lease), *id)).collect();
         ids.sort_unstable();

@@ -1,7 +1,7 @@
 //! Lets the streams of a hub share a large pair. It is then in memory only once, and the previous pair of an event
 //! is also read and decompressed only once.
 //!
-//! The table owns no pair. One lives for as long as a stream has it in its output, and so is charged to that stream.
+//! The table owns no pair. One lives for as long as a stream has it in its output.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 

@@ -41,7 +41,7 @@ fn run(context: &Context, chain: ChainId, stream: &Weak<Stream>) -> io::Result<(
     });
 
     let mut pacer = Pacer::default();
-    // The upload gets the root only after this pass, so its reads must fail to release it.
+    // This pass owns the root, so dropping the upload can release it only by canceling the reads.
     let upload = stream.clone();
     let is_wanted = move || upload.strong_count() > 0;
     let encoded =

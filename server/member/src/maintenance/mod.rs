@@ -188,7 +188,7 @@ impl Maintenance {
     /// Whether the history of a damaged store is about to fill the disk: since its compaction began, it has grown by a
     /// quarter of the space that is left. The repair may need that space for a whole store.
     pub(crate) fn lacks_room_for_repair(&self, store: &Store) -> bool {
-        // A put counts twice.
+        // The store doubles the size of a put for its padding, so this asks for four times the growth.
         let is_too_much = |growth_bytes| store.lacks_room_for_put(2 * growth_bytes);
         self.repairer.is_damaged() && self.compactor.growth_bytes(store).is_some_and(is_too_much)
     }

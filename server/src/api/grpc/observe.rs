@@ -1,4 +1,4 @@
-//! The Observe call: streams the leaders of an election, within the same limits as a watch stream.
+//! The Observe call: streams the leaders of an election, taking turns with watch streams.
 
 use std::future::poll_fn;
 use std::pin::pin;

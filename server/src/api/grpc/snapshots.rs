@@ -60,7 +60,7 @@ pub(super) async fn send(
     // Only now, so that a waiting snapshot pins nothing. This checks the permission again, for the data that it gets.
     let snapshot = snapshot::begin_as(core, format)?;
 
-    // A backup is worth more than the puts that a full disk can refuse, so only committed ones end it.
+    // Unlike a list, a snapshot continues while puts are refused. Only committed changes that lack space end it.
     overload::unless_evicted(core.pools().budget(), Box::pin(send_parts(snapshot, responses))).await
 }
 

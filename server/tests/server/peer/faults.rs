@@ -264,9 +264,10 @@ fn an_eviction_ends_a_stalled_snapshot_and_releases_its_root() {
         new.take_over_from(&old);
         old.retire();
 
-        let begin = Instant::now();
+        // After 30 seconds, the timeout of the stalled write could end the transfer too.
+        let deadline = Instant::now() + Duration::from_secs(20);
         while new.is_replaced_file_pinned() {
-            assert!(begin.elapsed() < WAIT_TIMEOUT, "the root stays pinned");
+            assert!(Instant::now() < deadline, "the root stays pinned");
             a.core.reader_evictions.fetch_add(1, Ordering::Relaxed);
             tokio::task::yield_now().await;
         }

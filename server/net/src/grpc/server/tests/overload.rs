@@ -537,15 +537,13 @@ fn one_stalled_connection_keeps_its_lists_and_leaves_room_for_others() {
     });
 }
 
-#[test]
-fn a_long_response_ends_when_writes_need_its_disk_space() {
-    with_service(async |_, service| {
+/// Begins an endless response while writes are blocked, and asserts that `event` ends it before its grace is over.
+fn assert_ends_late_response(event: fn(&trilith_rpc::pool::Pool)) {
+    with_service(async move |_, service| {
         let budget = service.pools.budget();
-        // The response begins during one blockage, and lasts into the next.
         budget.set_readers_block_writes(true);
         let endless = async {
-            budget.set_readers_block_writes(false);
-            budget.set_readers_block_writes(true);
+            event(budget);
             std::future::pending().await
         };
         let ended = crate::overload::unless_blocking_writes::<()>(budget, endless);
@@ -555,18 +553,17 @@ fn a_long_response_ends_when_writes_need_its_disk_space() {
 }
 
 #[test]
-fn an_eviction_ends_a_response_that_began_while_writes_were_blocked() {
-    with_service(async |_, service| {
-        let budget = service.pools.budget();
+fn a_long_response_ends_when_writes_need_its_disk_space() {
+    // The response lasts into the next blockage.
+    assert_ends_late_response(|budget| {
+        budget.set_readers_block_writes(false);
         budget.set_readers_block_writes(true);
-        let endless = async {
-            budget.evict_readers();
-            std::future::pending().await
-        };
-        let ended = crate::overload::unless_blocking_writes::<()>(budget, endless);
-        let ended = tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
-        assert_eq!(ended.unwrap_err().code, Code::Unavailable);
     });
+}
+
+#[test]
+fn an_eviction_ends_a_response_that_began_while_writes_were_blocked() {
+    assert_ends_late_response(trilith_rpc::pool::Pool::evict_readers);
 }
 
 #[test]

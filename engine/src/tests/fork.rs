@@ -148,6 +148,26 @@ fn a_fork_that_finds_the_disk_full_leaves_no_trace() {
 }
 
 #[test]
+fn a_fork_can_spill_after_an_abandoned_checkpoint() {
+    let (disk, seed) = (SimDisk::new(), seed(4));
+    let [_, after] = expected(seed);
+    let mut store = filled_with(Options { compress: false, ..sim_options(&disk) }, seed);
+    disk.set_limit(Some(0));
+    while !store.no_space() {
+        let done = store.begin_checkpoint().unwrap().run().unwrap();
+        assert!(store.finish_checkpoint(done).unwrap_err().is_no_space());
+    }
+
+    disk.set_limit(None);
+    let mut fork = store.fork(SPILL_BYTES).unwrap();
+    large_txn(fork.store()).unwrap();
+    store.merge(fork);
+    checkpoint(&mut store);
+    store.check().unwrap();
+    assert_eq!(summary(Store::open(sim_options(&disk.fork())).unwrap().view()), after);
+}
+
+#[test]
 fn a_root_shows_each_state_within_a_transaction() {
     let mut store = Store::open(sim_options(&SimDisk::new())).unwrap();
     // With this many versions, a range seeks instead of stepping.

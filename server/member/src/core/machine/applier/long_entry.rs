@@ -46,14 +46,22 @@ enum Stage {
     Running(LongRequest, Option<(Waiter, Timing)>),
 }
 
+/// What was last done for an entry whose spills have found the disk full.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Remedy {
+    #[default]
+    None,
+    /// The readers were evicted, and get some time to release their roots.
+    Eviction { retry_at: Duration },
+    /// The entry does without spills. Waiting for space would also block the compaction that frees it.
+    Memory,
+}
+
 /// The state of the long entry at the front of the queue, if there is one.
 #[derive(Debug, Default)]
 pub(super) struct LongEntry {
     stage: Stage,
-    /// Set from an attempt that found the disk full until one succeeds.
-    lacks_space: bool,
-    /// When such an attempt has evicted the readers.
-    evicted_at: Option<Duration>,
+    remedy: Remedy,
 }
 
 impl LongEntry {
@@ -68,8 +76,18 @@ impl LongEntry {
 
     /// Records that entries were applied. After a compaction, the one that lacked space may not even be long.
     pub(super) fn queue_advanced(&mut self) {
-        self.lacks_space = false;
-        self.evicted_at = None;
+        self.remedy = Remedy::None;
+    }
+
+    /// Chooses the next remedy, after the entry at `index` has found the disk full.
+    fn escalate(&mut self, replica: &Replica, index: u64, error: &ApplyError) {
+        if self.remedy == Remedy::None && readers_pin_space(&replica.store) {
+            replica.shared.pools.budget().evict_readers();
+            self.remedy = Remedy::Eviction { retry_at: replica.now + EVICTION_TIME };
+        } else if !replica.maintenance.long_entry_awaits_shrinking {
+            log::warn!(error:%, index; "no space on the disk for a large change; keeping it in memory");
+            self.remedy = Remedy::Memory;
+        }
     }
 
     /// Forgets the entry, because a snapshot covers it.
@@ -95,14 +113,14 @@ impl Applier {
             replica.maintenance.long_entry_awaits_shrinking && replica.store.large_delete_awaits_shrinking();
         replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
         let awaits_snapshot = replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store();
-        let awaits_readers = self.long_entry.evicted_at.is_some_and(|at| replica.now < at + EVICTION_TIME);
+        let awaits_readers =
+            matches!(self.long_entry.remedy, Remedy::Eviction { retry_at } if replica.now < retry_at);
         if !self.awaits_fork() || awaits_readers || awaits_shrinking || awaits_snapshot {
             return None;
         }
 
         let mut fork = replica.store.fork(replica.config.spill_bytes)?;
-        // Waiting for space would also block the compaction that frees it.
-        if self.long_entry.lacks_space || replica.store.no_space() {
+        if self.long_entry.remedy == Remedy::Memory {
             fork.forbid_spills();
         }
         let Stage::Waiting(request, write) = std::mem::take(&mut self.long_entry.stage) else {
@@ -133,13 +151,6 @@ impl Applier {
             replica.store.large_delete_awaits_shrinking() && (is_disk_full || fork.may_not_fit());
         replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
 
-        let evicts =
-            is_disk_full && self.long_entry.evicted_at.is_none() && readers_pin_space(&replica.store);
-        if evicts {
-            replica.shared.pools.budget().evict_readers();
-            self.long_entry.evicted_at = Some(replica.now);
-        }
-
         let written = match written {
             // A damaged store must not overtake the snapshot that replaces it.
             Ok(written) if !replica.awaits_store() && !awaits_shrinking => written,
@@ -147,12 +158,7 @@ impl Applier {
                 replica.store.discard(fork)?;
                 proposer.proposals.put_back(request.id, waiter);
                 match unusable {
-                    Err(_) if is_disk_full && (awaits_shrinking || evicts) => {}
-                    Err(error) if is_disk_full => {
-                        log::warn!(error:%, index;
-                            "no space on the disk for a large change; keeping it in memory");
-                        self.long_entry.lacks_space = true;
-                    }
+                    Err(error) if is_disk_full => self.long_entry.escalate(replica, index, &error),
                     Err(error) => return self.roll_back_or_fail(replica, proposer, entry, error),
                     Ok(_) => {}
                 }

@@ -195,6 +195,7 @@ impl Compactor {
         log::error!(error:%; "compaction scan failed; old revisions are kept until the next compaction");
         self.fail_waiting(&error.into(), responses);
         self.stage = Stage::Idle;
+        self.began_at = None;
     }
 
     fn fail_waiting(&mut self, status: &Status, responses: &mut ResponseQueue) {

@@ -19,7 +19,9 @@ use super::{
 use crate::peer::link::{Link, Peer};
 use crate::peer::response::{ErrorResponse, add, with_type};
 use crate::peer::stream::ResponseBody;
-use crate::peer::transfer::{Format, OFFSET_HEADER, ResumableExport, ResumePoint, StoreBody, StoreSender};
+use crate::peer::transfer::{
+    Eviction, Format, OFFSET_HEADER, ResumableExport, ResumePoint, StoreBody, StoreSender,
+};
 
 fn unavailable(error: impl Display) -> ErrorResponse {
     ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
@@ -90,10 +92,11 @@ async fn send_store(
     let format =
         Format::for_image_version(headers.get(IMAGE_HEADER).map_or(&[][..], |version| version.as_bytes()));
     let (root, position) = handle.store_for_peer().map_err(unavailable)?;
-    let measured = worker::spawn(move || (ResumableExport::new(root, format), permit)).await;
-    let (export, permit) = measured.map_err(unavailable)?;
+    let eviction = Eviction::next_of(&link.sink);
+    let measure = eviction.canceling(move || (ResumableExport::new(root, format), permit));
+    let (export, permit) = worker::spawn(measure).await.map_err(unavailable)?;
     let (sender, body) =
-        StoreSender::start(export.map_err(unavailable)?, position, permit, link.sink.clone());
+        StoreSender::start(export.map_err(unavailable)?, position, permit, link.sink.clone(), eviction);
 
     let resuming_peer = peer.filter(|_| headers.contains_key(OFFSET_HEADER));
     let response = store_response(&sender.position, body, resuming_peer.is_some());

@@ -30,7 +30,9 @@ use trilith_proto::raftpb::Message;
 use super::metadata_index;
 use crate::peer::PeerError;
 use crate::peer::link::{Link, Peer};
-use crate::peer::transfer::{Format, IMAGE_VERSION_PATH, OFFSET_HEADER, ResumableExport, ResumePoint};
+use crate::peer::transfer::{
+    Eviction, Format, IMAGE_VERSION_PATH, OFFSET_HEADER, ResumableExport, ResumePoint,
+};
 
 /// Generous, because the receiver may be waiting for its disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,7 +106,7 @@ impl Failure {
 
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
-    let evictions = link.sink.reader_evictions();
+    let eviction = Eviction::next_of(&link.sink);
     let format = fetch_format(link, peer).await;
     if let (Format::Bolt, Some(bytes)) = (format, link.options.metrics.snapshot_size.beyond_quota()) {
         let id = format!("{:x}", peer.id);
@@ -112,13 +114,14 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
             "sending a snapshot that exceeds the quota; if the receiver is etcd with the same quota, it will raise \
              NOSPACE for the whole cluster: restart it with a higher --quota-backend-bytes, or remove it");
     }
-    let mut database = worker::spawn(move || ResumableExport::new(root, format)).await??;
+    let mut database =
+        worker::spawn(eviction.canceling(move || ResumableExport::new(root, format))).await??;
 
     let mut offset = 0;
     let mut deadline = Instant::now() + link.timeout(RESUME_TIMEOUT);
     loop {
         let url = peer.url();
-        let (outcome, returned) = post(link, &url, message, (database, offset), evictions).await;
+        let (outcome, returned) = post(link, &url, message, (database, offset), &eviction).await;
         let error = match outcome {
             Ok(bytes) => return Ok(bytes),
             Err(error) => error,
@@ -135,11 +138,11 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         let Some(resume_point) = resume_point else { return Err(error) };
 
         // The receiver's bytes must be a prefix of this export, or its file would mix two states.
-        let (rest, same) = worker::spawn(move || {
+        let (rest, same) = worker::spawn(eviction.canceling(move || {
             let mut rest = rest;
             let same = rest.seek(resume_point.bytes, resume_point.crc);
             (rest, same)
-        })
+        }))
         .await?;
         if !same? {
             return Err(error);
@@ -162,7 +165,7 @@ async fn post(
     url: &str,
     message: &Message,
     (database, offset): (ResumableExport, u64),
-    evictions_before: usize,
+    eviction: &Eviction,
 ) -> (Result<u64, Failure>, Option<ResumableExport>) {
     assert_eq!(database.position(), offset, "the body continues where the receiver's file ends");
 
@@ -190,12 +193,11 @@ async fn post(
         read_response(url, response, 0).await
     }));
 
-    let is_evicted = || link.sink.reader_evictions() != evictions_before;
     let mut feeding = pin!(feeding);
     let fed = tokio::select! {
         fed = &mut feeding => fed,
         () = &mut exchange => feeding.await,
-        () = overload::until(is_evicted) => return (Err(Failure::Evicted), None),
+        () = overload::until(|| eviction.has_happened()) => return (Err(Failure::Evicted), None),
     };
     let database = match fed {
         Ok(Ok(database)) => database,

@@ -10,12 +10,14 @@
 //! a repair, the peer keeps its root for 90 seconds. That transfer starts again if either process restarts, or if the
 //! peer is an older build.
 
+mod eviction;
 mod export;
 mod receiver;
 mod sender;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::eviction::Eviction;
 pub(super) use self::export::{Format, IMAGE_VERSION_PATH, ResumableExport};
 pub(super) use self::receiver::{ResumeError, SaveError, StoreReceiver};
 pub(super) use self::sender::{StoreBody, StoreSender};

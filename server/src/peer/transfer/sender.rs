@@ -15,6 +15,7 @@ use trilith_process::worker;
 use trilith_proto::raftpb::SnapshotMetadata;
 
 use super::ResumePoint;
+use super::eviction::Eviction;
 use super::export::ResumableExport;
 use crate::peer::Sink;
 
@@ -49,17 +50,16 @@ impl StoreSender {
         position: SnapshotMetadata,
         permit: OwnedSemaphorePermit,
         member: Arc<dyn Sink>,
+        eviction: Eviction,
     ) -> (StoreSender, StoreBody) {
         let (requests, incoming) = blocking::channel::<(ResumePoint, oneshot::Sender<StoreBody>)>();
         let sender = StoreSender { position, requests };
         let (mut chunks, first) = open_body(&export);
 
-        let evictions_before = member.reader_evictions();
-        drop(worker::spawn(move || {
+        drop(worker::spawn(eviction.clone().canceling(move || {
             let _permit = permit;
-            let is_evicted = || member.reader_evictions() != evictions_before;
-            while feed(&mut export, chunks, is_evicted).is_ok()
-                && !is_evicted()
+            while feed(&mut export, chunks, &eviction).is_ok()
+                && !eviction.has_happened()
                 && let Some((point, respond)) = next_request(&incoming, &*member)
                 && export.seek(point.bytes, point.crc).unwrap_or(false)
             {
@@ -68,7 +68,7 @@ impl StoreSender {
                 drop(respond.send(body));
                 chunks = next;
             }
-        }));
+        })));
         (sender, first)
     }
 
@@ -102,9 +102,9 @@ fn open_body(export: &ResumableExport) -> (mpsc::Sender<Bytes>, StoreBody) {
 fn feed(
     export: &mut ResumableExport,
     chunks: mpsc::Sender<Bytes>,
-    is_evicted: impl Fn() -> bool,
+    eviction: &Eviction,
 ) -> Result<(), StoreError> {
-    while !chunks.is_closed() && !is_evicted() {
+    while !chunks.is_closed() && !eviction.has_happened() {
         // A blocking send would not notice an eviction while the peer hangs.
         let Ok(slot) = chunks.try_reserve() else {
             std::thread::sleep(QUEUE_POLL_INTERVAL);

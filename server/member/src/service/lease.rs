@@ -1,13 +1,15 @@
 //! The Lease service: grant, revoke, keep alive, time to live and list.
 
+use std::time::Duration;
+
 use trilith_engine::TreeId;
 use trilith_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
-use trilith_rpc::holder::Holder;
 use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::{Body, Response};
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::command::Command;
@@ -22,6 +24,9 @@ use crate::core::Handle;
 const LISTED_LEASE_BYTES: usize = 40;
 /// A list of fewer leases is a small response, which does not wait for memory.
 const LONG_LIST_LEASES_MIN: usize = 2000;
+/// A very long list looks for memory at this interval, and for as long as other large reads wait.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MEMORY_POLLS_MAX: usize = 500;
 
 fn header(handle: &Handle) -> Option<ResponseHeader> {
     let root = handle.root();
@@ -111,7 +116,7 @@ pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Response, 
     let count = handle.lease_count();
     let _memory = match count {
         ..LONG_LIST_LEASES_MIN => None,
-        _ => Some(Holder::new(handle.pools().budget()).reserve(count * LISTED_LEASE_BYTES).await),
+        _ => Some(reserve_list(handle, count * LISTED_LEASE_BYTES).await?),
     };
 
     let leases = handle.leases();
@@ -127,4 +132,21 @@ pub async fn leases(handle: &Handle, _: LeaseLeasesRequest) -> Result<Response, 
     }
     let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
     Ok(Response::of(&LeaseLeasesResponse { header: header(handle), leases }))
+}
+
+/// Waits for the memory of a list. A very long one must not queue for it, since all other waiters would be held up.
+async fn reserve_list(handle: &Handle, bytes: usize) -> Result<Reservation, Status> {
+    let budget = handle.pools().budget();
+    if bytes <= budget.turn_bytes_max() {
+        return Ok(budget.reserve(bytes).await);
+    }
+
+    for _ in 0..MEMORY_POLLS_MAX {
+        // A list that exceeds the budget is built when little else is.
+        if budget.used() <= budget.limit().saturating_sub(bytes).max(budget.turn_bytes_max()) {
+            return Ok(budget.charge(bytes));
+        }
+        handle.runtime().timer(MEMORY_POLL_INTERVAL).await;
+    }
+    Err(status::TOO_MANY_REQUESTS)
 }

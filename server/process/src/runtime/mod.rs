@@ -3,6 +3,7 @@
 pub mod event_fd;
 mod page_loads;
 
+use std::cell::RefCell;
 use std::io;
 use std::time::Duration;
 
@@ -20,11 +21,16 @@ pub use page_loads::disable_io_uring;
 /// The nice value of blocking threads. Next to a busy thread that serves connections, such a thread gets a quarter of
 /// a processor.
 const NICE: i32 = 5;
-/// Enough for three full queues of long reads, and the core's jobs. tokio starts a thread whenever none is idle yet,
+/// Enough for all queues of reads, and the core's jobs. tokio starts a thread whenever none is idle yet,
 /// so a burst of short reads can reach any limit.
 const BLOCKING_THREADS_MAX: usize = 256;
 /// The stack of a thread with a runtime: the usual size of the main thread's, whose work it shares.
 const STACK_BYTES: usize = 8 << 20;
+
+thread_local! {
+    /// The runtime that runs this thread's blocking work, if that is not its own.
+    static BLOCKING_POOL: RefCell<Option<runtime::Handle>> = const { RefCell::new(None) };
+}
 
 /// Uses the tokio runtime of the calling thread.
 #[derive(Debug)]
@@ -32,7 +38,10 @@ pub struct Tokio;
 
 impl Runtime for Tokio {
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        tokio::task::spawn_blocking(work);
+        BLOCKING_POOL.with_borrow(|shared| match shared {
+            Some(runtime) => runtime.spawn_blocking(work),
+            None => tokio::task::spawn_blocking(work),
+        });
     }
 
     fn spawn_recovery(&self, work: Box<dyn FnOnce() + Send>) {
@@ -88,6 +97,12 @@ where
     // The receiver is gone when the process ends early.
     std::thread::Builder::new().name(name).stack_size(STACK_BYTES).spawn(move || drop(ended.send(run())))?;
     Ok(end)
+}
+
+/// Makes the calling thread use the blocking threads of another runtime. An idle thread keeps its heap for a while,
+/// so with a pool each, memory would grow with the number of threads that serve connections.
+pub fn share_blocking_pool(runtime: runtime::Handle) {
+    BLOCKING_POOL.set(Some(runtime));
 }
 
 /// Lowers the priority of the calling thread below those that serve connections. It still makes progress when they are

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use tokio::sync::mpsc;
-use trilith_process::runtime::spawn_thread;
+use trilith_process::runtime::{share_blocking_pool, spawn_thread};
 use trilith_rpc::url::Url;
 
 use super::accept::{self, Incoming, Port};
@@ -86,7 +86,11 @@ impl Server {
         let mut threads = Vec::new();
         for (number, incoming) in (1..).zip(incoming) {
             let (routes, stop) = (routes.clone(), stop.clone());
+            let parent = tokio::runtime::Handle::try_current();
             let worker = move || async move {
+                if let Ok(parent) = parent {
+                    share_blocking_pool(parent);
+                }
                 routes.begin_thread();
                 serve(incoming, routes, options, stop).await
             };

@@ -2,8 +2,8 @@
 //! those that serve connections.
 //!
 //! Long reads run in slices and take turns. A response that is read at the pace of a slow client consists of many
-//! short reads, so it never holds a slot while it waits. Scans of the whole store have their own slots. So do reads
-//! for a peer's repair, which keep the core's priority.
+//! short reads, so it never holds a slot while it waits. Scans of the whole store and the steps of watch streams have
+//! their own slots. So do reads for a peer's repair, which keep the core's priority.
 
 mod queue;
 
@@ -27,6 +27,7 @@ pub use self::queue::CONNECTION_THREADS_MAX;
 pub use trilith_disk::slice::{spend, without_pause};
 
 static READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
+static STEPS: ReadQueue = ReadQueue::of_short_reads(|runtime, work| runtime.spawn_blocking(work));
 static SCANS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static INSPECTIONS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_blocking(work));
 static REPAIR_READS: ReadQueue = ReadQueue::new(|runtime, work| runtime.spawn_recovery(work));
@@ -75,6 +76,14 @@ pub async fn respond(
     // The embedding takes over the charge, so it must not pause the handler before that.
     scope::note_queued();
     Ok(read_in(&READS, runtime, charged).await?.0)
+}
+
+/// Like [`read`], for a bounded step of a stream. Thousands of those can be due at once.
+pub async fn step<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    read_in(&STEPS, runtime, work).await
 }
 
 /// Like [`read`], for a scan of the whole store, which would keep a thread from the shorter reads for too long.

@@ -104,6 +104,19 @@ impl Selector {
 }
 
 impl Delivery {
+    /// Moves the changes of later revisions than the first to a delivery of their own, if there are any.
+    pub fn split_after_first_revision(&mut self) -> Option<Delivery> {
+        let Payload::Changes { revision, changes } = &mut self.payload else { return None };
+        let end = changes.iter().position(|change| change.revision.main > changes[0].revision.main)?;
+        let payload = Payload::Changes { revision: *revision, changes: changes.split_off(end) };
+        Some(Delivery { payload, ..*self })
+    }
+
+    /// Whether its response has data from the store, and so may have any size.
+    pub(super) fn reads_store(&self) -> bool {
+        self.prev_kv || matches!(self.payload, Payload::Stored { .. })
+    }
+
     /// The number of changes in memory.
     pub fn events(&self) -> usize {
         match &self.payload {

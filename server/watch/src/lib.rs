@@ -19,6 +19,7 @@ mod delivery;
 mod encode;
 mod event;
 mod matcher;
+mod observed;
 mod pins;
 mod search;
 mod shared;
@@ -35,8 +36,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use trilith_engine::{Change, Reader, Revision, Root, StoreError, View};
+use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pool, Reservation};
@@ -54,6 +54,7 @@ use state::{State, Work};
 pub use batch::Batch;
 pub use delivery::{Delivery, Payload, Span};
 pub use encode::Encoder;
+pub use observed::{ObservedValue, ObservedValues};
 pub use state::{Counts, Created, Refused};
 pub use transfer::{Chunk, Transfer};
 pub use trilith_rpc::allowance;
@@ -87,8 +88,7 @@ pub struct Hub {
     catching_up: Arc<()>,
     /// Previous pairs, by the change that replaced them.
     previous: Arc<SharedPairs>,
-    /// What the observers of elections are sending, by the change that wrote it.
-    observed: Arc<SharedPairs>,
+    observed: ObservedValues,
 }
 
 impl Hub {
@@ -96,6 +96,7 @@ impl Hub {
     pub fn new(reader: Reader, runtime: &'static dyn Runtime, pool: Arc<Pool>) -> Arc<Hub> {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
+        let observed = ObservedValues::new(&pool);
         Arc::new(Hub {
             reader,
             runtime,
@@ -108,7 +109,7 @@ impl Hub {
             open_streams: AtomicUsize::new(0),
             catching_up: Arc::default(),
             previous: Arc::default(),
-            observed: Arc::default(),
+            observed,
         })
     }
 
@@ -290,23 +291,12 @@ impl Hub {
     pub async fn first_changes(&self, span: &Span, count: usize) -> Result<Vec<Change>, StoreError> {
         let pin = self.pin_of(span);
         let span = span.clone();
-        let shared = Arc::clone(&self.observed);
-        let read = move |view: View<'_>| {
-            let mut changes = transfer::first_changes(&view, &span, count)?;
-            for change in &mut changes {
-                // The key may be a slice of the pair, and would keep this copy.
-                change.key = Bytes::copy_from_slice(&change.key);
-                change.kv = shared.deduplicate(change.revision, change.kv.clone());
-            }
-            Ok(changes)
-        };
-        self.read(pin, false, read).await
+        self.read(pin, false, move |view| transfer::first_changes(&view, &span, count)).await
     }
 
-    /// Returns another stream's copy of a large value that was written at this revision, if there is one.
-    pub fn deduplicate_value(&self, revision: i64, value: Bytes) -> Bytes {
-        // No change has this sub-revision, so the value does not displace its own pair.
-        self.observed.deduplicate(Revision { main: revision, sub: -1 }, value)
+    /// The values that the observers of elections are sending.
+    pub fn observed(&self) -> &ObservedValues {
+        &self.observed
     }
 
     fn pin_of(&self, span: &Span) -> HistoryPin {
@@ -384,7 +374,7 @@ async fn read_blocking<T: Send + 'static>(
     runtime: &dyn Runtime,
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    blocking::read(runtime, move || Ok(read()))
+    blocking::step(runtime, move || Ok(read()))
         .await
         .map_err(|error| StoreError::Inconsistent(error.to_string()))?
 }
@@ -449,9 +439,10 @@ impl Stream {
         self.hub.lock().tick_progress(self.key);
     }
 
-    /// Whether the next poll begins new work. The caller must have sent or given back its earlier deliveries.
-    pub fn has_more_work(&mut self) -> bool {
-        self.long_round.is_none() && self.hub.lock().has_more_work(self.key)
+    /// Whether the next poll begins more than a small response. The caller must have sent or given back its earlier
+    /// deliveries.
+    pub fn has_costly_work(&mut self) -> bool {
+        self.long_round.is_none() && self.hub.lock().has_costly_work(self.key)
     }
 
     /// Waits for the next deliveries, in order. The result may be empty after a round of catching up that found

@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 use trilith_engine::Revision;
-use trilith_rpc::response::PIECE_BYTES_MIN;
 
 /// The number of large pairs that a stream can have in its output.
 const SLOTS: usize = 1024;
@@ -33,23 +32,22 @@ impl AsRef<[u8]> for Owner {
 
 impl SharedPairs {
     pub(super) fn get(&self, change: Revision) -> Option<Bytes> {
-        let pair = self.slots().get(slot(change)).filter(|(found, _)| *found == change)?.1.upgrade()?;
-        Some(Bytes::from_owner(Owner(pair)))
+        Some(Bytes::from_owner(Owner(self.find(change)?)))
     }
 
     pub(super) fn add(&self, change: Revision, pair: Bytes) -> Bytes {
+        Bytes::from_owner(Owner(self.insert(change, pair)))
+    }
+
+    pub(super) fn find(&self, change: Revision) -> Option<Arc<Bytes>> {
+        self.slots().get(slot(change)).filter(|(found, _)| *found == change)?.1.upgrade()
+    }
+
+    pub(super) fn insert(&self, change: Revision, pair: Bytes) -> Arc<Bytes> {
         let (pair, mut slots) = (Arc::new(pair), self.slots());
         slots.resize_with(SLOTS, Slot::default);
         slots[slot(change)] = (change, Arc::downgrade(&pair));
-        Bytes::from_owner(Owner(pair))
-    }
-
-    /// Returns the copy that another stream has of these bytes, or else offers these to the others.
-    pub(super) fn deduplicate(&self, change: Revision, bytes: Bytes) -> Bytes {
-        if bytes.len() < PIECE_BYTES_MIN {
-            return bytes;
-        }
-        self.get(change).filter(|shared| *shared == bytes).unwrap_or_else(|| self.add(change, bytes))
+        pair
     }
 
     fn slots(&self) -> MutexGuard<'_, Vec<Slot>> {

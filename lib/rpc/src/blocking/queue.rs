@@ -23,6 +23,7 @@ type Work = Box<dyn FnOnce() + Send>;
 
 pub(super) struct ReadQueue {
     spawn: fn(&dyn Runtime, Work),
+    threads_max: usize,
     state: Mutex<State>,
 }
 
@@ -57,7 +58,14 @@ impl ReadQueue {
             running: 0,
             awaiting_slot: Turns::new(),
         };
-        ReadQueue { spawn, state: Mutex::new(state) }
+        ReadQueue { spawn, threads_max: THREADS_MAX, state: Mutex::new(state) }
+    }
+
+    /// A queue of reads that end within about a slice. More threads would only wait, and each keeps its own heap.
+    pub(super) const fn of_short_reads(spawn: fn(&dyn Runtime, Work)) -> ReadQueue {
+        let mut queue = ReadQueue::new(spawn);
+        queue.threads_max = CONNECTION_THREADS_MAX;
+        queue
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -74,7 +82,7 @@ impl ReadQueue {
             return false;
         }
         *admitted += 1;
-        if state.threads == THREADS_MAX {
+        if state.threads == self.threads_max {
             state.awaiting_thread.push(connection, 1, (connection, work));
             return false;
         }

@@ -60,13 +60,21 @@ pub(super) fn claims(name: &[u8]) -> RangeRequest {
 
 /// Reads the oldest key under a name.
 pub(super) async fn first(handle: &Handle, name: &[u8]) -> Result<RangeResponse, Status> {
-    let oldest = RangeRequest {
+    read(handle, oldest(name)).await
+}
+
+/// Like [`first`], from this member's state.
+pub(super) async fn first_applied(handle: &Handle, name: &[u8]) -> Result<RangeResponse, Status> {
+    read(handle, RangeRequest { serializable: true, ..oldest(name) }).await
+}
+
+fn oldest(name: &[u8]) -> RangeRequest {
+    RangeRequest {
         sort_target: SortTarget::Create.into(),
         sort_order: SortOrder::Ascend.into(),
         limit: 1,
         ..claims(name)
-    };
-    read(handle, oldest).await
+    }
 }
 
 /// Reads a range and decodes the response, which is expected to be small.

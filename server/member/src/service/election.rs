@@ -10,7 +10,9 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use trilith_engine::{Change, StoreError};
 use trilith_proto::etcdserverpb::request_op::Request as Op;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
-use trilith_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, ResponseHeader, WatchCreateRequest};
+use trilith_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
+};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -18,7 +20,7 @@ use trilith_proto::v3electionpb::{
 };
 use trilith_rpc::response::{PIECE_BYTES_MIN, Pieces, Response, put_frame_header};
 use trilith_rpc::status::{self, Status};
-use trilith_watch::{Delivery, Payload, Stream};
+use trilith_watch::{Delivery, ObservedValue, Payload, Stream};
 
 use super::claim::{self, Claim, as_client_error, txn_if_created_at};
 use super::watch;
@@ -105,6 +107,15 @@ enum LeaderEvent {
     Lost,
 }
 
+/// One response of an observer.
+#[derive(Debug)]
+pub struct Observation {
+    /// The encoded LeaderResponse.
+    pub response: Pieces,
+    /// The piece that all observers share, if the value is large. Keep it until the response is sent.
+    pub value: Option<ObservedValue>,
+}
+
 /// [`Stream::poll_deliveries`], or a function that delays it.
 pub trait PollDeliveries:
     Fn(&mut Stream, &mut Context<'_>) -> Poll<Result<Vec<Delivery>, StoreError>>
@@ -123,15 +134,15 @@ impl Observer {
 
     /// Waits for the next response. The future can be dropped and the method called again.
     pub async fn next(&mut self) -> Result<Response, Status> {
-        Ok(encode_leader(self.next_leader(&Stream::poll_deliveries).await?)?.into())
+        Ok(self.next_leader(&Stream::poll_deliveries).await?.response.into())
     }
 
-    /// Like [`Observer::next`], before the encoding. All observers share a large value.
-    pub async fn next_leader(&mut self, poll: &impl PollDeliveries) -> Result<LeaderResponse, Status> {
+    /// Like [`Observer::next`], without a copy of a large value.
+    pub async fn next_leader(&mut self, poll: &impl PollDeliveries) -> Result<Observation, Status> {
         loop {
             match self.events.pop_front() {
                 Some(LeaderEvent::Proclaimed(revision, kv)) => {
-                    return Ok(self.response(self.header(revision), kv));
+                    return self.observation(self.header(revision), kv);
                 }
                 Some(LeaderEvent::Lost) => (self.watcher, self.events) = (None, VecDeque::new()),
                 None => {}
@@ -146,14 +157,20 @@ impl Observer {
             // A slice would keep the whole pair for as long as the watcher lives.
             kv.key = Bytes::copy_from_slice(&kv.key);
             self.watcher = Some(self.watch(kv.key.clone(), Bytes::new(), header.revision + 1, vec![])?);
-            return Ok(self.response(header, kv));
+            return self.observation(header, kv);
         }
     }
 
-    fn response(&self, header: ResponseHeader, mut kv: KeyValue) -> LeaderResponse {
-        kv.key = Bytes::copy_from_slice(&kv.key);
-        kv.value = self.handle.hub().deduplicate_value(kv.mod_revision, kv.value);
-        LeaderResponse { header: Some(header), kv: Some(kv) }
+    fn observation(&self, header: ResponseHeader, mut kv: KeyValue) -> Result<Observation, Status> {
+        let share = || self.handle.hub().observed().share(kv.mod_revision, kv.value.clone());
+        let value = (kv.value.len() >= PIECE_BYTES_MIN).then(share);
+        if let Some(shared) = &value {
+            kv.value = shared.bytes();
+        }
+        Ok(Observation {
+            response: encode_leader(LeaderResponse { header: Some(header), kv: Some(kv) })?,
+            value,
+        })
     }
 
     fn header(&self, revision: i64) -> ResponseHeader {
@@ -163,7 +180,7 @@ impl Observer {
     /// Returns the leader's pair. Without a leader, waits for the first key under the name.
     async fn leader(&self, poll: &impl PollDeliveries) -> Result<(ResponseHeader, KeyValue), Status> {
         loop {
-            let first = claim::first(&self.handle, &self.name).await.map_err(as_client_error)?;
+            let first = self.first_claim().await.map_err(as_client_error)?;
             let header = first.header.unwrap_or_default();
             if let Some(kv) = first.kvs.into_iter().next() {
                 return Ok((header, kv));
@@ -182,6 +199,17 @@ impl Observer {
         }
     }
 
+    /// Like [`claim::first`], once there is room for its value.
+    async fn first_claim(&self) -> Result<RangeResponse, Status> {
+        if self.handle.is_learner() {
+            return Err(status::NOT_SUPPORTED_FOR_LEARNER);
+        }
+        // Few observers read at a time, so they must not wait for the cluster then.
+        self.handle.read_point().await?;
+        let _room = self.handle.hub().observed().reserve_read().await;
+        claim::first_applied(&self.handle, &self.name).await
+    }
+
     fn watch(
         &self,
         key: Bytes,
@@ -196,7 +224,7 @@ impl Observer {
 }
 
 /// Encodes a response without a copy of its value.
-pub fn encode_leader(mut response: LeaderResponse) -> Result<Pieces, Status> {
+fn encode_leader(mut response: LeaderResponse) -> Result<Pieces, Status> {
     let len = response.encoded_len();
     let Some(mut kv) = response.kv.take_if(|kv| kv.value.len() >= PIECE_BYTES_MIN) else {
         return Ok(Response::of(&response).into());
@@ -234,8 +262,9 @@ impl Watcher {
         if self.taken.is_none() {
             let mut deliveries = poll_fn(|cx| poll(&mut self.stream, cx)).await?.into_iter();
             self.taken = deliveries.next();
-            // The client may never read the response to these events.
-            self.stream.give_back(deliveries.collect());
+            // The client may never read the next response, and only the stream accounts for later events.
+            let later = self.taken.as_mut().and_then(Delivery::split_after_first_revision);
+            self.stream.give_back(later.into_iter().chain(deliveries).collect());
         }
 
         let (revision, changes) = match self.taken.as_mut().map(|delivery| &mut delivery.payload) {
@@ -243,6 +272,7 @@ impl Watcher {
             Some(Payload::Changes { revision, changes }) => (*revision, std::mem::take(changes)),
             // The span is one revision. Only its first put matters, and whether a deletion follows.
             Some(Payload::Stored { revision, span }) => {
+                let _room = handle.hub().observed().reserve_read().await;
                 (*revision, handle.hub().first_changes(span, 2).await?)
             }
             Some(Payload::Compacted { .. } | Payload::Progress { .. }) => {

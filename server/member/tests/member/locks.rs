@@ -255,8 +255,9 @@ fn observers_share_a_large_value() {
 
     let [first, second] = [(); 2].map(|()| {
         let mut observer = election::Observer::new(&handle, LeaderRequest { name: bytes("e") });
-        election::encode_leader(node.run(observer.next_leader(&Stream::poll_deliveries)).unwrap()).unwrap()
+        node.run(observer.next_leader(&Stream::poll_deliveries)).unwrap()
     });
-    assert_eq!(first.0[1].as_ptr(), second.0[1].as_ptr());
-    assert_eq!(first.0.concat(), Response::of(&leader(&mut node, "e").unwrap()).0);
+    assert_eq!(first.response.0[1].as_ptr(), second.response.0[1].as_ptr());
+    assert_eq!(handle.pools().budget().used(), 10_000);
+    assert_eq!(first.response.0.concat(), Response::of(&leader(&mut node, "e").unwrap()).0);
 }

@@ -5,11 +5,11 @@ use std::pin::pin;
 use std::task::Context;
 
 use trilith_member::core::Handle;
-use trilith_member::service::election::{self, Observer};
+use trilith_member::service::election::{Observation, Observer};
 use trilith_net::grpc::server::{ResponseSender, Responses, StreamTurn};
 use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::status::Status;
+use trilith_rpc::status::{self, Status};
 use trilith_watch::Stream;
 
 use super::watch::poll_in_turn;
@@ -28,12 +28,18 @@ pub(super) async fn serve(
     let poll = |stream: &mut Stream, cx: &mut Context<'_>| poll_in_turn(&turn, stream, cx);
     let task = pin!(async {
         loop {
-            let leader = observer.next_leader(&poll).await?;
-            // The first response is no event, and has had no turn yet.
-            poll_fn(|cx| turn.poll_begin(cx, || true)).await;
-            // Sending fails only if the client is gone, so the status does not matter.
-            if sender.send_shared(election::encode_leader(leader)?).await.is_err() {
-                return Ok(());
+            let Observation { response, value } = observer.next_leader(&poll).await?;
+            let sent = match value {
+                None => sender.send(response.into()).await,
+                Some(value) => {
+                    // The first response is no event, and has had no turn yet.
+                    poll_fn(|cx| turn.poll_begin(cx, || true)).await;
+                    Box::pin(sender.send_shared(response, || value.held_bytes())).await
+                }
+            };
+            match sent {
+                Err(status) if status == status::CANCELED => return Ok(()),
+                sent => sent?,
             }
             sender.written().await;
             turn.end();

@@ -125,8 +125,9 @@ impl Watches {
                     precedence.begin(&batch, stream.is_catching_up(), |writes| core.limit_writes(writes));
                     self.deliver(core, &mut stream, batch.deliveries, sender, precedence).await?;
 
+                    let is_scarce = turn.is_needed() || allowance::needs_turns(&sender.pool);
                     let drained = async {
-                        if turn.is_needed() { sender.written().await } else { sender.drained().await }
+                        if is_scarce { sender.written().await } else { sender.drained().await }
                         Ok(())
                     };
                     send(drained, &mut stream, Vec::new(), precedence).await?;
@@ -337,7 +338,7 @@ pub(super) fn poll_in_turn(
     stream: &mut Stream,
     cx: &mut Context<'_>,
 ) -> Poll<Result<Vec<Delivery>, StoreError>> {
-    ready!(turn.poll_begin(cx, || stream.has_more_work()));
+    ready!(turn.poll_begin(cx, || stream.has_costly_work()));
     let polled = stream.poll_deliveries(cx);
     if polled.is_pending() && !stream.is_catching_up() {
         turn.end();

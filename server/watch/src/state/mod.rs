@@ -31,6 +31,8 @@ use super::matcher::Matcher;
 
 /// The largest delivery that is queued. An empty queue always accepts it: a put of the default maximum size fits.
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
+/// A queue up to this size may be sent without a turn. Its copy is small beside the charge for the stream.
+const CHEAP_QUEUE_BYTES_MAX: usize = 2 << 10;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
 /// A watcher counts as a replay once a round finds this much for it. The watchers with events in a round share it.
@@ -576,11 +578,14 @@ impl State {
         std::mem::take(&mut stream.queue)
     }
 
-    /// Whether a stream has deliveries or lagging watchers. Its task has sent those that it took before.
-    pub(super) fn has_more_work(&mut self, key: u64) -> bool {
+    /// Whether a stream's next work may take much more memory than its queue does. Its task has sent the deliveries
+    /// that it took before.
+    pub(super) fn has_costly_work(&mut self, key: u64) -> bool {
         let stream = self.stream(key);
         stream.taken_memory.resize(0);
-        !stream.queue.is_empty() || !stream.lagging.is_empty()
+        !stream.lagging.is_empty()
+            || stream.queue_memory.bytes() > CHEAP_QUEUE_BYTES_MAX
+            || stream.queue.iter().any(Delivery::reads_store)
     }
 
     /// Returns the next work of a stream's task. No round may be running.

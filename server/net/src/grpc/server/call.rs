@@ -37,7 +37,7 @@ use super::account::Account;
 use super::call_log::CallLog;
 use super::class::{Class, lasting_bytes};
 use super::handlers::NewHandlers;
-use super::large_response::{EVICTED, Evicted, LargeResponse};
+use super::large_response::{Evicted, LargeResponse};
 use super::plain_request::PlainRequest;
 use super::receiver::{RequestReceiver, gathering};
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
@@ -314,6 +314,11 @@ impl Responses {
         poll_window(self.outgoing.borrow_mut().stream()?, wanted, cx).map_err(|_| ClientGone)
     }
 
+    /// Resets the stream of a stalled client, and returns the call's status.
+    pub(super) fn evict(&mut self) -> Status {
+        Evicted.reset(&mut self.outgoing.borrow_mut().respond)
+    }
+
     /// Sends another server's trailers when the handler returns, instead of the handler's status.
     pub fn end_with(&mut self, trailers: HeaderMap) {
         self.outgoing.borrow_mut().trailers = Some(trailers);
@@ -348,10 +353,7 @@ async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
 /// Waits for the memory of another chunk. Resets the stream if its client has stalled and others need the memory.
 async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Reservation, Status> {
     let large = outgoing.borrow().large.clone().ok_or(status::CANCELED)?;
-    large.next_chunk(bytes).await.map_err(|Evicted| {
-        outgoing.borrow_mut().respond.send_reset(EVICTED);
-        Status::new(Code::ResourceExhausted, "trilith: the client does not read its response")
-    })
+    large.next_chunk(bytes).await.map_err(|evicted| evicted.reset(&mut outgoing.borrow_mut().respond))
 }
 
 /// Sends a large unary response in parts, encoding the next part while one is sent.

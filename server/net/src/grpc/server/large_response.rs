@@ -9,9 +9,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use h2::server::SendResponse;
 use h2::{Reason, SendStream};
 use trilith_rpc::pool::Reservation;
-use trilith_rpc::status::Status;
+use trilith_rpc::status::{Code, Status};
 
 use super::account::Account;
 use super::backlog::Backlog;
@@ -29,6 +30,14 @@ pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
 /// The client has stalled, and its stream must be reset with [`EVICTED`].
 #[derive(Debug)]
 pub(super) struct Evicted;
+
+impl Evicted {
+    /// Resets the stream, and returns the call's status.
+    pub(super) fn reset(self, respond: &mut SendResponse<Rope>) -> Status {
+        respond.send_reset(EVICTED);
+        Status::new(Code::ResourceExhausted, "trilith: the client does not read its response")
+    }
+}
 
 /// One response on its way to the client.
 #[derive(Debug)]

@@ -2,19 +2,22 @@
 //!
 //! The client's window alone is no bound: a client can announce a large one and then stop reading from its socket.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::{Buf, Bytes};
 use trilith_rpc::allowance;
+use trilith_rpc::holder::Holder;
 use trilith_rpc::pool::Pool;
-use trilith_rpc::response::{PIECE_BYTES_MIN, Pieces, Response};
+use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Status};
 
 use super::backlog::{Backlog, Unwritten};
 use super::call::Responses;
 use crate::grpc::frame::HEADER_BYTES;
+use crate::overload::{Progress, eviction};
 use crate::rope::{Rope, guarded};
 
 /// The memory that h2 needs for a queued frame besides its payload.
@@ -80,17 +83,39 @@ impl<'r> ResponseSender<'r> {
         self.backlog.until(|bytes| bytes == 0).await;
     }
 
-    /// Sends a response whose large pieces other streams share. Only what the client's window admits is charged.
-    pub async fn send_shared(&mut self, response: Pieces) -> Result<(), Status> {
+    /// Sends a response whose large pieces the caller has charged. `held_bytes` is this stream's part of them.
+    ///
+    /// # Errors
+    /// Also ResourceExhausted, if the client has stalled and others need that memory.
+    pub async fn send_shared(
+        &mut self,
+        response: Pieces,
+        held_bytes: impl Fn() -> usize,
+    ) -> Result<(), Status> {
         self.replies.count(response.message_len());
-        for mut piece in Pieces::gather(vec![response]) {
-            while piece.len() >= PIECE_BYTES_MIN {
-                let window = self.window(piece.len()).await?;
-                self.send_chunk(piece.split_to(window)).await?;
+        let holder = Holder::new(&self.pool);
+        let sent_bytes = Cell::new(0);
+        let sending = async {
+            for mut piece in response.0 {
+                while !piece.is_empty() {
+                    let chunk = piece.split_to(self.window(piece.len()).await?);
+                    sent_bytes.update(|sent| sent + chunk.len());
+                    // In h2's queue, a slice would keep the whole piece even after the stream's end.
+                    self.send_chunk(Bytes::copy_from_slice(&chunk)).await?;
+                }
             }
-            self.send_chunk(piece).await?;
+            Ok(())
+        };
+
+        let progress = || Progress { moved_bytes: sent_bytes.get(), held_bytes: held_bytes() };
+        tokio::select! {
+            biased;
+            sent = sending => sent,
+            () = eviction(&holder, progress) => {
+                log::warn!("ended a stream that its client does not read, because others need the memory");
+                Err(self.replies.evict())
+            }
         }
-        Ok(())
     }
 
     /// Makes bytes count for the pool and the backlog until the result is dropped.

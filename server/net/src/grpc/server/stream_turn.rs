@@ -18,6 +18,8 @@ use trilith_rpc::pool::{Pool, Reservation, Reserve};
 
 /// Stalled steps must not pile up faster than their holders are reviewed, which happens at this interval.
 const TURN_TIME: Duration = Duration::from_millis(100);
+/// A client that reads may be slow or far away. It gets this long before a charge that could close its connection.
+const GRACE: Duration = Duration::from_secs(2);
 /// What a stalled step keeps: its unwritten output, and the position of its transfer.
 const STALLED_STEP_BYTES: usize = 12 << 10;
 
@@ -33,7 +35,7 @@ pub struct StreamTurn {
 enum Stage {
     None,
     Waiting(Reserve),
-    Running { _turn: Reservation, expiry: Pin<Box<Sleep>> },
+    Running { _turn: Reservation, began: Instant, expiry: Pin<Box<Sleep>> },
     Stalled { _memory: Reservation },
 }
 
@@ -52,9 +54,9 @@ impl StreamTurn {
         .await
     }
 
-    /// Waits until the stream may take a step. A stream without work needs no turn.
-    pub fn poll_begin(&self, cx: &mut Context<'_>, has_work: impl FnOnce() -> bool) -> Poll<()> {
-        if !self.is_needed() && allowance::needs_turns(&self.budget) && has_work() {
+    /// Waits until the stream may take a step. Only a costly step needs a turn.
+    pub fn poll_begin(&self, cx: &mut Context<'_>, is_costly: impl FnOnce() -> bool) -> Poll<()> {
+        if !self.is_needed() && allowance::needs_turns(&self.budget) && is_costly() {
             self.stage.replace(Stage::Waiting(self.budget.reserve_stream_turn()));
             self.advance(cx);
         }
@@ -76,16 +78,17 @@ impl StreamTurn {
         if let Stage::Waiting(reserve) = stage
             && let Poll::Ready(_turn) = Pin::new(reserve).poll(cx)
         {
-            *stage = Stage::Running { _turn, expiry: Box::pin(sleep(TURN_TIME)) };
+            *stage = Stage::Running { _turn, began: Instant::now(), expiry: Box::pin(sleep(TURN_TIME)) };
         }
 
-        while let Stage::Running { expiry, .. } = stage
+        while let Stage::Running { began, expiry, .. } = stage
             && expiry.as_mut().poll(cx).is_ready()
         {
-            if self.holder.pool().headroom() > 0 {
+            let lasting = self.holder.pool();
+            // Without headroom, the server is closing connections, and further steps must wait for their memory.
+            if !lasting.is_short() || (began.elapsed() >= GRACE && lasting.headroom() > 0) {
                 *stage = Stage::Stalled { _memory: self.holder.charge_overhead(STALLED_STEP_BYTES) };
             } else {
-                // The server is closing connections, and further steps must wait for their memory.
                 expiry.as_mut().reset(Instant::now() + TURN_TIME);
             }
         }

@@ -8,7 +8,7 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service;
-use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
+use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseLeasesRequest, PutRequest};
 use trilith_rpc::pool::Pools;
 use trilith_rpc::status;
 
@@ -48,6 +48,22 @@ fn grants_are_refused_while_leases_fill_their_memory() {
     node.revoke(1).unwrap();
     node.grant(4, 60).unwrap();
     assert_eq!(node.leases(), [2, 3, 4]);
+}
+
+#[test]
+fn a_long_list_of_leases_waits_for_all_its_memory() {
+    let mut node = TestNode::new();
+    for id in 1..=2000 {
+        node.grant(id, 3600).unwrap();
+    }
+    let handle = node.handle.clone();
+    let budget = handle.pools().budget();
+    budget.set_limit(60_000);
+
+    let other_list = budget.charge(20_000);
+    assert!(node.poll(pin!(service::lease::leases(&handle, LeaseLeasesRequest {}))).is_none());
+    drop(other_list);
+    assert_eq!(node.leases().len(), 2000);
 }
 
 #[test]

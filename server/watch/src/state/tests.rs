@@ -323,3 +323,14 @@ fn a_held_watcher_is_synced_and_has_the_changes_after_its_revision_without_the_s
     let expected = [(3, "7:0"), (-1, "progress 8"), (3, "9:0")].map(|(id, text)| (id, text.to_owned()));
     assert_eq!(deliveries(&mut state, stream), expected);
 }
+
+#[test]
+fn only_small_events_without_previous_values_need_no_turn() {
+    for (bytes, prev_kv, is_costly) in [(100, false, false), (100, true, true), (3000, false, true)] {
+        let mut state = State::new(1, Pool::new(1 << 30));
+        let stream = state.open();
+        state.create(stream, &WatchCreateRequest { prev_kv, ..request("k", b"") }, 1).unwrap();
+        state.publish(&mut [change(2, 0, "k", bytes)]);
+        assert_eq!(state.has_costly_work(stream), is_costly, "{bytes} bytes, prev_kv {prev_kv}");
+    }
+}

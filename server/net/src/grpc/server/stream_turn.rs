@@ -125,4 +125,16 @@ mod tests {
         stalled.end();
         assert_eq!(lasting.used(), 0);
     }
+
+    #[tokio::test]
+    async fn a_step_gets_more_time_if_its_charge_could_close_the_connection() {
+        let (budget, lasting) = (Pool::new(1000), Pool::new(1 << 20));
+        let _used = [budget.charge(600), lasting.charge(900 << 10)];
+        let turn = StreamTurn::new(&budget, LastingHolder::new(&lasting, None));
+        let began = Instant::now();
+        poll_fn(|cx| turn.poll_begin(cx, || true)).await;
+
+        turn.run(pin!(crate::overload::until(|| lasting.used() > 900 << 10))).await;
+        assert!(began.elapsed() >= GRACE);
+    }
 }

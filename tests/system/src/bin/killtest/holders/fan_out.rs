@@ -13,9 +13,9 @@ use super::target::Target;
 const KEY: &str = "election/1";
 const OBSERVERS_PER_MIB: u64 = 4;
 /// Together with the observers, nearly as many as the member admits.
-const WATCH_STREAMS_PER_MIB: u64 = 56;
-/// A large value that streams can share, and then small ones that each of them copies.
-const VALUE_BYTES: [usize; 4] = [300_000, 3000, 3000, 3000];
+const WATCH_STREAMS_PER_MIB: u64 = 64;
+/// Each stream copies the small values until it stalls. The large one is for streams that have not stalled by then.
+const VALUE_BYTES: [usize; 6] = [3400, 3900, 3900, 3900, 3900, 300_000];
 
 pub(super) async fn wake_all(target: &Target, memory_mib: u64) -> Result<()> {
     let mut bystander = target.dialer.connect(false).await?;

@@ -2,10 +2,11 @@
 //!
 //! After each group of clients, the member must be alive, its resident set must agree with its own account, and a
 //! bystander must be served. The groups themselves may be refused or disconnected. `groups` has their loads, and
-//! `target` runs the member. The fixed rounds of `relayed`, `snapshots` and `fan_out` come last.
+//! `target` runs the member. The fixed rounds of the other modules come last.
 
 mod fan_out;
 mod groups;
+mod observers;
 mod relayed;
 mod snapshots;
 mod target;
@@ -49,6 +50,7 @@ enum Load {
     ProxyLeak,
     StalledSnapshots,
     FanOut,
+    ObserverLeak,
 }
 
 impl Load {
@@ -75,6 +77,10 @@ impl Load {
                 println!("    writes that wake all streams");
                 timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_all(target, args.memory_mib)).await?
             }
+            Load::ObserverLeak => {
+                println!("    leaked observers of large values");
+                timeout(FIXED_ROUND_TIMEOUT, observers::leak(target, args.memory_mib)).await?
+            }
             Load::ProxyLeak => {
                 println!("    a leak through the proxy");
                 timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_proxy(target, args.memory_mib)).await?
@@ -86,7 +92,13 @@ impl Load {
 pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<()> {
     let mut rng = Rng::new(seed);
     let mut loads: Vec<_> = (0..args.members).map(|round| Load::draw(round, &mut rng)).collect();
-    loads.extend([Load::GatewayLeak, Load::ProxyLeak, Load::StalledSnapshots, Load::FanOut]);
+    loads.extend([
+        Load::GatewayLeak,
+        Load::ProxyLeak,
+        Load::StalledSnapshots,
+        Load::FanOut,
+        Load::ObserverLeak,
+    ]);
 
     let mut failures = 0;
     for (round, load) in loads.iter().enumerate() {

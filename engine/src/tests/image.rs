@@ -1,6 +1,7 @@
 //! Images: the receiver's store equals the sender's root, and damage is refused on both sides.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open, RealDisk};
@@ -115,4 +116,22 @@ fn a_consumed_image_returns_its_space() {
     assert!(std::fs::read(copied).unwrap() == std::fs::read(moved).unwrap());
     let left = RealDisk.open(&image, Open::ReadOnly).unwrap().usage().allocated;
     assert!(left < 3 << 20, "{left} bytes");
+}
+
+#[test]
+fn the_reserve_fills_the_holes_of_a_store() {
+    let dir = TempDir::new("sparse-image");
+    let [image, path] = ["image", "db"].map(|name| dir.join(name));
+    let sender = Store::open(sim_options(&SimDisk::new())).unwrap();
+    std::fs::write(&image, chunks(sender.reader().root()).unwrap().concat()).unwrap();
+    install_image(&RealDisk, &image, &path).unwrap();
+    // A sparse copy has a hole in place of its reserve.
+    let file = RealDisk.open(&path, Open::Existing).unwrap();
+    file.set_len(16 << 20).unwrap();
+
+    let store =
+        Store::open(Options { disk: Arc::new(RealDisk), path, ..sim_options(&SimDisk::new()) }).unwrap();
+    store.plan_reserve(1 << 20);
+    store.reserve_job().run().unwrap();
+    assert!(file.usage().allocated >= file.len().unwrap());
 }

@@ -44,6 +44,8 @@ pub(crate) struct Allocation {
     wanted_pages: AtomicU64,
     /// The pages that have space, if these are more than the file's length.
     reserved_pages: AtomicU64,
+    /// No page before this one is in a hole.
+    dense_pages: AtomicU64,
     /// What the disk had left at the last measurement.
     free_pages: AtomicU64,
     is_scarce: AtomicBool,
@@ -214,8 +216,29 @@ impl Source {
         }
     }
 
-    fn preallocate(&self, _resizing: &MutexGuard<'_, ()>) -> Option<u64> {
+    /// Gives space to the free pages that an image or a sparse copy has left out. A checkpoint that chose one on a
+    /// full disk would fail each time, however large the reserve is. After an error, the next call goes on.
+    fn fill_holes(&self, _resizing: &MutexGuard<'_, ()>) {
+        let dense_pages = &self.allocation.dense_pages;
+        while dense_pages.load(Relaxed) < self.file_pages() {
+            // A file system may want free space for the whole range, even if that has its blocks.
+            let from = dense_pages.load(Relaxed);
+            let pages = (self.free_bytes() / bytes(2)).max(GROW_PAGES_MIN).min(self.file_pages() - from);
+            if self.file.reserve(bytes(from), bytes(pages)).is_err() {
+                return;
+            }
+            dense_pages.store(from + pages, Relaxed);
+        }
+        // Growth leaves no holes.
+        dense_pages.store(u64::MAX, Relaxed);
+    }
+
+    fn preallocate(&self, resizing: &MutexGuard<'_, ()>) -> Option<u64> {
         let allocation = &self.allocation;
+        if allocation.has_reserve() {
+            self.fill_holes(resizing);
+        }
+
         let wanted = allocation.wanted_pages.load(Relaxed);
         loop {
             // Only a failed allocation shows that the disk is full: root may use more than the free space. Small steps

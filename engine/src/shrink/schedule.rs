@@ -330,7 +330,11 @@ impl Shrink {
             return self.work.clear();
         }
         self.stuck_excess = self.is_oversized(0).then(|| self.excess());
-        (self.phase, self.request, self.pass) = (Phase::Idle, None, None);
+        // The reserve has counted on the leaves that puts replaced behind the pass. If shrinking were idle until the
+        // next checkpoint, a large delete would not wait for their room.
+        let goes_on = !self.is_requested() && self.needs_spare_pages();
+        self.phase = if goes_on { Phase::AwaitCheckpoints(1) } else { Phase::Idle };
+        (self.request, self.pass) = (None, None);
         self.work.clear();
     }
 

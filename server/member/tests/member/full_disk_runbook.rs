@@ -224,6 +224,12 @@ fn a_large_delete_waits_for_the_room_of_replaced_leaves() {
     recover_twice(159_288_061);
 }
 
+/// With this seed, puts replace leaves behind a pass of shrinking, which ends just before the delete.
+#[test]
+fn shrinking_goes_on_for_the_leaves_that_its_pass_has_missed() {
+    recover_twice(262_309_000);
+}
+
 /// With this seed, a restart interrupts shrinking, so the delete lacks the room of the replaced leaves.
 #[test]
 fn the_second_compaction_of_the_runbook_recovers_from_a_delete_before_shrinking() {

@@ -69,6 +69,8 @@ pub(crate) struct Maintenance {
     pub(crate) memory: MemoryPressure,
     /// Whether a long entry has lacked room, and waits for [`Store::large_delete_awaits_shrinking`] to end.
     pub(crate) long_entry_awaits_shrinking: bool,
+    /// Counts the slices of compaction and shrinking that have changed the store.
+    pub(crate) changing_slices: u64,
     quota: Quota,
     pub(crate) quota_grace: QuotaGrace,
 }
@@ -93,6 +95,7 @@ impl Maintenance {
             reserve: Reserve::default(),
             memory: MemoryPressure::new(config.memory_budget),
             long_entry_awaits_shrinking: false,
+            changing_slices: 0,
             quota: config.quota,
             quota_grace: QuotaGrace::default(),
         }

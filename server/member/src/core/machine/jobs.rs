@@ -139,6 +139,7 @@ impl Core {
         let is_urgent = maintenance.is_shrinking_urgent(store);
         let changed = if removed { Some(true) } else { maintenance.shrinker.step(now, store, is_urgent)? };
         if changed == Some(true) {
+            maintenance.changing_slices += 1;
             maintenance.checkpoints.mark_dirty();
         }
 

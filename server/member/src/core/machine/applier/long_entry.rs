@@ -52,9 +52,22 @@ enum Remedy {
     #[default]
     None,
     /// The readers were evicted, and get some time to release their roots.
-    Eviction { retry_at: Duration },
+    Eviction { retry_at: Duration, progress: Progress },
     /// The entry does without spills. Waiting for space would also block the compaction that frees it.
     Memory,
+}
+
+/// How far compaction and shrinking have come. Nothing else replaces pages while a long entry waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Progress {
+    slices: u64,
+    is_written: bool,
+}
+
+impl Progress {
+    fn of(replica: &Replica) -> Progress {
+        Progress { slices: replica.maintenance.changing_slices, is_written: replica.store.dirty_bytes() == 0 }
+    }
 }
 
 /// The state of the long entry at the front of the queue, if there is one.
@@ -81,9 +94,13 @@ impl LongEntry {
 
     /// Chooses the next remedy, after the entry at `index` has found the disk full.
     fn escalate(&mut self, replica: &Replica, index: u64, error: &ApplyError) {
-        if self.remedy == Remedy::None && readers_pin_space(&replica.store) {
+        // An evicted reader may start again at once, and then pins the pages that are replaced after that.
+        let progress = Progress::of(replica);
+        let may_help =
+            !matches!(self.remedy, Remedy::Eviction { progress: before, .. } if before == progress);
+        if may_help && readers_pin_space(&replica.store) {
             replica.shared.pools.budget().evict_readers();
-            self.remedy = Remedy::Eviction { retry_at: replica.now + EVICTION_TIME };
+            self.remedy = Remedy::Eviction { retry_at: replica.now + EVICTION_TIME, progress };
         } else if !replica.maintenance.long_entry_awaits_shrinking {
             log::warn!(error:%, index; "no space on the disk for a large change; keeping it in memory");
             self.remedy = Remedy::Memory;
@@ -114,7 +131,7 @@ impl Applier {
         replica.maintenance.long_entry_awaits_shrinking = awaits_shrinking;
         let awaits_snapshot = replica.maintenance.installer.blocks_store_jobs() || replica.awaits_store();
         let awaits_readers =
-            matches!(self.long_entry.remedy, Remedy::Eviction { retry_at } if replica.now < retry_at);
+            matches!(self.long_entry.remedy, Remedy::Eviction { retry_at, .. } if replica.now < retry_at);
         if !self.awaits_fork() || awaits_readers || awaits_shrinking || awaits_snapshot {
             return None;
         }

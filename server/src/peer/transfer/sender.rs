@@ -68,6 +68,11 @@ impl StoreSender {
                 drop(respond.send(body));
                 chunks = next;
             }
+            if eviction.has_happened() {
+                log::warn!(
+                    "ended the transfer of a store, because committed changes need the space that it pins"
+                );
+            }
         })));
         (sender, first)
     }

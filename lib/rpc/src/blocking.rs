@@ -83,7 +83,7 @@ pub async fn step<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    read_in(&STEPS, runtime, work).await
+    scope::long_read(read_in(&STEPS, runtime, work)).await
 }
 
 /// Like [`read`], for a scan of the whole store, which would keep a thread from the shorter reads for too long.

@@ -220,10 +220,12 @@ impl Source {
     /// full disk would fail each time, however large the reserve is. After an error, the next call goes on.
     fn fill_holes(&self, _resizing: &MutexGuard<'_, ()>) {
         let dense_pages = &self.allocation.dense_pages;
-        while dense_pages.load(Relaxed) < self.file_pages() {
+        // The reserve of an earlier process is overestimated if the file system needs many blocks to map the file.
+        let end = self.allocated_pages();
+        while dense_pages.load(Relaxed) < end {
             // A file system may want free space for the whole range, even if that has its blocks.
             let from = dense_pages.load(Relaxed);
-            let pages = (self.free_bytes() / bytes(2)).max(GROW_PAGES_MIN).min(self.file_pages() - from);
+            let pages = (self.free_bytes() / bytes(2)).max(GROW_PAGES_MIN).min(end - from);
             if self.file.reserve(bytes(from), bytes(pages)).is_err() {
                 return;
             }

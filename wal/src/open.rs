@@ -78,6 +78,7 @@ fn start(
     let IoPath { io, notifier, direct, simulated } = io_path;
     let batch_bytes = batch_bytes(options.segment_bytes);
 
+    fill_holes(&segment);
     let segment = Arc::new(segment);
     let mut preparer = Preparer::start(&options, batch_bytes, direct, notifier.clone(), !simulated)?;
     if segment.frontier() != NO_FRONTIER {
@@ -85,6 +86,17 @@ fn start(
     }
     let notifier = (!simulated).then_some(notifier);
     Wal::start(options, io, preparer, notifier, segment, initial)
+}
+
+/// Allocates the zeros that a sparse copy has left out, before the next segment and the store take the free space.
+fn fill_holes(segment: &Segment) {
+    let file = segment.file();
+    if let Ok(len) = file.len()
+        && file.usage().allocated < len
+        && let Err(e) = file.reserve(0, len)
+    {
+        log::warn!("cannot preallocate {}: {e}", segment.path().display());
+    }
 }
 
 impl Wal {

@@ -428,3 +428,23 @@ fn batches_grow_and_shrink_on_every_path() {
         assert_entries(&options, last - 700, last);
     });
 }
+
+#[test]
+fn the_current_segment_of_a_sparse_copy_gets_its_space_back() {
+    let temp = TempDir::new("sparse-wal");
+    let options = Options {
+        dir: temp.join("wal"),
+        disk: Arc::new(RealDisk),
+        ..sim_options(&SimDisk::new(), SEGMENT_BYTES)
+    };
+    let mut wal = Wal::create(options.clone(), OWNER).unwrap();
+    append(&mut wal, 1, 100);
+    wal.flush().unwrap();
+    drop(wal);
+    let file = RealDisk.open(&segments(&RealDisk, &options.dir)[0], Open::Existing).unwrap();
+    file.set_len(32 << 10).unwrap();
+    file.set_len(SEGMENT_BYTES).unwrap();
+
+    assert_entries(&options, 0, 1);
+    assert!(file.usage().allocated >= SEGMENT_BYTES);
+}

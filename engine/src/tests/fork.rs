@@ -149,7 +149,8 @@ fn a_fork_that_finds_the_disk_full_leaves_no_trace() {
 
 #[test]
 fn a_fork_can_spill_after_an_abandoned_checkpoint() {
-    let (disk, seed) = (SimDisk::new(), seed(4));
+    let disk = SimDisk::new();
+    let seed = seed(4);
     let [_, after] = expected(seed);
     let mut store = filled_with(Options { compress: false, ..sim_options(&disk) }, seed);
     disk.set_limit(Some(0));

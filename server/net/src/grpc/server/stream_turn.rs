@@ -128,7 +128,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_step_gets_more_time_if_its_charge_could_close_the_connection() {
-        let (budget, lasting) = (Pool::new(1000), Pool::new(1 << 20));
+        let budget = Pool::new(1000);
+        let lasting = Pool::new(1 << 20);
         let _used = [budget.charge(600), lasting.charge(900 << 10)];
         let turn = StreamTurn::new(&budget, LastingHolder::new(&lasting, None));
         let began = Instant::now();

@@ -3,6 +3,7 @@
 //! The page cache hides a lost write until it evicts the block, so these reads bypass it.
 
 use std::io;
+use std::path::Path;
 
 use trilith_disk::{ALIGNMENT, File};
 
@@ -40,4 +41,15 @@ pub fn store(store: &Store) -> Result<(), StoreError> {
 
     let Some(damage) = store.take_damage().into_iter().next() else { return Ok(()) };
     Err(store.state.source.io("read back")(io::Error::other(format!("{}: {ADVICE}", damage.message))))
+}
+
+/// Turns damage in the new file at `new` into an I/O error. Its source is intact, and needs no repair or salvage.
+pub(crate) fn blame_disk(error: StoreError, new: &Path) -> StoreError {
+    match &error {
+        StoreError::Corrupt { path, .. } | StoreError::Unreadable { path, .. } if path == new => {
+            let source = io::Error::other(format!("{error}: {ADVICE}"));
+            StoreError::Io { path: new.to_owned(), action: "read back", source }
+        }
+        _ => error,
+    }
 }

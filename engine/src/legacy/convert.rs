@@ -146,6 +146,10 @@ fn tree_of(old: &Opened, id: TreeId) -> Tree<'_> {
 
 /// Creates the new store, and returns it when it is durable and proven.
 fn copy(old: &Opened, to: &Options) -> Result<Store, StoreError> {
+    write_and_check(old, to).map_err(|error| read_back::blame_disk(error, &to.path))
+}
+
+fn write_and_check(old: &Opened, to: &Options) -> Result<Store, StoreError> {
     let dirty_bytes_max = to.dirty_bytes_max.min(CHECKPOINT_BYTES_MAX);
     let mut loader =
         Loader::create(Options { cache_bytes: dirty_bytes_max, dirty_bytes_max, ..to.clone() }, 1)?;

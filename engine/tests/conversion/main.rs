@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use trilith_disk::sim::{SimDisk, Survivors, WriteFault};
-use trilith_disk::{Disk, Open};
+use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::salvage::DamagedFile;
 use trilith_engine::{COUNTERS, Options, Store, TreeId, convert, needs_conversion, verify};
 
@@ -113,6 +113,32 @@ fn a_copy_that_lacks_a_write_replaces_nothing() {
         }
     }
     assert!(refused > 0);
+}
+
+/// Loses every write to the meta pages of the new file.
+#[derive(Debug)]
+struct LostMetaPages;
+
+impl Layer for LostMetaPages {
+    type FileState = bool;
+
+    fn opened(&self, path: &Path) -> bool {
+        path.to_string_lossy().contains(".converting")
+    }
+
+    fn write_all_at(is_new: &bool, file: &dyn File, buf: &[u8], offset: u64) -> std::io::Result<()> {
+        if *is_new && offset < 2 * PAGE as u64 { Ok(()) } else { file.write_all_at(buf, offset) }
+    }
+}
+
+#[test]
+fn a_damaged_copy_does_not_count_as_damage_of_the_store() {
+    let disk = disk_with(&old_file());
+    let losing = Arc::new(Layered(Arc::new(disk.clone()), LostMetaPages));
+    let error = Store::open(Options { disk: losing, ..options(&disk) }).unwrap_err();
+    assert_eq!(error.damaged_page(), None, "{error}");
+    assert!(error.to_string().ends_with("check it, and try again"), "{error}");
+    assert_same_trees(&Store::open(options(&disk)).unwrap(), &native());
 }
 
 #[test]

@@ -58,6 +58,7 @@ mod verify;
 #[cfg(test)]
 mod tests;
 
+pub use checkpoint::open::check_last_checkpoint;
 pub use checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
 pub use error::{Miss, StoreError};
 pub use file::damage::Damage;

@@ -21,5 +21,6 @@ mod write_log;
 
 pub use error::RaftError;
 pub use node::{AppliedEntries, Node};
+pub use start::check_replay;
 pub use types::{Body, Committed, Config, FOUNDING_TERM, Fetch, Output, Status};
 pub use write_log::Log;

@@ -54,6 +54,16 @@ pub(crate) fn bootstrap(
     Ok((storage, entries, hard_state))
 }
 
+/// Fails as [`Node::restart`](crate::Node::restart) would, if a replayed log does not continue the store.
+pub fn check_replay(
+    replay: Replay,
+    applied: u64,
+    applied_term: u64,
+    conf_state: raftpb::ConfState,
+) -> Result<(), RaftError> {
+    restart(replay, applied, applied_term, conf_state).map(drop)
+}
+
 /// Builds the storage from a replayed log. `applied`, `applied_term` and `conf_state` come from the store.
 pub(crate) fn restart(
     replay: Replay,

@@ -108,7 +108,7 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
 /// Fails unless opening would certainly use the file's last checkpoint. It writes nothing.
 ///
 /// Errors: Corrupt or Unreadable if either meta page is damaged, or the newest checkpoint; Io, Locked, Unsupported.
-pub(crate) fn check_last_checkpoint(options: &Options) -> Result<(), StoreError> {
+pub fn check_last_checkpoint(options: &Options) -> Result<(), StoreError> {
     let source = Source::new(options, open_locked(options, &options.path, Open::ReadOnly)?)?;
     // A damaged meta page does not tell whether it was the newer one.
     let metas = [read_meta(&source, 0)?, read_meta(&source, 1)?];

@@ -22,6 +22,10 @@ fn staged_path(config: &Config) -> PathBuf {
     config.snap_dir().join(FILE_NAME)
 }
 
+pub(crate) fn exists(config: &Config) -> bool {
+    config.disk.exists(&staged_path(config))
+}
+
 /// Builds a durable staged store from a received database, and deletes that database. `v2_store` is the data of the
 /// MsgSnap, if there was one.
 pub(crate) fn build(

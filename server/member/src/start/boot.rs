@@ -4,9 +4,9 @@
 //! log, or a log without any commit or vote. Such a log has a term only if its member has joined a cluster.
 
 use bytes::Bytes;
-use trilith_engine::Store;
+use trilith_engine::{Store, check_last_checkpoint, needs_conversion, read_buckets};
 use trilith_proto::{ids, raftpb};
-use trilith_raft::{FOUNDING_TERM, Node};
+use trilith_raft::{FOUNDING_TERM, Node, check_replay};
 use trilith_state::apply::members::{self, Member};
 use trilith_state::membership;
 use trilith_wal::{Metadata, Replay, Wal};
@@ -47,6 +47,7 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     }
     config.disk.create_dir_all(&snap_dir).map_err(FileError::at(&snap_dir))?;
     takeover::convert_if_needed(config)?;
+    check_fallback_before_conversion(config)?;
 
     let store = match storage::open_store(config, &path) {
         // The store was not locked, so no running member needs these files. A conversion may fit without them.
@@ -73,13 +74,36 @@ pub(crate) fn open(config: &Config) -> Result<Opened, Fatal> {
     Ok(opened)
 }
 
+/// Fails if the store has an older format and a damaged last checkpoint, and the log cannot make up for that. The
+/// conversion would keep only the previous checkpoint, but a salvage needs the pages of the last one.
+fn check_fallback_before_conversion(config: &Config) -> Result<(), Fatal> {
+    let options = storage::store_options(config, &config.store_path());
+    // Opening the store reports any error.
+    let is_old = needs_conversion(config.disk.as_ref(), &options.path).unwrap_or(false);
+    // The log may continue a staged store instead.
+    if !is_old || check_last_checkpoint(&options).is_ok() || staged_store::exists(config) {
+        return Ok(());
+    }
+
+    let ((applied, applied_term), root) = read_buckets(&options)?;
+    if !Wal::exists(config.disk.as_ref(), &config.log_dir()) {
+        return require_empty_store(config, applied);
+    }
+    let (_, replay) = storage::open_log(config, applied, 0)?;
+    Ok(check_replay(replay, applied, applied_term, members::conf_state(root.view())?)?)
+}
+
+/// Fails if a member without a log has applied entries.
+fn require_empty_store(config: &Config, applied: u64) -> Result<(), Fatal> {
+    if applied == 0 {
+        return Ok(());
+    }
+    Err(StartError::MissingLog { store: config.store_path(), applied, log_dir: config.log_dir() }.into())
+}
+
 /// Creates the log of a new member. Its store must be empty.
 fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
-    let (applied, _) = store.applied();
-    if applied > 0 {
-        let (store, log_dir) = (config.store_path(), config.log_dir());
-        return Err(StartError::MissingLog { store, applied, log_dir }.into());
-    }
+    require_empty_store(config, store.applied().0)?;
 
     let mut store = staged_store::recover(config, store, &[])?;
     let ids = initial_ids(config)?;

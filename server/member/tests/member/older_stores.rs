@@ -9,7 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
-use trilith_engine::KeyRange;
+use trilith_engine::{KeyRange, needs_conversion};
 use trilith_member::config::Config;
 use trilith_member::service::{auth, maintenance};
 use trilith_proto::authpb::permission::Type;
@@ -194,6 +194,31 @@ fn a_store_of_the_last_build_with_format_2_opens_after_its_server_was_killed() {
 fn a_store_of_format_3_opens_after_its_server_was_killed() {
     let archive = include_bytes!("../../../../tests/stores/trilith-format-3.tar.zst");
     assert_opens(archive, [(179, 1_113_981_501), (160, 1_057_486_750)]);
+}
+
+#[test]
+fn a_damaged_checkpoint_is_given_up_only_if_the_log_has_its_entries() {
+    let archive = include_bytes!("../../../../tests/stores/trilith-format-3.tar.zst");
+    let store = Path::new("data/member/snap/db");
+    let segment = Path::new("data/member/wal/0000000000000000-0000000000000000.wal");
+    let start = |disk: &SimDisk| {
+        TestNode::with(Config { wal_segment_bytes: 64_000_000, ..config(disk) }, disk.clone())
+    };
+
+    // Damage near the end of the log would count as a torn write.
+    let files = trilith_testkit::unpack(archive);
+    let (_, log) = files.iter().find(|(name, _)| segment.ends_with(name)).unwrap();
+    let early_entry = log.windows(8).position(|bytes| bytes == b"value 50").unwrap() as u64;
+
+    for meta_page in [0, 1] {
+        let disk = unpacked(archive);
+        disk.corrupt(store, meta_page * 4096 + 100, 1).unwrap();
+        check(&mut start(&disk.fork()).unwrap(), [(179, 1_113_981_501), (160, 1_057_486_750)]);
+
+        disk.corrupt(segment, early_entry, 1).unwrap();
+        assert!(start(&disk).is_err());
+        assert!(needs_conversion(&disk, store).unwrap(), "a salvage needs the old file");
+    }
 }
 
 #[test]

@@ -4,6 +4,8 @@
 //! branch is never empty, keys must ascend, and a tree has at most 16 levels. Memory holds the first 256 KiB of one
 //! page per level, or its elements if they are longer, and one value.
 
+use std::ops::Range;
+
 use super::error::BoltError;
 use super::file::{BoltFile, READ_BYTES};
 use super::format::{
@@ -14,6 +16,8 @@ use crate::page::{get_u32, get_u64};
 
 /// The most levels that a tree may have.
 const HEIGHT_MAX: usize = 16;
+/// Adjacent pages are discarded together, up to this many bytes.
+const DISCARD_BYTES_MAX: u64 = 1 << 20;
 
 /// The location of a bucket's tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -220,6 +224,8 @@ pub struct Entries<'f> {
     value: Vec<u8>,
     /// The buffer of the last finished page, for the next one.
     spare: Vec<u8>,
+    /// The finished pages whose blocks are freed next. None if the file stays intact.
+    consumed: Option<Range<u64>>,
 }
 
 impl<'f> Entries<'f> {
@@ -233,8 +239,23 @@ impl<'f> Entries<'f> {
             BucketAt::Page(id) => Page::open(file, id, &mut seen, Vec::new())?,
             BucketAt::Inline { offset, len, page } => Page::inline(file, page, offset, len)?,
         };
-        let (last, low, key, value, spare) = Default::default();
-        Ok(Entries { file, path: vec![(page, 0)], seen, of_buckets, last, low, key, value, spare })
+        Ok(Entries {
+            file,
+            path: vec![(page, 0)],
+            seen,
+            of_buckets,
+            last: Vec::new(),
+            low: Vec::new(),
+            key: Vec::new(),
+            value: Vec::new(),
+            spare: Vec::new(),
+            consumed: None,
+        })
+    }
+
+    /// From now on, frees the blocks of the pages that have been read. The file must be open for writing.
+    pub(super) fn consume(&mut self) {
+        self.consumed = Some(0..0);
     }
 
     pub(super) fn into_seen(self) -> VisitedPages {
@@ -277,12 +298,25 @@ impl<'f> Entries<'f> {
         Ok(Some(element))
     }
 
+    /// Returns from a finished page to its parent.
+    fn leave_page(&mut self) {
+        let (page, _) = self.path.pop().expect("the caller has found a page");
+        self.spare = page.bytes;
+
+        // The root may be inline, in a page that has other buckets too.
+        let Some(consumed) = self.consumed.as_mut().filter(|_| !self.path.is_empty()) else { return };
+        if consumed.end != page.offset || consumed.end - consumed.start >= DISCARD_BYTES_MAX {
+            self.file.discard(consumed.clone());
+            consumed.start = page.offset;
+        }
+        consumed.end = page.offset + page.capacity as u64;
+    }
+
     /// Moves to the leaf with the next element. The path is empty if there is none.
     fn descend(&mut self) -> Result<(), BoltError> {
         while let Some((page, next)) = self.path.last_mut() {
             if *next == page.count {
-                self.spare = std::mem::take(&mut page.bytes);
-                self.path.pop();
+                self.leave_page();
                 continue;
             }
             if page.leaf {

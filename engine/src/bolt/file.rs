@@ -4,6 +4,7 @@
 //! not panic or loop. It takes up to 256 KiB of memory per level of a tree, one value, and one bit per page of the
 //! file. Errors name the file, the page and the field.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -35,8 +36,12 @@ impl BoltFile {
     ///
     /// Errors: Io; Damaged if no meta page is valid, or if the file is shorter than the meta page says.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<BoltFile, BoltError> {
+        BoltFile::open_as(disk, path, Open::ReadOnly)
+    }
+
+    pub(super) fn open_as(disk: &dyn Disk, path: &Path, how: Open) -> Result<BoltFile, BoltError> {
         let io = |action| move |source| BoltError::Io { path: path.to_owned(), action, source };
-        let file = disk.open(path, Open::ReadOnly).map_err(io("open"))?;
+        let file = disk.open(path, how).map_err(io("open"))?;
         let len = file.len().map_err(io("read the length"))?;
         let damaged = |field, problem| BoltError::Damaged { path: path.to_owned(), page: 0, field, problem };
 
@@ -124,6 +129,13 @@ impl BoltFile {
             action: "read",
             source,
         })
+    }
+
+    /// Frees the blocks of bytes that are never read again.
+    pub(super) fn discard(&self, bytes: Range<u64>) {
+        if !bytes.is_empty() {
+            self.file.discard(bytes.start, bytes.end - bytes.start);
+        }
     }
 
     /// Reads the whole file and checks its hash. Errors: Io.

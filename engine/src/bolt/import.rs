@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use trilith_disk::Disk;
+use trilith_disk::{Disk, Open};
 
 use super::entries::{Entries, VisitedPages};
 use super::eras::{self, Era};
@@ -135,11 +135,13 @@ pub fn import(
 ) -> Result<Imported, BoltError> {
     let imported = options.create(|new| {
         if options.skip_hash_check {
-            let (imported, visited) = build_store(options, file, new, progress)?;
+            let (imported, visited) = build_store(options, file, Original::Kept, new, progress)?;
             return file.check_unvisited(visited).map(|()| imported);
         }
         // A matching hash shows that no page was lost on the way, whatever the freelist says.
-        file.with_hash_check(options.cores, || Ok(build_store(options, file, new, progress)?.0))
+        file.with_hash_check(options.cores, || {
+            Ok(build_store(options, file, Original::Kept, new, progress)?.0)
+        })
     })?;
     progress(file.size(), file.size());
     Ok(imported)
@@ -152,7 +154,26 @@ pub fn import_unjudged(
     options: &Import,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, BoltError> {
-    options.create(|new| Ok(build_store(options, file, new, progress)?.0))
+    options.create(|new| Ok(build_store(options, file, Original::Kept, new, progress)?.0))
+}
+
+/// Like [`import`] without a hash check, but frees the blocks of the file at `from` as it goes, so the disk needs room
+/// for little more than one copy. That is slow if its pages are scattered. The caller must delete `from`, also after
+/// an error.
+pub fn consume(from: &Path, options: &Import) -> Result<Imported, BoltError> {
+    assert!(options.skip_hash_check, "a consumed file has no hash to check");
+    let file = BoltFile::open_as(options.disk.as_ref(), from, Open::Existing)?;
+    options.create(|new| {
+        let (imported, visited) = build_store(options, &file, Original::Consumed, new, &mut |_, _| {})?;
+        file.check_unvisited(visited).map(|()| imported)
+    })
+}
+
+/// What an import does with the bbolt file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Original {
+    Kept,
+    Consumed,
 }
 
 fn remove(disk: &dyn Disk, path: &Path) -> std::io::Result<()> {
@@ -163,6 +184,7 @@ fn remove(disk: &dyn Disk, path: &Path) -> std::io::Result<()> {
 fn build_store(
     options: &Import,
     file: &BoltFile,
+    original: Original,
     new: &Path,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(Imported, VisitedPages), BoltError> {
@@ -186,6 +208,9 @@ fn build_store(
 
     let mut skipped_buckets = Vec::new();
     let visited = file.walk(|bucket, entries| {
+        if original == Original::Consumed {
+            entries.consume();
+        }
         match BUCKETS.iter().find(|(name, _)| name.as_bytes() == bucket.name) {
             Some((name, tree)) => importer.bucket(entries, name, *tree)?,
             None => skipped_buckets.push(bucket.name.escape_ascii().to_string()),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use trilith_disk::sim::{SimDisk, Survivors};
-use trilith_disk::{Disk, File, Layer, Layered, Open};
-use trilith_testkit::Rng;
+use trilith_disk::{Disk, File, Layer, Layered, Open, RealDisk};
+use trilith_testkit::{Rng, TempDir};
 
 use super::tests::{SNAPSHOT, bytes_of, disk_with, facts, rounds, seed, store_on};
 use super::*;
@@ -333,6 +333,24 @@ fn an_import_is_complete_and_durable_on_any_number_of_cores() {
             assert!(tree(copy.view(), id) == tree(store.view(), id), "{id:?} on {cores} cores");
         }
         assert_eq!(copy.size_in_use_bytes() < bytes.len() as u64 * 3 / 4, compress);
+    }
+}
+
+#[test]
+fn a_consumed_file_returns_its_space() {
+    let dir = TempDir::new("consumed-bolt");
+    let [from, to] = ["snapshot", "db"].map(|name| dir.join(name));
+    let (store, bytes) = large_snapshot();
+    std::fs::write(&from, bytes).unwrap();
+
+    let options = Import { skip_hash_check: true, ..Import::new(Arc::new(RealDisk), to.clone()) };
+    consume(&from, &options).unwrap();
+    let left = RealDisk.open(&from, Open::ReadOnly).unwrap().usage().allocated;
+    assert!(left < 2 << 20, "{left} bytes");
+
+    let copy = Store::open(options.store_options(&to)).unwrap();
+    for id in TreeId::ALL {
+        assert!(tree(copy.view(), id) == tree(store.view(), id), "{id:?}");
     }
 }
 

@@ -35,7 +35,7 @@ pub use entries::{Entries, Entry};
 pub use error::BoltError;
 pub use export::{CHUNK_BYTES, Export, exported_entries};
 pub use file::{BoltFile, announced_bytes};
-pub use import::{Import, Imported, import, import_unjudged};
+pub use import::{Import, Imported, consume, import, import_unjudged};
 pub use kind::{Kind, kind_of};
 pub use status::{Summary, summarize, summarize_root, summarize_root_with_progress};
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prometheus::Histogram;
-use trilith_disk::{Disk, File, Layer, Layered};
+use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::bolt::{self, BoltError, BoltFile, Import, Imported};
 use trilith_engine::{HISTORY_ID, Header, Store, StoreError};
 use trilith_wal::label::Label;
@@ -16,6 +16,10 @@ use crate::error::FileError;
 
 /// However large the budget, this many unwritten bytes start a checkpoint, which keeps checkpoints short.
 const DIRTY_BYTES_MAX: usize = 512 << 20;
+
+/// An import takes at most about this many times the size of its database: history, index and leases each have the
+/// keys, and so do the files that sort them.
+const IMPORT_GROWTH_MAX: u64 = 5;
 
 /// The suffix of a database file that the transport has received with a snapshot.
 pub const RECEIVED_DB_SUFFIX: &str = ".snap.db";
@@ -65,7 +69,21 @@ pub(crate) fn import(
     to: &Path,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, BoltError> {
-    let options = Import {
+    bolt::import(&BoltFile::open(config.disk.as_ref(), from)?, &import_options(config, to), progress)
+}
+
+/// Like [`import`], for a database that the caller deletes afterwards. If the disk may lack room for both files, the
+/// store gets the blocks of the database.
+pub(crate) fn import_received(config: &Config, from: &Path, to: &Path) -> Result<Imported, BoltError> {
+    let usage = config.disk.open(from, Open::ReadOnly).map(|file| file.usage());
+    if usage.is_ok_and(|usage| usage.free / IMPORT_GROWTH_MAX < usage.allocated) {
+        return bolt::consume(from, &import_options(config, to));
+    }
+    import(config, from, to, &mut |_, _| {})
+}
+
+fn import_options(config: &Config, to: &Path) -> Import {
+    Import {
         disk: Arc::clone(&config.disk),
         to: to.to_owned(),
         skip_hash_check: true,
@@ -73,8 +91,7 @@ pub(crate) fn import(
         memory: (config.memory_budget / 4).min(DIRTY_BYTES_MAX),
         compress: config.compress_values,
         cores: config.runtime.cores(),
-    };
-    bolt::import(&BoltFile::open(config.disk.as_ref(), from)?, &options, progress)
+    }
 }
 
 /// Records the last applied entry and the member's history id in a newly imported store, and makes it durable.

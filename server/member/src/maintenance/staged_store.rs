@@ -51,7 +51,7 @@ fn convert(config: &Config, snapshot: &SnapshotMetadata, v2_store: &[u8]) -> Res
     if has_image {
         stage_image(config, &received)?;
     } else {
-        storage::import(config, &received, &staged_path(config), &mut |_, _| {})?;
+        storage::import_received(config, &received, &staged_path(config))?;
     }
 
     let mut store = open_imported(config)?;

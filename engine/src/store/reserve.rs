@@ -274,9 +274,9 @@ impl Store {
         let tombstones = live * (size.total_bytes / entries + TOMBSTONE_BYTES);
 
         let unwritten = self.unwritten_insert_bytes().min(self.dirty.index() as u64);
-        // A delete also copies the leases' lists of keys. Revocations copy little of those, but write their tombstones
-        // in that order, in which they take as much.
-        copied + tombstones + size.lease_key_bytes + 2 * unwritten
+        // A delete also copies the leases' lists, but only for the keys that stay and get no tombstone. Revocations
+        // copy little of those lists, but write their tombstones in that order, in which they take as much.
+        copied + tombstones.max(size.lease_key_bytes) + 2 * unwritten
     }
 
     /// A job that preallocates what [`Store::plan_reserve`] has asked for.

@@ -7,7 +7,9 @@ use trilith_testkit::{Rng, length};
 use super::crash::{Point, verify};
 use super::durable::checkpoint;
 use super::model::*;
-use crate::{CheckpointDone, CheckpointJob, Options, ReserveLevel, Root, Store, StoreError, TreeId};
+use crate::{
+    CheckpointDone, CheckpointJob, Maintenance, Options, ReserveLevel, Root, Store, StoreError, TreeId,
+};
 
 /// Gives the disk a random amount of free space: often none, sometimes enough.
 fn limit(rng: &mut Rng, disk: &SimDisk) {
@@ -329,6 +331,48 @@ fn a_store_of_keys_that_has_reached_its_reserve_can_delete_them_all() {
         txn.end();
         store.publish();
         checkpoint(&mut store);
+    }
+}
+
+#[test]
+fn a_store_of_leased_keys_that_has_reached_its_reserve_can_delete_any_share_of_them() {
+    let disk = SimDisk::new();
+    let mut rng = Rng::new(seed(24));
+    disk.set_limit(Some(DISK_BYTES));
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    while store.plan_reserve(BASE_BYTES) != ReserveLevel::Reached {
+        store.reserve_job().run();
+        (0..500).for_each(|number| store.txn().put(&rng.bytes(100), b"v", 1 + number % 200).unwrap());
+        store.maintain(Maintenance::Routine).unwrap();
+    }
+
+    // That is room for the index, the tombstones and the copies of maintenance, but not for the leases as well.
+    let all = crate::mvcc::KeyRange { start: b"", end: Some(b"") };
+    let usage = store.view().usage(all).unwrap();
+    let reserve = DISK_BYTES - store.size_in_use_bytes() - BASE_BYTES / 2;
+    assert!(reserve < usage.live_bytes * 3, "{reserve} bytes for keys of {}", usage.live_bytes);
+    drop(store);
+
+    for percent in [10, 50, 90, 100] {
+        let disk = disk.fork();
+        disk.set_limit(Some(0));
+        let mut store = Store::open(sim_options(&disk)).unwrap();
+        let mut keys = Vec::new();
+        let mut cursor = store.view().seek(TreeId::LeaseKey, b"").unwrap();
+        while let Some(entry) = cursor.key() {
+            keys.push(entry[size_of::<i64>()..].to_vec());
+            cursor.next().unwrap();
+        }
+        drop(cursor);
+
+        let mut txn = store.txn();
+        for key in keys.iter().filter(|_| rng.chance(percent)) {
+            txn.delete_range(crate::mvcc::KeyRange { start: key, end: None }).unwrap();
+        }
+        txn.end();
+        store.publish();
+        checkpoint(&mut store);
+        assert!(store.view().usage(all).unwrap().keys < usage.keys);
     }
 }
 

@@ -112,12 +112,19 @@ impl Store {
             Checkpoints::new(opened.space, opened.durable, opened.next_checkpoint, opened.index.garbage);
         checkpoints.add_generation(&state.generation, opened.held);
 
+        let mut sizes = Sizes::new(&checkpoints);
+        let compacted = state.view().compact_revision();
+        // If the marker is damaged, the compaction reports that.
+        if state.view().finished_compaction().is_ok_and(|finished| finished < compacted) {
+            sizes.request_compaction(compacted);
+        }
+
         Ok(Store {
             state,
             published,
             batch: Batch::default(),
             dirty: DirtyBytes::new(options, opened.index.dirty_bytes),
-            sizes: Sizes::new(&checkpoints),
+            sizes,
             shrinker: Shrinker::new(checkpoints.durable.history()),
             checkpoints,
             mvcc: MvccState::new(NewestCacheWriter::new(options.cache_bytes / NEWEST_CACHE_DIVISOR)),

@@ -137,6 +137,11 @@ impl Store {
         self.shrinker.dictionaries.request_training();
     }
 
+    /// Looks for a better dictionary, unless the last training has seen all values.
+    pub fn request_training(&mut self) {
+        self.shrinker.dictionaries.request_training();
+    }
+
     /// Looks for a better dictionary, and gives the store's only one to the values that lack it. A restart may have
     /// interrupted either.
     pub fn resume_compression(&mut self) {

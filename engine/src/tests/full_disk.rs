@@ -630,3 +630,20 @@ fn a_root_pins_its_file_through_several_replacements() {
     drop(root);
     assert!(!store.is_replaced_file_pinned());
 }
+
+#[test]
+fn the_size_stays_provisional_if_a_restart_interrupts_a_compaction() {
+    let disk = SimDisk::new();
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    (0..3).for_each(|_| store.txn().put(b"k", b"v", 0).unwrap());
+    store.compact(4).unwrap();
+    store.publish();
+    checkpoint(&mut store);
+
+    let mut store = Store::open(sim_options(&disk.fork())).unwrap();
+    assert!(store.is_size_provisional());
+    while !store.compact_step(1000).unwrap() {}
+    store.publish();
+    checkpoint(&mut store);
+    assert!(!store.is_size_provisional());
+}

@@ -14,6 +14,8 @@ const NEAR_DIVISOR: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct QuotaGrace {
+    /// Whether the store was near the quota at the last update.
+    is_near: bool,
     has_resumed_compression: bool,
     /// Whether the store has exceeded the quota as a follower's, and may still become smaller.
     outlasts_election: bool,
@@ -22,7 +24,14 @@ pub(crate) struct QuotaGrace {
 impl QuotaGrace {
     pub(crate) fn update(&mut self, store: &mut Store, quota: Quota, is_follower: bool) {
         let size = store.content_bytes();
-        if is_follower && !self.has_resumed_compression && !quota.has_room(size, size / NEAR_DIVISOR) {
+        let is_near = !quota.has_room(size, size / NEAR_DIVISOR);
+        // Otherwise the verdict would depend on which values this member had when it last trained.
+        if is_near && !self.is_near {
+            store.request_training();
+        }
+        self.is_near = is_near;
+
+        if is_follower && is_near && !self.has_resumed_compression {
             self.has_resumed_compression = true;
             store.resume_compression();
         }

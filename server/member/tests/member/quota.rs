@@ -5,6 +5,7 @@ use std::time::Duration;
 use trilith_disk::sim::SimDisk;
 use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
+use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status;
 use trilith_state::apply::quota::Quota;
 use trilith_testkit::Rng;
@@ -92,5 +93,22 @@ fn values_that_compress_fit_however_fast_they_arrive() {
     node.txn(txn(vec![op_put("first", &"v".repeat(900 << 10))], vec![])).unwrap();
     for number in 0..40 {
         node.put(&number.to_string(), &"v".repeat(200 << 10));
+    }
+}
+
+#[test]
+fn a_leader_near_the_quota_trains_on_the_values_that_it_has_now() {
+    let mut node = with_quota(10 * MIB, |_| {});
+    let mut rng = Rng::new(1);
+    // The first training sees only these values, and gains nothing.
+    assert!((0..70).all(|number| put_large(&mut node, number)));
+    node.advance(Duration::from_secs(5));
+
+    // Without a dictionary, these shrink only by half, and exceed the quota. They are too few for another training.
+    let common: Vec<u8> = rng.bytes(4000).iter().map(|byte| b'a' + byte % 16).collect();
+    for number in 0..3500 {
+        let value = [&common[..], &rng.bytes(20)].concat().into();
+        node.try_put(pb::PutRequest { value, ..put(&format!("document/{number}"), "") }).unwrap();
+        node.advance(Duration::from_millis(20));
     }
 }

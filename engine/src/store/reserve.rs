@@ -238,6 +238,12 @@ impl Store {
         self.state.source.allocation.want(self.size_in_use_bytes() + base_bytes);
     }
 
+    /// Sets whether the file keeps its free pages while the disk is full. The next writes can reuse those, but might
+    /// not get them back from the file system. Off until the first call.
+    pub fn hold_space_on_full_disk(&self, holds_space: bool) {
+        self.state.source.allocation.set_holds_space(holds_space);
+    }
+
     /// The sums of the stored index and of its delta. Those of a damaged root can have any value.
     fn index_sums(&self) -> [Sums; 2] {
         let durable = &self.checkpoints.durable;

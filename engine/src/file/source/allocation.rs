@@ -26,6 +26,9 @@ const TIGHT_FREE_BYTES: u64 = 256 << 20;
 /// Space is scarce below this, measured likewise: another program could take it all between two measurements.
 const SCARCE_FREE_BYTES: u64 = 4 << 30;
 
+/// A disk with less free space than this is full, so another program would probably take what the file frees.
+const FULL_FREE_BYTES: u64 = 1 << 20;
+
 /// The growth step for a file of this size, in pages.
 fn growth(pages: u64) -> u64 {
     (pages / 32).clamp(GROW_PAGES_MIN, GROW_PAGES_MAX)
@@ -54,6 +57,8 @@ pub(crate) struct Allocation {
     is_tight: AtomicBool,
     /// Whether the latest preallocation found too little space.
     fell_short: AtomicBool,
+    /// Whether the file is not truncated while the disk is full.
+    holds_space: AtomicBool,
 }
 
 impl Allocation {
@@ -93,6 +98,10 @@ impl Allocation {
 
     pub(crate) fn fell_short(&self) -> bool {
         self.fell_short.load(Relaxed)
+    }
+
+    pub(crate) fn set_holds_space(&self, holds_space: bool) {
+        self.holds_space.store(holds_space, Relaxed);
     }
 }
 
@@ -277,7 +286,10 @@ impl Source {
     /// Errors: Io from a sync.
     pub(crate) fn truncate(&self, pages: u64) -> Result<(), StoreError> {
         let (resizing, allocation) = (self.allocation.lock(), &self.allocation);
-        self.measure();
+        if self.measure() < FULL_FREE_BYTES && allocation.holds_space.load(Relaxed) {
+            return Ok(());
+        }
+
         let needed = pages.next_multiple_of(GROW_PAGES_MIN);
         let kept = needed.max(allocation.wanted_pages.load(Relaxed));
         let end = if allocation.is_tight() || allocation.fell_short() { kept } else { needed };

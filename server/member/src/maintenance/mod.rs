@@ -149,20 +149,23 @@ impl Maintenance {
         self.checkpoints.due_when_quiet(now, store).or_else(|| self.checkpoints.due_for_space(now, store))
     }
 
-    /// Releases the segments that exceed --max-wals, or whose space the log or the store needs.
+    /// Releases the segments that exceed --max-wals, or whose space the log, the store or a snapshot needs.
     pub(crate) fn bound_log(
         &mut self,
         now: Duration,
         store: &Store,
         node: &mut Node,
         max_wals: usize,
+        lacks_room_for_snapshot: bool,
     ) -> Result<(), RaftError> {
         if self.installer.is_replacing() {
             return Ok(());
         }
 
         // A log on another disk has nothing to give to the store, and normally has room there.
-        let yields = self.reserve.take_request_for_space() && node.log().is_disk_short();
+        let yields_to_store = self.reserve.take_request_for_space() && node.log().is_disk_short();
+        // The snapshot makes the whole log obsolete.
+        let yields = yields_to_store || lacks_room_for_snapshot;
         let lacks_space = yields || node.log().needs_segment();
         self.truncation.release_surplus(now, store, node, max_wals, lacks_space)?;
         if yields { node.yield_log_space() } else { Ok(()) }

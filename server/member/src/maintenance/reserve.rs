@@ -182,6 +182,11 @@ impl Reserve {
         self.next_job_at = Duration::ZERO;
     }
 
+    /// Whether a snapshot has been given the reserve.
+    pub(crate) fn has_yielded(&self) -> bool {
+        self.yielded_at.is_some()
+    }
+
     /// The most bytes of large puts that may be under way. Those cannot be refused any more, so they must fit into the
     /// disk's free space, or else into the reserve.
     pub(crate) fn in_flight_bytes_max(&self) -> usize {

@@ -364,6 +364,56 @@ fn the_disk_is_full_until_the_member_has_reached_a_snapshot_that_did_not_fit() {
     filling.wait_until("the recovery", |node| !node.handle.is_disk_full());
 }
 
+/// Overwrites ten keys with this many values of 100 kB, which do not compress.
+fn update_slowly(node: &mut TestNode, puts: u64) {
+    for number in 0..puts {
+        let value = Rng::new(number).bytes(100_000).into();
+        node.try_put(pb::PutRequest { value, ..put(&format!("keep/{}", number % 10), "") }).unwrap();
+        node.advance(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn the_log_makes_room_for_a_snapshot_that_did_not_fit() {
+    let disk = SimDisk::new();
+    let config = Config { wal_segment_bytes: 1 << 20, max_wals: 5, ..config(&disk) };
+    let log_dir = config.log_dir();
+    let log_files = || disk.list(&log_dir).unwrap().into_iter().filter(|path| path.extension().is_some());
+    let mut node = TestNode::with(config, disk.clone()).unwrap();
+    update_slowly(&mut node, 70);
+    node.advance(Duration::from_secs(10));
+    assert!(log_files().count() >= 5);
+
+    node.handle.snapshot_did_not_fit(node.handle.status().applied + 1000);
+    node.advance(Duration::from_secs(10));
+    assert!(log_files().count() <= 2, "{:?}", log_files().collect::<Vec<_>>());
+}
+
+#[test]
+fn a_full_disk_gets_the_pages_of_a_compaction_only_from_a_defragmentation() {
+    let mut filling = Filling::new(1);
+    let file = filling.disks.0[0].open(&filling.config.store_path(), Open::ReadOnly).unwrap();
+    filling.disks.0[0].set_limit(Some(100 << 20));
+    update_slowly(&mut filling.node, 200);
+    filling.node.advance(Duration::from_secs(10));
+    let peak = file.usage().allocated;
+
+    // Another process takes every byte of the data disk.
+    filling.disks.0[0].set_limit(Some(0));
+    for _ in 0..2 {
+        filling.node.compact(filling.node.revision(), true).unwrap();
+        filling.node.advance(Duration::from_secs(30));
+        assert_eq!(file.usage().allocated, peak);
+        update_slowly(&mut filling.node, 150);
+    }
+
+    filling.node.compact(filling.node.revision(), true).unwrap();
+    let handle = filling.node.handle.clone();
+    let mut call = pin!(service::maintenance::defragment(&handle, pb::DefragmentRequest {}));
+    filling.wait_until("defragment", |node| node.poll(call.as_mut()).map(Result::unwrap).is_some());
+    assert!(file.usage().allocated < peak / 2);
+}
+
 #[test]
 fn puts_wait_until_a_checkpoint_has_compressed_the_earlier_ones() {
     assert!(waits_before_its_proposal(1_400_000), "the first put has reached the reserve");

@@ -132,9 +132,10 @@ impl Core {
         self.take_input()?;
         self.run_timers();
 
+        let lacks_room_for_snapshot = self.replica.lacks_room_for_snapshot();
         let Replica { node, store, peers, maintenance, group, config, .. } = &mut self.replica;
         self.lease_calls.forward(node.status().leader, group.own_id, &mut peers.outgoing.leases);
-        maintenance.bound_log(now, store, node, config.max_wals)?;
+        maintenance.bound_log(now, store, node, config.max_wals, lacks_room_for_snapshot)?;
         self.replica.check_disk_space();
         self.replica.update_quota_grace();
         self.repair.step(&mut self.replica, &mut self.proposer, &mut self.applier.stall)?;

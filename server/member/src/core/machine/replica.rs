@@ -159,6 +159,11 @@ impl Replica {
         log.is_in_reserve(can_release && !self.store.no_space())
     }
 
+    /// Whether the member needs a snapshot that has not fitted on the disk.
+    pub(super) fn lacks_room_for_snapshot(&self) -> bool {
+        self.shared.unfit_snapshot.load(Ordering::Relaxed) > self.store.applied().0
+    }
+
     /// Tells the handles whether the disk is full.
     pub(super) fn check_disk_space(&mut self) {
         if self.shared.expects_snapshot.swap(false, Ordering::Relaxed) {
@@ -167,9 +172,12 @@ impl Replica {
         self.maintenance.reserve.update(self.now, &self.store, &self.config);
 
         // The failed snapshot's files are gone, so the reserve alone would find space.
-        let lacks_snapshot = self.shared.unfit_snapshot.load(Ordering::Relaxed) > self.store.applied().0;
-        let store_lacks_space = lacks_snapshot || self.maintenance.reserve.is_reached();
+        let store_lacks_space = self.lacks_room_for_snapshot() || self.maintenance.reserve.is_reached();
         let log_is_full = self.is_log_in_reserve();
+        // As in etcd, a full disk gets space back from a Defragment call. Our own files need not wait for one.
+        let is_space_wanted =
+            self.maintenance.shrinker.is_awaited() || self.maintenance.reserve.has_yielded() || log_is_full;
+        self.store.hold_space_on_full_disk(!is_space_wanted);
         self.maintenance
             .disk
             .update(log_is_full, store_lacks_space, |is_full| self.shared.set_disk_full(is_full));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::bolt::{BoltError, BoltFile, Export, Import, Kind, kind_of};
-use trilith_engine::{Header, Options, Root, Store, StoreError, convert, needs_conversion};
+use trilith_engine::{Header, Options, Root, Store, StoreError, convert, needs_conversion, read_buckets};
 use trilith_state::apply::quota::Quota;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -75,15 +75,24 @@ pub(super) fn open_store(path: &Path) -> Result<Store, Failure> {
     open_on(disk(), path)
 }
 
+/// The applied index of the checkpoint at which a store would open. Converts nothing.
+pub(super) fn opening_index(path: &Path) -> Result<u64, Failure> {
+    let ((applied, _), _) = read_buckets(&store_options(disk(), path))?;
+    Ok(applied)
+}
+
+/// The applied index in a store's newest intact meta page, even if the rest of that checkpoint is damaged.
+pub(super) fn last_checkpoint_index(path: &Path) -> u64 {
+    Header::read(&*disk(), path).ok().flatten().map_or(0, |header| header.applied.0)
+}
+
 /// Opens a store for reading only. The file is not changed, and need not be writable. One of an older format is
 /// converted in `TMPDIR`.
 pub(super) fn read_store(path: &Path) -> Result<Store, Failure> {
     let store = open_or_convert(path)?;
 
     // A member would apply the missing entries again from its log, but a tool reads the file alone.
-    if let Ok(Some(newest)) = Header::read(&*disk(), path)
-        && newest.applied.0 > store.applied().0
-    {
+    if last_checkpoint_index(path) > store.applied().0 {
         print_err(format_args!(
             "Warning: the newest checkpoint of {} is damaged, so any revisions after {} are missing. \
              'etcdutl salvage' can recover them from the member's data directory",

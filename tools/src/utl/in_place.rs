@@ -26,7 +26,9 @@ use trilith_wal::label::Label;
 use trilith_wal::repair::{NewLog, survey};
 use trilith_wal::{Replay, Wal, WalError, snapshot_file};
 
-use super::files::{disk, kind, open_bolt, open_store, path_error, save_for_etcd};
+use super::files::{
+    disk, kind, last_checkpoint_index, open_bolt, open_store, opening_index, path_error, save_for_etcd,
+};
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
@@ -69,11 +71,20 @@ fn lock(path: &Path, data_dir: &str) -> Result<Arc<dyn File>, Failure> {
 }
 
 fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
-    let mut store = open_store(db)?;
-    let (log, replay) = open_log(data_dir, wal_dir, store.applied().0)?;
-    if store.applied().0 < replay.after {
-        store = open_received_store(snap_dir, &replay)?;
+    // Opening the store may convert it, which gives up a damaged last checkpoint. So the log is checked first.
+    let applied = opening_index(db)?;
+    let (log, replay) = open_log(data_dir, wal_dir, applied)?;
+    let checkpointed = last_checkpoint_index(db);
+    if checkpointed > applied.max(replay.last_index) {
+        return Err(Failure::error(format_args!(
+            "the newest checkpoint of {} is damaged, and the log ends before its entry {checkpointed}; start the \
+             member to repair it from its peers, or run 'etcdutl salvage'",
+            db.display()
+        )));
     }
+
+    let store =
+        if applied < replay.after { open_received_store(snap_dir, &replay)? } else { open_store(db)? };
     let new = snap_dir.join(EXPORT_FILE);
     save_for_etcd(&store, &new)?;
     let (index, term) = store.applied();

@@ -4,6 +4,7 @@
 mod backup;
 mod dump;
 mod encrypted;
+mod fallback;
 mod fixture;
 mod if_needed;
 mod older_releases;

@@ -4,9 +4,9 @@
 //! log, or a log without any commit or vote. Such a log has a term only if its member has joined a cluster.
 
 use bytes::Bytes;
-use trilith_engine::{Store, check_last_checkpoint, needs_conversion, read_buckets};
+use trilith_engine::{Header, Store, check_last_checkpoint, needs_conversion, read_buckets};
 use trilith_proto::{ids, raftpb};
-use trilith_raft::{FOUNDING_TERM, Node, check_replay};
+use trilith_raft::{FOUNDING_TERM, Node, RaftError, check_replay};
 use trilith_state::apply::members::{self, Member};
 use trilith_state::membership;
 use trilith_wal::{Metadata, Replay, Wal};
@@ -80,21 +80,43 @@ fn check_fallback_before_conversion(config: &Config) -> Result<(), Fatal> {
     let options = storage::store_options(config, &config.store_path());
     // Opening the store reports any error.
     let is_old = needs_conversion(config.disk.as_ref(), &options.path).unwrap_or(false);
-    // The log may continue a staged store instead.
-    if !is_old || check_last_checkpoint(&options).is_ok() || staged_store::exists(config) {
+    if !is_old || check_last_checkpoint(&options).is_ok() {
         return Ok(());
     }
 
     let ((applied, applied_term), root) = read_buckets(&options)?;
     if !Wal::exists(config.disk.as_ref(), &config.log_dir()) {
-        return require_empty_store(config, applied);
+        return require_empty_store(config);
     }
     let (_, replay) = storage::open_log(config, applied, 0)?;
+    // The log continues a snapshot from the leader, which replaces this store.
+    if staged_store::exists(config) && replay.snapshots.iter().any(|marker| marker.index() > applied) {
+        return Ok(());
+    }
+    require_entries_of_last_checkpoint(config, applied, &replay)?;
     Ok(check_replay(replay, applied, applied_term, members::conf_state(root.view())?)?)
 }
 
+/// The applied index in the store's newest intact meta page, even if the rest of that checkpoint is damaged.
+fn last_checkpoint_index(config: &Config) -> Result<u64, FileError> {
+    let path = config.store_path();
+    let header = Header::read(config.disk.as_ref(), &path).map_err(FileError::at(&path))?;
+    Ok(header.map_or(0, |header| header.applied.0))
+}
+
+/// Fails if the store has fallen back to the checkpoint at `applied`, and the log ends before the damaged one. That
+/// checkpoint was written after its entries were durable, so the log has lost them.
+fn require_entries_of_last_checkpoint(config: &Config, applied: u64, replay: &Replay) -> Result<(), Fatal> {
+    let checkpointed = last_checkpoint_index(config)?;
+    if checkpointed > applied.max(replay.last_index) {
+        return Err(RaftError::Missing { applied: checkpointed, last: replay.last_index }.into());
+    }
+    Ok(())
+}
+
 /// Fails if a member without a log has applied entries.
-fn require_empty_store(config: &Config, applied: u64) -> Result<(), Fatal> {
+fn require_empty_store(config: &Config) -> Result<(), Fatal> {
+    let applied = last_checkpoint_index(config)?;
     if applied == 0 {
         return Ok(());
     }
@@ -103,7 +125,7 @@ fn require_empty_store(config: &Config, applied: u64) -> Result<(), Fatal> {
 
 /// Creates the log of a new member. Its store must be empty.
 fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
-    require_empty_store(config, store.applied().0)?;
+    require_empty_store(config)?;
 
     let mut store = staged_store::recover(config, store, &[])?;
     let ids = initial_ids(config)?;
@@ -125,6 +147,7 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
     // The log's snapshot markers decide whether a staged store replaces this one.
     let mut store = staged_store::recover(config, store, &replay.snapshots)?;
     let (applied, applied_term) = store.applied();
+    require_entries_of_last_checkpoint(config, applied, &replay)?;
     let ids = Ids { member_id: replay.metadata.node_id, cluster_id: replay.metadata.cluster_id };
 
     if applied == 0 && was_never_used(&replay) {

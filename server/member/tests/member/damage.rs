@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
+use trilith_disk::{Disk, Open};
 use trilith_member::config::Config;
 use trilith_member::maintenance::JobKind;
 use trilith_member::service;
@@ -223,4 +224,39 @@ fn a_compaction_fails_instead_of_dropping_a_current_value() {
     let revision = node.revision();
     assert!(compact_with_repair(&mut node, revision).unwrap_err().message.contains("the file is corrupt"));
     assert!(node.range(pb::RangeRequest { serializable: true, ..get("k250") }).is_err());
+}
+
+#[test]
+fn a_member_does_not_start_if_its_log_ends_before_a_damaged_last_checkpoint() {
+    /// The offsets of the checkpoint's number and of the index's root page in a meta page.
+    const CHECKPOINT_AT: u64 = 16;
+    const INDEX_ROOT_AT: u64 = 240;
+
+    let mut node = TestNode::new();
+    for key in ["first", "second"] {
+        node.put(key, &format!("the {key} value"));
+        node.advance(Duration::from_secs(2));
+    }
+    let disk = node.disk.fork();
+    let store = config(&disk).store_path();
+    let file = disk.open(&store, Open::ReadOnly).unwrap();
+    let number_at = |offset| {
+        let mut bytes = [0; 8];
+        file.read_exact_at(&mut bytes, offset).unwrap();
+        u64::from_le_bytes(bytes)
+    };
+    let newest = [0, 4096].into_iter().max_by_key(|meta| number_at(meta + CHECKPOINT_AT)).unwrap();
+    disk.corrupt(&store, number_at(newest + INDEX_ROOT_AT) * 4096 + 30, 1).unwrap();
+    assert_eq!(TestNode::on(disk.fork()).get("second").unwrap(), "the second value");
+
+    let segment = Path::new("data/member/wal/0000000000000000-0000000000000000.wal");
+    let segment = disk.open(segment, Open::Existing).unwrap();
+    let mut log = vec![0; segment.len().unwrap() as usize];
+    segment.read_exact_at(&mut log, 0).unwrap();
+    let batch = log.windows(12).position(|bytes| bytes == b"second value").unwrap() / 512 * 512;
+    log[batch..].fill(0);
+    segment.write_all_at(&log, 0).unwrap();
+
+    let error = TestNode::try_on(disk.fork()).err().expect("an acknowledged write is missing");
+    assert!(error.with_advice().contains("etcdutl salvage"), "{error}");
 }

@@ -216,6 +216,8 @@ fn a_damaged_checkpoint_is_given_up_only_if_the_log_has_its_entries() {
         check(&mut start(&disk.fork()).unwrap(), [(179, 1_113_981_501), (160, 1_057_486_750)]);
 
         disk.corrupt(segment, early_entry, 1).unwrap();
+        // An interrupted installation has left this file, which the log does not name.
+        disk.open(&store.with_file_name("db.snap"), Open::CreateNew).unwrap();
         assert!(start(&disk).is_err());
         assert!(needs_conversion(&disk, store).unwrap(), "a salvage needs the old file");
     }

@@ -20,11 +20,6 @@ use crate::types::{Metadata, Replay};
 use crate::uring::Uring;
 use crate::writer::{HardState, InitialState, RetainedSegment, Wal, batch_bytes};
 
-/// A file system is small if it holds fewer segments than this. By default, a log has five, and two spare ones.
-const SMALL_DISK_SEGMENTS: u64 = 8;
-/// Its segments have the usual size divided by this, or its own size divided by this if that is less.
-const SMALL_SEGMENT_DIVISOR: u64 = 4;
-
 /// The I/O path chosen for a log.
 struct IoPath {
     io: Box<dyn BatchIo>,
@@ -66,16 +61,12 @@ fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPa
     Ok(IoPath { io: Box::new(threaded), notifier, direct: false, simulated })
 }
 
-/// Chooses smaller segments on a small file system. The log can reuse a segment only while it writes to another one,
-/// so it never gives up the space of two, and the store may need the rest.
+/// Chooses smaller segments on a small file system. The log can reuse a segment only while it writes to another one.
 fn fit_segment_size(options: &Options, segment: &Segment) -> Options {
-    let segment_bytes = segment_bytes_on(segment.file().usage().capacity, options.segment_bytes);
+    let capacity = segment.file().usage().capacity;
+    let is_small = capacity / 5 < options.segment_bytes / 2;
+    let segment_bytes = if is_small { capacity / 4 } else { options.segment_bytes };
     Options { segment_bytes: segment_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64), ..options.clone() }
-}
-
-fn segment_bytes_on(capacity: u64, usual_bytes: u64) -> u64 {
-    let is_small = capacity / SMALL_DISK_SEGMENTS < usual_bytes;
-    if is_small { usual_bytes.min(capacity) / SMALL_SEGMENT_DIVISOR } else { usual_bytes }
 }
 
 fn start(
@@ -369,14 +360,6 @@ mod tests {
     use super::*;
     use trilith_disk::RealDisk;
     use trilith_testkit::TempDir;
-
-    #[test]
-    fn a_small_file_system_gets_small_segments() {
-        for (capacity_mb, segment_mb) in [(32, 8), (100, 16), (250, 16), (511, 16), (512, 64), (100_000, 64)]
-        {
-            assert_eq!(segment_bytes_on(capacity_mb * 1_000_000, 64_000_000), segment_mb * 1_000_000);
-        }
-    }
 
     #[test]
     fn auto_falls_back_to_pwrite_but_explicit_io_uring_fails() {

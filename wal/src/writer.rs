@@ -205,7 +205,11 @@ impl Wal {
 
         let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
         open_batch.extend_from_slice(&partial_block);
-        let (seq, segment_end) = (newest.seq, options.segment_bytes);
+        let seq = newest.seq;
+        // A log with larger segments may have left this one. The disk may have no room for the next.
+        let allocated = segment.file().usage().allocated.min(segment.len()?);
+        let segment_end = block_start(allocated).max(options.segment_bytes);
+        let packing = Packing::new(options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
 
         let mut wal = Wal {
@@ -221,7 +225,7 @@ impl Wal {
             last_index,
             has_appended: false,
             open_batch,
-            packing: Packing::new(segment_end),
+            packing,
             seq,
             position,
             segment_end,
@@ -315,12 +319,12 @@ impl Wal {
     }
 
     /// Makes room in `open_batch` for a frame of up to `frame` bytes, by closing a full batch or rotating a full
-    /// segment. An oversized record gets a larger segment to itself.
+    /// segment. An oversized record gets a larger segment.
     fn make_room(&mut self, frame: usize) {
         // Closing the batch adds a hard state and padding.
         let needed = (frame + frame_bound(0) + MAX_PADDING_BYTES) as u64;
         let with_frame = self.open_batch.len() as u64 + needed;
-        if block_start(self.position) + with_frame > self.options.segment_bytes {
+        if block_start(self.position) + with_frame > self.segment_end {
             self.rotate((BLOCK_BYTES as u64 + needed).next_multiple_of(BLOCK_BYTES as u64));
         } else if self.has_open_records() && with_frame > batch_bytes(self.options.segment_bytes) {
             self.packing.record_overlap();

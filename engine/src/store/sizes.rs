@@ -185,7 +185,9 @@ impl Store {
     pub fn reported_bytes(&self) -> u64 {
         let content = self.content_bytes();
         let free = self.size_bytes().saturating_sub(self.size_in_use_bytes() + UNREPORTED_FREE_BYTES);
-        self.sizes.reported_bytes.clamp(content, content + free)
+        // Tools decide by this size whether a defragmentation is due.
+        let withheld = self.state.source.withheld_bytes();
+        self.sizes.reported_bytes.clamp(content, content + free.max(withheld))
     }
 
     /// Must precede a checkpoint's changes to the sizes.

@@ -103,12 +103,22 @@ impl Allocation {
     pub(crate) fn set_holds_space(&self, holds_space: bool) {
         self.holds_space.store(holds_space, Relaxed);
     }
+
+    fn is_holding_space(&self) -> bool {
+        self.holds_space.load(Relaxed) && bytes(self.free_pages.load(Relaxed)) < FULL_FREE_BYTES
+    }
 }
 
 impl Source {
     /// The pages that can be written without new space.
     pub(crate) fn allocated_pages(&self) -> u64 {
         self.file_pages().max(self.allocation.reserved_pages.load(Relaxed))
+    }
+
+    /// The space beyond the reserve that the file keeps only because the disk is full. Does no I/O.
+    pub(crate) fn withheld_bytes(&self) -> u64 {
+        let surplus = self.allocated_pages().saturating_sub(self.allocation.wanted_pages.load(Relaxed));
+        if self.allocation.is_holding_space() { bytes(surplus) } else { 0 }
     }
 
     /// The pages to which the file could grow, as last measured. Does no I/O.
@@ -286,7 +296,8 @@ impl Source {
     /// Errors: Io from a sync.
     pub(crate) fn truncate(&self, pages: u64) -> Result<(), StoreError> {
         let (resizing, allocation) = (self.allocation.lock(), &self.allocation);
-        if self.measure() < FULL_FREE_BYTES && allocation.holds_space.load(Relaxed) {
+        self.measure();
+        if allocation.is_holding_space() {
             return Ok(());
         }
 

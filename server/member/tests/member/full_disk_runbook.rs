@@ -404,6 +404,7 @@ fn a_full_disk_gets_the_pages_of_a_compaction_only_from_a_defragmentation() {
         filling.node.compact(filling.node.revision(), true).unwrap();
         filling.node.advance(Duration::from_secs(30));
         assert_eq!(file.usage().allocated, peak);
+        assert!(filling.node.handle.status().db_size > 10 << 20);
         update_slowly(&mut filling.node, 150);
     }
 

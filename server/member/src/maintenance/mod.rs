@@ -260,13 +260,13 @@ impl Maintenance {
     }
 
     /// Resets the tasks after a snapshot has replaced the store.
-    pub(crate) fn store_replaced(&mut self) {
+    pub(crate) fn store_replaced(&mut self, now: Duration) {
         assert!(!self.has_store_job(), "no job of the old store outlives it");
 
         self.compactor.store_replaced();
         self.repairer.store_replaced();
         self.checkpoints.store_replaced();
         self.disk.store_has_space();
-        self.reserve = Reserve::default();
+        self.reserve = Reserve::after_snapshot(now);
     }
 }

@@ -74,9 +74,16 @@ pub(crate) struct Reserve {
     yielded_at: Option<u64>,
     /// The checkpoint after which further ones gain no space.
     settled_checkpoint: u64,
+    /// Until then, the file of a replaced store may still be giving up its space.
+    settled_at: Duration,
 }
 
 impl Reserve {
+    /// The reserve of a store that has just replaced another one.
+    pub(super) fn after_snapshot(now: Duration) -> Reserve {
+        Reserve { settled_at: now + WAIT_MAX, ..Reserve::default() }
+    }
+
     /// Follows the store's changes, and starts a preallocation if one is due.
     pub(crate) fn update(&mut self, now: Duration, store: &Store, config: &Config) {
         self.yielded_at.take_if(|applied| *applied != store.applied().0);
@@ -148,8 +155,10 @@ impl Reserve {
     fn admit(&mut self, now: Duration, level: ReserveLevel, store: &Store) {
         // Slow readers end while puts wait, which frees their pages.
         let may_unpin = level == ReserveLevel::Reached && readers_pin_space(store);
-        let is_settled =
-            store.checkpoint_number() >= self.settled_checkpoint && store.shrink_is_idle() && !may_unpin;
+        let is_settled = now >= self.settled_at
+            && store.checkpoint_number() >= self.settled_checkpoint
+            && store.shrink_is_idle()
+            && !may_unpin;
         let verdict = if level == ReserveLevel::Reached { Admission::Refuse } else { Admission::Accept };
 
         self.admission = match self.admission {

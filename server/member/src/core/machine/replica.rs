@@ -372,7 +372,7 @@ impl Replica {
         }
 
         self.shared.hub.restore(self.store.view().revision());
-        self.maintenance.store_replaced();
+        self.maintenance.store_replaced(self.now);
         self.check_disk_space();
         self.version.reload(self.now, self.store.view())?;
         Ok(self.reload_membership()?)

@@ -52,6 +52,16 @@ fn block_start(offset: u64) -> u64 {
     offset - offset_in_block(offset) as u64
 }
 
+/// The size of the segment in which a log resumes. A log with larger segments may have left it, and its extra room is
+/// needed if the disk has none for the next one.
+fn resumed_segment_end(segment: &Segment, segment_bytes: u64) -> Result<u64, WalError> {
+    let usage = segment.file().usage();
+    if usage.free >= segment_bytes {
+        return Ok(segment_bytes);
+    }
+    Ok(block_start(usage.allocated.min(segment.len()?)).max(segment_bytes))
+}
+
 /// raftpb.HardState as plain numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HardState {
@@ -206,9 +216,7 @@ impl Wal {
         let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
         open_batch.extend_from_slice(&partial_block);
         let seq = newest.seq;
-        // A log with larger segments may have left this one. The disk may have no room for the next.
-        let allocated = segment.file().usage().allocated.min(segment.len()?);
-        let segment_end = block_start(allocated).max(options.segment_bytes);
+        let segment_end = resumed_segment_end(&segment, options.segment_bytes)?;
         let packing = Packing::new(options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
 

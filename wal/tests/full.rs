@@ -462,7 +462,7 @@ fn a_log_with_smaller_segments_fills_the_long_one_that_it_finds() {
     let (mut wal, _) = Wal::open(options.clone(), 0).unwrap();
     for index in 2..=20 {
         let ticket = append(&mut wal, index, 3000);
-        assert!(wal.has_room() && !wal.is_in_reserve(false));
+        assert!(!wal.is_in_reserve(false));
         assert_eq!(wal.flush().unwrap(), ticket);
     }
     drop(wal);

@@ -8,6 +8,8 @@ use std::path::Path;
 use trilith_disk::{ALIGNMENT, File};
 
 use crate::error::StoreError;
+use crate::file::meta::Meta;
+use crate::page::PAGE;
 use crate::scrub::Scrub;
 use crate::store::Store;
 
@@ -32,6 +34,23 @@ pub fn file(file: &dyn File, len: u64, written: u32) -> io::Result<()> {
 
     file.set_len(len)?;
     file.sync_data()
+}
+
+/// Checks that the meta pages have a store's last two checkpoints, which must be consecutive. Checksums cannot show
+/// that one is outdated, and everything else hangs on them. Errors: Io, also for damage.
+pub fn meta_pages(store: &Store) -> Result<(), StoreError> {
+    let source = &store.state.source;
+    let bytes = source.read_medium(0, 2 * PAGE).map_err(|error| blame_disk(error, source.path()))?;
+    let (pages, _) = bytes.as_chunks::<PAGE>();
+    let has = |checkpoint| {
+        pages.iter().any(|page| Meta::decode(page).is_ok_and(|meta| meta.checkpoint == checkpoint))
+    };
+
+    let last = store.checkpoint_number();
+    if has(last) && has(last - 1) {
+        return Ok(());
+    }
+    Err(source.io("read back")(io::Error::other(format!("a meta page is outdated or damaged: {ADVICE}"))))
 }
 
 /// Scrubs a whole store that has no unwritten changes. Errors: Io, also for damage.

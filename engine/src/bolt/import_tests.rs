@@ -401,6 +401,39 @@ fn an_import_with_a_lost_write_is_complete_or_does_not_open() {
     }
 }
 
+/// Loses every write to a meta page after this many.
+#[derive(Debug)]
+struct LostMetaPages(Arc<AtomicI64>);
+
+impl Layer for LostMetaPages {
+    type FileState = Arc<AtomicI64>;
+
+    fn opened(&self, _: &Path) -> Arc<AtomicI64> {
+        self.0.clone()
+    }
+
+    fn write_all_at(left: &Arc<AtomicI64>, file: &dyn File, buf: &[u8], offset: u64) -> std::io::Result<()> {
+        let is_meta_page = offset < 2 * crate::page::PAGE as u64;
+        let is_lost = is_meta_page && left.fetch_sub(1, Ordering::Relaxed) <= 0;
+        if is_lost { Ok(()) } else { file.write_all_at(buf, offset) }
+    }
+}
+
+#[test]
+fn an_import_fails_if_the_disk_loses_its_last_meta_pages() {
+    for kept in 0.. {
+        let disk = disk_with(SNAPSHOT);
+        let left = Arc::new(AtomicI64::new(kept));
+        let losing = Arc::new(Layered(Arc::new(disk.clone()), LostMetaPages(Arc::clone(&left))));
+        let imported = import_with(&Import { disk: losing, ..options(&disk) });
+        let has_lost_none = left.load(Ordering::Relaxed) >= 0;
+        assert_eq!(imported.is_ok(), has_lost_none, "after {kept} writes");
+        if has_lost_none {
+            break;
+        }
+    }
+}
+
 #[test]
 fn an_export_with_a_lost_write_does_not_get_its_name() {
     let disk = disk_with(SNAPSHOT);

@@ -17,6 +17,7 @@ use crate::file::dictionaries::DictionaryChange;
 use crate::options::Options;
 use crate::page::dictionary::Dictionary;
 use crate::page::value::Value;
+use crate::read_back;
 use crate::store::Store;
 use crate::tree::blob::Blob;
 use crate::tree_id::TreeId;
@@ -124,7 +125,9 @@ impl Loader {
         self.begin_checkpoint()?;
         self.finish_checkpoint()?;
         self.begin_sync()?;
-        self.finish_sync()
+        self.finish_sync()?;
+        // An earlier checkpoint would pass for the whole store.
+        read_back::meta_pages(&self.store)
     }
 
     /// Begins a checkpoint, after waiting for the previous one.

@@ -106,8 +106,9 @@ fn a_copy_that_lacks_a_write_replaces_nothing() {
         match Store::open(options(&disk)) {
             _ if disk.will_spoil_write() => break,
             Ok(store) => assert_same_trees(&store, &expected),
-            Err(_) => {
+            Err(error) => {
                 assert!(is_old(&disk), "write {write}");
+                assert_eq!(error.damaged_page(), None, "{error}");
                 refused += 1;
             }
         }

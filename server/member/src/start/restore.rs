@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use trilith_disk::{Disk, Open};
-use trilith_engine::{Header, KeyRange, Store, StoreError, View};
+use trilith_engine::{Header, KeyRange, Store, StoreError, View, read_back};
 use trilith_proto::{raftpb, walpb};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::members::{self, Member};
@@ -99,6 +99,7 @@ pub fn complete(disk: &Arc<dyn Disk>, member: &NewMember<'_>) -> Result<i64, Fat
     membership::replace(&mut store, member.members)?;
     store.set_applied(member.members.len() as u64, FOUNDING_TERM);
     history::set_id(&mut store, history)?;
+    read_back::meta_pages(&store)?;
     drop(store);
 
     disk.create_dir_all(member.log_dir).map_err(FileError::at(member.log_dir))?;

@@ -7,6 +7,7 @@ use trilith_testkit::{Rng, length, seeds};
 use super::durable::{begin_any, checkpoint};
 use super::model::*;
 use crate::Store;
+use crate::checkpoint::open::read_meta;
 
 /// A checkpoint of the recorded run.
 pub(super) struct Point {
@@ -242,15 +243,20 @@ fn a_damaged_checkpoint_falls_back_to_the_previous_one() {
         let newest = Store::open(sim_options(&disk)).unwrap();
         assert_eq!(newest.applied().0, 6);
         let meta_slot = newest.meta_slot();
-        let root_page = newest.root_page(crate::TreeId::Auth);
-        // No checksum covers the padding after an encoded leaf.
-        let root_len = newest.checkpoints.durable.roots[crate::TreeId::Auth as usize].unwrap().bytes().len();
+        // A root that has not changed belongs to both checkpoints.
+        let previous = read_meta(&newest.state.source, 1 - meta_slot).unwrap();
+        let roots = newest.checkpoints.durable.roots;
+        let own_root =
+            roots.into_iter().rfind(|root| root.is_some() && !previous.roots.contains(root)).flatten();
         drop(newest);
+
+        // Damages its meta page or one of its roots. No checksum covers the padding after an encoded leaf.
+        let (offset, len) = match own_root.filter(|_| seed % 2 == 1) {
+            Some(root) => (root.offset(), root.bytes().len()),
+            None => (meta_slot * 4096, 4096),
+        };
         let cut = disk.fork();
-        // Damages its meta page or one of its root pages.
-        let page = if seed % 2 == 0 { meta_slot } else { root_page.unwrap() };
-        let len = if seed % 2 == 0 { 4096 } else { root_len };
-        cut.corrupt(path, page * 4096 + rng.below(len) as u64, 1 << rng.below(8)).unwrap();
+        cut.corrupt(path, offset + rng.below(len) as u64, 1 << rng.below(8)).unwrap();
         let store = Store::open(sim_options(&cut)).unwrap();
         assert_eq!(store.applied().0, 5);
         drop(store);

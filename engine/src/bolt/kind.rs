@@ -33,7 +33,8 @@ pub fn kind_of(disk: &dyn Disk, path: &Path) -> io::Result<Kind> {
         let there = offset + magic.len() as u64 <= len;
         Ok::<bool, io::Error>(there && file.read_exact_at(bytes, offset).map(|()| *bytes == *magic)?)
     };
-    if holds(0, STORE_MAGIC)? || holds(PAGE as u64, STORE_MAGIC)? {
+    let [first, second] = [0, PAGE as u64].map(|offset| holds(offset, STORE_MAGIC));
+    if matches!(second, Ok(true)) || first? || second? {
         return Ok(Kind::Store);
     }
     // If the first meta page is damaged, the second one can only be found by a search, which `open` does.

@@ -94,6 +94,12 @@ pub(crate) fn open(options: &Options) -> Result<Opened, StoreError> {
                     source.allocation.confirm_large_reserve();
                 }
 
+                // The other meta page was rejected, or is unreadable and may be the newer one.
+                if older.is_none() && !meta.is_legacy() {
+                    let copy = Meta { checkpoint: next_checkpoint - 1, ..meta.clone() };
+                    source.replace_meta_before_writing(1 - slot, copy.encode().to_vec());
+                }
+
                 // After a failed sync, the page cache may show this page although it never reached the disk.
                 source.rewrite(&source.read(*slot, PAGE)?, *slot)?;
                 source.sync()?;

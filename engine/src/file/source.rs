@@ -13,7 +13,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -72,6 +72,8 @@ pub(crate) struct Source {
     dictionaries: ArcSwap<[Weak<Dictionary>; DICTIONARIES_MAX as usize + 1]>,
     memory: Memory,
     damage_log: DamageLog,
+    /// See [`Source::replace_meta_before_writing`].
+    pending_meta: Mutex<Option<(u64, Vec<u8>)>>,
     /// The number of page reads.
     #[cfg(test)]
     pub(crate) pages_read: AtomicU64,
@@ -105,6 +107,7 @@ impl Source {
             dictionaries: ArcSwap::default(),
             memory,
             damage_log: DamageLog::default(),
+            pending_meta: Mutex::default(),
             #[cfg(test)]
             pages_read: AtomicU64::new(0),
             #[cfg(test)]
@@ -212,8 +215,26 @@ impl Source {
 
     /// Writes from the beginning of a page on. Errors: Io.
     pub(crate) fn write(&self, bytes: &[u8], page: u64) -> Result<(), StoreError> {
+        self.write_pending_meta()?;
         self.os_cache.count_transit(bytes.len());
         self.file.write_all_at(bytes, page * PAGE as u64).map_err(self.io("write"))
+    }
+
+    /// Replaces the meta page of a rejected checkpoint before the next write. Its pages count as free, and a later
+    /// opening might accept it after some were reused. Until that write, a salvage can still use it.
+    pub(crate) fn replace_meta_before_writing(&self, slot: u64, bytes: Vec<u8>) {
+        *self.pending_meta.lock().unwrap_or_else(PoisonError::into_inner) = Some((slot, bytes));
+    }
+
+    fn write_pending_meta(&self) -> Result<(), StoreError> {
+        // The lock makes the writes of other threads wait for the sync.
+        let mut pending = self.pending_meta.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((slot, bytes)) = &*pending {
+            self.file.write_all_at(bytes, slot * PAGE as u64).map_err(self.io("write"))?;
+            self.sync()?;
+            *pending = None;
+        }
+        Ok(())
     }
 
     /// Writes bytes again that the file shows already, see [`File::rewrite`]. Errors: Io.

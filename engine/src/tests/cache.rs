@@ -545,6 +545,23 @@ fn opening_falls_back_from_an_unreadable_root_but_not_after_a_transient_error() 
 }
 
 #[test]
+fn an_unreadable_meta_page_is_replaced_before_any_page_of_its_checkpoint() {
+    for slot in [0, 1] {
+        let fixture = Fixture::new(MIB);
+        drop(fixture.cold_store(10));
+        fixture.fail(slot, Errno::IO);
+        let kind = crate::bolt::kind_of(&*fixture.options.disk, &fixture.options.path);
+        assert_eq!(kind.unwrap(), crate::bolt::Kind::Store);
+
+        let store = fixture.open();
+        let source = &store.state.source;
+        source.write(&[0; PAGE], source.file_pages()).unwrap();
+        let file = std::fs::read(&fixture.options.path).unwrap();
+        assert!(file[..PAGE] == file[PAGE..2 * PAGE], "slot {slot}");
+    }
+}
+
+#[test]
 fn a_locked_file_stays_in_memory_as_it_grows() {
     let fixture = Fixture::new(0);
     let mut store = fixture.open();

@@ -379,3 +379,38 @@ fn a_salvage_during_a_compaction_revives_no_key() {
         assert_salvages(&without_pages(&disk, &[history[1], page]), &expected);
     }
 }
+
+#[test]
+fn a_rejected_checkpoint_does_not_return_after_its_pages_were_reused() {
+    let disk = SimDisk::new();
+    let mut store = open(&disk);
+    let mut rng = Rng::new(1);
+    let mut fill = |store: &mut Store| {
+        for n in 0..100u32 {
+            store.txn().put(&n.to_be_bytes(), &rng.bytes(700), 0).unwrap();
+        }
+        store.checkpoint().unwrap();
+    };
+    store.txn().put(b"first", b"value", 0).unwrap();
+    store.checkpoint().unwrap();
+    fill(&mut store);
+    let root = store.checkpoints.durable.roots[TreeId::Index as usize].unwrap();
+    drop(store);
+
+    // The root is unreadable only during one opening.
+    let disk = disk.fork();
+    let path = sim_options(&disk).path;
+    let flip = || disk.corrupt(&path, root.page * PAGE as u64 + 30, 1).unwrap();
+    flip();
+    let mut store = open(&disk);
+    assert_eq!(store.view().revision(), 2);
+    flip();
+
+    let begin = disk.op_count();
+    // Fewer pages than before, so that the rejected checkpoint's roots stay intact.
+    store.txn().put(b"other", &Rng::new(2).bytes(3000), 0).unwrap();
+    store.checkpoint().unwrap();
+    for ops in begin..=disk.op_count() {
+        open(&disk.killed(ops)).check().unwrap();
+    }
+}

@@ -16,6 +16,7 @@ use crate::error::StoreError;
 use crate::file::access::ReadMode;
 use crate::image::{Image, check_records, install_for_restore, is_image};
 use crate::mvcc::BUCKETS;
+use crate::read_back;
 use crate::root::Root;
 use crate::store::Store;
 use crate::trailer::{self, Trailer};
@@ -130,6 +131,7 @@ pub fn restore_image(
             // Both meta pages must have the bump, since opening may fall back on the older one.
             store.checkpoint()?;
             store.checkpoint()?;
+            read_back::meta_pages(&store)?;
         }
         Ok(())
     })

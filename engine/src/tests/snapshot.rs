@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
-use trilith_disk::sim::SimDisk;
+use trilith_disk::sim::{SimDisk, WriteFault};
 use trilith_disk::{Disk, Open};
 use trilith_testkit::Rng;
 
@@ -176,6 +176,32 @@ fn both_formats_restore_to_the_same_store_with_and_without_bumps() {
             assert_eq!(sums(&from_image), sums(&from_bolt), "{tree:?} after a bump by {bump}");
         }
         root = from_image.reader().root();
+    }
+}
+
+/// Otherwise a second fault would take the bump back without an error.
+#[test]
+fn a_restore_with_a_lost_write_fails_unless_both_meta_pages_have_the_bump() {
+    let root = store(&mut Rng::new(seed(2))).reader().root();
+    let image = as_image(root.clone());
+    for write in 0.. {
+        let disk = disk_with(&image);
+        disk.spoil_write(write, WriteFault::Lost);
+        let options = Import { bump_revision: 1000, ..Import::new(Arc::new(disk.clone()), "d/db".into()) };
+        let restored = restore_image(FROM.as_ref(), &options, &mut |_, _| {});
+        if disk.will_spoil_write() {
+            break;
+        }
+        if restored.is_err() {
+            continue;
+        }
+
+        for slot in [0, 1] {
+            let damaged = disk.fork();
+            damaged.corrupt("d/db".as_ref(), slot * PAGE as u64 + 100, 1).unwrap();
+            let Ok(store) = Store::open(sim_options(&damaged)) else { continue };
+            assert_eq!(store.view().revision(), root.view().revision() + 1000, "write {write}, slot {slot}");
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prometheus::Histogram;
 use trilith_disk::{Disk, File, Layer, Layered, Open, Usage};
 use trilith_engine::bolt::{self, BoltError, BoltFile, Import, Imported};
-use trilith_engine::{HISTORY_ID, Header, Store, StoreError};
+use trilith_engine::{HISTORY_ID, Header, Store, StoreError, read_back};
 use trilith_wal::label::Label;
 use trilith_wal::{Replay, Wal, WalError};
 
@@ -99,10 +99,12 @@ fn import_options(config: &Config, to: &Path) -> Import {
     }
 }
 
-/// Records the last applied entry and the member's history id in a newly imported store, and makes it durable.
+/// Records the last applied entry and the member's history id in a newly imported store, and makes it durable. Fails
+/// if the disk loses that, since no log could replay it.
 pub(crate) fn seal_import(store: &mut Store, index: u64, term: u64, history: u64) -> Result<(), StoreError> {
     store.set_applied(index, term);
-    set_history_id(store, history)
+    set_history_id(store, history)?;
+    read_back::meta_pages(store)
 }
 
 /// Sets a store's history id, and writes two checkpoints on this thread. Both meta pages then have the id, so the

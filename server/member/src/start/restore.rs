@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use trilith_disk::{Disk, Open};
-use trilith_engine::{Header, KeyRange, Store, StoreError, View, read_back};
+use trilith_engine::{Header, KeyRange, Store, StoreError, View};
 use trilith_proto::{raftpb, walpb};
 use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::members::{self, Member};
@@ -16,9 +16,10 @@ use trilith_state::membership;
 use trilith_wal::label::{Label, Origin};
 use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
 
+use super::history::RESTORING_STORE_NAME;
 use super::history::inspect::LogStart;
-use super::history::{self, RESTORING_STORE_NAME};
 use crate::error::{Fatal, FileError};
+use crate::storage;
 
 /// The memory for the staged store, of which only the membership changes.
 const STORE_MEMORY_BYTES: usize = 8 << 20;
@@ -97,9 +98,7 @@ pub fn complete(disk: &Arc<dyn Disk>, member: &NewMember<'_>) -> Result<i64, Fat
 
     let history = member.history.max(1);
     membership::replace(&mut store, member.members)?;
-    store.set_applied(member.members.len() as u64, FOUNDING_TERM);
-    history::set_id(&mut store, history)?;
-    read_back::meta_pages(&store)?;
+    storage::seal_import(&mut store, member.members.len() as u64, FOUNDING_TERM, history)?;
     drop(store);
 
     disk.create_dir_all(member.log_dir).map_err(FileError::at(member.log_dir))?;

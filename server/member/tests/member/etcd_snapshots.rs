@@ -4,7 +4,7 @@ use std::path::Path;
 
 use trilith_disk::sim::{SimDisk, WriteFault};
 use trilith_disk::{Disk, Open};
-use trilith_engine::{KeyRange, TreeId};
+use trilith_engine::{Header, KeyRange, TreeId};
 use trilith_member::core::PeerEvent;
 use trilith_proto::raftpb;
 use trilith_state::apply::members::{self, Member};
@@ -12,6 +12,8 @@ use trilith_state::apply::v2_store;
 
 use crate::harness::TestNode;
 use crate::takeover::{OTHER_MEMBER_JSON, etcd_directory, learner};
+
+const STORE: &str = "data/member/snap/db";
 
 #[test]
 fn a_snapshot_never_takes_the_vote_of_a_listed_member() {
@@ -46,7 +48,7 @@ fn receive_database(
     conf_state: raftpb::ConfState,
     v2_store: &[u8],
 ) -> raftpb::Message {
-    let file = sender.open(Path::new("data/member/snap/db"), Open::ReadOnly).unwrap();
+    let file = sender.open(Path::new(STORE), Open::ReadOnly).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
     file.read_exact_at(&mut bytes, 0).unwrap();
     let received = Path::new("data/member/snap/0000000000000100.snap.db");
@@ -63,6 +65,10 @@ fn receive_database(
     message.snapshot =
         Some(raftpb::Snapshot { metadata: Some(metadata), data: Some(v2_store.to_vec().into()) });
     message
+}
+
+fn history_id(disk: &SimDisk) -> u64 {
+    Header::read(disk, Path::new(STORE)).unwrap().unwrap().history
 }
 
 #[test]
@@ -83,6 +89,7 @@ fn a_store_from_a_snapshot_of_etcd_is_not_installed_after_a_lost_write() {
         let conf_state =
             raftpb::ConfState { voters: vec![1, handle.status().member_id], ..Default::default() };
         let message = receive_database(&node, &sender, conf_state, &list);
+        let history = history_id(&node.disk);
         node.disk.spoil_write(write, WriteFault::Lost);
         let installed = node.run(handle.install_snapshot(message));
         if node.disk.will_spoil_write() {
@@ -91,6 +98,13 @@ fn a_store_from_a_snapshot_of_etcd_is_not_installed_after_a_lost_write() {
         if installed.is_err() {
             refused += 1;
             continue;
+        }
+
+        // A store that falls back on a meta page without the id would not fit its log.
+        for meta_page in [0, 4096] {
+            let damaged = node.disk.fork();
+            damaged.corrupt(Path::new(STORE), meta_page + 100, 1).unwrap();
+            assert_eq!(history_id(&damaged), history, "write {write}");
         }
 
         node.advance(std::time::Duration::from_millis(500));

@@ -1,7 +1,7 @@
 //! An external merge sort, for more records than fit into memory: sorted runs in temporary files, which are merged.
 //!
-//! Memory stays within the budget, plus one block per run. The files are removed when the sorter is dropped. A block
-//! has whole records, and its checksum detects changed data.
+//! Memory stays within the budget, plus one block per run. The merge frees each block that it has read, and the files
+//! are removed when the sorter is dropped. A block has whole records, and its checksum detects changed data.
 
 use std::cmp::Ordering;
 use std::path::PathBuf;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use trilith_disk::{Disk, File, Open};
 
 use crate::error::StoreError;
-use crate::page::get_u32;
 use crate::page::order::Order;
+use crate::page::{PAGE, get_u32};
 
 /// Size in bytes of the two lengths before the key and value of a record.
 const LENGTHS_BYTES: usize = 8;
@@ -194,6 +194,10 @@ impl RunReader<'_> {
         if crc32c::crc32c(&self.block) != crc {
             return Err(io(std::io::Error::other("the bytes are not those that were written")));
         }
+
+        // The caller writes the sorted records, often to the same disk.
+        let from = offset - offset % PAGE as u64;
+        self.run.file.discard(from, offset + len as u64 - from);
         Ok(true)
     }
 }
@@ -201,8 +205,9 @@ impl RunReader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trilith_disk::RealDisk;
     use trilith_disk::sim::SimDisk;
-    use trilith_testkit::Rng;
+    use trilith_testkit::{Rng, TempDir};
 
     #[test]
     fn records_come_back_in_order_with_and_without_files() {
@@ -232,6 +237,21 @@ mod tests {
             assert!(found == expected, "budget {budget}");
             assert!(disk.list("d".as_ref()).unwrap().is_empty(), "no file is left");
         }
+    }
+
+    #[test]
+    fn the_merge_frees_the_space_of_what_it_has_read() {
+        const RECORDS: u32 = 8000;
+        let dir = TempDir::new("sort");
+        let mut sorter = Sorter::new(Arc::new(RealDisk), dir.join("x"), Order::Bytes, 4 << 20);
+        for n in 0..RECORDS {
+            sorter.push(&n.to_be_bytes(), &[1; 1000]).unwrap();
+        }
+
+        let first_run = Arc::clone(&sorter.runs[0].file);
+        let written = first_run.usage().allocated;
+        sorter.drain(|_, _| Ok(())).unwrap();
+        assert!(first_run.usage().allocated < written / 10);
     }
 
     #[test]

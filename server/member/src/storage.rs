@@ -81,10 +81,15 @@ pub(crate) fn import(
 /// store gets the blocks of the database.
 pub(crate) fn import_received(config: &Config, from: &Path, to: &Path) -> Result<Imported, BoltError> {
     let usage = config.disk.open(from, Open::ReadOnly).map(|file| file.usage());
-    if usage.is_ok_and(|usage| usage.free / IMPORT_GROWTH_MAX < usage.allocated) {
-        return bolt::consume(from, &import_options(config, to));
+    let is_tight = usage.is_ok_and(|usage| usage.free / IMPORT_GROWTH_MAX < usage.allocated);
+    if !is_tight {
+        // The free space does not show a user's or a project's quota.
+        match import(config, from, to, &mut |_, _| {}) {
+            Err(BoltError::Store(error)) if error.is_no_space() => {}
+            imported => return imported,
+        }
     }
-    import(config, from, to, &mut |_, _| {})
+    bolt::consume(from, &import_options(config, to))
 }
 
 fn import_options(config: &Config, to: &Path) -> Import {

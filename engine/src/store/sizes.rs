@@ -187,7 +187,7 @@ impl Store {
         let free = self.size_bytes().saturating_sub(self.size_in_use_bytes() + UNREPORTED_FREE_BYTES);
         // Tools decide by this size whether a defragmentation is due.
         let withheld = self.state.source.withheld_bytes();
-        self.sizes.reported_bytes.clamp(content, content + free.max(withheld))
+        self.sizes.reported_bytes.clamp(content, content + free).max(content + withheld)
     }
 
     /// Must precede a checkpoint's changes to the sizes.

@@ -39,6 +39,7 @@ mod recover;
 pub mod repair;
 mod scrub;
 mod segment;
+pub mod segment_limit;
 pub mod snapshot_file;
 mod stats;
 mod types;

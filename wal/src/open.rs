@@ -16,6 +16,7 @@ use crate::read_buffer::CHUNK_BYTES;
 use crate::record::{BLOCK_BYTES, Encoder, SECTOR_BYTES, encode_header};
 use crate::recover::{Reader, Verdict};
 use crate::segment::{NO_FRONTIER, Segment};
+use crate::segment_limit;
 use crate::types::{Metadata, Replay};
 use crate::uring::Uring;
 use crate::writer::{HardState, InitialState, RetainedSegment, Wal, batch_bytes};
@@ -61,12 +62,19 @@ fn choose_io_path(options: &Options, dir: &Path, simulated: bool) -> Result<IoPa
     Ok(IoPath { io: Box::new(threaded), notifier, direct: false, simulated })
 }
 
-/// Chooses smaller segments on a small file system. The log can reuse a segment only while it writes to another one.
-fn fit_segment_size(options: &Options, segment: &Segment) -> Options {
+/// Applies the log's own limit, and chooses smaller segments on a small file system. The log can reuse a segment only
+/// while it writes to another one.
+fn fit_segment_size(options: &Options, segment: &Segment) -> Result<Options, WalError> {
+    let limit = segment_limit::read(&*options.disk, &options.dir)?;
+    let wanted = options.segment_bytes.min(limit.unwrap_or(u64::MAX));
+
     let capacity = segment.file().usage().capacity;
-    let is_small = capacity / 5 < options.segment_bytes / 2;
-    let segment_bytes = if is_small { capacity / 4 } else { options.segment_bytes };
-    Options { segment_bytes: segment_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64), ..options.clone() }
+    let is_small = capacity / 5 < wanted / 2;
+    let segment_bytes = if is_small { capacity / 4 } else { wanted };
+    Ok(Options {
+        segment_bytes: segment_bytes.max(1).next_multiple_of(BLOCK_BYTES as u64),
+        ..options.clone()
+    })
 }
 
 fn start(
@@ -119,7 +127,7 @@ impl Wal {
         let mut segment = Segment::open(disk, &staging, Open::OpenOrCreate, false)?;
         // An interrupted attempt may have left records in this file.
         segment.truncate(0)?;
-        let options = fit_segment_size(&options, &segment);
+        let options = fit_segment_size(&options, &segment)?;
         let io_path = choose_io_path(&options, dir, segment.file().fd().is_none())?;
         if io_path.direct {
             segment.make_direct()?;
@@ -211,7 +219,7 @@ impl Wal {
         }
         disk.sync_dir(dir).map_err(io_error("sync directory", dir))?;
 
-        let options = fit_segment_size(&options, &segment);
+        let options = fit_segment_size(&options, &segment)?;
         let len = segment.len()?;
         let written =
             position.next_multiple_of(BLOCK_BYTES as u64).max(len / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);

@@ -52,16 +52,6 @@ fn block_start(offset: u64) -> u64 {
     offset - offset_in_block(offset) as u64
 }
 
-/// The size of the segment in which a log resumes. A log with larger segments may have left it, and its extra room is
-/// needed if the disk has none for the next one.
-fn resumed_segment_end(segment: &Segment, segment_bytes: u64) -> Result<u64, WalError> {
-    let usage = segment.file().usage();
-    if usage.free >= segment_bytes {
-        return Ok(segment_bytes);
-    }
-    Ok(block_start(usage.allocated.min(segment.len()?)).max(segment_bytes))
-}
-
 /// raftpb.HardState as plain numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HardState {
@@ -215,9 +205,7 @@ impl Wal {
 
         let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
         open_batch.extend_from_slice(&partial_block);
-        let seq = newest.seq;
-        let segment_end = resumed_segment_end(&segment, options.segment_bytes)?;
-        let packing = Packing::new(options.segment_bytes);
+        let (seq, segment_end) = (newest.seq, options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
 
         let mut wal = Wal {
@@ -233,7 +221,7 @@ impl Wal {
             last_index,
             has_appended: false,
             open_batch,
-            packing,
+            packing: Packing::new(segment_end),
             seq,
             position,
             segment_end,
@@ -327,12 +315,12 @@ impl Wal {
     }
 
     /// Makes room in `open_batch` for a frame of up to `frame` bytes, by closing a full batch or rotating a full
-    /// segment. An oversized record gets a larger segment.
+    /// segment. An oversized record gets a larger segment to itself.
     fn make_room(&mut self, frame: usize) {
         // Closing the batch adds a hard state and padding.
         let needed = (frame + frame_bound(0) + MAX_PADDING_BYTES) as u64;
         let with_frame = self.open_batch.len() as u64 + needed;
-        if block_start(self.position) + with_frame > self.segment_end {
+        if block_start(self.position) + with_frame > self.options.segment_bytes {
             self.rotate((BLOCK_BYTES as u64 + needed).next_multiple_of(BLOCK_BYTES as u64));
         } else if self.has_open_records() && with_frame > batch_bytes(self.options.segment_bytes) {
             self.packing.record_overlap();

@@ -13,7 +13,7 @@ use common::*;
 use trilith_disk::sim::{SimDisk, Survivors};
 use trilith_disk::{Disk, File, Layer, Layered, Open, RealDisk};
 use trilith_testkit::TempDir;
-use trilith_wal::{IoChoice, Options, Ticket, Wal, WalError};
+use trilith_wal::{IoChoice, Options, Ticket, Wal, WalError, segment_limit};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
@@ -450,21 +450,13 @@ fn the_current_segment_of_a_sparse_copy_gets_its_space_back() {
 }
 
 #[test]
-fn a_log_with_smaller_segments_fills_the_long_one_that_it_finds() {
+fn every_opening_keeps_to_the_limit_of_a_log() {
     let disk = SimDisk::new();
-    let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
-    disk.set_limit(Some(disk.used()));
-    append(&mut wal, 1, SEGMENT_BYTES as usize / 2);
-    wal.flush().unwrap();
-    drop(wal);
+    let options = sim_options(&disk, SEGMENT_BYTES);
+    disk.create_dir_all(&options.dir).unwrap();
+    segment_limit::set(&disk, &options.dir, Some(SEGMENT_BYTES / 4)).unwrap();
 
-    let options = sim_options(&disk, SEGMENT_BYTES / 4);
-    let (mut wal, _) = Wal::open(options.clone(), 0).unwrap();
-    for index in 2..=20 {
-        let ticket = append(&mut wal, index, 3000);
-        assert!(!wal.is_in_reserve(false));
-        assert_eq!(wal.flush().unwrap(), ticket);
-    }
-    drop(wal);
-    assert_entries(&options, 0, 20);
+    Wal::create(options.clone(), OWNER).unwrap().reserve_second_segment();
+    Wal::open(options.clone(), 0).unwrap().0.reserve_second_segment();
+    assert_eq!(disk.used(), 2 * (SEGMENT_BYTES / 4));
 }

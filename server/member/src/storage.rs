@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prometheus::Histogram;
-use trilith_disk::{Disk, File, Layer, Layered, Open, Usage};
+use trilith_disk::{Disk, File, Layer, Layered, Open};
 use trilith_engine::bolt::{self, BoltError, BoltFile, Import, Imported};
 use trilith_engine::{HISTORY_ID, Header, Store, StoreError, read_back};
 use trilith_wal::label::Label;
-use trilith_wal::{Replay, Wal, WalError};
+use trilith_wal::{Replay, Wal, WalError, segment_limit};
 
 use crate::config::Config;
 use crate::error::FileError;
@@ -138,37 +138,28 @@ pub(crate) fn log_options(config: &Config) -> trilith_wal::Options {
         dir: config.log_dir(),
         disk: Arc::clone(&config.disk),
         io: config.wal_io,
-        segment_bytes: segment_bytes(config),
+        segment_bytes: config.wal_segment_bytes,
         fsync: config.fsync,
         max_segments: config.max_wals,
     }
 }
 
-/// The size of the log's segments. The log never gives up the space of two, so they are smaller if it shares a small
-/// disk with the store.
-fn segment_bytes(config: &Config) -> u64 {
-    let usage_of = |path: &Path| config.disk.open(path, Open::ReadOnly).ok().map(|file| file.usage());
-    // The store is created before the log.
-    let Some(disk) = usage_of(&config.store_path()) else { return config.wal_segment_bytes };
-
-    let files = config.disk.list(&config.log_dir()).unwrap_or_default();
-    let segments = files.iter().filter(|path| path.extension().is_some_and(|extension| extension == "wal"));
-    let largest_bytes = segments.filter_map(|path| usage_of(path)).map(|usage| usage.allocated).max();
-    segment_bytes_on(disk, largest_bytes, config)
+/// Gives the log that is about to be created small segments, if it shares a small disk with the store. A log never
+/// gives up the space of two.
+pub(crate) fn limit_segments_of_new_log(config: &Config) -> Result<(), WalError> {
+    let dir = config.log_dir();
+    let capacity = config.disk.open(&config.store_path(), Open::ReadOnly).map(|file| file.usage().capacity);
+    let limit = capacity.ok().and_then(|capacity| segment_limit_on(capacity, config));
+    segment_limit::set(config.disk.as_ref(), &dir, limit)
 }
 
-/// `largest_bytes` is the space of the largest segment that the log has now.
-fn segment_bytes_on(disk: Usage, largest_bytes: Option<u64>, config: &Config) -> u64 {
+fn segment_limit_on(capacity: u64, config: &Config) -> Option<u64> {
     let usual = config.wal_segment_bytes;
-    let small = usual.min(disk.capacity) / SMALL_SEGMENT_DIVISOR;
-    // Small segments grow on an enlarged disk only if that space is still free.
-    let has_small_segments = largest_bytes.is_some_and(|bytes| bytes < usual / 2);
-    let room = if has_small_segments { disk.free } else { disk.capacity };
-
-    let is_small_disk = config.wal_dir.is_none() && room / SMALL_DISK_SEGMENTS < usual;
+    let small = usual.min(capacity) / SMALL_SEGMENT_DIVISOR;
+    let is_small_disk = config.wal_dir.is_none() && capacity / SMALL_DISK_SEGMENTS < usual;
     // An entry that exceeds a segment needs new space, which a full disk lacks.
     let entries_fit = config.max_request_bytes as u64 <= small / 2;
-    if is_small_disk && entries_fit { small } else { usual }
+    (is_small_disk && entries_fit).then_some(small)
 }
 
 /// Opens the log so that the replay includes the last applied entry, if the log still has it. That entry proves that
@@ -208,27 +199,15 @@ mod tests {
         Config::new("data".into(), Arc::new(SimDisk::new()), &Inline)
     }
 
-    fn disk(capacity_mb: u64, free_mb: u64) -> Usage {
-        Usage { allocated: 0, free: free_mb * MB, capacity: capacity_mb * MB }
-    }
-
     #[test]
     fn a_log_that_shares_a_small_disk_gets_small_segments_if_its_entries_fit() {
-        for (capacity_mb, segment_mb) in [(32, 8), (100, 16), (511, 16), (512, 64), (100_000, 64)] {
-            assert_eq!(segment_bytes_on(disk(capacity_mb, 30), None, &config()), segment_mb * MB);
+        for (capacity_mb, segment_mb) in [(32, Some(8)), (100, Some(16)), (511, Some(16)), (512, None)] {
+            assert_eq!(segment_limit_on(capacity_mb * MB, &config()), segment_mb.map(|mb| mb * MB));
         }
 
         let separate = Config { wal_dir: Some("log".into()), ..config() };
-        assert_eq!(segment_bytes_on(disk(256, 200), None, &separate), 64 * MB);
+        assert_eq!(segment_limit_on(256 * MB, &separate), None);
         let large_requests = Config { max_request_bytes: 32 << 20, ..config() };
-        assert_eq!(segment_bytes_on(disk(256, 200), None, &large_requests), 64 * MB);
-    }
-
-    #[test]
-    fn small_segments_grow_only_into_free_space() {
-        for (free_mb, largest_mb, segment_mb) in [(30, 16, 16), (600, 16, 64), (30, 64, 64)] {
-            let chosen = segment_bytes_on(disk(1000, free_mb), Some(largest_mb * MB), &config());
-            assert_eq!(chosen, segment_mb * MB);
-        }
+        assert_eq!(segment_limit_on(256 * MB, &large_requests), None);
     }
 }

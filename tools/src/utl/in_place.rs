@@ -24,7 +24,7 @@ use trilith_state::apply::{members, v2_store};
 use trilith_wal::inspect::Item;
 use trilith_wal::label::Label;
 use trilith_wal::repair::{NewLog, survey};
-use trilith_wal::{Replay, Wal, WalError, snapshot_file};
+use trilith_wal::{Replay, Wal, WalError, segment_limit, snapshot_file};
 
 use super::files::{
     disk, kind, last_checkpoint_index, open_bolt, open_store, opening_index, path_error, save_for_etcd,
@@ -109,6 +109,7 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
     let renamed = disk().rename(&new, db).and_then(|()| disk().sync_dir(snap_dir));
     renamed.map_err(|error| path_error("rename", &new, &error))?;
     Label::remove_all(&*disk(), wal_dir)?;
+    segment_limit::set(&*disk(), wal_dir, None)?;
 
     // After a crash, the recorded commit index may lack acknowledged writes.
     let commit = replay.hard_state.commit().max(index);

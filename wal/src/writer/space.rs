@@ -62,7 +62,7 @@ impl Wal {
             return false;
         }
 
-        let end = self.segment.file().usage().allocated.min(self.segment_end);
+        let end = self.segment.file().usage().allocated.min(self.options.segment_bytes);
         let has_segment = self.retained.back().is_some_and(|newest| newest.name.seq == self.seq);
         !has_segment || end.saturating_sub(self.position) < self.options.segment_bytes / RESERVE_DIVISOR
     }

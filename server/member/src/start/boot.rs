@@ -131,6 +131,7 @@ fn create(config: &Config, store: Store) -> Result<Opened, Fatal> {
     let ids = initial_ids(config)?;
     membership::mark_verified(&mut store);
     bind::begin(config, &mut store)?;
+    storage::limit_segments_of_new_log(config)?;
     let metadata = Metadata { node_id: ids.member_id, cluster_id: ids.cluster_id };
     let wal = Wal::create(storage::log_options(config), metadata)?;
     Ok(Opened { node: new_node(config, wal, Replay::default(), ids, config.existing)?, store, ids })

@@ -68,7 +68,7 @@ fn bind(config: &Config, store: &mut Store, label: Label) -> Result<(), Fatal> {
     Ok(Label { is_pending: false, ..label }.write(disk, &log_dir)?)
 }
 
-/// Labels the log directory for the log that a repair is about to write there, if it has lost its log.
+/// Prepares the log directory for the log that a repair is about to write there, if it has lost its log.
 pub(in crate::start) fn label_lost_log(config: &Config) -> Result<(), WalError> {
     let (disk, log_dir) = (config.disk.as_ref(), config.log_dir());
     if Wal::exists(disk, &log_dir) {
@@ -77,6 +77,7 @@ pub(in crate::start) fn label_lost_log(config: &Config) -> Result<(), WalError> 
 
     let failed = |source| WalError::Io { what: "create directory", path: log_dir.clone(), source };
     disk.create_dir_all(&log_dir).map_err(failed)?;
+    storage::limit_segments_of_new_log(config)?;
     match storage::history_id(config)? {
         0 => Ok(()),
         history => Label { history, origin: Origin::New, is_pending: true }.write(disk, &log_dir),

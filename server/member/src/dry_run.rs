@@ -23,8 +23,8 @@ pub enum StartOutcome {
     Refuses(Fatal),
 }
 
-/// Predicts a start with default flags. A database of etcd would be converted in memory, so the caller must not pass
-/// one.
+/// Predicts a start with default flags. A database of etcd or a store of an older format would be converted in memory,
+/// so the caller must not pass one.
 pub fn predict(disk: Arc<dyn Disk>, data_dir: &Path, log_dir: &Path) -> StartOutcome {
     let decide_with = |initial_cluster| {
         let config = Config {

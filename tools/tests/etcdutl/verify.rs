@@ -212,3 +212,15 @@ fn the_next_start_is_predicted() {
     std::fs::write(member.dir.join("member/snap/db.diverged"), "the reason\n").unwrap();
     assert_report(&[&member.data], 3, &["its cluster's: the reason.", "next start: refuses"]);
 }
+
+/// A dry run would keep the whole converted store in memory.
+#[test]
+fn the_conversion_of_an_older_store_gets_no_dry_run() {
+    let dir = TempDir::new("utl-verify-older");
+    unpack(include_bytes!("../../../tests/stores/trilith-format-3.tar.zst"), &dir);
+    let data = dir.to_str().unwrap();
+    assert_report(&[data], 0, &["next start: converts"]);
+
+    std::fs::write(dir.join("member/snap/db.diverged"), "the reason\n").unwrap();
+    assert_report(&[data], 3, &["next start: refuses"]);
+}

@@ -15,6 +15,7 @@ use super::start::Start;
 use super::store::{self, Applied};
 use crate::exit::Failure;
 use crate::utl::data_dir::DataDir;
+use crate::utl::files::last_checkpoint_index;
 use crate::utl::wal::at_applied;
 
 /// The default of `--snapshot-catchup-entries`: the applied entries that a member with peers reads when it starts.
@@ -40,7 +41,7 @@ pub(super) fn check(dir: &DataDir, applied: Option<Applied>, report: &mut Report
     match replay {
         Ok(replay) => {
             let applied = staged_store(&dir.snap, &replay, applied, report)?.unwrap_or(applied);
-            if let Some(problem) = mismatch(&replay, applied) {
+            if let Some(problem) = mismatch(&replay, applied, last_checkpoint_index(&dir.db)) {
                 report.add_obstacle(&dir.wal, problem);
             }
         }
@@ -141,8 +142,10 @@ fn staged_store(
     store::check(&path, report)
 }
 
-/// Why raft cannot restart from this log and store.
-fn mismatch(replay: &Replay, Applied { index, term, .. }: Applied) -> Option<String> {
+/// Why raft cannot restart from this log and store. `checkpointed` is ahead of the store if its last checkpoint is
+/// damaged.
+fn mismatch(replay: &Replay, Applied { index, term, .. }: Applied, checkpointed: u64) -> Option<String> {
+    let reached = index.max(checkpointed);
     let (last, commit) = (replay.last_index, replay.hard_state.commit());
     let logged = replay.entries.iter().find(|entry| entry.index() == index).map(|entry| entry.term());
     if replay.after > index {
@@ -150,8 +153,8 @@ fn mismatch(replay: &Replay, Applied { index, term, .. }: Applied) -> Option<Str
             "the store ends at entry {index}, but the log continues only after entry {}",
             replay.after
         ))
-    } else if last < index {
-        Some(format!("the store has applied entry {index}, but the log ends at entry {last}"))
+    } else if last < reached {
+        Some(format!("the store has applied entry {reached}, but the log ends at entry {last}"))
     } else if last < commit {
         Some(format!("the log has committed entry {commit}, but ends at entry {last}"))
     } else {

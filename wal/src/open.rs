@@ -181,11 +181,23 @@ impl Wal {
         after_index: u64,
         history: u64,
     ) -> Result<(Wal, Replay), WalError> {
+        Wal::open_durable_to(options, after_index, history, after_index)
+    }
+
+    /// Like [`Wal::open_with_history`], for a caller that knows that the entries up to `durable_index` were durable.
+    /// An invalid record before that index is then damage, and not a torn tail that is cut off with all later records.
+    pub fn open_durable_to(
+        options: Options,
+        after_index: u64,
+        history: u64,
+        durable_index: u64,
+    ) -> Result<(Wal, Replay), WalError> {
         let (disk, dir) = (&*options.disk, options.dir.as_path());
         let mut all = names::list(disk, dir)?;
         let names = all.split_off(find_history_start(dir, &all, after_index, history)?);
 
         let mut reader = Reader::new(after_index, &names[0]);
+        reader.durable_index = durable_index;
         let mut retained = VecDeque::new();
         let mut end = None;
         for (i, name) in names.iter().enumerate() {

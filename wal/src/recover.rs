@@ -238,6 +238,8 @@ pub(crate) fn scan<E: From<WalError>>(
 pub(crate) struct Reader {
     /// The index of the caller's state, or of a snapshot that was installed later.
     after: u64,
+    /// The caller knows that the entries up to this index were durable, even if `after` is lower.
+    pub(crate) durable_index: u64,
     /// The terms of the entries up to `after`.
     history: History,
     checksums: Checksums,
@@ -300,7 +302,7 @@ impl Reader {
             scan(segment, 0, last, &mut checksums, |at, record| self.replay_record(name, at, record))?;
         self.checksums = checksums;
 
-        end.evidence.store_is_ahead = self.after > self.last_index;
+        end.evidence.store_is_ahead = self.after.max(self.durable_index) > self.last_index;
         let verdict = classify(&end.evidence).report(&name.path, end.at, end.what)?;
         Ok(SegmentEnd { verdict, ..end })
     }

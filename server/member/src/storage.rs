@@ -133,6 +133,13 @@ pub(crate) fn history_id(config: &Config) -> Result<u64, WalError> {
     }
 }
 
+/// The applied index in the store's newest intact meta page, even if the rest of that checkpoint is damaged.
+pub(crate) fn last_checkpoint_index(config: &Config) -> Result<u64, FileError> {
+    let path = config.store_path();
+    let header = Header::read(config.disk.as_ref(), &path).map_err(FileError::at(&path))?;
+    Ok(header.map_or(0, |header| header.applied.0))
+}
+
 pub(crate) fn log_options(config: &Config) -> trilith_wal::Options {
     trilith_wal::Options {
         dir: config.log_dir(),
@@ -167,8 +174,11 @@ fn segment_limit_on(capacity: u64, config: &Config) -> Option<u64> {
 ///
 /// The segments of `history` earlier entries stay readable.
 pub(crate) fn open_log(config: &Config, applied: u64, history: u64) -> Result<(Wal, Replay), WalError> {
-    match Wal::open_with_history(log_options(config), applied.saturating_sub(1), history) {
-        Err(WalError::Missing { .. }) if applied > 0 => Wal::open(log_options(config), applied),
+    // etcd's database has no such index, and may be ahead of its log.
+    let durable = last_checkpoint_index(config).unwrap_or(0);
+    let open = |after, history| Wal::open_durable_to(log_options(config), after, history, durable);
+    match open(applied.saturating_sub(1), history) {
+        Err(WalError::Missing { .. }) if applied > 0 => open(applied, 0),
         opened => opened,
     }
 }

@@ -5,13 +5,14 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use trilith_disk::RealDisk;
+use trilith_disk::{Overlay, RealDisk};
 use trilith_engine::Store;
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_gocompat::pflag::FlagSet;
 
-use super::files::{part_of, read_store, save_for_etcd};
+use super::files::{disk, part_of, read_store, save_for_etcd};
 use super::in_place::export_in_place;
 use super::snapshot;
 use super::wal::open_log;
@@ -49,18 +50,19 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
     super::quarantine::warn(&db);
     let store = read_store(&db)?;
     let (applied, _) = store.applied();
-    let (log, replay) = open_log(Path::new(data_dir), &wal_dir, applied)?;
-    drop(log);
+    // Opening a log repairs and extends its last segment, but an export must leave its source as it is.
+    let (_, replay) = open_log(Arc::new(Overlay::new(disk())), Path::new(data_dir), &wal_dir, applied)?;
 
     // Entries without data do not change the store, so it need not contain them.
     let unapplied = replay.entries.iter().rev().find(|entry| {
         entry.index.unwrap_or_default() > applied && entry.data.as_ref().is_some_and(|data| !data.is_empty())
     });
-    if let Some(entry) = unapplied {
+    // The log may also continue after a snapshot that has not replaced the store yet.
+    let last = unapplied.map_or(replay.after, |entry| entry.index());
+    if last > applied {
         return Err(Failure::error(format_args!(
-            "the log holds entries up to {}, the store only up to {applied}: start the member on {data_dir} and stop \
-             it again, or take a snapshot from it while it runs",
-            entry.index.unwrap_or_default()
+            "the log holds entries up to {last}, the store only up to {applied}: start the member on {data_dir} and \
+             stop it again, or take a snapshot from it while it runs"
         )));
     }
 

@@ -1,11 +1,13 @@
 //! Opens the write-ahead log of a stopped member.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use trilith_disk::Disk;
 use trilith_member::history;
 use trilith_wal::{IoChoice, Replay, Wal, WalError};
 
-use super::files::disk;
+use super::files::{disk, last_checkpoint_index};
 use crate::exit::Failure;
 
 /// The size of a log segment, as in etcd.
@@ -29,8 +31,14 @@ impl From<WalError> for Failure {
     }
 }
 
-/// Opens the log that continues the store of a data directory. Refuses a log that the member would refuse.
-pub(super) fn open_log(data_dir: &Path, dir: &Path, applied: u64) -> Result<(Wal, Replay), Failure> {
+/// Opens the log that continues the store of a data directory, and writes any change to `to`. Refuses a log that the
+/// member would refuse.
+pub(super) fn open_log(
+    to: Arc<dyn Disk>,
+    data_dir: &Path,
+    dir: &Path,
+    applied: u64,
+) -> Result<(Wal, Replay), Failure> {
     if history::check(&*disk(), data_dir, dir).map_err(Failure::error)? == history::Pairing::AdoptsRestoredLog
     {
         return Err(Failure::error(format_args!(
@@ -38,8 +46,21 @@ pub(super) fn open_log(data_dir: &Path, dir: &Path, applied: u64) -> Result<(Wal
             data_dir.display()
         )));
     }
-    super::owner::pair_log(dir, &data_dir.join("member/snap/db"));
-    Ok(at_applied(applied, |after| Wal::open(log_options(dir.to_owned()), after))?)
+    let db = data_dir.join("member/snap/db");
+    super::owner::pair_log(dir, &db);
+
+    let checkpointed = last_checkpoint_index(&db);
+    let options = trilith_wal::Options { disk: to, ..log_options(dir.to_owned()) };
+    let (log, replay) =
+        at_applied(applied, |after| Wal::open_durable_to(options.clone(), after, 0, checkpointed))?;
+    if checkpointed > replay.last_index {
+        return Err(Failure::error(format_args!(
+            "the log ends before entry {checkpointed}, which {} has applied; start the member to repair the log from \
+             its peers, or run 'etcdutl salvage'",
+            db.display()
+        )));
+    }
+    Ok((log, replay))
 }
 
 /// Replays from the last entry that the store contains, or after it if the log no longer has this entry.

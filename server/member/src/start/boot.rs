@@ -4,7 +4,7 @@
 //! log, or a log without any commit or vote. Such a log has a term only if its member has joined a cluster.
 
 use bytes::Bytes;
-use trilith_engine::{Header, Store, check_last_checkpoint, needs_conversion, read_buckets};
+use trilith_engine::{Store, check_last_checkpoint, needs_conversion, read_buckets};
 use trilith_proto::{ids, raftpb};
 use trilith_raft::{FOUNDING_TERM, Node, RaftError, check_replay};
 use trilith_state::apply::members::{self, Member};
@@ -97,17 +97,10 @@ fn check_fallback_before_conversion(config: &Config) -> Result<(), Fatal> {
     Ok(check_replay(replay, applied, applied_term, members::conf_state(root.view())?)?)
 }
 
-/// The applied index in the store's newest intact meta page, even if the rest of that checkpoint is damaged.
-fn last_checkpoint_index(config: &Config) -> Result<u64, FileError> {
-    let path = config.store_path();
-    let header = Header::read(config.disk.as_ref(), &path).map_err(FileError::at(&path))?;
-    Ok(header.map_or(0, |header| header.applied.0))
-}
-
 /// Fails if the store has fallen back to the checkpoint at `applied`, and the log ends before the damaged one. That
 /// checkpoint was written after its entries were durable, so the log has lost them.
 fn require_entries_of_last_checkpoint(config: &Config, applied: u64, replay: &Replay) -> Result<(), Fatal> {
-    let checkpointed = last_checkpoint_index(config)?;
+    let checkpointed = storage::last_checkpoint_index(config)?;
     if checkpointed > applied.max(replay.last_index) {
         return Err(RaftError::Missing { applied: checkpointed, last: replay.last_index }.into());
     }
@@ -116,7 +109,7 @@ fn require_entries_of_last_checkpoint(config: &Config, applied: u64, replay: &Re
 
 /// Fails if a member without a log has applied entries.
 fn require_empty_store(config: &Config) -> Result<(), Fatal> {
-    let applied = last_checkpoint_index(config)?;
+    let applied = storage::last_checkpoint_index(config)?;
     if applied == 0 {
         return Ok(());
     }

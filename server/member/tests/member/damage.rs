@@ -227,6 +227,29 @@ fn a_compaction_fails_instead_of_dropping_a_current_value() {
 }
 
 #[test]
+fn a_refused_start_keeps_the_entries_after_a_hole_at_the_last_checkpoint() {
+    let mut node = TestNode::new();
+    node.put("first", "the first value");
+    node.advance(Duration::from_secs(2));
+    node.put("second", "the second value");
+
+    let disk = node.disk.fork();
+    let segment = Path::new("data/member/wal/0000000000000000-0000000000000000.wal");
+    let segment = disk.open(segment, Open::Existing).unwrap();
+    let read_log = || {
+        let mut log = vec![0; segment.len().unwrap() as usize];
+        segment.read_exact_at(&mut log, 0).unwrap();
+        log
+    };
+    let batch = read_log().windows(11).position(|bytes| bytes == b"first value").unwrap() / 512 * 512;
+    segment.write_all_at(&[0; 512], batch as u64).unwrap();
+
+    let damaged = read_log();
+    assert!(TestNode::try_on(disk.clone()).is_err());
+    assert!(read_log() == damaged, "a salvage needs the later entries");
+}
+
+#[test]
 fn a_member_does_not_start_if_its_log_ends_before_a_damaged_last_checkpoint() {
     /// The offsets of the checkpoint's number and of the index's root page in a meta page.
     const CHECKPOINT_AT: u64 = 16;

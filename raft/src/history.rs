@@ -44,6 +44,45 @@ fn check_heartbeat(raft: &Raft<LogStorage>, message: &Message) -> Result<(), Raf
     Ok(())
 }
 
+/// The index that the leader's latest heartbeat shows this member to have acknowledged, and that leader's term.
+///
+/// A log may be long enough and still lack such entries: its disk has lost the write that replaced older ones.
+#[derive(Debug, Default)]
+pub(crate) struct Acknowledged {
+    index: u64,
+    term: u64,
+}
+
+impl Acknowledged {
+    /// Keeps a heartbeat from committing entries that may not be the leader's, and fails if an append shows that
+    /// they are not.
+    pub(crate) fn screen(&mut self, raft: &Raft<LogStorage>, message: &mut Message) -> Result<(), RaftError> {
+        let log = &raft.raft_log;
+        match message.msg_type {
+            // A log that ends in the leader's term is a prefix of its log. Any other one is due for an append, which
+            // carries the commit index too.
+            MessageType::MsgHeartbeat if message.term >= raft.term && log.last_term() < message.term => {
+                *self = Acknowledged { index: message.commit, term: message.term };
+                message.commit = message.commit.min(log.committed);
+            }
+            MessageType::MsgAppend
+                if message.term == self.term && self.term == raft.term && message.index <= self.index =>
+            {
+                let own_term = log.term(message.index).ok().filter(|term| *term > 0);
+                if own_term.is_some_and(|term| term != message.log_term) {
+                    return Err(RaftError::LostEntries {
+                        leader: message.from,
+                        acknowledged: (self.index, self.term),
+                        found: (log.last_index(), log.last_term()),
+                    });
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
 /// Checks that a log with this entry can also contain all entries that this member has committed.
 fn check_entry(raft: &Raft<LogStorage>, leader: u64, index: u64, term: u64) -> Result<(), RaftError> {
     let log = &raft.raft_log;

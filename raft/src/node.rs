@@ -39,10 +39,11 @@ use self::lag::Lag;
 use self::reads::DeferredReads;
 use crate::error::RaftError;
 use crate::flow::{MAX_MESSAGE_BYTES, WINDOW_SLOTS, Windows};
+use crate::history::Acknowledged;
 use crate::storage::{self, LogStorage};
 use crate::types::{Config, Output, Status};
 use crate::write_log::Log;
-use crate::{inbound, logger, start, transcode};
+use crate::{logger, start, transcode};
 
 /// One member's raft state machine and its log.
 ///
@@ -67,6 +68,7 @@ pub struct Node<L: Log = Wal> {
     campaign_due: bool,
     failover: Failover,
     lag: Lag,
+    acknowledged: Acknowledged,
     fast_quorum: FastQuorum,
     /// The oldest batch that is not durable, and for how many ticks it has been the oldest.
     oldest_write: (Ticket, usize),
@@ -169,6 +171,7 @@ impl<L: Log> Node<L> {
             campaign_due: false,
             failover: Failover::default(),
             lag: Lag::default(),
+            acknowledged: Acknowledged::default(),
             fast_quorum: FastQuorum::default(),
             oldest_write: (Ticket::default(), 0),
             full_ticks: 0,
@@ -382,7 +385,7 @@ impl<L: Log> Node<L> {
     /// has no effect. `LostEntries` or `Conflict` if it proves that this member's log is not what the cluster knows.
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), RaftError> {
         self.flush_proposals();
-        let message = match inbound::validate(&self.raw.raft, message) {
+        let message = match self.admit(message) {
             Ok(Some(message)) => message,
             Ok(None) => return Ok(()),
             Err(error) => return self.recover_from(error),

@@ -171,6 +171,31 @@ fn a_leader_reveals_lost_and_conflicting_entries() {
 }
 
 #[test]
+fn a_heartbeat_commits_no_entries_whose_replacement_the_disk_has_lost() {
+    use MessageType::*;
+    let mut sim = Sim::new(3, 0);
+    let append = |term, index, log_term, entries| raftpb::Message {
+        index: Some(index),
+        log_term: Some(log_term),
+        entries,
+        commit: Some(3),
+        ..message(MsgApp, 2, term)
+    };
+    let heartbeat = |commit| raftpb::Message { commit: Some(commit), ..message(MsgHeartbeat, 2, 3) };
+    sim.node(1).step(append(2, 3, 1, vec![entry(4, 2), entry(5, 2), entry(6, 2)])).unwrap();
+    // A new leader may probe the log.
+    sim.node(1).step(heartbeat(0)).unwrap();
+    sim.node(1).step(append(3, 5, 3, vec![])).unwrap();
+
+    // It has an acknowledgement of its own entries 4 and 5.
+    sim.node(1).step(heartbeat(5)).unwrap();
+    assert_eq!(sim.node(1).status().commit, 3);
+    sim.node(1).step(append(3, 6, 3, vec![])).unwrap();
+    let result = sim.node(1).step(append(3, 5, 3, vec![]));
+    assert!(matches!(result, Err(RaftError::LostEntries { acknowledged: (5, 3), .. })), "{result:?}");
+}
+
+#[test]
 fn late_messages_are_dropped() {
     use MessageType::*;
     let mut sim = Sim::new(3, 0);

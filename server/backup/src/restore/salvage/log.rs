@@ -98,11 +98,12 @@ impl Log {
         }
     }
 
-    /// `applied` is an index up to which the log was durable. Returns only the errors of the two empty stores.
+    /// `applied` is the index and the term of an entry that was durable in the log. Returns only the errors of the two
+    /// empty stores.
     pub(super) fn read(
         disk: &dyn Disk,
         dir: &Path,
-        applied: u64,
+        (applied, applied_term): (u64, u64),
         stores: [Store; 2],
     ) -> Result<Log, StoreError> {
         let mut log = Log::new(applied, stores);
@@ -121,6 +122,7 @@ impl Log {
             log.add_damage(error.to_string());
         }
         log.find_end(&unverified)?;
+        log.drop_replaced(&unverified, applied_term)?;
         if log.end < applied.max(log.committed_max).max(1) {
             let (dir, end) = (dir.display(), log.end);
             log.add_damage(format!("{dir} has no entry after {end}; if the log is elsewhere, use --wal-dir"));
@@ -154,6 +156,19 @@ impl Log {
             self.has_lost_tail = true;
         }
         Ok(())
+    }
+
+    /// Drops the uncommitted entries if a later leader has committed some that the log has lost.
+    fn drop_replaced(&mut self, unverified: &Unverified, applied_term: u64) -> Result<(), StoreError> {
+        let is_later = |&(term, commit): &(u64, u64)| term > self.term && commit > self.committed;
+        let has_later_leader = applied_term > self.term || unverified.commits.iter().any(is_later);
+        if !has_later_leader || self.next_after(self.committed)?.is_none() {
+            return Ok(());
+        }
+
+        let committed = self.committed;
+        self.add_damage(format!("the log has lost a later leader's entries after {committed}"));
+        self.truncate_after(committed)
     }
 
     /// Records the position of an entry or a marker. Only one after damage can be misplaced.
@@ -431,6 +446,20 @@ mod tests {
     }
 
     #[test]
+    fn uncommitted_entries_are_dropped_if_the_write_that_replaced_them_is_lost() {
+        let later_commit = Unverified { commits: vec![(3, 4)], ..Unverified::default() };
+        let mere_vote = Unverified { commits: vec![(3, 2)], ..Unverified::default() };
+        for (unverified, applied_term, is_dropped) in
+            [(&later_commit, 2, true), (&mere_vote, 3, true), (&mere_vote, 2, false)]
+        {
+            let mut log = read(2, [entries(1..=2, 2), commit(2, 2), entries(3..=6, 2)]);
+            log.drop_replaced(unverified, applied_term).unwrap();
+            assert_eq!(log.next_after(2).unwrap().is_none(), is_dropped);
+            assert_eq!(log.has_lost_tail, is_dropped);
+        }
+    }
+
+    #[test]
     fn an_old_block_at_the_end_replaces_no_entry() {
         let records = || [entries(1..=1, 2), damage(), entries(4..=6, 2), damage(), entries(3..=3, 2)];
         assert_eq!(kept_indexes(5, records()), [1, 3, 4, 5, 6]);
@@ -488,7 +517,7 @@ mod tests {
         file.write_all_at(&block, places[hit - 1].1 + distance).unwrap();
         file.write_all_at(&vec![0; block.len()], last).unwrap();
 
-        Log::read(&disk, Path::new("wal"), 10, stores()).unwrap()
+        Log::read(&disk, Path::new("wal"), (10, 2), stores()).unwrap()
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::path::PathBuf;
 
 use trilith_engine::salvage::{DamagedFile, Gaps, KeyState};
-use trilith_engine::{KeySpan, Options, Root, Store, StoreError, TreeId};
+use trilith_engine::{Header, KeySpan, Options, Root, Store, StoreError, TreeId};
 use trilith_state::apply::{ApplyError, auth};
 
 use self::key_states::KeyStates;
@@ -122,9 +122,11 @@ impl Salvage {
             self.store.disk.exists(&self.store.path).then(|| DamagedFile::open(&self.store)).transpose()?;
         let checkpoints = file.as_ref().map(DamagedFile::checkpoints).unwrap_or_default();
         let newest = checkpoints.first().copied().flatten();
+        let header = Header::read(&*self.store.disk, &self.store.path).ok().flatten();
         let applied = newest.map_or(0, |(index, _)| index);
+        let applied_term = header.map_or(0, |header| header.applied.1);
         let stores = [self.temporary("log", 0)?, self.temporary("puts", 0)?];
-        let log = Log::read(&*self.store.disk, &self.log_dir, applied, stores)?;
+        let log = Log::read(&*self.store.disk, &self.log_dir, (applied, applied_term), stores)?;
 
         let has_beginning = log.began_empty && log.next_after(0)?.is_some_and(|entry| entry.index == 1);
         let mut best: Option<Salvaged> = None;

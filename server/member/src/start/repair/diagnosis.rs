@@ -69,6 +69,8 @@ fn damaged_file(error: &Fatal) -> Option<DamagedFile> {
         Fatal::Wal(WalError::Corrupt { .. })
         | Fatal::Raft(RaftError::Missing { .. } | RaftError::Commit { .. })
         | Fatal::Start(StartError::MissingLog { .. }) => Some(DamagedFile::Log),
+        // The log has lost the write with which a later leader replaced its entries.
+        Fatal::Raft(RaftError::Term { log, store, .. }) if log < store => Some(DamagedFile::Log),
         Fatal::Wal(WalError::Missing { .. }) => Some(DamagedFile::Segment),
         Fatal::Quarantine(quarantine) if quarantine.cause == Cause::LostEntries => Some(DamagedFile::Log),
         Fatal::Wal(error) if error.is_unreadable() => Some(DamagedFile::Log),
@@ -208,4 +210,16 @@ fn read_store(config: &Config) -> Result<(SnapshotMetadata, Vec<Member>), StoreE
     let ((index, term), root) = read_buckets(&storage::store_options(config, &config.store_path()))?;
     let conf_state = Some(members::conf_state(root.view())?);
     Ok((SnapshotMetadata { index: Some(index), term: Some(term), conf_state }, members::list(root.view())?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_damaged_if_it_has_an_earlier_term_than_the_store() {
+        let blamed = |log, store| damaged_file(&Fatal::Raft(RaftError::Term { index: 9, log, store }));
+        assert_eq!(blamed(2, 3), Some(DamagedFile::Log));
+        assert_eq!(blamed(3, 2), None);
+    }
 }

@@ -7,6 +7,7 @@ use trilith_disk::{Disk, Open};
 
 use super::file::BoltFile;
 use super::format::HEADER;
+use crate::file::source::is_transient;
 use crate::page::PAGE;
 
 const STORE_MAGIC: &[u8] = b"TRILITH\0";
@@ -23,7 +24,8 @@ pub enum Kind {
     Unknown,
 }
 
-/// Detects the format of a file by its meta pages. One readable meta page is enough. Errors: those of the disk.
+/// Detects the format of a file by its meta pages. One readable meta page is enough. Errors: those of the disk,
+/// except for an unreadable page.
 pub fn kind_of(disk: &dyn Disk, path: &Path) -> io::Result<Kind> {
     let file = disk.open(path, Open::ReadOnly)?;
     let len = file.len()?;
@@ -31,10 +33,14 @@ pub fn kind_of(disk: &dyn Disk, path: &Path) -> io::Result<Kind> {
         let mut bytes = [0; 8];
         let bytes = &mut bytes[..magic.len()];
         let there = offset + magic.len() as u64 <= len;
-        Ok::<bool, io::Error>(there && file.read_exact_at(bytes, offset).map(|()| *bytes == *magic)?)
+        match there.then(|| file.read_exact_at(bytes, offset)) {
+            Some(Ok(())) => Ok(*bytes == *magic),
+            Some(Err(error)) if is_transient(&error) => Err(error),
+            // An unreadable page is damaged, like one with other bytes.
+            Some(Err(_)) | None => Ok(false),
+        }
     };
-    let [first, second] = [0, PAGE as u64].map(|offset| holds(offset, STORE_MAGIC));
-    if matches!(second, Ok(true)) || first? || second? {
+    if holds(0, STORE_MAGIC)? || holds(PAGE as u64, STORE_MAGIC)? {
         return Ok(Kind::Store);
     }
     // If the first meta page is damaged, the second one can only be found by a search, which `open` does.

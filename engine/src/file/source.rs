@@ -41,7 +41,7 @@ const PRELOAD_BYTES_MIN: usize = 256 << 10;
 const SCRATCH_DIVISOR: usize = 32;
 
 /// Whether a read failed for a reason that says nothing about the medium.
-fn is_transient(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, InvalidInput, OutOfMemory, PermissionDenied, Unsupported, WouldBlock};
     matches!(
         error.kind(),

@@ -46,6 +46,13 @@ pub struct Replay {
     pub last_index: u64,
 }
 
+impl Replay {
+    /// The term of a replayed entry.
+    pub fn term_of(&self, index: u64) -> Option<u64> {
+        self.entries.iter().find(|entry| entry.index() == index).map(raftpb::Entry::term)
+    }
+}
+
 /// The sequence number of a batch. Batches are acknowledged in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Ticket(pub u64);

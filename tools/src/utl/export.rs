@@ -51,7 +51,8 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
     let store = read_store(&db)?;
     let (applied, _) = store.applied();
     // Opening a log repairs and extends its last segment, but an export must leave its source as it is.
-    let (_, replay) = open_log(Arc::new(Overlay::new(disk())), Path::new(data_dir), &wal_dir, applied)?;
+    let (_, replay) =
+        open_log(Arc::new(Overlay::new(disk())), Path::new(data_dir), &wal_dir, store.applied())?;
 
     // Entries without data do not change the store, so it need not contain them.
     let unapplied = replay.entries.iter().rev().find(|entry| {

@@ -75,9 +75,9 @@ pub(super) fn open_store(path: &Path) -> Result<Store, Failure> {
     open_on(disk(), path)
 }
 
-/// The applied index of the checkpoint at which a store would open. Converts nothing.
-pub(super) fn opening_index(path: &Path) -> Result<u64, Failure> {
-    let ((applied, _), _) = read_buckets(&store_options(disk(), path))?;
+/// The applied index and term of the checkpoint at which a store would open. Converts nothing.
+pub(super) fn opening_position(path: &Path) -> Result<(u64, u64), Failure> {
+    let (applied, _) = read_buckets(&store_options(disk(), path))?;
     Ok(applied)
 }
 

@@ -26,7 +26,7 @@ use trilith_wal::label::Label;
 use trilith_wal::repair::{NewLog, survey};
 use trilith_wal::{Replay, Wal, WalError, segment_limit, snapshot_file};
 
-use super::files::{disk, kind, open_bolt, open_store, opening_index, path_error, save_for_etcd};
+use super::files::{disk, kind, open_bolt, open_store, opening_position, path_error, save_for_etcd};
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
@@ -70,8 +70,8 @@ fn lock(path: &Path, data_dir: &str) -> Result<Arc<dyn File>, Failure> {
 
 fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
     // Opening the store may convert it, which gives up a damaged last checkpoint. So the log is checked first.
-    let applied = opening_index(db)?;
-    let (log, replay) = open_log(disk(), data_dir, wal_dir, applied)?;
+    let (applied, applied_term) = opening_position(db)?;
+    let (log, replay) = open_log(disk(), data_dir, wal_dir, (applied, applied_term))?;
 
     // No marker can take etcd back to an empty database, so it would look for that of the lost checkpoint.
     if applied.max(replay.after) == 0 && replay.snapshots.iter().any(|marker| marker.index() > 0) {

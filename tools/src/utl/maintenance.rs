@@ -11,7 +11,7 @@ use trilith_engine::bolt::Kind;
 use trilith_engine::{Maintenance, RESERVE_BASE_BYTES, Store, TreeId, needs_conversion, read_buckets};
 use trilith_gocompat::parse_int;
 
-use super::files::{disk, kind, last_checkpoint_index, open_store, opening_index, store_options};
+use super::files::{disk, kind, last_checkpoint_index, open_store, opening_position, store_options};
 use crate::exit::Failure;
 use crate::terminal::column_info as info;
 
@@ -40,7 +40,7 @@ fn require_store(path: &Path) -> Result<(), Failure> {
 fn open(path: &Path) -> Result<Store, Failure> {
     require_store(path)?;
     // Only the member's log can show that the pages of that checkpoint are not needed for a salvage.
-    if last_checkpoint_index(path) > opening_index(path)? {
+    if last_checkpoint_index(path) > opening_position(path)?.0 {
         return Err(Failure::error(format_args!(
             "the newest checkpoint of {} is damaged; start the member once, so that it recovers the entries from \
              its log, or run 'etcdutl salvage'",

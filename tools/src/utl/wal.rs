@@ -37,7 +37,7 @@ pub(super) fn open_log(
     to: Arc<dyn Disk>,
     data_dir: &Path,
     dir: &Path,
-    applied: u64,
+    (applied, applied_term): (u64, u64),
 ) -> Result<(Wal, Replay), Failure> {
     if history::check(&*disk(), data_dir, dir).map_err(Failure::error)? == history::Pairing::AdoptsRestoredLog
     {
@@ -57,6 +57,13 @@ pub(super) fn open_log(
         return Err(Failure::error(format_args!(
             "the log ends before entry {checkpointed}, which {} has applied; start the member to repair the log from \
              its peers, or run 'etcdutl salvage'",
+            db.display()
+        )));
+    }
+    if let Some(term) = replay.term_of(applied).filter(|term| *term != applied_term) {
+        return Err(Failure::error(format_args!(
+            "entry {applied} has term {term} in the log, but term {applied_term} in {}; start the member to repair \
+             the log from its peers, or run 'etcdutl salvage'",
             db.display()
         )));
     }

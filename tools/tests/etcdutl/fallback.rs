@@ -77,6 +77,14 @@ fn an_export_refuses_a_store_that_a_logged_snapshot_is_about_to_replace() {
 }
 
 #[test]
+fn an_export_refuses_a_log_that_has_lost_the_replacement_of_its_entries() {
+    let member = Fixture::new(&[]);
+    member.change(|store| store.set_applied(LAST, 2));
+    let (_, error) = error_of(&["export", "--in-place", "--data-dir", &member.data]);
+    assert!(error.contains("has term 1 in the log, but term 2 in"), "{error}");
+}
+
+#[test]
 fn offline_maintenance_leaves_a_damaged_last_checkpoint_to_the_member() {
     for command in [&["defrag"][..], &["migrate", "--target-version", "3.5"]] {
         let (dir, store) = damaged_directory();

@@ -168,7 +168,7 @@ fn restart(config: &Config, store: Store) -> Result<Opened, Fatal> {
         return Err(StartError::Removed.into());
     }
     if config.force_new_cluster {
-        force_new::remove_other_members(config, &mut wal, &mut replay, store.view(), applied)?;
+        force_new::remove_other_members(config, &mut wal, &mut replay, store.view(), store.applied())?;
     }
 
     hide_first_entry(&mut replay, applied);

@@ -25,17 +25,21 @@ use super::old_members::conf_change_of;
 use crate::config::Config;
 use crate::error::Fatal;
 
-/// Appends the conf changes to both the log and the replay. `applied` is the store's applied index.
+/// Appends the conf changes to both the log and the replay. The store has applied the entry of this
+/// index and term.
 pub(super) fn remove_other_members(
     config: &Config,
     wal: &mut Wal,
     replay: &mut Replay,
     view: View<'_>,
-    applied: u64,
+    (applied, applied_term): (u64, u64),
 ) -> Result<(), Fatal> {
-    // Raft checks this too, but only after the new entries would have left a gap in the log.
+    // Raft checks these too, but only after the new entries would have left a gap, or committed replaced entries.
     if replay.last_index < applied {
         return Err(RaftError::Missing { applied, last: replay.last_index }.into());
+    }
+    if let Some(log) = replay.term_of(applied).filter(|term| *term != applied_term) {
+        return Err(RaftError::Term { index: applied, log, store: applied_term }.into());
     }
 
     let own_id = replay.metadata.node_id;

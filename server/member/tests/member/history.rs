@@ -300,3 +300,22 @@ fn an_empty_founder_announces_its_founding_only_after_confirming_it() {
     node.try_run(async move { founder.check_founding().await }).unwrap();
     assert!(names_founder());
 }
+
+#[test]
+fn force_commits_no_entries_whose_replacement_the_log_has_lost() {
+    let mut node = TestNode::new();
+    node.put("key", "value");
+    node.advance(std::time::Duration::from_secs(2));
+    let disk = node.disk.fork();
+    let mut store = open_store(&disk);
+    let (index, term) = store.applied();
+    store.set_applied(index, term + 1);
+    store.checkpoint().unwrap();
+    drop(store);
+
+    let hard_state =
+        || trilith_wal::inspect::dry_run(&disk, "data/member/wal".as_ref(), 0, 0).unwrap().hard_state;
+    let before = hard_state();
+    assert!(TestNode::with(Config { force_new_cluster: true, ..config(&disk) }, disk.clone()).is_err());
+    assert_eq!(hard_state(), before);
+}

@@ -147,7 +147,7 @@ fn staged_store(
 fn mismatch(replay: &Replay, Applied { index, term, .. }: Applied, checkpointed: u64) -> Option<String> {
     let reached = index.max(checkpointed);
     let (last, commit) = (replay.last_index, replay.hard_state.commit());
-    let logged = replay.entries.iter().find(|entry| entry.index() == index).map(|entry| entry.term());
+    let logged = replay.term_of(index);
     if replay.after > index {
         Some(format!(
             "the store ends at entry {index}, but the log continues only after entry {}",

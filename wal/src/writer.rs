@@ -205,7 +205,8 @@ impl Wal {
 
         let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
         open_batch.extend_from_slice(&partial_block);
-        let (seq, segment_end) = (newest.seq, options.segment_bytes);
+        let seq = newest.seq;
+        let segment_end = options.segment_bytes;
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
 
         let mut wal = Wal {

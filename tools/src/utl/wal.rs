@@ -31,8 +31,8 @@ impl From<WalError> for Failure {
     }
 }
 
-/// Opens the log that continues the store of a data directory, and writes any change to `to`. Refuses a log that the
-/// member would refuse.
+/// Opens the log that continues the store of a data directory, on the disk `to`. Refuses a log of another history, and
+/// one that lacks the store's last entry.
 pub(super) fn open_log(
     to: Arc<dyn Disk>,
     data_dir: &Path,

@@ -25,8 +25,8 @@ use super::old_members::conf_change_of;
 use crate::config::Config;
 use crate::error::Fatal;
 
-/// Appends the conf changes to both the log and the replay. The store has applied the entry of this
-/// index and term.
+/// Appends the conf changes to both the log and the replay. `applied` and `applied_term` identify the
+/// store's last entry.
 pub(super) fn remove_other_members(
     config: &Config,
     wal: &mut Wal,

@@ -460,3 +460,19 @@ fn every_opening_keeps_to_the_limit_of_a_log() {
     Wal::open(options.clone(), 0).unwrap().0.reserve_second_segment();
     assert_eq!(disk.used(), 2 * (SEGMENT_BYTES / 4));
 }
+
+#[test]
+fn a_log_without_a_second_segment_uses_all_but_8_mb_of_its_first() {
+    let disk = SimDisk::new();
+    let mut wal = Wal::create(sim_options(&disk, 32_000_000), OWNER).unwrap();
+    disk.set_limit(Some(disk.used()));
+
+    let megabyte = vec![1; 1_000_000];
+    let mut written = 0;
+    while !wal.is_in_reserve(false) {
+        written += 1;
+        wal.append([entry(1, written, &megabyte)], None, true);
+        wal.flush().unwrap();
+    }
+    assert_eq!(written, 24);
+}

@@ -8,8 +8,9 @@ use super::Wal;
 use crate::error::WalError;
 use crate::prepare::TEMPORARY_NAMES;
 
-/// Without a next segment, the current one's size divided by this is kept for the records that free space.
-const RESERVE_DIVISOR: u64 = 2;
+/// Without a next segment, this much of the current one is kept for the writes that are already under way, and for the
+/// records that free space. A small segment keeps half.
+const RESERVE_BYTES: u64 = 8_000_000;
 
 impl Wal {
     /// Preallocates a second segment, if the log has only one and the disk has room. Blocks.
@@ -64,7 +65,8 @@ impl Wal {
 
         let end = self.segment.file().usage().allocated.min(self.options.segment_bytes);
         let has_segment = self.retained.back().is_some_and(|newest| newest.name.seq == self.seq);
-        !has_segment || end.saturating_sub(self.position) < self.options.segment_bytes / RESERVE_DIVISOR
+        let reserve = RESERVE_BYTES.min(self.options.segment_bytes / 2);
+        !has_segment || end.saturating_sub(self.position) < reserve
     }
 
     /// Returns the space of a released segment to the file system. The next segment keeps its space.

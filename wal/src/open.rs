@@ -1,6 +1,6 @@
 //! Creates and opens logs: chooses the I/O path, replays the segments, repairs a torn tail and starts the writer.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,7 +12,7 @@ use crate::io::{BatchIo, InlineIo, Notifier, ThreadedIo};
 use crate::names::{self, SegmentName};
 use crate::options::{IoChoice, Options};
 use crate::prepare::{Preparer, zeroing_step};
-use crate::read_buffer::CHUNK_BYTES;
+use crate::read_buffer::{CHUNK_BYTES, read_blocks};
 use crate::record::{BLOCK_BYTES, Encoder, SECTOR_BYTES, encode_header};
 use crate::recover::{Reader, Verdict};
 use crate::segment::{NO_FRONTIER, Segment};
@@ -216,6 +216,7 @@ impl Wal {
             });
         };
 
+        overwrite_unreadable(&segment, &end.unreadable_blocks)?;
         if end.verdict == Verdict::Repair {
             repair_torn_tail(disk, &segment, end.at, end.data_end)?;
         }
@@ -296,6 +297,18 @@ fn find_start(dir: &Path, names: &[SegmentName], after: u64) -> Result<usize, Wa
     Ok(start)
 }
 
+/// Writes zeros over unreadable blocks after the last record. Recovery has taken them for zeros, so a later read must
+/// not find a part of a torn batch there. The write also makes the device replace the sector.
+fn overwrite_unreadable(segment: &Segment, blocks: &[usize]) -> Result<(), WalError> {
+    if let Some(first) = blocks.first() {
+        let path = segment.path().display();
+        log::warn!(
+            "write-ahead log: cannot read {path} at offset {first}, after its last record; check the disk"
+        );
+    }
+    blocks.iter().try_for_each(|at| write_zeros(segment, *at, at + BLOCK_BYTES))
+}
+
 /// Copies a torn segment to NAME.wal.broken and zeroes it from the tear on. The copy is only for diagnosis, so it is
 /// skipped on a full disk.
 ///
@@ -342,7 +355,7 @@ fn copy(disk: &dyn Disk, path: &Path, segment: &Segment, len: usize) -> Result<(
     let mut chunk = vec![0; CHUNK_BYTES.min(len)];
     for at in (0..len).step_by(CHUNK_BYTES) {
         chunk.truncate(len - at);
-        segment.read(&mut chunk, at as u64)?;
+        read_blocks(segment, &mut chunk, at, &mut BTreeSet::new())?;
         file.write_all_at(&chunk, at as u64).map_err(io_error("write", path))?;
     }
     file.sync_data().map_err(io_error("sync", path))

@@ -78,8 +78,8 @@ impl EntryReader {
     /// Reads the entries, starting at `from`.
     ///
     /// # Errors
-    /// `Io` if a read fails. `Missing` if the first entry is absent or a record is invalid, which happens when a
-    /// segment is recycled during the read.
+    /// `Io` if a read fails. `Missing` if the first entry is absent or a record has a bad sector or is invalid. A
+    /// segment that is recycled during the read has invalid records.
     pub fn run(self) -> Result<Vec<raftpb::Entry>, WalError> {
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -138,6 +138,10 @@ impl Scan<'_> {
     fn next_entry(&mut self) -> Result<Option<raftpb::Entry>, WalError> {
         loop {
             self.buffer.load_frame(self.at, self.at)?;
+            if self.buffer.is_frame_unreadable(self.at) {
+                return Err(self.damaged("the disk cannot read a record"));
+            }
+
             let (start, bytes) = self.buffer.contents();
             let read = self.checksums.read(bytes, self.at - start);
             let Some(record) = read.map_err(|what| self.damaged(what))? else { return Ok(None) };

@@ -1,5 +1,9 @@
 //! A buffer that slides over a segment, so that reading its records needs little memory.
+//!
+//! A block that the disk cannot read appears as zeros, so that it hides no other block. Before a caller takes zeros
+//! for the end of the records or for a torn write, it must ask [`ReadBuffer::is_frame_unreadable`].
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use crate::error::WalError;
@@ -16,12 +20,14 @@ pub(crate) struct ReadBuffer<'s> {
     /// The offset of `bytes` in the file. It is block aligned, so offsets in both have the same alignment.
     start: usize,
     bytes: Vec<u8>,
+    /// The offsets of the blocks whose reads have failed.
+    unreadable: BTreeSet<usize>,
 }
 
 impl ReadBuffer<'_> {
     pub(crate) fn new(segment: &Segment) -> Result<ReadBuffer<'_>, WalError> {
         let file_len = segment.len()? as usize;
-        Ok(ReadBuffer { segment, file_len, start: 0, bytes: Vec::new() })
+        Ok(ReadBuffer { segment, file_len, start: 0, bytes: Vec::new(), unreadable: BTreeSet::new() })
     }
 
     /// Makes a new buffer skip the blocks before `at`.
@@ -62,28 +68,68 @@ impl ReadBuffer<'_> {
 
         let end = range.end.next_multiple_of(CHUNK_BYTES).min(self.file_len);
         self.bytes.resize(end - self.start, 0);
-        self.segment.read(&mut self.bytes[loaded - self.start..], loaded as u64)
+        read_blocks(self.segment, &mut self.bytes[loaded - self.start..], loaded, &mut self.unreadable)
     }
 
     /// Buffers everything from `keep_from` to the end of the frame at `at`.
     pub(crate) fn load_frame(&mut self, keep_from: usize, at: usize) -> Result<(), WalError> {
         self.load(keep_from..at + LENGTH_BYTES)?;
+        self.load(keep_from..self.frame_end(at))
+    }
+
+    fn frame_end(&self, at: usize) -> usize {
         let length = self.bytes[at - self.start..].first_chunk().copied().unwrap_or_default();
-        self.load(keep_from..at + frame_len(length))
+        at + frame_len(length)
+    }
+
+    /// Whether the disk has failed to read a part of the buffered frame at `at`.
+    pub(crate) fn is_frame_unreadable(&self, at: usize) -> bool {
+        let first_block = at / BLOCK_BYTES * BLOCK_BYTES;
+        self.unreadable.range(first_block..self.frame_end(at)).next().is_some()
+    }
+
+    /// The offsets of the blocks from `from` on whose reads have failed.
+    pub(crate) fn unreadable_blocks(&self, from: usize) -> Vec<usize> {
+        self.unreadable.range(from..).copied().collect()
     }
 
     /// Returns the offset, at least `from`, after which the file has only zeros. `from` must be buffered.
-    pub(crate) fn end_of_data(&self, from: usize) -> Result<usize, WalError> {
+    pub(crate) fn end_of_data(&mut self, from: usize) -> Result<usize, WalError> {
         let loaded = self.start + self.bytes.len();
         let mut end = from + nonzero_len(self.slice(from..loaded)).unwrap_or(0);
         let mut chunk = vec![0; CHUNK_BYTES.min(self.file_len - loaded)];
         for at in (loaded..self.file_len).step_by(CHUNK_BYTES) {
             chunk.truncate(self.file_len - at);
-            self.segment.read(&mut chunk, at as u64)?;
+            read_blocks(self.segment, &mut chunk, at, &mut self.unreadable)?;
             end = nonzero_len(&chunk).map_or(end, |len| at + len);
         }
         Ok(end)
     }
+}
+
+/// Fills `buf` from the block at `offset` on. Blocks with a bad sector become zeros, and are added to `unreadable`.
+pub(crate) fn read_blocks(
+    segment: &Segment,
+    buf: &mut [u8],
+    offset: usize,
+    unreadable: &mut BTreeSet<usize>,
+) -> Result<(), WalError> {
+    assert!(offset.is_multiple_of(BLOCK_BYTES), "unaligned read at offset {offset}");
+    match segment.read(buf, offset as u64) {
+        Err(error) if error.is_unreadable() => {}
+        result => return result,
+    }
+
+    for (block, at) in buf.chunks_mut(BLOCK_BYTES).zip((offset..).step_by(BLOCK_BYTES)) {
+        match segment.read(block, at as u64) {
+            Err(error) if error.is_unreadable() => {
+                block.fill(0);
+                unreadable.insert(at);
+            }
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 /// The length without trailing zeros, or None if there are only zeros.

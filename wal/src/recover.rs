@@ -126,7 +126,7 @@ pub(crate) const CASES: [Case; 7] = [
     Case { letter: 'C', test: |f| !f.last, verdict: Verdict::Reject,
         reason: "a later segment exists, so everything in this one was durable" },
     Case { letter: 'D', test: |f| !f.lost_sector, verdict: Verdict::Reject,
-        reason: "no sector is missing, so the record was written whole and changed later" },
+        reason: "no unwritten sector explains that, so the damage came later" },
     Case { letter: 'E', test: |f| f.beyond_window, verdict: Verdict::Reject,
         reason: "more batches follow than can have been in flight, so the record was durable" },
     Case { letter: 'F', test: |f| f.store_is_ahead, verdict: Verdict::Reject,
@@ -152,6 +152,8 @@ pub(crate) struct SegmentEnd {
     pub(crate) verdict: Verdict,
     /// Only zeros follow this offset.
     pub(crate) data_end: usize,
+    /// The offsets of the blocks after `at` that the disk cannot read. They count as zeros.
+    pub(crate) unreadable_blocks: Vec<usize>,
     /// The replayed bytes up to `at`, from a block boundary on. In the last segment they include all batches that may
     /// have been in flight together. A second read could differ: after a failed sync, only the page cache has them.
     pub(crate) tail: Vec<u8>,
@@ -160,6 +162,7 @@ pub(crate) struct SegmentEnd {
 /// Why replay stopped. Offsets are relative to the read buffer.
 enum StopReason<'a> {
     Zero,
+    Unreadable,
     ParseError(ParseError),
     Checksum(Record<'a>),
 }
@@ -179,6 +182,10 @@ pub(crate) fn scan<E: From<WalError>>(
 
     let stop = loop {
         buffer.load_frame(if last { batches[0] } else { at }, at)?;
+        if buffer.is_frame_unreadable(at) {
+            break StopReason::Unreadable;
+        }
+
         let (start, bytes) = buffer.contents();
         match record::parse(bytes, at - start) {
             Frame::End => break StopReason::Zero,
@@ -208,29 +215,32 @@ pub(crate) fn scan<E: From<WalError>>(
     };
 
     let (start, bytes) = buffer.contents();
-    let data_end = buffer.end_of_data(at)?;
-    let clean = matches!(stop, StopReason::Zero) && data_end == at;
+    let is_zero = matches!(stop, StopReason::Zero);
     let lost_sector = lost_sector(bytes, at - start, &stop);
     let (what, after) = match stop {
         StopReason::Zero => ("a record is missing", at),
+        StopReason::Unreadable => ("the disk cannot read a record", at),
         StopReason::ParseError(error) => (error.what, at),
         StopReason::Checksum(record) => ("a record's checksum is wrong", start + record.end),
     };
 
+    let data_end = buffer.end_of_data(at)?;
     let tail_start = if last { batches[0] } else { at } / BLOCK_BYTES * BLOCK_BYTES;
     // The padding of the last batch is zeros.
     buffer.load(tail_start..data_end + MAX_PADDING_BYTES)?;
     let (start, bytes) = buffer.contents();
     let evidence = Evidence {
         header: count >= HEADER_TYPES.len(),
-        clean,
+        clean: is_zero && data_end == at,
         last,
         lost_sector,
         beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
         store_is_ahead: false,
     };
     let verdict = classify(&evidence).verdict;
-    Ok(SegmentEnd { at, what, evidence, verdict, data_end, tail: buffer.into_vec(tail_start..at) })
+    let unreadable_blocks = buffer.unreadable_blocks(at);
+    let tail = buffer.into_vec(tail_start..at);
+    Ok(SegmentEnd { at, what, evidence, verdict, data_end, unreadable_blocks, tail })
 }
 
 /// Replays consecutive segments.
@@ -506,6 +516,7 @@ fn lost_sector(file: &[u8], at: usize, stop: &StopReason<'_>) -> bool {
             let end = (at / SECTOR_BYTES + 1) * SECTOR_BYTES;
             all_zero(&file[at..end.min(file.len())])
         }
+        StopReason::Unreadable => false,
         StopReason::ParseError(error) => is_lost(file, error.at),
         StopReason::Checksum(record) => {
             // The checksum ignores a crc record's data, so a lost sector cannot explain a mismatch there.

@@ -31,12 +31,8 @@ pub fn survey(disk: &dyn Disk, dir: &Path, mut each: impl FnMut(Item)) -> Result
         let end = scan(&segment, 0, i + 1 == names.len(), &mut Checksums::default(), |_, record| {
             decode(record).into_iter().for_each(&mut each);
             Ok::<(), WalError>(())
-        });
-
-        is_damaged |= match end {
-            Err(error) if error.is_unreadable() => true,
-            end => end?.verdict == Verdict::Reject,
-        };
+        })?;
+        is_damaged |= end.verdict == Verdict::Reject;
     }
     Ok(is_damaged)
 }

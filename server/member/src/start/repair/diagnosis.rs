@@ -73,7 +73,6 @@ fn damaged_file(error: &Fatal) -> Option<DamagedFile> {
         Fatal::Raft(RaftError::Term { log, store, .. }) if log < store => Some(DamagedFile::Log),
         Fatal::Wal(WalError::Missing { .. }) => Some(DamagedFile::Segment),
         Fatal::Quarantine(quarantine) if quarantine.cause == Cause::LostEntries => Some(DamagedFile::Log),
-        Fatal::Wal(error) if error.is_unreadable() => Some(DamagedFile::Log),
         _ => None,
     }
 }

@@ -113,7 +113,7 @@ fn corruption_message(path: &Path, offset: u64, case: char, what: &str) -> Strin
 impl WalError {
     /// Whether the disk could not return bytes of a segment, which is damage like a wrong checksum.
     pub fn is_unreadable(&self) -> bool {
-        matches!(self, WalError::Io { what: "read", source, .. } if is_unreadable(source))
+        matches!(self, WalError::Io { what: "read", source, .. } if trilith_disk::is_bad_sector(source))
     }
 
     /// Whether the cause is a full disk or an exhausted quota.
@@ -127,11 +127,6 @@ impl From<io::Error> for WalError {
     fn from(error: io::Error) -> WalError {
         WalError::Stopped(error.to_string())
     }
-}
-
-/// Whether a read has failed because of a bad sector.
-pub(crate) fn is_unreadable(error: &io::Error) -> bool {
-    rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO)
 }
 
 /// Adds the operation and the path to an I/O error.

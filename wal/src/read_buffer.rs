@@ -121,7 +121,7 @@ pub(crate) fn read_blocks(
     }
 
     for (block, at) in buf.chunks_mut(BLOCK_BYTES).zip((offset..).step_by(BLOCK_BYTES)) {
-        match segment.read(block, at as u64) {
+        match segment.read_block(block, at as u64) {
             Err(error) if error.is_unreadable() => {
                 block.fill(0);
                 unreadable.insert(at);

@@ -7,9 +7,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use trilith_disk::{Disk, File, Open};
+use trilith_disk::{Disk, File, Open, is_bad_sector};
 
-use crate::error::is_unreadable;
 use crate::names::SegmentName;
 use crate::read_buffer::nonzero_len;
 use crate::record::{BLOCK_BYTES, Checksums, frame_len};
@@ -119,7 +118,7 @@ impl ScrubStep {
         });
         self.outcome = match outcome {
             Ok(outcome) => outcome,
-            Err(error) if is_unreadable(&error) => Outcome::Damaged("the disk cannot read it"),
+            Err(error) if is_bad_sector(&error) => Outcome::Damaged("the disk cannot read it"),
             // The file was recycled or truncated, or descriptors ran out. The next pass tries again.
             Err(_) => Outcome::Intact,
         };

@@ -92,6 +92,17 @@ impl Segment {
         self.file.read_exact_at(buf, offset).map_err(io_error("read", &self.path))
     }
 
+    /// Reads one block, past the page cache unless the file ends inside it. The cache would also try its neighbours,
+    /// and a device can take seconds for each attempt at a bad one.
+    pub(crate) fn read_block(&self, buf: &mut [u8], offset: u64) -> Result<(), WalError> {
+        if buf.len() < ALIGNMENT {
+            return self.read(buf, offset);
+        }
+        let block = self.file.read_direct_at(offset, ALIGNMENT).map_err(io_error("read", &self.path))?;
+        buf.copy_from_slice(&block);
+        Ok(())
+    }
+
     /// Drops a synced range from the page cache. The log is rarely read, and its pages would displace the store's.
     pub(crate) fn evict(&self, from: u64, to: u64) {
         if let (Some(fd), Some(len)) = (self.file.fd(), NonZeroU64::new(to.saturating_sub(from)))

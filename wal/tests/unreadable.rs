@@ -10,7 +10,7 @@ use std::sync::Arc;
 use common::*;
 use rustix::io::Errno;
 use trilith_disk::sim::SimDisk;
-use trilith_disk::{File, Layer, Layered};
+use trilith_disk::{AlignedBuf, File, Layer, Layered};
 use trilith_wal::inspect::{self, Item};
 use trilith_wal::{Options, Wal, WalError};
 
@@ -33,6 +33,13 @@ impl Layer for BadSector {
             return Err(Errno::IO.into());
         }
         file.read_exact_at(buf, offset)
+    }
+
+    fn read_direct_at(bad: &u64, file: &dyn File, offset: u64, len: usize) -> io::Result<AlignedBuf> {
+        if (offset..offset + len as u64).contains(bad) {
+            return Err(Errno::NODATA.into());
+        }
+        file.read_direct_at(offset, len)
     }
 }
 
@@ -99,4 +106,17 @@ fn an_inspection_reads_the_entries_on_both_sides_of_a_bad_sector() {
     // Entry 5 cannot be verified without the checksum of entry 4.
     assert_eq!(entries, [1, 2, 3, 6, 7, 8, 9, 10]);
     assert_eq!(damage, [4 * BLOCK_BYTES]);
+}
+
+#[test]
+fn the_scrub_reports_a_medium_error() {
+    let (wal, _) = Wal::open(log_with_bad_block(200).1, 0).unwrap();
+    let mut position = Default::default();
+    let mut found = Vec::new();
+    while let Some(step) = wal.begin_scrub(position) {
+        let (next, damage) = wal.finish_scrub(step.run());
+        found.extend(damage.map(|damage| damage.what));
+        position = next;
+    }
+    assert_eq!(found, ["the disk cannot read it"]);
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{FallocateFlags, OFlags, StatVfs};
 
-use crate::aligned::AlignedBuf;
+use crate::aligned::{ALIGNMENT, AlignedBuf};
 use crate::file::{Disk, Entry, File, Open, Usage};
 
 /// The unit of `st_blocks`, which is independent of the file system's block size.
@@ -42,6 +42,26 @@ impl RealFile {
     /// Calls fallocate(2) and retries on EINTR. The call is slow, so signals do interrupt it.
     fn fallocate(&self, how: FallocateFlags, offset: u64, len: u64) -> rustix::io::Result<()> {
         rustix::io::retry_on_intr(|| (self.fallocate)(&self.file, how, offset, len))
+    }
+
+    /// The descriptor with O_DIRECT, if the file system has one.
+    fn direct(&self) -> Option<&fs::File> {
+        self.direct.get_or_init(|| self.open_direct()).as_ref()
+    }
+
+    /// Fills the buffer with direct reads of only the blocks that it needs. The file may end inside the last one.
+    fn read_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let direct = self.direct().ok_or(io::ErrorKind::Unsupported)?;
+        let skipped = (offset % ALIGNMENT as u64) as usize;
+        let end = skipped + buf.len();
+        let mut blocks = AlignedBuf::with_capacity(end.next_multiple_of(ALIGNMENT));
+        blocks.pad_to(end.next_multiple_of(ALIGNMENT));
+
+        if direct.read_at(&mut blocks, offset - skipped as u64)? < end {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        buf.copy_from_slice(&blocks[skipped..end]);
+        Ok(())
     }
 
     /// Reopens the file through its descriptor, because its path may name another file by now.
@@ -124,14 +144,17 @@ impl Disk for RealDisk {
 
 impl File for RealFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, offset)
+        match self.file.read_exact_at(buf, offset) {
+            // The page cache fails a whole folio, so the bad sector may be hundreds of kilobytes from these bytes.
+            Err(error) if is_bad_sector(&error) => self.read_uncached(buf, offset).or(Err(error)),
+            read => read,
+        }
     }
 
     fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<AlignedBuf> {
         let mut bytes = AlignedBuf::with_capacity(len);
         bytes.pad_to(len);
-        let direct = self.direct.get_or_init(|| self.open_direct());
-        match direct.as_ref().map(|direct| direct.read_exact_at(&mut bytes, offset)) {
+        match self.direct().map(|direct| direct.read_exact_at(&mut bytes, offset)) {
             // Some file systems accept O_DIRECT at open but reject the read.
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {}
             Some(read) => return read.map(|()| bytes),
@@ -213,6 +236,13 @@ impl File for RealFile {
     }
 }
 
+/// Whether a read has failed because the device cannot return a sector. The page cache reports that as EIO. A direct
+/// read passes on the block layer's code for a medium error, or for a failed integrity check.
+pub fn is_bad_sector(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ))
+}
+
 /// The most that any process can allocate in a file system, including the blocks that it reserves for root. Only this
 /// proves that something cannot fit. None as for [`free_bytes`].
 pub fn unused_bytes(space: StatVfs) -> Option<u64> {
@@ -266,7 +296,6 @@ mod tests {
     use trilith_testkit::TempDir;
 
     use super::*;
-    use crate::aligned::ALIGNMENT;
 
     thread_local! {
         /// How many more calls of fallocate on this thread fail with EINTR.
@@ -323,6 +352,25 @@ mod tests {
         assert!(broken.is_err(), "a failed directory sync is an error");
         RealDisk.create_dir_all(&base.join("e/f")).unwrap();
         assert!(base.join("e/f").is_dir());
+    }
+
+    #[test]
+    fn a_read_that_fails_in_the_page_cache_is_repeated_on_the_device() {
+        let dir = TempDir::new("disk-folio");
+        let content: Vec<u8> = (0..251).cycle().take(2 * ALIGNMENT + 100).collect();
+        fs::write(dir.join("file"), &content).unwrap();
+        let intact = RealFile::new(fs::File::open(dir.join("file")).unwrap());
+
+        // The lowest addresses of a process are not mapped, so each of these reads fails with EIO.
+        let file = RealFile::new(fs::File::open("/proc/self/mem").unwrap());
+        file.direct.set(intact.open_direct().or(Some(intact.file))).unwrap();
+
+        for range in [0..ALIGNMENT, 7..ALIGNMENT + 1, ALIGNMENT + 3..content.len()] {
+            let mut bytes = vec![0; range.len()];
+            file.read_exact_at(&mut bytes, range.start as u64).unwrap();
+            assert_eq!(bytes, content[range]);
+        }
+        assert!(is_bad_sector(&file.read_exact_at(&mut [0; 101], 2 * ALIGNMENT as u64).unwrap_err()));
     }
 
     #[test]

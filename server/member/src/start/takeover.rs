@@ -128,7 +128,10 @@ fn open_source(config: &Config) -> Result<Source, TakeoverError> {
 
     let (applied, _) = BoltFile::open(disk, &database)?.applied()?;
     let old_members = OldMembers::find(disk, &snap_dir, &config.log_dir(), applied)?;
-    let (_, replay) = storage::open_log(config, applied, applied - old_members.index)?;
+    // etcd may come back after a failed conversion. It would take a recycled segment, with its old records, for an
+    // empty one.
+    let without_recycling = Config { max_wals: 0, ..config.clone() };
+    let (_, replay) = storage::open_log(&without_recycling, applied, applied - old_members.index)?;
     let log_after = replay.after;
     if log_after <= applied {
         return Ok(Source { replay, database, old_members });

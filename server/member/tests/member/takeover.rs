@@ -355,6 +355,25 @@ fn membership_comes_from_the_database_if_the_log_starts_after_the_snapshot() {
     assert_eq!(membership_at_start(&disk).0.len(), 2);
 }
 
+#[test]
+fn a_refused_conversion_recycles_no_segment_of_etcd() {
+    let disk = disk_with_several_segments();
+    let own = membership_at_start(&disk.fork()).0[0];
+    let mut applied = 0;
+    replace_by_database(&disk, |store| {
+        applied = store.applied().0;
+        store.insert(TreeId::Members, b"1", OTHER_MEMBER_JSON).unwrap();
+        members::remove(store, own).unwrap();
+    });
+    snapshot_file(&disk, applied, b"{}");
+
+    let log_files = || disk.list(Path::new("data/member/wal")).unwrap();
+    let before = log_files();
+    let error = Core::open(Config { max_wals: 1, ..config(&disk) }).expect_err("the start fails");
+    assert!(error.to_string().contains("was removed from the cluster"), "{error}");
+    assert_eq!(log_files(), before);
+}
+
 /// Members of version 3.4 panic at the request by which later versions publish their attributes.
 #[test]
 fn attributes_are_published_in_the_old_format_to_a_3_4_cluster() {

@@ -21,9 +21,9 @@ use trilith_engine::Store;
 use trilith_engine::bolt::Kind;
 use trilith_proto::{raftpb, walpb};
 use trilith_state::apply::{members, v2_store};
-use trilith_wal::inspect::Item;
+use trilith_wal::inspect::{self, Item};
 use trilith_wal::label::Label;
-use trilith_wal::repair::{NewLog, survey};
+use trilith_wal::repair::NewLog;
 use trilith_wal::{Replay, Wal, WalError, segment_limit, snapshot_file};
 
 use super::files::{disk, kind, open_bolt, open_store, opening_position, path_error, save_for_etcd};
@@ -122,10 +122,7 @@ fn convert(data_dir: &Path, snap_dir: &Path, db: &Path, wal_dir: &Path) -> Resul
     Ok(())
 }
 
-/// Records the snapshot that etcd starts from.
-///
-/// etcd skips the entries up to that snapshot, and so misses that they have replaced a longer tail. Unless a later
-/// entry replaces that tail again, etcd would revive it. The store then has everything, and gets a new log.
+/// Records the snapshot that etcd starts from. If the earlier records would mislead etcd, a new log begins there.
 fn close_with_marker(
     mut log: Wal,
     dir: &Path,
@@ -139,18 +136,28 @@ fn close_with_marker(
     log.flush()?;
     drop(log);
 
-    if replay.last_index <= index && has_record_after(dir, index)? {
-        let new = NewLog { metadata: replay.metadata, marker, entries: Vec::new(), hard_state };
-        new.replace(&*disk(), dir, false)?;
+    if misleads_etcd(dir, replay, index)? {
+        let entries = replay.entries.iter().filter(|entry| entry.index() > index).cloned().collect();
+        NewLog { metadata: replay.metadata, marker, entries, hard_state }.replace(&*disk(), dir, false)?;
     }
     Ok(())
 }
 
-/// Whether the log's files hold an entry after this index, even a replaced one.
-fn has_record_after(dir: &Path, index: u64) -> Result<bool, WalError> {
-    let mut is_found = false;
-    survey(&*disk(), dir, |item| is_found |= matches!(item, Item::Entry(entry) if entry.index() > index))?;
-    Ok(is_found)
+/// Whether etcd would fail on the log or misread it, if it starts from a snapshot at this index.
+fn misleads_etcd(dir: &Path, replay: &Replay, index: u64) -> Result<bool, WalError> {
+    let mut misleads = false;
+    inspect::items(&*disk(), dir, index, |_, _, item| {
+        misleads |= match item {
+            // etcd also verifies the segments that it does not need.
+            Item::Damage(_) => true,
+            // etcd skips the entries up to the snapshot, and so misses that they have replaced a longer tail. Unless a
+            // later entry replaces that tail again, etcd would revive it.
+            Item::Entry(entry) => entry.index() > index && replay.last_index <= index,
+            _ => false,
+        };
+        Ok::<(), WalError>(())
+    })?;
+    Ok(misleads)
 }
 
 /// Opens the store that was received from the leader, if the log continues after it. The member was stopped before it

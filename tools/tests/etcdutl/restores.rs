@@ -512,6 +512,38 @@ fn an_export_leaves_no_replaced_entries_beyond_the_store() {
 }
 
 #[test]
+fn an_export_leaves_no_damaged_segment_and_keeps_unapplied_entries() {
+    let host = Host::new();
+    let wal = path_in(&host.dir, "d/member/wal");
+    host.run(ETCDUTL, &format!("snapshot restore {SNAPSHOT} --data-dir d"), 0);
+    let (mut log, _) = open_log(&wal);
+    log.leave_segment(0);
+    log.flush().unwrap();
+    drop(log);
+    let member = ready(host.spawn(""));
+    host.ctl("put k kept");
+    member.signal(Signal::TERM);
+    member.wait();
+
+    let (mut log, before) = open_log(&wal);
+    let index = before.last_index + 1;
+    log.append(
+        [EntryRef { kind: EntryType::EntryNormal, term: before.hard_state.term(), index, data: b"" }],
+        None,
+        true,
+    );
+    log.flush().unwrap();
+    drop(log);
+    let first = Path::new(&wal).join("0000000000000000-0000000000000000.wal");
+    std::fs::write(&first, [0; 4096]).unwrap();
+
+    host.run(ETCDUTL, "export --in-place --data-dir d", 0);
+    assert!(!first.exists());
+    assert_eq!(open_log(&wal).1.last_index, index);
+    host.assert_value("--data-dir d", "kept");
+}
+
+#[test]
 fn a_restore_from_the_older_checkpoint_of_a_store_says_so() {
     let host = Host::new();
     let path = host.dir.join("copy");

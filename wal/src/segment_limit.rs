@@ -9,7 +9,8 @@ use trilith_disk::{Disk, Open};
 
 use crate::error::{WalError, io_error};
 
-const PREFIX: &str = "trilith-segment-bytes-";
+/// How the name of the file begins.
+pub const PREFIX: &str = "trilith-segment-bytes-";
 /// A file with a lower number is not a limit.
 const BYTES_MIN: u64 = 64 << 10;
 

@@ -16,6 +16,9 @@ use trilith_wal::IoChoice;
 
 pub use trilith_rpc::runtime::peer_timeout;
 
+/// The default of `--max-request-bytes`: 1.5 MiB.
+pub(crate) const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
+
 /// The name of etcd's database after a migration.
 pub(crate) const ETCD_BACKUP_NAME: &str = "db.etcd";
 
@@ -213,7 +216,7 @@ impl Config {
             downgrade_check_interval: Duration::from_secs(5),
             max_learners: 1,
             strict_reconfig_check: true,
-            max_request_bytes: 1_572_864,
+            max_request_bytes: DEFAULT_MAX_REQUEST_BYTES,
             max_txn_ops: 128,
             slow_apply: Duration::from_millis(100),
             quota: Quota::new(0),

@@ -161,11 +161,16 @@ pub(crate) fn limit_segments_of_new_log(config: &Config) -> Result<(), WalError>
 }
 
 fn segment_limit_on(capacity: u64, config: &Config) -> Option<u64> {
-    let usual = config.wal_segment_bytes;
+    shared_disk_segment_limit(capacity, config.wal_segment_bytes, config.max_request_bytes)
+        .filter(|_| config.wal_dir.is_none())
+}
+
+/// The size of the segments of a log that shares a disk of this capacity with its store. None for the usual size.
+pub(crate) fn shared_disk_segment_limit(capacity: u64, usual: u64, max_request_bytes: usize) -> Option<u64> {
     let small = usual.min(capacity) / SMALL_SEGMENT_DIVISOR;
-    let is_small_disk = config.wal_dir.is_none() && capacity / SMALL_DISK_SEGMENTS < usual;
+    let is_small_disk = capacity / SMALL_DISK_SEGMENTS < usual;
     // An entry that exceeds a segment needs new space, which a full disk lacks.
-    let entries_fit = config.max_request_bytes as u64 <= small / 2;
+    let entries_fit = max_request_bytes as u64 <= small / 2;
     (is_small_disk && entries_fit).then_some(small)
 }
 

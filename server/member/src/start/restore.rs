@@ -14,10 +14,11 @@ use trilith_raft::FOUNDING_TERM;
 use trilith_state::apply::members::{self, Member};
 use trilith_state::membership;
 use trilith_wal::label::{Label, Origin};
-use trilith_wal::{EntryRef, IoChoice, Metadata, Wal};
+use trilith_wal::{EntryRef, IoChoice, Metadata, Wal, segment_limit};
 
 use super::history::RESTORING_STORE_NAME;
 use super::history::inspect::LogStart;
+use crate::config::DEFAULT_MAX_REQUEST_BYTES;
 use crate::error::{Fatal, FileError};
 use crate::storage;
 
@@ -29,7 +30,7 @@ const TERM_MAX: u64 = 1 << 62;
 const IMPORT_PREFIXES: [&str; 2] = ["db.restore.import", "db.restore.exported"];
 /// An empty file that keeps a member from starting while a restore has no other files.
 const MARKER_NAME: &str = "db.restore.begun";
-/// The files of a new log, besides its label.
+/// The files of a new log, besides its label and its limit on segments.
 const NEW_LOG_FILES: [&str; 3] = ["0000000000000000-0000000000000000.wal", "first.new", "0.tmp"];
 
 /// The member that a restore creates.
@@ -103,6 +104,7 @@ pub fn complete(disk: &Arc<dyn Disk>, member: &NewMember<'_>) -> Result<i64, Fat
 
     disk.create_dir_all(member.log_dir).map_err(FileError::at(member.log_dir))?;
     Label { history, origin: Origin::Restored, is_pending: false }.write(&**disk, member.log_dir)?;
+    limit_segments(&**disk, member)?;
     create_log(disk, member, term)?;
 
     rename(&**disk, &staged, &staged.with_file_name("db"))?;
@@ -128,6 +130,16 @@ fn starting_term(store: &Store, bump: u64) -> Result<u64, StoreError> {
     // With the revision as a floor, a restore that outbids the revision of an earlier one also outbids its term.
     let bumped = store.applied().1.saturating_add(bump);
     Ok(bumped.max(revision.unsigned_abs()).min(TERM_MAX))
+}
+
+/// Gives the log the segments that a new member with the default flags would get, so that a member's own snapshot fits
+/// on its disk again.
+fn limit_segments(disk: &dyn Disk, member: &NewMember<'_>) -> Result<(), Fatal> {
+    let staged = staged_path(member.data_dir);
+    let capacity = disk.open(&staged, Open::ReadOnly).map_err(FileError::at(&staged))?.usage().capacity;
+    let limit = storage::shared_disk_segment_limit(capacity, member.segment_bytes, DEFAULT_MAX_REQUEST_BYTES);
+    let shares_disk = member.log_dir == member.data_dir.join("member/wal");
+    Ok(segment_limit::set(disk, member.log_dir, limit.filter(|_| shares_disk))?)
 }
 
 /// Creates the log: a committed entry for each member, and a snapshot marker for the store. These keep the first term,
@@ -284,6 +296,7 @@ fn restore_label(disk: &dyn Disk, dir: &Path) -> Result<Option<Label>, Fatal> {
 /// The files that a restore creates in a log directory, with the label last.
 fn log_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, FileError> {
     let mut files = NEW_LOG_FILES.map(|name| dir.join(name)).to_vec();
+    files.extend(files_with_prefix(disk, dir, &[segment_limit::PREFIX])?);
     files.extend(files_with_prefix(disk, dir, &[trilith_wal::label::PREFIX])?);
     Ok(files)
 }

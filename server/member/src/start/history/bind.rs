@@ -111,6 +111,7 @@ fn remove_log(disk: &dyn Disk, dir: &Path) -> Result<(), Fatal> {
             disk.remove(&path).map_err(FileError::at(&path))?;
         }
     }
+    trilith_wal::segment_limit::set(disk, dir, None)?;
     Label::remove_all(disk, dir)?;
 
     // A mount point, or a directory with other files, may stay.

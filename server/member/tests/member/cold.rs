@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use trilith_disk::{ReadRequest, RealDisk};
+use trilith_disk::{Disk, Open, ReadRequest, RealDisk};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
+use trilith_member::maintenance::JobKind;
 use trilith_member::service::{kv, maintenance};
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::response::Response;
@@ -164,11 +165,24 @@ impl Member {
         self.run(call)
     }
 
-    fn assert_corrupt(&mut self) {
+    /// Lets the repair read the reported page again, and returns the alarms after that.
+    fn alarms_after_second_read(&mut self) -> Vec<pb::AlarmType> {
         self.step();
+        let job = self.core.begin_job(JobKind::Repair).unwrap().expect("the damage was reported");
+        self.core.finish_job(job.run()).unwrap();
+        self.step();
+
         let response =
             self.run(maintenance::alarm(&self.core.handle(), pb::AlarmRequest::default())).unwrap();
-        assert_eq!(decode::<pb::AlarmResponse>(response).alarms[0].alarm(), pb::AlarmType::Corrupt);
+        decode::<pb::AlarmResponse>(response).alarms.iter().map(pb::AlarmMember::alarm).collect()
+    }
+
+    /// Fails a read, and destroys its pages.
+    fn lose_pages(&self, load: PageLoad) {
+        let (offset, len) = load.range();
+        let file = RealDisk.open(&self.dir.join("data/member/snap/db"), Open::Existing).unwrap();
+        file.write_all_at(&vec![0; len], offset).unwrap();
+        load.complete(Err(io::Error::from_raw_os_error(EIO)));
     }
 }
 
@@ -244,21 +258,33 @@ fn a_read_error_raises_corrupt_and_names_the_place() {
     let mut call = pin!(read(&handle, 1000));
     let load = member.hold(call.as_mut()).remove(0);
     let (offset, page_bytes) = load.range();
-    load.complete(Err(io::Error::from_raw_os_error(EIO)));
+    member.lose_pages(load);
     let message = member.run(call).unwrap_err().message;
     for part in ["member/snap/db", &format!("page {}", offset / page_bytes as u64), "os error 5"] {
         assert!(message.contains(part), "{message}");
     }
-    member.assert_corrupt();
+    assert_eq!(member.alarms_after_second_read(), [pb::AlarmType::Corrupt]);
+}
+
+#[test]
+fn a_read_error_that_does_not_recur_raises_no_alarm() {
+    let (mut member, handle) = Member::cold();
+    let mut call = pin!(read(&handle, 1000));
+    member.hold(call.as_mut()).remove(0).complete(Err(io::Error::from_raw_os_error(EIO)));
+    member.run(call).unwrap_err();
+
+    assert_eq!(member.alarms_after_second_read(), []);
+    assert_eq!(member.run(read(&handle, 1000)).unwrap(), value(1000));
 }
 
 #[test]
 fn a_write_to_an_unreadable_page_is_refused() {
     let (mut member, handle) = Member::cold();
     let mut call = pin!(kv::put(&handle, put(&key(1000), "new")));
-    member.hold(call.as_mut()).remove(0).complete(Err(io::Error::from_raw_os_error(EIO)));
+    let load = member.hold(call.as_mut()).remove(0);
+    member.lose_pages(load);
     assert_eq!(member.run(call).unwrap_err(), status::CORRUPT);
-    member.assert_corrupt();
+    assert_eq!(member.alarms_after_second_read(), [pb::AlarmType::Corrupt]);
 }
 
 #[test]

@@ -152,7 +152,6 @@ fn a_member_that_restarts_often_still_scrubs_every_page() {
 fn step_with_repair(node: &mut TestNode) {
     node.advance(Duration::from_millis(50));
     run_job(node, JobKind::Scrub);
-    run_job(node, JobKind::Repair);
 }
 
 fn compact_with_repair(node: &mut TestNode, revision: i64) -> Result<(), status::Status> {

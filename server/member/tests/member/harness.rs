@@ -131,6 +131,7 @@ impl TestNode {
             JobKind::CompactionScan,
             JobKind::LongEntry,
             JobKind::Install,
+            JobKind::Repair,
         ] {
             if let Some(job) = self.core.begin_job(kind)? {
                 self.core.finish_job(job.run())?;

@@ -202,7 +202,8 @@ pub(super) fn report_damage(replica: &mut Replica, proposer: &mut Proposer) {
     for damage in replica.store.take_damage() {
         replica.maintenance.repairer.add(damage, &mut replica.maintenance.scrubber);
         replica.maintenance.log_scrubber.hurry();
-        if unrepairable_code(replica).is_some() {
+        // The operator may have disarmed the alarm for the earlier loss.
+        if replica.maintenance.repairer.is_lost() {
             raise_damage_alarm(replica, proposer);
         }
     }

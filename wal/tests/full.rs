@@ -470,6 +470,7 @@ fn a_log_without_a_second_segment_uses_all_but_8_mb_of_its_first() {
     let megabyte = vec![1; 1_000_000];
     let mut written = 0;
     while !wal.is_in_reserve(false) {
+        assert_eq!(wal.is_in_reserve_for(6_000_000, false), written >= 20);
         written += 1;
         wal.append([entry(1, written, &megabyte)], None, true);
         wal.flush().unwrap();

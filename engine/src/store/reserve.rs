@@ -51,6 +51,18 @@ struct Plan {
     lead_bytes: u64,
 }
 
+impl Plan {
+    fn level(&self, allocated: u64, is_disk_full: bool) -> ReserveLevel {
+        if allocated >= self.file_bytes + self.lead_bytes / 2 {
+            ReserveLevel::Ample
+        } else if allocated < self.file_bytes && is_disk_full {
+            ReserveLevel::Reached
+        } else {
+            ReserveLevel::Low
+        }
+    }
+}
+
 /// Preallocates a store's reserve. It may run on any thread, beside any other job.
 #[derive(Debug)]
 pub struct ReserveJob(Weak<Source>);
@@ -107,13 +119,17 @@ impl Store {
             plan = self.plan(base_bytes, Kind::Large { disposable_bytes, replaced_bytes });
         }
 
-        if allocated >= plan.file_bytes + plan.lead_bytes / 2 {
-            ReserveLevel::Ample
-        } else if allocated < plan.file_bytes && is_disk_full {
-            ReserveLevel::Reached
-        } else {
-            ReserveLevel::Low
-        }
+        plan.level(allocated, is_disk_full)
+    }
+
+    /// Like [`Store::plan_reserve`], but leaves the room for a large delete to another file. The next checkpoint frees
+    /// it.
+    pub fn plan_small_reserve(&self, base_bytes: u64) -> ReserveLevel {
+        let source = &self.state.source;
+        let plan = self.plan(base_bytes.min(ROOMY_BASE_BYTES), Kind::Small);
+        source.allocation.forget_large_reserve();
+        source.allocation.want(plan.file_bytes + plan.lead_bytes);
+        plan.level(source.allocated_pages() * PAGE as u64, source.allocation.fell_short())
     }
 
     /// Whether the latest preallocation has found too little space. Checkpoints also preallocate.

@@ -53,9 +53,20 @@ impl Wal {
         !self.preparer.is_recycling() && self.is_full()
     }
 
+    /// Whether the log needs a segment, and has none that a checkpoint could ever release.
+    pub fn lacks_second_segment(&self) -> bool {
+        self.needs_segment() && self.retained.len() + self.released.len() == 1
+    }
+
     /// Whether the log should get only records that free space. With `expects_release`, the caller is about to release
     /// a segment.
     pub fn is_in_reserve(&self, expects_release: bool) -> bool {
+        self.is_in_reserve_for(0, expects_release)
+    }
+
+    /// Like [`Wal::is_in_reserve`], but also keeps room for two entries of this size: one that is under way, and the
+    /// next one.
+    pub fn is_in_reserve_for(&self, entry_bytes: u64, expects_release: bool) -> bool {
         if self.lacks_space || !self.refused.is_empty() {
             return true;
         }
@@ -65,7 +76,7 @@ impl Wal {
 
         let end = self.segment.file().usage().allocated.min(self.options.segment_bytes);
         let has_segment = self.retained.back().is_some_and(|newest| newest.name.seq == self.seq);
-        let reserve = RESERVE_BYTES.min(self.options.segment_bytes / 2);
+        let reserve = RESERVE_BYTES.max(entry_bytes.saturating_mul(2)).min(self.options.segment_bytes / 2);
         !has_segment || end.saturating_sub(self.position) < reserve
     }
 

@@ -92,6 +92,10 @@ impl Allocation {
         self.had_large_reserve.store(true, Relaxed);
     }
 
+    pub(crate) fn forget_large_reserve(&self) {
+        self.had_large_reserve.store(false, Relaxed);
+    }
+
     pub(crate) fn is_tight(&self) -> bool {
         self.is_tight.load(Relaxed)
     }

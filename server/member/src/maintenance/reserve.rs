@@ -72,6 +72,8 @@ pub(crate) struct Reserve {
     admission: Admission,
     /// The applied index at which a snapshot began to arrive.
     yielded_at: Option<u64>,
+    /// Whether the log has found no space for its second segment. Without that, it will refuse all puts.
+    pub(crate) yields_to_log: bool,
     /// The checkpoint after which further ones gain no space.
     settled_checkpoint: u64,
     /// Until then, the file of a replaced store may still be giving up its space.
@@ -176,12 +178,15 @@ impl Reserve {
     fn plan(&self, store: &Store, config: &Config) -> ReserveLevel {
         // Tests with tiny log segments get four of those.
         let base_bytes = RESERVE_BASE_BYTES.min(config.wal_segment_bytes.saturating_mul(4));
-        if self.yielded_at.is_none() {
-            return store.plan_reserve_beside(base_bytes, self.etcd_bytes);
+        if self.yielded_at.is_some() {
+            // A restart still writes a few pages.
+            store.yield_reserve(base_bytes / 4);
+            ReserveLevel::Ample
+        } else if self.yields_to_log {
+            store.plan_small_reserve(base_bytes)
+        } else {
+            store.plan_reserve_beside(base_bytes, self.etcd_bytes)
         }
-        // A restart still writes a few pages.
-        store.yield_reserve(base_bytes / 4);
-        ReserveLevel::Ample
     }
 
     /// Gives the reserve to a snapshot that is to replace the store, until the store applies another entry.

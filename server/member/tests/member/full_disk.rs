@@ -206,3 +206,19 @@ fn proposals_wait_for_the_memory_that_a_checkpoint_frees() {
     }
     assert!(node.now - started < Duration::from_secs(5), "no request timed out");
 }
+
+#[test]
+fn the_reserve_makes_room_for_the_second_segment_of_the_log() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(15 << 20));
+    let config = Config { compress_values: true, ..large_log_config(&disk) };
+    let mut node = TestNode::with(config, disk.clone()).unwrap();
+
+    // Two segments now fit beside the small reserve, but not beside the large one.
+    disk.set_limit(Some(20 << 20));
+    for _ in 0..200 {
+        node.put("k", &"v".repeat(100_000));
+        node.advance(Duration::from_millis(200));
+    }
+    assert!(!node.handle.is_disk_full());
+}

@@ -156,7 +156,7 @@ impl Replica {
         let log = self.node.log();
         let second_segment = log.index_to_retain(log.retained_segments() - 1);
         let can_release = second_segment.is_some_and(|index| index < self.store.applied().0);
-        log.is_in_reserve(can_release && !self.store.no_space())
+        log.is_in_reserve_for(self.config.max_request_bytes as u64, can_release && !self.store.no_space())
     }
 
     /// Whether the member needs a snapshot that has not fitted on the disk.
@@ -169,14 +169,17 @@ impl Replica {
         if self.shared.expects_snapshot.swap(false, Ordering::Relaxed) {
             self.maintenance.reserve.yield_to_snapshot(&self.store);
         }
+        self.maintenance.reserve.yields_to_log = self.node.log().lacks_second_segment();
         self.maintenance.reserve.update(self.now, &self.store, &self.config);
 
         // The failed snapshot's files are gone, so the reserve alone would find space.
         let store_lacks_space = self.lacks_room_for_snapshot() || self.maintenance.reserve.is_reached();
         let log_is_full = self.is_log_in_reserve();
         // As in etcd, a full disk gets space back from a Defragment call. Our own files need not wait for one.
-        let is_space_wanted =
-            self.maintenance.shrinker.is_awaited() || self.maintenance.reserve.has_yielded() || log_is_full;
+        let is_space_wanted = self.maintenance.shrinker.is_awaited()
+            || self.maintenance.reserve.has_yielded()
+            || self.maintenance.reserve.yields_to_log
+            || log_is_full;
         self.store.hold_space_on_full_disk(!is_space_wanted);
         self.maintenance
             .disk

@@ -79,7 +79,7 @@ pub fn items_and_unverified<E: From<WalError>>(
         let (mut from, mut checksums, mut last_index) =
             (0, Checksums::default(), name.index.saturating_sub(1));
         for place in 1.. {
-            let end = scan(name, &segment, from, i + 1 == names.len(), &mut checksums, |at, record| {
+            let end = scan(&segment, from, i + 1 == names.len(), &mut checksums, |at, record| {
                 if record.kind == record::CRC {
                     return Ok(());
                 }

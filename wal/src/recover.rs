@@ -169,7 +169,6 @@ enum StopReason<'a> {
 
 /// Calls `each` with every record from the offset `from` on, up to the first invalid one.
 pub(crate) fn scan<E: From<WalError>>(
-    name: &SegmentName,
     segment: &Segment,
     from: usize,
     last: bool,
@@ -235,7 +234,7 @@ pub(crate) fn scan<E: From<WalError>>(
         clean: is_zero && data_end == at,
         last,
         lost_sector,
-        beyond_window: whole_batches_after(bytes, after - start, name.index) > MAX_IN_FLIGHT,
+        beyond_window: whole_batches_after(bytes, after - start) > MAX_IN_FLIGHT,
         store_is_ahead: false,
     };
     let verdict = classify(&evidence).verdict;
@@ -310,7 +309,7 @@ impl Reader {
         self.last_index = self.last_index.max(name.index.saturating_sub(1));
         let mut checksums = std::mem::take(&mut self.checksums);
         let mut end =
-            scan(name, segment, 0, last, &mut checksums, |at, record| self.replay_record(name, at, record))?;
+            scan(segment, 0, last, &mut checksums, |at, record| self.replay_record(name, at, record))?;
         self.checksums = checksums;
 
         end.evidence.store_is_ahead = self.after.max(self.durable_index) > self.last_index;
@@ -532,40 +531,20 @@ fn lost_sector(file: &[u8], at: usize, stop: &StopReason<'_>) -> bool {
     }
 }
 
-/// Counts the complete batches after an invalid record, up to `MAX_IN_FLIGHT + 1`. The segment begins at the entry
-/// `first_index`.
-fn whole_batches_after(file: &[u8], from: usize, first_index: u64) -> usize {
+/// Counts the complete batches after an invalid record, up to `MAX_IN_FLIGHT + 1`.
+fn whole_batches_after(file: &[u8], from: usize) -> usize {
     let mut at = from.next_multiple_of(SECTOR_BYTES);
     let mut count = 0;
     while at < file.len() && count <= MAX_IN_FLIGHT {
         match batch_end(file, at) {
             Ok(end) => {
-                count += usize::from(!predates_segment(&file[..end], at, first_index));
+                count += 1;
                 at = end;
             }
             Err(verified) => at = verified.max(at + 1).next_multiple_of(SECTOR_BYTES),
         }
     }
     count
-}
-
-/// Whether the batch from `at` to the end of `file` only concerns entries before `first_index`. A recycled segment has
-/// such batches where the disk has lost a write of zeros.
-fn predates_segment(file: &[u8], mut at: usize, first_index: u64) -> bool {
-    while let Frame::Record(record) = record::parse(file, at) {
-        let index = match record.kind {
-            // The third field is the index of an entry, or the commit index of a hard state.
-            record::ENTRY | record::HARD_STATE => fields(record.data).map(|([_, _, index], _)| index),
-            record::SNAPSHOT => fields(record.data).map(|([index, _], _)| index),
-            _ => None,
-        };
-        // A vote in a new segment repeats the commit index of the previous one.
-        if index.is_some_and(|index| index >= first_index.saturating_sub(1)) {
-            return false;
-        }
-        at = record.end;
-    }
-    true
 }
 
 /// Returns the end of the batch at `at`, if its checksums form a chain up to a closing crc record.

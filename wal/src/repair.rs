@@ -28,7 +28,7 @@ pub fn survey(disk: &dyn Disk, dir: &Path, mut each: impl FnMut(Item)) -> Result
     let mut is_damaged = false;
     for (i, name) in names.iter().enumerate() {
         let segment = Segment::open(disk, &name.path, Open::ReadOnly, false)?;
-        let end = scan(name, &segment, 0, i + 1 == names.len(), &mut Checksums::default(), |_, record| {
+        let end = scan(&segment, 0, i + 1 == names.len(), &mut Checksums::default(), |_, record| {
             decode(record).into_iter().for_each(&mut each);
             Ok::<(), WalError>(())
         })?;

@@ -138,16 +138,6 @@ fn case_d_a_changed_record_is_damage() {
 }
 
 #[test]
-fn the_old_batches_of_a_recycled_segment_are_not_later_ones() {
-    let log = log_of(&[3000; 30], 64 << 10);
-    let (disk, options) = &log;
-    let old = read_file(disk, &segments(disk, &options.dir)[0]);
-    let unzeroed = batch(7)..batch(14);
-    let (disk, result) = open_damaged(&log, 0, |b| b[unzeroed.clone()].copy_from_slice(&old[unzeroed]));
-    assert_repaired(&disk, result, 30);
-}
-
-#[test]
 fn case_e_five_batches_prove_that_the_bad_one_was_durable() {
     let log = log_of(&[3000; 10], 64 << 10);
     for at in [0, SECTOR_BYTES, 2500] {

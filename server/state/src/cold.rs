@@ -25,17 +25,37 @@ const LOAD_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug)]
 struct Load {
     miss: Miss,
-    done: oneshot::Sender<Result<(), StoreError>>,
+    done: oneshot::Sender<Outcome>,
+}
+
+#[derive(Debug)]
+enum Outcome {
+    Done(Result<(), StoreError>),
+    /// The bad sector may belong to a neighbour in the page cache's folio. Only a blocking read finds that out.
+    BadSector(Miss),
 }
 
 impl Load {
-    /// Hands a miss to the runtime. The receiver fails if the runtime shuts down first.
-    fn start(runtime: &dyn Runtime, miss: Miss) -> oneshot::Receiver<Result<(), StoreError>> {
+    /// Hands a miss to the runtime at once. The result is None if the runtime shuts down first.
+    fn start(runtime: &dyn Runtime, miss: Miss) -> impl Future<Output = Option<Result<(), StoreError>>> {
+        let mut loaded = Load::submit(runtime, miss.is_scattered(), miss);
+        async move {
+            loop {
+                match loaded.await.ok()? {
+                    Outcome::Done(result) => return Some(result),
+                    Outcome::BadSector(miss) => loaded = Load::submit(runtime, true, miss),
+                }
+            }
+        }
+    }
+
+    fn submit(runtime: &dyn Runtime, blocks: bool, miss: Miss) -> oneshot::Receiver<Outcome> {
         let (done, loaded) = oneshot::channel();
-        if miss.is_scattered() {
-            runtime.spawn_blocking(Box::new(move || drop(done.send(miss.read()))));
+        let load = Box::new(Load { miss, done });
+        if blocks {
+            runtime.spawn_blocking(Box::new(move || load.read()));
         } else {
-            runtime.load(PageLoad(Box::new(Load { miss, done })));
+            runtime.load(PageLoad(load));
         }
         loaded
     }
@@ -47,11 +67,15 @@ impl MissedPage for Load {
     }
 
     fn read(self: Box<Self>) {
-        drop(self.done.send(self.miss.read()));
+        drop(self.done.send(Outcome::Done(self.miss.read())));
     }
 
     fn complete(self: Box<Self>, result: io::Result<&[u8]>) {
-        drop(self.done.send(self.miss.complete(result)));
+        let outcome = match result {
+            Err(error) if trilith_disk::is_bad_sector(&error) => Outcome::BadSector(self.miss),
+            result => Outcome::Done(self.miss.complete(result)),
+        };
+        drop(self.done.send(outcome));
     }
 }
 
@@ -85,7 +109,7 @@ pub async fn try_read<T, E: ReadFailure>(
         let phase = activity::enter_phase(Phase::DiskRead);
         let loaded = loaded.await;
         activity::enter_phase(phase);
-        if let Err(error) = loaded.ok()? {
+        if let Err(error) = loaded? {
             return Some(Err(error.into()));
         }
     }
@@ -159,7 +183,7 @@ impl Misses {
             let loads: Vec<_> = self.pages.drain(..).map(|miss| Load::start(runtime, miss)).collect();
             for loaded in loads {
                 // After a transient error, the next round tries again.
-                if let Ok(Err(error)) = loaded.await
+                if let Some(Err(error)) = loaded.await
                     && error.damaged_page().is_some()
                 {
                     return Err(error);

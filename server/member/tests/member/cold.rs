@@ -2,12 +2,14 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::ops::Range;
+use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use trilith_disk::{Disk, Open, ReadRequest, RealDisk};
+use trilith_disk::{AlignedBuf, File, Layer, Layered, ReadRequest, RealDisk};
 use trilith_member::config::Config;
 use trilith_member::core::{Core, Handle};
 use trilith_member::maintenance::JobKind;
@@ -42,8 +44,41 @@ impl Runtime for HeldLoads {
     }
 }
 
+/// Fails the blocking reads that begin in a range of offsets.
+#[derive(Debug, Clone, Default)]
+struct BadSectors(Arc<Mutex<Range<u64>>>);
+
+impl BadSectors {
+    fn set(&self, range: Range<u64>) {
+        *self.0.lock().unwrap() = range;
+    }
+
+    fn check(&self, offset: u64) -> io::Result<()> {
+        if self.0.lock().unwrap().contains(&offset) { Err(io::Error::from_raw_os_error(EIO)) } else { Ok(()) }
+    }
+}
+
+impl Layer for BadSectors {
+    type FileState = BadSectors;
+
+    fn opened(&self, _: &Path) -> BadSectors {
+        self.clone()
+    }
+
+    fn read_exact_at(bad: &BadSectors, file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        bad.check(offset)?;
+        file.read_exact_at(buf, offset)
+    }
+
+    fn read_direct_at(bad: &BadSectors, file: &dyn File, offset: u64, len: usize) -> io::Result<AlignedBuf> {
+        bad.check(offset)?;
+        file.read_direct_at(offset, len)
+    }
+}
+
 struct Member {
     core: Core,
+    bad_sectors: BadSectors,
     runtime: &'static HeldLoads,
     dir: TempDir,
 }
@@ -68,9 +103,11 @@ async fn read(handle: &Handle, n: usize) -> Result<String, status::Status> {
 impl Member {
     fn open(dir: TempDir) -> Member {
         let runtime: &HeldLoads = Box::leak(Box::default());
-        let base = Config::new(dir.join("data"), Arc::new(RealDisk), runtime);
+        let bad_sectors = BadSectors::default();
+        let disk = Layered(Arc::new(RealDisk), bad_sectors.clone());
+        let base = Config::new(dir.join("data"), Arc::new(disk), runtime);
         let config = Config { os_cache_bytes: 0, fsync: false, wal_segment_bytes: 4 << 20, ..base };
-        Member { core: Core::open(config).unwrap().0, runtime, dir }
+        Member { core: Core::open(config).unwrap().0, bad_sectors, runtime, dir }
     }
 
     /// A ready member whose keys are only on the disk.
@@ -177,11 +214,10 @@ impl Member {
         decode::<pb::AlarmResponse>(response).alarms.iter().map(pb::AlarmMember::alarm).collect()
     }
 
-    /// Fails a read, and destroys its pages.
+    /// Fails a read, and all later ones of its pages.
     fn lose_pages(&self, load: PageLoad) {
         let (offset, len) = load.range();
-        let file = RealDisk.open(&self.dir.join("data/member/snap/db"), Open::Existing).unwrap();
-        file.write_all_at(&vec![0; len], offset).unwrap();
+        self.bad_sectors.set(offset..offset + len as u64);
         load.complete(Err(io::Error::from_raw_os_error(EIO)));
     }
 }
@@ -270,11 +306,21 @@ fn a_read_error_raises_corrupt_and_names_the_place() {
 fn a_read_error_that_does_not_recur_raises_no_alarm() {
     let (mut member, handle) = Member::cold();
     let mut call = pin!(read(&handle, 1000));
-    member.hold(call.as_mut()).remove(0).complete(Err(io::Error::from_raw_os_error(EIO)));
+    let load = member.hold(call.as_mut()).remove(0);
+    member.lose_pages(load);
     member.run(call).unwrap_err();
 
+    member.bad_sectors.set(0..0);
     assert_eq!(member.alarms_after_second_read(), []);
     assert_eq!(member.run(read(&handle, 1000)).unwrap(), value(1000));
+}
+
+#[test]
+fn a_bad_sector_beside_a_page_does_not_fail_its_read() {
+    let (mut member, handle) = Member::cold();
+    let mut call = pin!(read(&handle, 1000));
+    member.hold(call.as_mut()).remove(0).complete(Err(io::Error::from_raw_os_error(EIO)));
+    assert_eq!(member.run(call).unwrap(), value(1000));
 }
 
 #[test]

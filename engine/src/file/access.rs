@@ -385,10 +385,14 @@ impl<'a> Access<'a> {
             || self.mode == ReadMode::Blocking && os_cache.is_cold() && !os_cache.is_bypassed()
     }
 
+    pub(crate) fn is_cached(&self, link: &Link) -> bool {
+        self.source.cache.contains(Key::node(link))
+    }
+
     /// Starts reading the tree pages that are not cached. Adjacent pages become one read.
     pub(crate) fn read_pages_ahead(&self, links: impl Iterator<Item = Link>) {
         let mut run = 0..0;
-        for link in links.filter(|link| !self.source.cache.contains(Key::node(link))) {
+        for link in links.filter(|link| !self.is_cached(link)) {
             let pages = link.extent().range();
             if (run.start..=run.end).contains(&pages.start) {
                 run.end = run.end.max(pages.end);

@@ -81,7 +81,7 @@ impl<'a> Cursor<'a> {
             let (branch, old) = &self.path[depth];
             let i = tree.covering(branch, key)?;
             if i > *old {
-                tree.before_child(branch, i);
+                tree.before_jump(branch, i);
             }
             has_turned |= i != *old;
             if has_turned {

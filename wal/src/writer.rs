@@ -206,7 +206,8 @@ impl Wal {
         let mut open_batch = AlignedBuf::with_capacity(BLOCK_BYTES);
         open_batch.extend_from_slice(&partial_block);
         let seq = newest.seq;
-        let segment_end = options.segment_bytes;
+        let segment_end = space::resumed_segment_end(&segment, options.segment_bytes)?;
+        let packing = Packing::new(options.segment_bytes);
         retained.push_back(RetainedSegment { name: newest, segment: segment.clone() });
 
         let mut wal = Wal {
@@ -222,7 +223,7 @@ impl Wal {
             last_index,
             has_appended: false,
             open_batch,
-            packing: Packing::new(segment_end),
+            packing,
             seq,
             position,
             segment_end,
@@ -316,12 +317,12 @@ impl Wal {
     }
 
     /// Makes room in `open_batch` for a frame of up to `frame` bytes, by closing a full batch or rotating a full
-    /// segment. An oversized record gets a larger segment to itself.
+    /// segment. An oversized record gets a larger segment.
     fn make_room(&mut self, frame: usize) {
         // Closing the batch adds a hard state and padding.
         let needed = (frame + frame_bound(0) + MAX_PADDING_BYTES) as u64;
         let with_frame = self.open_batch.len() as u64 + needed;
-        if block_start(self.position) + with_frame > self.options.segment_bytes {
+        if block_start(self.position) + with_frame > self.segment_end {
             self.rotate((BLOCK_BYTES as u64 + needed).next_multiple_of(BLOCK_BYTES as u64));
         } else if self.has_open_records() && with_frame > batch_bytes(self.options.segment_bytes) {
             self.packing.record_overlap();

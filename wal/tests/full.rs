@@ -477,3 +477,23 @@ fn a_log_without_a_second_segment_uses_all_but_8_mb_of_its_first() {
     }
     assert_eq!(written, 24);
 }
+
+#[test]
+fn a_log_with_smaller_segments_fills_the_long_one_that_it_finds() {
+    let disk = SimDisk::new();
+    let mut wal = Wal::create(sim_options(&disk, SEGMENT_BYTES), OWNER).unwrap();
+    disk.set_limit(Some(disk.used()));
+    append(&mut wal, 1, SEGMENT_BYTES as usize / 2);
+    wal.flush().unwrap();
+    drop(wal);
+
+    let options = sim_options(&disk, SEGMENT_BYTES / 4);
+    let (mut wal, _) = Wal::open(options.clone(), 0).unwrap();
+    for index in 2..=20 {
+        let ticket = append(&mut wal, index, 3000);
+        assert!(!wal.is_in_reserve(false));
+        assert_eq!(wal.flush().unwrap(), ticket);
+    }
+    drop(wal);
+    assert_entries(&options, 0, 20);
+}

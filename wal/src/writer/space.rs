@@ -4,13 +4,24 @@
 
 use trilith_disk::Open;
 
-use super::Wal;
+use super::{Wal, block_start};
 use crate::error::WalError;
 use crate::prepare::TEMPORARY_NAMES;
+use crate::segment::Segment;
 
 /// Without a next segment, this much of the current one is kept for the writes that are already under way, and for the
 /// records that free space. A small segment keeps half.
 const RESERVE_BYTES: u64 = 8_000_000;
+
+/// The size of the segment in which a log resumes. On a small disk, etcd's is longer than ours. Its extra room is
+/// needed if the disk has none for the next segment. Otherwise an early rotation frees it sooner.
+pub(super) fn resumed_segment_end(segment: &Segment, segment_bytes: u64) -> Result<u64, WalError> {
+    let usage = segment.file().usage();
+    if usage.free >= segment_bytes {
+        return Ok(segment_bytes);
+    }
+    Ok(block_start(usage.allocated.min(segment.len()?)).max(segment_bytes))
+}
 
 impl Wal {
     /// Preallocates a second segment, if the log has only one and the disk has room. Blocks.
@@ -74,7 +85,7 @@ impl Wal {
             return false;
         }
 
-        let end = self.segment.file().usage().allocated.min(self.options.segment_bytes);
+        let end = self.segment.file().usage().allocated.min(self.segment_end);
         let has_segment = self.retained.back().is_some_and(|newest| newest.name.seq == self.seq);
         let reserve = RESERVE_BYTES.max(entry_bytes.saturating_mul(2)).min(self.options.segment_bytes / 2);
         !has_segment || end.saturating_sub(self.position) < reserve

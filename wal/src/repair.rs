@@ -56,6 +56,11 @@ pub fn committed_entries(disk: &dyn Disk, dir: &Path, after: u64) -> Result<Vec<
     Ok(replay.entries.into_iter().take_while(|entry| replay.after == after && is_committed(entry)).collect())
 }
 
+/// Whether a crash in [`NewLog::replace`] has left old segments before the new one.
+pub fn has_replaced_segments(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
+    Ok(names::list(disk, dir)?.iter().skip(1).any(|name| name.index == 0))
+}
+
 /// The contents of a log that replaces a damaged one.
 #[derive(Debug)]
 pub struct NewLog {

@@ -23,7 +23,7 @@ use trilith_proto::{raftpb, walpb};
 use trilith_state::apply::{members, v2_store};
 use trilith_wal::inspect::{self, Item};
 use trilith_wal::label::Label;
-use trilith_wal::repair::NewLog;
+use trilith_wal::repair::{NewLog, has_replaced_segments};
 use trilith_wal::{Replay, Wal, WalError, segment_limit, snapshot_file};
 
 use super::files::{disk, kind, open_bolt, open_store, opening_position, path_error, save_for_etcd};
@@ -145,10 +145,10 @@ fn close_with_marker(
 
 /// Whether etcd would fail on the log or misread it, if it starts from a snapshot at this index.
 fn misleads_etcd(dir: &Path, replay: &Replay, index: u64) -> Result<bool, WalError> {
-    let mut misleads = false;
+    // etcd also verifies the segments that it does not need, as one chain of checksums.
+    let mut misleads = has_replaced_segments(&*disk(), dir)?;
     inspect::items(&*disk(), dir, index, |_, _, item| {
         misleads |= match item {
-            // etcd also verifies the segments that it does not need.
             Item::Damage(_) => true,
             // etcd skips the entries up to the snapshot, and so misses that they have replaced a longer tail. Unless a
             // later entry replaces that tail again, etcd would revive it.

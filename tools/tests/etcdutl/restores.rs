@@ -535,11 +535,21 @@ fn an_export_leaves_no_damaged_segment_and_keeps_unapplied_entries() {
     log.flush().unwrap();
     drop(log);
     let first = Path::new(&wal).join("0000000000000000-0000000000000000.wal");
-    std::fs::write(&first, [0; 4096]).unwrap();
+    let intact = std::fs::read(&first).unwrap();
+    let db = host.dir.join("d/member/snap/db");
+    let store = std::fs::read(&db).unwrap();
+    let label = trilith_wal::label::Label::list(&RealDisk, Path::new(&wal)).unwrap().remove(0);
 
-    host.run(ETCDUTL, "export --in-place --data-dir d", 0);
-    assert!(!first.exists());
-    assert_eq!(open_log(&wal).1.last_index, index);
+    // The second round repeats an export that was killed before it had removed all old segments.
+    for old_segment in [&[0; 4096][..], &intact] {
+        std::fs::write(&first, old_segment).unwrap();
+        std::fs::write(&db, &store).unwrap();
+        label.write(&RealDisk, Path::new(&wal)).unwrap();
+
+        host.run(ETCDUTL, "export --in-place --data-dir d", 0);
+        assert!(!first.exists());
+        assert_eq!(open_log(&wal).1.last_index, index);
+    }
     host.assert_value("--data-dir d", "kept");
 }
 

@@ -322,7 +322,7 @@ impl Wal {
         // Closing the batch adds a hard state and padding.
         let needed = (frame + frame_bound(0) + MAX_PADDING_BYTES) as u64;
         let with_frame = self.open_batch.len() as u64 + needed;
-        if block_start(self.position) + with_frame > self.segment_end {
+        if self.is_beyond_segment(block_start(self.position) + with_frame) {
             self.rotate((BLOCK_BYTES as u64 + needed).next_multiple_of(BLOCK_BYTES as u64));
         } else if self.has_open_records() && with_frame > batch_bytes(self.options.segment_bytes) {
             self.packing.record_overlap();

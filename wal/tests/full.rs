@@ -494,6 +494,12 @@ fn a_log_with_smaller_segments_fills_the_long_one_that_it_finds() {
         assert!(!wal.is_in_reserve(false));
         assert_eq!(wal.flush().unwrap(), ticket);
     }
+
+    disk.set_limit(None);
+    wal.retry().unwrap();
+    append(&mut wal, 21, 3000);
+    wal.flush().unwrap();
+    assert_eq!(wal.retained_segments(), 2);
     drop(wal);
-    assert_entries(&options, 0, 20);
+    assert_entries(&options, 0, 21);
 }

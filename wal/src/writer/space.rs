@@ -14,7 +14,7 @@ use crate::segment::Segment;
 const RESERVE_BYTES: u64 = 8_000_000;
 
 /// The size of the segment in which a log resumes. On a small disk, etcd's is longer than ours. Its extra room is
-/// needed if the disk has none for the next segment. Otherwise an early rotation frees it sooner.
+/// needed if the disk has none for the next segment.
 pub(super) fn resumed_segment_end(segment: &Segment, segment_bytes: u64) -> Result<u64, WalError> {
     let usage = segment.file().usage();
     if usage.free >= segment_bytes {
@@ -24,6 +24,13 @@ pub(super) fn resumed_segment_end(segment: &Segment, segment_bytes: u64) -> Resu
 }
 
 impl Wal {
+    /// Whether a record that would end at this offset belongs in the next segment. The extra room of a long segment is
+    /// used only until the next one is prepared, since an early rotation frees that room.
+    pub(super) fn is_beyond_segment(&self, end: u64) -> bool {
+        let is_next_prepared = || self.next_requested && self.preparer.is_idle() && !self.preparer.is_full();
+        end > self.segment_end || (end > self.options.segment_bytes && is_next_prepared())
+    }
+
     /// Preallocates a second segment, if the log has only one and the disk has room. Blocks.
     pub fn reserve_second_segment(&self) {
         let (disk, bytes) = (self.disk(), self.options.segment_bytes);

@@ -114,16 +114,16 @@ impl LogTruncation {
         let goal = self.release_goal.max(by_limit).max(if lacks_space { second } else { 0 });
         self.release_goal = if goal >= second { goal } else { 0 };
 
-        // A restart may fall back to the previous checkpoint, and then looks for its last applied entry.
-        let index = goal.min(store.checkpoint_info().previous_applied_index.saturating_sub(1));
+        // A restart may fall back to the previous checkpoint, and then needs the segment with its last applied entry.
+        // That may be the only entry of the newest segment, while the next one waits for the release.
+        let index = goal.min(store.checkpoint_info().previous_applied_index);
         if index >= second { node.release_segments(index) } else { Ok(()) }
     }
 
     /// Whether only checkpoints are missing for a release.
     pub(super) fn wants_checkpoint(&self, store: &Store) -> bool {
-        self.release_goal > 0
-            && (store.checkpoint_info().previous_applied_index..store.applied().0)
-                .contains(&self.release_goal)
+        store.checkpoint_info().previous_applied_index < self.release_goal
+            && self.release_goal <= store.applied().0
     }
 
     /// The oldest entry that the receiver of a snapshot still needs.

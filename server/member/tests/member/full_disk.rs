@@ -222,3 +222,17 @@ fn the_reserve_makes_room_for_the_second_segment_of_the_log() {
     }
     assert!(!node.handle.is_disk_full());
 }
+
+#[test]
+fn a_segment_with_one_entry_releases_the_one_before_it() {
+    let mut node = TestNode::new();
+    node.advance(Duration::from_secs(1));
+    node.disk.set_limit(Some(node.disk.used()));
+
+    // Each put takes more than half of a segment.
+    for n in 0..6 {
+        node.put(&format!("k{n}"), &"v".repeat(150_000));
+        node.advance(Duration::from_secs(1));
+    }
+    assert_eq!(count(&mut node.kill()), 6);
+}

@@ -155,7 +155,7 @@ impl Replica {
     pub(super) fn is_log_in_reserve(&self) -> bool {
         let log = self.node.log();
         let second_segment = log.index_to_retain(log.retained_segments() - 1);
-        let can_release = second_segment.is_some_and(|index| index < self.store.applied().0);
+        let can_release = second_segment.is_some_and(|index| index <= self.store.applied().0);
         log.is_in_reserve_for(self.config.max_request_bytes as u64, can_release && !self.store.no_space())
     }
 

@@ -89,10 +89,17 @@ impl PendingAlarms {
         is_due
     }
 
+    /// Whether that proposal is in flight.
+    pub(super) fn is_disarming(&self) -> bool {
+        self.damage == DamageAlarm::Disarming
+    }
+
     /// Ends that proposal. `is_resolved` means that it has succeeded, and that no data was lost again meanwhile.
     pub(super) fn finish_disarm(&mut self, is_resolved: bool, config: &Config) {
         assert_eq!(self.damage, DamageAlarm::Disarming, "only a proposal in flight finishes");
 
+        // A later proposal may be about to raise the alarm again.
+        let is_resolved = is_resolved && self.corrupt == Announcement::Done;
         self.damage = if is_resolved { DamageAlarm::Clear } else { DamageAlarm::Raised };
         if is_resolved {
             Marker::DamageAlarm.set(false, config);

@@ -241,7 +241,7 @@ impl Maintenance {
 
     /// Counts the store as damaged until the scrub proves otherwise.
     pub(crate) fn suspect_damage(&mut self) {
-        self.repairer.suspect(&mut self.scrubber);
+        self.repairer.suspect_loss(&mut self.scrubber);
     }
 
     /// Undoes the step of a compaction that met damage, and lets it wait for the repair. Returns any other error.

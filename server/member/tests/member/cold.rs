@@ -204,11 +204,14 @@ impl Member {
 
     /// Lets the repair read the reported page again, and returns the alarms after that.
     fn alarms_after_second_read(&mut self) -> Vec<pb::AlarmType> {
-        self.step();
+        assert_eq!(self.alarms(), [pb::AlarmType::Corrupt], "no entry may meet the page meanwhile");
         let job = self.core.begin_job(JobKind::Repair).unwrap().expect("the damage was reported");
         self.core.finish_job(job.run()).unwrap();
-        self.step();
+        self.alarms()
+    }
 
+    fn alarms(&mut self) -> Vec<pb::AlarmType> {
+        self.step();
         let response =
             self.run(maintenance::alarm(&self.core.handle(), pb::AlarmRequest::default())).unwrap();
         decode::<pb::AlarmResponse>(response).alarms.iter().map(pb::AlarmMember::alarm).collect()
@@ -303,7 +306,7 @@ fn a_read_error_raises_corrupt_and_names_the_place() {
 }
 
 #[test]
-fn a_read_error_that_does_not_recur_raises_no_alarm() {
+fn the_alarm_for_a_read_error_ends_with_the_second_read() {
     let (mut member, handle) = Member::cold();
     let mut call = pin!(read(&handle, 1000));
     let load = member.hold(call.as_mut()).remove(0);

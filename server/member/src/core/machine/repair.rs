@@ -1,7 +1,8 @@
 //! Drives the repair of a damaged store, and connects it to the rest of the member: waiting requests, stalled entries,
 //! leadership and the alarm. The repair itself is in `maintenance::repair`.
 //!
-//! CORRUPT stops the writes of the whole cluster, so it is raised only once data counts as lost.
+//! CORRUPT stops the writes of the whole cluster, so it is raised only once data counts as lost. A sole member
+//! raises it at once, since a committed entry that needs the page would end that member.
 
 use std::time::Duration;
 
@@ -202,8 +203,7 @@ pub(super) fn report_damage(replica: &mut Replica, proposer: &mut Proposer) {
     for damage in replica.store.take_damage() {
         replica.maintenance.repairer.add(damage, &mut replica.maintenance.scrubber);
         replica.maintenance.log_scrubber.hurry();
-        // The operator may have disarmed the alarm for the earlier loss.
-        if replica.maintenance.repairer.is_lost() {
+        if unrepairable_code(replica).is_some() {
             raise_damage_alarm(replica, proposer);
         }
     }
@@ -230,8 +230,9 @@ fn reaches_no_peer(replica: &Replica) -> bool {
 }
 
 fn raise_damage_alarm(replica: &Replica, proposer: &mut Proposer) {
+    let stays_raised = replica.has_own_alarm(AlarmType::Corrupt) && !proposer.alarms.is_disarming();
     // Only a response shows that a peer lacks the data.
-    if !replica.has_own_alarm(AlarmType::Corrupt) && !has_unresponsive_peer(replica) {
+    if !stays_raised && !has_unresponsive_peer(replica) {
         proposer.alarms.raise_for_damage(&replica.config);
     }
 }

@@ -72,6 +72,8 @@ pub(crate) struct Repairer {
     pub(crate) pages: PageRepair,
     pub(crate) fetch: StoreFetch,
     data_loss: DataLoss,
+    /// Whether data has counted as lost since the store was last intact, or such a loss was suspected.
+    may_have_lost_data: bool,
     /// The search for the pages that lost subtrees have leaked, between two of its jobs.
     sweep: Option<Box<Sweep>>,
     pub(crate) outbox: Outbox,
@@ -93,6 +95,7 @@ impl Repairer {
             pages: PageRepair::default(),
             fetch: StoreFetch::default(),
             data_loss: DataLoss::new(config.election),
+            may_have_lost_data: false,
             sweep: None,
             outbox: Outbox::new(peer_timeout(RepairCall::TIMEOUT, config.election)),
             transfers: StoreTransfers::default(),
@@ -126,11 +129,18 @@ impl Repairer {
     /// Whether an alarm for lost data may end. That does not wait for the scrub, which can take hours. Only after a
     /// restart, when the lost pages are unknown, must the whole store prove intact.
     pub(crate) fn may_disarm(&self) -> bool {
-        !self.is_damaged() || self.data_loss.is_recovered()
+        let was_harmless = !self.may_have_lost_data && self.pages.is_done();
+        !self.is_damaged() || self.data_loss.is_recovered() || was_harmless
+    }
+
+    /// Like [`Repairer::suspect`], for damage whose pages this process may not have queued.
+    pub(super) fn suspect_loss(&mut self, scrubber: &mut Scrubber) {
+        self.may_have_lost_data = true;
+        self.suspect(scrubber);
     }
 
     /// Counts the store as damaged until the scrub proves otherwise.
-    pub(super) fn suspect(&mut self, scrubber: &mut Scrubber) {
+    fn suspect(&mut self, scrubber: &mut Scrubber) {
         if self.health == Health::Intact {
             scrubber.begin_fast_pass();
         }
@@ -214,7 +224,9 @@ impl Repairer {
             self.data_loss.restart_timeout(now);
         }
         self.data_loss.restart_timeout(self.pages.timed_out_at);
-        self.data_loss.update(self.pages.longest_failure(), has_peers)
+        let is_new_loss = self.data_loss.update(self.pages.longest_failure(), has_peers);
+        self.may_have_lost_data |= is_new_loss;
+        is_new_loss
     }
 
     /// Whether a pass of the scrub has ended, and all known damage is repaired.
@@ -237,6 +249,7 @@ impl Repairer {
                 log::info!(pages = self.repaired_pages; "the database file is intact again");
                 (self.repaired_pages, self.last_repaired_page) = (0, 0);
                 self.data_loss.reset();
+                self.may_have_lost_data = false;
                 self.health = Health::Intact;
             }
             Health::Verifying => {}

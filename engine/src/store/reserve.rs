@@ -132,6 +132,12 @@ impl Store {
         plan.level(source.allocated_pages() * PAGE as u64, source.allocation.fell_short())
     }
 
+    /// The space that [`Store::plan_small_reserve`] would free.
+    pub fn bytes_beyond_small_reserve(&self) -> u64 {
+        let plan = self.plan(ROOMY_BASE_BYTES, Kind::Small);
+        (self.state.source.allocated_pages() * PAGE as u64).saturating_sub(plan.file_bytes + plan.lead_bytes)
+    }
+
     /// Whether the latest preallocation has found too little space. Checkpoints also preallocate.
     pub fn reserve_fell_short(&self) -> bool {
         self.state.source.allocation.fell_short()

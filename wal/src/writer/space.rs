@@ -71,9 +71,10 @@ impl Wal {
         !self.preparer.is_recycling() && self.is_full()
     }
 
-    /// Whether the log needs a segment, and has none that a checkpoint could ever release.
-    pub fn lacks_second_segment(&self) -> bool {
-        self.needs_segment() && self.retained.len() + self.released.len() == 1
+    /// The bytes that the disk lacks for the next segment, if the log needs that and has none that it could recycle.
+    pub fn second_segment_shortfall(&self) -> Option<u64> {
+        let is_missing = self.needs_segment() && self.retained.len() + self.released.len() == 1;
+        is_missing.then(|| self.options.segment_bytes.saturating_sub(self.segment.file().usage().free))
     }
 
     /// Whether the log should get only records that free space. With `expects_release`, the caller is about to release

@@ -72,8 +72,8 @@ pub(crate) struct Reserve {
     admission: Admission,
     /// The applied index at which a snapshot began to arrive.
     yielded_at: Option<u64>,
-    /// Whether the log has found no space for its second segment. Without that, it will refuse all puts.
-    pub(crate) yields_to_log: bool,
+    /// Whether the log's second segment needs the room of the large reserve. A log with one segment ends all puts.
+    yields_to_log: bool,
     /// The checkpoint after which further ones gain no space.
     settled_checkpoint: u64,
     /// Until then, the file of a replaced store may still be giving up its space.
@@ -196,9 +196,19 @@ impl Reserve {
         self.next_job_at = Duration::ZERO;
     }
 
-    /// Whether a snapshot has been given the reserve.
+    /// Gives the large reserve to the log, if that makes up for the bytes that its second segment lacks. Otherwise
+    /// only other programs would gain from it.
+    pub(crate) fn yield_to_log(&mut self, shortfall: Option<u64>, store: &Store) {
+        let helps = shortfall.is_some_and(|bytes| bytes <= store.bytes_beyond_small_reserve());
+        if helps && !self.yields_to_log {
+            self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
+        }
+        self.yields_to_log = helps;
+    }
+
+    /// Whether a snapshot or the log has been given the reserve.
     pub(crate) fn has_yielded(&self) -> bool {
-        self.yielded_at.is_some()
+        self.yielded_at.is_some() || self.yields_to_log
     }
 
     /// The most bytes of large puts that may be under way. Those cannot be refused any more, so they must fit into the
@@ -248,7 +258,7 @@ impl Reserve {
         }
 
         let is_settling = is_unsettled && age >= RETRY_INTERVAL;
-        (self.has_failed || self.yielded_at.is_some())
+        (self.has_failed || self.has_yielded())
             && (is_settling || (store.pinned_bytes() > 0 && age >= POLL_INTERVAL))
     }
 }

@@ -224,6 +224,23 @@ fn the_reserve_makes_room_for_the_second_segment_of_the_log() {
 }
 
 #[test]
+fn the_reserve_stays_if_it_is_too_small_for_the_second_segment() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(15 << 20));
+    let config = Config { compress_values: true, ..large_log_config(&disk) };
+    let mut node = TestNode::with(config, disk.clone()).unwrap();
+    node.advance(Duration::from_secs(5));
+    let held = disk.used();
+
+    // The log asks for its next segment after a quarter of the first.
+    for _ in 0..30 {
+        node.put("k", &"v".repeat(100_000));
+        node.advance(Duration::from_millis(200));
+    }
+    assert!(disk.used() >= held, "{} of {held}", disk.used());
+}
+
+#[test]
 fn a_segment_with_one_entry_releases_the_one_before_it() {
     let mut node = TestNode::new();
     node.advance(Duration::from_secs(1));

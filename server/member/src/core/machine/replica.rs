@@ -169,17 +169,16 @@ impl Replica {
         if self.shared.expects_snapshot.swap(false, Ordering::Relaxed) {
             self.maintenance.reserve.yield_to_snapshot(&self.store);
         }
-        self.maintenance.reserve.yields_to_log = self.node.log().lacks_second_segment();
+        let shortfall = self.node.log().second_segment_shortfall().filter(|_| self.config.wal_dir.is_none());
+        self.maintenance.reserve.yield_to_log(shortfall, &self.store);
         self.maintenance.reserve.update(self.now, &self.store, &self.config);
 
         // The failed snapshot's files are gone, so the reserve alone would find space.
         let store_lacks_space = self.lacks_room_for_snapshot() || self.maintenance.reserve.is_reached();
         let log_is_full = self.is_log_in_reserve();
         // As in etcd, a full disk gets space back from a Defragment call. Our own files need not wait for one.
-        let is_space_wanted = self.maintenance.shrinker.is_awaited()
-            || self.maintenance.reserve.has_yielded()
-            || self.maintenance.reserve.yields_to_log
-            || log_is_full;
+        let is_space_wanted =
+            self.maintenance.shrinker.is_awaited() || self.maintenance.reserve.has_yielded() || log_is_full;
         self.store.hold_space_on_full_disk(!is_space_wanted);
         self.maintenance
             .disk

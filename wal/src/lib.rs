@@ -22,6 +22,7 @@
 //! The writer asserts its invariants in release builds too: a panic is better than a log that recovery misreads.
 //! Damaged bytes on disk cause errors and never reach an assertion.
 
+mod directory_room;
 pub mod disk_check;
 mod error;
 pub mod inspect;

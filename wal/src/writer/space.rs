@@ -5,6 +5,7 @@
 use trilith_disk::Open;
 
 use super::{Wal, block_start};
+use crate::directory_room;
 use crate::error::WalError;
 use crate::prepare::TEMPORARY_NAMES;
 use crate::segment::Segment;
@@ -31,8 +32,16 @@ impl Wal {
         end > self.segment_end || (end > self.options.segment_bytes && is_next_prepared())
     }
 
-    /// Preallocates a second segment, if the log has only one and the disk has room. Blocks.
+    /// Preallocates room for the names of segments. Also preallocates a second segment, if the log has only one and
+    /// the disk has room. Blocks.
     pub fn reserve_second_segment(&self) {
+        if let Err(e) = directory_room::reserve(&**self.disk(), self.dir(), self.segment.file()) {
+            log::warn!(
+                "cannot reserve room in {}; the log may stop on a full disk: {e}",
+                self.dir().display()
+            );
+        }
+
         let (disk, bytes) = (self.disk(), self.options.segment_bytes);
         if self.segment_names().count() > 1 || self.next_requested || self.is_disk_short() {
             return;

@@ -132,10 +132,13 @@ impl Store {
         plan.level(source.allocated_pages() * PAGE as u64, source.allocation.fell_short())
     }
 
-    /// The space that [`Store::plan_small_reserve`] would free.
-    pub fn bytes_beyond_small_reserve(&self) -> u64 {
+    /// The most bytes that any process could allocate on the disk after [`Store::plan_small_reserve`].
+    pub fn room_beside_small_reserve(&self) -> u64 {
         let plan = self.plan(ROOMY_BASE_BYTES, Kind::Small);
-        (self.state.source.allocated_pages() * PAGE as u64).saturating_sub(plan.file_bytes + plan.lead_bytes)
+        let source = &self.state.source;
+        let freed =
+            (source.allocated_pages() * PAGE as u64).saturating_sub(plan.file_bytes + plan.lead_bytes);
+        source.unused_bytes().saturating_add(freed)
     }
 
     /// Whether the latest preallocation has found too little space. Checkpoints also preallocate.

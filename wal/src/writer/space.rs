@@ -80,10 +80,10 @@ impl Wal {
         !self.preparer.is_recycling() && self.is_full()
     }
 
-    /// The bytes that the disk lacks for the next segment, if the log needs that and has none that it could recycle.
-    pub fn second_segment_shortfall(&self) -> Option<u64> {
+    /// The size of the next segment, if the disk has no room for it and the log has none that it could recycle.
+    pub fn missing_second_segment_bytes(&self) -> Option<u64> {
         let is_missing = self.needs_segment() && self.retained.len() + self.released.len() == 1;
-        is_missing.then(|| self.options.segment_bytes.saturating_sub(self.segment.file().usage().free))
+        is_missing.then_some(self.options.segment_bytes)
     }
 
     /// Whether the log should get only records that free space. With `expects_release`, the caller is about to release

@@ -141,6 +141,12 @@ impl Source {
         self.file.usage().free
     }
 
+    /// Like [`Source::free_bytes`], with the blocks that the file system reserves for root.
+    pub(crate) fn unused_bytes(&self) -> u64 {
+        let space = self.file.fd().and_then(|fd| rustix::fs::fstatvfs(fd).ok());
+        space.and_then(trilith_disk::unused_bytes).unwrap_or_else(|| self.free_bytes())
+    }
+
     /// Finds out whether the disk has room for this many bytes, by allocating them. The file must have no reserve.
     pub(crate) fn can_allocate(&self, len: u64) -> Result<bool, StoreError> {
         let end = bytes(self.file_pages());

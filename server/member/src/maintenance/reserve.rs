@@ -196,10 +196,10 @@ impl Reserve {
         self.next_job_at = Duration::ZERO;
     }
 
-    /// Gives the large reserve to the log, if that makes up for the bytes that its second segment lacks. Otherwise
-    /// only other programs would gain from it.
-    pub(crate) fn yield_to_log(&mut self, shortfall: Option<u64>, store: &Store) {
-        let helps = shortfall.is_some_and(|bytes| bytes <= store.bytes_beyond_small_reserve());
+    /// Gives the large reserve to a log that lacks its second segment, unless that provably would not fit even then.
+    /// Only other programs would gain from it in that case.
+    pub(crate) fn yield_to_log(&mut self, segment_bytes: Option<u64>, store: &Store) {
+        let helps = segment_bytes.is_some_and(|bytes| bytes <= store.room_beside_small_reserve());
         if helps && !self.yields_to_log {
             self.settled_checkpoint = store.checkpoint_number() + SETTLING_CHECKPOINTS;
         }

@@ -169,8 +169,7 @@ impl Replica {
         if self.shared.expects_snapshot.swap(false, Ordering::Relaxed) {
             self.maintenance.reserve.yield_to_snapshot(&self.store);
         }
-        let shortfall = self.node.log().second_segment_shortfall().filter(|_| self.config.wal_dir.is_none());
-        self.maintenance.reserve.yield_to_log(shortfall, &self.store);
+        self.maintenance.reserve.yield_to_log(self.node.log().missing_second_segment_bytes(), &self.store);
         self.maintenance.reserve.update(self.now, &self.store, &self.config);
 
         // The failed snapshot's files are gone, so the reserve alone would find space.

@@ -343,7 +343,20 @@ impl Worker {
             self.spare = Some(spare);
         }
         // The rename must be durable before the blocks are overwritten, or a crash could leave an empty `.wal` file.
-        self.sync_dir()
+        self.sync_dir()?;
+        self.trim_spare();
+        Ok(())
+    }
+
+    /// Frees the part of the spare file that exceeds a segment. The store may need it long before the next rotation.
+    fn trim_spare(&self) {
+        if let Some(path) = &self.spare
+            && let Ok(file) = self.disk.open(path, Open::Existing)
+            && file.len().is_ok_and(|len| len > self.segment_bytes)
+        {
+            // After a failure, the preparation of the segment tries again.
+            let _ = file.set_len(self.segment_bytes);
+        }
     }
 
     /// Keeps the larger temporary file of an earlier process for reuse, and removes the other.
@@ -410,6 +423,7 @@ impl Preparer {
             notifier,
         };
         worker.adopt_temporary_files()?;
+        worker.trim_spare();
 
         let executor = if thread {
             let thread = JobThread::spawn("wal-prepare", worker.notifier.clone(), move |job| worker.run(job));

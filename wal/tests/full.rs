@@ -502,4 +502,8 @@ fn a_log_with_smaller_segments_fills_the_long_one_that_it_finds() {
     assert_eq!(wal.retained_segments(), 2);
     drop(wal);
     assert_entries(&options, 0, 21);
+
+    let (mut wal, _) = Wal::open(options, 21).unwrap();
+    wal.purge_released().unwrap();
+    assert_eq!(disk.used(), 2 * (SEGMENT_BYTES / 4));
 }

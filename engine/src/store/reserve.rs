@@ -132,13 +132,18 @@ impl Store {
         plan.level(source.allocated_pages() * PAGE as u64, source.allocation.fell_short())
     }
 
-    /// The most bytes that any process could allocate on the disk after [`Store::plan_small_reserve`].
+    /// What [`Store::usable_disk_bytes`] would be after [`Store::plan_small_reserve`].
     pub fn room_beside_small_reserve(&self) -> u64 {
         let plan = self.plan(ROOMY_BASE_BYTES, Kind::Small);
         let source = &self.state.source;
         let freed =
             (source.allocated_pages() * PAGE as u64).saturating_sub(plan.file_bytes + plan.lead_bytes);
-        source.unused_bytes().saturating_add(freed)
+        source.usable_bytes().saturating_add(freed)
+    }
+
+    /// The bytes that this process can expect to allocate on the store's disk.
+    pub fn usable_disk_bytes(&self) -> u64 {
+        self.state.source.usable_bytes()
     }
 
     /// Whether the latest preallocation has found too little space. Checkpoints also preallocate.

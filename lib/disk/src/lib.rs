@@ -24,5 +24,5 @@ pub use layer::{Layer, Layered};
 pub use overlay::Overlay;
 pub use read_time::{time_in_reads, timed_read};
 pub use reads::{ReadRequest, RingReader, ThreadReader};
-pub use real::{RealDisk, free_bytes, is_bad_sector, unused_bytes};
+pub use real::{RealDisk, free_bytes, is_bad_sector, unused_bytes, usable_bytes};
 pub use seccomp::OptionalCall;

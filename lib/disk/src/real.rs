@@ -249,6 +249,12 @@ pub fn unused_bytes(space: StatVfs) -> Option<u64> {
     (space.f_blocks > 0).then(|| space.f_bfree.saturating_mul(space.f_frsize))
 }
 
+/// The space that this process can expect to get. It is too high for a root that may not use the reserved blocks, as
+/// in a user namespace, so a failed allocation overrules it. None as for [`free_bytes`].
+pub fn usable_bytes(space: StatVfs) -> Option<u64> {
+    if rustix::process::geteuid().is_root() { unused_bytes(space) } else { free_bytes(space) }
+}
+
 /// The space that is left for every user. None if the file system reports no size, like ramfs and some tmpfs.
 pub fn free_bytes(space: StatVfs) -> Option<u64> {
     (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))

@@ -141,10 +141,10 @@ impl Source {
         self.file.usage().free
     }
 
-    /// Like [`Source::free_bytes`], with the blocks that the file system reserves for root.
-    pub(crate) fn unused_bytes(&self) -> u64 {
+    /// Like [`Source::free_bytes`], but root also counts the blocks that the file system reserves for it.
+    pub(crate) fn usable_bytes(&self) -> u64 {
         let space = self.file.fd().and_then(|fd| rustix::fs::fstatvfs(fd).ok());
-        space.and_then(trilith_disk::unused_bytes).unwrap_or_else(|| self.free_bytes())
+        space.and_then(trilith_disk::usable_bytes).unwrap_or_else(|| self.free_bytes())
     }
 
     /// Finds out whether the disk has room for this many bytes, by allocating them. The file must have no reserve.

@@ -143,8 +143,11 @@ impl Reserve {
             self.running = None;
             self.has_failed = free_bytes.is_none();
             self.fell_short = store.reserve_fell_short();
-            self.is_disk_short = free_bytes.is_none_or(|free| free < config.wal_segment_bytes / 2);
-            self.requests_space = self.is_disk_short;
+            let free_bytes_min = config.wal_segment_bytes / 2;
+            self.is_disk_short = free_bytes.is_none_or(|free| free < free_bytes_min);
+            // Followers need the log's old segments, so those stay while root's reserved blocks last.
+            self.requests_space =
+                self.has_failed || (self.is_disk_short && store.usable_disk_bytes() < free_bytes_min);
             self.spare_bytes = if self.is_disk_short { Some(0) } else { free_bytes };
             self.next_job_at = now + if self.is_disk_short { RETRY_INTERVAL } else { POLL_INTERVAL };
             level = self.plan(store, config);
@@ -196,7 +199,7 @@ impl Reserve {
         self.next_job_at = Duration::ZERO;
     }
 
-    /// Gives the large reserve to a log that lacks its second segment, unless that provably would not fit even then.
+    /// Gives the large reserve to a log that lacks its second segment, unless that would not fit even then.
     /// Only other programs would gain from it in that case.
     pub(crate) fn yield_to_log(&mut self, segment_bytes: Option<u64>, store: &Store) {
         let helps = segment_bytes.is_some_and(|bytes| bytes <= store.room_beside_small_reserve());

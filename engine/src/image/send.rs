@@ -335,8 +335,6 @@ impl Image {
         meta.applied = self.root.applied();
         meta.writers.record(self.records.stamp);
         meta.counters = self.root.0.counters;
-        // Members on equal disks should refuse puts at the same size.
-        meta.had_large_reserve = self.root.0.source.allocation.records_large_reserve();
         // These describe the sender's files.
         meta.counters[UNSWEPT_REPAIRS] = 0;
         meta.counters[HISTORY_ID] = 0;

@@ -6,6 +6,7 @@ use trilith_testkit::{Rng, length};
 
 use super::crash::{Point, verify};
 use super::durable::checkpoint;
+use super::image::{chunks, install_on};
 use super::model::*;
 use crate::{
     CheckpointDone, CheckpointJob, Maintenance, Options, ReserveLevel, Root, Store, StoreError, TreeId,
@@ -405,6 +406,25 @@ fn a_restart_remembers_that_the_reserve_was_complete() {
 
     let store = Store::open(sim_options(&disk)).unwrap();
     assert!(store.state.source.allocation.had_large_reserve());
+}
+
+#[test]
+fn the_receiver_of_an_image_accepts_puts_if_only_the_small_reserve_fits() {
+    let mut rng = Rng::new(1);
+    let sender = fill_to_reserve(&SimDisk::new(), || (0..1000).map(|_| rng.bytes(60)).collect());
+    let image = chunks(sender.reader().root()).unwrap().concat();
+
+    let disk = SimDisk::new();
+    let receiver = install_on(&disk, &image).unwrap();
+    disk.set_limit(Some(DISK_BYTES * 3 / 4));
+    // The first job finds that space is scarce, and the second that the large reserve does not fit.
+    for _ in 0..2 {
+        receiver.plan_reserve(BASE_BYTES);
+        receiver.reserve_job().run();
+    }
+
+    assert!(receiver.reserve_fell_short());
+    assert_eq!(receiver.plan_reserve(BASE_BYTES), ReserveLevel::Ample);
 }
 
 #[test]

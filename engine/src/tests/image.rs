@@ -22,11 +22,16 @@ pub(super) fn chunks(root: Root) -> Result<Vec<Vec<u8>>, StoreError> {
 }
 
 pub(super) fn install(image: &[u8]) -> Result<Store, StoreError> {
-    let (disk, from) = (SimDisk::new(), Path::new("d/image"));
+    install_on(&SimDisk::new(), image)
+}
+
+pub(super) fn install_on(disk: &SimDisk, image: &[u8]) -> Result<Store, StoreError> {
+    let from = Path::new("d/image");
     disk.open(from, Open::CreateNew).unwrap().write_all_at(image, 0).unwrap();
-    install_image(&disk, from, Path::new("d/db"))?;
-    assert!(!is_image(&disk, Path::new("d/db")).unwrap());
-    Store::open(sim_options(&disk))
+    install_image(disk, from, Path::new("d/db"))?;
+    disk.remove(from).unwrap();
+    assert!(!is_image(disk, Path::new("d/db")).unwrap());
+    Store::open(sim_options(disk))
 }
 
 #[test]

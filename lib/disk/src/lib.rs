@@ -17,6 +17,7 @@ mod real;
 mod seccomp;
 pub mod sim;
 pub mod slice;
+mod space;
 
 pub use aligned::{ALIGNMENT, AlignedBuf};
 pub use file::{Disk, Entry, File, Open, Usage, is_no_space};
@@ -24,5 +25,6 @@ pub use layer::{Layer, Layered};
 pub use overlay::Overlay;
 pub use read_time::{time_in_reads, timed_read};
 pub use reads::{ReadRequest, RingReader, ThreadReader};
-pub use real::{RealDisk, free_bytes, is_bad_sector, unused_bytes, usable_bytes};
+pub use real::{RealDisk, is_bad_sector};
 pub use seccomp::OptionalCall;
+pub use space::{free_bytes, privileged_bytes, unused_bytes};

@@ -9,10 +9,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use rustix::fs::{FallocateFlags, OFlags, StatVfs};
+use rustix::fs::{FallocateFlags, OFlags};
 
 use crate::aligned::{ALIGNMENT, AlignedBuf};
 use crate::file::{Disk, Entry, File, Open, Usage};
+use crate::space::{free_bytes, unused_bytes};
 
 /// The unit of `st_blocks`, which is independent of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -241,23 +242,6 @@ impl File for RealFile {
 pub fn is_bad_sector(error: &io::Error) -> bool {
     use rustix::io::Errno;
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ))
-}
-
-/// The most that any process can allocate in a file system, including the blocks that it reserves for root. Only this
-/// proves that something cannot fit. None as for [`free_bytes`].
-pub fn unused_bytes(space: StatVfs) -> Option<u64> {
-    (space.f_blocks > 0).then(|| space.f_bfree.saturating_mul(space.f_frsize))
-}
-
-/// The space that this process can expect to get. It is too high for a root that may not use the reserved blocks, as
-/// in a user namespace, so a failed allocation overrules it. None as for [`free_bytes`].
-pub fn usable_bytes(space: StatVfs) -> Option<u64> {
-    if rustix::process::geteuid().is_root() { unused_bytes(space) } else { free_bytes(space) }
-}
-
-/// The space that is left for every user. None if the file system reports no size, like ramfs and some tmpfs.
-pub fn free_bytes(space: StatVfs) -> Option<u64> {
-    (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
 }
 
 /// Creates a directory and its missing parents, from the top down. Syncing a directory covers its entries but not its

@@ -141,10 +141,9 @@ impl Source {
         self.file.usage().free
     }
 
-    /// Like [`Source::free_bytes`], but root also counts the blocks that the file system reserves for it.
+    /// Like [`Source::free_bytes`], but root also counts the blocks that ext4 reserves for it.
     pub(crate) fn usable_bytes(&self) -> u64 {
-        let space = self.file.fd().and_then(|fd| rustix::fs::fstatvfs(fd).ok());
-        space.and_then(trilith_disk::usable_bytes).unwrap_or_else(|| self.free_bytes())
+        self.free_bytes().max(self.file.fd().map_or(0, trilith_disk::privileged_bytes))
     }
 
     /// Finds out whether the disk has room for this many bytes, by allocating them. The file must have no reserve.

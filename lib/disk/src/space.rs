@@ -1,0 +1,61 @@
+//! The free space of a file system, as `statfs` reports it. These are estimates: only an allocation is sure to fit.
+
+use std::os::fd::BorrowedFd;
+
+use rustix::fs::{FsWord, StatVfs};
+
+/// The `f_type` of ext4.
+const EXT4_MAGIC: FsWord = 0xEF53;
+/// By default, ext4 keeps a fiftieth of its blocks for its own metadata, but at most 4,096. They count as unused.
+const EXT4_OWN_DIVISOR: u64 = 50;
+const EXT4_OWN_BLOCKS_MAX: u64 = 4096;
+
+/// The space that is left for every user. None if the file system reports no size, like ramfs and some tmpfs.
+pub fn free_bytes(space: StatVfs) -> Option<u64> {
+    (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+/// The most that any process can allocate in a file system, including the blocks that it reserves for root. Only this
+/// proves that something cannot fit. None as for [`free_bytes`].
+pub fn unused_bytes(space: StatVfs) -> Option<u64> {
+    (space.f_blocks > 0).then(|| space.f_bfree.saturating_mul(space.f_frsize))
+}
+
+/// The space that this process can expect to get beside `file` if it may use ext4's reserved blocks, and otherwise 0.
+/// The root of a user namespace is taken for the real one, although it gets only [`free_bytes`].
+pub fn privileged_bytes(file: BorrowedFd<'_>) -> u64 {
+    let Ok(space) = rustix::fs::fstatfs(file) else { return 0 };
+    if !rustix::process::geteuid().is_root() {
+        return 0;
+    }
+
+    let block_bytes = u64::try_from(space.f_frsize).unwrap_or(0);
+    blocks_for_root(space.f_type, space.f_blocks, space.f_bfree).saturating_mul(block_bytes)
+}
+
+/// Other file systems also report more unused blocks than free ones, but not for root: btrfs keeps them for metadata.
+fn blocks_for_root(magic: FsWord, total: u64, unused: u64) -> u64 {
+    if magic != EXT4_MAGIC {
+        return 0;
+    }
+
+    let own = (total / EXT4_OWN_DIVISOR).min(EXT4_OWN_BLOCKS_MAX);
+    unused.saturating_sub(own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_gets_the_unused_blocks_that_ext4_does_not_keep_for_itself() {
+        assert_eq!(blocks_for_root(EXT4_MAGIC, 100_000, 7000), 5000);
+        assert_eq!(blocks_for_root(EXT4_MAGIC, 100_000, 2000), 0);
+        assert_eq!(blocks_for_root(EXT4_MAGIC, 10_000_000, 504_096), 500_000);
+    }
+
+    #[test]
+    fn other_file_systems_reserve_nothing_for_root() {
+        assert_eq!(blocks_for_root(rustix::fs::NFS_SUPER_MAGIC, 100_000, 7000), 0);
+    }
+}

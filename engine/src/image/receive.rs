@@ -14,15 +14,22 @@ use crate::page::PAGE;
 
 /// The step in which a consumed image returns its space: a multiple of the usual block sizes.
 const DISCARD_BYTES: u64 = 1 << 20;
-/// A member leaves its other cores to its clients.
-const MEMBER_CORES: usize = 1;
+
+/// The use of the new store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// It replaces the store of one of the sender's peers.
+    Peer,
+    /// It begins a new cluster, perhaps on other disks. The tool may keep this many cores busy.
+    Restore { cores: usize },
+}
 
 /// Creates a durable store file from the image in `from`. After an error, `to` may hold a part of it.
 ///
 /// Errors: Io; Unsupported for another version; Corrupt for a damaged or truncated image.
 pub fn install_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StoreError> {
     let source = disk.open(from, Open::ReadOnly).map_err(failed(from, "open"))?;
-    install(disk, (&*source, from), to, MEMBER_CORES, &mut |_| {})
+    install(disk, (&*source, from), to, Purpose::Peer, &mut |_| {})
 }
 
 /// Like [`install_image`], but frees the image's blocks as it goes, so the disk needs room for only one copy. The
@@ -30,7 +37,7 @@ pub fn install_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), Stor
 pub fn consume_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StoreError> {
     let source = disk.open(from, Open::Existing).map_err(failed(from, "open"))?;
     let mut discarded = 0;
-    install(disk, (&*source, from), to, MEMBER_CORES, &mut |done| {
+    install(disk, (&*source, from), to, Purpose::Peer, &mut |done| {
         while discarded + DISCARD_BYTES <= done {
             source.discard(discarded, DISCARD_BYTES);
             discarded += DISCARD_BYTES;
@@ -38,8 +45,7 @@ pub fn consume_image(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), Stor
     })
 }
 
-/// Like [`install_image`], for a tool that may keep this many `cores` busy. `progress` is called with the bytes done
-/// and the total.
+/// Like [`install_image`], for a new cluster. `progress` is called with the bytes done and the total.
 pub(crate) fn install_for_restore(
     disk: &dyn Disk,
     from: &Path,
@@ -49,7 +55,7 @@ pub(crate) fn install_for_restore(
 ) -> Result<(), StoreError> {
     let source = disk.open(from, Open::ReadOnly).map_err(failed(from, "open"))?;
     let len = source.len().map_err(failed(from, "read the length"))?;
-    install(disk, (&*source, from), to, cores, &mut |done| progress(done, len))
+    install(disk, (&*source, from), to, Purpose::Restore { cores }, &mut |done| progress(done, len))
 }
 
 /// `progress` is called with an offset before which the image is not read again.
@@ -57,19 +63,20 @@ fn install(
     disk: &dyn Disk,
     (source, from): (&dyn File, &Path),
     to: &Path,
-    cores: usize,
+    purpose: Purpose,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), StoreError> {
     let file = disk.open(to, Open::OpenOrCreate).map_err(failed(to, "open"))?;
     file.set_len(0).map_err(failed(to, "truncate"))?;
+    let cores = if let Purpose::Restore { cores } = purpose { cores } else { 1 };
     let mut output = Output { file, cores, buffer: Vec::new(), offset: 0, unsynced: 0, sync: None };
     let mut end = read_records(source, from, |record| {
         progress(record.offset);
         output.write(record.extent.page, record.bytes).map_err(failed(to, "write"))
     })?;
 
-    // This file has had no reserve yet, whatever an image says about its sender's.
-    end.meta.had_large_reserve = false;
+    // The flag describes the sender's disk.
+    end.meta.had_large_reserve &= purpose == Purpose::Peer;
     output.commit(end.reserved_pages()).map_err(failed(to, "write"))
 }
 

@@ -335,6 +335,9 @@ impl Image {
         meta.applied = self.root.applied();
         meta.writers.record(self.records.stamp);
         meta.counters = self.root.0.counters;
+        // Members on equal disks must refuse puts at the same size. One that went on would use up the others'
+        // reserves.
+        meta.had_large_reserve = self.root.0.source.allocation.records_large_reserve();
         // These describe the sender's files.
         meta.counters[UNSWEPT_REPAIRS] = 0;
         meta.counters[HISTORY_ID] = 0;

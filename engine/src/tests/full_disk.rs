@@ -409,7 +409,7 @@ fn a_restart_remembers_that_the_reserve_was_complete() {
 }
 
 #[test]
-fn the_receiver_of_an_image_accepts_puts_if_only_the_small_reserve_fits() {
+fn the_receiver_of_an_image_takes_no_puts_for_its_full_peers() {
     let mut rng = Rng::new(1);
     let sender = fill_to_reserve(&SimDisk::new(), || (0..1000).map(|_| rng.bytes(60)).collect());
     let image = chunks(sender.reader().root()).unwrap().concat();
@@ -423,8 +423,8 @@ fn the_receiver_of_an_image_accepts_puts_if_only_the_small_reserve_fits() {
         receiver.reserve_job().run();
     }
 
-    assert!(receiver.reserve_fell_short());
-    assert_eq!(receiver.plan_reserve(BASE_BYTES), ReserveLevel::Ample);
+    assert_eq!(receiver.plan_reserve(BASE_BYTES), ReserveLevel::Reached);
+    assert_eq!(receiver.plan_small_reserve(BASE_BYTES), ReserveLevel::Ample);
 }
 
 #[test]

@@ -27,4 +27,4 @@ pub use read_time::{time_in_reads, timed_read};
 pub use reads::{ReadRequest, RingReader, ThreadReader};
 pub use real::{RealDisk, is_bad_sector};
 pub use seccomp::OptionalCall;
-pub use space::{free_bytes, privileged_bytes, unused_bytes};
+pub use space::{free_bytes, privileged_bytes, unused_bytes, writable_bytes_max};

@@ -4,8 +4,11 @@ use std::os::fd::BorrowedFd;
 
 use rustix::fs::{FsWord, StatVfs};
 
-/// The `f_type` of ext4.
+/// Values of `f_type`, from statfs(2).
 const EXT4_MAGIC: FsWord = 0xEF53;
+const XFS_MAGIC: FsWord = 0x5846_5342;
+const TMPFS_MAGIC: FsWord = 0x0102_1994;
+
 /// By default, ext4 keeps a fiftieth of its blocks for its own metadata, but at most 4,096. They count as unused.
 const EXT4_OWN_DIVISOR: u64 = 50;
 const EXT4_OWN_BLOCKS_MAX: u64 = 4096;
@@ -16,9 +19,23 @@ pub fn free_bytes(space: StatVfs) -> Option<u64> {
 }
 
 /// The most that any process can allocate in a file system, including the blocks that it reserves for root. Only this
-/// proves that something cannot fit. None as for [`free_bytes`].
+/// proves that an allocation cannot fit. None as for [`free_bytes`].
 pub fn unused_bytes(space: StatVfs) -> Option<u64> {
     (space.f_blocks > 0).then(|| space.f_bfree.saturating_mul(space.f_frsize))
+}
+
+/// The most that can be written to `file`. None unless its file system is known not to compress.
+pub fn writable_bytes_max(file: BorrowedFd<'_>) -> Option<u64> {
+    let magic = rustix::fs::fstatfs(file).ok()?.f_type;
+    if !never_compresses(magic) {
+        return None;
+    }
+    unused_bytes(rustix::fs::fstatvfs(file).ok()?)
+}
+
+/// btrfs and ZFS may compress, and so may whatever is behind a network or overlay file system.
+fn never_compresses(magic: FsWord) -> bool {
+    [EXT4_MAGIC, XFS_MAGIC, TMPFS_MAGIC].contains(&magic)
 }
 
 /// The space that this process can expect to get beside `file` if it may use ext4's reserved blocks, and otherwise 0.
@@ -52,6 +69,12 @@ mod tests {
         assert_eq!(blocks_for_root(EXT4_MAGIC, 100_000, 7000), 5000);
         assert_eq!(blocks_for_root(EXT4_MAGIC, 100_000, 2000), 0);
         assert_eq!(blocks_for_root(EXT4_MAGIC, 10_000_000, 504_096), 500_000);
+    }
+
+    #[test]
+    fn free_space_limits_a_write_only_on_known_file_systems() {
+        assert!(never_compresses(EXT4_MAGIC));
+        assert!(!never_compresses(rustix::fs::NFS_SUPER_MAGIC));
     }
 
     #[test]

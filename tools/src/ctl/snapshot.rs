@@ -13,12 +13,13 @@ use std::fs::File;
 use std::future::pending;
 use std::io::{self, Write};
 use std::num::NonZeroU64;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use indicatif::ProgressFinish;
-use rustix::fs::{Advice, fadvise, fstatvfs};
+use rustix::fs::{Advice, fadvise};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
@@ -133,7 +134,7 @@ impl SnapshotOutput {
 
     /// Fails if a snapshot of this size cannot fit. Otherwise it would first fill a disk that a member may share.
     fn require_space(&self, bytes: u64) -> Result<(), Failure> {
-        match fstatvfs(&*self.file).ok().and_then(trilith_disk::unused_bytes) {
+        match trilith_disk::writable_bytes_max(self.file.as_fd()) {
             Some(free) if free < bytes && !self.is_stream => Err(Failure::interrupted(format_args!(
                 "could not write snapshot: write {}: no space left on device: the snapshot needs {}, but only {} are \
                  free; free some space, or save it to another file system",

@@ -1,6 +1,7 @@
 //! `snapshot save --verify`, against an endpoint that sends intact and damaged snapshots.
 
 use std::fs;
+use std::path::Path;
 
 use trilith_proto::etcdserverpb as pb;
 use trilith_testkit::TempDir;
@@ -52,7 +53,8 @@ fn a_pipe_cannot_be_verified() {
 
 #[test]
 fn a_snapshot_that_cannot_fit_is_refused_at_its_first_message() {
-    let dir = TempDir::new("too-large");
+    // The usual temporary directory may be on a file system that compresses.
+    let dir = TempDir::below(Path::new("/dev/shm"), "too-large");
     let first =
         pb::SnapshotResponse { blob: SNAPSHOT.into(), remaining_bytes: 1 << 60, ..Default::default() };
     let mock = Mock::start(&[answer(first)]);

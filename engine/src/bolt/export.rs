@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use trilith_disk::{Disk, Open};
+use trilith_disk::{Disk, Open, ignore_unsyncable};
 
 use super::build::{Builder, Built};
 use super::error::BoltError;
@@ -203,7 +203,7 @@ impl Export {
         read_back::file(file.as_ref(), at, crc).map_err(io("sync and read back"))?;
         disk.rename(&part, path).map_err(io("rename"))?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        disk.sync_dir(dir).map_err(io("sync the directory"))
+        disk.sync_dir(dir).or_else(ignore_unsyncable).map_err(io("sync the directory"))
     }
 }
 

@@ -25,6 +25,6 @@ pub use layer::{Layer, Layered};
 pub use overlay::Overlay;
 pub use read_time::{time_in_reads, timed_read};
 pub use reads::{ReadRequest, RingReader, ThreadReader};
-pub use real::{RealDisk, is_bad_sector};
+pub use real::{RealDisk, ignore_unsyncable, is_bad_sector};
 pub use seccomp::OptionalCall;
 pub use space::{free_bytes, privileged_bytes, unused_bytes, writable_bytes_max};

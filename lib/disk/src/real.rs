@@ -244,6 +244,15 @@ pub fn is_bad_sector(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ))
 }
 
+/// Passes over the failed sync of a directory that the user has chosen, if that directory cannot be synced at all.
+/// The process may lack read access to it, and some network file systems cannot sync directories.
+pub fn ignore_unsyncable(error: io::Error) -> io::Result<()> {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput => Ok(()),
+        _ => Err(error),
+    }
+}
+
 /// Creates a directory and its missing parents, from the top down. Syncing a directory covers its entries but not its
 /// own name (fsync(2)), so the parent of each new directory is synced.
 fn create_directories(
@@ -267,14 +276,7 @@ fn create_directories(
 
     match (created, parent) {
         (Err(_), _) if dir.is_dir() => Ok(()),
-        (Ok(()), Some(parent)) => match sync(parent) {
-            // The owner of a data directory may lack read access to its parent, and some network file systems cannot
-            // sync directories.
-            Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {
-                Ok(())
-            }
-            synced => synced,
-        },
+        (Ok(()), Some(parent)) => sync(parent).or_else(ignore_unsyncable),
         (created, _) => created,
     }
 }

@@ -25,6 +25,7 @@ use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 use trilith_backup::{Encrypter, Identities, Recipients};
+use trilith_disk::{Disk, RealDisk, ignore_unsyncable};
 use trilith_engine::begins_image;
 use trilith_engine::snapshot::HASH_BYTES;
 use trilith_gocompat::{format_duration, os_error_text};
@@ -234,8 +235,8 @@ impl SnapshotOutput {
         self.check_not_replaced()?;
         std::fs::rename(&self.path, name).map_err(|error| failed("rename", error))?;
         let dir = Path::new(name).parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = File::open(dir.unwrap_or(Path::new(".")));
-        dir.and_then(|dir| dir.sync_all()).map_err(|error| failed("sync the rename of", error))
+        let synced = RealDisk.sync_dir(dir.unwrap_or(Path::new(".")));
+        synced.or_else(ignore_unsyncable).map_err(|error| failed("sync the rename of", error))
     }
 }
 

@@ -1,6 +1,8 @@
 //! Every command that reads a snapshot, with both formats: intact, without a hash, and damaged.
 
+use std::fs::Permissions;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::process::Signal;
@@ -225,6 +227,30 @@ fn a_save_neither_publishes_nor_removes_the_file_of_a_later_one() {
     later.signal(Signal::CONT);
     assert_eq!(later.wait().0, Some(0));
     host.ctl("snapshot status saved");
+}
+
+#[test]
+fn a_save_and_an_export_succeed_in_a_directory_that_cannot_be_listed() {
+    let (host, _member) = start();
+    let drop_box = host.dir.join("drop-box");
+    std::fs::create_dir(&drop_box).unwrap();
+    std::fs::set_permissions(&drop_box, Permissions::from_mode(0o333)).unwrap();
+
+    let save = format!("snapshot save drop-box/saved --endpoints {}", host.client);
+    for (program, line) in [(ETCDCTL, &*save), (ETCDUTL, "export --snapshot trilith drop-box/exported")] {
+        if rustix::process::geteuid().is_root() {
+            let capabilities = "-dac_override,-dac_read_search";
+            let flags = format!("--bounding-set={capabilities} --inh-caps={capabilities}");
+            host.run("setpriv", &format!("{flags} {program} {line}"), 0);
+        } else {
+            host.run(program, line, 0);
+        }
+    }
+
+    std::fs::set_permissions(&drop_box, Permissions::from_mode(0o700)).unwrap();
+    for name in ["saved", "exported"] {
+        host.run(ETCDUTL, &format!("snapshot status drop-box/{name}"), 0);
+    }
 }
 
 #[test]

@@ -95,8 +95,7 @@ async fn send_store(
     let eviction = Eviction::next_of(&link.sink);
     let measure = eviction.canceling(move || (ResumableExport::new(root, format), permit));
     let (export, permit) = worker::spawn(measure).await.map_err(unavailable)?;
-    let (sender, body) =
-        StoreSender::start(export.map_err(unavailable)?, position, permit, link.sink.clone(), eviction);
+    let (sender, body) = StoreSender::start(export.map_err(unavailable)?, position, permit, eviction);
 
     let resuming_peer = peer.filter(|_| headers.contains_key(OFFSET_HEADER));
     let response = store_response(&sender.position, body, resuming_peer.is_some());

@@ -107,7 +107,7 @@ impl Failure {
 /// Transfers the snapshot, resuming after interruptions. Returns the length of the database.
 async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Result<u64, Failure> {
     let eviction = Eviction::next_of(&link.sink);
-    let format = fetch_format(link, peer).await;
+    let format = eviction.interrupting(fetch_format(link, peer)).await.ok_or(Failure::Evicted)?;
     if let (Format::Bolt, Some(bytes)) = (format, link.options.metrics.snapshot_size.beyond_quota()) {
         let id = format!("{:x}", peer.id);
         log::warn!("remote-peer-id" = id.as_str(), "etcd-size-bytes" = bytes;
@@ -133,7 +133,7 @@ async fn deliver(link: &Link, peer: &Peer, message: &Message, root: Root) -> Res
         let Some(rest) = returned.filter(|_| error.is_resumable(offset)) else { return Err(error) };
         let resume_point = tokio::select! {
             point = fetch_resume_point(link, peer, metadata_index(message), deadline) => point,
-            () = overload::until(|| link.sink.needs_pinned_space()) => None,
+            () = overload::until(|| eviction.ends_retention()) => None,
         };
         let Some(resume_point) = resume_point else { return Err(error) };
 
@@ -174,11 +174,12 @@ async fn post(
     head.extend_from_slice(&message.encode_to_vec());
     let left = database.len().map(|len| head.len() as u64 + len - offset);
 
-    let opened =
-        Connection::open(&link.options.dialer, url, link.dial_timeout(), link.timeout(WRITE_TIMEOUT)).await;
-    let mut connection = match opened {
-        Ok(connection) => connection,
-        Err(error) => return (Err(error.into()), Some(database)),
+    let opening =
+        Connection::open(&link.options.dialer, url, link.dial_timeout(), link.timeout(WRITE_TIMEOUT));
+    let mut connection = match eviction.interrupting(opening).await {
+        Some(Ok(connection)) => connection,
+        Some(Err(error)) => return (Err(error.into()), Some(database)),
+        None => return (Err(Failure::Evicted), None),
     };
 
     let (to_send, parts) = mpsc::channel(1);
@@ -210,7 +211,7 @@ async fn post(
     let install_deadline = Instant::now() + INSTALL_TIMEOUT;
     let is_resumable = tokio::select! {
         () = &mut exchange => true,
-        _ = timeout(link.timeout(RESUME_TIMEOUT), overload::until(|| link.sink.needs_pinned_space())) => false,
+        _ = timeout(link.timeout(RESUME_TIMEOUT), overload::until(|| eviction.ends_retention())) => false,
     };
     let database = is_resumable.then_some(database);
 

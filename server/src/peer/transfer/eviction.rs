@@ -1,8 +1,12 @@
 //! Tells a transfer that it must release its root, because committed changes need the space that the root pins.
+//!
+//! The member gives its readers only a second for that. So whatever a transfer does or awaits while it holds its root
+//! must go through [`Eviction`].
 
 use std::sync::Arc;
 
 use trilith_disk::slice;
+use trilith_net::overload;
 
 use crate::peer::Sink;
 
@@ -20,6 +24,19 @@ impl Eviction {
 
     pub(in crate::peer) fn has_happened(&self) -> bool {
         self.member.reader_evictions() != self.evictions_before
+    }
+
+    /// Whether a root must go that is only kept in case its transfer resumes. Such a root also yields to refused puts.
+    pub(in crate::peer) fn ends_retention(&self) -> bool {
+        self.has_happened() || self.member.needs_pinned_space()
+    }
+
+    /// Awaits a step of the transfer. Returns `None` if the eviction comes first.
+    pub(in crate::peer) async fn interrupting<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            output = step => Some(output),
+            () = overload::until(|| self.has_happened()) => None,
+        }
     }
 
     /// Wraps a long read of the store, so that it fails after the eviction.

@@ -4,8 +4,7 @@
 //! how much of the response has arrived. It ends after [`RETENTION`], when writes need the space of its root, or when
 //! the last [`StoreSender`] is dropped.
 
-use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, mpsc as blocking};
+use std::sync::mpsc::{self as blocking, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -17,7 +16,6 @@ use trilith_proto::raftpb::SnapshotMetadata;
 use super::ResumePoint;
 use super::eviction::Eviction;
 use super::export::ResumableExport;
-use crate::peer::Sink;
 
 /// How long the root stays pinned after a response. The peer may need a minute to notice a stalled connection.
 const RETENTION: Duration = Duration::from_secs(90);
@@ -49,7 +47,6 @@ impl StoreSender {
         mut export: ResumableExport,
         position: SnapshotMetadata,
         permit: OwnedSemaphorePermit,
-        member: Arc<dyn Sink>,
         eviction: Eviction,
     ) -> (StoreSender, StoreBody) {
         let (requests, incoming) = blocking::channel::<(ResumePoint, oneshot::Sender<StoreBody>)>();
@@ -60,7 +57,7 @@ impl StoreSender {
             let _permit = permit;
             while feed(&mut export, chunks, &eviction).is_ok()
                 && !eviction.has_happened()
-                && let Some((point, respond)) = next_request(&incoming, &*member)
+                && let Some((point, respond)) = next_request(&incoming, &eviction)
                 && export.seek(point.bytes, point.crc).unwrap_or(false)
             {
                 let (next, body) = open_body(&export);
@@ -87,11 +84,11 @@ impl StoreSender {
 }
 
 /// Waits for a request to resume, for as long as the root may stay pinned.
-fn next_request<T>(incoming: &blocking::Receiver<T>, member: &dyn Sink) -> Option<T> {
+fn next_request<T>(incoming: &blocking::Receiver<T>, eviction: &Eviction) -> Option<T> {
     let deadline = Instant::now() + RETENTION;
     loop {
         match incoming.recv_timeout(SPACE_POLL_INTERVAL) {
-            Err(RecvTimeoutError::Timeout) if Instant::now() < deadline && !member.needs_pinned_space() => {}
+            Err(RecvTimeoutError::Timeout) if Instant::now() < deadline && !eviction.ends_retention() => {}
             outcome => return outcome.ok(),
         }
     }

@@ -253,6 +253,21 @@ fn a_sent_snapshot_gives_its_pages_to_writes_while_the_receiver_installs_it() {
     });
 }
 
+/// Replaces the store, and evicts the node's readers until its transfer has released the old one.
+async fn evict_until_released(node: &Node, old: Store) {
+    let mut new = store(1);
+    new.take_over_from(&old);
+    old.retire();
+
+    // After 30 seconds, a timeout could end the transfer too.
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while new.is_replaced_file_pinned() {
+        assert!(Instant::now() < deadline, "the root stays pinned");
+        node.core.reader_evictions.fetch_add(1, Ordering::Relaxed);
+        tokio::task::yield_now().await;
+    }
+}
+
 #[test]
 fn an_eviction_ends_a_stalled_snapshot_and_releases_its_root() {
     block_on(async {
@@ -260,17 +275,44 @@ fn an_eviction_ends_a_stalled_snapshot_and_releases_its_root() {
         let (mut a, _b, _to_a, to_b) = proxied_pair().await;
         to_b.faults.send_replace(Faults { head: "POST /raft/snapshot", stalls: true, ..Faults::default() });
         a.transport.send_snapshot(snapshot(1, 2, 0x1f), old.reader().root());
-        let mut new = store(1);
-        new.take_over_from(&old);
-        old.retire();
 
-        // After 30 seconds, the timeout of the stalled write could end the transfer too.
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while new.is_replaced_file_pinned() {
-            assert!(Instant::now() < deadline, "the root stays pinned");
-            a.core.reader_evictions.fetch_add(1, Ordering::Relaxed);
+        evict_until_released(&a, old).await;
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
+    });
+}
+
+#[test]
+fn an_eviction_releases_the_root_of_a_snapshot_that_the_receiver_installs() {
+    block_on(async {
+        let old = store(100);
+        let (mut a, mut b, _to_a, _to_b) = proxied_pair().await;
+        let installing = b.core.installing.clone().lock_owned().await;
+        a.transport.send_snapshot(snapshot(1, 2, 0x1f), old.reader().root());
+        assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
+
+        evict_until_released(&a, old).await;
+        drop(installing);
+        a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+    });
+}
+
+#[test]
+fn an_eviction_ends_a_snapshot_that_waits_to_resume() {
+    block_on(async {
+        let old = store(100);
+        let (mut a, mut b, _to_a, to_b) = proxied_pair().await;
+        let _installing = b.core.installing.clone().lock_owned().await;
+        a.transport.send_snapshot(snapshot(1, 2, 0x1f), old.reader().root());
+        assert_eq!(b.message().await, snapshot(1, 2, 0x1f));
+
+        // The sender dials again only after it has noticed the loss of its connections.
+        let connections_before = to_b.connections.load(Ordering::Relaxed);
+        to_b.faults.send_replace(Faults { stalls: true, generation: 1, ..Faults::default() });
+        while to_b.connections.load(Ordering::Relaxed) == connections_before {
             tokio::task::yield_now().await;
         }
+
+        evict_until_released(&a, old).await;
         a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: false }).await;
     });
 }

@@ -35,7 +35,7 @@ use self::shrink::Shrinker;
 use self::sizes::Sizes;
 use crate::checkpoint::open::Opened;
 use crate::checkpoint::relink::Relink;
-use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob};
+use crate::checkpoint::{CheckpointDone, CheckpointInfo, CheckpointJob, index_size};
 use crate::error::StoreError;
 use crate::file::access::Generation;
 use crate::file::damage::Damage;
@@ -87,7 +87,11 @@ impl Store {
             }
         }
 
-        // Damage in a rejected checkpoint does not affect the one that was opened.
+        // The first reserve depends on this size, and a full disk does not get back what a guess has taken.
+        let index_size = index_size::measure(&opened.source, &opened.durable).ok();
+
+        // Damage in a rejected checkpoint does not affect the one that was opened. That in the index is left to the
+        // readers that need the page.
         opened.source.damage_log().take();
         opened.source.damage_log().forget();
 
@@ -113,6 +117,7 @@ impl Store {
         checkpoints.add_generation(&state.generation, opened.held);
 
         let mut sizes = Sizes::new(&checkpoints);
+        sizes.index = index_size;
         let compacted = state.view().compact_revision();
         // If the marker is damaged, the compaction reports that.
         if state.view().finished_compaction().is_ok_and(|finished| finished < compacted) {

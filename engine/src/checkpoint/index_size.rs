@@ -25,7 +25,7 @@ pub(crate) struct IndexSize {
 }
 
 /// Measures the index of a checkpoint. Errors: Io, Corrupt.
-pub(super) fn measure(source: &Source, durable: &Durable) -> Result<IndexSize, StoreError> {
+pub(crate) fn measure(source: &Source, durable: &Durable) -> Result<IndexSize, StoreError> {
     let [node_bytes, total_bytes] = tree_bytes(source, durable, TreeId::Index)?;
     let [_, lease_key_bytes] = tree_bytes(source, durable, TreeId::LeaseKey)?;
     Ok(IndexSize { node_bytes, total_bytes, lease_key_bytes })

@@ -102,10 +102,7 @@ impl Store {
         if is_scarce && allocated >= plan.file_bytes {
             allocation.confirm_large_reserve();
         }
-        // The plan is rough until a checkpoint has measured the index, and a full disk does not return freed space.
-        let is_rough = self.sizes.index.is_none() && is_scarce;
-        let kept = if is_rough { allocated } else { 0 };
-        allocation.want(kept.max(plan.file_bytes + plan.lead_bytes));
+        allocation.want(plan.file_bytes + plan.lead_bytes);
 
         let is_disk_full = allocation.fell_short();
         if is_disk_full && !allocation.had_large_reserve() {
@@ -284,7 +281,7 @@ impl Store {
     /// What the index and its delta take in a file whose entries take `packed_bytes`.
     fn index_size(&self, packed_bytes: u64) -> IndexSize {
         let [index, delta] = self.index_sums();
-        // The history has every key too.
+        // A damaged index cannot be measured. It takes about half at most, since the history has every key too.
         let rough = index.bytes.min(packed_bytes / 2);
         let unmeasured = IndexSize { node_bytes: rough, total_bytes: rough, lease_key_bytes: 0 };
         let stored = self.sizes.index.unwrap_or(unmeasured);

@@ -45,7 +45,7 @@ struct PendingCompaction {
 pub(crate) struct Sizes {
     pub(super) high_water: u64,
     pub(super) used_pages: u64,
-    /// What the index takes in the file, once a checkpoint has measured it.
+    /// What the index takes in the file. None while damage prevents the measurement.
     pub(super) index: Option<IndexSize>,
     /// The used pages of the newest checkpoint, without spare ones and without dictionaries: a defragmentation has old
     /// and new ones at once.

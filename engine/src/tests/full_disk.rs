@@ -399,6 +399,37 @@ fn a_restart_keeps_the_reserve() {
 }
 
 #[test]
+fn a_restart_takes_no_further_space_for_keys_that_compress() {
+    let disk = SimDisk::new();
+    disk.set_limit(Some(DISK_BYTES));
+    let mut store = Store::open(sim_options(&disk)).unwrap();
+    let mut rng = Rng::new(1);
+    let mut txn = store.txn();
+    for number in 0..20_000 {
+        let key = format!("/{}/{number:08}", "a long prefix".repeat(10));
+        txn.put(key.as_bytes(), &rng.bytes(150), 0).unwrap();
+    }
+    txn.end();
+    store.publish();
+
+    // The first job finds that space is scarce, and the second allocates the large reserve.
+    let allocate_reserve = |store: &Store| {
+        for _ in 0..2 {
+            store.plan_reserve(BASE_BYTES);
+            store.reserve_job().run();
+        }
+    };
+    store.plan_reserve(BASE_BYTES);
+    checkpoint(&mut store);
+    allocate_reserve(&store);
+    drop(store);
+    let before = disk.used();
+
+    allocate_reserve(&Store::open(sim_options(&disk)).unwrap());
+    assert!(disk.used() <= before, "{} bytes after {before}", disk.used());
+}
+
+#[test]
 fn a_restart_remembers_that_the_reserve_was_complete() {
     let mut rng = Rng::new(1);
     let disk = SimDisk::new();

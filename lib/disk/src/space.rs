@@ -6,7 +6,6 @@ use rustix::fs::{FsWord, StatVfs};
 
 /// Values of `f_type`, from statfs(2).
 const EXT4_MAGIC: FsWord = 0xEF53;
-const XFS_MAGIC: FsWord = 0x5846_5342;
 const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
 /// By default, ext4 keeps a fiftieth of its blocks for its own metadata, but at most 4,096. They count as unused.
@@ -24,18 +23,19 @@ pub fn unused_bytes(space: StatVfs) -> Option<u64> {
     (space.f_blocks > 0).then(|| space.f_bfree.saturating_mul(space.f_frsize))
 }
 
-/// The most that can be written to `file`. None unless its file system is known not to compress.
+/// The most that can be written to `file`. None unless the free space of its file system is a firm limit.
 pub fn writable_bytes_max(file: BorrowedFd<'_>) -> Option<u64> {
     let magic = rustix::fs::fstatfs(file).ok()?.f_type;
-    if !never_compresses(magic) {
+    if !has_firm_limit(magic) {
         return None;
     }
     unused_bytes(rustix::fs::fstatvfs(file).ok()?)
 }
 
-/// btrfs and ZFS may compress, and so may whatever is behind a network or overlay file system.
-fn never_compresses(magic: FsWord) -> bool {
-    [EXT4_MAGIC, XFS_MAGIC, TMPFS_MAGIC].contains(&magic)
+/// btrfs and ZFS may compress, and so may whatever is behind a network or overlay file system. XFS lends blocks to
+/// growing files, and takes them back when others need them.
+fn has_firm_limit(magic: FsWord) -> bool {
+    [EXT4_MAGIC, TMPFS_MAGIC].contains(&magic)
 }
 
 /// The space that this process can expect to get beside `file` if it may use ext4's reserved blocks, and otherwise 0.
@@ -73,8 +73,10 @@ mod tests {
 
     #[test]
     fn free_space_limits_a_write_only_on_known_file_systems() {
-        assert!(never_compresses(EXT4_MAGIC));
-        assert!(!never_compresses(rustix::fs::NFS_SUPER_MAGIC));
+        assert!(has_firm_limit(EXT4_MAGIC));
+        let xfs_magic = 0x5846_5342;
+        assert!(!has_firm_limit(xfs_magic));
+        assert!(!has_firm_limit(rustix::fs::NFS_SUPER_MAGIC));
     }
 
     #[test]

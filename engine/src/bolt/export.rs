@@ -12,11 +12,12 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use trilith_disk::{Disk, Open, ignore_unsyncable};
+use trilith_disk::Disk;
 
 use super::build::{Builder, Built};
 use super::error::BoltError;
 use super::format::{BOLT_KEY_MAX, ELEMENT_BUCKET, HEADER, Header, META, Meta, PAGE_FREELIST};
+use super::part_file::PartFile;
 use super::size::EtcdLayout;
 use super::{CONSISTENT_INDEX, TERM};
 use crate::error::StoreError;
@@ -170,40 +171,29 @@ impl Export {
         path: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), BoltError> {
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(".part");
-        let part = path.with_file_name(name);
-        let io = |action| {
-            let path = part.clone();
-            move |source| BoltError::Io { path, action, source }
-        };
-
-        let file = disk.open(&part, Open::OpenOrCreate).map_err(io("open"))?;
-        file.set_len(0).map_err(io("truncate"))?;
+        let part = PartFile::create(disk, path)?;
+        let file = &part.file;
         let (needed, free) = (self.total_bytes() - self.sent + HASH_BYTES, file.usage().free);
         // Root may use more than the free space.
         if free < needed && file.reserve(0, needed).is_err() {
-            file.set_len(0).map_err(io("truncate"))?;
             let text = format!(
                 "no space left on device: the database needs {needed} bytes in etcd's format, but only {free} are \
                  free; free some space, or write to another file system"
             );
-            return Err(io("create")(io::Error::new(io::ErrorKind::StorageFull, text)));
+            return Err(part.io("create")(io::Error::new(io::ErrorKind::StorageFull, text)));
         }
 
         let mut at = 0;
         let mut crc = 0;
         while let Some(chunk) = self.next_chunk()? {
-            file.write_all_at(&chunk, at).map_err(io("write"))?;
+            file.write_all_at(&chunk, at).map_err(part.io("write"))?;
             at += chunk.len() as u64;
             crc = crc32c::crc32c_append(crc, &chunk);
             progress(at);
         }
 
-        read_back::file(file.as_ref(), at, crc).map_err(io("sync and read back"))?;
-        disk.rename(&part, path).map_err(io("rename"))?;
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        disk.sync_dir(dir).or_else(ignore_unsyncable).map_err(io("sync the directory"))
+        read_back::file(file.as_ref(), at, crc).map_err(part.io("sync and read back"))?;
+        part.publish(path)
     }
 }
 

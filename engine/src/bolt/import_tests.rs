@@ -435,6 +435,32 @@ fn an_import_fails_if_the_disk_loses_its_last_meta_pages() {
 }
 
 #[test]
+fn an_export_that_another_overtakes_fails_and_leaves_the_later_file_alone() {
+    let source = disk_with(SNAPSHOT);
+    import_on(&source, 0, 0).unwrap();
+    let export = Export::new(open_on(&source).reader().root()).unwrap();
+    let dir = TempDir::new("overlapping-exports");
+    let path = dir.join("exported");
+    let part = dir.join("exported.part");
+
+    // The later export has only begun when the earlier one ends.
+    let mut begin_later = |_| {
+        std::fs::remove_file(&part).unwrap();
+        std::fs::write(&part, "incomplete").unwrap();
+    };
+    let error = export.clone().save(&RealDisk, &path, &mut begin_later).unwrap_err().to_string();
+    assert!(error.contains("another process has replaced"), "{error}");
+    assert!(!path.exists());
+
+    // The next export does not write to the file that its predecessor may still have open.
+    let predecessor = dir.join("predecessor");
+    std::fs::hard_link(&part, &predecessor).unwrap();
+    export.save(&RealDisk, &path, &mut |_| {}).unwrap();
+    assert_eq!(std::fs::read(predecessor).unwrap(), b"incomplete");
+    assert!(path.exists() && !part.exists());
+}
+
+#[test]
 fn an_export_with_a_lost_write_does_not_get_its_name() {
     let disk = disk_with(SNAPSHOT);
     import_on(&disk, 0, 0).unwrap();

@@ -20,6 +20,7 @@ mod file;
 mod format;
 mod import;
 mod kind;
+mod part_file;
 mod size;
 mod status;
 

@@ -219,10 +219,6 @@ fn save_export(export: Export, to: &Path) -> Result<(), BoltError> {
     let bar = byte_bar("writing etcd's format", Some(export.total_bytes()));
     let saved = export.save(&Layered(disk(), PacedWrites), to, &mut |done| bar.set_position(done));
     bar.finish_and_clear();
-    if saved.is_err() {
-        // The first error matters more than a leftover file.
-        let _ = disk().remove(&part_of(to));
-    }
     saved
 }
 

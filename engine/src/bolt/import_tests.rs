@@ -1,5 +1,7 @@
 //! Tests of imports: a snapshot of a real etcd, exports of our own stores, invalid entries, damage and power cuts.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -443,10 +445,11 @@ fn an_export_that_another_overtakes_fails_and_leaves_the_later_file_alone() {
     let path = dir.join("exported");
     let part = dir.join("exported.part");
 
-    // The later export has only begun when the earlier one ends.
+    // The later export has only begun when the earlier one ends. Its file is unreadable, like that of another user.
     let mut begin_later = |_| {
         std::fs::remove_file(&part).unwrap();
         std::fs::write(&part, "incomplete").unwrap();
+        std::fs::set_permissions(&part, Permissions::from_mode(0o200)).unwrap();
     };
     let error = export.clone().save(&RealDisk, &path, &mut begin_later).unwrap_err().to_string();
     assert!(error.contains("another process has replaced"), "{error}");
@@ -454,6 +457,7 @@ fn an_export_that_another_overtakes_fails_and_leaves_the_later_file_alone() {
 
     // The next export does not write to the file that its predecessor may still have open.
     let predecessor = dir.join("predecessor");
+    std::fs::set_permissions(&part, Permissions::from_mode(0o600)).unwrap();
     std::fs::hard_link(&part, &predecessor).unwrap();
     export.save(&RealDisk, &path, &mut |_| {}).unwrap();
     assert_eq!(std::fs::read(predecessor).unwrap(), b"incomplete");

@@ -25,8 +25,12 @@ impl<'a> PartFile<'a> {
         name.push(".part");
         let path = target.with_file_name(name);
 
-        // If an older file cannot be removed, the creation fails.
-        let _ = disk.remove(&path);
+        if let Err(source) = disk.remove(&path)
+            && disk.exists(&path)
+        {
+            return Err(BoltError::Io { path, action: "remove", source });
+        }
+
         match disk.open(&path, Open::CreateNew) {
             Ok(file) => Ok(PartFile { disk, path, file }),
             Err(source) => Err(BoltError::Io { path, action: "open", source }),
@@ -53,10 +57,11 @@ impl<'a> PartFile<'a> {
 
     /// Whether the temporary name no longer leads to this export's file.
     fn is_replaced(&self) -> bool {
-        let inode = |file: &dyn File| Some(rustix::fs::fstat(file.fd()?).ok()?.st_ino);
-        match self.disk.open(&self.path, Open::ReadOnly) {
-            Ok(named) => inode(&*named) != inode(&*self.file),
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        let own = self.file.fd().and_then(|fd| rustix::fs::fstat(fd).ok());
+        match (own, rustix::fs::lstat(&self.path)) {
+            (Some(own), Ok(named)) => own.st_ino != named.st_ino,
+            // A simulated or scratch disk has names that the operating system does not know.
+            _ => !self.disk.exists(&self.path),
         }
     }
 }

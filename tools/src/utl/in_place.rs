@@ -31,7 +31,7 @@ use super::wal::open_log;
 use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
 
-/// The name of the new database until it replaces the store.
+/// The name of the new database until it replaces the store. A member removes such a file when it starts.
 const EXPORT_FILE: &str = "db.export";
 /// The name of a store that a member has received from the leader, until it replaces the old store.
 const RECEIVED_STORE_FILE: &str = "db.snap";
@@ -45,7 +45,16 @@ pub(super) fn export_in_place(data_dir: &str, wal_dir: &Path) -> Result<(), Fail
     super::quarantine::refuse_for_etcd(&db)?;
 
     match kind(&db)? {
-        Kind::Store => convert(Path::new(data_dir), &snap_dir, &db, wal_dir)?,
+        Kind::Store => {
+            // The disk may have room for only one export, and the member needs that room after a failure.
+            let remove_export = || remove(&snap_dir, |name| name == EXPORT_FILE);
+            remove_export()?;
+            if let Err(failure) = convert(Path::new(data_dir), &snap_dir, &db, wal_dir) {
+                // The first error is the one to report.
+                let _ = remove_export();
+                return Err(failure);
+            }
+        }
         // The directory has already been converted. An etcd member locks only the database.
         _ => {
             drop(lock(&db, data_dir)?);

@@ -139,6 +139,22 @@ pub(super) fn stop(member: Process) {
     assert_eq!(member.wait().0, Some(143));
 }
 
+#[test]
+fn the_files_of_an_interrupted_export_in_place_do_not_stay() {
+    let host = Host::after_accident("");
+    let exported = host.dir.join("d/member/snap/db.export");
+    let part = host.dir.join("d/member/snap/db.export.part");
+
+    std::fs::write(&exported, "complete").unwrap();
+    host.run(ETCDUTL, "export --in-place --data-dir d --wal-dir nowhere", 1);
+    assert!(!exported.exists());
+
+    std::fs::write(&exported, "complete").unwrap();
+    std::fs::write(&part, "half").unwrap();
+    host.assert_value("", "");
+    assert!(!exported.exists() && !part.exists());
+}
+
 const OTHER_HISTORY: &str = "is a foreign log";
 
 #[test]

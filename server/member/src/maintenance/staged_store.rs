@@ -17,6 +17,8 @@ use crate::error::{Fatal, FileError, InstallError};
 use crate::storage::{self, RECEIVED_DB_SUFFIX, stored_snapshot};
 
 pub(crate) const FILE_NAME: &str = "db.snap";
+/// The files of an interrupted `etcdutl export --in-place`. That command locks the data directory, as a member does.
+const EXPORT_FILE_NAMES: [&str; 2] = ["db.export", "db.export.part"];
 
 fn staged_path(config: &Config) -> PathBuf {
     config.snap_dir().join(FILE_NAME)
@@ -178,13 +180,14 @@ pub(crate) fn remove_leftovers(config: &Config) -> Result<(), FileError> {
     remove_unstaged(config)
 }
 
-/// Deletes the received and the half-imported databases, which no start uses.
+/// Deletes the received, half-imported and half-exported databases, which no start uses.
 pub(crate) fn remove_unstaged(config: &Config) -> Result<(), FileError> {
     let disk = config.disk.as_ref();
     let dir = config.snap_dir();
     for path in disk.list(&dir).map_err(FileError::at(&dir))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.ends_with(RECEIVED_DB_SUFFIX) || name.starts_with(&format!("{FILE_NAME}.import")) {
+        let is_import = name.starts_with(&format!("{FILE_NAME}.import"));
+        if is_import || name.ends_with(RECEIVED_DB_SUFFIX) || EXPORT_FILE_NAMES.contains(&&*name) {
             disk.remove(&path).map_err(FileError::at(&path))?;
         }
     }

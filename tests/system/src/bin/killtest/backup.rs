@@ -102,14 +102,24 @@ pub(crate) async fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Re
     // No graceful shutdown: the backup must already have what the metrics promise.
     (0..3).try_for_each(|index| run.cluster.kill(index))?;
 
-    let spans = restorable_spans(server, &backup).await?;
+    let newest = format!("--to-revision={}", run.saved);
+    etcdutl(server, &["backup", "verify", &newest], &backup).await?;
+
+    let mut spans = restorable_spans(server, &backup).await?;
+    // A base can be stored just before the segment that leads up to it. The members must add that when they return.
+    if spans.last() == Some(&(run.saved..=run.saved)) {
+        run.cluster.ready().await?;
+        let has_segment = async || Ok(restorable_spans(server, &backup).await?.len() < spans.len());
+        eventually("the segments reach the last base", has_segment).await?;
+        (0..3).try_for_each(|index| run.cluster.kill(index))?;
+        spans = restorable_spans(server, &backup).await?;
+    }
+
     println!("  restorable revisions: {spans:?}; the outage affected {outage:?}");
     let restorable = |revision: &i64| spans.iter().any(|span| span.contains(revision));
     if let Some(lost) = (2..=run.saved).find(|revision| !restorable(revision) && !outage.contains(revision)) {
         return Err(format!("the backup lacks revision {lost}").into());
     }
-    let newest = format!("--to-revision={}", run.saved);
-    etcdutl(server, &["backup", "verify", &newest], &backup).await?;
     // Without a revision, the command checks every piece, and fails for a gap.
     if spans.len() == 1 {
         etcdutl(server, &["backup", "verify"], &backup).await?;

@@ -27,5 +27,5 @@ pub use error::Error;
 pub use error_text::{NOT_A_HANDSHAKE, error_text};
 pub use keys::signer;
 pub use limits::Limits;
-pub use signature::is_rsa_signature;
+pub use signature::{is_pss_signature_with_any_salt, is_rsa_signature};
 pub use source::{Configs, Settings, Source};

@@ -6,6 +6,8 @@
 use ring::digest;
 use ring::signature::{self as ring_method, UnparsedPublicKey, VerificationAlgorithm};
 use rsa::pkcs1::DecodeRsaPublicKey;
+use rsa::pss;
+use rsa::signature::Verifier;
 use rsa::signature::hazmat::PrehashVerifier;
 use rustls::SignatureScheme;
 use sha2::{Sha256, Sha384, Sha512};
@@ -201,6 +203,25 @@ fn verify_hash<K: PrehashVerifier<S>, S, E>(key: Result<K, E>, signature: Result
 /// Whether a signature of a message is valid for an RSA public key in PKCS #1.
 pub fn is_rsa_signature(key: &[u8], scheme: SignatureScheme, message: &[u8], signature: &[u8]) -> bool {
     Method::from_scheme(scheme).is_some_and(|method| verify_rsa(key, method, message, signature))
+}
+
+/// Like [`is_rsa_signature`] for the PSS schemes, with a salt of any length. TLS allows only the length of the hash.
+pub fn is_pss_signature_with_any_salt(
+    key: &[u8],
+    scheme: SignatureScheme,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    let Some(Method::Pss(hash)) = Method::from_scheme(scheme) else { return false };
+    let Ok(key) = rsa::PublicKey::from_pkcs1_der(key) else { return false };
+    let Ok(signature) = pss::Signature::try_from(signature) else { return false };
+
+    let verified = match hash {
+        Hash::Sha256 => pss::VerifyingKey::<Sha256>::new_with_auto_salt_len(key).verify(message, &signature),
+        Hash::Sha384 => pss::VerifyingKey::<Sha384>::new_with_auto_salt_len(key).verify(message, &signature),
+        Hash::Sha512 => pss::VerifyingKey::<Sha512>::new_with_auto_salt_len(key).verify(message, &signature),
+    };
+    verified.is_ok()
 }
 
 fn verify_rsa(key: &[u8], method: Method, message: &[u8], signature: &[u8]) -> bool {

@@ -204,7 +204,9 @@ impl Key {
             Key::Secret(key) => hmac::verify(key, message, signature).is_ok(),
             Key::Pair { public, .. } => public.verify(message, signature).is_ok(),
             Key::Rsa { scheme, public, .. } => {
+                // etcd accepts any salt. The first check is faster, and covers the usual one.
                 trilith_tls::is_rsa_signature(public, *scheme, message, signature)
+                    || trilith_tls::is_pss_signature_with_any_salt(public, *scheme, message, signature)
             }
             Key::P521 { public, .. } => {
                 let signature = p521::ecdsa::Signature::from_slice(signature);

@@ -130,6 +130,26 @@ fn a7_every_method_signs_and_verifies() {
 }
 
 #[test]
+fn a_pss_signature_may_have_a_salt_of_any_length() {
+    if lacks_openssl() {
+        return;
+    }
+    let dir = &TempDir::new("jwt-salt");
+    openssl(dir, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out rsa");
+    let tokens = open(dir, "sign-method=PS256,priv-key=@rsa").unwrap();
+    let token = tokens.sign("root", 7).unwrap();
+    let (signed, _) = token.rsplit_once('.').unwrap();
+    std::fs::write(dir.join("signed"), signed).unwrap();
+
+    for salt in ["0", "20", "max"] {
+        let options = format!("-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:{salt}");
+        let signature = openssl(dir, &format!("dgst -sha256 {options} -sign rsa signed")).stdout;
+        let token = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature));
+        assert_eq!(tokens.identity(&token), Some(Identity { user: "root".into(), revision: 7 }), "{salt}");
+    }
+}
+
+#[test]
 fn a7_shared_secrets_and_expiry() {
     let dir = &TempDir::new("jwt-secret");
     std::fs::write(dir.join("secret"), b"any bytes \xff").unwrap();

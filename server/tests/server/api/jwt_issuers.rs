@@ -75,11 +75,15 @@ fn valid_spellings_are_accepted_and_each_reason_for_a_refusal_is_logged_once() {
         for _ in 0..3 {
             assert_eq!(verdict(&client, &sign(HEADER, &claims(r#","exp":1"#))).await, REFUSED);
         }
+        let outdated = sign(HEADER, r#"{"username":"root","revision":1}"#);
+        assert_eq!(verdict(&client, &outdated).await, "3 etcdserver: revision of auth store is old");
         assert_eq!(verdict(&client, &sign(HEADER, "{}")).await, REFUSED);
     });
 
     let lines = member.wait_for("the claim `username` is missing");
-    assert_eq!(lines.iter().filter(|line| line.contains("the token has expired")).count(), 1);
+    for reason in ["the token has expired", "users or roles have changed"] {
+        assert_eq!(lines.iter().filter(|line| line.contains(reason)).count(), 1, "{reason}");
+    }
 }
 
 /// A JSON object that mostly has the `usual` fields, among random others.

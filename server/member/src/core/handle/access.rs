@@ -50,16 +50,23 @@ impl Handle {
                     user.map(|user| identify(&user))
                         .ok_or("the token has expired, or is unknown to this member")
                 }
-                Provider::Jwt(jwt) => jwt.verify(token),
+                Provider::Jwt(jwt) => jwt.verify(token).inspect(|identity| {
+                    // The guard refuses it, where it is applied or read.
+                    if identity.revision < revision {
+                        self.warn_of_token("users or roles have changed since the token was issued");
+                    }
+                }),
                 Provider::Disabled => Err("--auth-token is empty, so this member accepts no tokens"),
             };
-            return identity.map_err(|reason| self.refuse_token(reason));
+            return identity
+                .inspect_err(|reason| self.warn_of_token(reason))
+                .map_err(|_| status::INVALID_AUTH_TOKEN);
         }
         Ok(self.caller.common_name().map(identify).unwrap_or_default())
     }
 
     /// Logs why a token is refused. As in etcd, the client does not learn the reason.
-    fn refuse_token(&self, reason: &'static str) -> Status {
+    fn warn_of_token(&self, reason: &'static str) {
         let is_due = lock(&self.shared.token_warnings)
             .entry(reason)
             .or_default()
@@ -67,7 +74,6 @@ impl Handle {
         if is_due {
             log::warn!(reason; "invalid auth token");
         }
-        status::INVALID_AUTH_TOKEN
     }
 
     /// Whether this member may not have applied the caller's login yet. Waiting for a read point resolves that.

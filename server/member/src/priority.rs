@@ -4,7 +4,8 @@
 //! leader and a restart, without the log or the disk. Times come from the caller, and only durations cross to a peer.
 //! etcd and older builds send no report, and are never chosen. Elections do not depend on any of this.
 //!
-//! A handover must not lower availability: the successor reaches every member that the leader is connected to.
+//! A handover must not lower availability: the successor has a link in both directions to every member that the leader
+//! is connected to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub struct Report {
     pub is_blocked: bool,
     /// Whether the member's store has damage that is not repaired yet.
     pub is_damaged: bool,
-    /// The peers that the member is connected to, and that have responded to its last probe.
+    /// The peers that dial the member, and that have responded to its last probe.
     pub reached: Vec<u64>,
     /// The number of handovers that the member knows of, and what is left of the last one's cooldown.
     handovers: u64,
@@ -49,6 +50,8 @@ pub struct Report {
 pub enum Decision {
     /// No better member is ready.
     Stay,
+    /// There is a better member, but a handover to it could cut another off.
+    MissingLink,
     /// There is a better member, but the last handover or `move-leader` is too recent.
     CoolingDown,
     /// This member is better, and ready.
@@ -84,7 +87,7 @@ impl Policy {
         Policy { own_id, ..Policy::default() }
     }
 
-    /// This member's report. `connected` has the peers that it exchanges raft messages with.
+    /// This member's report. `connected` has the peers that it exchanges raft messages with, and that dial it.
     pub fn report(&self, now: Duration, is_healthy: bool, connected: &[u64]) -> Report {
         let Policy { priority, is_halted, is_blocked, handovers, .. } = *self;
         Report {
@@ -168,9 +171,12 @@ impl Policy {
         is_eligible: impl Fn(u64) -> bool,
     ) -> Decision {
         self.update_missing_links(now, connected);
-        let Some(best) = self.best_above(self.priority, connected, is_eligible) else {
+        let Some(best) = self.best_above(self.priority, connected, &is_eligible) else {
             self.candidate = None;
-            return Decision::Stay;
+            let is_passed_over =
+                |&(from, _): &(u64, u64)| self.report_of(from).priority > self.priority && is_eligible(from);
+            let lacks_link = self.missing_links.keys().any(is_passed_over);
+            return if lacks_link { Decision::MissingLink } else { Decision::Stay };
         };
 
         self.candidate.take_if(|(previous, _)| *previous != (term, best));
@@ -225,7 +231,7 @@ pub fn is_eligible(leader: &Handle, commit: u64, id: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Decision::{CoolingDown, HandOver, Stay};
+    use super::Decision::{CoolingDown, HandOver, MissingLink, Stay};
     use super::*;
 
     const ALL: [u64; 3] = [1, 2, 3];
@@ -297,7 +303,7 @@ mod tests {
         // Once the leader has seen the missing link, a restart of member 2 does not hide it.
         leader.decide(at(0), 1, &[2, 3], |_| true);
         let decided = [1, 10, 300, 305].map(|now| leader.decide(at(now), 1, &[3], |_| true));
-        assert_eq!(decided, [Stay, Stay, Stay, HandOver(3)]);
+        assert_eq!(decided, [MissingLink, MissingLink, Stay, HandOver(3)]);
     }
 
     #[test]

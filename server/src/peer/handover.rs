@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// This member's report, as the value of its header.
 pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
     let is_impaired = registry.is_stalled.load(Ordering::Relaxed) || core.is_disk_full() || core.is_damaged();
-    let connected = registry.connected_peers();
+    let connected = registry.mutual_peers();
     let mut report = registry.link.policy().report(core.now(), core.is_ready() && !is_impaired, &connected);
     report.has_full_disk = core.is_disk_full();
     // The stall monitor expects no progress from a follower that is not ready.
@@ -66,6 +66,10 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
             Decision::CoolingDown => log::info!(
                 "a member has a higher priority, but the last handover was less than five minutes ago, \
                  or move-leader has chosen this leader within that time"
+            ),
+            Decision::MissingLink => log::info!(
+                "a member has a higher priority, but lacks a link to another member, or did within five minutes; \
+                 check that all members can open connections to each other's peer URLs"
             ),
             Decision::Stay => {}
         }

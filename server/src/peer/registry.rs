@@ -110,6 +110,13 @@ impl Registry {
         connected.map(|(id, _)| *id).collect()
     }
 
+    /// The connected members that also dial this one. Raft needs only one direction, but a follower forwards renewals
+    /// on connections that it opens itself.
+    pub(super) fn mutual_peers(&self) -> Vec<u64> {
+        let dials = |id: &u64| self.peer(*id).is_some_and(|peer| peer.has_any_stream());
+        self.connected_peers().into_iter().filter(dials).collect()
+    }
+
     pub(super) fn peer_or_remote(&self, id: u64) -> Option<Arc<Peer>> {
         let members = self.members();
         let running = members.peers.get(&id).or_else(|| members.remotes.get(&id));

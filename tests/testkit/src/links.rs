@@ -24,6 +24,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Debug, Default)]
 struct Faults {
     cut: HashSet<(u64, u64)>,
+    /// The first member cannot open a connection to the second.
+    undialable: HashSet<(u64, u64)>,
     /// The delay of each chunk of data.
     slow: HashMap<(u64, u64), Duration>,
 }
@@ -46,6 +48,13 @@ impl Links {
     pub fn cut(&self, a: u64, b: u64) {
         self.faults.send_modify(|faults| {
             faults.cut.insert(pair(a, b));
+        });
+    }
+
+    /// Blocks the new connections from one member to another. Those in the other direction still work.
+    pub fn block_dialing(&self, from: u64, to: u64) {
+        self.faults.send_modify(|faults| {
+            faults.undialable.insert((from, to));
         });
     }
 
@@ -94,6 +103,7 @@ impl Links {
         let (mut from_read, from_write) = from.into_split();
         let head = read_head(&mut from_read).await?;
         let sender = sender_of(&head).unwrap_or(id);
+        self.faults.subscribe().wait_for(|faults| !faults.undialable.contains(&(sender, id))).await?;
         self.wait_for_link(sender, id).await?;
         let to = TcpStream::connect(target).await?;
         to.set_nodelay(true)?;

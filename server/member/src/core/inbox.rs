@@ -90,6 +90,19 @@ pub(super) struct Input {
     append_bytes: usize,
 }
 
+impl Input {
+    /// Corrects the requests that have arrived during a pause. Their handlers saw the time of the step before it.
+    pub(super) fn start_no_earlier_than(&mut self, resumed_at: Duration) {
+        let proposals = self.proposals.iter_mut().map(|proposal| &mut proposal.started);
+        let conf_changes = self.conf_changes.iter_mut().map(|change| &mut change.started);
+        let reads = self.reads.iter_mut().map(|read| &mut read.started);
+        let transfers = self.transfers.iter_mut().map(|transfer| &mut transfer.started);
+        for started in proposals.chain(conf_changes).chain(reads).chain(transfers) {
+            *started = resumed_at.max(*started);
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
     input: Input,

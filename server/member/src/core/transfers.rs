@@ -46,8 +46,9 @@ impl Transfers {
     }
 }
 
-/// The other voter with the longest log. None if there is none, or if this member does not lead.
-pub(super) fn best_successor(node: &Node, group: &Group) -> Option<u64> {
+/// The other voter with the longest log, preferably one that is up: in an idle cluster, one that is down has a log as
+/// long as any. None if there is no other voter, or if this member does not lead.
+pub(super) fn best_successor(node: &Node, group: &Group, is_up: impl Fn(u64) -> bool) -> Option<u64> {
     let voters = node.progress().into_iter().filter(|&(id, _)| id != group.own_id && group.has_voter(id));
-    voters.max_by_key(|&(_, matched)| matched).map(|(id, _)| id)
+    voters.max_by_key(|&(id, matched)| (is_up(id), matched)).map(|(id, _)| id)
 }

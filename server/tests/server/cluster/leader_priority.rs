@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
+use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
 
+use super::partition::linked;
 use crate::support::cluster::{Cluster, call, new_launches, put, until};
 use crate::support::{Client, block_on};
 
@@ -71,4 +73,44 @@ fn a_leader_that_shuts_down_hands_over_to_the_highest_priority() {
     cluster.members[leader].as_ref().unwrap().wait_for("move-leader has chosen this leader");
     cluster.stop(leader);
     assert_eq!(block_on(cluster.leader()), preferred);
+}
+
+#[test]
+fn the_preferred_member_takes_over_only_when_all_others_can_dial_it() {
+    let (cluster, network) = linked("undialable");
+    network.block_dialing(cluster.ids[1], cluster.ids[2]);
+    // The first member wins the only election.
+    let cluster = cluster.start_each(|at| {
+        vec![
+            format!("--election-timeout={}", if at == 0 { 3000 } else { 50_000 }),
+            format!("--initial-election-tick-advance={}", at == 0),
+            format!("--trilith-leader-priority={}", at / 2),
+        ]
+    });
+
+    cluster.members[0].as_ref().unwrap().wait_for("lacks a link to another member");
+    assert_eq!(block_on(cluster.leader()), 0);
+
+    network.heal();
+    block_on(until(async || (cluster.leader().await == 2).then_some(())));
+}
+
+#[test]
+fn a_leader_that_shuts_down_does_not_choose_a_member_that_is_down() {
+    let mut cluster = Cluster::start("resign-to-live", 3, &["--election-timeout=3000"]);
+    let leader = block_on(cluster.leader());
+    let revision = block_on(put(cluster.client(leader), "key", "value")).unwrap();
+    let id = |at| block_on(cluster.status(at)).header.unwrap().member_id;
+    let mut followers: Vec<_> = (0..3).filter(|at| *at != leader).map(|at| (id(at), at)).collect();
+    followers.sort_unstable();
+    // Among equal logs, the highest id would win.
+    let [(live_id, _), (_, down)] = followers[..] else { panic!("{followers:?}") };
+    block_on(until(async || (cluster.status(down).await.header?.revision == revision).then_some(())));
+
+    cluster.kill(down);
+    let leader = cluster.members[leader].as_ref().unwrap();
+    leader.wait_for("peer became inactive");
+    leader.signal(Signal::TERM);
+    let lines = leader.wait_for("leadership transfer starting");
+    assert!(lines.last().unwrap().contains(&format!("{live_id:x}")), "{lines:?}");
 }

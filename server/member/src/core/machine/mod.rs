@@ -70,6 +70,8 @@ pub struct Core {
     lease_calls: LeaseCalls,
 
     housekeeping: Timer,
+    /// The time of the last step that has followed a pause.
+    resumed_at: Duration,
     follower_lag: FollowerLag,
     /// The buffers that are exchanged with the inbox. They are empty between steps.
     input: Input,
@@ -88,6 +90,7 @@ impl Core {
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
             housekeeping: Timer::default(),
+            resumed_at: Duration::ZERO,
             follower_lag: FollowerLag::default(),
             input: Input::default(),
         };
@@ -111,12 +114,14 @@ impl Core {
     }
 
     /// Like [`Core::step`], for a driver that runs within the member's runtime, and that keeps every
-    /// [`Core::deadline`] unless its process is paused or its thread blocked. No lease expires because of that.
+    /// [`Core::deadline`] unless its process is paused or its thread blocked. No lease expires because of that,
+    /// and no request that arrives meanwhile times out.
     pub fn step_in_real_time(&mut self, now: Duration) -> Result<(), Fatal> {
         // This precedes the step, which shows the new time to the handlers of renewals.
         let pause = now.saturating_sub(self.replica.now + HOUSEKEEPING_INTERVAL);
         if pause >= PAUSE_MIN {
             self.replica.shared.lessor().resume(now, pause);
+            self.resumed_at = now;
         }
         self.step(now)?;
         self.replica.shared.hub.start_checks();
@@ -195,6 +200,7 @@ impl Core {
         // After an error, dropping the rest of the input tells its callers that the core has stopped.
         let mut input = std::mem::take(&mut self.input);
         replica.shared.inbox.swap(&mut input);
+        input.start_no_earlier_than(self.resumed_at);
         let last_index = replica.node.status().last;
         let shrinker = &mut replica.maintenance.shrinker;
         shrinker.defragment(replica.now, last_index, &mut replica.store, &mut input.defragments);
@@ -376,7 +382,8 @@ impl Core {
     /// Starts a leadership transfer before a shutdown, and returns how long to wait for it. None if this member does
     /// not lead or has no successor.
     pub fn hand_over(&mut self) -> Option<Duration> {
-        let successor = transfers::best_successor(&self.replica.node, &self.replica.group)?;
+        let is_up = |id| self.replica.shared.connections.is_up(id);
+        let successor = transfers::best_successor(&self.replica.node, &self.replica.group, is_up)?;
         log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
         self.replica.node.transfer_leader(successor);
         Some(self.replica.config.election)

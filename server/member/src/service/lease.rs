@@ -27,6 +27,8 @@ const LONG_LIST_LEASES_MIN: usize = 2000;
 /// A very long list looks for memory at this interval, and for as long as other large reads wait.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MEMORY_POLLS_MAX: usize = 500;
+/// After this many polls, a list overdraws a budget that is not short.
+const PATIENT_POLLS_MAX: usize = 100;
 
 fn header(handle: &Handle) -> Option<ResponseHeader> {
     let root = handle.root();
@@ -141,9 +143,11 @@ async fn reserve_list(handle: &Handle, bytes: usize) -> Result<Reservation, Stat
         return Ok(budget.reserve(bytes).await);
     }
 
-    for _ in 0..MEMORY_POLLS_MAX {
+    for polls in 0..MEMORY_POLLS_MAX {
         // A list that exceeds the budget is built when little else is.
-        if budget.used() <= budget.limit().saturating_sub(bytes).max(budget.turn_bytes_max()) {
+        let has_room = budget.used() <= budget.limit().saturating_sub(bytes).max(budget.turn_bytes_max());
+        // Stalled readers are evicted only while the budget is short, so more room than that may never come.
+        if has_room || (polls >= PATIENT_POLLS_MAX && !budget.is_short()) {
             return Ok(budget.charge(bytes));
         }
         handle.runtime().timer(MEMORY_POLL_INTERVAL).await;

@@ -8,12 +8,14 @@ use trilith_disk::sim::SimDisk;
 use trilith_member::config::Config;
 use trilith_member::core::Core;
 use trilith_member::service;
-use trilith_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseLeasesRequest, PutRequest};
+use trilith_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseLeasesResponse, PutRequest,
+};
 use trilith_rpc::pool::Pools;
 use trilith_rpc::status;
 
 use crate::harness::{TestNode, config};
-use crate::messages::{delete, get_range, keys, put, revision_of, text};
+use crate::messages::{decode, delete, get_range, keys, put, revision_of, text};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -64,6 +66,11 @@ fn a_long_list_of_leases_waits_for_all_its_memory() {
     assert!(node.poll(pin!(service::lease::leases(&handle, LeaseLeasesRequest {}))).is_none());
     drop(other_list);
     assert_eq!(node.leases().len(), 2000);
+
+    // No eviction would free this memory, since the budget is not short.
+    let _stalled_list = budget.charge(20_000);
+    let listed = node.runtime.block_on(service::lease::leases(&handle, LeaseLeasesRequest {}));
+    assert_eq!(decode::<LeaseLeasesResponse>(listed.unwrap()).leases.len(), 2000);
 }
 
 #[test]
@@ -118,8 +125,7 @@ fn l6_keep_alives() {
         Some(response) => response,
         None => node.run(call),
     };
-    let response: trilith_proto::etcdserverpb::LeaseKeepAliveResponse =
-        crate::messages::decode(response.unwrap());
+    let response: trilith_proto::etcdserverpb::LeaseKeepAliveResponse = decode(response.unwrap());
     assert_eq!(response.ttl, 0, "L6: expired");
     assert_eq!(node.get("a"), None);
 }
@@ -205,4 +211,17 @@ fn a_pause_of_the_member_expires_no_lease_but_prolongs_none_for_long() {
     assert_eq!(node.time_to_live(3).ttl, 47);
     node.advance(SECOND * 2);
     assert_eq!(node.leases(), [1, 3]);
+}
+
+#[test]
+fn a_write_that_arrives_during_a_pause_gets_its_whole_timeout() {
+    let mut node = TestNode::new();
+    let handle = node.handle.clone();
+    let mut write = pin!(service::kv::put(&handle, put("a", "1")));
+    assert!(write.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_pending());
+
+    node.now += SECOND * 11;
+    node.core.step_in_real_time(node.now).unwrap();
+    node.run(write).unwrap();
+    assert_eq!(node.get("a").as_deref(), Some("1"));
 }

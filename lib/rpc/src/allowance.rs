@@ -10,6 +10,8 @@ use crate::pool::Pool;
 pub const STALLED_BYTES_MIN: usize = 4 << 10;
 /// A client that stops reading from its socket keeps about three chunks of this size, in h2 and the socket's buffer.
 pub const ACTIVE_BYTES_MIN: usize = 8 << 10;
+/// A step that copies at most this much needs no turn. The copy is small beside the charge for the stream.
+pub const CHEAP_STEP_BYTES_MAX: usize = 2 << 10;
 /// Enough for a put of the default maximum size with its previous value.
 const BYTES_MAX: usize = 4 << 20;
 /// The events that a stream may queue, or read in one round, if memory is plentiful. A stream keeps up only if it

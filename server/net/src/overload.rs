@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_rpc::holder::Holder;
@@ -18,10 +19,10 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A share changes with each charge of any holder, so a holder that waits for its share polls.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A client is stalled after this many checks in which it has moved less than [`PROGRESS_BYTES_MIN`]. Counting checks
 /// instead of time keeps a server that is itself too busy to send from counting its clients as stalled.
-const STALL_CHECKS: u32 = 6;
+pub(crate) const STALL_CHECKS: u32 = 6;
 const PROGRESS_BYTES_MIN: usize = 48 << 10;
 /// A grant expires unless its upload uses another of this many parts in each interval.
 const GRANT_PARTS: usize = 8;
@@ -30,6 +31,43 @@ const GRANT_INTERVAL: Duration = Duration::from_millis(1500);
 const READER_GRACE: Duration = Duration::from_secs(2);
 /// A response that begins while writes are blocked is not the cause. It gets this much more, while they stay blocked.
 const LATE_READER_GRACE: Duration = Duration::from_secs(30);
+/// How often idle connections and stalled streams learn that the budget is short.
+const SHORTAGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Spares each of thousands of waiting tasks a timer of its own.
+static SHORTAGE: Notify = Notify::const_new();
+
+/// Wakes the callers of [`shortage`] for as long as the budget is short. Never returns.
+pub(crate) async fn announce_shortages(budget: &Pool) {
+    loop {
+        sleep(SHORTAGE_INTERVAL).await;
+        if budget.is_short() {
+            SHORTAGE.notify_waiters();
+        }
+    }
+}
+
+/// Waits for the next announcement that the budget is short.
+pub(crate) async fn shortage(budget: &Pool) {
+    loop {
+        SHORTAGE.notified().await;
+        if budget.is_short() {
+            return;
+        }
+    }
+}
+
+/// Runs a wait for a client. While the budget is short, calls `shed` to give back the memory that the wait keeps.
+pub async fn shedding<T>(budget: &Pool, wait: impl Future<Output = T>, mut shed: impl FnMut()) -> T {
+    let mut wait = pin!(wait);
+    loop {
+        tokio::select! {
+            biased;
+            output = &mut wait => return output,
+            () = shortage(budget) => shed(),
+        }
+    }
+}
 
 /// Waits for memory on behalf of a call that has had no effect yet. Fails if waiting does not help.
 pub async fn wait<F: Future>(memory: F) -> Result<F::Output, Status> {

@@ -512,6 +512,13 @@ impl Stream {
         }
     }
 
+    /// Frees the queued changes while the caller waits for its client. Their watchers read them from the store later.
+    pub fn shed_queue(&mut self) {
+        self.hub.lock().rewind(self.key, None);
+        // Updates `owes_progress`, because the rewind may have dropped a progress response.
+        self.give_back(Vec::new());
+    }
+
     /// Begins to send a delivery from the store, and gives back the deliveries after it. None if its changes have been
     /// compacted: then a later poll ends the watcher.
     pub fn transfer(

@@ -219,7 +219,7 @@ impl Claim {
             filters: vec![FilterType::Noput.into()],
             ..WatchCreateRequest::default()
         };
-        let mut watcher = watch::open(&self.handle, &request)?;
+        let mut watcher = watch::open(&self.handle, &request, None)?;
         while poll_fn(|cx| watcher.poll_deliveries(cx)).await?.is_empty() {}
         Ok(())
     }

@@ -18,6 +18,8 @@ use trilith_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::{PIECE_BYTES_MIN, Pieces, Response, put_frame_header};
 use trilith_rpc::status::{self, Status};
 use trilith_watch::{Delivery, ObservedValue, Payload, Stream};
@@ -29,6 +31,11 @@ use crate::core::Handle;
 /// Field numbers in LeaderResponse and KeyValue.
 const FIELD_KV: u32 = 2;
 const FIELD_VALUE: u32 = 5;
+
+/// The charge for an observer's call covers a watcher whose keys are at most this long.
+const COVERED_KEY_BYTES_MAX: usize = 512;
+/// Beside its watcher, an observer has the leader's key in an event and in the response to it.
+const KEY_COPIES: usize = 2;
 
 /// Enters an election. Responds once the candidate leads.
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Response, Status> {
@@ -93,6 +100,8 @@ pub async fn leader(handle: &Handle, request: LeaderRequest) -> Result<Response,
 pub struct Observer {
     handle: Handle,
     name: Bytes,
+    /// The client that pays for long keys.
+    holder: Option<LastingHolder>,
     /// Watches the leader's key. None if the leader must be looked up first.
     watcher: Option<Watcher>,
     /// Events from the watcher that were not returned yet.
@@ -129,7 +138,20 @@ impl Observer {
     pub fn new(handle: &Handle, request: LeaderRequest) -> Observer {
         // A slice would keep the connection's read buffer.
         let name = Bytes::copy_from_slice(&request.name);
-        Observer { handle: handle.clone(), name, watcher: None, events: VecDeque::new() }
+        Observer { handle: handle.clone(), name, holder: None, watcher: None, events: VecDeque::new() }
+    }
+
+    /// Charges a client for the leader's key. The observer fails if that is long, and the client has no room for it.
+    #[must_use]
+    pub fn held_by(self, holder: LastingHolder) -> Observer {
+        Observer { holder: Some(holder), ..self }
+    }
+
+    /// Frees the queued changes while the caller waits for its client. They are read from the store later.
+    pub fn shed_queue(&mut self) {
+        if let Some(watcher) = &mut self.watcher {
+            watcher.stream.shed_queue();
+        }
     }
 
     /// Waits for the next response. The future can be dropped and the method called again.
@@ -217,9 +239,17 @@ impl Observer {
         start_revision: i64,
         filters: Vec<i32>,
     ) -> Result<Watcher, Status> {
+        let key_bytes = key.len() + range_end.len();
+        let holder = self.holder.as_ref().filter(|_| key_bytes > COVERED_KEY_BYTES_MAX);
+        if holder.is_some_and(|holder| !holder.admits((KEY_COPIES + 1) * key_bytes)) {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+
         let request =
             WatchCreateRequest { key, range_end, start_revision, filters, ..WatchCreateRequest::default() };
-        Ok(Watcher { stream: watch::open(&self.handle, &request)?, taken: None })
+        let stream = watch::open(&self.handle, &request, holder)?;
+        let _key_copies = holder.map(|holder| holder.charge(KEY_COPIES * key_bytes));
+        Ok(Watcher { stream, taken: None, _key_copies })
     }
 }
 
@@ -250,6 +280,7 @@ struct Watcher {
     stream: Stream,
     /// The delivery that `next_events` is reading. It stays here in case that future is dropped.
     taken: Option<Delivery>,
+    _key_copies: Option<Reservation>,
 }
 
 impl Watcher {

@@ -1,6 +1,7 @@
 //! Permissions of watchers. `rpc` implements the streams of the Watch service, and `watch::Hub` the watchers.
 
 use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_state::apply::range::key_range;
 use trilith_watch::Stream;
@@ -31,9 +32,16 @@ pub fn refusal(handle: &Handle, request: &WatchCreateRequest) -> Option<&'static
     })
 }
 
-/// Opens a watcher on behalf of the caller, for use by another handler.
-pub(super) fn open(handle: &Handle, request: &WatchCreateRequest) -> Result<Stream, Status> {
-    let mut stream = handle.hub().open();
+/// Opens a watcher on behalf of the caller, for use by another handler. A `holder` pays for it.
+pub(super) fn open(
+    handle: &Handle,
+    request: &WatchCreateRequest,
+    holder: Option<&LastingHolder>,
+) -> Result<Stream, Status> {
+    let mut stream = match holder {
+        Some(holder) => handle.hub().open_for(holder.clone()),
+        None => handle.hub().open(),
+    };
     let outcome = match refusal(handle, request) {
         None => stream.create(request).map(drop).map_err(|refused| refused.reason),
         Some(reason) => Err(reason),

@@ -10,6 +10,8 @@ use trilith_proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use trilith_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
 use trilith_watch::Stream;
@@ -244,6 +246,22 @@ fn k8_an_observer_sees_each_value_and_each_leader() {
     assert_eq!(reported(&mut node), ("e/2".into(), "b".into(), 3, 6));
     node.try_put(put("e/2", "by hand")).unwrap();
     assert_eq!(reported(&mut node), ("e/2".into(), "by hand".into(), 7, 7));
+}
+
+#[test]
+fn an_observers_client_pays_for_a_long_key() {
+    let mut node = TestNode::new();
+    node.put(&format!("e/{}", "k".repeat(20_000)), "");
+    let handle = node.handle.clone();
+    let lasting = Pool::new(100_000);
+    let holder = LastingHolder::new(&lasting, None);
+    let [mut first, mut second] = [(); 2].map(|()| {
+        election::Observer::new(&handle, LeaderRequest { name: bytes("e") }).held_by(holder.clone())
+    });
+
+    node.run(first.next()).unwrap();
+    assert_eq!((lasting.used() / 20_000, handle.pools().budget().used()), (3, 0));
+    assert_eq!(node.run(second.next()).unwrap_err(), status::TOO_MANY_REQUESTS);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! pages, plus JSON gateway calls. Unused request bodies are discarded.
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,7 +21,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::pool::Pool;
 
+use super::blocked_output::{BlockedOutput, ChargedSocket};
 use super::half_close::{HalfClosable, HalfClose};
 use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
@@ -61,12 +65,21 @@ impl Routes for Pages {
 impl PlainHttp for Pages {
     fn serve_http1(
         &self,
-        stream: Stream,
+        mut stream: Stream,
         options: Options,
         idle: IdleTimer,
         stop: Stop,
     ) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(serve_http1(stream, self.clone(), options, idle, stop))
+        let pages = self.clone();
+        Box::pin(async move {
+            let holder = LastingHolder::new(&options.pools.connections, stream.peer_addr());
+            let output = BlockedOutput::new(&holder);
+            tokio::select! {
+                biased;
+                () = serve_http1(stream, output, pages, options, idle, stop) => {}
+                () = holder.eviction() => {}
+            }
+        })
     }
 
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)> {
@@ -77,7 +90,14 @@ impl PlainHttp for Pages {
 
 /// Serves an HTTP/1.1 connection until it closes. After `stop` or a half-close, only the current request is
 /// completed.
-async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: IdleTimer, stop: Stop) {
+async fn serve_http1(
+    mut stream: Stream,
+    output: BlockedOutput,
+    pages: Pages,
+    options: Options,
+    idle: IdleTimer,
+    stop: Stop,
+) {
     let client = Client::new(pages, &mut stream, options, stop.clone());
     let (client, half_close) = (&client, &Arc::new(HalfClose::default()));
     let service = service_fn(move |request: Request<Incoming>| {
@@ -94,12 +114,13 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
     });
 
     stream.limit_reads(READ_BYTES_MAX);
+    let socket = ChargedSocket { socket: HalfClosable(stream, Arc::clone(half_close)), output };
     let serving = http1::Builder::new()
         .timer(idle)
         .header_read_timeout(options.idle_timeout)
         .max_buf_size(BUFFER_BYTES)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(HalfClosable(stream, Arc::clone(half_close))), service)
+        .serve_connection(TokioIo::new(socket), service)
         .with_upgrades();
 
     let mut serving = pin!(serving);
@@ -128,18 +149,26 @@ async fn serve_http1(mut stream: Stream, pages: Pages, options: Options, idle: I
 struct Http2Handler {
     client: Rc<Client>,
     permits: Rc<Semaphore>,
+    lasting: Arc<Pool>,
+    remote: Option<SocketAddr>,
 }
 
 impl Http2Handler {
     fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Http2Handler {
         let client = Rc::new(Client::new(pages, stream, options, stop));
-        Http2Handler { client, permits: Rc::new(Semaphore::new(PAGES_MAX)) }
+        Http2Handler {
+            client,
+            permits: Rc::new(Semaphore::new(PAGES_MAX)),
+            lasting: Arc::clone(&options.pools.connections),
+            remote: stream.peer_addr(),
+        }
     }
 
     /// Starts a task for a request.
     fn respond(&self, request: PlainRequest) {
         let PlainRequest { head, body, mut respond, .. } = request;
         let (client, permits) = (self.client.clone(), self.permits.clone());
+        let holder = LastingHolder::new(&self.lasting, self.remote);
         tokio::task::spawn_local(async move {
             let only_head = head.method == Method::HEAD;
             let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
@@ -155,8 +184,12 @@ impl Http2Handler {
                 _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
             };
 
-            // Fails only if the client is gone.
-            let _ = send(respond, response, body, only_head).await;
+            // Sending fails only if the client is gone. If it is dropped, h2 resets the stream.
+            tokio::select! {
+                biased;
+                _ = send(respond, response, body, only_head, BlockedOutput::new(&holder)) => {}
+                () = holder.eviction() => {}
+            }
         });
     }
 }
@@ -168,6 +201,7 @@ async fn send(
     response: Response<ResponseBody>,
     request: RequestBody,
     only_head: bool,
+    mut output: BlockedOutput,
 ) -> Result<(), ClientGone> {
     let (mut head, mut body) = response.into_parts();
     if let Some(length) = body.size_hint().exact() {
@@ -185,7 +219,7 @@ async fn send(
     }
 
     while let Some(mut part) = poll_fn(|cx| poll_part(&mut stream, &mut body, cx)).await? {
-        poll_fn(|cx| poll_send(&mut stream, &mut part, cx)).await.map_err(|_| ClientGone)?;
+        poll_fn(|cx| output.observe(poll_send(&mut stream, &mut part, cx))).await.map_err(|_| ClientGone)?;
     }
 
     // If the body is too long or too slow, h2 resets the stream anyway.

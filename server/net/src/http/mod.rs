@@ -8,6 +8,7 @@
 //! requests on to the v2 API.
 
 mod access;
+mod blocked_output;
 pub mod client;
 mod connection;
 pub mod half_close;

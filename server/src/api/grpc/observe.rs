@@ -7,6 +7,7 @@ use std::task::Context;
 use trilith_member::core::Handle;
 use trilith_member::service::election::{Observation, Observer};
 use trilith_net::grpc::server::{ResponseSender, Responses, StreamTurn};
+use trilith_net::overload;
 use trilith_proto::v3electionpb::LeaderRequest;
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::status::{self, Status};
@@ -21,29 +22,40 @@ pub(super) async fn serve(
     request: LeaderRequest,
     responses: &mut Responses,
 ) -> Result<(), Status> {
-    let mut observer = Observer::new(core, request);
+    let mut observer = Observer::new(core, request).held_by(holder.clone());
     let mut sender = ResponseSender::new(responses, core.pools().budget());
     let turn = StreamTurn::new(core.pools().budget(), holder);
 
     let poll = |stream: &mut Stream, cx: &mut Context<'_>| poll_in_turn(&turn, stream, cx);
     let task = pin!(async {
         loop {
-            let Observation { response, value } = observer.next_leader(&poll).await?;
-            let sent = match value {
-                None => sender.send(response.into()).await,
-                Some(value) => {
-                    // The first response is no event, and has had no turn yet.
-                    poll_fn(|cx| turn.poll_begin(cx, || true)).await;
-                    Box::pin(sender.send_shared(response, || value.held_bytes())).await
-                }
-            };
-            match sent {
+            let observation = observer.next_leader(&poll).await?;
+            let sending = Box::pin(send(observation, &mut sender, &turn));
+            match overload::shedding(core.pools().budget(), sending, || observer.shed_queue()).await {
                 Err(status) if status == status::CANCELED => return Ok(()),
                 sent => sent?,
             }
-            sender.written().await;
             turn.end();
         }
     });
     turn.run(task).await
+}
+
+/// Sends a response, and waits until it is written.
+async fn send(
+    observation: Observation,
+    sender: &mut ResponseSender<'_>,
+    turn: &StreamTurn,
+) -> Result<(), Status> {
+    let Observation { response, value } = observation;
+    match value {
+        None => sender.send(response.into()).await?,
+        Some(value) => {
+            // The first response is no event, and has had no turn yet.
+            poll_fn(|cx| turn.poll_begin(cx, || true)).await;
+            Box::pin(sender.send_shared(response, || value.held_bytes())).await?;
+        }
+    }
+    sender.written().await;
+    Ok(())
 }

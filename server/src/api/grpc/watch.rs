@@ -130,7 +130,7 @@ impl Watches {
                         if is_scarce { sender.written().await } else { sender.drained().await }
                         Ok(())
                     };
-                    send(drained, &mut stream, Vec::new(), precedence).await?;
+                    send(core, drained, &mut stream, Vec::new(), precedence).await?;
                     turn.end();
                     // A watcher that is catching up is always ready, and would starve other tasks.
                     yield_now().await;
@@ -158,11 +158,11 @@ impl Watches {
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
                 let sending = Box::pin(self.send_transfer(core, transfer, sender));
                 let sending = Box::pin(overload::unless_blocking_writes(core.pools().budget(), sending));
-                return precedence.wait_for_client(sending).await;
+                return wait_for_client(core, sending, stream, precedence).await;
             }
 
             deliveries.drain(..count);
-            deliveries = send(sender.queue(chunk), stream, deliveries, precedence).await?;
+            deliveries = send(core, sender.queue(chunk), stream, deliveries, precedence).await?;
         }
         Ok(())
     }
@@ -287,7 +287,7 @@ impl Watches {
         }
         drop(provisional);
 
-        send(sender.queue(responses), stream, Vec::new(), precedence).await?;
+        send(core, sender.queue(responses), stream, Vec::new(), precedence).await?;
         if batch.is_full {
             yield_now().await;
         }
@@ -349,6 +349,7 @@ pub(super) fn poll_in_turn(
 /// Waits until bytes are sent. If that depends on the client, the stream gets the `unsent` deliveries back meanwhile.
 /// Otherwise they are returned.
 async fn send(
+    core: &Handle,
     sending: impl Future<Output = Result<(), Status>>,
     stream: &mut Stream,
     unsent: Vec<Delivery>,
@@ -362,7 +363,17 @@ async fn send(
         () = yield_now() => {}
     }
     stream.give_back(unsent);
-    precedence.wait_for_client(sending).await.map(|()| Vec::new())
+    wait_for_client(core, sending, stream, precedence).await.map(|()| Vec::new())
+}
+
+async fn wait_for_client(
+    core: &Handle,
+    sending: impl Future<Output = Result<(), Status>>,
+    stream: &mut Stream,
+    precedence: &Precedence,
+) -> Result<(), Status> {
+    let sending = overload::shedding(core.pools().budget(), sending, || stream.shed_queue());
+    precedence.wait_for_client(sending).await
 }
 
 /// Logs a failed store read and returns the status that ends the stream. After Unavailable, clients resume elsewhere.

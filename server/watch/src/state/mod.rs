@@ -31,8 +31,6 @@ use super::matcher::Matcher;
 
 /// The largest delivery that is queued. An empty queue always accepts it: a put of the default maximum size fits.
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
-/// A queue up to this size may be sent without a turn. Its copy is small beside the charge for the stream.
-const CHEAP_QUEUE_BYTES_MAX: usize = 2 << 10;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
 /// A watcher counts as a replay once a round finds this much for it. The watchers with events in a round share it.
@@ -584,7 +582,7 @@ impl State {
         let stream = self.stream(key);
         stream.taken_memory.resize(0);
         !stream.lagging.is_empty()
-            || stream.queue_memory.bytes() > CHEAP_QUEUE_BYTES_MAX
+            || stream.queue_memory.bytes() > allowance::CHEAP_STEP_BYTES_MAX
             || stream.queue.iter().any(Delivery::reads_store)
     }
 

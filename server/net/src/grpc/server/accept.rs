@@ -21,6 +21,7 @@ use trilith_rpc::url::Url;
 
 use super::stop::SHUTDOWN_GRACE;
 use super::{IdleTimer, Options, Routes, Stop, conn};
+use crate::overload;
 use crate::socket::{Listener, Socket};
 use crate::tls::{Acceptor, Parked, Stream};
 
@@ -149,6 +150,7 @@ pub(super) async fn run<R: Routes>(
     tokio::select! {
         () = &mut stopped => {}
         () = relieve(&options.pools.connections) => {}
+        () = overload::announce_shortages(options.pools.budget()) => {}
     }
     drop(dispatcher);
     let _ = timeout(SHUTDOWN_GRACE, ended.recv()).await;

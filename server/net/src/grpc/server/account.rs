@@ -9,6 +9,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
@@ -18,6 +19,7 @@ use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::scope::Scope;
 
+use super::stream_output::StreamOutput;
 use super::tables::{Slots, Tables};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use crate::overload;
@@ -61,6 +63,7 @@ pub(super) struct Account {
     /// Unsent responses, which stop growing when no handler runs. If both were one holder, the calls that wait for
     /// its share could be what exceeds it.
     pub(super) responses: Holder,
+    pub(super) stream_output: Arc<StreamOutput>,
     /// What stays for as long as the client likes, such as its watch streams.
     pub(super) lasting: LastingHolder,
     pub(super) tables: Rc<Tables>,
@@ -100,6 +103,8 @@ pub(super) struct Admission {
     _exemption: Option<Rc<()>>,
     _urgency: Option<Rc<()>>,
     _kind: Rc<()>,
+    /// The call stays open for as long as its client likes.
+    pub(super) is_lasting: bool,
 }
 
 impl Account {
@@ -113,6 +118,7 @@ impl Account {
             uploads: Uploads::new(id, budget),
             calls: Holder::new(budget),
             responses: Holder::new(budget),
+            stream_output: Arc::default(),
             tables: Tables::new(&lasting),
             lasting,
             is_local: Cell::new(false),
@@ -210,13 +216,14 @@ impl Account {
         let _exemption = is_exempt.then(|| Rc::clone(&self.exempt_calls));
         let _urgency = is_urgent.then(|| Rc::clone(&self.urgent_calls));
         let _kind = Rc::clone(&self.upload_calls);
-        let _slots = self.tables.add_calls(1);
+        let _slots = self.tables.add_call();
         (is_exempt || self.accept_call()).then_some(Admission {
             _memory,
             _slots,
             _exemption,
             _urgency,
             _kind,
+            is_lasting: false,
         })
     }
 
@@ -230,6 +237,7 @@ impl Account {
             _exemption: None,
             _urgency: is_urgent.then(|| Rc::clone(&self.urgent_calls)),
             _kind: Rc::clone(&self.small_calls),
+            is_lasting: true,
         })
     }
 

@@ -6,14 +6,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use trilith_rpc::pool::Reservation;
 
+use super::stream_output::StreamOutput;
+
 /// The bytes of a stream that are not written yet.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     bytes: AtomicUsize,
     shrunk: Notify,
+    /// The total of the connection, if the stream is long-lived.
+    total: Option<Arc<StreamOutput>>,
 }
 
 impl Backlog {
+    /// The backlog of a long-lived stream, which also counts in the total of its connection.
+    pub(super) fn part_of(total: &Arc<StreamOutput>) -> Backlog {
+        Backlog { bytes: AtomicUsize::new(0), shrunk: Notify::new(), total: Some(Arc::clone(total)) }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::SeqCst)
     }
@@ -21,6 +30,9 @@ impl Backlog {
     /// Counts `bytes`, and keeps their memory, until the result is dropped.
     pub(super) fn add(self: &Arc<Backlog>, bytes: usize, memory: Reservation) -> Unwritten {
         self.bytes.fetch_add(bytes, Ordering::SeqCst);
+        if let Some(total) = &self.total {
+            total.add(bytes);
+        }
         Unwritten { bytes, backlog: Arc::clone(self), _memory: memory }
     }
 
@@ -48,6 +60,9 @@ pub(super) struct Unwritten {
 impl Drop for Unwritten {
     fn drop(&mut self) {
         self.backlog.bytes.fetch_sub(self.bytes, Ordering::SeqCst);
+        if let Some(total) = &self.backlog.total {
+            total.remove(self.bytes);
+        }
         self.backlog.shrunk.notify_one();
     }
 }

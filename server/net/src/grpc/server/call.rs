@@ -141,7 +141,9 @@ impl Requests {
     /// Reads the request of a call without client streaming.
     pub async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
-        self.receive().await?.ok_or_else(missing)
+        let request = self.receive().await?.ok_or_else(missing)?;
+        self.receiver.keep_request()?;
+        Ok(request)
     }
 
     fn log_outcome(&mut self, status: &Status) {

@@ -166,7 +166,7 @@ async fn serve_calls<R: Routes>(
     };
     let mut lost = pin!(ping_until_timeout(ping, options));
     let mut stopped = pin!(shared.stop.wait_owned());
-    let mut evicted = pin!(shared.account.evicted.notified());
+    let mut evicted = pin!(unread_output_eviction(shared));
     let mut displaced = pin!(shared.account.lasting.eviction());
     let mut calls_ended = None;
     let mut stopping = false;
@@ -199,9 +199,7 @@ async fn serve_calls<R: Routes>(
                 continue;
             }
             Some(_) = OptionFuture::from(calls_ended.as_mut()) => return close(&mut connection).await,
-            () = &mut evicted => {
-                return log::warn!("closed a connection that reads no responses, because others need the memory");
-            }
+            () = &mut evicted => return,
             () = &mut lost => {
                 return log::debug!("client connection does not answer keepalive pings: closing it");
             }
@@ -220,6 +218,22 @@ async fn serve_calls<R: Routes>(
             None => return,
         }
     }
+}
+
+/// Completes when the connection must close, because others need the memory of its unread output.
+async fn unread_output_eviction(shared: &Connection) {
+    let account = &shared.account;
+    let unread = tokio::select! {
+        biased;
+        () = account.evicted.notified() => "responses",
+        // The clients of the JSON gateway pay on their own connections.
+        () = account.stream_output.eviction(account.responses.budget()), if !account.is_local.get() => "events",
+    };
+
+    let remote = shared.remote.map_or_else(|| "local".to_owned(), |address| address.to_string());
+    log::warn!(remote = remote.as_str();
+        "closed a connection that reads no {unread}, because others need the memory; \
+         check that client for leaks, or raise the memory limit");
 }
 
 /// Sends a last GOAWAY, without waiting for the client. It names the last call that was read, so the client may repeat

@@ -13,7 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::task::{spawn_local, unconstrained, yield_now};
 
 /// After this many calls have ended, the other tasks of the thread get their turn.
-const CALLS_PER_TURN_MAX: usize = 128;
+pub(super) const CALLS_PER_TURN_MAX: usize = 128;
 
 type Handler = Pin<Box<dyn Future<Output = ()>>>;
 

@@ -11,9 +11,9 @@
 //! All memory of calls is accounted for: [`account`] has the calls themselves, and [`receiver`] their requests. A
 //! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
 //! [`unary`] or other [`large_response`] waits while the budget is full. The [`sender`] of a long-lived stream never
-//! does, and takes smaller steps instead. [`throttle`] and [`uploads`] slow a client down, and [`crate::overload`]
-//! decides when waiting does not help. Streams that stay open, and h2's [`tables`], are [`trilith_rpc::lasting`]
-//! memory.
+//! does, and takes smaller steps instead; [`stream_output`] bounds what those leave unwritten. [`throttle`] and
+//! [`uploads`] slow a client down, and [`crate::overload`] decides when waiting does not help. Streams that stay open,
+//! and h2's [`tables`], are [`trilith_rpc::lasting`] memory.
 
 mod accept;
 mod account;
@@ -36,6 +36,7 @@ mod plain_request;
 mod receiver;
 mod sender;
 mod stop;
+mod stream_output;
 mod stream_turn;
 mod tables;
 mod threads;

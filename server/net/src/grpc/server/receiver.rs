@@ -271,6 +271,21 @@ impl RequestReceiver {
         Ok(Some(message))
     }
 
+    /// Marks the last message as the call's only request. If the call may wait for any time, as for a lock, the
+    /// request becomes lasting memory. Fails if that has no room.
+    pub(super) fn keep_request(&mut self) -> Result<(), Status> {
+        if !self.admission.is_lasting {
+            return Ok(());
+        }
+
+        let bytes = self.memory.bytes();
+        if !self.account.lasting.admits(bytes) {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+        self.memory = self.account.lasting.charge(bytes);
+        Ok(())
+    }
+
     /// Discards all input, and returns what is left of the call's memory.
     pub(super) fn close(self) -> Admission {
         self.admission

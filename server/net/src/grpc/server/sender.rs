@@ -38,7 +38,8 @@ pub struct ResponseSender<'r> {
 impl<'r> ResponseSender<'r> {
     /// Charges all that is sent to `pool`.
     pub fn new(replies: &'r mut Responses, pool: &Arc<Pool>) -> ResponseSender<'r> {
-        ResponseSender { replies, pool: Arc::clone(pool), backlog: Arc::default() }
+        let backlog = Arc::new(Backlog::part_of(&replies.account.stream_output));
+        ResponseSender { replies, pool: Arc::clone(pool), backlog }
     }
 
     /// Sends a whole response.

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pool, Reservation};
 
+use super::handlers::CALLS_PER_TURN_MAX;
+
 /// A stream, and its entry in the index by id.
 const STREAM_BYTES: usize = 400;
 /// The three queued frames of a response: headers, message and trailers.
@@ -33,6 +35,8 @@ struct Level {
 #[derive(Debug)]
 pub(super) struct Tables {
     streams: Level,
+    calls: Level,
+    /// The responses that wait for the client, and whose calls have ended.
     responses: Level,
     frames: Level,
     pool: Arc<Pool>,
@@ -44,6 +48,7 @@ pub(super) struct Tables {
 pub(super) struct Slots {
     tables: Rc<Tables>,
     streams: usize,
+    calls: usize,
     responses: usize,
 }
 
@@ -51,6 +56,7 @@ impl Tables {
     pub(super) fn new(holder: &LastingHolder) -> Rc<Tables> {
         Rc::new(Tables {
             streams: Level::default(),
+            calls: Level::default(),
             responses: Level::default(),
             frames: Level::default(),
             pool: Arc::clone(holder.pool()),
@@ -61,19 +67,26 @@ impl Tables {
     /// Counts a stream that stays open.
     pub(super) fn add_stream(self: &Rc<Tables>) -> Slots {
         self.raise(&self.streams, 1);
-        Slots { tables: Rc::clone(self), streams: 1, responses: 0 }
+        Slots { tables: Rc::clone(self), streams: 1, calls: 0, responses: 0 }
     }
 
-    /// Counts calls whose responses may all be queued at the same time.
-    pub(super) fn add_calls(self: &Rc<Tables>, count: usize) -> Slots {
+    /// Counts a call that ends with its response.
+    pub(super) fn add_call(self: &Rc<Tables>) -> Slots {
+        self.raise(&self.streams, 1);
+        self.raise(&self.calls, 1);
+        Slots { tables: Rc::clone(self), streams: 1, calls: 1, responses: 0 }
+    }
+
+    /// Counts responses that h2 cannot write yet.
+    pub(super) fn add_responses(self: &Rc<Tables>, count: usize) -> Slots {
         self.raise(&self.streams, count);
         self.raise(&self.responses, count);
-        Slots { tables: Rc::clone(self), streams: count, responses: count }
+        Slots { tables: Rc::clone(self), streams: count, calls: 0, responses: count }
     }
 
     /// Whether any call is in progress, apart from streams that stay open.
     pub(super) fn has_calls(&self) -> bool {
-        self.responses.now.get() > 0
+        self.calls.now.get() > 0 || self.responses.now.get() > 0
     }
 
     /// Whether further frames must wait for [`Tables::frames_taken`].
@@ -98,8 +111,10 @@ impl Tables {
         }
 
         level.peak.set(level.now.get());
+        // The connection writes after each turn of its calls. Only a client that does not read makes more pile up.
+        let responses = self.calls.peak.get().min(CALLS_PER_TURN_MAX).max(self.responses.peak.get());
         let bytes = self.streams.peak.get() * STREAM_BYTES
-            + self.responses.peak.get() * RESPONSE_BYTES
+            + responses * RESPONSE_BYTES
             + self.frames.peak.get() * FRAME_BYTES;
         self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
     }
@@ -108,6 +123,25 @@ impl Tables {
 impl Drop for Slots {
     fn drop(&mut self) {
         self.tables.streams.now.update(|now| now - self.streams);
+        self.tables.calls.now.update(|now| now - self.calls);
         self.tables.responses.now.update(|now| now - self.responses);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_is_charged_for_the_responses_of_one_turn_unless_they_pile_up() {
+        let pool = Pool::new(1 << 30);
+        let tables = Tables::new(&LastingHolder::new(&pool, None));
+        let streams_bytes = 1000 * STREAM_BYTES - INITIAL_BYTES;
+
+        drop((0..1000).map(|_| tables.add_call()).collect::<Vec<_>>());
+        assert_eq!(pool.used(), streams_bytes + CALLS_PER_TURN_MAX * RESPONSE_BYTES);
+
+        drop(tables.add_responses(1000));
+        assert_eq!(pool.used(), streams_bytes + 1000 * RESPONSE_BYTES);
     }
 }

@@ -145,7 +145,8 @@ impl Execution {
         };
 
         // While an earlier response is unsent, those since then are likely to wait in h2 too. Their calls have ended.
-        let queued = account.tables.add_calls(if account.responses.held() > 0 { responses - 1 } else { 0 });
+        let queued =
+            account.tables.add_responses(if account.responses.held() > 0 { responses - 1 } else { 0 });
         let memory = account.responses.charge(bytes);
         Some(Box::pin(send_tracked(Rc::clone(account), stream, response, memory, queued)))
     }

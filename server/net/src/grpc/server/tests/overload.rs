@@ -15,6 +15,8 @@ const MEMORY: usize = 4 * MIB * 16 / 5;
 /// Four such requests make the budget short.
 const LARGE: usize = 400_000;
 const RENEWALS: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const EVENT_BYTES: usize = 100_000;
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 #[derive(Debug, Clone)]
@@ -30,6 +32,18 @@ struct Service {
 impl Service {
     fn started(&self) -> Vec<i64> {
         self.started.lock().unwrap().clone()
+    }
+
+    /// Serves a call like a watch stream with one large event.
+    fn send_event(&self, call: Call) {
+        let Service { pools, started, .. } = self.clone();
+        call.server_streaming(async move |request: KeyValue, responses: &mut Responses| {
+            let mut sender = ResponseSender::new(responses, pools.budget());
+            started.lock().unwrap().push(request.version);
+            sender.queue(vec![Response::of(&pair(EVENT_BYTES)).into()]).await?;
+            sender.written().await;
+            Ok(())
+        });
     }
 }
 
@@ -101,6 +115,7 @@ impl Routes for Service {
                     }
                 })
             }
+            WATCH => self.send_event(call),
             RENEWALS => self.others.route("/t.T/Chat", call),
             STATUS => self.others.route("/t.T/Echo", call),
             _ => self.others.route(path, call),
@@ -586,6 +601,38 @@ fn stalled_downloads_give_way() {
         }
         resets.dedup();
         assert_eq!(resets, [Some(h2::Reason::ENHANCE_YOUR_CALM)]);
+    });
+}
+
+#[test]
+fn the_connection_whose_stalled_streams_fill_the_budget_is_closed() {
+    with_service(async |address, service| {
+        let mut slow = connect(address).await;
+        let slow_stream = send(&mut slow, WATCH, &[], request(1, 0)).await;
+        let mut stalled = connect(address).await;
+        let mut stalled_streams = Vec::new();
+        for _ in 0..50 {
+            stalled_streams.push(send(&mut stalled, WATCH, &[], request(2, 0)).await);
+        }
+        until(|| service.started().len() == 51).await;
+        assert!(service.pools.budget().used() > 4 * MIB);
+
+        assert_eq!(connect(address).await.call("/t.T/List", &[], request(3, 0)).await.code, 0);
+        until(|| service.pools.budget().used() < 2 * EVENT_BYTES).await;
+        assert_eq!(finish(slow_stream).await.responses, [Response::of(&pair(EVENT_BYTES)).0]);
+    });
+}
+
+#[test]
+fn the_request_of_a_call_that_waits_for_a_lock_is_lasting_memory() {
+    with_service(async |address, service| {
+        let waiting = call(&mut connect(address).await, "/v3lockpb.Lock/Lock", request(1, LARGE)).await;
+        until(|| service.started() == [1]).await;
+        assert_eq!(service.pools.budget().used(), 0);
+        assert!(service.pools.connections.used() > LARGE);
+
+        service.release.add_permits(1);
+        assert_all_succeed(vec![waiting]).await;
     });
 }
 

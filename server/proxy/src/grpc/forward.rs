@@ -8,11 +8,11 @@ use std::sync::Arc;
 use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
 use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::server::{Call, Requests, ResponseSender, Responses};
-use trilith_rpc::pool::Pool;
+use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::status::{self, Status};
 
 use super::messages::Messages;
-use super::upstream::Upstream;
+use super::upstream::{Upstream, WINDOW_BYTES_MIN};
 use super::watermark::Watermark;
 
 /// The methods of the Auth service that change no permission.
@@ -29,7 +29,9 @@ pub(crate) fn forward(
     let (upstream, watermark, pool, path) =
         (upstream.clone(), watermark.clone(), Arc::clone(pool), path.to_owned());
     let metadata = take_metadata(&mut call);
+    let window_memory = charge_window(&path, &call);
     call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
+        let _window_memory = window_memory;
         let request = requests.single().await?;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
         sender.send_only(request)?;
@@ -42,6 +44,12 @@ pub(crate) fn forward(
         )
         .await
     });
+}
+
+/// Charges an observer for its window to the cluster. One write can fill the windows of all observers at once, so each
+/// pays in advance.
+pub(super) fn charge_window(path: &str, call: &Call) -> Option<Reservation> {
+    (path == "/v3electionpb.Election/Observe").then(|| call.lasting_holder().charge(WINDOW_BYTES_MIN))
 }
 
 /// The headers of a call that pass to the cluster.

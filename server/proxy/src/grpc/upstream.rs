@@ -33,7 +33,7 @@ const METADATA_BYTES_MAX: usize = 64 << 10;
 /// What HTTP/2 adds to the size of each header.
 const HEADER_OVERHEAD_BYTES: usize = 32;
 /// The window of a call is at least one DATA frame, and at most a value of the default maximum size.
-const WINDOW_BYTES_MIN: usize = 16 << 10;
+pub(super) const WINDOW_BYTES_MIN: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 1536 << 10;
 /// Windows shrink no further beyond this many calls, since most of those are idle watches.
 const WINDOW_CALLS_MAX: usize = 1280;

@@ -29,7 +29,7 @@ use self::cluster::{Cluster, RANGE, TXN};
 use self::keys::Keyed;
 use self::leasing::Leasing;
 use self::ordering::{Ordering, linearize_range, linearize_txn};
-use super::forward::{self, forward, take_metadata};
+use super::forward::{self, charge_window, forward, take_metadata};
 use super::messages::{MessageStart, Messages, fits};
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
@@ -157,7 +157,9 @@ impl Kv {
         keyed: fn(&mut A) -> Option<&mut R::Response>,
     ) {
         let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
+        let window_memory = charge_window(&path, &call);
         call.server_streaming(async move |request: R, replies: &mut Responses| {
+            let _window_memory = window_memory;
             let Cluster { watermark, namespace, pool, .. } = &cluster;
             let mut sender = ResponseSender::new(replies, pool);
             let mut messages = Messages::new(cluster.open(&path, &metadata, request).await?);

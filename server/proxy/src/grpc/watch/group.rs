@@ -3,14 +3,16 @@
 //! A watcher lags if the feed has passed its next revision. The group has a catch-up exactly while a watcher lags.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Wake, Waker};
 
 use tokio::sync::mpsc::UnboundedSender;
 use trilith_net::feed::Reader;
-use trilith_net::grpc::server::ResponseSender;
+use trilith_net::grpc::server::{ResponseSender, StreamTurn};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use trilith_rpc::allowance;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
@@ -42,6 +44,7 @@ impl Wake for Schedule {
 /// The response side of a client's stream.
 pub(super) struct Output<'r> {
     pub(super) sender: ResponseSender<'r>,
+    pub(super) turn: &'r StreamTurn,
     /// Events from this revision on are held back, because a progress response must precede them.
     pub(super) hold_from: i64,
     /// The revision of the last event that a relay has delivered. A relay cannot hold events back.
@@ -235,8 +238,27 @@ impl Group {
         Ok(())
     }
 
-    /// Sends a batch to each watcher that it continues without a gap.
+    /// Sends a batch as one step of the stream. While memory is scarce, a costly step waits for its turn.
     async fn deliver(
+        &mut self,
+        batch: &Batch,
+        is_history: bool,
+        output: &mut Output<'_>,
+    ) -> Result<(), Status> {
+        let copied_bytes = batch.bytes().saturating_mul(self.watchers.len());
+        let is_costly = batch.is_dropped || copied_bytes > allowance::CHEAP_STEP_BYTES_MAX;
+        poll_fn(|cx| output.turn.poll_begin(cx, || is_costly)).await;
+
+        self.send_batch(batch, is_history, output).await?;
+        if output.turn.is_needed() || allowance::needs_turns(&output.sender.pool) {
+            output.sender.written().await;
+        }
+        output.turn.end();
+        Ok(())
+    }
+
+    /// Sends a batch to each watcher that it continues without a gap.
+    async fn send_batch(
         &mut self,
         batch: &Batch,
         is_history: bool,

@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::future::ready;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Wake;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use trilith_net::grpc::server::{Requests, ResponseSender, Responses};
+use trilith_net::grpc::server::{Requests, ResponseSender, Responses, StreamTurn};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -78,12 +79,13 @@ pub(super) async fn serve(
 
     let (schedule, scheduled) = unbounded_channel();
     let sender = ResponseSender::new(replies, &context.budget);
+    let turn = StreamTurn::new(&context.budget, holder.clone());
     let mut stream = Stream {
         context,
         feeds,
         identity,
         holder,
-        output: Output { sender, hold_from: i64::MAX, relayed: 0 },
+        output: Output { sender, turn: &turn, hold_from: i64::MAX, relayed: 0 },
         groups: HashMap::new(),
         ids: HashMap::new(),
         next_id: 0,
@@ -92,19 +94,7 @@ pub(super) async fn serve(
         schedule,
         scheduled,
     };
-
-    let mut reading = true;
-    loop {
-        tokio::select! {
-            round = next_round(requests), if reading => {
-                let round = round?;
-                reading = !round.is_empty();
-                // Boxed, so that idle streams stay small.
-                Box::pin(stream.handle_round(round)).await?;
-            }
-            Some(topic) = stream.scheduled.recv() => stream.run(&topic).await?,
-        }
-    }
+    turn.run(pin!(stream.serve(requests))).await
 }
 
 /// Waits for a request, and adds those that have already arrived. Empty after a half-close. Cancel safe.
@@ -123,6 +113,21 @@ async fn next_round(requests: &mut Requests) -> Result<Vec<WatchRequest>, Status
 }
 
 impl Stream<'_> {
+    async fn serve(&mut self, requests: &mut Requests) -> Result<(), Status> {
+        let mut reading = true;
+        loop {
+            tokio::select! {
+                round = next_round(requests), if reading => {
+                    let round = round?;
+                    reading = !round.is_empty();
+                    // Boxed, so that idle streams stay small.
+                    Box::pin(self.handle_round(round)).await?;
+                }
+                Some(topic) = self.scheduled.recv() => self.run(&topic).await?,
+            }
+        }
+    }
+
     async fn handle_round(&mut self, mut round: Vec<WatchRequest>) -> Result<(), Status> {
         // One response serves consecutive progress requests.
         round.dedup_by(|a, b| matches!(a.request_union, Some(RequestUnion::ProgressRequest(_))) && a == b);

@@ -3,6 +3,7 @@
 //! The same flags start a real etcd and Trilith, so harnesses treat both alike.
 
 use std::cell::Cell;
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::os::unix::process::ExitStatusExt;
@@ -197,7 +198,16 @@ impl Launch {
 
     /// Starts the gRPC proxy of `binary` in front of the running server, and waits until it answers a read.
     pub async fn start_proxy(&self, binary: &Path) -> Result<Member> {
-        let (mut command, client) = (Command::new(binary), free_address());
+        self.start_proxy_through(&[], binary).await
+    }
+
+    /// Like [`Launch::start_proxy`], behind a command such as one that enters a cgroup.
+    pub async fn start_proxy_through(&self, prefix: &[String], binary: &Path) -> Result<Member> {
+        let mut words = prefix.iter().map(OsStr::new).chain([binary.as_os_str()]);
+        let mut command = Command::new(words.next().expect("the binary is one word"));
+        command.args(words);
+
+        let client = free_address();
         // Without an advertised URL, the proxy passes the cluster's member list on.
         command.env_clear().args(["grpc-proxy", "start", "--advertise-client-url="]);
         command.arg(format!("--endpoints={}", self.client)).arg(format!("--listen-addr={client}"));

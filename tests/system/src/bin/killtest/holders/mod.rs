@@ -50,6 +50,8 @@ enum Load {
     ProxyLeak,
     StalledSnapshots,
     FanOut,
+    ProxyFanOut,
+    GatewayFanOut,
     ObserverLeak,
 }
 
@@ -77,6 +79,14 @@ impl Load {
                 println!("    writes that wake all streams");
                 timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_all(target, args.memory_mib)).await?
             }
+            Load::ProxyFanOut => {
+                println!("    a write that wakes all streams of the proxy");
+                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_clients(target, args.memory_mib)).await?
+            }
+            Load::GatewayFanOut => {
+                println!("    a write that wakes stalled clients of the gateway");
+                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_json_clients(target, args.memory_mib)).await?
+            }
             Load::ObserverLeak => {
                 println!("    leaked observers of large values");
                 timeout(FIXED_ROUND_TIMEOUT, observers::leak(target, args.memory_mib)).await?
@@ -98,6 +108,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::StalledSnapshots,
         Load::FanOut,
         Load::ObserverLeak,
+        Load::ProxyFanOut,
+        Load::GatewayFanOut,
     ]);
 
     let mut failures = 0;

@@ -30,8 +30,9 @@ pub(super) struct Target {
     /// Declared after the member, because its process must end first.
     cgroup: Cgroup,
     metrics: SocketAddr,
-    /// A gRPC proxy in front of the member. It has no memory limit.
+    /// A gRPC proxy in front of the member, with the same memory limit.
     proxy: Member,
+    proxy_cgroup: Cgroup,
     pub(super) dialer: Dialer,
 }
 
@@ -80,11 +81,12 @@ impl Target {
             format!("--key-file={}", dir.join("server.key").display()),
         ]);
         let member = launch.start().await?;
-        let proxy = launch.start_proxy(server).await?;
+        let proxy_cgroup = Cgroup::memory("holders-proxy", limit_bytes)?;
+        let proxy = launch.start_proxy_through(&proxy_cgroup.command_prefix(), server).await?;
 
         let token = enable_authentication(Client::connect(launch.client).await?).await?;
         let dialer = Dialer { plain: launch.client, secure, tls, token };
-        Ok(Target { member, cgroup, metrics, proxy, dialer })
+        Ok(Target { member, cgroup, metrics, proxy, proxy_cgroup, dialer })
     }
 
     pub(super) async fn connect_through_proxy(&self) -> Result<Client> {
@@ -103,12 +105,20 @@ impl Target {
         if self.cgroup.oom_killed()? {
             return Err("the member was killed for lack of memory".into());
         }
+        if self.proxy_cgroup.oom_killed()? {
+            return Err("the proxy was killed for lack of memory".into());
+        }
         match self.member.try_wait()? {
             Some(status) => {
                 Err(format!("the member exited with {status}: {}", self.member.log_tail()).into())
             }
             None => Ok(()),
         }
+    }
+
+    /// Whether the member has just closed a connection for its memory.
+    pub(super) fn has_evicted(&self) -> bool {
+        self.member.log_tail().contains("closing the connection that holds the most memory")
     }
 
     pub(super) fn resident_bytes(&self) -> Result<u64> {

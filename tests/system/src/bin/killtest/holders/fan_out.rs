@@ -19,8 +19,6 @@ const OBSERVERS_PER_MIB: u64 = 4;
 const WATCH_STREAMS_PER_MIB: u64 = 64;
 /// Each stream copies the small values until it stalls. The large one is for streams that have not stalled by then.
 const VALUE_BYTES: [usize; 6] = [3400, 3900, 3900, 3900, 3900, 300_000];
-/// Nearly as many as the proxy admits.
-const PROXY_STREAMS_PER_MIB: u64 = 58;
 const STREAMS_PER_PROXY_CLIENT: u64 = 100;
 /// Fewer than the member admits while they are idle, and more than fit once they stall.
 const JSON_CLIENTS_PER_MIB: u64 = 12;
@@ -58,16 +56,9 @@ pub(super) async fn wake_all(target: &Target, memory_mib: u64) -> Result<()> {
 }
 
 /// Clients of the proxy take each event.
-pub(super) async fn wake_proxy_clients(target: &Target, memory_mib: u64) -> Result<()> {
+pub(super) async fn wake_proxy_clients(target: &Target) -> Result<()> {
     let mut bystander = target.connect_through_proxy().await?;
-    let mut streams = Vec::new();
-    for _ in 0..memory_mib * PROXY_STREAMS_PER_MIB / STREAMS_PER_PROXY_CLIENT {
-        let mut client = target.connect_through_proxy().await?;
-        for _ in 0..STREAMS_PER_PROXY_CLIENT {
-            streams.push(client.stream(path::WATCH).await?);
-            watch(&mut streams, &[KEY.to_owned()]).await?;
-        }
-    }
+    let streams = fill_proxy(target).await?;
 
     let _: PutResponse = bystander.call(path::PUT, &put(100_000)).await?;
     let receive = async |mut stream: Stream| match stream.next::<WatchResponse>().await? {
@@ -77,6 +68,21 @@ pub(super) async fn wake_proxy_clients(target: &Target, memory_mib: u64) -> Resu
     let receivers: JoinSet<_> = streams.into_iter().map(receive).collect();
     receivers.join_all().await.into_iter().collect::<Result<()>>()?;
     serve(bystander).await
+}
+
+/// Opens streams with one watcher each, until the proxy refuses one.
+async fn fill_proxy(target: &Target) -> Result<Vec<Stream>> {
+    let mut streams = Vec::new();
+    loop {
+        let mut client = target.connect_through_proxy().await?;
+        for _ in 0..STREAMS_PER_PROXY_CLIENT {
+            let mut stream = [client.stream(path::WATCH).await?];
+            if watch(&mut stream, &[KEY.to_owned()]).await.is_err() {
+                return Ok(streams);
+            }
+            streams.extend(stream);
+        }
+    }
 }
 
 /// Clients of the JSON gateway stop reading. New clients must still be served.

@@ -81,7 +81,7 @@ impl Load {
             }
             Load::ProxyFanOut => {
                 println!("    a write that wakes all streams of the proxy");
-                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_clients(target, args.memory_mib)).await?
+                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_clients(target)).await?
             }
             Load::GatewayFanOut => {
                 println!("    a write that wakes stalled clients of the gateway");

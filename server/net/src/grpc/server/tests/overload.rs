@@ -340,7 +340,7 @@ fn the_large_requests_of_the_largest_holder_are_refused_first() {
         let _renewals = busy.start(RENEWALS, &[]).await;
         let mut calls = Vec::new();
         while !service.pools.budget().is_short() {
-            calls.push(call(&mut busy, "/v3lockpb.Lock/Lock", request(1, LARGE)).await);
+            calls.push(call(&mut busy, "/t.T/Hold", request(1, LARGE)).await);
             until(|| service.started().len() == calls.len()).await;
         }
         let excess = call(&mut busy, "/t.T/Hold", request(1, LARGE)).await;

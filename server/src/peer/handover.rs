@@ -3,34 +3,57 @@
 //! Raft drops the proposals that reach a leader during a transfer. So the leader first has every healthy member hold
 //! back its clients' new writes, and finish those in flight. A member resumes by itself in the next term, or after a
 //! time limit, so a leader that dies meanwhile leaves nothing behind.
+//!
+//! A new leader needs new connections, for lease renewals and snapshots. Open ones prove nothing about those, since
+//! they outlive an expired certificate or a change of a firewall. So the members try new ones before anything else.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::{join_all, try_join_all};
 use http::{HeaderMap, Method};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trilith_member::core::Handle;
 use trilith_member::priority::{Decision, is_eligible};
+use trilith_net::http::client::call;
 use trilith_rpc::status::{self, Status};
 
-use super::headers::id_in;
+use super::codec::Kind;
+use super::headers::{id_in, ids_in};
 use super::link::SHORT_RESPONSE_BYTES_MAX;
-use super::probe::{REPORT_HEADER, probe, report_in};
+use super::probe::{self, REPORT_HEADER, report_in};
 use super::registry::Registry;
 
 pub(super) const PATH: &str = "/raft/handover";
-/// The term for whose rest the receiver pauses its writes, in hex. 0 only exchanges reports.
+/// The term for whose rest the receiver pauses its writes, in hex. Earlier builds send 0 for no pause.
 const PAUSE_HEADER: &str = "x-trilith-pause-term";
+/// A member to which the receiver opens a new connection, in hex. The header may be repeated.
+const DIAL_HEADER: &str = "x-trilith-dial";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for the writes in flight. The rest of the pause is for the transfer.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// A candidate's last probes end in time for its response to reach the leader.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
+/// The time for a new connection in each direction, with their TLS handshakes and requests.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a candidate is passed over after a new connection has failed. The next best one settles within this time.
+const PASS_OVER_TIME: Duration = Duration::from_secs(10);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const LINK_ADVICE: &str = "check peer certificates and firewalls";
+
+/// The candidates that are passed over, and until when.
+type PassedOver = BTreeMap<u64, Duration>;
+
+/// What a peer does before it responds with its report.
+pub(super) enum Task {
+    None,
+    /// Opens a new connection to each of these members.
+    Dial(Vec<u64>),
+    /// Pauses its writes for the rest of this term.
+    Pause(u64),
+}
 
 /// This member's report, as the value of its header.
 pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
@@ -47,15 +70,24 @@ pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
 /// Checks for a better leader whenever this member leads. Never returns.
 pub(super) async fn run(registry: &Registry, core: &Handle) {
     let mut previous = Decision::Stay;
+    let mut passed_over = PassedOver::new();
     loop {
         let commit = core.status().commit;
         sleep(CHECK_INTERVAL).await;
 
-        let decision = decide(registry, core, commit);
+        passed_over.retain(|_, until| core.now() < *until);
+        let decision = decide(registry, core, commit, &passed_over);
         match decision {
             Decision::HandOver(successor) => {
                 let id = format!("{successor:x}");
-                match hand_over(registry, core, successor, commit).await {
+                let outcome = match try_new_connections(registry, core, successor).await {
+                    Ok(()) => hand_over(registry, core, successor, commit, &passed_over).await,
+                    Err(error) => {
+                        passed_over.insert(successor, core.now() + PASS_OVER_TIME);
+                        Err(error)
+                    }
+                };
+                match outcome {
                     Ok(()) => log::info!("transferee-member-id" = id.as_str();
                         "transferred leadership to a member with a higher priority"),
                     Err(error) => log::warn!("transferee-member-id" = id.as_str(), error:%;
@@ -77,14 +109,15 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
     }
 }
 
-fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
+fn decide(registry: &Registry, core: &Handle, commit: u64, passed_over: &PassedOver) -> Decision {
     let status = core.status();
     if status.leader != status.member_id {
         return Decision::Stay;
     }
 
     let connected = registry.connected_peers();
-    registry.link.policy().decide(core.now(), status.term, &connected, |id| is_eligible(core, commit, id))
+    let is_candidate = |id| !passed_over.contains_key(&id) && is_eligible(core, commit, id);
+    registry.link.policy().decide(core.now(), status.term, &connected, is_candidate)
 }
 
 /// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
@@ -93,51 +126,121 @@ pub(super) async fn resign(registry: &Registry, core: &Handle) {
     let commit = core.status().commit;
     let connected = registry.connected_peers();
     let successor = registry.link.policy().best_above(0, &connected, |id| is_eligible(core, commit, id));
-    if let Some(successor) = successor {
-        log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
-        let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
+    let Some(successor) = successor else { return };
+
+    let id = format!("{successor:x}");
+    if let Err(error) = try_new_connections(registry, core, successor).await {
+        return log::warn!("transferee-member-id" = id.as_str(), error:%;
+            "cannot transfer leadership to the member with the highest priority; choosing by the log");
     }
+    log::info!("transferee-member-id" = id.as_str(); "leadership transfer starting");
+    let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
 }
 
-async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {
+/// The peers that take part in a handover. The report of a member that has just gone silent is still a healthy one.
+fn participants(registry: &Registry) -> Vec<u64> {
+    let connected = registry.connected_peers();
+    registry.link.policy().healthy_peers().filter(|id| connected.contains(id)).collect()
+}
+
+/// Has all participants dial the successor, and the successor all connected members.
+async fn try_new_connections(registry: &Registry, core: &Handle, successor: u64) -> Result<(), String> {
+    let mut others = registry.connected_peers();
+    others.retain(|id| *id != successor);
+    others.push(registry.link.options.member_id);
+
+    let ask = async |id: u64| {
+        let targets = if id == successor { others.clone() } else { vec![successor] };
+        exchange(registry, core, id, &Task::Dial(targets)).await
+    };
+    let asked = try_join_all(participants(registry).into_iter().map(ask));
+    tokio::try_join!(dial(registry, successor), asked).map(drop)
+}
+
+/// Makes a request on a new connection, unless the member was removed.
+async fn dial(registry: &Registry, id: u64) -> Result<(), String> {
+    let Some(peer) = registry.peer(id) else { return Ok(()) };
+    let link = &registry.link;
+    let deadline = Instant::now() + DIAL_TIMEOUT;
+    let request = link.request(Method::GET, probe::PATH);
+    let response = call(
+        &link.options.dialer,
+        &peer.url(),
+        request,
+        Bytes::new(),
+        DIAL_TIMEOUT,
+        SHORT_RESPONSE_BYTES_MAX,
+    )
+    .await;
+    let (head, _) = response
+        .map_err(|error| format!("cannot open a new connection to member {id:x}: {error}; {LINK_ADVICE}"))?;
+    if report_in(&head.headers).is_some() {
+        return Ok(());
+    }
+
+    // etcd cannot be asked to dial, but it replaces a stream that ends. Only a leader uses that of appends.
+    peer.close_stream(Kind::MsgApp);
+    let replaced = async {
+        while !peer.has_streams() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let outcome = timeout_at(deadline, replaced).await;
+    outcome.map_err(|_| format!("member {id:x} opens no new connection to this one; {LINK_ADVICE}"))
+}
+
+async fn hand_over(
+    registry: &Registry,
+    core: &Handle,
+    successor: u64,
+    commit: u64,
+    passed_over: &PassedOver,
+) -> Result<(), String> {
     let term = core.status().term;
-    let peers: Vec<u64> = registry.link.policy().healthy_peers().collect();
-    let exchange_all = |term| join_all(peers.iter().map(move |id| exchange(registry, core, *id, term)));
-    let (own, others) = tokio::join!(pause_writes(core, term, false), exchange_all(term));
+    let peers = participants(registry);
+    let pause = Task::Pause(term);
+    let exchange_all = |task| join_all(peers.iter().map(move |id| exchange(registry, core, *id, task)));
+    let (own, others) = tokio::join!(pause_writes(core, term, false), exchange_all(&pause));
 
     let own = own.map_err(|error| format!("this member did not finish its writes: {error}"));
     let paused = others.into_iter().fold(own, Result::and);
     paused.inspect_err(|_| registry.link.policy().postpone(core.now()))?;
 
     // The responses have brought current reports.
-    if decide(registry, core, commit) != Decision::HandOver(successor) {
+    if decide(registry, core, commit, passed_over) != Decision::HandOver(successor) {
         registry.link.policy().postpone(core.now());
         return Err("the cluster has changed meanwhile".to_owned());
     }
     registry.link.policy().begin_cooldown(core.now());
     // The peers learn of the cooldown at once, since this member may restart before their next probe.
-    let (transfer, _) = tokio::join!(core.transfer_leader(successor), exchange_all(0));
+    let (transfer, _) = tokio::join!(core.transfer_leader(successor), exchange_all(&Task::None));
     transfer.map_err(|error| error.to_string())
 }
 
-/// Exchanges reports with a peer, unless it was removed. With a `pause_term`, the peer first pauses its writes.
-pub(super) async fn exchange(
-    registry: &Registry,
-    core: &Handle,
-    id: u64,
-    pause_term: u64,
-) -> Result<(), String> {
+/// Has a peer carry out a task, and exchanges reports with it, unless it was removed.
+pub(super) async fn exchange(registry: &Registry, core: &Handle, id: u64, task: &Task) -> Result<(), String> {
     let Some(peer) = registry.peer(id) else { return Ok(()) };
-    let (link, url, report) = (&registry.link, peer.url(), own_report(registry, core));
+    let link = &registry.link;
+    let report = own_report(registry, core);
     let request = || {
         let request = link.request(Method::POST, PATH).header(REPORT_HEADER, &report);
-        request.header(PAUSE_HEADER, format!("{pause_term:x}"))
+        match task {
+            Task::None => request,
+            Task::Dial(ids) => {
+                ids.iter().fold(request, |request, id| request.header(DIAL_HEADER, format!("{id:x}")))
+            }
+            Task::Pause(term) => request.header(PAUSE_HEADER, format!("{term:x}")),
+        }
     };
+    let (limit, failure) = match task {
+        Task::Dial(_) => (DIAL_TIMEOUT + DRAIN_TIMEOUT, "did not confirm its links"),
+        Task::None | Task::Pause(_) => (DRAIN_TIMEOUT, "did not finish its writes"),
+    };
+
     let dialer = &link.options.dialer;
     let response =
-        link.pool.call(dialer, &url, request, Bytes::new(), DRAIN_TIMEOUT, SHORT_RESPONSE_BYTES_MAX).await;
-
-    let (head, _) = response.map_err(|error| format!("member {id:x} did not finish its writes: {error}"))?;
+        link.pool.call(dialer, &peer.url(), request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
+    let (head, _) = response.map_err(|error| format!("member {id:x} {failure}: {error}"))?;
     link.policy().observe(core.now(), id, report_in(&head.headers));
     Ok(())
 }
@@ -150,24 +253,18 @@ pub(super) async fn respond(
     headers: &HeaderMap,
 ) -> Result<(), Status> {
     registry.link.policy().observe(core.now(), from, report_in(headers));
-    let (status, is_candidate) = (core.status(), registry.link.policy().outranks(from));
+
+    let targets: BTreeSet<u64> = ids_in(headers, DIAL_HEADER).collect();
+    let dialed = try_join_all(targets.into_iter().map(|id| dial(registry, id))).await;
+    dialed.map_err(Status::internal)?;
+
+    let status = core.status();
+    let is_candidate = registry.link.policy().outranks(from);
     match id_in(headers, PAUSE_HEADER).unwrap_or(0) {
         0 => Ok(()),
-        term if (term, from) == (status.term, status.leader) => {
-            let probes = OptionFuture::from(is_candidate.then(|| probe_again(registry, core)));
-            let (paused, _) = tokio::join!(pause_writes(core, term, is_candidate), probes);
-            paused
-        }
+        term if (term, from) == (status.term, status.leader) => pause_writes(core, term, is_candidate).await,
         _ => Err(status::LEADER_CHANGED),
     }
-}
-
-/// Updates the peers that this member reports as reached. Its routine probes notice a failed link only after seconds.
-async fn probe_again(registry: &Registry, core: &Handle) {
-    let connected = registry.connected_peers();
-    let reached = registry.link.policy().report(core.now(), true, &connected).reached;
-    let peers: Vec<_> = reached.into_iter().filter_map(|id| registry.peer(id)).collect();
-    join_all(peers.iter().map(|peer| probe(&registry.link, peer, PROBE_TIMEOUT))).await;
 }
 
 /// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones. A candidate for

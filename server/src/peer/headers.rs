@@ -17,6 +17,11 @@ pub(super) fn id_in(headers: &HeaderMap, name: &str) -> Option<u64> {
     u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok()
 }
 
+/// The ids in all headers of this name.
+pub(super) fn ids_in(headers: &HeaderMap, name: &str) -> impl Iterator<Item = u64> {
+    headers.get_all(name).iter().filter_map(|value| u64::from_str_radix(value.to_str().ok()?, 16).ok())
+}
+
 /// Whether a header has this id. Like etcd, it compares the strings.
 pub(super) fn has_id(headers: &HeaderMap, name: &str, id: u64) -> bool {
     headers.get(name).is_some_and(|value| *value == format!("{id:x}"))

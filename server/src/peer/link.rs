@@ -344,6 +344,13 @@ impl Peer {
         }
     }
 
+    /// Ends a stream, if it is open. The peer then dials again.
+    pub(super) fn close_stream(&self, kind: Kind) {
+        if let Some(queue) = locked(&self.streams)[kind as usize].take() {
+            queue.close();
+        }
+    }
+
     /// Whether the peer has both streams open.
     pub(super) fn has_streams(&self) -> bool {
         locked(&self.streams).iter().all(Option::is_some)

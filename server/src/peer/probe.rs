@@ -12,6 +12,7 @@ use trilith_net::http::client::IO_TIMEOUT;
 use super::PeerError;
 use super::link::{Link, Peer, SHORT_RESPONSE_BYTES_MAX};
 
+pub(super) const PATH: &str = "/raft/probing";
 /// Carries a [`Report`] in the responses to probes, and in both directions of `POST /raft/handover`.
 pub(super) const REPORT_HEADER: &str = "x-trilith-leadership";
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
@@ -41,8 +42,8 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
 }
 
 /// Probes once, and tells the policy the outcome.
-pub(super) async fn probe(link: &Link, peer: &Peer, limit: Duration) -> Result<(), PeerError> {
-    let request = || Request::get("/raft/probing");
+async fn probe(link: &Link, peer: &Peer, limit: Duration) -> Result<(), PeerError> {
+    let request = || Request::get(PATH);
     let dialer = &link.options.dialer;
     let response =
         link.pool.call(dialer, &peer.url(), request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;

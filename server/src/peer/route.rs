@@ -68,7 +68,7 @@ pub(super) async fn respond(
         progress::PATH => own_progress(&registry, &request).await,
         handover::PATH => prepare_handover(&registry, &request).await,
         report::PATH => member_report(&registry, &request).await,
-        "/raft/probing" => Ok(with_report(&registry, probing())),
+        probe::PATH => Ok(with_report(&registry, probing())),
         "/version" => versions(&registry, &request),
         "/members" => member_list(&registry, &request),
         "/members/hashkv" => hash_kv(&registry, request).await,

@@ -296,9 +296,9 @@ impl Transport {
     /// Counts a `move-leader` as a handover, and tells the new leader. If that fails, its next probe tells it.
     pub(crate) async fn record_move(&self, core: &Handle, leader: u64) {
         // Just after its start, this member may not know how many handovers there have been.
-        let _ = handover::exchange(&self.0, core, leader, 0).await;
+        let _ = handover::exchange(&self.0, core, leader, &handover::Task::None).await;
         self.0.link.policy().begin_cooldown(core.now());
-        let _ = handover::exchange(&self.0, core, leader, 0).await;
+        let _ = handover::exchange(&self.0, core, leader, &handover::Task::None).await;
     }
 
     /// Asks whether a peer can serve clients. Does not need the transport's thread.

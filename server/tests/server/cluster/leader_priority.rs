@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::future::join_all;
 use rustix::process::Signal;
 use trilith_proto::etcdserverpb as pb;
+use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 
 use super::partition::linked;
 use crate::support::cluster::{Cluster, call, new_launches, put, until};
@@ -89,6 +90,42 @@ fn the_preferred_member_takes_over_only_when_all_others_can_dial_it() {
     });
 
     cluster.members[0].as_ref().unwrap().wait_for("lacks a link to another member");
+    assert_eq!(block_on(cluster.leader()), 0);
+
+    network.heal();
+    block_on(until(async || (cluster.leader().await == 2).then_some(())));
+}
+
+#[test]
+fn open_connections_to_the_preferred_member_do_not_prove_that_it_can_be_dialed() {
+    let (cluster, network) = linked("no-new-connections");
+    let (follower, preferred) = (cluster.ids[1], cluster.ids[2]);
+    network.block_dialing(follower, preferred);
+    // The first member wins the only election.
+    let cluster = cluster.start_each(|at| {
+        vec![
+            format!("--election-timeout={}", if at == 0 { 3000 } else { 50_000 }),
+            format!("--initial-election-tick-advance={}", at == 0),
+            format!("--trilith-leader-priority={}", at / 2),
+        ]
+    });
+    let set_alarm = |action: AlarmAction| {
+        let alarm = pb::AlarmType::Nospace.into();
+        let request = pb::AlarmRequest { action: action.into(), member_id: preferred, alarm };
+        block_on(call::<_, ()>(cluster.client(0), "/etcdserverpb.Maintenance/Alarm", &request)).unwrap();
+    };
+    let next_line = |at: usize, text| cluster.members[at].as_ref().unwrap().wait_for(text).pop().unwrap();
+
+    // The alarm prevents a handover while the follower opens its streams.
+    set_alarm(AlarmAction::Activate);
+    network.heal();
+    let names_preferred = |line: &str| line.contains(&format!("{preferred:x}"));
+    while !names_preferred(&next_line(1, "stream-reader-type")) {}
+    network.block_dialing(follower, preferred);
+    set_alarm(AlarmAction::Deactivate);
+
+    let outcome = next_line(0, "leadership to a member with a higher priority");
+    assert!(outcome.contains(&format!("cannot open a new connection to member {preferred:x}")), "{outcome}");
     assert_eq!(block_on(cluster.leader()), 0);
 
     network.heal();

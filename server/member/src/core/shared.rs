@@ -92,6 +92,7 @@ pub(super) struct Shared {
     damaged: AtomicBool,
     in_long_entry: AtomicBool,
     now_nanos: AtomicU64,
+    resumed_at_nanos: AtomicU64,
     auth_revision: AtomicU64,
 }
 
@@ -168,6 +169,7 @@ impl Shared {
             damaged: AtomicBool::new(false),
             in_long_entry: AtomicBool::new(false),
             now_nanos: AtomicU64::new(0),
+            resumed_at_nanos: AtomicU64::new(0),
             auth_revision: AtomicU64::new(0),
         }
     }
@@ -193,6 +195,15 @@ impl Shared {
     /// The core's time as of its last step.
     pub(super) fn now(&self) -> Duration {
         Duration::from_nanos(self.now_nanos.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_resumed_at(&self, now: Duration) {
+        self.resumed_at_nanos.store(now.as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    /// The time of the last step that has followed a pause. No request's timeout begins before it.
+    pub(super) fn resumed_at(&self) -> Duration {
+        Duration::from_nanos(self.resumed_at_nanos.load(Ordering::Relaxed))
     }
 
     pub(super) fn unix_seconds(&self) -> u64 {

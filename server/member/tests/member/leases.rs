@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use trilith_disk::sim::SimDisk;
-use trilith_member::config::Config;
+use trilith_member::config::{Config, Peer};
 use trilith_member::core::Core;
 use trilith_member::service;
 use trilith_proto::etcdserverpb::{
@@ -211,6 +211,29 @@ fn a_pause_of_the_member_expires_no_lease_but_prolongs_none_for_long() {
     assert_eq!(node.time_to_live(3).ttl, 47);
     node.advance(SECOND * 2);
     assert_eq!(node.leases(), [1, 3]);
+}
+
+#[test]
+fn a_renewal_that_arrives_during_a_pause_waits_for_a_leader_for_its_whole_timeout() {
+    let disk = SimDisk::new();
+    let mut config = config(&disk);
+    config.initial_cluster.push(Peer { name: "b".into(), peer_urls: vec!["http://b:2380".into()] });
+    let mut node = TestNode::unready(config, disk);
+    let handle = node.handle.clone();
+    let mut renewal = pin!(service::lease::keep_alive(&handle, LeaseKeepAliveRequest { id: 1 }));
+    assert!(node.poll(renewal.as_mut()).is_none());
+
+    node.now += SECOND * 11;
+    let resumed_at = node.now;
+    node.core.step_in_real_time(resumed_at).unwrap();
+    let response = loop {
+        node.advance(SECOND);
+        if let Some(response) = node.poll(renewal.as_mut()) {
+            break response;
+        }
+    };
+    assert_eq!(response.unwrap_err(), status::NO_LEADER);
+    assert_eq!(node.now - resumed_at, handle.request_timeout());
 }
 
 #[test]

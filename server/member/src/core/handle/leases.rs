@@ -178,7 +178,7 @@ impl Handle {
                 return result;
             }
 
-            if self.now() >= started + self.request_timeout() {
+            if self.now() >= started.max(self.shared.resumed_at()) + self.request_timeout() {
                 let leaderless = self.status().leader == 0;
                 return Err(if leaderless { status::NO_LEADER } else { status::TIMEOUT });
             }

@@ -70,8 +70,6 @@ pub struct Core {
     lease_calls: LeaseCalls,
 
     housekeeping: Timer,
-    /// The time of the last step that has followed a pause.
-    resumed_at: Duration,
     follower_lag: FollowerLag,
     /// The buffers that are exchanged with the inbox. They are empty between steps.
     input: Input,
@@ -90,7 +88,6 @@ impl Core {
             transfers: Transfers::default(),
             lease_calls: LeaseCalls::default(),
             housekeeping: Timer::default(),
-            resumed_at: Duration::ZERO,
             follower_lag: FollowerLag::default(),
             input: Input::default(),
         };
@@ -121,7 +118,7 @@ impl Core {
         let pause = now.saturating_sub(self.replica.now + HOUSEKEEPING_INTERVAL);
         if pause >= PAUSE_MIN {
             self.replica.shared.lessor().resume(now, pause);
-            self.resumed_at = now;
+            self.replica.shared.set_resumed_at(now);
         }
         self.step(now)?;
         self.replica.shared.hub.start_checks();
@@ -200,7 +197,7 @@ impl Core {
         // After an error, dropping the rest of the input tells its callers that the core has stopped.
         let mut input = std::mem::take(&mut self.input);
         replica.shared.inbox.swap(&mut input);
-        input.start_no_earlier_than(self.resumed_at);
+        input.start_no_earlier_than(replica.shared.resumed_at());
         let last_index = replica.node.status().last;
         let shrinker = &mut replica.maintenance.shrinker;
         shrinker.defragment(replica.now, last_index, &mut replica.store, &mut input.defragments);

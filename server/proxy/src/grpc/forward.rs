@@ -18,6 +18,10 @@ use super::watermark::Watermark;
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];
 
+/// What a stalled observer keeps: a full window from the cluster, the frame that waits for its client, and the rest
+/// of the read buffers that those are slices of. Measured as the growth of the resident set.
+const STALLED_OBSERVER_BYTES: usize = 3 * WINDOW_BYTES_MIN;
+
 /// Starts a task that passes a call with one request through. Watches and keep-alives have their own handlers.
 pub(crate) fn forward(
     upstream: &Upstream,
@@ -47,9 +51,9 @@ pub(crate) fn forward(
 }
 
 /// Charges an observer for its window to the cluster. One write can fill the windows of all observers at once, so each
-/// pays in advance.
+/// pays in advance. Windows beyond the minimum share a fixed amount of memory.
 pub(super) fn charge_window(path: &str, call: &Call) -> Option<Reservation> {
-    (path == "/v3electionpb.Election/Observe").then(|| call.lasting_holder().charge(WINDOW_BYTES_MIN))
+    (path == "/v3electionpb.Election/Observe").then(|| call.lasting_holder().charge(STALLED_OBSERVER_BYTES))
 }
 
 /// The headers of a call that pass to the cluster.

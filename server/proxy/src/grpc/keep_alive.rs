@@ -108,6 +108,7 @@ impl KeepAlives {
     /// Renews one lease on request, until it is idle.
     async fn run(self, key: Key, arrived: Arc<Notify>) {
         let mut stream = None;
+        let _small_call = self.upstream.count_small_call();
         let mut switches = self.upstream.switches();
         let mut ttl = 0_i64;
 

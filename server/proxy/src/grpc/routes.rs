@@ -16,7 +16,7 @@ use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
 use super::registry::Registry;
 use super::upstream::Upstream;
-use super::watch::{Context, Watches};
+use super::watch::{Context, Watches, catch_up_turns};
 use super::watermark::Watermark;
 
 /// All services of the proxy's port. Clones share them.
@@ -63,6 +63,7 @@ impl Proxy {
                 namespace,
                 metrics,
                 budget: Arc::clone(budget),
+                catch_up_turns: catch_up_turns(budget),
             }),
             registry: (!flags.advertise.is_empty()).then(|| Arc::clone(registry)),
             calls,

@@ -35,8 +35,8 @@ const HEADER_OVERHEAD_BYTES: usize = 32;
 /// The window of a call is at least one DATA frame, and at most a value of the default maximum size.
 pub(super) const WINDOW_BYTES_MIN: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 1536 << 10;
-/// Windows shrink no further beyond this many calls, since most of those are idle watches.
-const WINDOW_CALLS_MAX: usize = 1280;
+/// During a burst of calls, the windows are sized for at least this many.
+const BURST_CALLS_MIN: usize = 1280;
 
 /// How to connect to the cluster.
 #[derive(Debug, Clone, Default)]
@@ -77,7 +77,7 @@ impl Options {
             }),
             send_limit: limit(self.max_send_bytes, 2 << 20),
             receive_limit: limit(self.max_recv_bytes, i32::MAX as usize),
-            window_bytes: self.window_bytes.unwrap_or_else(|| window_bytes(WINDOW_CALLS_MAX)),
+            window_bytes: self.window_bytes.unwrap_or_else(|| window_bytes(BURST_CALLS_MIN)),
             lost: Status::new(Code::Unavailable, "grpc-proxy: the connection to the cluster was lost"),
         }
     }
@@ -87,7 +87,7 @@ impl Options {
 /// outside the budget, because it has no store.
 fn window_bytes(calls: usize) -> u32 {
     let total = trilith_process::memory::pools().budget().limit() / 4;
-    (total / calls.min(WINDOW_CALLS_MAX)).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) as u32
+    (total / calls).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) as u32
 }
 
 /// Returns the headers that identify a caller. A member ignores the proxy's certificate if a call has any of them.
@@ -132,8 +132,14 @@ impl Upstream {
             ..ChannelOptions::default()
         };
         let channel = Channel::new(endpoints?, options).ok_or("no endpoints are given; set --endpoints")?;
-        let shared =
-            Arc::new(Shared { channel, secure, window_calls, wanted: Notify::new(), ready: Notify::new() });
+        let shared = Arc::new(Shared {
+            channel,
+            secure,
+            window_calls,
+            small_calls: Arc::default(),
+            wanted: Notify::new(),
+            ready: Notify::new(),
+        });
 
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).maintain());
@@ -172,6 +178,12 @@ impl Upstream {
         receiver.single().await
     }
 
+    /// Marks one open call as never filling its window, until the result is dropped. Thousands of such calls then do
+    /// not narrow the windows of the others.
+    pub(super) fn count_small_call(&self) -> Arc<()> {
+        Arc::clone(&self.shared.small_calls)
+    }
+
     /// Sends new calls to the next endpoint that works. Open calls continue.
     pub(crate) fn switch_endpoint(&self) {
         self.shared.channel.switch_endpoint();
@@ -205,6 +217,8 @@ struct Shared {
     secure: bool,
     /// The number of calls that the windows are sized for; `None` if their size is fixed.
     window_calls: Option<AtomicUsize>,
+    /// Each call that never fills its window has a clone.
+    small_calls: Arc<()>,
     /// A call waits for a connection.
     wanted: Notify,
     /// The waiting calls should try again.
@@ -212,20 +226,26 @@ struct Shared {
 }
 
 impl Shared {
+    /// The open calls that may fill their windows. One write can fill those of all observers and watches at once.
+    fn large_calls(&self) -> usize {
+        self.channel.open_calls().saturating_sub(Arc::strong_count(&self.small_calls) - 1)
+    }
+
     /// Sizes the windows for some more calls than are open. A call receives one window per round trip.
     fn fit_windows(&self) {
         let Some(window_calls) = &self.window_calls else { return };
-        let calls = (2 * self.channel.open_calls() + 16).next_power_of_two();
+        let calls = (2 * self.large_calls() + 16).next_power_of_two();
         window_calls.store(calls, Relaxed);
         self.channel.set_window(window_bytes(calls));
     }
 
-    /// Takes the smallest windows when the calls outgrow theirs. h2 changes them only once per round trip, so
+    /// Takes much smaller windows when the calls outgrow theirs. h2 changes them only once per round trip, so
     /// smaller steps could not follow a burst.
     fn narrow_windows(&self) {
         let Some(window_calls) = &self.window_calls else { return };
-        if self.channel.open_calls() >= window_calls.load(Relaxed) {
-            self.channel.set_window(window_bytes(WINDOW_CALLS_MAX));
+        let calls = self.large_calls();
+        if calls >= window_calls.load(Relaxed) {
+            self.channel.set_window(window_bytes((2 * calls).next_power_of_two().max(BURST_CALLS_MIN)));
         }
     }
 

@@ -1,35 +1,24 @@
-//! The tasks of the proxy's [feeds](trilith_net::feed). Each resumes its watch when the stream breaks.
+//! The tasks of the proxy's shared [feeds](trilith_net::feed). Each resumes its watch when the stream breaks.
 //!
 //! A shared feed never waits for its readers. If it fails, all of them learn why, and new ones get a new feed.
-//! A catch-up is a feed that reads history for one group. It reads only as fast as the client does, so flow control
-//! leaves the backlog in the cluster's store.
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::{Notify, broadcast};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use trilith_net::feed::{self, Feed, Limits, Reader, Registry};
-use trilith_proto::etcdserverpb::WatchProgressRequest;
-use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_rpc::allowance;
 use trilith_rpc::status::Status;
 
 use super::batch::Batch;
 use super::multiplex::Multiplexer;
 use super::retries::Retries;
-use super::source::{
-    Admission, Context, End, PROGRESS_RETRY_DELAY, Received, Source, Topic, Update, WATCH, send_request,
-};
+use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, Received, Topic, Update};
 
-/// The id of a catch-up's watch, which is alone on its stream.
-const CATCH_UP_ID: i64 = 1;
 /// The size of a log while memory is plentiful.
 const LOG_BYTES_MAX: usize = 4 << 20;
-/// A catch-up closes its watch, and so frees its window, when the client has not taken a batch for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl feed::Topic for Topic {
     type Batch = Batch;
@@ -139,59 +128,13 @@ async fn follow(streams: &Multiplexer, feed: &Feed<Topic>, compacted: i64) -> Re
     }
 }
 
-fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
+pub(super) fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
     let saved_deliveries = batch.events.len() * lock(feed).watchers.saturating_sub(1);
     context.metrics.events_coalescing.inc_by(saved_deliveries as u64);
 
     let unread_bytes = Some((2 * allowance::stalled(&context.budget)).min(LOG_BYTES_MAX));
     let (end, bytes) = (batch.revisions.end, batch.bytes());
     feed.publish(end, Some((batch, bytes, Limits { read_bytes: 0, unread_bytes })));
-}
-
-/// Starts a catch-up at a revision. It is not shared, because only a new watch proves that the history still exists.
-pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> Reader<Topic> {
-    let run = |feed: Arc<Feed<Topic>>| async move {
-        let mut retries = Retries::default();
-        loop {
-            let mut switches = context.upstream.switches();
-            let outcome = tokio::select! {
-                outcome = read_history(&context, &feed) => outcome,
-                _ = switches.changed() => Err(End::Interrupted),
-            };
-            let Err(end) = outcome else { break };
-            if let Err(end) = retries.after(end).await {
-                break feed.close(end);
-            }
-        }
-    };
-    Registry::new().subscribe(topic, (), next, next, |feed| tokio::spawn(run(feed)).abort_handle())
-}
-
-/// Reads until a batch is dropped. The group starts another catch-up where the relay of that batch ends.
-async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> {
-    // Open no watch while the group has not taken the last batch.
-    feed.demand().await;
-    let (mut sender, receiver) = context.upstream.open(WATCH, &feed.topic.identity.metadata()).await?;
-    send_request(&mut sender, feed.topic.create_request(CATCH_UP_ID, feed.position())).await?;
-    let mut source = Source::new(context, receiver);
-    source.continues_after_drop = false;
-    source.next().await?.into_created()?;
-
-    loop {
-        timeout(STALL_TIMEOUT, feed.demand()).await.map_err(|_| End::Interrupted)?;
-        let Ok(received) = timeout(PROGRESS_RETRY_DELAY, source.next()).await else {
-            // Only a progress response shows that the history has no more events.
-            send_request(&mut sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
-            continue;
-        };
-        if let Some(Update::Batch(batch)) = received?.into_update(feed.position())? {
-            let is_dropped = batch.is_dropped;
-            publish(context, feed, batch);
-            if is_dropped {
-                return Ok(());
-            }
-        }
-    }
 }
 
 /// A group's reader of a shared feed.

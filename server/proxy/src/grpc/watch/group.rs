@@ -17,7 +17,8 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
 use super::batch::{Batch, Format, head, send_events};
-use super::feed::{Feeds, Subscription, catch_up};
+use super::catch_up::catch_up;
+use super::feed::{Feeds, Subscription};
 use super::relay::Relay;
 use super::source::{Context, End, Topic};
 

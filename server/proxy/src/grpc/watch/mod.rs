@@ -5,12 +5,13 @@
 //! log. A client's [`stream`] has one reader for each [`group`] of watchers with the same range.
 //!
 //! A watcher accepts a batch only if the interval contains its next revision, so no event is skipped or repeated. Any
-//! gap, whether from an early start revision, a full log or a compaction, is filled by a feed of the group's own.
+//! gap, whether from an early start revision, a full log or a compaction, is filled by the group's [`catch_up`].
 //!
 //! A source drops events that do not fit in the proxy's memory, and yields only their interval. Each watcher then
 //! receives that interval through a [`relay`].
 
 mod batch;
+mod catch_up;
 mod feed;
 mod group;
 mod multiplex;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 
 use trilith_net::grpc::server::{Call, Requests, Responses};
 
+pub(super) use catch_up::turns as catch_up_turns;
 use feed::Feeds;
 pub(super) use source::Context;
 

@@ -27,5 +27,6 @@ mod payload;
 mod percent;
 mod rope;
 pub mod socket;
+mod stream_output;
 pub mod tcp;
 pub mod tls;

@@ -88,6 +88,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/net/src/lookup.rs", CLOCK, "the backoff after failed lookups"),
     ("server/net/src/overload.rs", SLEEP, "waits for memory, and for stalled clients"),
     ("server/net/src/socket.rs", CLOCK, "write timeouts"),
+    ("server/net/src/stream_output.rs", SLEEP, "observes a client that may have stalled"),
     ("server/net/src/tls/mod.rs", CLOCK, "checks certificate files once a second"),
     ("server/net/src/tls/mod.rs", THREAD, "runs handshakes"),
     ("server/net/src/tls/self_signed.rs", WALL_CLOCK, "the validity of a certificate"),

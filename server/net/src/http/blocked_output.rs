@@ -4,28 +4,65 @@
 //! as long as the client likes, so they are its lasting memory.
 
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::pool::Reservation;
+use trilith_rpc::pool::{Pools, Reservation};
+
+use crate::stream_output::{StreamOutput, log_eviction};
 
 /// The window of the gateway's pipe, the bytes that await their encoding, and a chunk of JSON with its spare capacity.
 const BLOCKED_BYTES: usize = 64 << 10;
+/// One record. With the default of four, TLS would double what a blocked connection holds.
+pub(super) const TLS_UNSENT_BYTES_MAX: usize = 16 << 10;
+/// What the stream behind a blocked response keeps of the budget: its chunks in the gateway's pipe. Measured.
+const BLOCKED_BUDGET_BYTES: usize = 32 << 10;
 
 /// The charge for one response or connection.
 #[derive(Debug)]
-pub(super) struct BlockedOutput(Reservation);
+pub(super) struct BlockedOutput {
+    memory: Reservation,
+    unread: Arc<StreamOutput>,
+}
 
 impl BlockedOutput {
-    pub(super) fn new(holder: &LastingHolder) -> BlockedOutput {
-        BlockedOutput(holder.charge_overhead(0))
+    /// Also returns a future that completes when the response must end, because others need its memory.
+    pub(super) fn new(
+        pools: &Pools,
+        remote: Option<SocketAddr>,
+    ) -> (BlockedOutput, impl Future<Output = ()>) {
+        let holder = LastingHolder::new(&pools.connections, remote);
+        let unread = Arc::<StreamOutput>::default();
+        let output = BlockedOutput { memory: holder.charge_overhead(0), unread: Arc::clone(&unread) };
+
+        let eviction = async move {
+            tokio::select! {
+                biased;
+                () = holder.eviction() => {}
+                () = unread.eviction(pools.budget()) => log_eviction(remote, "events"),
+            }
+        };
+        (output, eviction)
     }
 
     /// Passes on the result of an attempt to write, and charges the holder while it is pending.
     pub(super) fn observe<T>(&mut self, written: Poll<T>) -> Poll<T> {
-        self.0.resize(if written.is_pending() { BLOCKED_BYTES } else { 0 });
+        let was_blocked = self.memory.bytes() > 0;
+        match (was_blocked, written.is_pending()) {
+            (false, true) => {
+                self.memory.resize(BLOCKED_BYTES);
+                self.unread.add(BLOCKED_BUDGET_BYTES);
+            }
+            (true, false) => {
+                self.memory.resize(0);
+                self.unread.remove(BLOCKED_BUDGET_BYTES);
+            }
+            _ => {}
+        }
         written
     }
 }
@@ -74,5 +111,42 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChargedSocket<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::overload::{CHECK_INTERVAL, announce_shortages};
+
+    #[tokio::test]
+    async fn a_blocked_response_ends_while_the_budget_is_short_unless_its_client_reads() {
+        let pools = &Pools::new(256 << 10);
+        let _used = pools.budget().charge(pools.budget().limit());
+        let (mut stalled, stalled_eviction) = BlockedOutput::new(pools, None);
+        let (mut slow, slow_eviction) = BlockedOutput::new(pools, None);
+        let _ = stalled.observe(Poll::<()>::Pending);
+        let read_slowly = async {
+            loop {
+                let _ = slow.observe(Poll::<()>::Pending);
+                sleep(CHECK_INTERVAL).await;
+                let _ = slow.observe(Poll::Ready(()));
+            }
+        };
+
+        let ended = async {
+            tokio::select! {
+                biased;
+                () = slow_eviction => "slow",
+                () = stalled_eviction => "stalled",
+                () = announce_shortages(pools.budget()) => unreachable!(),
+                () = read_slowly => unreachable!(),
+            }
+        };
+        assert_eq!(timeout(Duration::from_secs(60), ended).await, Ok("stalled"));
     }
 }

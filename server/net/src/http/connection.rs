@@ -21,10 +21,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::pool::Pool;
+use trilith_rpc::pool::Pools;
 
-use super::blocked_output::{BlockedOutput, ChargedSocket};
+use super::blocked_output::{BlockedOutput, ChargedSocket, TLS_UNSENT_BYTES_MAX};
 use super::half_close::{HalfClosable, HalfClose};
 use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
@@ -72,12 +71,11 @@ impl PlainHttp for Pages {
     ) -> Pin<Box<dyn Future<Output = ()>>> {
         let pages = self.clone();
         Box::pin(async move {
-            let holder = LastingHolder::new(&options.pools.connections, stream.peer_addr());
-            let output = BlockedOutput::new(&holder);
+            let (output, eviction) = BlockedOutput::new(options.pools, stream.peer_addr());
             tokio::select! {
                 biased;
                 () = serve_http1(stream, output, pages, options, idle, stop) => {}
-                () = holder.eviction() => {}
+                () = eviction => {}
             }
         })
     }
@@ -98,6 +96,7 @@ async fn serve_http1(
     idle: IdleTimer,
     stop: Stop,
 ) {
+    stream.limit_unsent(TLS_UNSENT_BYTES_MAX);
     let client = Client::new(pages, &mut stream, options, stop.clone());
     let (client, half_close) = (&client, &Arc::new(HalfClose::default()));
     let service = service_fn(move |request: Request<Incoming>| {
@@ -149,7 +148,7 @@ async fn serve_http1(
 struct Http2Handler {
     client: Rc<Client>,
     permits: Rc<Semaphore>,
-    lasting: Arc<Pool>,
+    pools: &'static Pools,
     remote: Option<SocketAddr>,
 }
 
@@ -159,7 +158,7 @@ impl Http2Handler {
         Http2Handler {
             client,
             permits: Rc::new(Semaphore::new(PAGES_MAX)),
-            lasting: Arc::clone(&options.pools.connections),
+            pools: options.pools,
             remote: stream.peer_addr(),
         }
     }
@@ -168,7 +167,7 @@ impl Http2Handler {
     fn respond(&self, request: PlainRequest) {
         let PlainRequest { head, body, mut respond, .. } = request;
         let (client, permits) = (self.client.clone(), self.permits.clone());
-        let holder = LastingHolder::new(&self.lasting, self.remote);
+        let (output, eviction) = BlockedOutput::new(self.pools, self.remote);
         tokio::task::spawn_local(async move {
             let only_head = head.method == Method::HEAD;
             let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
@@ -187,8 +186,8 @@ impl Http2Handler {
             // Sending fails only if the client is gone. If it is dropped, h2 resets the stream.
             tokio::select! {
                 biased;
-                _ = send(respond, response, body, only_head, BlockedOutput::new(&holder)) => {}
-                () = holder.eviction() => {}
+                _ = send(respond, response, body, only_head, output) => {}
+                () = eviction => {}
             }
         });
     }

@@ -69,6 +69,15 @@ impl Stream {
         self.read_bytes_max = bytes;
     }
 
+    /// Makes TLS keep at most this much output while the socket is full, instead of 64 KiB.
+    pub(crate) fn limit_unsent(&mut self, bytes: usize) {
+        if let Io::Tls(tls) = &mut self.io
+            && let TlsStream::Server(tls) = &mut **tls
+        {
+            tls.get_mut().1.set_buffer_limit(Some(bytes));
+        }
+    }
+
     fn socket(&mut self) -> &mut Socket {
         match &mut self.io {
             Io::Plain(socket) => socket,

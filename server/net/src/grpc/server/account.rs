@@ -19,10 +19,10 @@ use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::scope::Scope;
 
-use super::stream_output::StreamOutput;
 use super::tables::{Slots, Tables};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use crate::overload;
+use crate::stream_output::StreamOutput;
 
 /// The memory of a call beside its messages: its task, its stream in h2, and its proposal or read request.
 const CALL_BYTES: usize = 4 << 10;

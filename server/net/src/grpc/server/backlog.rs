@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use trilith_rpc::pool::Reservation;
 
-use super::stream_output::StreamOutput;
+use crate::stream_output::StreamOutput;
 
 /// The bytes of a stream that are not written yet.
 #[derive(Debug, Default)]

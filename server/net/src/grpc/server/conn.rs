@@ -229,11 +229,7 @@ async fn unread_output_eviction(shared: &Connection) {
         // The clients of the JSON gateway pay on their own connections.
         () = account.stream_output.eviction(account.responses.budget()), if !account.is_local.get() => "events",
     };
-
-    let remote = shared.remote.map_or_else(|| "local".to_owned(), |address| address.to_string());
-    log::warn!(remote = remote.as_str();
-        "closed a connection that reads no {unread}, because others need the memory; \
-         check that client for leaks, or raise the memory limit");
+    crate::stream_output::log_eviction(shared.remote, unread);
 }
 
 /// Sends a last GOAWAY, without waiting for the client. It names the last call that was read, so the client may repeat

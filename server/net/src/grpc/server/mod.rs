@@ -11,7 +11,7 @@
 //! All memory of calls is accounted for: [`account`] has the calls themselves, and [`receiver`] their requests. A
 //! response stays in the [`backlog`] of its stream until it is written, so a slow reader uses bounded memory. A
 //! [`unary`] or other [`large_response`] waits while the budget is full. The [`sender`] of a long-lived stream never
-//! does, and takes smaller steps instead; [`stream_output`] bounds what those leave unwritten. [`throttle`] and
+//! does, and takes smaller steps instead; [`crate::stream_output`] bounds what those leave unwritten. [`throttle`] and
 //! [`uploads`] slow a client down, and [`crate::overload`] decides when waiting does not help. Streams that stay open,
 //! and h2's [`tables`], are [`trilith_rpc::lasting`] memory.
 
@@ -36,7 +36,6 @@ mod plain_request;
 mod receiver;
 mod sender;
 mod stop;
-mod stream_output;
 mod stream_turn;
 mod tables;
 mod threads;

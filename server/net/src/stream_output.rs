@@ -4,6 +4,7 @@
 //! stalled streams can fill the budget. They count as one transfer for each connection: a client that reads serves its
 //! streams in turn, so a single stream may see no progress for a long time.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::time::sleep;
@@ -16,19 +17,19 @@ const DRAIN_PERIODS_MAX: usize = 16;
 
 /// The output of all long-lived streams of a connection.
 #[derive(Debug, Default)]
-pub(super) struct StreamOutput {
+pub(crate) struct StreamOutput {
     unwritten_bytes: AtomicUsize,
     /// A running total, which may wrap.
     written_bytes: AtomicUsize,
 }
 
 impl StreamOutput {
-    pub(super) fn add(&self, bytes: usize) {
+    pub(crate) fn add(&self, bytes: usize) {
         self.unwritten_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Records that h2 has written or discarded bytes.
-    pub(super) fn remove(&self, bytes: usize) {
+    pub(crate) fn remove(&self, bytes: usize) {
         self.unwritten_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -38,7 +39,7 @@ impl StreamOutput {
     }
 
     /// Completes when the connection must close, so that others get the memory. Clients resume their streams then.
-    pub(super) async fn eviction(&self, budget: &Pool) {
+    pub(crate) async fn eviction(&self, budget: &Pool) {
         loop {
             overload::shortage(budget).await;
             if Box::pin(self.must_end(budget)).await {
@@ -66,4 +67,12 @@ impl StreamOutput {
         }
         false
     }
+}
+
+/// Logs that a connection is closed because it does not read its events or responses.
+pub(crate) fn log_eviction(remote: Option<SocketAddr>, unread: &str) {
+    let remote = remote.map_or_else(|| "local".to_owned(), |address| address.to_string());
+    log::warn!(remote = remote.as_str();
+        "closed a connection that reads no {unread}, because others need the memory; \
+         check that client for leaks, or raise the memory limit");
 }

@@ -38,13 +38,31 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a candidate is passed over after a new connection has failed. The next best one settles within this time.
 const PASS_OVER_TIME: Duration = Duration::from_secs(10);
+/// After a failed trial, a member that stays away for this long no longer prevents the next one.
+const ABSENCE_MAX: Duration = Duration::from_secs(300);
+/// The time for the trial at a shutdown. The client ports are closed by then, and only the transfer renews the leases.
+const RESIGN_TRIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const LINK_ADVICE: &str = "check peer certificates and firewalls";
 
-/// The candidates that are passed over, and until when.
-type PassedOver = BTreeMap<u64, Duration>;
+/// The candidates whose last trial of new connections has failed.
+type PassedOver = BTreeMap<u64, FailedTrial>;
+
+struct FailedTrial {
+    at: Duration,
+    /// The members that were connected to this leader at the time.
+    connected: Vec<u64>,
+}
+
+impl FailedTrial {
+    /// A trial without one of the earlier members could hide the failed link, as during that member's restart.
+    fn may_repeat(&self, now: Duration, connected: &[u64]) -> bool {
+        let has_all_members = self.connected.iter().all(|id| connected.contains(id));
+        now >= self.at + if has_all_members { PASS_OVER_TIME } else { ABSENCE_MAX }
+    }
+}
 
 /// What a peer does before it responds with its report.
 pub(super) enum Task {
@@ -75,15 +93,18 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
         let commit = core.status().commit;
         sleep(CHECK_INTERVAL).await;
 
-        passed_over.retain(|_, until| core.now() < *until);
         let decision = decide(registry, core, commit, &passed_over);
         match decision {
             Decision::HandOver(successor) => {
                 let id = format!("{successor:x}");
+                let connected = registry.connected_peers();
                 let outcome = match try_new_connections(registry, core, successor).await {
-                    Ok(()) => hand_over(registry, core, successor, commit, &passed_over).await,
+                    Ok(()) => {
+                        passed_over.remove(&successor);
+                        hand_over(registry, core, successor, commit, &passed_over).await
+                    }
                     Err(error) => {
-                        passed_over.insert(successor, core.now() + PASS_OVER_TIME);
+                        passed_over.insert(successor, FailedTrial { at: core.now(), connected });
                         Err(error)
                     }
                 };
@@ -116,7 +137,10 @@ fn decide(registry: &Registry, core: &Handle, commit: u64, passed_over: &PassedO
     }
 
     let connected = registry.connected_peers();
-    let is_candidate = |id| !passed_over.contains_key(&id) && is_eligible(core, commit, id);
+    let is_candidate = |id| {
+        passed_over.get(&id).is_none_or(|trial| trial.may_repeat(core.now(), &connected))
+            && is_eligible(core, commit, id)
+    };
     registry.link.policy().decide(core.now(), status.term, &connected, is_candidate)
 }
 
@@ -129,7 +153,10 @@ pub(super) async fn resign(registry: &Registry, core: &Handle) {
     let Some(successor) = successor else { return };
 
     let id = format!("{successor:x}");
-    if let Err(error) = try_new_connections(registry, core, successor).await {
+    let trial = timeout(RESIGN_TRIAL_TIMEOUT, try_new_connections(registry, core, successor)).await;
+    if let Err(error) =
+        trial.unwrap_or_else(|_| Err("the members did not confirm their links in time".to_owned()))
+    {
         return log::warn!("transferee-member-id" = id.as_str(), error:%;
             "cannot transfer leadership to the member with the highest priority; choosing by the log");
     }
@@ -288,4 +315,19 @@ async fn pause_writes(core: &Handle, term: u64, is_candidate: bool) -> Result<()
         Ok(())
     };
     timeout(DRAIN_TIMEOUT, drained).await.unwrap_or(Err(status::TIMEOUT))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_trial_is_not_repeated_while_one_of_its_members_restarts() {
+        let trial = FailedTrial { at: Duration::from_secs(100), connected: vec![2, 3] };
+        let may_repeat = |connected: &[u64]| {
+            [109, 110, 399, 400].map(|seconds| trial.may_repeat(Duration::from_secs(seconds), connected))
+        };
+        assert_eq!(may_repeat(&[2, 3]), [false, true, true, true]);
+        assert_eq!(may_repeat(&[3]), [false, false, false, true]);
+    }
 }

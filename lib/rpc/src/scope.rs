@@ -58,6 +58,13 @@ pub fn note_write() {
     CURRENT.set(Scope { may_pause: false, has_written: true, ..CURRENT.get() });
 }
 
+/// Makes the work of another task queue in the name of the current call's connection.
+pub fn for_current_connection<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let mut scope = Scope::new(connection());
+    let mut work = Box::pin(work);
+    poll_fn(move |cx| scope.enter(|| work.as_mut().poll(cx)))
+}
+
 /// The connection of the current call.
 pub(crate) fn connection() -> u64 {
     CURRENT.get().connection

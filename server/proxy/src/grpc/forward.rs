@@ -6,21 +6,16 @@
 use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
-use trilith_net::grpc::client::Receiver;
 use trilith_net::grpc::server::{Call, Requests, ResponseSender, Responses};
 use trilith_rpc::pool::{Pool, Reservation};
 use trilith_rpc::status::{self, Status};
 
-use super::messages::Messages;
-use super::upstream::{Upstream, WINDOW_BYTES_MIN};
+use super::messages::{Messages, STALLED_CALL_BYTES};
+use super::upstream::Upstream;
 use super::watermark::Watermark;
 
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];
-
-/// What a stalled observer keeps: a full window from the cluster, the frame that waits for its client, and the rest
-/// of the read buffers that those are slices of. Measured as the growth of the resident set.
-const STALLED_OBSERVER_BYTES: usize = 3 * WINDOW_BYTES_MIN;
 
 /// Starts a task that passes a call with one request through. Watches and keep-alives have their own handlers.
 pub(crate) fn forward(
@@ -35,13 +30,15 @@ pub(crate) fn forward(
     let metadata = take_metadata(&mut call);
     let window_memory = charge_window(&path, &call);
     call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
-        let _window_memory = window_memory;
         let request = requests.single().await?;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
         sender.send_only(request)?;
         let change = path.strip_prefix("/etcdserverpb.Auth/").filter(|method| !AUTH_READS.contains(method));
+
+        let mut messages = Messages::new(receiver);
+        messages.prepaid = window_memory;
         relay_responses(
-            receiver,
+            messages,
             &watermark,
             &mut ResponseSender::new(responses, &pool),
             change.map(|_| AuthChange(&watermark)),
@@ -53,7 +50,7 @@ pub(crate) fn forward(
 /// Charges an observer for its window to the cluster. One write can fill the windows of all observers at once, so each
 /// pays in advance. Windows beyond the minimum share a fixed amount of memory.
 pub(super) fn charge_window(path: &str, call: &Call) -> Option<Reservation> {
-    (path == "/v3electionpb.Election/Observe").then(|| call.lasting_holder().charge(STALLED_OBSERVER_BYTES))
+    (path == "/v3electionpb.Election/Observe").then(|| call.lasting_holder().charge(STALLED_CALL_BYTES))
 }
 
 /// The headers of a call that pass to the cluster.
@@ -76,19 +73,18 @@ impl Drop for AuthChange<'_> {
 
 /// Passes the cluster's headers, messages and trailers on to the client.
 pub(super) async fn relay_responses(
-    mut receiver: Receiver,
+    mut messages: Messages,
     watermark: &Watermark,
     client: &mut ResponseSender<'_>,
     change: Option<AuthChange<'_>>,
 ) -> Result<(), Status> {
-    let headers = receiver.headers().await;
+    let headers = messages.receiver.headers().await;
     // The cluster may have applied the change by now. The cache must know before the client does.
     drop(change);
     if let Some(headers) = headers {
         client.replies.open_with(headers).map_err(|_| status::CANCELED)?;
     }
 
-    let mut messages = Messages::new(receiver);
     let outcome =
         relay_messages(&mut messages, watermark, client).await.inspect_err(|_| watermark.observe_error());
     if let Some(trailers) = messages.receiver.take_trailers() {

@@ -14,7 +14,11 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 
 use super::rewrite::Rewriter;
+use super::upstream::WINDOW_BYTES_MIN;
 
+/// What a call keeps while its client does not read: a full window from the cluster, the frame that waits for the
+/// client, and the rest of the read buffers that those are slices of. Measured as the growth of the resident set.
+pub(super) const STALLED_CALL_BYTES: usize = 3 * WINDOW_BYTES_MIN;
 /// A response header ends within this many bytes of its message.
 const PREFIX_BYTES: usize = 64;
 /// Decoding a longer response would hold up the other calls.
@@ -40,6 +44,8 @@ pub(super) struct Messages {
     pub(super) receiver: Receiver,
     /// Whether `--max-recv-bytes` applies.
     is_limited: bool,
+    /// The charge of [`STALLED_CALL_BYTES`], if the client pays it for the whole call.
+    pub(super) prepaid: Option<Reservation>,
     /// Bytes that are received, but not taken yet.
     pending: Bytes,
     /// The bytes of the current frame that are not taken yet.
@@ -50,7 +56,14 @@ pub(super) struct Messages {
 
 impl Messages {
     pub(super) fn new(receiver: Receiver) -> Messages {
-        Messages { receiver, is_limited: true, pending: Bytes::new(), unread: 0, collected: None }
+        Messages {
+            receiver,
+            is_limited: true,
+            prepaid: None,
+            pending: Bytes::new(),
+            unread: 0,
+            collected: None,
+        }
     }
 
     /// Accepts messages of any length.
@@ -141,6 +154,10 @@ impl Messages {
         sender: &mut ResponseSender<'_>,
         mut rewriter: Option<&mut Rewriter>,
     ) -> Result<(), Status> {
+        // The client may take any time for a long message, so the largest holders must be able to pay for it.
+        let is_charged = self.prepaid.is_none() && self.unread > WINDOW_BYTES_MIN;
+        let _memory = is_charged.then(|| sender.lasting_holder().charge_overhead(STALLED_CALL_BYTES));
+
         sender.replies.count(self.unread - HEADER_BYTES);
         while let Some(mut part) = self.part().await? {
             if let Some(rewriter) = &mut rewriter {

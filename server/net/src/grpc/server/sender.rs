@@ -10,6 +10,7 @@ use std::task::Poll;
 use bytes::{Buf, Bytes};
 use trilith_rpc::allowance;
 use trilith_rpc::holder::Holder;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Status};
@@ -40,6 +41,11 @@ impl<'r> ResponseSender<'r> {
     pub fn new(replies: &'r mut Responses, pool: &Arc<Pool>) -> ResponseSender<'r> {
         let backlog = Arc::new(Backlog::part_of(&replies.account.stream_output));
         ResponseSender { replies, pool: Arc::clone(pool), backlog }
+    }
+
+    /// The holder of the connection's lasting memory.
+    pub fn lasting_holder(&self) -> &LastingHolder {
+        &self.replies.account.lasting
     }
 
     /// Sends a whole response.

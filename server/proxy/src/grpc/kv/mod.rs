@@ -159,10 +159,10 @@ impl Kv {
         let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
         let window_memory = charge_window(&path, &call);
         call.server_streaming(async move |request: R, replies: &mut Responses| {
-            let _window_memory = window_memory;
             let Cluster { watermark, namespace, pool, .. } = &cluster;
             let mut sender = ResponseSender::new(replies, pool);
             let mut messages = Messages::new(cluster.open(&path, &metadata, request).await?);
+            messages.prepaid = window_memory;
             while let Some(start) = messages.start().await? {
                 watermark.observe(start.header.revision);
                 if !fits(start.len, &sender) {
@@ -231,8 +231,8 @@ impl Kv {
             }
             // Nothing to cache or to rewrite.
             _ if miss.is_none() && self.cluster.namespace.is_empty() => {
-                let receiver = self.cluster.open(RANGE, metadata, request).await?;
-                return forward::relay_responses(receiver, &self.cluster.watermark, sender, None).await;
+                let messages = Messages::new(self.cluster.open(RANGE, metadata, request).await?);
+                return forward::relay_responses(messages, &self.cluster.watermark, sender, None).await;
             }
             _ => self.cluster.start(RANGE, metadata, request).await?,
         };

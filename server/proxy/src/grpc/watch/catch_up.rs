@@ -2,30 +2,35 @@
 //! leaves the backlog in the cluster's store.
 //!
 //! Thousands of watchers may resume at once, and each open watch takes several windows of memory. So catch-ups take
-//! turns. None keeps its turn for a client that does not read.
+//! turns, for which connections queue fairly. None keeps its turn for a client that does not read.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use trilith_net::feed::{Feed, Reader, Registry};
+use trilith_net::overload;
 use trilith_proto::etcdserverpb::WatchProgressRequest;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_rpc::pool::Pool;
+use trilith_rpc::{allowance, scope};
 
 use super::feed::publish;
 use super::retries::Retries;
-use super::source::{
-    BATCH_BYTES_MIN, Context, End, PROGRESS_RETRY_DELAY, Source, Topic, Update, WATCH, send_request,
-};
+use super::source::{Context, End, PROGRESS_RETRY_DELAY, Source, Topic, Update, WATCH, send_request};
 
 /// The id of a catch-up's watch, which is alone on its stream.
 const WATCH_ID: i64 = 1;
 /// A catch-up closes its watch, and so frees its window, when the client has not taken a batch for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same while all turns are taken, since each of thousands of stalled streams delays the others by this time.
+const BUSY_STALL_TIMEOUT: Duration = Duration::from_millis(20);
 /// There is one turn for this much of the budget. A catch-up holds its window, two batches, and the output for them.
-const BUDGET_BYTES_PER_TURN: usize = 2 << 20;
+/// Fewer turns would be slow in front of etcd, which serves a new watcher's history only after up to 100 ms.
+const BUDGET_BYTES_PER_TURN: usize = 512 << 10;
+/// While memory is scarce, a catch-up lets the clients read earlier batches first. They may have stalled, so the wait
+/// has this limit.
+const MEMORY_WAIT_MAX: Duration = Duration::from_millis(200);
 /// While all turns are taken, a long catch-up passes its own on after this time.
 const TURN_TIME: Duration = Duration::from_secs(1);
 /// The silence before the first progress request. It doubles up to [`PROGRESS_RETRY_DELAY`]. Most catch-ups are short
@@ -33,13 +38,17 @@ const TURN_TIME: Duration = Duration::from_secs(1);
 const FIRST_PROGRESS_DELAY: Duration = Duration::from_millis(2);
 
 /// The turns of a proxy with this budget.
-pub(in crate::grpc) fn turns(budget: &Pool) -> Semaphore {
-    Semaphore::new(budget.limit().div_ceil(BUDGET_BYTES_PER_TURN))
+pub(in crate::grpc) fn turns(budget: &Pool) -> Arc<Pool> {
+    Pool::new(budget.limit().div_ceil(BUDGET_BYTES_PER_TURN))
+}
+
+fn are_all_turns_taken(context: &Context) -> bool {
+    context.catch_up_turns.used() >= context.catch_up_turns.limit()
 }
 
 /// Starts a catch-up at a revision. It is not shared, because only a new watch proves that the history still exists.
 pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> Reader<Topic> {
-    let spawn = |feed| tokio::spawn(run(context, feed)).abort_handle();
+    let spawn = |feed| tokio::spawn(scope::for_current_connection(run(context, feed))).abort_handle();
     Registry::new().subscribe(topic, (), next, next, spawn)
 }
 
@@ -48,9 +57,8 @@ async fn run(context: Arc<Context>, feed: Arc<Feed<Topic>>) {
     loop {
         // Open no watch while the group has not taken the last batch.
         feed.demand().await;
-        let turn = context.catch_up_turns.acquire().await;
-        // A first batch may overdraw the budget, and stays until its client reads.
-        drop(context.budget.reserve(BATCH_BYTES_MIN).await);
+        let turn = context.catch_up_turns.reserve(1).await;
+        let _ = timeout(MEMORY_WAIT_MAX, overload::until(|| !allowance::needs_turns(&context.budget))).await;
 
         let mut switches = context.upstream.switches();
         let outcome = tokio::select! {
@@ -78,7 +86,8 @@ async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> 
 
     let mut progress_delay = FIRST_PROGRESS_DELAY;
     loop {
-        timeout(STALL_TIMEOUT, feed.demand()).await.map_err(|_| End::Interrupted)?;
+        let stall_timeout = if are_all_turns_taken(context) { BUSY_STALL_TIMEOUT } else { STALL_TIMEOUT };
+        timeout(stall_timeout, feed.demand()).await.map_err(|_| End::Interrupted)?;
         let Ok(received) = timeout(progress_delay, source.next()).await else {
             // Only a progress response shows that the history has no more events.
             send_request(&mut sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
@@ -93,7 +102,7 @@ async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> 
             return Ok(());
         }
         // A turn ends only after a batch, so that each makes progress.
-        if Instant::now() >= turn_end && context.catch_up_turns.available_permits() == 0 {
+        if Instant::now() >= turn_end && are_all_turns_taken(context) {
             return Err(End::Interrupted);
         }
     }

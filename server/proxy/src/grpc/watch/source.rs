@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, message};
 use prost::{DecodeError, Message};
-use tokio::sync::Semaphore;
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
@@ -37,7 +36,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// A batch may take an eighth of the free memory, within these limits.
-pub(super) const BATCH_BYTES_MIN: usize = 8 << 10;
+const BATCH_BYTES_MIN: usize = 8 << 10;
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// The parts of the proxy that watches use.
@@ -49,7 +48,8 @@ pub(in crate::grpc) struct Context {
     pub(in crate::grpc) namespace: Namespace,
     pub(in crate::grpc) metrics: Arc<ProxyMetrics>,
     pub(in crate::grpc) budget: Arc<Pool>,
-    pub(in crate::grpc) catch_up_turns: Semaphore,
+    /// Counts turns instead of bytes.
+    pub(in crate::grpc) catch_up_turns: Arc<Pool>,
 }
 
 /// What watchers must have in common to share a watch. The keys include the namespace.

@@ -51,6 +51,8 @@ enum Load {
     StalledSnapshots,
     FanOut,
     ProxyFanOut,
+    ProxyObservers,
+    ProxyResumption,
     GatewayFanOut,
     ObserverLeak,
 }
@@ -83,6 +85,14 @@ impl Load {
                 println!("    a write that wakes all streams of the proxy");
                 timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_clients(target)).await?
             }
+            Load::ProxyObservers => {
+                println!("    a write that wakes all observers of the proxy");
+                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_observers(target)).await?
+            }
+            Load::ProxyResumption => {
+                println!("    watchers that resume at the proxy all at once");
+                timeout(FIXED_ROUND_TIMEOUT, fan_out::resume_proxy_clients(target, args.memory_mib)).await?
+            }
             Load::GatewayFanOut => {
                 println!("    a write that wakes stalled clients of the gateway");
                 timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_json_clients(target, args.memory_mib)).await?
@@ -109,6 +119,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::FanOut,
         Load::ObserverLeak,
         Load::ProxyFanOut,
+        Load::ProxyObservers,
+        Load::ProxyResumption,
         Load::GatewayFanOut,
     ]);
 

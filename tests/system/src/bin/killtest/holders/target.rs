@@ -93,6 +93,11 @@ impl Target {
         Ok(Client::connect(self.proxy.address).await?.with_token(&self.dialer.token))
     }
 
+    /// The server must keep all output beyond 64 KiB until this client reads it.
+    pub(super) async fn connect_through_proxy_with_small_window(&self) -> Result<Client> {
+        Ok(Client::over(TcpStream::connect(self.proxy.address).await?).await?.with_token(&self.dialer.token))
+    }
+
     /// Sends watch requests in JSON, on a connection of their own.
     pub(super) async fn watch_through_gateway(&self, requests: String) -> Result<(Http, ResponseBody)> {
         let request = Request::post("/v3/watch").header("authorization", &self.dialer.token);

@@ -40,8 +40,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const PASS_OVER_TIME: Duration = Duration::from_secs(10);
 /// After a failed trial, a member that stays away for this long no longer prevents the next one.
 const ABSENCE_MAX: Duration = Duration::from_secs(300);
-/// The time for the trial at a shutdown. The client ports are closed by then, and only the transfer renews the leases.
-const RESIGN_TRIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -145,23 +143,15 @@ fn decide(registry: &Registry, core: &Handle, commit: u64, passed_over: &PassedO
 }
 
 /// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
-/// chooses the successor.
+/// chooses the successor. There is no time to try new connections: the client ports are closed, and leases run on.
 pub(super) async fn resign(registry: &Registry, core: &Handle) {
     let commit = core.status().commit;
     let connected = registry.connected_peers();
     let successor = registry.link.policy().best_above(0, &connected, |id| is_eligible(core, commit, id));
-    let Some(successor) = successor else { return };
-
-    let id = format!("{successor:x}");
-    let trial = timeout(RESIGN_TRIAL_TIMEOUT, try_new_connections(registry, core, successor)).await;
-    if let Err(error) =
-        trial.unwrap_or_else(|_| Err("the members did not confirm their links in time".to_owned()))
-    {
-        return log::warn!("transferee-member-id" = id.as_str(), error:%;
-            "cannot transfer leadership to the member with the highest priority; choosing by the log");
+    if let Some(successor) = successor {
+        log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
+        let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
     }
-    log::info!("transferee-member-id" = id.as_str(); "leadership transfer starting");
-    let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
 }
 
 /// The peers that take part in a handover. The report of a member that has just gone silent is still a healthy one.
@@ -180,8 +170,10 @@ async fn try_new_connections(registry: &Registry, core: &Handle, successor: u64)
         let targets = if id == successor { others.clone() } else { vec![successor] };
         exchange(registry, core, id, &Task::Dial(targets)).await
     };
-    let asked = try_join_all(participants(registry).into_iter().map(ask));
-    tokio::try_join!(dial(registry, successor), asked).map(drop)
+    // Ending an exchange early would close its connection, which may be impossible to replace.
+    let asked = join_all(participants(registry).into_iter().map(ask));
+    let (own, others) = tokio::join!(dial(registry, successor), asked);
+    others.into_iter().fold(own, Result::and)
 }
 
 /// Makes a request on a new connection, unless the member was removed.

@@ -109,12 +109,11 @@ fn invalid_authority(frame: &[u8], flags: u8) -> Option<Range<usize>> {
     authority::find_invalid(frame, FRAME_HEADER_BYTES + priority_bytes)
 }
 
-/// Whether a write consists of PING frames, judging by its length and its first frame.
+/// Whether a write consists of PING frames.
 fn is_only_pings(parts: &[io::IoSlice<'_>]) -> bool {
+    let is_ping = |frame: &[u8]| frame.len() == PING_FRAME_BYTES && frame[3] == PING;
     let mut parts = parts.iter().filter(|part| !part.is_empty());
-    parts.next().is_none_or(|first| {
-        first.len().is_multiple_of(PING_FRAME_BYTES) && first[3] == PING && parts.next().is_none()
-    })
+    parts.next().is_none_or(|first| first.chunks(PING_FRAME_BYTES).all(is_ping) && parts.next().is_none())
 }
 
 /// A client connection that accepts any authority and enforces the ping policy.
@@ -413,5 +412,16 @@ mod tests {
         let mut filter = filter(tokio::io::join(&bytes[..], tokio::io::sink()));
         filter.read_to_end(&mut Vec::new()).await.unwrap();
         assert_eq!(filter.scanner.turn.get(), 3 * CALL_COST_BYTES);
+    }
+
+    #[test]
+    fn data_behind_a_ping_counts_as_data_whatever_its_length() {
+        let ping = frame(PING, 1, 0, &[0; 8]);
+        assert!(is_only_pings(&[io::IoSlice::new(&ping.repeat(2))]));
+
+        for len in 0..=2 * PING_FRAME_BYTES {
+            let write = [ping.clone(), frame(DATA, 0, 1, &vec![0; len])].concat();
+            assert!(!is_only_pings(&[io::IoSlice::new(&write)]), "{len}");
+        }
     }
 }

@@ -138,6 +138,11 @@ impl Policy {
         if id == self.own_id { self.is_halted } else { self.report_of(id).is_halted }
     }
 
+    /// Whether a peer's last response had a report, which those of etcd never have.
+    pub fn has_report_of(&self, peer: u64) -> bool {
+        self.peers.contains_key(&peer)
+    }
+
     /// The peers that respond, and report no fault.
     pub fn healthy_peers(&self) -> impl Iterator<Item = u64> {
         self.peers.iter().filter(|(_, report)| report.is_healthy).map(|(id, _)| *id)

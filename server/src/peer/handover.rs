@@ -154,15 +154,17 @@ pub(super) async fn resign(registry: &Registry, core: &Handle) {
     }
 }
 
-/// The peers that take part in a handover. The report of a member that has just gone silent is still a healthy one.
+/// The peers that pause their writes. The report of a member that has just gone silent is still a healthy one.
 fn participants(registry: &Registry) -> Vec<u64> {
     let connected = registry.connected_peers();
     registry.link.policy().healthy_peers().filter(|id| connected.contains(id)).collect()
 }
 
-/// Has all participants dial the successor, and the successor all connected members.
+/// Has all connected members dial the successor, and the successor all of them. A stalled member is no exception: it
+/// needs its link when it recovers.
 async fn try_new_connections(registry: &Registry, core: &Handle, successor: u64) -> Result<(), String> {
-    let mut others = registry.connected_peers();
+    let connected = registry.connected_peers();
+    let mut others = connected.clone();
     others.retain(|id| *id != successor);
     others.push(registry.link.options.member_id);
 
@@ -170,8 +172,9 @@ async fn try_new_connections(registry: &Registry, core: &Handle, successor: u64)
         let targets = if id == successor { others.clone() } else { vec![successor] };
         exchange(registry, core, id, &Task::Dial(targets)).await
     };
+    let askable = connected.into_iter().filter(|id| registry.link.policy().has_report_of(*id));
     // Ending an exchange early would close its connection, which may be impossible to replace.
-    let asked = join_all(participants(registry).into_iter().map(ask));
+    let asked = join_all(askable.map(ask));
     let (own, others) = tokio::join!(dial(registry, successor), asked);
     others.into_iter().fold(own, Result::and)
 }

@@ -201,7 +201,7 @@ impl Shared {
         self.resumed_at_nanos.store(now.as_nanos() as u64, Ordering::Relaxed);
     }
 
-    /// The time of the last step that has followed a pause. No request's timeout begins before it.
+    /// The time of the last step that has followed a pause.
     pub(super) fn resumed_at(&self) -> Duration {
         Duration::from_nanos(self.resumed_at_nanos.load(Ordering::Relaxed))
     }

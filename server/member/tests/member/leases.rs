@@ -226,8 +226,13 @@ fn a_renewal_that_arrives_during_a_pause_waits_for_a_leader_for_its_whole_timeou
     node.now += SECOND * 11;
     let resumed_at = node.now;
     node.core.step_in_real_time(resumed_at).unwrap();
+    assert!(node.poll(renewal.as_mut()).is_none());
+
+    // Each of these steps follows another pause.
     let response = loop {
-        node.advance(SECOND);
+        node.now += SECOND;
+        assert!(node.now - resumed_at <= handle.request_timeout(), "the renewal outlives its timeout");
+        node.core.step_in_real_time(node.now).unwrap();
         if let Some(response) = node.poll(renewal.as_mut()) {
             break response;
         }

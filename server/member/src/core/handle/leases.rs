@@ -166,6 +166,7 @@ impl Handle {
         forwarded: impl Fn(oneshot::Sender<Result<T, Status>>) -> LeaseCall,
     ) -> Result<T, Status> {
         let started = self.now();
+        let mut deadline = None;
         loop {
             match local().await {
                 Err(error) if error == status::NOT_PRIMARY => {}
@@ -178,7 +179,10 @@ impl Handle {
                 return result;
             }
 
-            if self.now() >= started.max(self.shared.resumed_at()) + self.request_timeout() {
+            // A call that arrives during a pause sees the time before it. Later pauses do not extend its timeout.
+            let deadline =
+                *deadline.get_or_insert(started.max(self.shared.resumed_at()) + self.request_timeout());
+            if self.now() >= deadline {
                 let leaderless = self.status().leader == 0;
                 return Err(if leaderless { status::NO_LEADER } else { status::TIMEOUT });
             }

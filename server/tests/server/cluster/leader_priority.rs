@@ -99,7 +99,8 @@ fn the_preferred_member_takes_over_only_when_all_others_can_dial_it() {
 #[test]
 fn open_connections_to_the_preferred_member_do_not_prove_that_it_can_be_dialed() {
     let (cluster, network) = linked("no-new-connections");
-    let (follower, preferred) = (cluster.ids[1], cluster.ids[2]);
+    let follower = cluster.ids[1];
+    let preferred = cluster.ids[2];
     network.block_dialing(follower, preferred);
     // The first member wins the only election.
     let cluster = cluster.start_each(|at| {

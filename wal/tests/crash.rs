@@ -224,16 +224,19 @@ fn reopen(run: &Run, disk: &SimDisk, ops: usize, context: &str) {
 
 #[test]
 fn every_acknowledged_record_survives_every_crash() {
+    const ROTATING_RUNS: usize = 12;
     let (mut torn, mut full) = (0, 0);
-    for seed in seeds(1..13) {
+    let mut rotating = 0;
+    // A few seeds leave too few segments. Their runs are checked too, but do not count.
+    for seed in seeds(1..25) {
+        if rotating == ROTATING_RUNS {
+            break;
+        }
         let disk = SimDisk::new();
         let run = run_workload(&disk, seed, seed % 2 == 0, seed > 8);
         full += run.full;
         let ops = disk.op_count();
-        assert!(
-            disk.list("member/wal".as_ref()).unwrap().len() >= 3 && ops > 200,
-            "the run rotates segments"
-        );
+        rotating += usize::from(disk.list("member/wal".as_ref()).unwrap().len() >= 3 && ops > 200);
         for crash_at in 0..=ops {
             let random = |n: u64| Survivors::Random(seed * 1_000_000 + crash_at as u64 * 10 + n);
             for survivors in [Survivors::All, Survivors::None, random(0), random(1), random(2)] {
@@ -245,6 +248,7 @@ fn every_acknowledged_record_survives_every_crash() {
             }
         }
     }
+    assert_eq!(rotating, ROTATING_RUNS);
     assert!(torn > 100, "{torn} crashes tore a write");
     assert!(full > 20, "the disk was full {full} times");
 }

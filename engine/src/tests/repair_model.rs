@@ -140,6 +140,10 @@ impl Run {
         settle(&mut self.store, &self.disk);
         assert_same(&self.store, &self.peer);
     }
+
+    fn has_covered_all(&self) -> bool {
+        self.installed > 100 && self.rollbacks > 20 && self.abandoned > 0 && self.shrink_steps > 0
+    }
 }
 
 #[test]
@@ -159,11 +163,16 @@ fn random_damage_heals() {
         abandoned: 0,
         shrink_steps: 0,
     };
-    for _ in 0..model_ops(3000) / 200 {
+    // A few seeds need further rounds to reach every kind of step.
+    let rounds = model_ops(3000) / 200;
+    for round in 1..=2 * rounds {
         (0..200).for_each(|_| run.step());
         run.heal();
+        if round >= rounds && run.has_covered_all() {
+            break;
+        }
     }
     println!("{} patches, {} rollbacks", run.installed, run.rollbacks);
     println!("{} abandoned checkpoints, {} shrink steps", run.abandoned, run.shrink_steps);
-    assert!(run.installed > 100 && run.rollbacks > 20 && run.abandoned > 0 && run.shrink_steps > 0);
+    assert!(run.has_covered_all());
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use trilith_disk::Disk;
+use trilith_disk::{Disk, privileged_bytes};
 
 use super::build::{Builder, Built};
 use super::error::BoltError;
@@ -173,9 +173,10 @@ impl Export {
     ) -> Result<(), BoltError> {
         let part = PartFile::create(disk, path)?;
         let file = &part.file;
-        let (needed, free) = (self.total_bytes() - self.sent + HASH_BYTES, file.usage().free);
-        // Root may use more than the free space.
-        if free < needed && file.reserve(0, needed).is_err() {
+        let needed = self.total_bytes() - self.sent + HASH_BYTES;
+        // An allocation must not decide this: one that fails on ext4 first takes all blocks, which can end a member.
+        let free = file.usage().free.max(file.fd().map_or(0, privileged_bytes));
+        if free < needed {
             let text = format!(
                 "no space left on device: the database needs {needed} bytes in etcd's format, but only {free} are \
                  free; free some space, or write to another file system"

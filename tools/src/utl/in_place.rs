@@ -26,7 +26,7 @@ use trilith_wal::label::Label;
 use trilith_wal::repair::{NewLog, has_replaced_segments};
 use trilith_wal::{Replay, Wal, WalError, segment_limit, snapshot_file};
 
-use super::files::{disk, kind, open_bolt, open_store, opening_position, path_error, save_for_etcd};
+use super::files::{disk, kind, open_bolt, open_store, opening_position, part_of, path_error, save_for_etcd};
 use super::wal::open_log;
 use crate::exit::Failure;
 use crate::terminal::{print_err, print_out};
@@ -216,10 +216,12 @@ fn save_snapshot_file(dir: &Path, store: &Store, conf_state: &raftpb::ConfState)
     };
     let file = snapshot_file::encode(&raftpb::Snapshot { data: Some(data.into()), metadata: Some(metadata) });
     let path = dir.join(snapshot_file::name(term, index));
-    let written = disk().open(&path, Open::OpenOrCreate).and_then(|open| {
-        open.set_len(0)?;
+    // A partial file under the final name would count as damage. A member and the next export remove this one.
+    let part = part_of(&dir.join(EXPORT_FILE));
+    let written = disk().open(&part, Open::CreateNew).and_then(|open| {
         open.write_all_at(&file, 0)?;
-        open.sync_data()
+        open.sync_data()?;
+        disk().rename(&part, &path)
     });
     written.and_then(|()| disk().sync_dir(dir)).map_err(|error| path_error("write", &path, &error))
 }

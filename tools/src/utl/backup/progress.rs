@@ -53,7 +53,8 @@ impl ReplayProgress {
     fn enter(&self, stage: Stage, action: &str, figures: &str, len: u64) -> bool {
         let is_new = self.stage.replace(Some(stage)) != Some(stage);
         if is_new {
-            // Each call may draw the bar, which must not show the last stage's figures under the new label.
+            // Each call may draw the bar, which must not show one stage's figures under another's label.
+            label_bar(&self.bar, action, "");
             self.bar.reset();
             self.bar.set_length(len);
             label_bar(&self.bar, action, figures);

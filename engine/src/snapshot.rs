@@ -105,7 +105,8 @@ fn check_image(disk: &dyn Disk, path: &Path, progress: &mut dyn FnMut(u64)) -> R
     let place = match check_records(&*file, path).map(|end| end + HASH_BYTES) {
         Err(broken) => broken.to_string(),
         Ok(expected) if len == expected => {
-            "every record matches its checksum, so the hash may have changed".to_owned()
+            "every record matches its checksum, so the hash has changed, or the file mixes two snapshots"
+                .to_owned()
         }
         Ok(expected) => {
             let change = if len < expected { "truncated" } else { "extended" };

@@ -103,6 +103,11 @@ pub(super) fn read_store(path: &Path) -> Result<Store, Failure> {
     Ok(store)
 }
 
+/// Verifies all pages of a store in the current format. The file is not changed.
+pub(super) fn check_store(path: &Path) -> Result<(), StoreError> {
+    Store::open(store_options(Arc::new(Layered(disk(), DiscardWrites)), path))?.check()
+}
+
 fn open_or_convert(path: &Path) -> Result<Store, Failure> {
     let read_only = Arc::new(Layered(disk(), DiscardWrites));
     // Opening reports why the file is unreadable.

@@ -5,17 +5,17 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use trilith_disk::{Disk, File, Open};
 use trilith_engine::bolt::{BoltError, Import, Imported, import_unjudged};
 use trilith_engine::snapshot::{Format, Verdict, format_of, verdict};
-use trilith_engine::{Store, view_image};
+use trilith_engine::{Store, StoreError, view_image};
 use trilith_gocompat::pflag::FlagSet;
 
-use super::files::{disk, import_options, open_bolt, path_error, read_store, require};
+use super::files::{check_store, disk, import_options, open_bolt, path_error, read_store, require};
 use super::unnamed::{self, ScratchDir, UnnamedDisk};
 use super::{encrypted, quarantine, store_copy, unpack};
 use crate::exit::Failure;
@@ -110,15 +110,19 @@ impl<'p> Snapshot<'p> {
         self.check_unchanged().and(result)
     }
 
-    /// Fails if the file has been written since it was opened. A hash covers only the bytes that it has read.
+    /// Fails if the file has been written since it was opened. A verdict covers only the bytes that it has read, and
+    /// the pages that a running etcd reuses can look like a valid database with fewer keys.
     pub(super) fn check_unchanged(&self) -> Result<(), BoltError> {
-        // As with etcd's tools, a user may read the database of a running etcd.
-        if self.claims_hash && stamp_of(&*self.file) != self.opened {
-            let source =
-                io::Error::other("another process is writing to it; try again when that has finished");
-            return Err(BoltError::Io { path: self.path.to_owned(), action: "read", source });
+        if stamp_of(&*self.file) == self.opened {
+            return Ok(());
         }
-        Ok(())
+
+        let advice = match self.claims_hash {
+            true => "try again when that has finished",
+            false => "if that is a running member, stop it first, or use 'etcdctl snapshot save'",
+        };
+        let source = io::Error::other(format!("another process is writing to it; {advice}"));
+        Err(BoltError::Io { path: self.path.to_owned(), action: "read", source })
     }
 
     /// The length in bytes. The verdict reports an unreadable file.
@@ -139,7 +143,8 @@ impl<'p> Snapshot<'p> {
             )),
             (Verdict::Damaged(damage), Accept::Readable) => {
                 match self.format {
-                    Format::Image => drop(view_image(&UnnamedDisk, self.path, &mut |_| {})?),
+                    // Intact records may be those of two images, and only the links between pages show that.
+                    Format::Image => check_store(&self.view(&mut |_, _| {})?)?,
                     Format::Bolt => open_bolt(self.path)?.check()?,
                     // Its reader verifies every page.
                     Format::Store => {}
@@ -162,22 +167,22 @@ impl<'p> Snapshot<'p> {
     pub(super) fn store(&self, progress: Progress<'_>) -> Result<Store, Failure> {
         match self.format {
             Format::Store => read_store(self.path),
-            Format::Image => {
-                // No real file can be below the snapshot.
-                let path = self.path.join("store");
-                let len = self.len();
-                unnamed::substitute(
-                    &path,
-                    view_image(&UnnamedDisk, self.path, &mut |done| progress(done, len))?,
-                );
-                read_store(&path)
-            }
+            Format::Image => read_store(&self.view(progress)?),
             Format::Bolt => {
                 let scratch = ScratchDir::new()?;
                 self.import(&import_options(&scratch.path("db")), progress)?;
                 read_store(&scratch.path("db"))
             }
         }
+    }
+
+    /// Verifies the records of an image. Returns a path that leads this process to its store.
+    fn view(&self, progress: Progress<'_>) -> Result<PathBuf, StoreError> {
+        // No real file can be below the snapshot.
+        let path = self.path.join("store");
+        let len = self.len();
+        unnamed::substitute(&path, view_image(&UnnamedDisk, self.path, &mut |done| progress(done, len))?);
+        Ok(path)
     }
 
     /// Creates a store from a bbolt file, as work for [`Snapshot::read`].

@@ -157,21 +157,28 @@ fn a_copy_of_a_store_is_refused_if_it_is_damaged_or_lacks_all_data() {
 }
 
 #[test]
-fn a_snapshot_that_changes_while_it_is_read_is_refused() {
+fn a_snapshot_or_a_database_that_changes_while_it_is_read_is_refused() {
     let (host, _member) = start();
-    let file = std::fs::File::options().write(true).open(host.dir.join("etcd")).unwrap();
-    let mut command = Command::new(ETCDUTL);
-    let mut restore =
-        spawn(command.args(["snapshot", "restore", "etcd", "--data-dir=r"]).current_dir(&*host.dir));
-    // The content stays, so the hash matches at whatever moment it is read.
-    let mut seconds = 1..;
-    while restore.try_wait().unwrap().is_none() {
-        file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds.next().unwrap())).unwrap();
-    }
+    let snapshot = host.read("etcd");
+    host.write("database", &snapshot[..snapshot.len() - HASH_BYTES]);
 
-    let output = restore.wait_with_output().unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && error.contains("another process is writing to it"), "{error}");
+    for (name, advice) in [("etcd", "try again"), ("database", "if that is a running member")] {
+        let file = std::fs::File::options().write(true).open(host.dir.join(name)).unwrap();
+        let mut command = Command::new(ETCDUTL);
+        command.args(["snapshot", "restore", name, "--data-dir=r", "--skip-hash-check"]);
+        let mut restore = spawn(command.current_dir(&*host.dir));
+        // The content stays, so it passes at whatever moment it is read.
+        let mut seconds = 1..;
+        while restore.try_wait().unwrap().is_none() {
+            file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds.next().unwrap())).unwrap();
+        }
+
+        let output = restore.wait_with_output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        let expected = format!("another process is writing to it; {advice}");
+        assert!(!output.status.success() && error.contains(&expected), "{name}: {error}");
+        assert!(!host.dir.join("r/member/snap/db").exists());
+    }
 }
 
 #[test]
@@ -284,6 +291,34 @@ fn skip_hash_check_restores_a_damaged_snapshot_with_a_warning_if_its_structure_i
         assert_eq!(output.contains("keys or values may be wrong"), code == 0, "{output}");
         assert_eq!(host.dir.join(format!("r{i}")).exists(), code == 0);
     }
+}
+
+/// The end of the record that contains an offset. `docs/format.md` has the layout of an image.
+fn end_of_record(image: &[u8], offset: usize) -> usize {
+    let mut end = 12;
+    while end <= offset {
+        let pages = u32::from_le_bytes(image[end + 8..end + 12].try_into().unwrap());
+        end += 16 + pages as usize * 4096;
+    }
+    end
+}
+
+#[test]
+fn skip_hash_check_restores_no_mixture_of_two_images() {
+    let (host, _member) = start();
+    host.ctl("snapshot save older --format trilith");
+    host.ctl("put k again");
+    host.ctl("snapshot save newer --format trilith");
+    let (older, newer) = (host.read("older"), host.read("newer"));
+
+    // An interrupted copy in place can leave such a file.
+    let first_difference = older.iter().zip(&newer).position(|(old, new)| old != new).unwrap();
+    let cut = end_of_record(&older, first_difference);
+    host.write("s", &[&newer[..cut], &older[cut..]].concat());
+
+    assert!(host.run(ETCDUTL, "snapshot status s", 1).contains("every record matches its checksum"));
+    let output = host.run(ETCDUTL, "snapshot restore s --data-dir r --skip-hash-check", 1);
+    assert!(output.contains("corrupt") && !host.dir.join("r").exists(), "{output}");
 }
 
 #[test]

@@ -23,11 +23,15 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The wait after the members could not pause their writes. Each attempt delays their clients, so a second
 /// failure in a row waits for `COOLDOWN`.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How long a candidate is passed over after a failed trial. The next best one settles within this time.
+const PASS_OVER_TIME: Duration = Duration::from_secs(10);
 
 /// What a member tells its peers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
+    /// The sender. Release 0.2.0 omits it.
+    pub member_id: Option<u64>,
     priority: u32,
     is_healthy: bool,
     /// Whether the member refuses writes for lack of space.
@@ -58,6 +62,22 @@ pub enum Decision {
     HandOver(u64),
 }
 
+/// A trial of new connections from and to a candidate that has failed.
+#[derive(Debug)]
+struct FailedTrial {
+    at: Duration,
+    /// The members that were connected to this leader at the time.
+    connected: Vec<u64>,
+}
+
+impl FailedTrial {
+    /// A trial without one of the earlier members could hide the failed link, as during that member's restart.
+    fn may_repeat(&self, now: Duration, connected: &[u64]) -> bool {
+        let has_all_members = self.connected.iter().all(|id| connected.contains(id));
+        now >= self.at + if has_all_members { PASS_OVER_TIME } else { COOLDOWN }
+    }
+}
+
 /// What one member knows about where the leader should be.
 #[derive(Debug, Default)]
 pub struct Policy {
@@ -77,6 +97,8 @@ pub struct Policy {
     retry_at: Duration,
     /// When this leader last saw that one peer lacks a link to another, to which it was connected itself.
     missing_links: BTreeMap<(u64, u64), Duration>,
+    /// The candidates whose last trial has failed.
+    failed_trials: BTreeMap<u64, FailedTrial>,
     /// The term and its best candidate, and since when it has been that.
     candidate: Option<((u64, u64), Duration)>,
 }
@@ -91,6 +113,7 @@ impl Policy {
     pub fn report(&self, now: Duration, is_healthy: bool, connected: &[u64]) -> Report {
         let Policy { priority, is_halted, is_blocked, handovers, .. } = *self;
         Report {
+            member_id: Some(self.own_id),
             priority,
             is_healthy: is_healthy && !is_blocked,
             is_halted,
@@ -167,6 +190,11 @@ impl Policy {
             .max_by_key(priority)
     }
 
+    /// The successor of a leader that shuts down. There is no time for a trial then, so the last one counts.
+    pub fn best_at_shutdown(&self, connected: &[u64], is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
+        self.best_above(0, connected, |id| !self.failed_trials.contains_key(&id) && is_eligible(id))
+    }
+
     /// Decides for the leader of `term`. `connected` and `is_eligible` are its own view of its peers.
     pub fn decide(
         &mut self,
@@ -176,7 +204,9 @@ impl Policy {
         is_eligible: impl Fn(u64) -> bool,
     ) -> Decision {
         self.update_missing_links(now, connected);
-        let Some(best) = self.best_above(self.priority, connected, &is_eligible) else {
+        let may_try = |id| self.failed_trials.get(&id).is_none_or(|trial| trial.may_repeat(now, connected));
+        let Some(best) = self.best_above(self.priority, connected, |id| may_try(id) && is_eligible(id))
+        else {
             self.candidate = None;
             let is_passed_over =
                 |&(from, _): &(u64, u64)| self.report_of(from).priority > self.priority && is_eligible(from);
@@ -210,6 +240,16 @@ impl Policy {
             }
         }
         self.missing_links.retain(|_, seen| now < *seen + COOLDOWN);
+    }
+
+    /// Records that a new connection between a candidate and one of the `connected` peers, or this leader, has failed.
+    pub fn fail_trial(&mut self, now: Duration, candidate: u64, connected: Vec<u64>) {
+        self.failed_trials.insert(candidate, FailedTrial { at: now, connected });
+    }
+
+    /// Records that all new connections from and to a candidate have worked.
+    pub fn pass_trial(&mut self, candidate: u64) {
+        self.failed_trials.remove(&candidate);
     }
 
     /// Records the start of a handover, even if that fails, or the success of a `move-leader`.
@@ -309,6 +349,26 @@ mod tests {
         leader.decide(at(0), 1, &[2, 3], |_| true);
         let decided = [1, 10, 300, 305].map(|now| leader.decide(at(now), 1, &[3], |_| true));
         assert_eq!(decided, [MissingLink, MissingLink, Stay, HandOver(3)]);
+    }
+
+    #[test]
+    fn a_failed_trial_is_not_repeated_while_one_of_its_members_restarts() {
+        let trial = FailedTrial { at: at(100), connected: vec![2, 3] };
+        let may_repeat =
+            |connected: &[u64]| [109, 110, 399, 400].map(|now| trial.may_repeat(at(now), connected));
+        assert_eq!(may_repeat(&[2, 3]), [false, true, true, true]);
+        assert_eq!(may_repeat(&[3]), [false, false, false, true]);
+    }
+
+    #[test]
+    fn a_shutdown_passes_over_a_candidate_until_a_trial_succeeds() {
+        let mut leader = member(1);
+        leader.fail_trial(at(0), 3, ALL.into());
+        assert_eq!(decisions(&mut leader, 1, [10, 15]), [Stay, HandOver(3)]);
+        assert_eq!(leader.best_at_shutdown(&ALL, |_| true), Some(2));
+
+        leader.pass_trial(3);
+        assert_eq!(leader.best_at_shutdown(&ALL, |_| true), Some(3));
     }
 
     #[test]

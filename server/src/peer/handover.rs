@@ -3,28 +3,23 @@
 //! Raft drops the proposals that reach a leader during a transfer. So the leader first has every healthy member hold
 //! back its clients' new writes, and finish those in flight. A member resumes by itself in the next term, or after a
 //! time limit, so a leader that dies meanwhile leaves nothing behind.
-//!
-//! A new leader needs new connections, for lease renewals and snapshots. Open ones prove nothing about those, since
-//! they outlive an expired certificate or a change of a firewall. So the members try new ones before anything else.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use http::{HeaderMap, Method};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 use trilith_member::core::Handle;
 use trilith_member::priority::{Decision, is_eligible};
-use trilith_net::http::client::call;
 use trilith_rpc::status::{self, Status};
 
-use super::codec::Kind;
 use super::headers::{id_in, ids_in};
 use super::link::SHORT_RESPONSE_BYTES_MAX;
-use super::probe::{self, REPORT_HEADER, report_in};
+use super::probe::{REPORT_HEADER, report_in};
 use super::registry::Registry;
+use super::trial;
 
 pub(super) const PATH: &str = "/raft/handover";
 /// The term for whose rest the receiver pauses its writes, in hex. Earlier builds send 0 for no pause.
@@ -34,33 +29,9 @@ const DIAL_HEADER: &str = "x-trilith-dial";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for the writes in flight. The rest of the pause is for the transfer.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for a new connection in each direction, with their TLS handshakes and requests.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a candidate is passed over after a new connection has failed. The next best one settles within this time.
-const PASS_OVER_TIME: Duration = Duration::from_secs(10);
-/// After a failed trial, a member that stays away for this long no longer prevents the next one.
-const ABSENCE_MAX: Duration = Duration::from_secs(300);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-const LINK_ADVICE: &str = "check peer certificates and firewalls";
-
-/// The candidates whose last trial of new connections has failed.
-type PassedOver = BTreeMap<u64, FailedTrial>;
-
-struct FailedTrial {
-    at: Duration,
-    /// The members that were connected to this leader at the time.
-    connected: Vec<u64>,
-}
-
-impl FailedTrial {
-    /// A trial without one of the earlier members could hide the failed link, as during that member's restart.
-    fn may_repeat(&self, now: Duration, connected: &[u64]) -> bool {
-        let has_all_members = self.connected.iter().all(|id| connected.contains(id));
-        now >= self.at + if has_all_members { PASS_OVER_TIME } else { ABSENCE_MAX }
-    }
-}
 
 /// What a peer does before it responds with its report.
 pub(super) enum Task {
@@ -86,27 +57,15 @@ pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
 /// Checks for a better leader whenever this member leads. Never returns.
 pub(super) async fn run(registry: &Registry, core: &Handle) {
     let mut previous = Decision::Stay;
-    let mut passed_over = PassedOver::new();
     loop {
         let commit = core.status().commit;
         sleep(CHECK_INTERVAL).await;
 
-        let decision = decide(registry, core, commit, &passed_over);
+        let decision = decide(registry, core, commit);
         match decision {
             Decision::HandOver(successor) => {
                 let id = format!("{successor:x}");
-                let connected = registry.connected_peers();
-                let outcome = match try_new_connections(registry, core, successor).await {
-                    Ok(()) => {
-                        passed_over.remove(&successor);
-                        hand_over(registry, core, successor, commit, &passed_over).await
-                    }
-                    Err(error) => {
-                        passed_over.insert(successor, FailedTrial { at: core.now(), connected });
-                        Err(error)
-                    }
-                };
-                match outcome {
+                match hand_over(registry, core, successor, commit).await {
                     Ok(()) => log::info!("transferee-member-id" = id.as_str();
                         "transferred leadership to a member with a higher priority"),
                     Err(error) => log::warn!("transferee-member-id" = id.as_str(), error:%;
@@ -128,18 +87,14 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
     }
 }
 
-fn decide(registry: &Registry, core: &Handle, commit: u64, passed_over: &PassedOver) -> Decision {
+fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
     let status = core.status();
     if status.leader != status.member_id {
         return Decision::Stay;
     }
 
     let connected = registry.connected_peers();
-    let is_candidate = |id| {
-        passed_over.get(&id).is_none_or(|trial| trial.may_repeat(core.now(), &connected))
-            && is_eligible(core, commit, id)
-    };
-    registry.link.policy().decide(core.now(), status.term, &connected, is_candidate)
+    registry.link.policy().decide(core.now(), status.term, &connected, |id| is_eligible(core, commit, id))
 }
 
 /// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
@@ -147,7 +102,7 @@ fn decide(registry: &Registry, core: &Handle, commit: u64, passed_over: &PassedO
 pub(super) async fn resign(registry: &Registry, core: &Handle) {
     let commit = core.status().commit;
     let connected = registry.connected_peers();
-    let successor = registry.link.policy().best_above(0, &connected, |id| is_eligible(core, commit, id));
+    let successor = registry.link.policy().best_at_shutdown(&connected, |id| is_eligible(core, commit, id));
     if let Some(successor) = successor {
         log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
         let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
@@ -161,8 +116,8 @@ fn participants(registry: &Registry) -> Vec<u64> {
 }
 
 /// Has all connected members dial the successor, and the successor all of them. A stalled member is no exception: it
-/// needs its link when it recovers.
-async fn try_new_connections(registry: &Registry, core: &Handle, successor: u64) -> Result<(), String> {
+/// needs its link when it recovers. Tells the policy the outcome.
+async fn run_trial(registry: &Registry, core: &Handle, successor: u64) -> Result<(), String> {
     let connected = registry.connected_peers();
     let mut others = connected.clone();
     others.retain(|id| *id != successor);
@@ -172,52 +127,29 @@ async fn try_new_connections(registry: &Registry, core: &Handle, successor: u64)
         let targets = if id == successor { others.clone() } else { vec![successor] };
         exchange(registry, core, id, &Task::Dial(targets)).await
     };
-    let askable = connected.into_iter().filter(|id| registry.link.policy().has_report_of(*id));
+    let askable = connected.iter().copied().filter(|id| registry.link.policy().has_report_of(*id));
     // Ending an exchange early would close its connection, which may be impossible to replace.
     let asked = join_all(askable.map(ask));
-    let (own, others) = tokio::join!(dial(registry, successor), asked);
-    others.into_iter().fold(own, Result::and)
-}
+    let (own, others) = tokio::join!(trial::dial_all(registry, [successor].into()), asked);
 
-/// Makes a request on a new connection, unless the member was removed.
-async fn dial(registry: &Registry, id: u64) -> Result<(), String> {
-    let Some(peer) = registry.peer(id) else { return Ok(()) };
-    let link = &registry.link;
-    let deadline = Instant::now() + DIAL_TIMEOUT;
-    let request = link.request(Method::GET, probe::PATH);
-    let response = call(
-        &link.options.dialer,
-        &peer.url(),
-        request,
-        Bytes::new(),
-        DIAL_TIMEOUT,
-        SHORT_RESPONSE_BYTES_MAX,
-    )
-    .await;
-    let (head, _) = response
-        .map_err(|error| format!("cannot open a new connection to member {id:x}: {error}; {LINK_ADVICE}"))?;
-    if report_in(&head.headers).is_some() {
-        return Ok(());
+    let outcome = others.into_iter().fold(own, Result::and);
+    match outcome {
+        Ok(()) => registry.link.policy().pass_trial(successor),
+        Err(_) => registry.link.policy().fail_trial(core.now(), successor, connected),
     }
-
-    // etcd cannot be asked to dial, but it replaces a stream that ends. Only a leader uses that of appends.
-    peer.close_stream(Kind::MsgApp);
-    let replaced = async {
-        while !peer.has_streams() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    let outcome = timeout_at(deadline, replaced).await;
-    outcome.map_err(|_| format!("member {id:x} opens no new connection to this one; {LINK_ADVICE}"))
+    outcome
 }
 
-async fn hand_over(
-    registry: &Registry,
-    core: &Handle,
-    successor: u64,
-    commit: u64,
-    passed_over: &PassedOver,
-) -> Result<(), String> {
+async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {
+    let check_decision = || match decide(registry, core, commit) == Decision::HandOver(successor) {
+        true => Ok(()),
+        false => Err("the cluster has changed meanwhile".to_owned()),
+    };
+
+    run_trial(registry, core, successor).await?;
+    // A trial can take seconds, and a pause in vain would delay the clients.
+    check_decision()?;
+
     let term = core.status().term;
     let peers = participants(registry);
     let pause = Task::Pause(term);
@@ -229,10 +161,7 @@ async fn hand_over(
     paused.inspect_err(|_| registry.link.policy().postpone(core.now()))?;
 
     // The responses have brought current reports.
-    if decide(registry, core, commit, passed_over) != Decision::HandOver(successor) {
-        registry.link.policy().postpone(core.now());
-        return Err("the cluster has changed meanwhile".to_owned());
-    }
+    check_decision().inspect_err(|_| registry.link.policy().postpone(core.now()))?;
     registry.link.policy().begin_cooldown(core.now());
     // The peers learn of the cooldown at once, since this member may restart before their next probe.
     let (transfer, _) = tokio::join!(core.transfer_leader(successor), exchange_all(&Task::None));
@@ -255,7 +184,7 @@ pub(super) async fn exchange(registry: &Registry, core: &Handle, id: u64, task: 
         }
     };
     let (limit, failure) = match task {
-        Task::Dial(_) => (DIAL_TIMEOUT + DRAIN_TIMEOUT, "did not confirm its links"),
+        Task::Dial(_) => (trial::DIAL_TIMEOUT + DRAIN_TIMEOUT, "did not confirm its links"),
         Task::None | Task::Pause(_) => (DRAIN_TIMEOUT, "did not finish its writes"),
     };
 
@@ -276,9 +205,7 @@ pub(super) async fn respond(
 ) -> Result<(), Status> {
     registry.link.policy().observe(core.now(), from, report_in(headers));
 
-    let targets: BTreeSet<u64> = ids_in(headers, DIAL_HEADER).collect();
-    let dialed = try_join_all(targets.into_iter().map(|id| dial(registry, id))).await;
-    dialed.map_err(Status::internal)?;
+    trial::dial_all(registry, ids_in(headers, DIAL_HEADER).collect()).await.map_err(Status::internal)?;
 
     let status = core.status();
     let is_candidate = registry.link.policy().outranks(from);
@@ -310,19 +237,4 @@ async fn pause_writes(core: &Handle, term: u64, is_candidate: bool) -> Result<()
         Ok(())
     };
     timeout(DRAIN_TIMEOUT, drained).await.unwrap_or(Err(status::TIMEOUT))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_failed_trial_is_not_repeated_while_one_of_its_members_restarts() {
-        let trial = FailedTrial { at: Duration::from_secs(100), connected: vec![2, 3] };
-        let may_repeat = |connected: &[u64]| {
-            [109, 110, 399, 400].map(|seconds| trial.may_repeat(Duration::from_secs(seconds), connected))
-        };
-        assert_eq!(may_repeat(&[2, 3]), [false, true, true, true]);
-        assert_eq!(may_repeat(&[3]), [false, false, false, true]);
-    }
 }

@@ -59,6 +59,7 @@ mod snapshot;
 mod stream;
 mod transfer;
 mod transport;
+mod trial;
 pub mod versions;
 
 use std::future::Future;

@@ -19,6 +19,8 @@ use crate::grpc::Result;
 /// The maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
+/// Ethernet's MTU.
+const PACKET_BYTES_MAX: usize = 1500;
 
 /// The current faults, by pairs of members.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ struct Faults {
     cut: HashSet<(u64, u64)>,
     /// The first member cannot open a connection to the second.
     undialable: HashSet<(u64, u64)>,
+    /// Chunks above [`PACKET_BYTES_MAX`] do not pass.
+    small_packets: HashSet<(u64, u64)>,
     /// The delay of each chunk of data.
     slow: HashMap<(u64, u64), Duration>,
 }
@@ -58,6 +62,13 @@ impl Links {
         });
     }
 
+    /// Like a wrong MTU, blocks the large chunks between two members, and the rest of their connections.
+    pub fn block_large_packets(&self, a: u64, b: u64) {
+        self.faults.send_modify(|faults| {
+            faults.small_packets.insert(pair(a, b));
+        });
+    }
+
     /// Delays each chunk of data between two members.
     pub fn slow_down(&self, a: u64, b: u64, delay: Duration) {
         self.faults.send_modify(|faults| {
@@ -80,9 +91,14 @@ impl Links {
         *self.connections_reset.borrow()
     }
 
-    async fn wait_for_link(&self, a: u64, b: u64) -> Result<()> {
-        self.faults.subscribe().wait_for(|faults| !faults.cut.contains(&pair(a, b))).await?;
-        let delay = self.faults.borrow().slow.get(&pair(a, b)).copied();
+    /// Waits until a chunk of this length may pass.
+    async fn wait_for_link(&self, a: u64, b: u64, len: usize) -> Result<()> {
+        let link = pair(a, b);
+        let is_blocked = |faults: &Faults| {
+            faults.cut.contains(&link) || (len > PACKET_BYTES_MAX && faults.small_packets.contains(&link))
+        };
+        self.faults.subscribe().wait_for(|faults| !is_blocked(faults)).await?;
+        let delay = self.faults.borrow().slow.get(&link).copied();
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
         }
@@ -104,7 +120,7 @@ impl Links {
         let head = read_head(&mut from_read).await?;
         let sender = sender_of(&head).unwrap_or(id);
         self.faults.subscribe().wait_for(|faults| !faults.undialable.contains(&(sender, id))).await?;
-        self.wait_for_link(sender, id).await?;
+        self.wait_for_link(sender, id, head.len()).await?;
         let to = TcpStream::connect(target).await?;
         to.set_nodelay(true)?;
         let (to_read, mut to_write) = to.into_split();
@@ -130,7 +146,7 @@ impl Links {
             if len == 0 {
                 return Ok(());
             }
-            self.wait_for_link(a, b).await?;
+            self.wait_for_link(a, b, len).await?;
             to.write_all(&chunk[..len]).await?;
         }
     }

@@ -58,6 +58,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/process/src/runtime/page_loads.rs", SLEEP, "backoff when the kernel is busy"),
     ("server/src/peer/", CLOCK, "timeouts and heartbeats of connections"),
     ("server/src/peer/handover.rs", SLEEP, "the interval between checks for a better leader"),
+    ("server/src/peer/trial.rs", SLEEP, "waits for an etcd member to dial"),
     ("server/src/peer/transfer/sender.rs", SLEEP, "waits for a slow peer, or for an eviction"),
     ("server/src/peer/route.rs", WALL_CLOCK, "the answer to a probe contains the time"),
     ("server/proxy/src/grpc/", SLEEP, "backoff and intervals"),

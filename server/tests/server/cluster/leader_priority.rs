@@ -76,18 +76,22 @@ fn a_leader_that_shuts_down_hands_over_to_the_highest_priority() {
     assert_eq!(block_on(cluster.leader()), preferred);
 }
 
-#[test]
-fn the_preferred_member_takes_over_only_when_all_others_can_dial_it() {
-    let (cluster, network) = linked("undialable");
-    network.block_dialing(cluster.ids[1], cluster.ids[2]);
-    // The first member wins the only election.
-    let cluster = cluster.start_each(|at| {
+/// Lets the first member win the only election, and gives the last one a priority.
+fn start_with_last_preferred(cluster: Cluster) -> Cluster {
+    cluster.start_each(|at| {
         vec![
             format!("--election-timeout={}", if at == 0 { 3000 } else { 50_000 }),
             format!("--initial-election-tick-advance={}", at == 0),
             format!("--trilith-leader-priority={}", at / 2),
         ]
-    });
+    })
+}
+
+#[test]
+fn the_preferred_member_takes_over_only_when_all_others_can_dial_it() {
+    let (cluster, network) = linked("undialable");
+    network.block_dialing(cluster.ids[1], cluster.ids[2]);
+    let cluster = start_with_last_preferred(cluster);
 
     cluster.members[0].as_ref().unwrap().wait_for("lacks a link to another member");
     assert_eq!(block_on(cluster.leader()), 0);
@@ -102,14 +106,7 @@ fn open_connections_to_the_preferred_member_do_not_prove_that_it_can_be_dialed()
     let follower = cluster.ids[1];
     let preferred = cluster.ids[2];
     network.block_dialing(follower, preferred);
-    // The first member wins the only election.
-    let cluster = cluster.start_each(|at| {
-        vec![
-            format!("--election-timeout={}", if at == 0 { 3000 } else { 50_000 }),
-            format!("--initial-election-tick-advance={}", at == 0),
-            format!("--trilith-leader-priority={}", at / 2),
-        ]
-    });
+    let cluster = start_with_last_preferred(cluster);
     let set_alarm = |action: AlarmAction| {
         let alarm = pb::AlarmType::Nospace.into();
         let request = pb::AlarmRequest { action: action.into(), member_id: preferred, alarm };
@@ -128,6 +125,22 @@ fn open_connections_to_the_preferred_member_do_not_prove_that_it_can_be_dialed()
     let outcome = next_line(0, "leadership to a member with a higher priority");
     assert!(outcome.contains(&format!("cannot open a new connection to member {preferred:x}")), "{outcome}");
     assert_eq!(block_on(cluster.leader()), 0);
+
+    network.heal();
+    block_on(until(async || (cluster.leader().await == 2).then_some(())));
+}
+
+#[test]
+fn the_preferred_member_does_not_take_over_while_one_of_its_links_loses_large_packets() {
+    let (cluster, network) = linked("small-packets");
+    network.block_large_packets(cluster.ids[1], cluster.ids[2]);
+    let cluster = start_with_last_preferred(cluster);
+
+    let lines =
+        cluster.members[0].as_ref().unwrap().wait_for("leadership to a member with a higher priority");
+    assert!(lines.last().unwrap().contains("cannot transfer"), "{lines:?}");
+    assert_eq!(block_on(cluster.leader()), 0);
+    block_on(put(cluster.client(1), "key", &"v".repeat(3000))).unwrap();
 
     network.heal();
     block_on(until(async || (cluster.leader().await == 2).then_some(())));

@@ -1,0 +1,67 @@
+//! One member's part in the trial of new connections from and to a successor, just before a handover.
+//!
+//! A new leader needs new connections, for lease renewals and snapshots. Open ones prove nothing about those, since
+//! they outlive an expired certificate or a change of a firewall. Nor do they prove that large packets pass, since
+//! followers exchange only small ones.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use http::Method;
+use tokio::time::{Instant, sleep, timeout_at};
+use trilith_net::http::client::call;
+
+use super::codec::Kind;
+use super::link::{Peer, SHORT_RESPONSE_BYTES_MAX};
+use super::probe::{self, report_in};
+use super::registry::Registry;
+
+/// A header, because a member responds to a probe without reading its body.
+const PADDING_HEADER: &str = "x-trilith-padding";
+/// Fills a jumbo frame, and fits in TCP's initial window.
+const PADDING_BYTES: usize = 10 << 10;
+/// The time for a new connection in each direction, with their TLS handshakes and requests.
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const LINK_ADVICE: &str = "check peer certificates, firewalls and the MTU";
+
+/// Tries a new connection to each of these members.
+pub(super) async fn dial_all(registry: &Registry, ids: BTreeSet<u64>) -> Result<(), String> {
+    try_join_all(ids.into_iter().map(|id| dial(registry, id))).await.map(drop)
+}
+
+/// Makes a large request on a new connection, unless the member was removed.
+async fn dial(registry: &Registry, id: u64) -> Result<(), String> {
+    let Some(peer) = registry.peer(id) else { return Ok(()) };
+    let link = &registry.link;
+    let deadline = Instant::now() + DIAL_TIMEOUT;
+
+    let url = peer.url();
+    let request = link.request(Method::GET, probe::PATH).header(PADDING_HEADER, "0".repeat(PADDING_BYTES));
+    let response =
+        call(&link.options.dialer, &url, request, Bytes::new(), DIAL_TIMEOUT, SHORT_RESPONSE_BYTES_MAX).await;
+    let (head, _) = response
+        .map_err(|error| format!("cannot open a new connection to member {id:x}: {error}; {LINK_ADVICE}"))?;
+
+    let Some(report) = report_in(&head.headers) else {
+        let outcome = timeout_at(deadline, replace_stream(&peer)).await;
+        return outcome
+            .map_err(|_| format!("member {id:x} opens no new connection to this one; {LINK_ADVICE}"));
+    };
+    match report.member_id {
+        Some(other) if other != id => Err(format!(
+            "the peer URL of member {id:x} leads to member {other:x}; check the URLs with 'etcdctl member list'"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// etcd cannot be asked to dial, but it replaces a stream that ends. Only a leader uses that of appends.
+async fn replace_stream(peer: &Peer) {
+    peer.close_stream(Kind::MsgApp);
+    while !peer.has_streams() {
+        sleep(POLL_INTERVAL).await;
+    }
+}

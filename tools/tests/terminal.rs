@@ -190,7 +190,7 @@ fn the_readers_of_a_snapshot_say_what_their_bars_count() {
         ("snapshot status file", "checking the snapshot"),
         ("snapshot status - <file", "unpacking the snapshot"),
         ("snapshot restore file --data-dir restored", "restoring the snapshot"),
-        ("hashkv file", "loading the snapshot"),
+        ("hashkv file", "hashing the snapshot"),
     ] {
         let text = terminal.record(&format!("etcdutl {command}"), &etcd.dir.join(label));
         let is_bar = |line: &str| line.contains(&format!("{label}: ")) && line.contains(&total);

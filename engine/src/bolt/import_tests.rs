@@ -171,6 +171,46 @@ fn an_export_imported_is_the_same_store() {
 }
 
 #[test]
+fn a_file_has_the_hashes_of_its_import_with_any_memory() {
+    let mut rng = Rng::new(seed(37));
+    for _ in 0..rounds(40) {
+        let mut store = store_on(&SimDisk::new());
+        let transactions = rng.below(200);
+        history(&mut rng, &mut store, transactions);
+        // The keep set is empty after this, even if the transaction puts a key again.
+        if rng.one_in(2) {
+            let mut txn = store.txn();
+            txn.delete_range(KeyRange { start: b"key/", end: Some(b"key0") }).unwrap();
+            for _ in 0..rng.below(3) {
+                txn.put(format!("key/{}", rng.below(40)).as_bytes(), b"again", 0).unwrap();
+            }
+            txn.end();
+        }
+        if rng.one_in(8) {
+            store.bump_revision(10).unwrap();
+        }
+        store.publish();
+
+        let disk = disk_with(&bytes_of(Export::new(store.reader().root()).unwrap()));
+        import_on(&disk, 0, 0).unwrap();
+        let copy = open_on(&disk);
+        let file = BoltFile::open(&disk, Path::new("d/snapshot")).unwrap();
+        let compacted = copy.view().compact_revision();
+        let current = copy.view().revision();
+        let any = rng.below(current as usize) as i64;
+        for revision in
+            [-1, 0, compacted - 1, compacted, compacted + 1, any, current - 1, current, current + 1]
+        {
+            let expected = copy.view().hash_kv(revision).map_err(|error| error.to_string());
+            for memory in [500, 1 << 20] {
+                let found = hash_kv(&file, revision, memory, &mut |_, _| {});
+                assert_eq!(found.map_err(|error| error.to_string()), expected, "at {revision} of {current}");
+            }
+        }
+    }
+}
+
+#[test]
 fn bumping_the_revision_compacts_the_history() {
     let disk = disk_with(SNAPSHOT);
     let before = {

@@ -3,20 +3,15 @@
 //! Nothing is written. One pass checks and summarizes a file. Memory is bounded: if the live keys do not fit, further
 //! passes count the rest.
 
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
-
 use super::entries::Entry;
 use super::error::BoltError;
 use super::export::{Export, exported_entries};
 use super::file::BoltFile;
 use super::format::ELEMENT;
+use super::key_pass::{KeyPass, parse_version};
 use crate::error::StoreError;
-use crate::mvcc::{BUCKETS, parse_revision_key, version_of};
+use crate::mvcc::{BUCKETS, parse_revision_key};
 use crate::root::Root;
-
-/// The memory that a fingerprint takes in a set.
-const FINGERPRINT_BYTES: usize = 28;
 
 /// The summary of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,24 +52,24 @@ pub fn summarize(
     let (mut summary, mut done) = (Summary { bytes: file.size(), ..Summary::default() }, 0);
     let walked = file.walk(|bucket, entries| {
         summary.hash = crc32c::crc32c_append(summary.hash, &bucket.name);
-        let mut live = LiveKeys { memory, ..LiveKeys::default() };
+        let mut live = KeyPass::first(memory);
         while let Some(entry) = entries.next()? {
             summary.add(&bucket.name, entry.key, entry.value);
             if bucket.name == b"key" {
-                live.add(file, &entry)?;
+                track_live(&mut live, file, &entry)?;
             }
             done += (ELEMENT + entry.key.len() + entry.value.len()) as u64;
             progress(done);
         }
 
-        summary.live_keys += live.keys.len() as u64;
-        while let Some(from) = live.end.take() {
-            live = LiveKeys { from, keys: BTreeSet::new(), ..live };
+        summary.live_keys += live.states().len() as u64;
+        while let Some(next) = live.next() {
+            live = next;
             let mut entries = file.entries(bucket)?;
             while let Some(entry) = entries.next()? {
-                live.add(file, &entry)?;
+                track_live(&mut live, file, &entry)?;
             }
-            summary.live_keys += live.keys.len() as u64;
+            summary.live_keys += live.states().len() as u64;
         }
         Ok(())
     });
@@ -113,41 +108,12 @@ pub fn summarize_root_with_progress(
     Ok(summary)
 }
 
-/// One pass over bucket `key`, which collects as many live keys as fit in `memory`.
-///
-/// It keeps a fingerprint of 128 bits for each key, so the number of passes does not depend on their length.
-#[derive(Default)]
-struct LiveKeys {
-    memory: usize,
-    hasher: RandomState,
-    /// The least fingerprint of this pass.
-    from: u128,
-    /// The fingerprint at which the next pass begins, if one is needed.
-    end: Option<u128>,
-    keys: BTreeSet<u128>,
-}
-
-impl LiveKeys {
-    fn add(&mut self, file: &BoltFile, entry: &Entry<'_>) -> Result<(), BoltError> {
-        let (key, (_, put)) = version_of(entry.key, entry.value).map_err(|problem| {
-            let key = entry.key.escape_ascii().to_string();
-            BoltError::Entry { path: file.path().to_owned(), bucket: "key", key, problem }
-        })?;
-        let [high, low] = [0u8, 1].map(|half| u128::from(self.hasher.hash_one((half, key))));
-        let fingerprint = high << 64 | low;
-        // An entry without a pair belongs to no key. It only raises the revision.
-        if entry.value.is_empty() || fingerprint < self.from || self.end.is_some_and(|end| fingerprint >= end)
-        {
-            return Ok(());
-        }
-
-        match put {
-            Some(_) => self.keys.insert(fingerprint),
-            None => self.keys.remove(&fingerprint),
-        };
-        if self.keys.len() > (self.memory / FINGERPRINT_BYTES).max(1) {
-            self.end = self.keys.pop_last();
-        }
-        Ok(())
+/// Lets the key of an entry of bucket `key` have a state only while it is live.
+fn track_live(live: &mut KeyPass<()>, file: &BoltFile, entry: &Entry<'_>) -> Result<(), BoltError> {
+    let (key, (_, put)) = parse_version(file, entry)?;
+    // An entry without a pair belongs to no key. It only raises the revision.
+    if !entry.value.is_empty() {
+        live.update(key, |_| put.map(drop));
     }
+    Ok(())
 }

@@ -40,7 +40,7 @@ pub use scan::ChangeRef;
 pub use txn::Txn;
 pub use usage::Usage;
 
-pub(crate) use rebuild::{Indexer, Record, scheduled_compaction, version_of};
+pub(crate) use rebuild::{Indexer, Record, compaction_in, scheduled_compaction, version_of};
 pub(crate) use reconstruct::current_revisions;
 
 use bytes::Bytes;

@@ -106,10 +106,7 @@ impl Store {
         let mut compacted = -1;
         for name in [SCHEDULED, FINISHED] {
             let Some(marker) = self.view().get(TreeId::Meta, name)? else { continue };
-            let (revision, _) = RevisionKey::parse(&marker)
-                .filter(|(revision, _)| (0..=NUMBER_MAX).contains(&revision.main))
-                .ok_or_else(|| codec::inconsistent(TreeId::Meta, "malformed revision", name))?;
-            compacted = compacted.max(revision.main);
+            compacted = compacted.max(compaction_in(name, &marker)?.unwrap_or(-1));
         }
 
         self.set_counter(CURRENT_REVISION, newest.max(compacted).max(0) as u64);
@@ -146,6 +143,18 @@ impl Store {
         self.insert(TreeId::Index, &open, &list)?;
         self.set_history(main)
     }
+}
+
+/// The revision of the compaction that an entry of tree `Meta` records. None for other entries. Errors: Inconsistent.
+pub(crate) fn compaction_in(name: &[u8], value: &[u8]) -> Result<Option<i64>, StoreError> {
+    if ![SCHEDULED, FINISHED].contains(&name) {
+        return Ok(None);
+    }
+
+    let (revision, _) = RevisionKey::parse(value)
+        .filter(|(revision, _)| (0..=NUMBER_MAX).contains(&revision.main))
+        .ok_or_else(|| codec::inconsistent(TreeId::Meta, "malformed revision", name))?;
+    Ok(Some(revision.main))
 }
 
 /// The entry of tree `Meta` which records that everything before revision `main` is compacted.

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use indicatif::ProgressFinish;
-use trilith_engine::bolt::{BoltError, Summary, summarize, summarize_root_with_progress};
+use trilith_engine::bolt::{self, BoltError, Summary, summarize, summarize_root_with_progress};
 use trilith_engine::snapshot::Format;
 use trilith_telemetry::log_value::human_bytes;
 
@@ -82,10 +82,16 @@ fn common_columns(summary: &Summary, keys: u64) -> Vec<Column> {
     ]
 }
 
-/// Runs `hashkv`. A bbolt file is imported into a temporary store first, because the hash needs the store's index.
+/// Runs `hashkv`. Like etcd's, it needs no space for a copy of a bbolt file.
 pub(super) fn hash_kv(path: &Path, revision: i64, printer: Printer) -> Result<(), Failure> {
-    let store = Snapshot::open(path)?.load(Accept::Unhashed)?;
-    let (hash, compacted, revision) = store.view().hash_kv(revision).map_err(Failure::error)?;
+    let snapshot = Snapshot::open(path)?;
+    let work = |progress: Progress<'_>| -> Result<_, Failure> {
+        match snapshot.format {
+            Format::Bolt => Ok(bolt::hash_kv(&open_bolt(path)?, revision, MEMORY_BYTES, progress)?),
+            Format::Image | Format::Store => Ok(snapshot.store(progress)?.view().hash_kv(revision)?),
+        }
+    };
+    let (hash, compacted, revision) = snapshot.read(Accept::Unhashed, "hashing the snapshot", work)??;
     printer.print(&[
         Column::number("HASH", "Hash", "hash", i64::from(hash)),
         Column::number("HASH REVISION", "Hash revision", "hashRevision", revision),

@@ -1,6 +1,7 @@
 //! The free space of a file system, as `statfs` reports it. These are estimates: only an allocation is sure to fit.
 
 use std::os::fd::BorrowedFd;
+use std::sync::LazyLock;
 
 use rustix::fs::{FsWord, StatVfs};
 
@@ -11,6 +12,11 @@ const TMPFS_MAGIC: FsWord = 0x0102_1994;
 /// By default, ext4 keeps a fiftieth of its blocks for its own metadata, but at most 4,096. They count as unused.
 const EXT4_OWN_DIVISOR: u64 = 50;
 const EXT4_OWN_BLOCKS_MAX: u64 = 4096;
+
+/// Whether user 0 is the host's root. In a rootless container, it is an ordinary user.
+static IS_ROOT_THE_HOSTS: LazyLock<bool> = LazyLock::new(|| {
+    std::fs::read_to_string("/proc/self/uid_map").map_or(true, |map| maps_root_to_root(&map))
+});
 
 /// The space that is left for every user. None if the file system reports no size, like ramfs and some tmpfs.
 pub fn free_bytes(space: StatVfs) -> Option<u64> {
@@ -39,15 +45,19 @@ fn has_firm_limit(magic: FsWord) -> bool {
 }
 
 /// The space that this process can expect to get beside `file` if it may use ext4's reserved blocks, and otherwise 0.
-/// The root of a user namespace is taken for the real one, although it gets only [`free_bytes`].
 pub fn privileged_bytes(file: BorrowedFd<'_>) -> u64 {
     let Ok(space) = rustix::fs::fstatfs(file) else { return 0 };
-    if !rustix::process::geteuid().is_root() {
+    if !rustix::process::geteuid().is_root() || !*IS_ROOT_THE_HOSTS {
         return 0;
     }
 
     let block_bytes = u64::try_from(space.f_frsize).unwrap_or(0);
     blocks_for_root(space.f_type, space.f_blocks, space.f_bfree).saturating_mul(block_bytes)
+}
+
+/// Each line of a `uid_map` has the first id in the namespace, the first id outside it, and a count.
+fn maps_root_to_root(uid_map: &str) -> bool {
+    uid_map.lines().any(|line| line.split_whitespace().take(2).eq(["0", "0"]))
 }
 
 /// Other file systems also report more unused blocks than free ones, but not for root: btrfs keeps them for metadata.
@@ -69,6 +79,13 @@ mod tests {
         assert_eq!(blocks_for_root(EXT4_MAGIC, 100_000, 7000), 5000);
         assert_eq!(blocks_for_root(EXT4_MAGIC, 100_000, 2000), 0);
         assert_eq!(blocks_for_root(EXT4_MAGIC, 10_000_000, 504_096), 500_000);
+    }
+
+    #[test]
+    fn the_root_of_a_rootless_container_is_not_the_hosts() {
+        assert!(maps_root_to_root("         0          0 4294967295\n"));
+        assert!(!maps_root_to_root("         0       1000          1\n         1     100000      65536\n"));
+        assert!(!maps_root_to_root(""));
     }
 
     #[test]

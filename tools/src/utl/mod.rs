@@ -28,6 +28,7 @@ mod quarantine;
 mod restore;
 mod salvage;
 mod snapshot;
+mod stamp;
 mod status;
 mod store_copy;
 mod table;

@@ -4,7 +4,6 @@
 //! result only after the verdict on the file has been accepted.
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -16,6 +15,7 @@ use trilith_engine::{Store, StoreError, view_image};
 use trilith_gocompat::pflag::FlagSet;
 
 use super::files::{check_store, disk, import_options, open_bolt, path_error, read_store, require};
+use super::stamp::Stamp;
 use super::unnamed::{self, ScratchDir, UnnamedDisk};
 use super::{encrypted, quarantine, store_copy, unpack};
 use crate::exit::Failure;
@@ -47,12 +47,9 @@ pub(super) struct Snapshot<'p> {
     /// Whether its format or length says that it ends with a hash.
     claims_hash: bool,
     file: Arc<dyn File>,
-    /// The file's [`stamp_of`] before anything was read.
-    opened: Option<Stamp>,
+    /// The file's stamp before anything was read.
+    opened: Stamp,
 }
-
-/// The length of a file, and the seconds and nanoseconds of its last change.
-type Stamp = (u64, i64, i64);
 
 impl<'p> Snapshot<'p> {
     /// Detects the format. Fails with etcd's error if the file does not exist.
@@ -65,7 +62,7 @@ impl<'p> Snapshot<'p> {
         let file = UnnamedDisk.open(path, Open::ReadOnly).map_err(failed)?;
         unnamed::substitute(path, Arc::clone(&file));
 
-        let opened = stamp_of(&*file);
+        let opened = Stamp::of(&*file);
         let format = format_of(&UnnamedDisk, path).map_err(failed)?;
         let claims_hash = match format {
             Format::Bolt => open_bolt(path).is_ok_and(|file| file.has_hash()),
@@ -113,7 +110,7 @@ impl<'p> Snapshot<'p> {
     /// Fails if the file has been written since it was opened. A verdict covers only the bytes that it has read, and
     /// the pages that a running etcd reuses can look like a valid database with fewer keys.
     pub(super) fn check_unchanged(&self) -> Result<(), BoltError> {
-        if stamp_of(&*self.file) == self.opened {
+        if !self.opened.differs_from(&Stamp::of(&*self.file)) {
             return Ok(());
         }
 
@@ -205,11 +202,6 @@ pub(super) fn load_from_flags(flags: &FlagSet) -> Result<Store, Failure> {
         store_copy::check_usable(path, &store)?;
     }
     Ok(store)
-}
-
-fn stamp_of(file: &dyn File) -> Option<Stamp> {
-    let metadata = std::fs::File::from(file.fd()?.try_clone_to_owned().ok()?).metadata().ok()?;
-    Some((metadata.len(), metadata.mtime(), metadata.mtime_nsec()))
 }
 
 /// The same share of `len` as `done` is of `total`.

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use trilith_disk::{Overlay, RealDisk};
+use trilith_disk::{Disk, Overlay, RealDisk};
 use trilith_engine::Store;
 use trilith_engine::bolt::{Kind, kind_of};
 use trilith_gocompat::pflag::FlagSet;
@@ -47,6 +47,8 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
         )));
     }
 
+    refuse_own_file(to, &db, &wal_dir)?;
+
     super::quarantine::warn(&db);
     let store = read_store(&db)?;
     let (applied, _) = store.applied();
@@ -83,9 +85,8 @@ pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure>
         return Err(Failure::error(format_args!("{} exists; name a new file", to.display())));
     }
 
-    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
     let part = part_of(to);
-    if identity(&part).is_some_and(|part| identity(flags.string("snapshot").as_ref()) == Some(part)) {
+    if is_same_file(&part, flags.string("snapshot").as_ref()) {
         return Err(Failure::error(format_args!(
             "{} is first written as {}, which is the snapshot; choose another name",
             to.display(),
@@ -94,6 +95,25 @@ pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure>
     }
 
     save(&snapshot::load_from_flags(flags)?, to)
+}
+
+/// The export would replace the file, and the member could no longer start.
+fn refuse_own_file(to: &Path, db: &Path, wal_dir: &Path) -> Result<(), Failure> {
+    let log_files = RealDisk.list(wal_dir).unwrap_or_default();
+    let mut segments =
+        log_files.iter().filter(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    if is_same_file(to, db) || segments.any(|segment| is_same_file(to, segment)) {
+        return Err(Failure::error(format_args!(
+            "{} is the member's store or a part of its log; name another file, or use --in-place",
+            to.display()
+        )));
+    }
+    Ok(())
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    identity(one).is_some_and(|one| identity(other) == Some(one))
 }
 
 /// An export is read back and then renamed, which would replace a pipe or a device.

@@ -272,9 +272,26 @@ fn an_export_does_not_replace_a_device() {
 }
 
 #[test]
+fn an_export_replaces_neither_the_store_nor_the_log_of_its_member() {
+    let (host, _member) = start();
+    host.run(ETCDUTL, "snapshot restore etcd --data-dir restored", 0);
+    let names = std::fs::read_dir(host.dir.join("restored/member/wal")).unwrap();
+    let mut names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let segment = names.find(|name| name.ends_with(".wal")).unwrap();
+
+    for file in ["restored/member/snap/db".to_owned(), format!("restored/member/wal/{segment}")] {
+        let before = host.read(&file);
+        let error = host.run(ETCDUTL, &format!("export --data-dir restored ./{file}"), 1);
+        assert!(error.contains("name another file"), "{error}");
+        assert!(host.read(&file) == before, "{file}");
+    }
+}
+
+#[test]
 fn skip_hash_check_restores_a_damaged_snapshot_with_a_warning_if_its_structure_is_intact() {
     let (host, _member) = start();
-    let (bolt, image) = (host.read("etcd"), host.read("trilith"));
+    let bolt = host.read("etcd");
+    let image = host.read("trilith");
     let mut malformed = bolt.clone();
     malformed[3 * 4096] ^= 1;
     let cases = [
@@ -309,7 +326,8 @@ fn skip_hash_check_restores_no_mixture_of_two_images() {
     host.ctl("snapshot save older --format trilith");
     host.ctl("put k again");
     host.ctl("snapshot save newer --format trilith");
-    let (older, newer) = (host.read("older"), host.read("newer"));
+    let older = host.read("older");
+    let newer = host.read("newer");
 
     // An interrupted copy in place can leave such a file.
     let first_difference = older.iter().zip(&newer).position(|(old, new)| old != new).unwrap();
@@ -340,7 +358,7 @@ fn every_reader_finds_the_same_in_both_formats() {
     assert!(host.read("new.part") == host.read("trilith"));
 
     // These commands need no temporary file.
-    for line in ["snapshot status trilith", "hashkv trilith", "db dump trilith"] {
+    for line in ["snapshot status trilith", "hashkv trilith", "db dump trilith", "hashkv etcd"] {
         let mut command = Command::new(ETCDUTL);
         command.args(line.split(' ')).current_dir(&*host.dir).env("TMPDIR", "etcd");
         assert!(spawn(&mut command).wait_with_output().unwrap().status.success(), "{line}");
@@ -365,7 +383,8 @@ fn every_reader_finds_the_same_in_both_formats() {
 fn our_format_works_through_pipes_encryption_and_the_proxy_and_only_for_root() {
     let (host, _member) = start();
     host.write("key", SECRET.as_bytes());
-    let (mut proxy, address) = (Command::new(Path::new(ETCDUTL).with_file_name("etcd")), free_address());
+    let mut proxy = Command::new(Path::new(ETCDUTL).with_file_name("etcd"));
+    let address = free_address();
     proxy.args([
         "grpc-proxy",
         "start",

@@ -159,8 +159,8 @@ fn help_texts_match_etcd() {
     // Only Trilith has these flags.
     let save_flags = concat!(
         "      --encrypt-to strings   Encrypt the file to this public age key; may be repeated\n",
-        "      --format string        The file's format: etcd, or trilith, which is smaller and faster but not for ",
-        "etcd (default \"etcd\")\n",
+        "      --format string        The file's format: etcd, or trilith, which is compressed and faster but not ",
+        "for etcd (default \"etcd\")\n",
         "  -h, --help                 help for save\n",
         "      --verify               Check the file, and print its revision, keys and HashKV",
     );

@@ -38,7 +38,7 @@ static SAVE_FLAGS: &[Flag] = &[
         "format",
         Str,
         "etcd",
-        "The file's format: etcd, or trilith, which is smaller and faster but not for etcd",
+        "The file's format: etcd, or trilith, which is compressed and faster but not for etcd",
     ),
     IDENTITY_FLAG,
     flag("verify", Bool, "false", "Check the file, and print its revision, keys and HashKV"),

@@ -211,12 +211,17 @@ impl Pool {
 
     /// Waits for one of the turns that streams take with their minimum steps. See [`crate::allowance`].
     pub fn reserve_stream_turn(&self) -> Reserve {
+        self.reserve_stream_turns(1)
+    }
+
+    /// Like [`Pool::reserve_stream_turn`], for a step that is as large as `steps` minimum ones.
+    pub fn reserve_stream_turns(&self, steps: usize) -> Reserve {
         let turns = self.stream_turns.get_or_init(|| Pool::new(0));
         let count = self.limit() / BYTES_PER_STREAM_TURN;
         if turns.limit() != count {
             turns.set_limit(count);
         }
-        turns.reserve(1)
+        turns.reserve(steps)
     }
 
     /// The most that a waiter should wait for. More might never become free, and would block the queue.

@@ -124,6 +124,13 @@ impl<T: Topic> Registry<T> {
         lock(&self.0).by_topic.contains_key(topic)
     }
 
+    /// One reader's part of the bytes that the logs of a topic hold for readers that are behind.
+    pub fn unread_bytes(&self, topic: &T) -> usize {
+        let open = lock(&self.0);
+        let logs = open.by_topic.get(topic).into_iter().flatten().map(|feed| lock(&feed.log));
+        logs.filter_map(|log| log.bytes.checked_div(log.readers - log.waiting.len())).sum()
+    }
+
     /// The number of readers that wait for a batch.
     pub fn waiters(&self) -> usize {
         lock(&self.0).by_topic.values().flatten().map(|feed| lock(&feed.log).waiting.len()).sum()

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, HOST, HeaderMap};
 use trilith_net::grpc::server::{Call, Requests, ResponseSender, Responses};
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::pool::Pool;
 use trilith_rpc::status::{self, Status};
 
-use super::messages::{Messages, STALLED_CALL_BYTES};
+use super::messages::Messages;
 use super::upstream::Upstream;
 use super::watermark::Watermark;
+use super::windows::{ReadWindows, charge_observer};
 
 /// The methods of the Auth service that change no permission.
 const AUTH_READS: [&str; 6] = ["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"];
@@ -22,35 +23,27 @@ pub(crate) fn forward(
     upstream: &Upstream,
     watermark: &Watermark,
     pool: &Arc<Pool>,
+    windows: &ReadWindows,
     path: &str,
     mut call: Call,
 ) {
     let (upstream, watermark, pool, path) =
         (upstream.clone(), watermark.clone(), Arc::clone(pool), path.to_owned());
     let metadata = take_metadata(&mut call);
-    let window_memory = charge_window(&path, &call);
+    let windows = windows.clone();
+    let window_memory = charge_observer(&path, &call);
     call.streaming(async move |requests: &mut Requests, responses: &mut Responses| {
         let request = requests.single().await?;
+        let mut client = ResponseSender::new(responses, &pool);
+        let _window = windows.reserve(&path, &client).await;
         let (sender, receiver) = upstream.open(&path, &metadata).await?;
         sender.send_only(request)?;
         let change = path.strip_prefix("/etcdserverpb.Auth/").filter(|method| !AUTH_READS.contains(method));
 
         let mut messages = Messages::new(receiver);
-        messages.prepaid = window_memory;
-        relay_responses(
-            messages,
-            &watermark,
-            &mut ResponseSender::new(responses, &pool),
-            change.map(|_| AuthChange(&watermark)),
-        )
-        .await
+        messages.is_prepaid = window_memory.is_some();
+        relay_responses(messages, &watermark, &mut client, change.map(|_| AuthChange(&watermark))).await
     });
-}
-
-/// Charges an observer for its window to the cluster. One write can fill the windows of all observers at once, so each
-/// pays in advance. Windows beyond the minimum share a fixed amount of memory.
-pub(super) fn charge_window(path: &str, call: &Call) -> Option<Reservation> {
-    (path == "/v3electionpb.Election/Observe").then(|| call.lasting_holder().charge(STALLED_CALL_BYTES))
 }
 
 /// The headers of a call that pass to the cluster.

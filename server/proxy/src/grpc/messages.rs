@@ -15,10 +15,8 @@ use trilith_rpc::status::{Code, Status};
 
 use super::rewrite::Rewriter;
 use super::upstream::WINDOW_BYTES_MIN;
+use super::windows::STALLED_CALL_BYTES;
 
-/// What a call keeps while its client does not read: a full window from the cluster, the frame that waits for the
-/// client, and the rest of the read buffers that those are slices of. Measured as the growth of the resident set.
-pub(super) const STALLED_CALL_BYTES: usize = 3 * WINDOW_BYTES_MIN;
 /// A response header ends within this many bytes of its message.
 const PREFIX_BYTES: usize = 64;
 /// Decoding a longer response would hold up the other calls.
@@ -44,8 +42,8 @@ pub(super) struct Messages {
     pub(super) receiver: Receiver,
     /// Whether `--max-recv-bytes` applies.
     is_limited: bool,
-    /// The charge of [`STALLED_CALL_BYTES`], if the client pays it for the whole call.
-    pub(super) prepaid: Option<Reservation>,
+    /// Whether the caller accounts for [`STALLED_CALL_BYTES`] during the whole call.
+    pub(super) is_prepaid: bool,
     /// Bytes that are received, but not taken yet.
     pending: Bytes,
     /// The bytes of the current frame that are not taken yet.
@@ -59,7 +57,7 @@ impl Messages {
         Messages {
             receiver,
             is_limited: true,
-            prepaid: None,
+            is_prepaid: false,
             pending: Bytes::new(),
             unread: 0,
             collected: None,
@@ -155,7 +153,7 @@ impl Messages {
         mut rewriter: Option<&mut Rewriter>,
     ) -> Result<(), Status> {
         // The client may take any time for a long message, so the largest holders must be able to pay for it.
-        let is_charged = self.prepaid.is_none() && self.unread > WINDOW_BYTES_MIN;
+        let is_charged = !self.is_prepaid && self.unread > WINDOW_BYTES_MIN;
         let _memory = is_charged.then(|| sender.lasting_holder().charge_overhead(STALLED_CALL_BYTES));
 
         sender.replies.count(self.unread - HEADER_BYTES);

@@ -4,7 +4,8 @@
 //! `watch` and `keep_alive` share streams between clients. `kv` has the cache and the flags that concern keys.
 //! Callers keep their own credentials: nothing is shared or cached across different tokens.
 //!
-//! A response that does not fit the memory budget passes through in parts (`messages`, `rewrite`).
+//! A response that does not fit the memory budget passes through in parts (`messages`, `rewrite`). `windows`
+//! bounds how many do so at once.
 
 mod flags;
 mod forward;
@@ -23,6 +24,7 @@ mod run;
 mod upstream;
 mod watch;
 mod watermark;
+mod windows;
 
 pub use pages::site_of;
 pub use run::main;

@@ -19,6 +19,7 @@ use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::scope::Scope;
 
+use super::share::Share;
 use super::tables::{Slots, Tables};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use crate::overload;
@@ -67,6 +68,10 @@ pub(super) struct Account {
     /// What stays for as long as the client likes, such as its watch streams.
     pub(super) lasting: LastingHolder,
     pub(super) tables: Rc<Tables>,
+    /// A proxy's open reads. A client may need a unary call before it reads on in a stream, so those never wait for
+    /// streams.
+    pub(super) unary_share: Rc<Share>,
+    pub(super) stream_share: Rc<Share>,
     /// The client is in this process. It already holds its uploads, and frees them only by sending them.
     pub(super) is_local: Cell<bool>,
     pub(super) intake: Cell<Intake>,
@@ -121,6 +126,8 @@ impl Account {
             stream_output: Arc::default(),
             tables: Tables::new(&lasting),
             lasting,
+            unary_share: Rc::default(),
+            stream_share: Rc::default(),
             is_local: Cell::new(false),
             intake: Cell::new(Intake::Open),
             last_input: Cell::new(Input::Call),

@@ -12,6 +12,8 @@ use crate::stream_output::StreamOutput;
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     bytes: AtomicUsize,
+    /// The bytes that have left the backlog. A running total, which may wrap.
+    written_bytes: AtomicUsize,
     shrunk: Notify,
     /// The total of the connection, if the stream is long-lived.
     total: Option<Arc<StreamOutput>>,
@@ -20,11 +22,17 @@ pub(super) struct Backlog {
 impl Backlog {
     /// The backlog of a long-lived stream, which also counts in the total of its connection.
     pub(super) fn part_of(total: &Arc<StreamOutput>) -> Backlog {
-        Backlog { bytes: AtomicUsize::new(0), shrunk: Notify::new(), total: Some(Arc::clone(total)) }
+        let mut backlog = Backlog::default();
+        backlog.total = Some(Arc::clone(total));
+        backlog
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn written_bytes(&self) -> usize {
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Counts `bytes`, and keeps their memory, until the result is dropped.
@@ -60,6 +68,7 @@ pub(super) struct Unwritten {
 impl Drop for Unwritten {
     fn drop(&mut self) {
         self.backlog.bytes.fetch_sub(self.bytes, Ordering::SeqCst);
+        self.backlog.written_bytes.fetch_add(self.bytes, Ordering::Relaxed);
         if let Some(total) = &self.backlog.total {
             total.remove(self.bytes);
         }

@@ -4,10 +4,13 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use tokio::time::timeout;
 use trilith_rpc::allowance;
 use trilith_rpc::holder::Holder;
 use trilith_rpc::lasting::LastingHolder;
@@ -17,14 +20,17 @@ use trilith_rpc::status::{self, Status};
 
 use super::backlog::{Backlog, Unwritten};
 use super::call::Responses;
+use super::share::Portion;
 use crate::grpc::frame::HEADER_BYTES;
-use crate::overload::{Progress, eviction};
+use crate::overload::{Progress, eviction, shortage};
 use crate::rope::{Rope, guarded};
 
 /// The memory that h2 needs for a queued frame besides its payload.
 const FRAME_OVERHEAD_BYTES: usize = 384;
 /// Larger chunks save no time.
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// A stream is observed for this long after each announcement of a shortage. A stall shows in a fraction of that.
+const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 
 /// The response side of a stream. Its methods fail only if the client is gone.
 #[derive(Debug)]
@@ -46,6 +52,39 @@ impl<'r> ResponseSender<'r> {
     /// The holder of the connection's lasting memory.
     pub fn lasting_holder(&self) -> &LastingHolder {
         &self.replies.account.lasting
+    }
+
+    /// Waits until the connection may hold further bytes of `pool`, which is the same for all of its calls.
+    pub async fn reserve_share(&self, pool: &Arc<Pool>, bytes: usize, is_stream: bool) -> Portion {
+        let account = &self.replies.account;
+        let share = match is_stream {
+            // The clients of the JSON gateway share its connections, and must not wait for each other.
+            _ if account.is_local.get() => Rc::default(),
+            true => Rc::clone(&account.stream_share),
+            false => Rc::clone(&account.unary_share),
+        };
+        share.reserve(pool, bytes).await
+    }
+
+    /// Completes when the client has stalled, and others need the `held_bytes` that the caller keeps for it.
+    pub fn eviction<F: Fn() -> usize>(&self, held_bytes: F) -> impl Future<Output = ()> + use<F> {
+        let backlog = Arc::clone(&self.backlog);
+        let pool = Arc::clone(&self.pool);
+        async move {
+            let progress = || Progress {
+                moved_bytes: backlog.written_bytes(),
+                held_bytes: if backlog.bytes() == 0 { 0 } else { held_bytes() },
+            };
+            loop {
+                shortage(&pool).await;
+                // Boxed, so that idle streams stay small.
+                let observe =
+                    async { timeout(OBSERVATION_TIME, eviction(&Holder::new(&pool), progress)).await };
+                if progress().held_bytes > allowance::STALLED_BYTES_MIN && Box::pin(observe).await.is_ok() {
+                    return;
+                }
+            }
+        }
     }
 
     /// Sends a whole response.

@@ -4,7 +4,7 @@
 //! budget is used, a step needs a *turn*, for which connections queue fairly. A client that does not read must not
 //! keep a turn: its step soon counts as its lasting memory instead, and the largest holders pay for that.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,6 +29,8 @@ pub struct StreamTurn {
     budget: Arc<Pool>,
     holder: LastingHolder,
     stage: RefCell<Stage>,
+    /// What the current step keeps besides a minimum step's memory.
+    extra_bytes: Cell<usize>,
 }
 
 #[derive(Debug)]
@@ -42,7 +44,12 @@ enum Stage {
 impl StreamTurn {
     /// `holder` pays for the stream's stalled steps.
     pub fn new(budget: &Arc<Pool>, holder: LastingHolder) -> StreamTurn {
-        StreamTurn { budget: Arc::clone(budget), holder, stage: RefCell::new(Stage::None) }
+        StreamTurn {
+            budget: Arc::clone(budget),
+            holder,
+            stage: RefCell::new(Stage::None),
+            extra_bytes: Cell::new(0),
+        }
     }
 
     /// Runs the stream's task, and passes each turn on in time, whatever the task waits for.
@@ -57,9 +64,28 @@ impl StreamTurn {
     /// Waits until the stream may take a step. Only a costly step needs a turn.
     pub fn poll_begin(&self, cx: &mut Context<'_>, is_costly: impl FnOnce() -> bool) -> Poll<()> {
         if !self.is_needed() && allowance::needs_turns(&self.budget) && is_costly() {
-            self.stage.replace(Stage::Waiting(self.budget.reserve_stream_turn()));
-            self.advance(cx);
+            self.enqueue(cx, 0);
         }
+        self.poll_turn()
+    }
+
+    /// Like [`StreamTurn::poll_begin`], for a step that keeps `extra_bytes` outside the budget. It always takes turns,
+    /// in proportion to its size. They cover that memory, and so does the charge if the step stalls.
+    pub fn poll_begin_large(&self, cx: &mut Context<'_>, extra_bytes: usize) -> Poll<()> {
+        if !self.is_needed() {
+            self.enqueue(cx, extra_bytes);
+        }
+        self.poll_turn()
+    }
+
+    fn enqueue(&self, cx: &mut Context<'_>, extra_bytes: usize) {
+        self.extra_bytes.set(extra_bytes);
+        let turns = 1 + extra_bytes / STALLED_STEP_BYTES;
+        self.stage.replace(Stage::Waiting(self.budget.reserve_stream_turns(turns)));
+        self.advance(cx);
+    }
+
+    fn poll_turn(&self) -> Poll<()> {
         if matches!(*self.stage.borrow(), Stage::Waiting(_)) { Poll::Pending } else { Poll::Ready(()) }
     }
 
@@ -87,7 +113,8 @@ impl StreamTurn {
             let lasting = self.holder.pool();
             // Without headroom, the server is closing connections, and further steps must wait for their memory.
             if !lasting.is_short() || (began.elapsed() >= GRACE && lasting.headroom() > 0) {
-                *stage = Stage::Stalled { _memory: self.holder.charge_overhead(STALLED_STEP_BYTES) };
+                let bytes = STALLED_STEP_BYTES + self.extra_bytes.get();
+                *stage = Stage::Stalled { _memory: self.holder.charge_overhead(bytes) };
             } else {
                 expiry.as_mut().reset(Instant::now() + TURN_TIME);
             }

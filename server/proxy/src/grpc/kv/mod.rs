@@ -29,13 +29,14 @@ use self::cluster::{Cluster, RANGE, TXN};
 use self::keys::Keyed;
 use self::leasing::Leasing;
 use self::ordering::{Ordering, linearize_range, linearize_txn};
-use super::forward::{self, charge_window, forward, take_metadata};
+use super::forward::{self, forward, take_metadata};
 use super::messages::{MessageStart, Messages, fits};
 use super::metrics::ProxyMetrics;
 use super::namespace::Namespace;
 use super::rewrite::{Rewriter, Shape};
 use super::upstream::Upstream;
 use super::watermark::Watermark;
+use super::windows::{ReadWindows, charge_observer};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
@@ -53,6 +54,7 @@ pub(crate) struct Options {
 pub(super) struct Kv {
     cluster: Cluster,
     cache: Cache,
+    windows: ReadWindows,
     ordering: Option<Ordering>,
     leasing: Option<Arc<Leasing>>,
     metrics: Arc<ProxyMetrics>,
@@ -73,6 +75,7 @@ impl Kv {
         Kv {
             cluster,
             cache: Cache::new(watermark, budget),
+            windows: ReadWindows::new(budget),
             ordering: ordering.then(Ordering::default),
             leasing,
             metrics,
@@ -97,7 +100,7 @@ impl Kv {
             }
             (PUT, Some(leasing)) => write(leasing, pool, call, Request::RequestPut),
             (DELETE, Some(leasing)) => write(leasing, pool, call, Request::RequestDeleteRange),
-            _ if namespace.is_empty() => forward(upstream, watermark, pool, path, call),
+            _ if namespace.is_empty() => forward(upstream, watermark, pool, &self.windows, path, call),
             _ => self.route_in_namespace(path, call),
         }
     }
@@ -136,7 +139,14 @@ impl Kv {
             )),
             // A member may accept another spelling of the paths above, such as one without the first slash.
             _ if !path.starts_with('/') => call.refuse(no_such_method(path)),
-            _ => forward(&self.cluster.upstream, &self.cluster.watermark, &self.cluster.pool, path, call),
+            _ => forward(
+                &self.cluster.upstream,
+                &self.cluster.watermark,
+                &self.cluster.pool,
+                &self.windows,
+                path,
+                call,
+            ),
         }
     }
 
@@ -157,12 +167,14 @@ impl Kv {
         keyed: fn(&mut A) -> Option<&mut R::Response>,
     ) {
         let (cluster, path, metadata) = (self.cluster.clone(), path.to_owned(), take_metadata(&mut call));
-        let window_memory = charge_window(&path, &call);
+        let windows = self.windows.clone();
+        let window_memory = charge_observer(&path, &call);
         call.server_streaming(async move |request: R, replies: &mut Responses| {
             let Cluster { watermark, namespace, pool, .. } = &cluster;
             let mut sender = ResponseSender::new(replies, pool);
+            let _window = windows.reserve(&path, &sender).await;
             let mut messages = Messages::new(cluster.open(&path, &metadata, request).await?);
-            messages.prepaid = window_memory;
+            messages.is_prepaid = window_memory.is_some();
             while let Some(start) = messages.start().await? {
                 watermark.observe(start.header.revision);
                 if !fits(start.len, &sender) {
@@ -186,6 +198,7 @@ impl Kv {
         request: pb::TxnRequest,
         sender: &mut ResponseSender<'_>,
     ) -> Result<(), Status> {
+        let _window = self.windows.reserve(TXN, sender).await;
         let started = match (&self.leasing, &self.ordering) {
             (Some(leasing), _) if !is_read_only(&request) => {
                 return leasing.write(metadata, Request::RequestTxn(request), sender).await;
@@ -225,6 +238,7 @@ impl Kv {
             Some(Ok(_)) | None => None,
         };
 
+        let _window = self.windows.reserve(RANGE, sender).await;
         let started = match &self.ordering {
             Some(ordering) if request.serializable => {
                 Box::pin(ordering.read(&self.cluster, RANGE, metadata, request, linearize_range)).await?

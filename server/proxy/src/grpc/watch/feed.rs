@@ -31,7 +31,7 @@ impl feed::Topic for Topic {
 #[derive(Debug, Clone)]
 pub(super) struct Feeds {
     pub(super) registry: Arc<Registry<Topic>>,
-    streams: Arc<Multiplexer>,
+    pub(super) streams: Arc<Multiplexer>,
 }
 
 impl Feeds {

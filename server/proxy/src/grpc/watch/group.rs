@@ -2,8 +2,10 @@
 //!
 //! A watcher lags if the feed has passed its next revision. The group has a catch-up exactly while a watcher lags.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashSet};
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Wake, Waker};
@@ -21,6 +23,7 @@ use super::catch_up::catch_up;
 use super::feed::{Feeds, Subscription};
 use super::relay::Relay;
 use super::source::{Context, End, Topic};
+use crate::grpc::windows::STALLED_CALL_BYTES;
 
 /// After this many batches, a group yields to the requests and the other groups of its stream.
 const BATCHES_PER_RUN_MAX: usize = 64;
@@ -75,7 +78,11 @@ impl Watcher {
     }
 }
 
+/// The topics of a stream's groups. They can be read while the stream is busy with a group.
+pub(super) type Topics = Rc<RefCell<HashSet<Arc<Topic>>>>;
+
 pub(super) struct Group {
+    topics: Topics,
     context: Arc<Context>,
     pub(super) schedule: Arc<Schedule>,
     pub(super) subscription: Subscription,
@@ -92,11 +99,21 @@ impl Group {
         feeds: &Feeds,
         topic: &Arc<Topic>,
         ready: UnboundedSender<Arc<Topic>>,
+        topics: Topics,
     ) -> Group {
+        topics.borrow_mut().insert(topic.clone());
         let schedule = Arc::new(Schedule { topic: topic.clone(), ready, is_ready: false.into() });
         let subscription = Subscription::new(context.clone(), feeds, topic);
         let feed_next = subscription.reader.feed().position();
-        Group { context, schedule, subscription, watchers: BTreeMap::new(), feed_next, catch_up: None }
+        Group {
+            topics,
+            context,
+            schedule,
+            subscription,
+            watchers: BTreeMap::new(),
+            feed_next,
+            catch_up: None,
+        }
     }
 
     /// Adds a watcher that was created at a revision.
@@ -247,8 +264,11 @@ impl Group {
         output: &mut Output<'_>,
     ) -> Result<(), Status> {
         let copied_bytes = batch.bytes().saturating_mul(self.watchers.len());
-        let is_costly = batch.is_dropped || copied_bytes > allowance::CHEAP_STEP_BYTES_MAX;
-        poll_fn(|cx| output.turn.poll_begin(cx, || is_costly)).await;
+        poll_fn(|cx| match batch.is_dropped {
+            true => output.turn.poll_begin_large(cx, STALLED_CALL_BYTES),
+            false => output.turn.poll_begin(cx, || copied_bytes > allowance::CHEAP_STEP_BYTES_MAX),
+        })
+        .await;
 
         self.send_batch(batch, is_history, output).await?;
         if output.turn.is_needed() || allowance::needs_turns(&output.sender.pool) {
@@ -303,5 +323,11 @@ impl Group {
                 .await?;
         }
         self.cancel(lost, batch.header, compaction, output).await
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        self.topics.borrow_mut().remove(&self.schedule.topic);
     }
 }

@@ -88,6 +88,10 @@ impl Multiplexer {
         Multiplexer { context, open: Mutex::default() }
     }
 
+    pub(super) fn has_stream(&self, identity: &Identity) -> bool {
+        lock(&self.open).by_identity.contains_key(identity)
+    }
+
     /// Asks for a watch from `start_revision` on; 0 for the present. Its first response tells whether it was created.
     pub(super) fn watch<'m>(&'m self, topic: &'m Topic, start_revision: i64) -> Watch<'m> {
         let OpenStreams { by_identity, count } = &mut *lock(&self.open);

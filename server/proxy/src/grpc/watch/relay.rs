@@ -71,6 +71,8 @@ impl<'a> Relay<'a> {
 
         // The shared watch has checked `--max-recv-bytes` against the fragments.
         let mut messages = Messages::unlimited(receiver);
+        // The stream's turn covers the window.
+        messages.is_prepaid = true;
         while !self.revisions.is_empty() {
             let Ok(start) = timeout(PROGRESS_RETRY_DELAY, messages.start()).await else {
                 if !self.is_partial && switches.has_changed().unwrap_or(true) {

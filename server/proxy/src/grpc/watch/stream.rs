@@ -25,10 +25,11 @@ use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Format, head};
 use super::feed::Feeds;
-use super::group::{Group, Output};
+use super::group::{Group, Output, Topics};
 use super::retries::REFUSALS_MAX;
 use super::source::{Admission, Context, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::grpc::identity::Identity;
+use crate::grpc::upstream::WINDOW_BYTES_MIN;
 
 /// The maximum number of pipelined requests that are answered together.
 const REQUESTS_PER_ROUND_MAX: usize = 64;
@@ -42,6 +43,10 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(7);
 const WATCHER_BYTES: usize = 256;
 const GROUP_BYTES: usize = 1 << 10;
 const FEED_BYTES: usize = 6 << 10;
+/// A stream to the cluster, with a full window and the rest of the read buffers that this is a slice of.
+const UPSTREAM_BYTES: usize = 2 * WINDOW_BYTES_MIN;
+const EVICTED: Status =
+    Status::new(Code::Unavailable, "grpc-proxy: the client does not read its events; open a new stream");
 const REVISION_UNKNOWN: Status =
     Status::new(Code::Unavailable, "grpc-proxy: cannot read the cluster's revision; open a new stream");
 
@@ -52,6 +57,7 @@ struct Stream<'r> {
     holder: LastingHolder,
     output: Output<'r>,
     groups: HashMap<Arc<Topic>, Group>,
+    topics: Topics,
     /// The ids in use. As on a member, that of a compacted watcher stays in use until the client cancels it.
     ids: HashMap<i64, (Arc<Topic>, Reservation)>,
     next_id: i64,
@@ -80,6 +86,9 @@ pub(super) async fn serve(
     let (schedule, scheduled) = unbounded_channel();
     let sender = ResponseSender::new(replies, &context.budget);
     let turn = StreamTurn::new(&context.budget, holder.clone());
+    let topics = Topics::default();
+    let registry = Arc::clone(&feeds.registry);
+    let eviction = sender.eviction(|| topics.borrow().iter().map(|topic| registry.unread_bytes(topic)).sum());
     let mut stream = Stream {
         context,
         feeds,
@@ -87,6 +96,7 @@ pub(super) async fn serve(
         holder,
         output: Output { sender, turn: &turn, hold_from: i64::MAX, relayed: 0 },
         groups: HashMap::new(),
+        topics: topics.clone(),
         ids: HashMap::new(),
         next_id: 0,
         header: ResponseHeader::default(),
@@ -94,7 +104,15 @@ pub(super) async fn serve(
         schedule,
         scheduled,
     };
-    turn.run(pin!(stream.serve(requests))).await
+    let serve = pin!(stream.serve(requests));
+    tokio::select! {
+        biased;
+        outcome = turn.run(serve) => outcome,
+        () = eviction => {
+            log::warn!("ended a watch stream that its client does not read, because others need the memory");
+            Err(EVICTED)
+        }
+    }
 }
 
 /// Waits for a request, and adds those that have already arrived. Empty after a half-close. Cancel safe.
@@ -175,7 +193,9 @@ impl Stream<'_> {
         };
 
         // Subscribe first, so that the group gets all events after the revision of the admission.
-        let subscribe = || Group::new(self.context.clone(), &self.feeds, &topic, self.schedule.clone());
+        let subscribe = || {
+            Group::new(self.context.clone(), &self.feeds, &topic, self.schedule.clone(), self.topics.clone())
+        };
         let mut group = self.groups.remove(&topic).unwrap_or_else(subscribe);
         let topic = group.schedule.topic.clone();
         let admission = match self.admissions.get(&topic) {
@@ -206,13 +226,16 @@ impl Stream<'_> {
         self.output.send(Response::of(&response)).await
     }
 
-    /// Reserves the memory of a watcher. The first watcher of a group or feed pays for that too.
+    /// Reserves the memory of a watcher. The first watcher of a group, a feed or a token pays for that too.
     fn reserve_watcher(&self, topic: &Topic) -> Option<Reservation> {
         let keys = topic.key.len() + topic.range_end.len();
         let bytes = match self.groups.contains_key(topic) {
             true => WATCHER_BYTES,
             false if self.feeds.registry.has(topic) => WATCHER_BYTES + GROUP_BYTES + keys,
-            false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys,
+            false if self.feeds.streams.has_stream(&self.identity) => {
+                WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + keys
+            }
+            false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + UPSTREAM_BYTES + keys,
         };
 
         self.holder.admits(bytes).then(|| self.holder.charge(bytes))

@@ -10,6 +10,7 @@ mod observers;
 mod relayed;
 mod snapshots;
 mod target;
+mod upstream;
 
 use std::path::Path;
 use std::time::Duration;
@@ -53,6 +54,9 @@ enum Load {
     ProxyFanOut,
     ProxyObservers,
     ProxyResumption,
+    ProxyGets,
+    ProxyTokens,
+    ProxyPause,
     GatewayFanOut,
     ObserverLeak,
 }
@@ -64,6 +68,14 @@ impl Load {
             groups.push(Group::draw(rng.pick(&Kind::ALL), rng));
         }
         Load::Groups(groups)
+    }
+
+    /// A small member would refuse some loads before they could fill the proxy.
+    fn member_limit(&self, limit_bytes: u64) -> u64 {
+        match self {
+            Load::ProxyGets | Load::ProxyTokens | Load::ProxyPause => 8 * limit_bytes,
+            _ => limit_bytes,
+        }
     }
 
     async fn run(&self, args: &Args, target: &Target) -> Result<()> {
@@ -93,6 +105,18 @@ impl Load {
                 println!("    watchers that resume at the proxy all at once");
                 timeout(FIXED_ROUND_TIMEOUT, fan_out::resume_proxy_clients(target, args.memory_mib)).await?
             }
+            Load::ProxyGets => {
+                println!("    thousands of large gets through the proxy at once");
+                timeout(FIXED_ROUND_TIMEOUT, upstream::get_at_once(target, args.memory_mib)).await?
+            }
+            Load::ProxyTokens => {
+                println!("    a write that wakes the proxy's watchers, each with its own token");
+                timeout(FIXED_ROUND_TIMEOUT, upstream::wake_tokens(target)).await?
+            }
+            Load::ProxyPause => {
+                println!("    a paused client of the proxy with many ranges");
+                timeout(FIXED_ROUND_TIMEOUT, upstream::pause_many_ranges(target, args.memory_mib)).await?
+            }
             Load::GatewayFanOut => {
                 println!("    a write that wakes stalled clients of the gateway");
                 timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_json_clients(target, args.memory_mib)).await?
@@ -121,6 +145,9 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::ProxyFanOut,
         Load::ProxyObservers,
         Load::ProxyResumption,
+        Load::ProxyGets,
+        Load::ProxyTokens,
+        Load::ProxyPause,
         Load::GatewayFanOut,
     ]);
 
@@ -132,7 +159,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         let dir = cleared_path(dir, &format!("round-{round}"))?;
         // A runtime of its own ends the connections of a round.
         let outcome = block_on(async {
-            let mut target = Target::start(server, &dir, args.memory_mib * MIB, io_threads).await?;
+            let limit = args.memory_mib * MIB;
+            let mut target = Target::start(server, &dir, load.member_limit(limit), limit, io_threads).await?;
             let outcome = load.run(args, &target).await;
             // The death of the member explains any other error.
             target.check_alive().and(outcome)

@@ -30,7 +30,7 @@ pub(super) struct Target {
     /// Declared after the member, because its process must end first.
     cgroup: Cgroup,
     metrics: SocketAddr,
-    /// A gRPC proxy in front of the member, with the same memory limit.
+    /// A gRPC proxy in front of the member, with a memory limit of its own.
     proxy: Member,
     proxy_cgroup: Cgroup,
     pub(super) dialer: Dialer,
@@ -61,6 +61,7 @@ impl Target {
         server: &Path,
         dir: &Path,
         limit_bytes: u64,
+        proxy_limit_bytes: u64,
         io_threads: usize,
     ) -> Result<Target> {
         let files = getrlimit(Resource::Nofile);
@@ -81,7 +82,7 @@ impl Target {
             format!("--key-file={}", dir.join("server.key").display()),
         ]);
         let member = launch.start().await?;
-        let proxy_cgroup = Cgroup::memory("holders-proxy", limit_bytes)?;
+        let proxy_cgroup = Cgroup::memory("holders-proxy", proxy_limit_bytes)?;
         let proxy = launch.start_proxy_through(&proxy_cgroup.command_prefix(), server).await?;
 
         let token = enable_authentication(Client::connect(launch.client).await?).await?;

@@ -37,7 +37,7 @@ pub(super) fn export(to: Option<&Path>, flags: &FlagSet) -> Result<(), Failure> 
         given => PathBuf::from(given),
     };
     let Some(to) = to else { return export_in_place(data_dir, &wal_dir) };
-    refuse_stream(to)?;
+    require_regular_file(to)?;
 
     let db = member.join("snap").join("db");
     if let Ok(Kind::Bolt) = kind_of(&RealDisk, &db) {
@@ -79,7 +79,7 @@ pub(super) fn export_snapshot(to: &Path, flags: &FlagSet) -> Result<(), Failure>
             "--snapshot reads no data directory; omit it or --{flag}"
         )));
     }
-    refuse_stream(to)?;
+    require_regular_file(to)?;
     // With the two names swapped, the command would replace the snapshot with an older export.
     if to.symlink_metadata().is_ok() {
         return Err(Failure::error(format_args!("{} exists; name a new file", to.display())));
@@ -116,9 +116,9 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     identity(one).is_some_and(|one| identity(other) == Some(one))
 }
 
-/// An export is read back and then renamed, which would replace a pipe or a device.
-fn refuse_stream(to: &Path) -> Result<(), Failure> {
-    if is_stream(to) {
+/// An export is read back and then renamed, which would replace a pipe or a device, and fails for a directory.
+fn require_regular_file(to: &Path) -> Result<(), Failure> {
+    if is_stream(to) || to.is_dir() {
         return Err(Failure::error(format_args!("cannot export to {}; name a regular file", to.display())));
     }
     Ok(())

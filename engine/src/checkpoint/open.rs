@@ -126,7 +126,8 @@ pub fn check_last_checkpoint(options: &Options) -> Result<(), StoreError> {
 fn open_locked(options: &Options, path: &Path, how: Open) -> Result<Arc<dyn File>, StoreError> {
     let io = |action| move |source| StoreError::Io { path: path.to_owned(), action, source };
     let file = options.disk.open(path, how).map_err(io("open"))?;
-    match file.lock() {
+    let locked = if how == Open::ReadOnly { file.lock_shared() } else { file.lock() };
+    match locked {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             Err(StoreError::Locked { path: options.path.clone() })
         }

@@ -130,6 +130,10 @@ pub trait File: Send + Sync + std::fmt::Debug {
     }
     /// Takes the exclusive lock of the file without waiting; `WouldBlock` if another process has it.
     fn lock(&self) -> io::Result<()>;
+    /// Like [`File::lock`], for a reader: other readers may have the lock too, if the disk can share it.
+    fn lock_shared(&self) -> io::Result<()> {
+        self.lock()
+    }
     /// The file descriptor, for mmap and io_uring. None on a simulated disk.
     fn fd(&self) -> Option<BorrowedFd<'_>>;
 }

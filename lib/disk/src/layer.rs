@@ -47,6 +47,10 @@ pub trait Layer: fmt::Debug + Send + Sync + 'static {
     fn sync_data(_: &Self::FileState, file: &dyn File) -> io::Result<()> {
         file.sync_data()
     }
+
+    fn lock(_: &Self::FileState, file: &dyn File) -> io::Result<()> {
+        file.lock()
+    }
 }
 
 /// A disk wrapped in a [`Layer`].
@@ -148,7 +152,11 @@ impl<L: Layer> File for LayeredFile<L> {
     }
 
     fn lock(&self) -> io::Result<()> {
-        self.file.lock()
+        L::lock(&self.state, &*self.file)
+    }
+
+    fn lock_shared(&self) -> io::Result<()> {
+        self.file.lock_shared()
     }
 
     fn fd(&self) -> Option<BorrowedFd<'_>> {

@@ -232,6 +232,11 @@ impl File for RealFile {
         Ok(())
     }
 
+    fn lock_shared(&self) -> io::Result<()> {
+        rustix::fs::flock(&self.file, rustix::fs::FlockOperation::NonBlockingLockShared)?;
+        Ok(())
+    }
+
     fn fd(&self) -> Option<BorrowedFd<'_>> {
         Some(self.file.as_fd())
     }

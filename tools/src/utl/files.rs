@@ -54,9 +54,22 @@ impl From<BoltError> for Failure {
 /// Locks a file as soon as no other process has it locked. A `timeout` of zero means no limit. Returns None if the
 /// file cannot be opened or locked at all: the command opens it next, and reports the cause.
 pub(super) fn lock(path: &Path, timeout: Duration) -> Result<Option<Arc<dyn File>>, Failure> {
+    lock_with(path, timeout, |file| file.lock())
+}
+
+/// Like [`lock`], but does not wait for other readers, or keep them waiting.
+pub(super) fn lock_shared(path: &Path, timeout: Duration) -> Result<Option<Arc<dyn File>>, Failure> {
+    lock_with(path, timeout, |file| file.lock_shared())
+}
+
+fn lock_with(
+    path: &Path,
+    timeout: Duration,
+    try_lock: fn(&dyn File) -> Result<(), Error>,
+) -> Result<Option<Arc<dyn File>>, Failure> {
     let started = Instant::now();
     loop {
-        match disk().open(path, Open::ReadOnly).and_then(|file| file.lock().map(|()| file)) {
+        match disk().open(path, Open::ReadOnly).and_then(|file| try_lock(&*file).map(|()| file)) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             locked => return Ok(locked.ok()),
         }
@@ -146,6 +159,10 @@ impl Layer for DiscardWrites {
 
     fn sync_data((): &(), _: &dyn File) -> Result<(), Error> {
         Ok(())
+    }
+
+    fn lock((): &(), file: &dyn File) -> Result<(), Error> {
+        file.lock_shared()
     }
 }
 

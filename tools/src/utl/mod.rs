@@ -46,7 +46,7 @@ use crate::commands::{self, HELP_FLAG};
 use crate::completion;
 use crate::exit::Failure;
 use crate::terminal::print_out;
-use files::lock;
+use files::{lock, lock_shared};
 use help::{help, with_usage};
 use print::Printer;
 use table::{COMMANDS, Command, GLOBAL_FLAGS};
@@ -153,7 +153,7 @@ fn snapshot_status(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
 
 fn hash_kv(rest: &Positional, flags: &FlagSet) -> Result<(), Failure> {
     let file = snapshot_argument(rest, flags, "")?;
-    drop(lock(&file, flags.duration("timeout"))?);
+    drop(lock_shared(&file, flags.duration("timeout"))?);
     status::hash_kv(&file, flags.int("rev"), Printer::new(flags.string("write-out"))?)
 }
 

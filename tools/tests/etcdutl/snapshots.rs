@@ -157,6 +157,22 @@ fn a_copy_of_a_store_is_refused_if_it_is_damaged_or_lacks_all_data() {
 }
 
 #[test]
+fn readers_of_a_copy_of_a_store_do_not_exclude_each_other() {
+    let (host, _member) = start();
+    host.run(ETCDUTL, "snapshot restore etcd --data-dir copied", 0);
+    host.write("s", &host.read("copied/member/snap/db"));
+    let other_reader = std::fs::File::open(host.dir.join("s")).unwrap();
+    rustix::fs::flock(&other_reader, rustix::fs::FlockOperation::LockShared).unwrap();
+
+    for (program, line, reaction) in readers(&host) {
+        if reaction != Reaction::Fails {
+            host.run(program, &line, 0);
+        }
+    }
+    host.run(ETCDUTL, "snapshot restore s --skip-hash-check --data-dir restored", 0);
+}
+
+#[test]
 fn a_snapshot_or_a_database_that_changes_while_it_is_read_is_refused() {
     let (host, _member) = start();
     let snapshot = host.read("etcd");
@@ -261,13 +277,14 @@ fn a_save_and_an_export_succeed_in_a_directory_that_cannot_be_listed() {
 }
 
 #[test]
-fn an_export_does_not_replace_a_device() {
+fn an_export_does_not_replace_a_device_or_a_directory() {
     let (host, _member) = start();
     host.run(ETCDUTL, "snapshot restore etcd --data-dir restored", 0);
     std::os::unix::fs::symlink("/dev/null", host.dir.join("null")).unwrap();
     for source in ["--data-dir restored", "--snapshot trilith"] {
         assert!(host.run(ETCDUTL, &format!("export {source} null"), 1).contains("name a regular file"));
         assert!(host.dir.join("null").is_symlink());
+        assert!(host.run(ETCDUTL, &format!("export {source} restored/"), 1).contains("name a regular file"));
     }
 }
 

@@ -12,7 +12,7 @@ use trilith_gocompat::pflag::FlagSet;
 use super::fields::{Fields, decode, plain, text, word};
 use super::output::{Output, range};
 use crate::exit::Failure;
-use crate::utl::files::{lock, open_bolt};
+use crate::utl::files::{lock_shared, open_bolt};
 use crate::utl::snapshot::{Accept, Snapshot};
 
 pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> {
@@ -20,7 +20,7 @@ pub(in crate::utl) fn dump(path: &Path, flags: &FlagSet) -> Result<(), Failure> 
     let revisions = range(flags, "start-rev", "end-rev")?;
     let trees = selected_buckets(flags.string("bucket"), revisions.is_some())?;
     let path = if path.is_dir() { &path.join("member/snap/db") } else { path };
-    let lock = lock(path, flags.duration("timeout"))?;
+    let lock = lock_shared(path, flags.duration("timeout"))?;
     let mut print = |tree: TreeId, key: &[u8], value: &[u8]| {
         let revision = || parse_revision_key(key).map_or(0, |(revision, _)| revision.main.unsigned_abs());
         if revisions.as_ref().is_some_and(|range| !range.contains(&revision())) {

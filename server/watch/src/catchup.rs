@@ -1,14 +1,17 @@
 //! Catching up: a bounded read of the store's history for the lagging watchers of a stream.
 //!
-//! A round moves each watcher forward by whole revisions, and finds all of the watcher's changes in them.
+//! A round moves each watcher forward by whole revisions, and finds all of the watcher's changes in them. It
+//! reads the history in order. Watchers of a few keys skip the revisions of all other keys, with the help of the index.
+//! Otherwise each of thousands of streams that resume would read the whole history.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use trilith_engine::{Change, ChangeRef, Revision, StoreError, View};
+use trilith_engine::{Change, ChangeRef, Revision, StoreError};
 
 use super::delivery::{Delivery, OVERHEAD_BYTES, Payload, Selector, Span};
-use super::matcher::{Interval, Matcher};
-use super::search::Search;
+use super::history::History;
+use super::matcher::Matcher;
 
 /// A round ends before the next revision once it has read this many changes, which takes about a millisecond, or this
 /// many bytes. It leaves a revision that would take it beyond twice its limits to the next round.
@@ -16,51 +19,8 @@ const ROUND_CHANGES_MAX: usize = 1000;
 const ROUND_READ_BYTES_MAX: usize = 8 << 20;
 /// A response ends with the revision that takes it to this size. If memory allows, the round then begins another.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// For each watcher, a round reads this many entries of the index to rule out that a large revision concerns it.
-const SEARCH_ENTRIES_MAX: usize = 16;
-
-/// The history of the store. The model test has its own implementation.
-pub(super) trait History {
-    fn revision(&self) -> i64;
-    /// The revision of the last compaction, or -1.
-    fn compact_revision(&self) -> i64;
-    /// Passes the changes of the revisions `from` to `to` to `each`, in order, until it returns false.
-    fn scan(&self, from: i64, to: i64, each: &mut dyn FnMut(ChangeRef<'_>) -> bool)
-    -> Result<(), StoreError>;
-    /// The sub revision of a revision's last change, or 0.
-    fn last_sub(&self, main: i64) -> Result<i64, StoreError>;
-    /// False if a short search shows that a revision changes no key of the interval.
-    fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError>;
-}
-
-impl History for View<'_> {
-    fn revision(&self) -> i64 {
-        View::revision(self)
-    }
-
-    fn compact_revision(&self) -> i64 {
-        View::compact_revision(self)
-    }
-
-    fn scan(
-        &self,
-        from: i64,
-        to: i64,
-        each: &mut dyn FnMut(ChangeRef<'_>) -> bool,
-    ) -> Result<(), StoreError> {
-        let (first, last) = (Revision { main: from, sub: 0 }, Revision { main: to, sub: i64::MAX });
-        self.scan_changes(first, last, &mut |change| Ok(each(change)))
-    }
-
-    fn last_sub(&self, main: i64) -> Result<i64, StoreError> {
-        Ok(View::last_sub(self, main)?.unwrap_or(0))
-    }
-
-    fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError> {
-        let Some(mut search) = Search::new(self, interval, main) else { return Ok(true) };
-        Ok(!search.advance(self, interval, &mut { SEARCH_ENTRIES_MAX })? || search.found.is_some())
-    }
-}
+/// A search of the index for one watcher is worth trying if it can save reading this many revisions.
+const REVISIONS_PER_SEARCH_MIN: i64 = 32;
 
 /// The part of a lagging watcher that a round needs.
 #[derive(Debug)]
@@ -123,8 +83,9 @@ impl Round {
 
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
+        let source = Source { history, relevant: relevant_revisions(history, &watchers, from) };
         let mut work = Work::default();
-        match read(history, &watchers, from..=revision, bytes_max.min(RESPONSE_BYTES_MAX), &mut work)? {
+        match read(&source, &watchers, from..=revision, bytes_max.min(RESPONSE_BYTES_MAX), &mut work)? {
             Read::Changes(found, mut read_to) => {
                 let mut payloads: Vec<Vec<_>> =
                     found.into_iter().map(|changes| Vec::from_iter(payload(revision, changes))).collect();
@@ -132,7 +93,7 @@ impl Round {
                     && !work.is_spent()
                     && work.found_bytes + 2 * RESPONSE_BYTES_MAX <= bytes_max
                     && let Read::Changes(found, to) =
-                        read(history, &watchers, read_to + 1..=revision, RESPONSE_BYTES_MAX, &mut work)?
+                        read(&source, &watchers, read_to + 1..=revision, RESPONSE_BYTES_MAX, &mut work)?
                 {
                     payloads
                         .iter_mut()
@@ -191,6 +152,54 @@ impl Work {
     }
 }
 
+/// All revisions from `from` on that can concern these watchers. None if reading the history in order is cheaper.
+fn relevant_revisions(
+    history: &impl History,
+    watchers: &[&RoundWatcher],
+    from: i64,
+) -> Option<BTreeSet<i64>> {
+    if history.revision() - from < REVISIONS_PER_SEARCH_MIN * watchers.len() as i64 {
+        return None;
+    }
+
+    // The index need not list the changes of the last compaction's revision.
+    let mut relevant = BTreeSet::from([history.compact_revision()]);
+    for watcher in watchers {
+        relevant.extend(history.revisions_of(&watcher.selector.interval, watcher.next)?);
+    }
+    Some(relevant)
+}
+
+/// The part of the history that a round reads.
+struct Source<'h, H> {
+    history: &'h H,
+    /// None stands for all revisions.
+    relevant: Option<BTreeSet<i64>>,
+}
+
+impl<H: History> Source<'_, H> {
+    /// Like [`History::scan`], for the relevant revisions.
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        each: &mut dyn FnMut(ChangeRef<'_>) -> bool,
+    ) -> Result<(), StoreError> {
+        let Some(relevant) = &self.relevant else { return self.history.scan(from, to, each) };
+        for &main in relevant.range(from..=to) {
+            let mut goes_on = true;
+            self.history.scan(main, main, &mut |change| {
+                goes_on = each(change);
+                goes_on
+            })?;
+            if !goes_on {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// What a round has read for one response.
 enum Read {
     /// The changes for each watcher, and the last revision that was read completely.
@@ -201,7 +210,7 @@ enum Read {
 
 /// Reads the changes of some revisions for these watchers, until it has found `bytes_max` or the work is spent.
 fn read(
-    history: &impl History,
+    source: &Source<'_, impl History>,
     watchers: &[&RoundWatcher],
     revisions: RangeInclusive<i64>,
     bytes_max: usize,
@@ -212,7 +221,7 @@ fn read(
     if from > to {
         return Ok(Read::Changes(found, to));
     }
-    if history.last_sub(from)? >= 2 * ROUND_CHANGES_MAX as i64 {
+    if source.history.last_sub(from)? >= 2 * ROUND_CHANGES_MAX as i64 {
         return Ok(Read::TooLarge(from));
     }
 
@@ -225,7 +234,7 @@ fn read(
     let mut found_bytes = 0;
     let (mut first, mut reading, mut is_complete) = (None, None, true);
 
-    history.scan(from, to, &mut |change| {
+    source.scan(from, to, &mut |change| {
         let main = change.revision.main;
         first.get_or_insert(main);
         let begins_revision = reading.replace(main).is_some_and(|before| before != main);

@@ -18,6 +18,7 @@ mod catchup;
 mod delivery;
 mod encode;
 mod event;
+mod history;
 mod matcher;
 mod observed;
 mod pins;

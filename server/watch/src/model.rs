@@ -11,8 +11,8 @@ use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_rpc::pool::Pool;
 use trilith_testkit::{Rng, seed};
 
-use super::catchup::History;
 use super::delivery::{Delivery, Payload};
+use super::history::History;
 use super::matcher::Interval;
 use super::state::compaction::CompactionCheck;
 use super::state::{Counts, State, Work};
@@ -64,6 +64,12 @@ impl History for Log {
 
     fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError> {
         Ok(self.between(main, main).iter().any(|c| interval.contains(&c.key)))
+    }
+
+    fn revisions_of(&self, interval: &Interval, from: i64) -> Option<Vec<i64>> {
+        let listed = self.between(from.max(self.compacted + 1).min(self.visible + 1), self.visible);
+        let revisions = listed.iter().filter(|c| interval.contains(&c.key)).map(|c| c.revision.main);
+        Some(Vec::from_iter(revisions)).filter(|revisions| revisions.len() <= 50)
     }
 }
 

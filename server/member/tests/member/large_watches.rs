@@ -290,3 +290,27 @@ fn a_response_ends_before_the_revision_that_would_make_it_too_long() {
     let responses = responses(run(&mut node, &mut transfer, 1 << 20, usize::MAX).0);
     assert_eq!(Vec::from_iter(responses.iter().map(|response| response.events.len())), [9, 35]);
 }
+
+#[test]
+fn a_watcher_of_few_keys_skips_the_history_of_others() {
+    let mut node = TestNode::new();
+    node.put("w/gone", "");
+    node.delete(delete("w/gone", "")).unwrap();
+    let start_revision = node.revision();
+    // Each of these takes a whole round of catching up.
+    for step in 0..8 {
+        for first in (0..1000).step_by(125) {
+            node.txn(txn((first..first + 125).map(|n| op_put(&key(n), "")).collect(), vec![])).unwrap();
+        }
+        node.put(&format!("w/{}", step % 2), "");
+    }
+    node.delete(delete("w/1", "")).unwrap();
+    node.compact(start_revision, true).unwrap();
+
+    let request = pb::WatchCreateRequest { start_revision, ..Default::default() };
+    for (key, end, events) in [("w/gone", "", 1), ("w/0", "", 4), ("w/1", "", 5), ("w/", "w0", 10)] {
+        let mut stream = watch(&node, key, end, request.clone());
+        let first_round = poll(&mut node, &mut stream);
+        assert_eq!(first_round.iter().map(Delivery::events).sum::<usize>(), events, "{key}");
+    }
+}

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::task::Waker;
 
 use super::{State, Watcher, WatcherKey};
-use crate::catchup::History;
 use crate::delivery::Selector;
+use crate::history::History;
 use crate::matcher::Matcher;
 
 /// The compactions that are announced and not checked yet, oldest first.

@@ -5,7 +5,6 @@
 //! a learner, the task switches to a better one as soon as it finds one. No request is ever sent twice.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
@@ -14,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_net::grpc::client::{
-    Channel, ChannelOptions, Dialer, Endpoint, Keepalive, Receiver, Sender, Settings, endpoint,
+    Channel, ChannelOptions, Connection, Dialer, Endpoint, Keepalive, Receiver, Sender, Settings, endpoint,
 };
 use trilith_net::tls::{Connector, Handshakes};
 use trilith_rpc::status::{Code, Status};
@@ -37,6 +36,14 @@ pub(super) const WINDOW_BYTES_MIN: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 1536 << 10;
 /// During a burst of calls, the windows are sized for at least this many.
 const BURST_CALLS_MIN: usize = 1280;
+/// The calls that may stay open and idle for any time.
+const LASTING_PATHS: [&str; 5] = [
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/v3electionpb.Election/Observe",
+    "/v3electionpb.Election/Campaign",
+    "/v3lockpb.Lock/Lock",
+];
 
 /// How to connect to the cluster.
 #[derive(Debug, Clone, Default)]
@@ -83,8 +90,8 @@ impl Options {
     }
 }
 
-/// The window with which this many stalled calls hold as much as a quarter of the budget. A proxy has that room
-/// outside the budget, because it has no store.
+/// The window with which this many stalled calls hold as much as a quarter of the budget. A proxy has room for twice
+/// that outside the budget, because it has no store: once for crowded connections, and once for the others.
 fn window_bytes(calls: usize) -> u32 {
     let total = trilith_process::memory::pools().budget().limit() / 4;
     (total / calls).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) as u32
@@ -111,7 +118,7 @@ impl Upstream {
     /// An endpoint or a TLS file is invalid.
     pub fn new(options: Options) -> Result<Upstream, String> {
         let settings = options.settings();
-        let window_calls = options.window_bytes.is_none().then(AtomicUsize::default);
+        let adapts_windows = options.window_bytes.is_none();
         let Options { endpoints, tls, dial_timeout, write_timeout, failure_wait, .. } = options;
 
         let files = [&tls.cert_file, &tls.client_cert_file, &tls.trusted_ca_file];
@@ -135,8 +142,9 @@ impl Upstream {
         let shared = Arc::new(Shared {
             channel,
             secure,
-            window_calls,
+            adapts_windows,
             small_calls: Arc::default(),
+            opening_calls: Arc::default(),
             wanted: Notify::new(),
             ready: Notify::new(),
         });
@@ -154,11 +162,16 @@ impl Upstream {
             return Err(Status::new(Code::ResourceExhausted, "grpc-proxy: metadata is larger than 64 KiB"));
         }
 
+        let _opening = Arc::clone(&self.shared.opening_calls);
         loop {
             // Registered before the attempt, so that a connection which arrives in between is not missed.
             let ready = self.shared.ready.notified();
             self.shared.narrow_windows();
-            match self.shared.channel.try_open(path, metadata) {
+            let opened = match LASTING_PATHS.contains(&path) {
+                true => self.shared.channel.try_open_lasting(path, metadata),
+                false => self.shared.channel.try_open(path, metadata),
+            };
+            match opened {
                 None | Some(Err(Status { code: Code::Unavailable, .. })) => self.shared.wanted.notify_one(),
                 Some(opened) => return opened,
             }
@@ -215,10 +228,12 @@ impl Upstream {
 struct Shared {
     channel: Arc<Channel>,
     secure: bool,
-    /// The number of calls that the windows are sized for; `None` if their size is fixed.
-    window_calls: Option<AtomicUsize>,
+    /// False if the size of the windows is fixed.
+    adapts_windows: bool,
     /// Each call that never fills its window has a clone.
     small_calls: Arc<()>,
+    /// Each call that is about to open has a clone. Thousands may wait for the next connection.
+    opening_calls: Arc<()>,
     /// A call waits for a connection.
     wanted: Notify,
     /// The waiting calls should try again.
@@ -226,27 +241,45 @@ struct Shared {
 }
 
 impl Shared {
-    /// The open calls that may fill their windows. One write can fill those of all observers and watches at once.
-    fn large_calls(&self) -> usize {
-        self.channel.open_calls().saturating_sub(Arc::strong_count(&self.small_calls) - 1)
+    /// Passes each connection to `resize`, with the number of calls that its window must allow for. One write can fill
+    /// the windows of all observers and watches at once. Those on crowded connections do not slow down the others.
+    fn resize_windows(&self, resize: impl Fn(&Connection, usize)) {
+        if !self.adapts_windows {
+            return;
+        }
+
+        let opening_calls = Arc::strong_count(&self.opening_calls) - 1;
+        let mut all_calls = opening_calls;
+        let mut uncrowded_calls = opening_calls;
+        self.channel.for_each_connection(|connection| {
+            all_calls += connection.open_calls();
+            if !connection.is_crowded() {
+                uncrowded_calls += connection.open_calls();
+            }
+        });
+
+        let large_calls = all_calls.saturating_sub(Arc::strong_count(&self.small_calls) - 1);
+        self.channel.for_each_connection(|connection| match connection.is_crowded() {
+            true => resize(connection, large_calls),
+            false => resize(connection, large_calls.min(uncrowded_calls)),
+        });
     }
 
     /// Sizes the windows for some more calls than are open. A call receives one window per round trip.
     fn fit_windows(&self) {
-        let Some(window_calls) = &self.window_calls else { return };
-        let calls = (2 * self.large_calls() + 16).next_power_of_two();
-        window_calls.store(calls, Relaxed);
-        self.channel.set_window(window_bytes(calls));
+        self.resize_windows(|connection, calls| {
+            connection.set_window(window_bytes((2 * calls + 16).next_power_of_two()));
+        });
     }
 
     /// Takes much smaller windows when the calls outgrow theirs. h2 changes them only once per round trip, so
     /// smaller steps could not follow a burst.
     fn narrow_windows(&self) {
-        let Some(window_calls) = &self.window_calls else { return };
-        let calls = self.large_calls();
-        if calls >= window_calls.load(Relaxed) {
-            self.channel.set_window(window_bytes((2 * calls).next_power_of_two().max(BURST_CALLS_MIN)));
-        }
+        self.resize_windows(|connection, calls| {
+            if connection.window_bytes() > window_bytes(calls.max(1)) {
+                connection.set_window(window_bytes((2 * calls).next_power_of_two().max(BURST_CALLS_MIN)));
+            }
+        });
     }
 
     /// Keeps a connection with room open: on demand, and once per [`PROBE_INTERVAL`]. Never returns.

@@ -28,6 +28,7 @@ use crate::support::{Client, Member, block_on, frame, new_data_dir, start};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const LOCK: &str = "/v3lockpb.Lock/Lock";
+const OBSERVE: &str = "/v3electionpb.Election/Observe";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const HEALTH: &str = "/grpc.health.v1.Health/Check";
@@ -45,7 +46,7 @@ fn head(headers: &HeaderMap) -> Response<()> {
     response
 }
 
-/// Starts a proxy in front of a server that has no health service, and hands its puts to the test.
+/// Starts a proxy in front of a server that has no health service, and hands its puts and observers to the test.
 async fn proxied_mock() -> (ProxyProcess, Calls) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = ProxyProcess::start(&[listener.local_addr().unwrap().to_string()], &[]);
@@ -58,7 +59,7 @@ async fn proxied_mock() -> (ProxyProcess, Calls) {
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
                     if request.uri().path() == HEALTH {
                         drop(respond.send_response(head(&headers(&[("grpc-status", "12")])), true));
-                    } else if request.uri().path() == PUT {
+                    } else if [PUT, OBSERVE].contains(&request.uri().path()) {
                         drop(sender.send((request, respond)));
                     }
                 }
@@ -84,7 +85,11 @@ async fn connect(address: SocketAddr) -> SendRequest<Bytes> {
 
 /// Sends an empty put. Dropping the result cancels it.
 fn begin_put(client: &SendRequest<Bytes>, metadata: &HeaderMap) -> ResponseFuture {
-    let request = Request::post(format!("http://h{PUT}")).header("content-type", "application/grpc");
+    begin(client, PUT, metadata)
+}
+
+fn begin(client: &SendRequest<Bytes>, path: &str, metadata: &HeaderMap) -> ResponseFuture {
+    let request = Request::post(format!("http://h{path}")).header("content-type", "application/grpc");
     let mut request = request.body(()).unwrap();
     request.headers_mut().extend(metadata.clone());
     let (response, mut body) = client.clone().send_request(request, false).unwrap();
@@ -151,6 +156,33 @@ fn the_cluster_may_send_a_large_response_in_one_round_trip() {
         let mut replies = calls.recv().await.unwrap().1.send_response(head(&headers(&[])), false).unwrap();
         replies.reserve_capacity(BYTES);
         until(async || (replies.capacity() == BYTES).then_some(())).await;
+    });
+}
+
+#[test]
+fn thousands_of_idle_observers_leave_other_calls_a_large_window() {
+    const BYTES: usize = 400_000;
+    const OBSERVERS: usize = 2900;
+    block_on(async {
+        let (proxy, mut calls) = proxied_mock().await;
+        let client = connect(proxy.address()).await;
+        let mut observers = Vec::new();
+        for _ in 0..OBSERVERS {
+            observers.push((begin(&client, OBSERVE, &headers(&[])), calls.recv().await.unwrap()));
+        }
+
+        // The connection for short calls opens in the background.
+        let calls = tokio::sync::Mutex::new(calls);
+        until(async || {
+            let _response = begin_put(&client, &headers(&[]));
+            let (_, mut respond) = calls.lock().await.recv().await.unwrap();
+            let mut replies = respond.send_response(head(&headers(&[])), false).unwrap();
+            replies.reserve_capacity(BYTES);
+            // With much memory, the window is large on any connection. A low id shows one without observers.
+            let has_own_connection = replies.stream_id().as_u32() < 1000;
+            (has_own_connection && replies.capacity() == BYTES).then_some(())
+        })
+        .await;
     });
 }
 

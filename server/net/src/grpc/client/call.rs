@@ -29,14 +29,16 @@ const COPY_BYTES_MAX: usize = 4 << 10;
 #[derive(Debug)]
 pub(super) struct Calls {
     pub(super) open: AtomicUsize,
+    /// The open calls that are marked as lasting.
+    pub(super) lasting: AtomicUsize,
     /// Calls that were canceled before their response headers, since any call last received headers.
     pub(super) abandoned: AtomicUsize,
     /// Whether a call has read data since the keepalive last checked.
     pub(super) has_received: AtomicBool,
     /// Whether the keepalive has closed the connection.
     pub(super) has_timed_out: AtomicBool,
-    /// The window of each call, if it replaces that of the settings; else zero.
-    pub(super) new_window_bytes: AtomicU32,
+    /// The window that each call is to have.
+    pub(super) window_bytes: AtomicU32,
     /// Wakes the connection's task for a new window.
     pub(super) task: AtomicWaker,
     pub(super) lost: Status,
@@ -44,12 +46,13 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(receive_limit: usize, lost: Status) -> Calls {
+    pub(super) fn new(receive_limit: usize, window_bytes: u32, lost: Status) -> Calls {
         Calls {
             open: AtomicUsize::new(0),
+            lasting: AtomicUsize::new(0),
             abandoned: AtomicUsize::new(0),
             has_received: AtomicBool::new(false),
-            new_window_bytes: AtomicU32::new(0),
+            window_bytes: AtomicU32::new(window_bytes),
             task: AtomicWaker::new(),
             has_timed_out: AtomicBool::new(false),
             lost,
@@ -161,6 +164,7 @@ pub struct Receiver {
     state: State,
     frames: Frames,
     calls: Arc<Calls>,
+    is_lasting: bool,
 }
 
 #[derive(Debug)]
@@ -186,7 +190,16 @@ impl State {
 impl Receiver {
     pub(super) fn new(response: ResponseFuture, calls: Arc<Calls>) -> Receiver {
         calls.open.fetch_add(1, Relaxed);
-        Receiver { state: State::Head(response), frames: Frames::new(calls.receive_limit), calls }
+        let frames = Frames::new(calls.receive_limit);
+        Receiver { state: State::Head(response), frames, calls, is_lasting: false }
+    }
+
+    /// Counts the call as one that may stay open and idle for a long time.
+    pub(super) fn lasting(mut self) -> Receiver {
+        assert!(!self.is_lasting, "a call is counted once");
+        self.is_lasting = true;
+        self.calls.lasting.fetch_add(1, Relaxed);
+        self
     }
 
     /// Returns the next message, or `None` once the call has succeeded. Cancel safe.
@@ -303,6 +316,9 @@ impl Receiver {
 impl Drop for Receiver {
     fn drop(&mut self) {
         self.calls.open.fetch_sub(1, Relaxed);
+        if self.is_lasting {
+            self.calls.lasting.fetch_sub(1, Relaxed);
+        }
         if matches!(self.state, State::Head(_)) {
             self.calls.abandoned.fetch_add(1, Relaxed);
         }

@@ -121,6 +121,10 @@ impl State {
         self.subchannels.iter().find(|each| each.connection.has_room())
     }
 
+    fn uncrowded_with_room(&self) -> Option<&Arc<Subchannel>> {
+        self.subchannels.iter().find(|each| !each.connection.is_crowded() && each.connection.has_room())
+    }
+
     /// The other endpoints, beginning after the current one. Those that have failed within `failure_wait` come last.
     fn others(&self, failure_wait: Duration) -> Vec<Endpoint> {
         let mut others: Vec<_> =
@@ -219,9 +223,21 @@ impl Channel {
         }
     }
 
-    /// Starts a call if a connection has room for it. [`Channel::refresh`] provides one.
+    /// Starts a call if a connection has room for it, preferably an uncrowded one. [`Channel::refresh`] provides one.
     pub fn try_open(&self, path: &str, metadata: &HeaderMap) -> Option<Result<(Sender, Receiver), Status>> {
-        self.state().with_room().map(|free| free.open(path, metadata.clone()))
+        let state = self.state();
+        state.uncrowded_with_room().or(state.with_room()).map(|free| free.open(path, metadata.clone()))
+    }
+
+    /// Like [`Channel::try_open`], for a call that may be idle for a long time, such as a watch. These calls fill one
+    /// connection after the other.
+    pub fn try_open_lasting(
+        &self,
+        path: &str,
+        metadata: &HeaderMap,
+    ) -> Option<Result<(Sender, Receiver), Status>> {
+        let opened = self.state().with_room()?.open(path, metadata.clone());
+        Some(opened.map(|(sender, receiver)| (sender, receiver.lasting())))
     }
 
     /// The number of calls that are open at the current endpoint.
@@ -231,17 +247,22 @@ impl Channel {
 
     /// Changes the window of all calls on the present connections.
     pub fn set_window(&self, bytes: u32) {
-        self.state().subchannels.iter().for_each(|each| each.connection.set_window(bytes));
+        self.for_each_connection(|connection| connection.set_window(bytes));
     }
 
-    /// Provides a connection with room to the best endpoint. On a tie the current endpoint stays.
+    /// Passes each connection to the current endpoint to `each`.
+    pub fn for_each_connection(&self, mut each: impl FnMut(&Connection)) {
+        self.state().subchannels.iter().for_each(|subchannel| each(&subchannel.connection));
+    }
+
+    /// Provides an uncrowded connection with room to the best endpoint. On a tie the current endpoint stays.
     pub async fn refresh(self: &Arc<Self>) -> Result<(), Status> {
         let (order, free) = {
             let mut state = self.state();
             state.prune();
             let mut order = state.others(self.options.failure_wait);
             order.insert(0, state.current.clone());
-            (order, state.with_room().cloned())
+            (order, state.uncrowded_with_room().cloned())
         };
         if free.is_some() && order.len() == 1 {
             return Ok(());

@@ -30,6 +30,8 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 /// This many calls can neither fill the connection's window nor, if all are canceled, reach a member's reset limit.
 const CALLS_MAX: usize = 1000;
+/// A connection with more lasting calls than this is crowded.
+const UNCROWDED_CALLS_MAX: usize = 128;
 /// Limits consecutive calls that are canceled before their response. A busy server reads them in one burst, and takes
 /// a larger one for a rapid reset attack.
 const ABANDONED_CALLS_MAX: usize = 1000;
@@ -94,7 +96,7 @@ impl Connection {
         settings: Settings,
     ) -> Result<Connection, Status> {
         let Settings { keepalive, send_limit, receive_limit, window_bytes, lost } = settings;
-        let calls = Arc::new(Calls::new(receive_limit, lost));
+        let calls = Arc::new(Calls::new(receive_limit, window_bytes, lost));
         let (started, requests) = oneshot::channel();
         let counted = Arc::clone(&calls);
         // The calls report the task's errors.
@@ -168,8 +170,19 @@ impl Connection {
         self.calls.open.load(Relaxed)
     }
 
-    pub(super) fn set_window(&self, bytes: u32) {
-        self.calls.new_window_bytes.store(bytes, Relaxed);
+    /// Whether so many lasting calls are open that their common window would slow a short one down.
+    pub fn is_crowded(&self) -> bool {
+        self.calls.lasting.load(Relaxed) > UNCROWDED_CALLS_MAX
+    }
+
+    /// The limit on the unread responses of each call.
+    pub fn window_bytes(&self) -> u32 {
+        self.calls.window_bytes.load(Relaxed)
+    }
+
+    /// Changes the window of all calls. HTTP/2 cannot shrink that of a single one.
+    pub fn set_window(&self, bytes: u32) {
+        self.calls.window_bytes.store(bytes, Relaxed);
         self.calls.task.wake();
     }
 
@@ -201,8 +214,8 @@ async fn drive(
     let connection = poll_fn(|cx| {
         calls.task.register(cx.waker());
         let mut resize = |connection: &mut h2::client::Connection<_>| {
-            let wanted = calls.new_window_bytes.load(Relaxed);
-            if wanted != 0 && wanted != window_bytes && connection.set_initial_window_size(wanted).is_ok() {
+            let wanted = calls.window_bytes.load(Relaxed);
+            if wanted != window_bytes && connection.set_initial_window_size(wanted).is_ok() {
                 window_bytes = wanted;
                 calls.task.wake();
             }

@@ -19,8 +19,13 @@ const ROUND_CHANGES_MAX: usize = 1000;
 const ROUND_READ_BYTES_MAX: usize = 8 << 20;
 /// A response ends with the revision that takes it to this size. If memory allows, the round then begins another.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// A search of the index for one watcher is worth trying if it can save reading this many revisions.
-const REVISIONS_PER_SEARCH_MIN: i64 = 32;
+/// The searches of one catch-up may visit an entry of the index for this many missing revisions. So those that fail,
+/// or are repeated, add little to the cost of reading the history in order.
+const REVISIONS_PER_SEARCHED_ENTRY: usize = 4;
+/// A round's search ends after this many entries, which takes a few milliseconds.
+const ROUND_SEARCHED_ENTRIES_MAX: usize = 64 << 10;
+/// Finding a watcher's first entry costs about as much as visiting this many.
+const SEEK_ENTRIES: usize = 8;
 
 /// The part of a lagging watcher that a round needs.
 #[derive(Debug)]
@@ -37,12 +42,16 @@ pub(super) struct RoundWatcher {
 #[derive(Debug)]
 pub(super) struct Round {
     watchers: Vec<RoundWatcher>,
+    /// The entries of the index that the earlier rounds of this catch-up have visited.
+    searched_entries: usize,
 }
 
 /// The result of a round.
 #[derive(Debug, Default)]
 pub(super) struct RoundResult {
     pub(super) advances: Vec<Advance>,
+    /// The entries of the index that this round has visited.
+    pub(super) searched_entries: usize,
 }
 
 /// The result of a round for one watcher.
@@ -59,14 +68,20 @@ pub(super) struct Advance {
 }
 
 impl Round {
-    pub(super) fn new(watchers: Vec<RoundWatcher>) -> Round {
-        Round { watchers }
+    pub(super) fn new(watchers: Vec<RoundWatcher>, searched_entries: usize) -> Round {
+        Round { watchers, searched_entries }
     }
 
     /// Whether so few revisions are missing that the round may run on a thread that drives connections.
     pub(super) fn is_short(&self, revision: i64) -> bool {
         let from = self.watchers.iter().map(|watcher| watcher.next).min();
         from.is_none_or(|from| revision - from < ROUND_CHANGES_MAX as i64)
+    }
+
+    /// The entries of the index that this round may visit.
+    fn search_allowance(&self, missing_revisions: i64) -> usize {
+        let total = usize::try_from(missing_revisions).unwrap_or(0) / REVISIONS_PER_SEARCHED_ENTRY;
+        total.saturating_sub(self.searched_entries).min(ROUND_SEARCHED_ENTRIES_MAX)
     }
 
     /// Runs the round, from the oldest revision that a watcher needs. Finds about `bytes_max` at most.
@@ -83,7 +98,11 @@ impl Round {
 
         let revision = history.revision();
         let Some(from) = watchers.iter().map(|watcher| watcher.next).min() else { return Ok(result) };
-        let source = Source { history, relevant: relevant_revisions(history, &watchers, from) };
+        let entries_max = self.search_allowance(revision - from);
+        let mut entries = entries_max;
+        let source = Source { history, relevant: relevant_revisions(history, &watchers, &mut entries) };
+        result.searched_entries = entries_max - entries;
+
         let mut work = Work::default();
         match read(&source, &watchers, from..=revision, bytes_max.min(RESPONSE_BYTES_MAX), &mut work)? {
             Read::Changes(found, mut read_to) => {
@@ -110,7 +129,8 @@ impl Round {
                     (Revision { main, sub: 0 }, Revision { main, sub: history.last_sub(main)? });
                 for watcher in watchers.into_iter().filter(|watcher| watcher.next <= main) {
                     let stored = history.may_change(main, &watcher.selector.interval)?.then(|| {
-                        let span = Span { first, last, selector: watcher.selector.clone(), pin: None };
+                        let selector = watcher.selector.clone();
+                        let span = Span { first, last, selector, revisions: None, pin: None };
                         Payload::Stored { revision, span: Box::new(span) }
                     });
                     result.advances.push(watcher.advance(Some(main + 1), stored));
@@ -152,20 +172,18 @@ impl Work {
     }
 }
 
-/// All revisions from `from` on that can concern these watchers. None if reading the history in order is cheaper.
+/// All revisions that can concern these watchers. None if that takes more than `entries` of the index.
 fn relevant_revisions(
     history: &impl History,
     watchers: &[&RoundWatcher],
-    from: i64,
+    entries: &mut usize,
 ) -> Option<BTreeSet<i64>> {
-    if history.revision() - from < REVISIONS_PER_SEARCH_MIN * watchers.len() as i64 {
-        return None;
-    }
+    *entries = entries.checked_sub(SEEK_ENTRIES * watchers.len())?;
 
     // The index need not list the changes of the last compaction's revision.
     let mut relevant = BTreeSet::from([history.compact_revision()]);
     for watcher in watchers {
-        relevant.extend(history.revisions_of(&watcher.selector.interval, watcher.next)?);
+        relevant.extend(history.revisions_of(&watcher.selector.interval, watcher.next, entries)?);
     }
     Some(relevant)
 }

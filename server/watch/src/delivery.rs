@@ -1,7 +1,9 @@
 //! The messages that the hub has for watchers, and the rule that selects a watcher's changes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use trilith_engine::{Change, ChangeRef, Revision};
+use trilith_engine::{Change, ChangeRef, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_proto::etcdserverpb::watch_create_request::FilterType;
 
@@ -12,6 +14,8 @@ use super::pins::HistoryPin;
 pub(super) const NO_WATCHER: i64 = -1;
 /// The estimated memory of a queued change besides its pair, or of a delivery without changes.
 pub(super) const OVERHEAD_BYTES: usize = 192;
+/// A span lists at most this many revisions, because a stalled stream keeps them.
+const SPAN_REVISIONS_MAX: usize = 512;
 
 /// A message to send for a watcher.
 #[derive(Debug, Clone)]
@@ -61,8 +65,45 @@ pub struct Span {
     pub(super) first: Revision,
     pub(super) last: Revision,
     pub(super) selector: Selector,
+    /// The main revisions that have the changes, in order, if they are known. Others are then not read.
+    pub(super) revisions: Option<Arc<[i64]>>,
     /// Keeps the changes readable after a compaction. The hub sets it before the span leaves it.
     pub(super) pin: Option<HistoryPin>,
+}
+
+impl Span {
+    /// The span of all of a watcher's changes in some revisions. None if there are none.
+    pub(super) fn of(changes: &[Change], selector: Selector, pin: HistoryPin) -> Option<Span> {
+        let first = changes.first()?.revision;
+        let last = changes.last()?.revision;
+        let mut revisions = Vec::from_iter(changes.iter().map(|change| change.revision.main));
+        revisions.dedup();
+        let revisions = (revisions.len() <= SPAN_REVISIONS_MAX).then(|| revisions.into());
+        Some(Span { first, last, selector, revisions, pin: Some(pin) })
+    }
+
+    /// Passes the changes from `next` on to `each`, until it returns false. They may include those of other keys.
+    pub(super) fn scan(
+        &self,
+        view: &View<'_>,
+        next: Revision,
+        each: &mut dyn FnMut(ChangeRef<'_>) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        let Some(revisions) = &self.revisions else { return view.scan_changes(next, self.last, each) };
+        for &main in &revisions[revisions.partition_point(|main| *main < next.main)..] {
+            let first = next.max(Revision { main, sub: 0 });
+            let last = self.last.min(Revision { main, sub: i64::MAX });
+            let mut goes_on = true;
+            view.scan_changes(first, last, &mut |change| {
+                goes_on = each(change)?;
+                Ok(goes_on)
+            })?;
+            if !goes_on {
+                break;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The changes that a watcher wants.

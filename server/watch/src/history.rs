@@ -7,8 +7,6 @@ use super::search::Search;
 
 /// This many entries of the index are read to rule out that a large revision concerns a watcher.
 const SEARCH_ENTRIES_MAX: usize = 16;
-/// This many are read to list all revisions of a watcher. A wide watcher wastes them in each round of catching up.
-const LISTED_ENTRIES_MAX: usize = 128;
 
 /// The history of the store. The model test has its own implementation.
 pub(super) trait History {
@@ -23,8 +21,9 @@ pub(super) trait History {
     /// False if a short search shows that a revision changes no key of the interval.
     fn may_change(&self, main: i64, interval: &Interval) -> Result<bool, StoreError>;
     /// The revisions from `from` on that change a key of the interval, in any order and possibly repeated. That of the
-    /// last compaction may be missing. None if a short search does not find them all.
-    fn revisions_of(&self, interval: &Interval, from: i64) -> Option<Vec<i64>>;
+    /// last compaction may be missing. Subtracts the entries of the index that it visits from `entries`. None if those
+    /// run out.
+    fn revisions_of(&self, interval: &Interval, from: i64, entries: &mut usize) -> Option<Vec<i64>>;
 }
 
 impl History for View<'_> {
@@ -55,22 +54,27 @@ impl History for View<'_> {
         Ok(!search.advance(self, interval, &mut { SEARCH_ENTRIES_MAX })? || search.found.is_some())
     }
 
-    fn revisions_of(&self, interval: &Interval, from: i64) -> Option<Vec<i64>> {
+    fn revisions_of(&self, interval: &Interval, from: i64, entries: &mut usize) -> Option<Vec<i64>> {
         let mut revisions = Vec::new();
-        let mut entries = 0;
-        let scanned =
-            self.scan_index(&interval.start, Revision { main: from, sub: 0 }, &mut |key, revision| {
-                if !interval.contains(key) {
-                    return false;
-                }
-                if revision.main >= from {
-                    revisions.push(revision.main);
-                }
-                entries += 1;
-                entries <= LISTED_ENTRIES_MAX
-            });
+        let mut is_complete = true;
+        let start = Revision { main: from, sub: 0 };
+        let scanned = self.scan_index(&interval.start, start, &mut |key, revision| {
+            if !interval.contains(key) {
+                return false;
+            }
+            if *entries == 0 {
+                is_complete = false;
+                return false;
+            }
+
+            *entries -= 1;
+            if revision.main >= from {
+                revisions.push(revision.main);
+            }
+            true
+        });
 
         // The history does not depend on the index, so a missing or damaged page of that is no reason to fail.
-        (scanned.is_ok() && entries <= LISTED_ENTRIES_MAX).then_some(revisions)
+        (scanned.is_ok() && is_complete).then_some(revisions)
     }
 }

@@ -552,10 +552,10 @@ impl Stream {
 
     /// The part of the history that holds these changes. None if it was compacted, or if the watcher has ended.
     fn span_of(&self, watch_id: i64, changes: &[Change]) -> Option<Span> {
-        let (first, last) = (changes.first()?.revision, changes.last()?.revision);
         let pin = self.hub.pins.pin(&self.hub.reader);
+        let compact_revision = pin.compact_revision();
         let selector = self.hub.lock().selector(self.key, watch_id)?;
-        (first.main >= pin.compact_revision()).then_some(Span { first, last, selector, pin: Some(pin) })
+        Span::of(changes, selector, pin).filter(|span| span.first.main >= compact_revision)
     }
 
     /// An encoder for the responses of this stream. The revision of `header` is set in each response. Responses of at

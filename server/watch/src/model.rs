@@ -66,10 +66,13 @@ impl History for Log {
         Ok(self.between(main, main).iter().any(|c| interval.contains(&c.key)))
     }
 
-    fn revisions_of(&self, interval: &Interval, from: i64) -> Option<Vec<i64>> {
+    fn revisions_of(&self, interval: &Interval, from: i64, entries: &mut usize) -> Option<Vec<i64>> {
         let listed = self.between(from.max(self.compacted + 1).min(self.visible + 1), self.visible);
         let revisions = listed.iter().filter(|c| interval.contains(&c.key)).map(|c| c.revision.main);
-        Some(Vec::from_iter(revisions)).filter(|revisions| revisions.len() <= 50)
+        let revisions = Vec::from_iter(revisions);
+        // Cheaper than in a store, so that the short histories here are searched too.
+        *entries = entries.checked_sub(revisions.len() / 8)?;
+        Some(revisions)
     }
 }
 

@@ -194,7 +194,7 @@ impl Transfer {
         mut each: impl FnMut(ChangeRef<'_>, Option<KeyMeta<'v>>) -> Result<bool, StoreError>,
     ) -> Result<bool, StoreError> {
         let mut goes_on = true;
-        view.scan_changes(*next, self.span.last, &mut |change| {
+        self.span.scan(view, *next, &mut |change| {
             *next = change.revision;
             goes_on = budget.spend(change.kv.len());
             if goes_on && self.span.selector.selects(change) {
@@ -330,7 +330,13 @@ mod tests {
         assert!(matches!(phase(MESSAGE_BYTES_MAX - 2), Phase::Send(_)));
 
         let selector = crate::delivery::Selector::of(&Default::default());
-        let span = Span { first: Revision::default(), last: Revision::default(), selector, pin: None };
+        let span = Span {
+            first: Revision::default(),
+            last: Revision::default(),
+            selector,
+            revisions: None,
+            pin: None,
+        };
         let transfer = Transfer {
             phase: phase(MESSAGE_BYTES_MAX - 1),
             ..Transfer::new(head.clone(), false, None, span)

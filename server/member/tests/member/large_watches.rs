@@ -294,13 +294,14 @@ fn a_response_ends_before_the_revision_that_would_make_it_too_long() {
 #[test]
 fn a_watcher_of_few_keys_skips_the_history_of_others() {
     let mut node = TestNode::new();
+    node.txn(txn((0..128).map(|n| op_put(&format!("w/quiet/{n}"), "")).collect(), vec![])).unwrap();
     node.put("w/gone", "");
     node.delete(delete("w/gone", "")).unwrap();
     let start_revision = node.revision();
     // Each of these takes a whole round of catching up.
     for step in 0..8 {
-        for first in (0..1000).step_by(125) {
-            node.txn(txn((first..first + 125).map(|n| op_put(&key(n), "")).collect(), vec![])).unwrap();
+        for first in (0..1000).step_by(10) {
+            node.txn(txn((first..first + 10).map(|n| op_put(&key(n), "")).collect(), vec![])).unwrap();
         }
         node.put(&format!("w/{}", step % 2), "");
     }
@@ -313,4 +314,11 @@ fn a_watcher_of_few_keys_skips_the_history_of_others() {
         let first_round = poll(&mut node, &mut stream);
         assert_eq!(first_round.iter().map(Delivery::events).sum::<usize>(), events, "{key}");
     }
+
+    // So does a transfer, which sends the events if they do not fit in memory.
+    let mut stream = watch(&node, "w/", "w0", request);
+    let mut transfer = begin(&mut node, &mut stream);
+    let (output, steps) = run(&mut node, &mut transfer, 1 << 20, usize::MAX);
+    assert_eq!(responses(output)[0].events.len(), 10);
+    assert_eq!(steps, 3, "it begins, measures and sends");
 }

@@ -129,6 +129,8 @@ struct Stream {
     is_stalled: bool,
     /// Counts the turns of the lagging watchers.
     rounds: u64,
+    /// The entries of the index that rounds have visited since no watcher lagged.
+    searched_entries: usize,
     waker: Option<Waker>,
     caller: Option<Arc<CallerName>>,
 }
@@ -199,6 +201,7 @@ impl State {
             holder: None,
             is_stalled: false,
             rounds: 0,
+            searched_entries: 0,
             waker: None,
             caller: None,
         };
@@ -625,7 +628,7 @@ impl State {
                 fragment: watcher.fragment,
             }
         });
-        Work::Round(Round::new(watchers.collect()))
+        Work::Round(Round::new(watchers.collect(), stream.searched_entries))
     }
 
     /// Applies the result of a round. Watchers that have received everything published become synced. Returns the
@@ -669,6 +672,12 @@ impl State {
                 self.synced.insert((key, watch_id), &watcher.selector.interval);
             }
             deliveries.extend(advance.deliveries);
+        }
+
+        let stream = self.stream(key);
+        stream.searched_entries += result.searched_entries;
+        if stream.lagging.is_empty() {
+            stream.searched_entries = 0;
         }
         deliveries
     }

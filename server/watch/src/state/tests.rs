@@ -203,6 +203,7 @@ fn w8_a_compacted_watcher_keeps_its_id_until_canceled() {
     state.finish_round(
         stream,
         RoundResult {
+            searched_entries: 0,
             advances: vec![Advance { watch_id: 0, serial, from: 2, next: None, deliveries: Vec::new() }],
         },
     );
@@ -227,7 +228,7 @@ fn a_new_watcher_does_not_get_the_end_of_a_canceled_one_with_its_id() {
     let delivery = Some(Delivery { watch_id: 7, prev_kv: false, fragment: false, payload });
     let advances =
         vec![Advance { watch_id: 7, serial, from: 2, next: None, deliveries: Vec::from_iter(delivery) }];
-    let unsent = state.finish_round(stream, RoundResult { advances });
+    let unsent = state.finish_round(stream, RoundResult { advances, searched_entries: 0 });
     state.give_back(stream, unsent);
 
     assert_eq!(state.cancel(stream, 7), Some(9));

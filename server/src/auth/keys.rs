@@ -50,6 +50,7 @@ pub(super) struct Files {
 }
 
 const MISSING: &str = "auth: missing key data";
+const NOT_AN_EC_KEY: &str = "auth: the EC key is refused: it is not in SEC 1 or PKCS #8";
 const MISMATCH: &str = "auth: public and private keys don't match";
 
 impl Files {
@@ -108,14 +109,15 @@ impl Files {
         &self,
         signing: &'static signature::EcdsaSigningAlgorithm,
         method: &'static dyn VerificationAlgorithm,
+        public_of: fn(&[u8]) -> Option<Box<[u8]>>,
     ) -> Result<Key, String> {
         self.pair(method, |key| {
             let refused = |error: &dyn std::fmt::Display| format!("auth: the EC key is refused: {error}");
-            let (private, public) =
-                key_formats::sec1(key).ok_or_else(|| refused(&"it has no public part"))?;
+            let private = key_formats::sec1_secret(key).ok_or(NOT_AN_EC_KEY)?;
+            let public = public_of(private).ok_or_else(|| refused(&"its curve does not fit sign-method"))?;
             let random = SystemRandom::new();
             let pair =
-                signature::EcdsaKeyPair::from_private_key_and_public_key(signing, private, public, &random);
+                signature::EcdsaKeyPair::from_private_key_and_public_key(signing, private, &public, &random);
             let pair = pair.map_err(|error| refused(&error))?;
             Ok((Private::Ecdsa(pair), public.to_vec()))
         })
@@ -135,15 +137,26 @@ impl Files {
         let refused = |error: p521::ecdsa::Error| format!("auth: the EC key is refused: {error}");
         let (mut private, mut derived_public) = (None, None);
         if let Some(key) = self.private()? {
-            let (secret, public) =
-                key_formats::sec1(&key).ok_or("auth: the EC key is refused: it has no public part")?;
-            private = Some(p521::ecdsa::SigningKey::from_slice(secret).map_err(refused)?);
-            derived_public = Some(public.to_vec());
+            let secret = key_formats::sec1_secret(&key).ok_or(NOT_AN_EC_KEY)?;
+            let key = p521::ecdsa::SigningKey::from_slice(secret).map_err(refused)?;
+            derived_public = Some(key.verifying_key().to_sec1_point(false).as_bytes().to_vec());
+            private = Some(key);
         }
         let public =
             p521::ecdsa::VerifyingKey::from_sec1_bytes(&self.public(derived_public)?).map_err(refused)?;
         Ok(Key::P521 { private, public })
     }
+}
+
+/// The uncompressed point of a secret on P-256. `ring` needs it, and cannot compute it.
+fn p256_public(secret: &[u8]) -> Option<Box<[u8]>> {
+    let key = p256::ecdsa::SigningKey::from_slice(secret).ok()?;
+    Some(key.verifying_key().to_sec1_point(false).as_bytes().into())
+}
+
+fn p384_public(secret: &[u8]) -> Option<Box<[u8]>> {
+    let key = p384::ecdsa::SigningKey::from_slice(secret).ok()?;
+    Some(key.verifying_key().to_sec1_point(false).as_bytes().into())
 }
 
 impl Key {
@@ -163,12 +176,16 @@ impl Key {
             "PS256" => files.rsa(SignatureScheme::RSA_PSS_SHA256),
             "PS384" => files.rsa(SignatureScheme::RSA_PSS_SHA384),
             "PS512" => files.rsa(SignatureScheme::RSA_PSS_SHA512),
-            "ES256" => {
-                files.ecdsa(&scheme::ECDSA_P256_SHA256_FIXED_SIGNING, &scheme::ECDSA_P256_SHA256_FIXED)
-            }
-            "ES384" => {
-                files.ecdsa(&scheme::ECDSA_P384_SHA384_FIXED_SIGNING, &scheme::ECDSA_P384_SHA384_FIXED)
-            }
+            "ES256" => files.ecdsa(
+                &scheme::ECDSA_P256_SHA256_FIXED_SIGNING,
+                &scheme::ECDSA_P256_SHA256_FIXED,
+                p256_public,
+            ),
+            "ES384" => files.ecdsa(
+                &scheme::ECDSA_P384_SHA384_FIXED_SIGNING,
+                &scheme::ECDSA_P384_SHA384_FIXED,
+                p384_public,
+            ),
             "ES512" => files.p521(),
             "EdDSA" => files.ed25519(),
             _ => return None,

@@ -72,7 +72,7 @@ fn make_keys(dir: &Path) {
     }
     for (name, curve) in [("p256", "P-256"), ("p384", "P-384"), ("p521", "P-521")] {
         openssl(dir, &format!("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:{curve} -out {name}"));
-        openssl(dir, &format!("ec -in {name} -out {name}.old"));
+        openssl(dir, &format!("ec -in {name} -no_public -out {name}.old"));
     }
     openssl(dir, "genpkey -algorithm ED25519 -out ed");
     for name in ["rsa", "short", "p256", "p384", "p521", "ed"] {

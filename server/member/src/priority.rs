@@ -62,19 +62,22 @@ pub enum Decision {
     HandOver(u64),
 }
 
-/// A trial of new connections from and to a candidate that has failed.
-#[derive(Debug)]
-struct FailedTrial {
-    at: Duration,
-    /// The members that were connected to this leader at the time.
-    connected: Vec<u64>,
-}
+/// The members that a leader has served in its term. A trial without one of them could hide a failed link, and the
+/// handover would cut that member off when it returns from its restart.
+#[derive(Debug, Default)]
+pub struct ServedMembers(BTreeMap<u64, Duration>);
 
-impl FailedTrial {
-    /// A trial without one of the earlier members could hide the failed link, as during that member's restart.
-    fn may_repeat(&self, now: Duration, connected: &[u64]) -> bool {
-        let has_all_members = self.connected.iter().all(|id| connected.contains(id));
-        now >= self.at + if has_all_members { PASS_OVER_TIME } else { COOLDOWN }
+impl ServedMembers {
+    /// Records the `followers` that are served now. Returns a member that a handover must wait for.
+    pub fn missing(
+        &mut self,
+        now: Duration,
+        followers: &[u64],
+        is_member: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        self.0.extend(followers.iter().map(|id| (*id, now)));
+        self.0.retain(|id, served| now < *served + COOLDOWN && is_member(*id));
+        self.0.keys().copied().find(|id| !followers.contains(id))
     }
 }
 
@@ -97,8 +100,8 @@ pub struct Policy {
     retry_at: Duration,
     /// When this leader last saw that one peer lacks a link to another, to which it was connected itself.
     missing_links: BTreeMap<(u64, u64), Duration>,
-    /// The candidates whose last trial has failed.
-    failed_trials: BTreeMap<u64, FailedTrial>,
+    /// The candidates whose last trial has failed, each with the time.
+    failed_trials: BTreeMap<u64, Duration>,
     /// The term and its best candidate, and since when it has been that.
     candidate: Option<((u64, u64), Duration)>,
 }
@@ -190,9 +193,16 @@ impl Policy {
             .max_by_key(priority)
     }
 
-    /// The successor of a leader that shuts down. There is no time for a trial then, so the last one counts.
+    /// The successor of a leader that shuts down. There is no time for a trial then, so the last one counts. None
+    /// if any member will do.
     pub fn best_at_shutdown(&self, connected: &[u64], is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
-        self.best_above(0, connected, |id| !self.failed_trials.contains_key(&id) && is_eligible(id))
+        let has_failed = |id: &u64| self.failed_trials.contains_key(id);
+        let may_lead = |id| !has_failed(&id) && is_eligible(id);
+        let any_other = || connected.iter().copied().find(|id| may_lead(*id));
+        match self.best_above(0, connected, may_lead) {
+            None if connected.iter().any(has_failed) => any_other(),
+            best => best,
+        }
     }
 
     /// Decides for the leader of `term`. `connected` and `is_eligible` are its own view of its peers.
@@ -204,7 +214,7 @@ impl Policy {
         is_eligible: impl Fn(u64) -> bool,
     ) -> Decision {
         self.update_missing_links(now, connected);
-        let may_try = |id| self.failed_trials.get(&id).is_none_or(|trial| trial.may_repeat(now, connected));
+        let may_try = |id| self.failed_trials.get(&id).is_none_or(|failed| now >= *failed + PASS_OVER_TIME);
         let Some(best) = self.best_above(self.priority, connected, |id| may_try(id) && is_eligible(id))
         else {
             self.candidate = None;
@@ -242,9 +252,9 @@ impl Policy {
         self.missing_links.retain(|_, seen| now < *seen + COOLDOWN);
     }
 
-    /// Records that a new connection between a candidate and one of the `connected` peers, or this leader, has failed.
-    pub fn fail_trial(&mut self, now: Duration, candidate: u64, connected: Vec<u64>) {
-        self.failed_trials.insert(candidate, FailedTrial { at: now, connected });
+    /// Records that a new connection from or to a candidate has failed.
+    pub fn fail_trial(&mut self, now: Duration, candidate: u64) {
+        self.failed_trials.insert(candidate, now);
     }
 
     /// Records that all new connections from and to a candidate have worked.
@@ -352,23 +362,36 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_trial_is_not_repeated_while_one_of_its_members_restarts() {
-        let trial = FailedTrial { at: at(100), connected: vec![2, 3] };
-        let may_repeat =
-            |connected: &[u64]| [109, 110, 399, 400].map(|now| trial.may_repeat(at(now), connected));
-        assert_eq!(may_repeat(&[2, 3]), [false, true, true, true]);
-        assert_eq!(may_repeat(&[3]), [false, false, false, true]);
+    fn a_leader_waits_five_minutes_for_a_member_that_it_has_served() {
+        let mut served = ServedMembers::default();
+        let mut missing = |now, members: &[u64], followers: &[u64]| {
+            served.missing(at(now), followers, |id| members.contains(&id))
+        };
+
+        assert_eq!(missing(0, &[2, 3, 4], &[2, 3]), None, "member 4 has been down all along");
+        assert_eq!(missing(1, &[2, 3, 4], &[3]), Some(2));
+        assert_eq!(missing(299, &[2, 3, 4], &[3]), Some(2));
+        assert_eq!(missing(300, &[2, 3, 4], &[3]), None);
+        assert_eq!(missing(301, &[2, 4], &[]), None, "member 3 was removed");
     }
 
     #[test]
     fn a_shutdown_passes_over_a_candidate_until_a_trial_succeeds() {
         let mut leader = member(1);
-        leader.fail_trial(at(0), 3, ALL.into());
+        leader.fail_trial(at(0), 3);
         assert_eq!(decisions(&mut leader, 1, [10, 15]), [Stay, HandOver(3)]);
         assert_eq!(leader.best_at_shutdown(&ALL, |_| true), Some(2));
 
         leader.pass_trial(3);
         assert_eq!(leader.best_at_shutdown(&ALL, |_| true), Some(3));
+    }
+
+    #[test]
+    fn a_shutdown_prefers_a_member_without_a_priority_to_one_that_has_failed_its_trial() {
+        let mut leader = member(1);
+        leader.observe(at(0), 2, None);
+        leader.fail_trial(at(0), 3);
+        assert_eq!(leader.best_at_shutdown(&[3, 2], |_| true), Some(2));
     }
 
     #[test]

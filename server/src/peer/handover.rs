@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use http::{HeaderMap, Method};
 use tokio::time::{sleep, timeout};
 use trilith_member::core::Handle;
-use trilith_member::priority::{Decision, is_eligible};
+use trilith_member::priority::{Decision, ServedMembers, is_eligible};
 use trilith_rpc::status::{self, Status};
 
 use super::headers::{id_in, ids_in};
@@ -31,6 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The longest round trip at which priorities work.
+const SHUTDOWN_EXCHANGE_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a peer does before it responds with its report.
@@ -57,12 +59,21 @@ pub(super) fn own_report(registry: &Registry, core: &Handle) -> String {
 /// Checks for a better leader whenever this member leads. Never returns.
 pub(super) async fn run(registry: &Registry, core: &Handle) {
     let mut previous = Decision::Stay;
+    let mut served = ServedMembers::default();
     loop {
         let commit = core.status().commit;
         sleep(CHECK_INTERVAL).await;
 
         let decision = decide(registry, core, commit);
+        let missing = missing_member(registry, core, commit, &mut served);
         match decision {
+            Decision::HandOver(_) if missing.is_some() => {
+                if decision != previous {
+                    log::info!("member-id":% = format!("{:x}", missing.unwrap_or_default());
+                        "a member has a higher priority, but another has just gone down; \
+                         waiting up to five minutes for it");
+                }
+            }
             Decision::HandOver(successor) => {
                 let id = format!("{successor:x}");
                 match hand_over(registry, core, successor, commit).await {
@@ -93,16 +104,56 @@ fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
         return Decision::Stay;
     }
 
-    let connected = registry.connected_peers();
+    let connected = followers(registry, core, commit);
     registry.link.policy().decide(core.now(), status.term, &connected, |id| is_eligible(core, commit, id))
+}
+
+/// A member that a handover must wait for. The previous leader is none: it has never had this leader's entries.
+fn missing_member(
+    registry: &Registry,
+    core: &Handle,
+    commit: u64,
+    served: &mut ServedMembers,
+) -> Option<u64> {
+    let status = core.status();
+    if status.leader != status.member_id {
+        *served = ServedMembers::default();
+        return None;
+    }
+
+    let progress = core.progress();
+    let has_entries = |id: &u64| progress.iter().any(|&(peer, matched)| peer == *id && matched > 0);
+    let followers = Vec::from_iter(followers(registry, core, commit).into_iter().filter(has_entries));
+    served.missing(core.now(), &followers, |id| registry.peer(id).is_some())
+}
+
+/// The peers that this leader serves, and that a successor must serve too. Those that it cannot dial still get their
+/// entries on the streams that they open. A stream alone proves nothing, since it outlives its host.
+fn followers(registry: &Registry, core: &Handle, commit: u64) -> Vec<u64> {
+    let mut followers = registry.connected_peers();
+    for &(id, matched) in core.progress().iter() {
+        let has_stream = registry.peer(id).is_some_and(|peer| peer.has_any_stream());
+        if has_stream && matched >= commit && !followers.contains(&id) {
+            followers.push(id);
+        }
+    }
+    followers
 }
 
 /// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
 /// chooses the successor. There is no time to try new connections: the client ports are closed, and leases run on.
 pub(super) async fn resign(registry: &Registry, core: &Handle) {
     let commit = core.status().commit;
-    let connected = registry.connected_peers();
-    let successor = registry.link.policy().best_at_shutdown(&connected, |id| is_eligible(core, commit, id));
+    let connected = followers(registry, core, commit);
+    let choose = || registry.link.policy().best_at_shutdown(&connected, |id| is_eligible(core, commit, id));
+    if choose().is_some() {
+        // A whole site may be shutting down, and the reports are some seconds old.
+        let peers = participants(registry);
+        let exchanges = join_all(peers.iter().map(|id| exchange(registry, core, *id, &Task::None)));
+        let _ = timeout(SHUTDOWN_EXCHANGE_TIMEOUT, exchanges).await;
+    }
+
+    let successor = choose();
     if let Some(successor) = successor {
         log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
         let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
@@ -117,8 +168,8 @@ fn participants(registry: &Registry) -> Vec<u64> {
 
 /// Has all connected members dial the successor, and the successor all of them. A stalled member is no exception: it
 /// needs its link when it recovers. Tells the policy the outcome.
-async fn run_trial(registry: &Registry, core: &Handle, successor: u64) -> Result<(), String> {
-    let connected = registry.connected_peers();
+async fn run_trial(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {
+    let connected = followers(registry, core, commit);
     let mut others = connected.clone();
     others.retain(|id| *id != successor);
     others.push(registry.link.options.member_id);
@@ -135,7 +186,7 @@ async fn run_trial(registry: &Registry, core: &Handle, successor: u64) -> Result
     let outcome = others.into_iter().fold(own, Result::and);
     match outcome {
         Ok(()) => registry.link.policy().pass_trial(successor),
-        Err(_) => registry.link.policy().fail_trial(core.now(), successor, connected),
+        Err(_) => registry.link.policy().fail_trial(core.now(), successor),
     }
     outcome
 }
@@ -146,7 +197,7 @@ async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u
         false => Err("the cluster has changed meanwhile".to_owned()),
     };
 
-    run_trial(registry, core, successor).await?;
+    run_trial(registry, core, successor, commit).await?;
     // A trial can take seconds, and a pause in vain would delay the clients.
     check_decision()?;
 

@@ -37,7 +37,7 @@ use super::repair::{self, startup_server};
 use super::response::{ErrorResponse, add, no_content, with_type};
 use super::stream::{ResponseBody, StreamBody};
 use super::transfer::{IMAGE_VERSION_PATH, OFFSET_HEADER};
-use super::{Remote, digest, handover, lease_batch, probe, progress, report, snapshot};
+use super::{Remote, digest, handover, lease_batch, probe, progress, report, snapshot, trial};
 
 /// etcd's size limit for lease requests. Also used for hash requests.
 const SMALL_BODY_BYTES_MAX: u64 = 64 << 10;
@@ -68,7 +68,7 @@ pub(super) async fn respond(
         progress::PATH => own_progress(&registry, &request).await,
         handover::PATH => prepare_handover(&registry, &request).await,
         report::PATH => member_report(&registry, &request).await,
-        probe::PATH => Ok(with_report(&registry, probing())),
+        probe::PATH => Ok(with_report(&registry, probing(request.headers()))),
         "/version" => versions(&registry, &request),
         "/members" => member_list(&registry, &request),
         "/members/hashkv" => hash_kv(&registry, request).await,
@@ -364,10 +364,12 @@ fn with_report(registry: &Registry, mut response: Response<ResponseBody>) -> Res
     response
 }
 
-fn probing() -> Response<ResponseBody> {
+fn probing(request: &http::HeaderMap) -> Response<ResponseBody> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = log_value::Timestamp::utc(since);
-    with_type("text/plain; charset=utf-8", format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n"))
+    let mut response = with_type("text/plain; charset=utf-8", format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n"));
+    trial::pad_response(request, response.headers_mut());
+    response
 }
 
 fn bad_request(text: impl Into<String>) -> ErrorResponse {

@@ -5,11 +5,12 @@
 //! followers exchange only small ones.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use http::Method;
+use http::{HeaderMap, Method};
 use tokio::time::{Instant, sleep, timeout_at};
 use trilith_net::http::client::call;
 
@@ -18,7 +19,7 @@ use super::link::{Peer, SHORT_RESPONSE_BYTES_MAX};
 use super::probe::{self, report_in};
 use super::registry::Registry;
 
-/// A header, because a member responds to a probe without reading its body.
+/// A header, because a member responds to a probe without reading its body. The response repeats it.
 const PADDING_HEADER: &str = "x-trilith-padding";
 /// Fills a jumbo frame, and fits in TCP's initial window.
 const PADDING_BYTES: usize = 10 << 10;
@@ -32,14 +33,28 @@ pub(super) async fn dial_all(registry: &Registry, ids: BTreeSet<u64>) -> Result<
     try_join_all(ids.into_iter().map(|id| dial(registry, id))).await.map(drop)
 }
 
-/// Makes a large request on a new connection, unless the member was removed.
+/// Random, so that a tunnel which compresses still needs large packets.
+fn padding() -> String {
+    let random = RandomState::new();
+    (0..PADDING_BYTES / 16).map(|position| format!("{:016x}", random.hash_one(position))).collect()
+}
+
+/// Makes the response to a trial as large as its request. A leader's entries travel in responses: those to the
+/// streams that its followers open.
+pub(super) fn pad_response(request: &HeaderMap, response: &mut HeaderMap) {
+    if let Some(padding) = request.get(PADDING_HEADER) {
+        response.insert(PADDING_HEADER, padding.clone());
+    }
+}
+
+/// Exchanges a large request and response on a new connection, unless the member was removed.
 async fn dial(registry: &Registry, id: u64) -> Result<(), String> {
     let Some(peer) = registry.peer(id) else { return Ok(()) };
     let link = &registry.link;
     let deadline = Instant::now() + DIAL_TIMEOUT;
 
     let url = peer.url();
-    let request = link.request(Method::GET, probe::PATH).header(PADDING_HEADER, "0".repeat(PADDING_BYTES));
+    let request = link.request(Method::GET, probe::PATH).header(PADDING_HEADER, padding());
     let response =
         call(&link.options.dialer, &url, request, Bytes::new(), DIAL_TIMEOUT, SHORT_RESPONSE_BYTES_MAX).await;
     let (head, _) = response

@@ -30,6 +30,8 @@ struct Faults {
     undialable: HashSet<(u64, u64)>,
     /// Chunks above [`PACKET_BYTES_MAX`] do not pass.
     small_packets: HashSet<(u64, u64)>,
+    /// The same for the responses from these members' ports.
+    small_responses: HashSet<u64>,
     /// The delay of each chunk of data.
     slow: HashMap<(u64, u64), Duration>,
 }
@@ -66,6 +68,13 @@ impl Links {
     pub fn block_large_packets(&self, a: u64, b: u64) {
         self.faults.send_modify(|faults| {
             faults.small_packets.insert(pair(a, b));
+        });
+    }
+
+    /// Like [`Links::block_large_packets`], only for what a member sends on the connections that others open.
+    pub fn block_large_responses(&self, id: u64) {
+        self.faults.send_modify(|faults| {
+            faults.small_responses.insert(id);
         });
     }
 
@@ -134,12 +143,20 @@ impl Links {
                 self.connections_reset.send_modify(|count| *count += 1);
                 Ok(())
             }
-            ended = self.forward(from_read, to_write, sender, id) => ended,
-            ended = self.forward(to_read, from_write, sender, id) => ended,
+            ended = self.forward(from_read, to_write, sender, id, false) => ended,
+            ended = self.forward(to_read, from_write, sender, id, true) => ended,
         }
     }
 
-    async fn forward(&self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf, a: u64, b: u64) -> Result<()> {
+    /// Forwards one direction of a connection from `a` to `b`.
+    async fn forward(
+        &self,
+        mut from: OwnedReadHalf,
+        mut to: OwnedWriteHalf,
+        a: u64,
+        b: u64,
+        is_response: bool,
+    ) -> Result<()> {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             let len = from.read(&mut chunk).await?;
@@ -147,6 +164,9 @@ impl Links {
                 return Ok(());
             }
             self.wait_for_link(a, b, len).await?;
+            if is_response && len > PACKET_BYTES_MAX {
+                self.faults.subscribe().wait_for(|faults| !faults.small_responses.contains(&b)).await?;
+            }
             to.write_all(&chunk[..len]).await?;
         }
     }

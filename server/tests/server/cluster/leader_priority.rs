@@ -134,8 +134,29 @@ fn open_connections_to_the_preferred_member_do_not_prove_that_it_can_be_dialed()
 fn the_preferred_member_does_not_take_over_while_one_of_its_links_loses_large_packets() {
     let (cluster, network) = linked("small-packets");
     network.block_large_packets(cluster.ids[1], cluster.ids[2]);
+    assert_handover_waits_for_healing(cluster, &network);
+}
+
+#[test]
+fn the_preferred_member_does_not_take_over_while_its_large_responses_are_lost() {
+    let (cluster, network) = linked("small-responses");
+    network.block_large_responses(cluster.ids[2]);
+    assert_handover_waits_for_healing(cluster, &network);
+}
+
+#[test]
+fn a_follower_that_the_leader_cannot_dial_is_not_cut_off() {
+    let (cluster, network) = linked("inbound-only");
+    network.block_dialing(cluster.ids[0], cluster.ids[1]);
+    network.cut(cluster.ids[1], cluster.ids[2]);
     let cluster = start_with_last_preferred(cluster);
 
+    cluster.members[0].as_ref().unwrap().wait_for("lacks a link to another member");
+    assert_eq!(block_on(cluster.leader()), 0);
+}
+
+fn assert_handover_waits_for_healing(cluster: Cluster, network: &trilith_testkit::links::Links) {
+    let cluster = start_with_last_preferred(cluster);
     let lines =
         cluster.members[0].as_ref().unwrap().wait_for("leadership to a member with a higher priority");
     assert!(lines.last().unwrap().contains("cannot transfer"), "{lines:?}");

@@ -123,6 +123,11 @@ pub fn evict_largest(pool: &Pool) {
     pool.ledger.evict_largest(DOMINANT_BYTES_MIN);
 }
 
+/// Whether there may be so many connections that the buffers of each must stay small.
+pub fn is_scarce(pool: &Pool) -> bool {
+    pool.used() > pool.limit() / 4
+}
+
 /// Finds the largest holders, and evicts them if the pool is full. Returns whether memory is about to become free.
 /// A server calls this several times a second.
 pub fn review(pool: &Pool) -> bool {

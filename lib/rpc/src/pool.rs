@@ -19,6 +19,10 @@ use crate::turns::{Ticket, Turns};
 
 /// A minimum step takes up to 32 KiB with its buffers, so all turns together take a quarter of a pool's size.
 const BYTES_PER_STREAM_TURN: usize = 128 << 10;
+/// The beginning of a request takes up to 80 KiB with the buffers of TLS and HTTP/2, before it can be made to wait.
+const BYTES_PER_INPUT_TURN: usize = 160 << 10;
+/// A small call takes 4 KiB, so these fill four fifths of a pool. One connection is paused before it has that many.
+const BYTES_PER_FURTHER_CALL: usize = 5 << 10;
 
 /// The memory of a process for its clients.
 #[derive(Debug, Clone)]
@@ -107,8 +111,10 @@ pub struct Pool {
     reader_evictions: AtomicUsize,
     state: Mutex<State>,
     uploads: Gate,
-    /// A pool of turns instead of bytes.
+    /// Pools of turns instead of bytes.
     stream_turns: OnceLock<Arc<Pool>>,
+    input_turns: OnceLock<Arc<Pool>>,
+    further_calls: OnceLock<Arc<Pool>>,
     pub(crate) ledger: Ledger,
 }
 
@@ -135,6 +141,8 @@ impl Pool {
             state,
             uploads: Gate::default(),
             stream_turns: OnceLock::new(),
+            input_turns: OnceLock::new(),
+            further_calls: OnceLock::new(),
             ledger: Ledger::default(),
         })
     }
@@ -216,12 +224,27 @@ impl Pool {
 
     /// Like [`Pool::reserve_stream_turn`], for a step that is as large as `steps` minimum ones.
     pub fn reserve_stream_turns(&self, steps: usize) -> Reserve {
-        let turns = self.stream_turns.get_or_init(|| Pool::new(0));
-        let count = self.limit() / BYTES_PER_STREAM_TURN;
+        self.turns(&self.stream_turns, BYTES_PER_STREAM_TURN).reserve(steps)
+    }
+
+    /// The turns that connections take with their requests while there are thousands.
+    pub fn input_turns(&self) -> &Arc<Pool> {
+        self.turns(&self.input_turns, BYTES_PER_INPUT_TURN)
+    }
+
+    /// Counts the calls that connections have beside their first, while there are thousands of connections.
+    pub fn further_calls(&self) -> &Arc<Pool> {
+        self.turns(&self.further_calls, BYTES_PER_FURTHER_CALL)
+    }
+
+    /// Fits a pool of turns to the current size of this one.
+    fn turns<'p>(&self, turns: &'p OnceLock<Arc<Pool>>, bytes_per_turn: usize) -> &'p Arc<Pool> {
+        let turns = turns.get_or_init(|| Pool::new(0));
+        let count = self.limit() / bytes_per_turn;
         if turns.limit() != count {
             turns.set_limit(count);
         }
-        turns.reserve(steps)
+        turns
     }
 
     /// The most that a waiter should wait for. More might never become free, and would block the queue.

@@ -19,6 +19,7 @@ mod cork;
 pub mod feed;
 pub mod grpc;
 pub mod http;
+mod input_turns;
 mod json_gateway;
 mod lookup;
 pub mod outbound;

@@ -6,12 +6,12 @@
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream as StdTcpStream};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::net::RecvFlags;
@@ -19,6 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::{Instant, Sleep, sleep_until};
 use trilith_rpc::url::Url;
+
+use crate::input_turns::InputTurns;
 
 /// Equals Linux's default `somaxconn`. All clients may reconnect at once, and a client that finds the backlog full
 /// retries only after a second.
@@ -165,6 +167,7 @@ pub struct Socket {
     write_timeout: Option<Duration>,
     /// The timer of the write that is currently blocked.
     stalled: Option<Pin<Box<Sleep>>>,
+    turns: Option<Box<InputTurns>>,
 }
 
 #[derive(Debug)]
@@ -173,6 +176,22 @@ enum Kind {
     Unix(UnixStream),
     /// See [`Socket::detach`].
     Detached,
+}
+
+impl Kind {
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        match self {
+            Kind::Tcp(socket) => Some(socket.as_fd()),
+            Kind::Unix(socket) => Some(socket.as_fd()),
+            Kind::Detached => None,
+        }
+    }
+
+    /// The input that waits in the kernel. After an error it is 0, so that the next read reports the cause.
+    fn queued_bytes(&self) -> usize {
+        let queued = self.descriptor().and_then(|socket| rustix::io::ioctl_fionread(socket).ok());
+        queued.unwrap_or(0) as usize
+    }
 }
 
 /// Any kind of connection.
@@ -214,19 +233,20 @@ impl Socket {
         }
     }
 
+    /// Makes large input wait for its turn.
+    pub(crate) fn take_turns(&mut self, turns: InputTurns) {
+        self.turns = Some(Box::new(turns));
+    }
+
     /// Ends the connection in both directions. Both sides then read the end of the stream.
     pub(crate) fn sever(&self) {
-        let socket = match &self.kind {
-            Kind::Tcp(socket) => socket.as_fd(),
-            Kind::Unix(socket) => socket.as_fd(),
-            Kind::Detached => return,
-        };
+        let Some(socket) = self.kind.descriptor() else { return };
         // Fails only on a socket that is gone already.
         let _ = socket2::SockRef::from(&socket).shutdown(std::net::Shutdown::Both);
     }
 
     fn new(kind: Kind, write_timeout: Option<Duration>) -> Socket {
-        Socket { kind, write_timeout, stalled: None }
+        Socket { kind, write_timeout, stalled: None, turns: None }
     }
 
     /// Connects to the address of a URL, without TLS. `from` is the source address for TCP.
@@ -301,6 +321,12 @@ impl Socket {
         }
     }
 
+    fn record_write(&mut self) {
+        if let Some(turns) = &mut self.turns {
+            turns.record_write();
+        }
+    }
+
     /// Turns a write that has been pending for too long into an error.
     fn limit<T>(&mut self, outcome: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let Some(write_timeout) = self.write_timeout else { return outcome };
@@ -331,13 +357,24 @@ impl Parked {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().io()?.poll_read(cx, buf)
+        let this = self.get_mut();
+        if let Some(turns) = &mut this.turns {
+            ready!(turns.poll_read(|| this.kind.queued_bytes(), cx));
+        }
+
+        let before = buf.filled().len();
+        ready!(this.io()?.poll_read(cx, buf))?;
+        if let Some(turns) = &mut this.turns {
+            turns.record_read(buf.filled().len() - before);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.record_write();
         let outcome = this.io()?.poll_write(cx, buf);
         this.limit(outcome, cx)
     }
@@ -348,6 +385,7 @@ impl AsyncWrite for Socket {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.record_write();
         let outcome = this.io()?.poll_write_vectored(cx, bufs);
         this.limit(outcome, cx)
     }

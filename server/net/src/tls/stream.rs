@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
+use crate::input_turns::InputTurns;
 use crate::socket::{self, Duplex, Socket};
 
 /// A connection that has completed its TLS handshake, if it needs one.
@@ -67,6 +68,11 @@ impl Stream {
     /// Makes each read take at most this much from the connection.
     pub(crate) fn limit_reads(&mut self, bytes: u64) {
         self.read_bytes_max = bytes;
+    }
+
+    /// See [`Socket::take_turns`]. The caller must not park afterwards.
+    pub(crate) fn take_turns(&mut self, turns: InputTurns) {
+        self.socket().take_turns(turns);
     }
 
     /// Makes TLS keep at most this much output while the socket is full, instead of 64 KiB.

@@ -96,7 +96,7 @@ pub fn follow(limit: u64) {
     }
 
     let uncharged = inelastic.saturating_sub(lasting_bytes());
-    correction().resize(correction_bytes(limit, &POOLS, uncharged));
+    correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
 }
 
 /// What the store holds beyond its budget, because slow readers pin changes that have been written since.
@@ -118,8 +118,14 @@ fn correction() -> MutexGuard<'static, Reservation> {
 }
 
 /// Connections always keep a quarter of what the leases leave, since the uncharged memory may have another cause.
-fn correction_bytes(limit: usize, pools: &Pools, uncharged: usize) -> usize {
-    uncharged.saturating_sub(limit / UNCHARGED_DIVISOR).min(pools.bytes_beside_leases() / 4 * 3)
+fn correction_bytes(limit: usize, pools: &Pools, uncharged: usize, used: usize) -> usize {
+    let is_critical = used + CODE_BYTES + limit / UNCHARGED_DIVISOR > limit;
+    let bytes = match is_critical {
+        // The process is about to be killed, so the pool loses its overdraft too.
+        true => uncharged + pools.connections.limit() / 8,
+        false => uncharged.saturating_sub(limit / UNCHARGED_DIVISOR),
+    };
+    bytes.min(pools.bytes_beside_leases() / 4 * 3)
 }
 
 /// The largest memory for which the `elastic` parts fit under the limit.
@@ -166,10 +172,17 @@ mod tests {
     #[test]
     fn uncharged_memory_takes_up_to_three_quarters_of_what_leases_leave() {
         let pools = Pools::new(256 << 20);
-        let corrections = || [10, 50, 200].map(|mib| correction_bytes(256 << 20, &pools, mib << 20) >> 20);
+        let corrections = || [10, 50, 200].map(|mib| correction_bytes(256 << 20, &pools, mib << 20, 0) >> 20);
         assert_eq!(corrections(), [0, 34, 132]);
 
         pools.charge_leases(&mut pools.connections.charge(0), pools.leases_max());
         assert_eq!(corrections(), [0, 33, 33]);
+    }
+
+    #[test]
+    fn close_to_the_limit_connections_lose_their_margins() {
+        let pools = Pools::new(256 << 20);
+        let correction = |used: usize| correction_bytes(256 << 20, &pools, 70 << 20, used << 20) >> 20;
+        assert_eq!([224, 225].map(correction), [54, 92]);
     }
 }

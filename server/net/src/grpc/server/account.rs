@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore};
 use trilith_rpc::blocking::CONNECTION_THREADS_MAX;
 use trilith_rpc::holder::Holder;
-use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::pool::{Pools, Reservation};
+use trilith_rpc::lasting::{self, LastingHolder};
+use trilith_rpc::pool::{Pool, Pools, Reservation};
 use trilith_rpc::scope::Scope;
 
 use super::share::Share;
@@ -105,6 +105,8 @@ pub(super) struct Account {
 pub(super) struct Admission {
     _memory: Reservation,
     _slots: Slots,
+    /// Set if the call counts among [`Pool::further_calls`].
+    _further_call: Option<Reservation>,
     _exemption: Option<Rc<()>>,
     _urgency: Option<Rc<()>>,
     _kind: Rc<()>,
@@ -215,8 +217,23 @@ impl Account {
         !is_stuck && (!is_overdrawn || uploads.incomplete.held() <= 4 * NARROW_WINDOW_BYTES)
     }
 
+    /// The limit that applies to a new call beside the connection's share. The smallest shares of thousands of
+    /// connections exceed the budget, and a pause cannot help: clients send the headers of several calls first.
+    fn further_calls(&self) -> Option<&Arc<Pool>> {
+        let is_counted = self.tables.has_open_calls.load(Ordering::Relaxed)
+            && !self.is_local.get()
+            && lasting::is_scarce(self.lasting.pool());
+        is_counted.then(|| self.calls.budget().further_calls())
+    }
+
     /// Charges a new call. None if it must be refused.
     pub(super) fn admit(&self, header_bytes: usize, is_urgent: bool) -> Option<Admission> {
+        let further_calls = self.further_calls().filter(|_| !is_urgent);
+        if further_calls.is_some_and(|calls| calls.used() >= calls.limit()) {
+            return None;
+        }
+
+        let _further_call = further_calls.map(|calls| calls.charge(1));
         let _memory = self.calls.charge(CALL_BYTES + header_bytes);
         let is_exempt =
             is_urgent && self.calls.is_over() && Rc::strong_count(&self.exempt_calls) <= URGENT_CALLS_MAX;
@@ -227,6 +244,7 @@ impl Account {
         (is_exempt || self.accept_call()).then_some(Admission {
             _memory,
             _slots,
+            _further_call,
             _exemption,
             _urgency,
             _kind,
@@ -241,6 +259,7 @@ impl Account {
         (is_exempt || self.lasting.admits(bytes)).then(|| Admission {
             _memory: self.lasting.charge(bytes),
             _slots: self.tables.add_stream(),
+            _further_call: None,
             _exemption: None,
             _urgency: is_urgent.then(|| Rc::clone(&self.urgent_calls)),
             _kind: Rc::clone(&self.small_calls),

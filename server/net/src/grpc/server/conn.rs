@@ -23,6 +23,7 @@ use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use super::{Call, Options, PlainRequest, Routes, Stop};
 use crate::cork::{Corked, with_corked};
 use crate::grpc::tracing;
+use crate::input_turns::InputTurns;
 use crate::overload;
 use crate::rope::Rope;
 use crate::tls::Stream;
@@ -89,6 +90,7 @@ async fn serve_until<R: Routes>(
         ..Connection::new(&options, stream.peer_addr(), visit_ends.unwrap_or(stop))
     };
     let shared = Rc::new(shared);
+    stream.take_turns(InputTurns::new(options.pools, shared.account.tables.has_open_calls.clone()));
 
     let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
     let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));

@@ -1,11 +1,15 @@
 //! Scans a client's HTTP/2 frames between the socket and h2.
 //!
-//! One pass does three things that h2 has no hook for. It replaces `:authority` values that h2 would reject
-//! (`authority.rs`), counts pings, which h2 acknowledges without reporting them (`pings.rs`), and counts calls
-//! and frames before h2 has queued them all (`throttle.rs`, `tables.rs`).
+//! One pass does four things that h2 has no hook for:
 //!
-//! Input is read into h2's buffer and scanned in place. It is copied only when an authority must be replaced, or when
-//! a read ends inside a frame header or a HEADERS frame, or when h2 has enough frames for now.
+//! - It replaces `:authority` values that h2 would reject (`authority.rs`).
+//! - It counts pings, which h2 acknowledges without reporting them (`pings.rs`).
+//! - It counts calls and frames before h2 has queued them all (`throttle.rs`, `tables.rs`).
+//! - While memory is scarce, it splits long DATA frames. h2 collects each frame in its read buffer, which no budget
+//!   counts, and which may keep that size for good.
+//!
+//! Input is read into h2's buffer and scanned in place. It is copied only when it must be changed, when a read ends
+//! inside a frame header or a HEADERS frame, or when h2 has enough frames for now.
 
 use std::io;
 use std::ops::Range;
@@ -23,9 +27,12 @@ use super::throttle::{CALL_COST_BYTES, Turn};
 /// Length of the client connection preface.
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
+const FLAGS_OFFSET: usize = 4;
 /// HTTP/2's default limit. The server announces no other.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
-const READ_BYTES: usize = 16 << 10;
+const READ_BYTES: usize = 4 << 10;
+/// h2's read buffer begins with 8 KiB, and does not grow for a frame of half that size.
+const SHORT_PAYLOAD_BYTES_MAX: usize = (4 << 10) - FRAME_HEADER_BYTES;
 
 /// The type of a DATA frame.
 const DATA: u8 = 0;
@@ -42,6 +49,18 @@ const PING: u8 = 6;
 const ACK: u8 = 0x1;
 const PING_FRAME_BYTES: usize = FRAME_HEADER_BYTES + 8;
 
+type FrameHeader = [u8; FRAME_HEADER_BYTES];
+
+/// A change that the input needs where a scan has stopped.
+#[derive(Debug)]
+enum Edit {
+    /// The range locates the authority within its frame.
+    ReplaceAuthority(Range<usize>),
+    SplitData,
+    /// The rest of a split frame needs this header.
+    InsertHeader(FrameHeader),
+}
+
 /// Tracks frame boundaries across reads.
 #[derive(Debug)]
 struct Scanner {
@@ -53,25 +72,32 @@ struct Scanner {
     tables: Rc<Tables>,
     /// The last scan has stopped at a frame that h2 must not get yet.
     is_held: bool,
+    /// The header for the rest of a split frame, which follows after `skip_bytes`.
+    rest_header: Option<FrameHeader>,
 }
 
 impl Scanner {
-    /// Returns how many bytes pass unchanged. The rest begins with a frame that is incomplete, is held back, or has
-    /// an invalid authority. The range locates that authority within its frame.
-    fn scan(&mut self, bytes: &[u8]) -> (usize, Option<Range<usize>>) {
+    /// Returns how many bytes pass unchanged. The rest begins with a frame that is incomplete, is held back, or
+    /// needs an edit.
+    fn scan(&mut self, bytes: &[u8]) -> (usize, Option<Edit>) {
         self.is_held = false;
         let mut at = 0;
         loop {
             let passed = self.skip_bytes.min(bytes.len() - at);
             self.skip_bytes -= passed;
             at += passed;
+            if let Some(header) = self.rest_header.filter(|_| self.skip_bytes == 0) {
+                return (at, Some(Edit::InsertHeader(header)));
+            }
+
             let Some(header @ &[_, _, _, kind, flags, ..]) = bytes[at..].first_chunk::<FRAME_HEADER_BYTES>()
             else {
                 return (at, None);
             };
 
             let is_queued = matches!(kind, HEADERS | DATA);
-            if is_queued && self.tables.has_enough_frames() {
+            let is_long = (SHORT_PAYLOAD_BYTES_MAX + 1..=PAYLOAD_BYTES_MAX).contains(&payload_bytes(header));
+            if is_queued && self.tables.has_enough_frames(is_long) {
                 self.is_held = true;
                 return (at, None);
             }
@@ -80,8 +106,12 @@ impl Scanner {
             if kind == HEADERS && frame_bytes <= FRAME_HEADER_BYTES + PAYLOAD_BYTES_MAX {
                 let Some(frame) = bytes.get(at..at + frame_bytes) else { return (at, None) };
                 if let Some(value) = invalid_authority(frame, flags) {
-                    return (at, Some(value));
+                    return (at, Some(Edit::ReplaceAuthority(value)));
                 }
+            }
+
+            if is_long && kind == DATA && flags & PADDED == 0 && self.tables.is_memory_scarce() {
+                return (at, Some(Edit::SplitData));
             }
 
             if is_queued {
@@ -94,10 +124,27 @@ impl Scanner {
             self.skip_bytes = frame_bytes;
         }
     }
+
+    /// Shortens the DATA frame at which the scan has stopped, and passes its header.
+    fn split(&mut self, header: &mut FrameHeader) {
+        let mut rest_header = *header;
+        set_payload_bytes(&mut rest_header, payload_bytes(header) - SHORT_PAYLOAD_BYTES_MAX);
+        self.rest_header = Some(rest_header);
+
+        // Only the last piece may end the stream.
+        header[FLAGS_OFFSET] = 0;
+        set_payload_bytes(header, SHORT_PAYLOAD_BYTES_MAX);
+        self.tables.add_frame();
+        self.skip_bytes = FRAME_HEADER_BYTES + SHORT_PAYLOAD_BYTES_MAX;
+    }
 }
 
 fn payload_bytes(header: &[u8]) -> usize {
     u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize
+}
+
+fn set_payload_bytes(header: &mut [u8], bytes: usize) {
+    header[..3].copy_from_slice(&(bytes as u32).to_be_bytes()[1..]);
 }
 
 /// Locates an invalid authority in a HEADERS frame. A padded or continued header block is left to h2.
@@ -131,21 +178,35 @@ pub(super) struct FrameFilter<S> {
 
 impl<S: AsyncRead + Unpin> FrameFilter<S> {
     pub(super) fn new(socket: S, policy: PingPolicy, turn: Turn, tables: Rc<Tables>) -> FrameFilter<S> {
-        let scanner = Scanner { skip_bytes: PREFACE_BYTES, pings: 0, turn, tables, is_held: false };
+        let scanner =
+            Scanner { skip_bytes: PREFACE_BYTES, pings: 0, turn, tables, is_held: false, rest_header: None };
         FrameFilter { socket, scanner, buffered: Vec::new(), ready_bytes: 0, policy, go_away: None }
     }
 
-    /// Advances `ready_bytes` as far as possible, replacing invalid authorities.
+    /// Advances `ready_bytes` as far as possible, and makes the edits on its way.
     fn scan_buffered(&mut self) {
         loop {
-            let (passed, invalid) = self.scanner.scan(&self.buffered[self.ready_bytes..]);
+            let (passed, edit) = self.scanner.scan(&self.buffered[self.ready_bytes..]);
             self.ready_bytes += passed;
-            let Some(value) = invalid else { return };
 
             let frame = self.ready_bytes;
-            let new_len = payload_bytes(&self.buffered[frame..]) - value.len() + REPLACEMENT.len();
-            self.buffered[frame..frame + 3].copy_from_slice(&(new_len as u32).to_be_bytes()[1..]);
-            self.buffered.splice(frame + value.start..frame + value.end, REPLACEMENT);
+            match edit {
+                None => return,
+                Some(Edit::ReplaceAuthority(value)) => {
+                    let new_len = payload_bytes(&self.buffered[frame..]) - value.len() + REPLACEMENT.len();
+                    set_payload_bytes(&mut self.buffered[frame..], new_len);
+                    self.buffered.splice(frame + value.start..frame + value.end, REPLACEMENT);
+                }
+                Some(Edit::SplitData) => {
+                    let header = self.buffered[frame..].first_chunk_mut();
+                    self.scanner.split(header.expect("the scan has read this header"));
+                }
+                Some(Edit::InsertHeader(header)) => {
+                    self.scanner.rest_header = None;
+                    self.buffered.reserve_exact(FRAME_HEADER_BYTES);
+                    self.buffered.splice(frame..frame, header);
+                }
+            }
         }
     }
 
@@ -264,6 +325,8 @@ mod tests {
     use std::time::Duration;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use trilith_rpc::lasting::LastingHolder;
+    use trilith_rpc::pool::Pool;
 
     use super::*;
     use crate::grpc::server::Stop;
@@ -403,6 +466,42 @@ mod tests {
             };
             tokio::join!(sending, scanning);
             assert_eq!(filter.scanner.pings, 2, "{size}");
+        }
+    }
+
+    #[tokio::test]
+    async fn long_data_frames_are_split_at_any_read_size_while_memory_is_scarce() {
+        const END_STREAM: u8 = 1;
+        let body = Vec::from_iter((0..10_000).map(|position| (position % 251) as u8));
+        let ping = frame(PING, ACK, 0, &[0; 8]);
+        let input = [client(&[]), frame(DATA, END_STREAM, 1, &body), ping.clone()].concat();
+        let pieces = Vec::from_iter(body.chunks(SHORT_PAYLOAD_BYTES_MAX));
+        let split = [
+            frame(DATA, 0, 1, pieces[0]),
+            frame(DATA, 0, 1, pieces[1]),
+            frame(DATA, END_STREAM, 1, pieces[2]),
+        ];
+        let expected = [client(&[]), split.concat(), ping].concat();
+
+        for size in [1, 5, 41, 4096, 4097, 1 << 16] {
+            let holder = LastingHolder::new(&Pool::new(1 << 20), None);
+            let _connections = holder.charge(1 << 19);
+            let (mut ours, theirs) = tokio::io::duplex(size);
+            let mut filter = filter(theirs);
+            filter.scanner.tables = Tables::new(&holder);
+
+            let sending = async {
+                ours.write_all(&input).await.unwrap();
+                ours.shutdown().await.unwrap();
+            };
+            let mut output = Vec::new();
+            let reading = async {
+                while filter.read_buf(&mut output).await.unwrap() > 0 {
+                    filter.scanner.tables.frames_taken();
+                }
+            };
+            tokio::join!(sending, reading);
+            assert!(output == expected, "{size} at a time");
         }
     }
 

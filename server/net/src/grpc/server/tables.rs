@@ -7,11 +7,13 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::lasting::{self, LastingHolder};
 use trilith_rpc::pool::{Pool, Reservation};
 
 use super::handlers::CALLS_PER_TURN_MAX;
+use crate::input_turns::HasCalls;
 
 /// A stream, and its entry in the index by id.
 const STREAM_BYTES: usize = 400;
@@ -21,9 +23,11 @@ const RESPONSE_BYTES: usize = 900;
 const FRAME_BYTES: usize = 250;
 /// The charge for a new connection includes tables of this size.
 const INITIAL_BYTES: usize = 6 << 10;
-/// Once a quarter of the pool is used, h2 gets this many frames at a time, unless its table is larger already. Calls
+/// While lasting memory is scarce, h2 gets this many frames at a time, unless its table is larger already. Calls
 /// that end at once then never pile up.
 const FRUGAL_FRAMES_MAX: usize = 32;
+/// The same before a long frame, so that an upload does not enlarge the table. Its first size is four frames.
+const FRUGAL_LONG_FRAMES_MAX: usize = 3;
 
 /// The entries in a table, and the most that it has had.
 #[derive(Debug, Default)]
@@ -36,6 +40,8 @@ struct Level {
 pub(super) struct Tables {
     streams: Level,
     calls: Level,
+    /// Tells the socket whether `calls` has any.
+    pub(super) has_open_calls: HasCalls,
     /// The responses that wait for the client, and whose calls have ended.
     responses: Level,
     frames: Level,
@@ -57,6 +63,7 @@ impl Tables {
         Rc::new(Tables {
             streams: Level::default(),
             calls: Level::default(),
+            has_open_calls: HasCalls::default(),
             responses: Level::default(),
             frames: Level::default(),
             pool: Arc::clone(holder.pool()),
@@ -74,6 +81,7 @@ impl Tables {
     pub(super) fn add_call(self: &Rc<Tables>) -> Slots {
         self.raise(&self.streams, 1);
         self.raise(&self.calls, 1);
+        self.has_open_calls.store(true, Relaxed);
         Slots { tables: Rc::clone(self), streams: 1, calls: 1, responses: 0 }
     }
 
@@ -89,10 +97,14 @@ impl Tables {
         self.calls.now.get() > 0 || self.responses.now.get() > 0
     }
 
-    /// Whether further frames must wait for [`Tables::frames_taken`].
-    pub(super) fn has_enough_frames(&self) -> bool {
-        self.frames.now.get() >= self.frames.peak.get().max(FRUGAL_FRAMES_MAX)
-            && self.pool.used() > self.pool.limit() / 4
+    /// Whether the next frame must wait for [`Tables::frames_taken`].
+    pub(super) fn has_enough_frames(&self, is_long: bool) -> bool {
+        let frames_max = if is_long { FRUGAL_LONG_FRAMES_MAX } else { FRUGAL_FRAMES_MAX };
+        self.frames.now.get() >= self.frames.peak.get().max(frames_max) && self.is_memory_scarce()
+    }
+
+    pub(super) fn is_memory_scarce(&self) -> bool {
+        lasting::is_scarce(&self.pool)
     }
 
     pub(super) fn add_frame(&self) {
@@ -124,6 +136,7 @@ impl Drop for Slots {
     fn drop(&mut self) {
         self.tables.streams.now.update(|now| now - self.streams);
         self.tables.calls.now.update(|now| now - self.calls);
+        self.tables.has_open_calls.store(self.tables.calls.now.get() > 0, Relaxed);
         self.tables.responses.now.update(|now| now - self.responses);
     }
 }

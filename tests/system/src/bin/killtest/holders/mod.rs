@@ -4,6 +4,7 @@
 //! bystander must be served. The groups themselves may be refused or disconnected. `groups` has their loads, and
 //! `target` runs the member. The fixed rounds of the other modules come last.
 
+mod burst;
 mod fan_out;
 mod groups;
 mod observers;
@@ -59,6 +60,7 @@ enum Load {
     ProxyPause,
     GatewayFanOut,
     ObserverLeak,
+    Burst { uses_tls: bool },
 }
 
 impl Load {
@@ -125,6 +127,13 @@ impl Load {
                 println!("    leaked observers of large values");
                 timeout(FIXED_ROUND_TIMEOUT, observers::leak(target, args.memory_mib)).await?
             }
+            Load::Burst { uses_tls } => {
+                println!(
+                    "    thousands of clients put at once, {} TLS",
+                    if *uses_tls { "with" } else { "without" }
+                );
+                timeout(FIXED_ROUND_TIMEOUT, burst::put_at_once(target, args.memory_mib, *uses_tls)).await?
+            }
             Load::ProxyLeak => {
                 println!("    a leak through the proxy");
                 timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_proxy(target, args.memory_mib)).await?
@@ -149,6 +158,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::ProxyTokens,
         Load::ProxyPause,
         Load::GatewayFanOut,
+        Load::Burst { uses_tls: false },
+        Load::Burst { uses_tls: true },
     ]);
 
     let mut failures = 0;

@@ -1,0 +1,57 @@
+//! Thousands of connected clients put at the same moment.
+
+use futures_util::future::join_all;
+use tokio::task::JoinSet;
+use trilith_proto::etcdserverpb::*;
+use trilith_system::Result;
+use trilith_system::client::{Client, path};
+use trilith_testkit::Rng;
+
+use super::serve;
+use super::target::Target;
+
+/// Nearly as many as the member admits, with and without TLS.
+const TLS_CLIENTS_PER_MIB: u64 = 11;
+const PLAIN_CLIENTS_PER_MIB: u64 = 14;
+/// Every connection may always hold a request of the first size, and the beginning of one of the second.
+const VALUE_BYTES: [usize; 2] = [15_000, 40_000];
+const SMALL_PUTS_PER_CLIENT: usize = 12;
+
+/// Single puts must all succeed. Bursts of several may be refused, or cost their client its connection.
+pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool) -> Result<()> {
+    let bystander = target.dialer.connect(false).await?;
+    let mut clients = Vec::new();
+    for _ in 0..memory_mib * if uses_tls { TLS_CLIENTS_PER_MIB } else { PLAIN_CLIENTS_PER_MIB } {
+        let mut client = target.dialer.connect(uses_tls).await?;
+        put(&mut client, PutRequest { key: "burst".into(), ..Default::default() }).await?;
+        clients.push(client);
+    }
+
+    for bytes in VALUE_BYTES {
+        let value = Rng::new(1).bytes(bytes).into();
+        let request = PutRequest { key: "burst".into(), value, ..Default::default() };
+        let mut puts = JoinSet::new();
+        for mut client in clients.iter().cloned() {
+            let request = request.clone();
+            puts.spawn(async move { put(&mut client, request).await });
+        }
+        puts.join_all().await.into_iter().collect::<Result<()>>()?;
+    }
+
+    let mut bursts = JoinSet::new();
+    for client in &clients {
+        bursts.spawn(put_several(client.clone()));
+    }
+    bursts.join_all().await;
+    serve(bystander).await
+}
+
+async fn put_several(client: Client) {
+    let request = PutRequest { key: "burst".into(), ..Default::default() };
+    let puts = (0..SMALL_PUTS_PER_CLIENT).map(async |_| put(&mut client.clone(), request.clone()).await);
+    join_all(puts).await;
+}
+
+async fn put(client: &mut Client, request: PutRequest) -> Result<()> {
+    client.call::<_, PutResponse>(path::PUT, &request).await.map(drop)
+}

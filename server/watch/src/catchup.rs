@@ -22,6 +22,10 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The searches of one catch-up may visit an entry of the index for this many missing revisions. So those that fail,
 /// or are repeated, add little to the cost of reading the history in order.
 const REVISIONS_PER_SEARCHED_ENTRY: usize = 4;
+/// Even a few revisions may be large. So from this many missing ones for each watcher, the searches may visit at least
+/// [`SEARCHED_ENTRIES_MIN`] entries for each.
+const REVISIONS_PER_SEARCH_MIN: usize = 32;
+const SEARCHED_ENTRIES_MIN: usize = 512;
 /// A round's search ends after this many entries, which takes a few milliseconds.
 const ROUND_SEARCHED_ENTRIES_MAX: usize = 64 << 10;
 /// Finding a watcher's first entry costs about as much as visiting this many.
@@ -80,7 +84,13 @@ impl Round {
 
     /// The entries of the index that this round may visit.
     fn search_allowance(&self, missing_revisions: i64) -> usize {
-        let total = usize::try_from(missing_revisions).unwrap_or(0) / REVISIONS_PER_SEARCHED_ENTRY;
+        let missing_revisions = usize::try_from(missing_revisions).unwrap_or(0);
+        if missing_revisions < REVISIONS_PER_SEARCH_MIN * self.watchers.len() {
+            return 0;
+        }
+
+        let total = (missing_revisions / REVISIONS_PER_SEARCHED_ENTRY)
+            .max(SEARCHED_ENTRIES_MIN * self.watchers.len());
         total.saturating_sub(self.searched_entries).min(ROUND_SEARCHED_ENTRIES_MAX)
     }
 

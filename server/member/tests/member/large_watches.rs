@@ -300,8 +300,8 @@ fn a_watcher_of_few_keys_skips_the_history_of_others() {
     let start_revision = node.revision();
     // Each of these takes a whole round of catching up.
     for step in 0..8 {
-        for first in (0..1000).step_by(10) {
-            node.txn(txn((first..first + 10).map(|n| op_put(&key(n), "")).collect(), vec![])).unwrap();
+        for first in (0..1000).step_by(125) {
+            node.txn(txn((first..first + 125).map(|n| op_put(&key(n), "")).collect(), vec![])).unwrap();
         }
         node.put(&format!("w/{}", step % 2), "");
     }

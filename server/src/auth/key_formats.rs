@@ -8,6 +8,8 @@ use x509_parser::asn1_rs::{Any, Class, FromDer, Tag};
 
 /// The number of a certificate's optional version field.
 const CERTIFICATE_VERSION: u32 = 0;
+/// The number of a SEC 1 key's optional public key field.
+const SEC1_PUBLIC_KEY: u32 = 1;
 /// Serial number, signature algorithm, issuer, validity and subject.
 const CERTIFICATE_FIELDS_BEFORE_KEY: usize = 5;
 
@@ -61,11 +63,15 @@ fn key_of_certificate(certificate: &[u8]) -> Option<&[u8]> {
     key_of_info(expect(&mut fields.skip(CERTIFICATE_FIELDS_BEFORE_KEY), Tag::Sequence)?)
 }
 
-/// The private part of an elliptic-curve key in SEC 1 format. The public part is optional there.
-pub(super) fn sec1_secret(der: &[u8]) -> Option<&[u8]> {
+/// The secret of an elliptic-curve key in SEC 1 format, and its public part if the file has that. Some tools pad the
+/// secret with zeros and some do not, so it is returned without.
+pub(super) fn sec1(der: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let mut fields = elements(sequence(der)?);
     let _version = expect(&mut fields, Tag::Integer)?;
-    expect(&mut fields, Tag::OctetString)
+    let secret = expect(&mut fields, Tag::OctetString)?;
+    let zeros = secret.iter().take_while(|byte| **byte == 0).count();
+    let public = fields.find(|field| is_optional_field(field, SEC1_PUBLIC_KEY));
+    Some((&secret[zeros..], public.and_then(|public| expect_bits(&mut elements(public.data)))))
 }
 
 /// The key inside a PKCS #8 structure. The caller knows its algorithm.
@@ -88,7 +94,7 @@ mod tests {
             assert_eq!(public_key(&info[..end]), None, "{end}");
         }
         assert_eq!(public_key(&[0x30, 0x85, 1, 1, 1, 1, 1]), None);
-        assert_eq!(sec1_secret(&[0x30, 3, 2, 1, 1]), None);
+        assert_eq!(sec1(&[0x30, 3, 2, 1, 1]), None);
     }
 
     #[test]

@@ -50,7 +50,6 @@ pub(super) struct Files {
 }
 
 const MISSING: &str = "auth: missing key data";
-const NOT_AN_EC_KEY: &str = "auth: the EC key is refused: it is not in SEC 1 or PKCS #8";
 const MISMATCH: &str = "auth: public and private keys don't match";
 
 impl Files {
@@ -109,17 +108,16 @@ impl Files {
         &self,
         signing: &'static signature::EcdsaSigningAlgorithm,
         method: &'static dyn VerificationAlgorithm,
-        public_of: fn(&[u8]) -> Option<Box<[u8]>>,
+        derive: fn(&[u8]) -> Option<EcParts>,
     ) -> Result<Key, String> {
         self.pair(method, |key| {
             let refused = |error: &dyn std::fmt::Display| format!("auth: the EC key is refused: {error}");
-            let private = key_formats::sec1_secret(key).ok_or(NOT_AN_EC_KEY)?;
-            let public = public_of(private).ok_or_else(|| refused(&"its curve does not fit sign-method"))?;
+            let EcParts { secret, public } = ec_parts(key, derive)?;
             let random = SystemRandom::new();
             let pair =
-                signature::EcdsaKeyPair::from_private_key_and_public_key(signing, private, &public, &random);
+                signature::EcdsaKeyPair::from_private_key_and_public_key(signing, &secret, &public, &random);
             let pair = pair.map_err(|error| refused(&error))?;
-            Ok((Private::Ecdsa(pair), public.to_vec()))
+            Ok((Private::Ecdsa(pair), public))
         })
     }
 
@@ -137,10 +135,9 @@ impl Files {
         let refused = |error: p521::ecdsa::Error| format!("auth: the EC key is refused: {error}");
         let (mut private, mut derived_public) = (None, None);
         if let Some(key) = self.private()? {
-            let secret = key_formats::sec1_secret(&key).ok_or(NOT_AN_EC_KEY)?;
-            let key = p521::ecdsa::SigningKey::from_slice(secret).map_err(refused)?;
-            derived_public = Some(key.verifying_key().to_sec1_point(false).as_bytes().to_vec());
-            private = Some(key);
+            let EcParts { secret, public } = ec_parts(&key, p521_parts)?;
+            private = Some(p521::ecdsa::SigningKey::from_slice(&secret).map_err(refused)?);
+            derived_public = Some(public);
         }
         let public =
             p521::ecdsa::VerifyingKey::from_sec1_bytes(&self.public(derived_public)?).map_err(refused)?;
@@ -148,15 +145,36 @@ impl Files {
     }
 }
 
-/// The uncompressed point of a secret on P-256. `ring` needs it, and cannot compute it.
-fn p256_public(secret: &[u8]) -> Option<Box<[u8]>> {
-    let key = p256::ecdsa::SigningKey::from_slice(secret).ok()?;
-    Some(key.verifying_key().to_sec1_point(false).as_bytes().into())
+/// An elliptic-curve key as `ring` needs it: the secret at its full length, and the uncompressed point.
+struct EcParts {
+    secret: Vec<u8>,
+    public: Vec<u8>,
 }
 
-fn p384_public(secret: &[u8]) -> Option<Box<[u8]>> {
+/// Reads a key in SEC 1 format. `derive` completes a secret on the curve of the method.
+fn ec_parts(der: &[u8], derive: fn(&[u8]) -> Option<EcParts>) -> Result<EcParts, String> {
+    let (secret, public) =
+        key_formats::sec1(der).ok_or("auth: the EC key is refused: it is not in SEC 1 or PKCS #8")?;
+    let parts = derive(secret).filter(|parts| public.is_none_or(|public| public == parts.public));
+    Ok(parts.ok_or("auth: the EC key is refused: its curve does not fit sign-method")?)
+}
+
+fn p256_parts(secret: &[u8]) -> Option<EcParts> {
+    let key = p256::ecdsa::SigningKey::from_slice(secret).ok()?;
+    let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+    Some(EcParts { secret: key.to_bytes().to_vec(), public })
+}
+
+fn p384_parts(secret: &[u8]) -> Option<EcParts> {
     let key = p384::ecdsa::SigningKey::from_slice(secret).ok()?;
-    Some(key.verifying_key().to_sec1_point(false).as_bytes().into())
+    let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+    Some(EcParts { secret: key.to_bytes().to_vec(), public })
+}
+
+fn p521_parts(secret: &[u8]) -> Option<EcParts> {
+    let key = p521::ecdsa::SigningKey::from_slice(secret).ok()?;
+    let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+    Some(EcParts { secret: key.to_bytes().to_vec(), public })
 }
 
 impl Key {
@@ -179,12 +197,12 @@ impl Key {
             "ES256" => files.ecdsa(
                 &scheme::ECDSA_P256_SHA256_FIXED_SIGNING,
                 &scheme::ECDSA_P256_SHA256_FIXED,
-                p256_public,
+                p256_parts,
             ),
             "ES384" => files.ecdsa(
                 &scheme::ECDSA_P384_SHA384_FIXED_SIGNING,
                 &scheme::ECDSA_P384_SHA384_FIXED,
-                p384_public,
+                p384_parts,
             ),
             "ES512" => files.p521(),
             "EdDSA" => files.ed25519(),

@@ -194,6 +194,7 @@ fn a7_invalid_options_are_refused_at_startup() {
         ("sign-method=RS256,priv-key=@nothing", "auth: invalid auth options"),
         ("sign-method=RS256,priv-key=@other,pub-key=@rsa.pub", "auth: public and private keys don't match"),
         ("sign-method=ES256,priv-key=@p384", "auth: the EC key is refused"),
+        ("sign-method=ES512,priv-key=@p384", "auth: the EC key is refused"),
         ("sign-method=RS256,priv-key=@locked", &locked),
         ("sign-method=RS256,priv-key=@rsa,ttl=x", "auth: invalid auth options"),
         ("sign-method=RS256,sign-method=RS256,priv-key=@rsa", "auth: invalid auth options"),

@@ -193,16 +193,21 @@ impl Policy {
             .max_by_key(priority)
     }
 
-    /// The successor of a leader that shuts down. There is no time for a trial then, so the last one counts. None
-    /// if any member will do.
+    /// The preferred successor of a leader that shuts down. There is no time for a trial then, so the last one counts.
     pub fn best_at_shutdown(&self, connected: &[u64], is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
-        let has_failed = |id: &u64| self.failed_trials.contains_key(id);
-        let may_lead = |id| !has_failed(&id) && is_eligible(id);
-        let any_other = || connected.iter().copied().find(|id| may_lead(*id));
-        match self.best_above(0, connected, may_lead) {
-            None if connected.iter().any(has_failed) => any_other(),
-            best => best,
-        }
+        self.best_above(0, connected, |id| self.is_unsuspected(id) && is_eligible(id))
+    }
+
+    /// Whether any peer has a priority.
+    pub fn has_preferred_peer(&self) -> bool {
+        self.peers.values().any(|report| report.priority > 0)
+    }
+
+    /// Whether nothing is known against a peer as the leader: no failed trial, no missing link and no fault.
+    pub fn is_unsuspected(&self, peer: u64) -> bool {
+        !self.failed_trials.contains_key(&peer)
+            && self.missing_links.keys().all(|(from, _)| *from != peer)
+            && self.peers.get(&peer).is_none_or(|report| report.is_healthy)
     }
 
     /// Decides for the leader of `term`. `connected` and `is_eligible` are its own view of its peers.
@@ -384,14 +389,6 @@ mod tests {
 
         leader.pass_trial(3);
         assert_eq!(leader.best_at_shutdown(&ALL, |_| true), Some(3));
-    }
-
-    #[test]
-    fn a_shutdown_prefers_a_member_without_a_priority_to_one_that_has_failed_its_trial() {
-        let mut leader = member(1);
-        leader.observe(at(0), 2, None);
-        leader.fail_trial(at(0), 3);
-        assert_eq!(leader.best_at_shutdown(&[3, 2], |_| true), Some(2));
     }
 
     #[test]

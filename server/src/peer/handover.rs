@@ -31,8 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The core holds back no write for longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The longest round trip at which priorities work.
-const SHUTDOWN_EXCHANGE_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a peer does before it responds with its report.
@@ -65,7 +63,7 @@ pub(super) async fn run(registry: &Registry, core: &Handle) {
         sleep(CHECK_INTERVAL).await;
 
         let decision = decide(registry, core, commit);
-        let missing = missing_member(registry, core, commit, &mut served);
+        let missing = missing_member(registry, core, &mut served);
         match decision {
             Decision::HandOver(_) if missing.is_some() => {
                 if decision != previous {
@@ -104,17 +102,12 @@ fn decide(registry: &Registry, core: &Handle, commit: u64) -> Decision {
         return Decision::Stay;
     }
 
-    let connected = followers(registry, core, commit);
+    let connected = registry.followers();
     registry.link.policy().decide(core.now(), status.term, &connected, |id| is_eligible(core, commit, id))
 }
 
 /// A member that a handover must wait for. The previous leader is none: it has never had this leader's entries.
-fn missing_member(
-    registry: &Registry,
-    core: &Handle,
-    commit: u64,
-    served: &mut ServedMembers,
-) -> Option<u64> {
+fn missing_member(registry: &Registry, core: &Handle, served: &mut ServedMembers) -> Option<u64> {
     let status = core.status();
     if status.leader != status.member_id {
         *served = ServedMembers::default();
@@ -123,41 +116,8 @@ fn missing_member(
 
     let progress = core.progress();
     let has_entries = |id: &u64| progress.iter().any(|&(peer, matched)| peer == *id && matched > 0);
-    let followers = Vec::from_iter(followers(registry, core, commit).into_iter().filter(has_entries));
+    let followers = Vec::from_iter(registry.followers().into_iter().filter(has_entries));
     served.missing(core.now(), &followers, |id| registry.peer(id).is_some())
-}
-
-/// The peers that this leader serves, and that a successor must serve too. Those that it cannot dial still get their
-/// entries on the streams that they open. A stream alone proves nothing, since it outlives its host.
-fn followers(registry: &Registry, core: &Handle, commit: u64) -> Vec<u64> {
-    let mut followers = registry.connected_peers();
-    for &(id, matched) in core.progress().iter() {
-        let has_stream = registry.peer(id).is_some_and(|peer| peer.has_any_stream());
-        if has_stream && matched >= commit && !followers.contains(&id) {
-            followers.push(id);
-        }
-    }
-    followers
-}
-
-/// Before a shutdown: hands over to the peer with the highest priority. If there is none, or if this fails, the core
-/// chooses the successor. There is no time to try new connections: the client ports are closed, and leases run on.
-pub(super) async fn resign(registry: &Registry, core: &Handle) {
-    let commit = core.status().commit;
-    let connected = followers(registry, core, commit);
-    let choose = || registry.link.policy().best_at_shutdown(&connected, |id| is_eligible(core, commit, id));
-    if choose().is_some() {
-        // A whole site may be shutting down, and the reports are some seconds old.
-        let peers = participants(registry);
-        let exchanges = join_all(peers.iter().map(|id| exchange(registry, core, *id, &Task::None)));
-        let _ = timeout(SHUTDOWN_EXCHANGE_TIMEOUT, exchanges).await;
-    }
-
-    let successor = choose();
-    if let Some(successor) = successor {
-        log::info!("transferee-member-id":% = format!("{successor:x}"); "leadership transfer starting");
-        let _ = timeout(PAUSE_MAX, core.transfer_leader(successor)).await;
-    }
 }
 
 /// The peers that pause their writes. The report of a member that has just gone silent is still a healthy one.
@@ -168,8 +128,8 @@ fn participants(registry: &Registry) -> Vec<u64> {
 
 /// Has all connected members dial the successor, and the successor all of them. A stalled member is no exception: it
 /// needs its link when it recovers. Tells the policy the outcome.
-async fn run_trial(registry: &Registry, core: &Handle, successor: u64, commit: u64) -> Result<(), String> {
-    let connected = followers(registry, core, commit);
+async fn run_trial(registry: &Registry, core: &Handle, successor: u64) -> Result<(), String> {
+    let connected = registry.followers();
     let mut others = connected.clone();
     others.retain(|id| *id != successor);
     others.push(registry.link.options.member_id);
@@ -197,7 +157,7 @@ async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u
         false => Err("the cluster has changed meanwhile".to_owned()),
     };
 
-    run_trial(registry, core, successor, commit).await?;
+    run_trial(registry, core, successor).await?;
     // A trial can take seconds, and a pause in vain would delay the clients.
     check_decision()?;
 

@@ -12,7 +12,7 @@ use trilith_member::core::PeerEvent;
 use trilith_member::incarnation::{Conflict, Greeting, Incarnation};
 use trilith_member::priority::Policy;
 use trilith_membership::poll::{GREETING_HEADER, greeting_in};
-use trilith_net::http::client::{Pool, call};
+use trilith_net::http::client::{IO_TIMEOUT, Pool, call};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::runtime::peer_timeout;
@@ -252,6 +252,8 @@ pub(super) struct Peer {
     pub(super) id: u64,
     urls: Mutex<Urls>,
     active_since: Mutex<Option<Instant>>,
+    /// When the peer last sent a raft message in a request of its own, instead of on a stream.
+    last_post: Mutex<Option<Instant>>,
     /// The queue of each stream that the peer has open, indexed by [`Kind`].
     streams: Mutex<[Option<Arc<Queue>>; 2]>,
     /// The store that the peer is fetching for its repair at startup, kept so that the peer can resume.
@@ -270,6 +272,7 @@ impl Peer {
             id,
             urls: Mutex::new(Urls { all: urls, picked: 0 }),
             active_since: Mutex::default(),
+            last_post: Mutex::default(),
             streams: Mutex::default(),
             store_sender: Mutex::default(),
             pipeline: Queue::new(PIPELINE_QUEUE_MESSAGES),
@@ -300,6 +303,14 @@ impl Peer {
 
     pub(super) fn active_since(&self) -> Option<Instant> {
         *locked(&self.active_since)
+    }
+
+    pub(super) fn record_post(&self) {
+        *locked(&self.last_post) = Some(Instant::now());
+    }
+
+    pub(super) fn has_just_posted(&self) -> bool {
+        locked(&self.last_post).is_some_and(|posted| posted.elapsed() < IO_TIMEOUT)
     }
 
     /// Marks the peer active after successful I/O.

@@ -53,6 +53,7 @@ mod queue;
 mod registry;
 mod repair;
 mod report;
+mod resign;
 mod response;
 mod route;
 mod snapshot;

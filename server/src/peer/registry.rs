@@ -110,6 +110,14 @@ impl Registry {
         connected.map(|(id, _)| *id).collect()
     }
 
+    /// The members that this one serves as the leader, and that a successor must serve too. One that it cannot dial
+    /// gets its entries on its own stream, and posts its responses.
+    pub(super) fn followers(&self) -> Vec<u64> {
+        let members = self.members();
+        let is_served = |peer: &Peer| peer.active_since().is_some() || peer.has_just_posted();
+        members.peers.iter().filter(|(_, running)| is_served(&running.peer)).map(|(id, _)| *id).collect()
+    }
+
     /// The connected members that also dial this one. Raft needs only one direction, but a follower forwards renewals
     /// on connections that it opens itself.
     pub(super) fn mutual_peers(&self) -> Vec<u64> {

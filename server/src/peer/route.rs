@@ -200,6 +200,7 @@ async fn raft(registry: &Arc<Registry>, request: Request<Incoming>) -> Outcome {
     let message = decode_message(body).map_err(|_| bad_request("error unmarshalling raft message"))?;
     if let Some(peer) = registry.peer(message.from()) {
         peer.metrics.received_bytes.inc_by(bytes);
+        peer.record_post();
     }
 
     let taken = match message.r#type() {

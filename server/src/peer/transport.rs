@@ -23,6 +23,7 @@ use super::link::Link;
 use super::progress::{self, PeerHealth};
 use super::registry::Registry;
 use super::report;
+use super::resign::resign;
 use super::versions::Versions;
 use super::{
     Listener, Options, PeerError, Remote, Sink, digest, fetch, handover, lease_batch, port, repair, snapshot,
@@ -290,7 +291,7 @@ impl Transport {
 
     /// Lets a leader that shuts down prefer a successor with a priority.
     pub(crate) async fn resign(&self, core: &Handle) {
-        handover::resign(&self.0, core).await;
+        resign(&self.0, core).await;
     }
 
     /// Counts a `move-leader` as a handover, and tells the new leader. If that fails, its next probe tells it.

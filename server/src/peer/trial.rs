@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use http::{HeaderMap, Method};
 use tokio::time::{Instant, sleep, timeout_at};
+use trilith_member::priority::Report;
 use trilith_net::http::client::call;
 
 use super::codec::Kind;
@@ -47,12 +48,22 @@ pub(super) fn pad_response(request: &HeaderMap, response: &mut HeaderMap) {
     }
 }
 
-/// Exchanges a large request and response on a new connection, unless the member was removed.
+/// Tries a new connection to a member, unless it was removed. An etcd member must also open one to this member.
 async fn dial(registry: &Registry, id: u64) -> Result<(), String> {
     let Some(peer) = registry.peer(id) else { return Ok(()) };
-    let link = &registry.link;
     let deadline = Instant::now() + DIAL_TIMEOUT;
+    if large_probe(registry, &peer).await?.is_some() {
+        return Ok(());
+    }
 
+    let outcome = timeout_at(deadline, replace_stream(&peer)).await;
+    outcome.map_err(|_| format!("member {id:x} opens no new connection to this one; {LINK_ADVICE}"))
+}
+
+/// Exchanges a large request and response on a new connection. Returns the member's report, unless it runs etcd.
+pub(super) async fn large_probe(registry: &Registry, peer: &Peer) -> Result<Option<Report>, String> {
+    let link = &registry.link;
+    let id = peer.id;
     let url = peer.url();
     let request = link.request(Method::GET, probe::PATH).header(PADDING_HEADER, padding());
     let response =
@@ -60,16 +71,12 @@ async fn dial(registry: &Registry, id: u64) -> Result<(), String> {
     let (head, _) = response
         .map_err(|error| format!("cannot open a new connection to member {id:x}: {error}; {LINK_ADVICE}"))?;
 
-    let Some(report) = report_in(&head.headers) else {
-        let outcome = timeout_at(deadline, replace_stream(&peer)).await;
-        return outcome
-            .map_err(|_| format!("member {id:x} opens no new connection to this one; {LINK_ADVICE}"));
-    };
-    match report.member_id {
+    let report = report_in(&head.headers);
+    match report.as_ref().and_then(|report| report.member_id) {
         Some(other) if other != id => Err(format!(
             "the peer URL of member {id:x} leads to member {other:x}; check the URLs with 'etcdctl member list'"
         )),
-        _ => Ok(()),
+        _ => Ok(report),
     }
 }
 

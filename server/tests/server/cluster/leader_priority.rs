@@ -145,6 +145,21 @@ fn the_preferred_member_does_not_take_over_while_its_large_responses_are_lost() 
 }
 
 #[test]
+fn after_a_failed_trial_a_shutdown_chooses_the_member_whose_links_work() {
+    for (faulty, sound) in [(1, 2), (2, 1)] {
+        let (cluster, network) = linked(&format!("resign-to-sound-{sound}"));
+        network.block_large_responses(cluster.ids[faulty]);
+        let cluster = start_with_last_preferred(cluster);
+        let leader = cluster.members[0].as_ref().unwrap();
+        leader.wait_for("cannot transfer leadership to a member with a higher priority");
+
+        leader.signal(Signal::TERM);
+        let lines = leader.wait_for("leadership transfer starting");
+        assert!(lines.last().unwrap().contains(&format!("{:x}", cluster.ids[sound])), "{lines:?}");
+    }
+}
+
+#[test]
 fn a_follower_that_the_leader_cannot_dial_is_not_cut_off() {
     let (cluster, network) = linked("inbound-only");
     network.block_dialing(cluster.ids[0], cluster.ids[1]);

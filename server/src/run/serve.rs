@@ -116,6 +116,7 @@ async fn run_core(
             }
             // The backup reads its last entries from the running core.
             if let Some(backup) = backup {
+                handle.catch_up_with_followers().await;
                 backup.stop().await;
             }
             transport.resign(&handle).await;

@@ -128,6 +128,23 @@ pub fn is_scarce(pool: &Pool) -> bool {
     pool.used() > pool.limit() / 4
 }
 
+/// Whether so many clients are active that the process is about to be killed. It must then start no further work.
+///
+/// All other limits rest on estimates, and leave each client a minimum. This one rests on the measured memory.
+pub fn is_critical(pool: &Pool) -> bool {
+    pool.ledger.is_critical.load(Relaxed)
+}
+
+/// Sets [`is_critical`].
+pub fn set_critical(pool: &Pool, is_critical: bool) {
+    pool.ledger.is_critical.store(is_critical, Relaxed);
+}
+
+/// Whether the pool is overdrawn, and closing its large holders cannot help.
+pub fn is_exhausted_by_small_holders(pool: &Pool) -> bool {
+    pool.headroom() == 0 && pool.ledger.largest_bytes().is_none()
+}
+
 /// Finds the largest holders, and evicts them if the pool is full. Returns whether memory is about to become free.
 /// A server calls this several times a second.
 pub fn review(pool: &Pool) -> bool {

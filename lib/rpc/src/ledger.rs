@@ -35,6 +35,8 @@ pub(crate) struct Ledger {
     largest_bytes: AtomicUsize,
     /// The charge for the leases of all clients.
     pub(crate) lease_bytes: AtomicUsize,
+    /// See [`crate::lasting::is_critical`].
+    pub(crate) is_critical: AtomicBool,
 }
 
 impl Ledger {

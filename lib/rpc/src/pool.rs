@@ -111,10 +111,13 @@ pub struct Pool {
     reader_evictions: AtomicUsize,
     state: Mutex<State>,
     uploads: Gate,
-    /// Pools of turns instead of bytes.
+    /// Pools whose sizes follow this one's. Most count turns instead of bytes.
     stream_turns: OnceLock<Arc<Pool>>,
     input_turns: OnceLock<Arc<Pool>>,
+    refusal_turns: OnceLock<Arc<Pool>>,
     further_calls: OnceLock<Arc<Pool>>,
+    small_responses: OnceLock<Arc<Pool>>,
+    overdraft: OnceLock<Arc<Pool>>,
     pub(crate) ledger: Ledger,
 }
 
@@ -142,7 +145,10 @@ impl Pool {
             uploads: Gate::default(),
             stream_turns: OnceLock::new(),
             input_turns: OnceLock::new(),
+            refusal_turns: OnceLock::new(),
             further_calls: OnceLock::new(),
+            small_responses: OnceLock::new(),
+            overdraft: OnceLock::new(),
             ledger: Ledger::default(),
         })
     }
@@ -232,9 +238,24 @@ impl Pool {
         self.turns(&self.input_turns, BYTES_PER_INPUT_TURN)
     }
 
+    /// Like [`Pool::input_turns`], for requests that are read only to be refused.
+    pub fn refusal_turns(&self) -> &Arc<Pool> {
+        self.turns(&self.refusal_turns, 2 * BYTES_PER_INPUT_TURN)
+    }
+
     /// Counts the calls that connections have beside their first, while there are thousands of connections.
     pub fn further_calls(&self) -> &Arc<Pool> {
         self.turns(&self.further_calls, BYTES_PER_FURTHER_CALL)
+    }
+
+    /// Counts the bytes of unsent responses that were built without waiting for memory. It is as large as this pool.
+    pub fn small_responses(&self) -> &Arc<Pool> {
+        self.turns(&self.small_responses, 1)
+    }
+
+    /// The bytes that waiters may take beyond this pool, if the waiters themselves may have filled it.
+    pub fn overdraft(&self) -> &Arc<Pool> {
+        self.turns(&self.overdraft, 8)
     }
 
     /// Fits a pool of turns to the current size of this one.

@@ -1,11 +1,15 @@
 //! Makes thousands of connections take turns with their requests.
 //!
 //! Each connection may hold a little however short memory is: a small request, or the beginning of an upload, with the
-//! buffers of TLS and HTTP/2 that it passes through. Thousands of those exceed any budget. So a connection needs a turn
-//! before it reads more than a few KiB for which it has sent no response. Until then, its input stays in the kernel.
+//! buffers of TLS and HTTP/2 that it passes through. Thousands of those exceed any budget. So while the budget is
+//! short, a connection needs a turn before it reads more than a few KiB for which it has sent no response. Until then,
+//! its input stays in the kernel.
 //!
-//! A turn ends with the responses, or after a time limit. A slow client or a busy connection then reads on without one,
-//! and the budget's usual rules apply to it.
+//! A turn ends with the responses. It is passed on earlier if the client is slow, or after a time limit. The connection
+//! then reads on without one, and the budget's usual rules apply to it.
+//!
+//! Lease renewals wait behind the input of their connection. So such a connection waits only briefly. It then moves to
+//! a second queue, whose turns are short because its requests are refused.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,25 +22,37 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_rpc::lasting;
-use trilith_rpc::pool::{Pool, Pools};
+use trilith_rpc::pool::{Pool, Pools, Reservation};
 
 use crate::overload;
 
 /// The input that needs no turn. It has room for gets, lease renewals and small puts, with their tokens.
-const FREE_INPUT_BYTES: usize = 4 << 10;
-const TURN_TIME_MAX: Duration = Duration::from_millis(1500);
-/// The further time while the budget is short. The connection then probably waits for the server.
-const OVERTIME_MAX: Duration = Duration::from_secs(8);
+pub(crate) const FREE_INPUT_BYTES: usize = 4 << 10;
+/// The time for a fast client's request to arrive and be charged.
+const TURN_TIME_MIN: Duration = Duration::from_millis(50);
+const TURN_TIME_MAX: Duration = Duration::from_secs(3);
+/// A lease of two seconds, which is the usual minimum, is renewed a little over a second before it would expire.
+const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(800);
 
-/// Whether a connection has calls in progress. Until they end, its output does not end its turn.
-pub(crate) type HasCalls = Arc<AtomicBool>;
+/// What a connection's socket and its calls tell each other.
+#[derive(Debug, Default)]
+pub(crate) struct CallState {
+    /// While calls are in progress, output does not end a turn.
+    pub(crate) has_calls: AtomicBool,
+    /// A request has not arrived completely, and the socket has no more of it.
+    pub(crate) awaits_client: AtomicBool,
+    /// The client has opened a stream of lease renewals.
+    pub(crate) renews_leases: AtomicBool,
+    /// The turn has begun so late that its request must be refused.
+    pub(crate) is_late: AtomicBool,
+}
 
 /// Decides when one socket may be read.
 #[derive(Debug)]
 pub(crate) struct InputTurns {
     lasting: Arc<Pool>,
     budget: Arc<Pool>,
-    has_calls: HasCalls,
+    calls: Arc<CallState>,
     unanswered_bytes: usize,
     turn: Option<Turn>,
 }
@@ -45,29 +61,30 @@ pub(crate) struct InputTurns {
 struct Turn {
     /// Completes when the turn begins. None once it has.
     start: Option<oneshot::Receiver<()>>,
+    /// Whether the connection has sent output since then, and had no call left.
+    is_answered: bool,
     /// Waits for the turn and holds it. It is a task, so that a connection which stops reading blocks no other.
     _holding: JoinSet<()>,
 }
 
 impl Turn {
-    fn new(budget: Arc<Pool>) -> Turn {
-        let turns = budget.input_turns();
+    fn new(budget: Arc<Pool>, calls: Arc<CallState>) -> Turn {
         let (begin, start) = oneshot::channel();
-        let free_turn = turns.try_reserve(1);
+        let free_turn = budget.input_turns().try_reserve(1);
         let start = free_turn.is_none().then_some(start);
 
-        let next_turn = turns.reserve(1);
         let mut holding = JoinSet::new();
         holding.spawn(async move {
             let _turn = match free_turn {
                 Some(turn) => turn,
-                None => next_turn.await,
+                None => wait_for_turn(&budget, &calls).await,
             };
             let _ = begin.send(());
-            sleep(TURN_TIME_MAX).await;
-            let _ = timeout(OVERTIME_MAX, overload::until(|| !budget.is_short())).await;
+            sleep(TURN_TIME_MIN).await;
+            let may_pass_on = || !budget.is_short() || calls.awaits_client.load(Relaxed);
+            let _ = timeout(TURN_TIME_MAX - TURN_TIME_MIN, overload::until(may_pass_on)).await;
         });
-        Turn { start, _holding: holding }
+        Turn { start, is_answered: false, _holding: holding }
     }
 
     fn poll_start(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -79,29 +96,41 @@ impl Turn {
     }
 }
 
+async fn wait_for_turn(budget: &Pool, calls: &CallState) -> Reservation {
+    let next_turn = budget.input_turns().reserve(1);
+    if !calls.renews_leases.load(Relaxed) {
+        return next_turn.await;
+    }
+
+    match timeout(RENEWAL_DELAY_MAX, next_turn).await {
+        Ok(turn) => turn,
+        Err(_) => {
+            calls.is_late.store(true, Relaxed);
+            budget.refusal_turns().reserve(1).await
+        }
+    }
+}
+
 impl InputTurns {
-    pub(crate) fn new(pools: &Pools, has_calls: HasCalls) -> InputTurns {
+    pub(crate) fn new(pools: &Pools, calls: Arc<CallState>) -> InputTurns {
         InputTurns {
             lasting: Arc::clone(&pools.connections),
             budget: Arc::clone(pools.budget()),
-            has_calls,
+            calls,
             unanswered_bytes: 0,
             turn: None,
         }
     }
 
     /// Ready when the socket may be read. `queued_bytes` returns the input that waits in the kernel.
-    pub(crate) fn poll_read(
-        &mut self,
-        queued_bytes: impl FnOnce() -> usize,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
-        if self.turn.is_none() && lasting::is_scarce(&self.lasting) {
+    pub(crate) fn poll_read(&mut self, queued_bytes: impl Fn() -> usize, cx: &mut Context<'_>) -> Poll<()> {
+        self.end_finished_turn(&queued_bytes);
+        if self.turn.is_none() && lasting::is_scarce(&self.lasting) && self.budget.is_short() {
             let turns = self.budget.input_turns();
             // While a turn is free, it can be taken after the first read. That saves a system call.
             let next_bytes = if turns.used() < turns.limit() { 0 } else { queued_bytes() };
             if self.unanswered_bytes + next_bytes > FREE_INPUT_BYTES {
-                self.turn = Some(Turn::new(Arc::clone(&self.budget)));
+                self.turn = Some(Turn::new(Arc::clone(&self.budget), Arc::clone(&self.calls)));
             }
         }
         self.turn.as_mut().map_or(Poll::Ready(()), |turn| turn.poll_start(cx))
@@ -111,12 +140,26 @@ impl InputTurns {
         self.unanswered_bytes = self.unanswered_bytes.saturating_add(bytes);
     }
 
-    pub(crate) fn record_write(&mut self) {
-        // A connection that waits keeps its place in the queue.
-        let is_waiting = self.turn.as_ref().is_some_and(|turn| turn.start.is_some());
-        if !is_waiting && !self.has_calls.load(Relaxed) {
-            self.unanswered_bytes = 0;
+    pub(crate) fn record_write(&mut self, queued_bytes: impl Fn() -> usize) {
+        if self.calls.has_calls.load(Relaxed) {
+            return;
+        }
+
+        match &mut self.turn {
+            // A connection that waits keeps its place in the queue.
+            Some(turn) => turn.is_answered = turn.start.is_none(),
+            None => self.unanswered_bytes = 0,
+        }
+        self.end_finished_turn(queued_bytes);
+    }
+
+    /// The rest of a refused request is still read in its turn.
+    fn end_finished_turn(&mut self, queued_bytes: impl Fn() -> usize) {
+        let is_answered = self.turn.as_ref().is_some_and(|turn| turn.is_answered);
+        if is_answered && !self.calls.has_calls.load(Relaxed) && queued_bytes() == 0 {
             self.turn = None;
+            self.unanswered_bytes = 0;
+            self.calls.is_late.store(false, Relaxed);
         }
     }
 }
@@ -127,16 +170,15 @@ mod tests {
 
     use futures_util::FutureExt;
     use tokio::time::Instant;
-    use trilith_rpc::pool::Reservation;
 
     use super::*;
 
-    /// Pools with one turn, and a charge that makes lasting memory scarce.
-    fn crowded_pools() -> (Pools, Reservation) {
+    /// Pools with one turn, and the charges that make lasting memory scarce and the budget short.
+    fn crowded_pools() -> (Pools, [Reservation; 2]) {
         let pools = Pools::new(512 << 10);
         assert_eq!(pools.budget().input_turns().limit(), 1);
-        let connections = pools.connections.charge(256 << 10);
-        (pools, connections)
+        let charges = [pools.connections.charge(256 << 10), pools.budget().charge(150 << 10)];
+        (pools, charges)
     }
 
     /// Reads the queued input, and then looks for more.
@@ -148,22 +190,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_input_waits_for_the_responses_to_another_connection() {
-        let (pools, _connections) = crowded_pools();
-        let has_calls = HasCalls::new(true.into());
-        let mut first = InputTurns::new(&pools, Arc::clone(&has_calls));
-        let [mut small, mut large] = [(); 2].map(|()| InputTurns::new(&pools, HasCalls::default()));
+        let (pools, _charges) = crowded_pools();
+        let calls = Arc::new(CallState { has_calls: true.into(), ..CallState::default() });
+        let mut first = InputTurns::new(&pools, Arc::clone(&calls));
+        let [mut small, mut large] = [(); 2].map(|()| InputTurns::new(&pools, Arc::default()));
 
         assert!(read(&mut first, 15_000).now_or_never().is_some());
         assert!(read(&mut small, 4000).now_or_never().is_some());
         assert!(read(&mut large, 15_000).now_or_never().is_none());
 
         // An event is no response.
-        first.record_write();
+        first.record_write(|| 0);
         sleep(TURN_TIME_MAX / 2).await;
         assert!(read(&mut large, 15_000).now_or_never().is_none());
 
-        has_calls.store(false, Relaxed);
-        first.record_write();
+        calls.has_calls.store(false, Relaxed);
+        first.record_write(|| 0);
         let answered = Instant::now();
         read(&mut large, 15_000).await;
         assert_eq!(answered.elapsed(), Duration::ZERO);
@@ -171,9 +213,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_turn_expires_even_if_its_connection_stops_reading() {
-        let (pools, _connections) = crowded_pools();
-        let [mut slow, mut stopped, mut last] =
-            [(); 3].map(|()| InputTurns::new(&pools, HasCalls::default()));
+        let (pools, _charges) = crowded_pools();
+        let [mut slow, mut stopped, mut last] = [(); 3].map(|()| InputTurns::new(&pools, Arc::default()));
         let began = Instant::now();
 
         read(&mut slow, 15_000).await;
@@ -183,10 +224,36 @@ mod tests {
         assert!(read(&mut slow, 15_000).now_or_never().is_some());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_with_leases_waits_only_briefly_and_is_then_refused() {
+        let (pools, _charges) = crowded_pools();
+        let mut others = [(); 9].map(|()| InputTurns::new(&pools, Arc::default()));
+        others.iter_mut().for_each(|turns| _ = read(turns, 15_000).now_or_never());
+        let calls = Arc::new(CallState { renews_leases: true.into(), ..CallState::default() });
+        let began = Instant::now();
+
+        read(&mut InputTurns::new(&pools, Arc::clone(&calls)), 15_000).await;
+        assert_eq!(began.elapsed(), RENEWAL_DELAY_MAX);
+        assert!(calls.is_late.load(Relaxed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_passes_its_turn_on_at_once() {
+        let (pools, _charges) = crowded_pools();
+        let calls = Arc::new(CallState { awaits_client: true.into(), ..CallState::default() });
+        let mut slow = InputTurns::new(&pools, calls);
+        let began = Instant::now();
+
+        read(&mut slow, 5000).await;
+        read(&mut InputTurns::new(&pools, Arc::default()), 5000).await;
+        assert_eq!(began.elapsed(), TURN_TIME_MIN);
+    }
+
     #[tokio::test]
     async fn few_connections_need_no_turns() {
-        let (pools, _) = crowded_pools();
-        let mut all = [(); 3].map(|()| InputTurns::new(&pools, HasCalls::default()));
+        let (pools, [connections, _calls]) = crowded_pools();
+        drop(connections);
+        let mut all = [(); 3].map(|()| InputTurns::new(&pools, Arc::default()));
         assert!(all.iter_mut().all(|turns| read(turns, 15_000).now_or_never().is_some()));
     }
 }

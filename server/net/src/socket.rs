@@ -323,7 +323,7 @@ impl Socket {
 
     fn record_write(&mut self) {
         if let Some(turns) = &mut self.turns {
-            turns.record_write();
+            turns.record_write(|| self.kind.queued_bytes());
         }
     }
 

@@ -42,8 +42,6 @@ const PURGE_DELAY_MS: c_long = 86_400_000;
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times as often it does so while memory is tight.
 const TIGHT_PURGES: u32 = 50;
-/// The number of purges between two measurements of memory use, while memory is tight.
-const PURGES_PER_MEASUREMENT: u32 = 5;
 /// The smallest block that is mapped by itself while memory is tight.
 const LARGE_BLOCK_BYTES: usize = 64 << 10;
 /// mimalloc maps a block by itself if its alignment exceeds `MI_PAGE_MAX_OVERALLOC_ALIGN`, and unmaps it when it is
@@ -134,9 +132,9 @@ fn manage_memory() {
         }
 
         let purges = if IS_TIGHT.load(Ordering::Relaxed) { TIGHT_PURGES } else { 1 };
-        for purge in 0..purges {
+        for _ in 0..purges {
             // Right after a purge, free memory does not count as used.
-            if let Some(limit) = limit.filter(|_| purge % PURGES_PER_MEASUREMENT == 0) {
+            if let Some(limit) = limit {
                 memory::follow(limit);
             }
             std::thread::sleep(PURGE_INTERVAL / purges);

@@ -30,7 +30,7 @@ use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
     Call, ClientGone, Diversion, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
 };
-use crate::input_turns::{HasCalls, InputTurns};
+use crate::input_turns::InputTurns;
 use crate::json_gateway::{DRAIN_TIMEOUT, RequestBody, ResponseBody};
 use crate::rope::Rope;
 use crate::tls::Stream;
@@ -115,7 +115,7 @@ async fn serve_http1(
 
     stream.limit_reads(READ_BYTES_MAX);
     // In HTTP/1.1, all output is a response.
-    stream.take_turns(InputTurns::new(options.pools, HasCalls::default()));
+    stream.take_turns(InputTurns::new(options.pools, Arc::default()));
     let socket = ChargedSocket { socket: HalfClosable(stream, Arc::clone(half_close)), output };
     let serving = http1::Builder::new()
         .timer(idle)

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::watch;
+use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pools, Reservation};
 
 pub(crate) use system::size_field;
@@ -97,6 +98,14 @@ pub fn follow(limit: u64) {
 
     let uncharged = inelastic.saturating_sub(lasting_bytes());
     correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
+
+    // With fewer clients, the memory has another cause. No connection would be closed, so refusals might never end.
+    let has_many_clients = lasting_bytes() > POOLS.connections.limit() / 8 * 3;
+    lasting::set_critical(&POOLS.connections, has_many_clients && is_nearly_exhausted(limit, used));
+}
+
+fn is_nearly_exhausted(limit: usize, used: usize) -> bool {
+    used + CODE_BYTES + limit / UNCHARGED_DIVISOR > limit
 }
 
 /// What the store holds beyond its budget, because slow readers pin changes that have been written since.
@@ -119,8 +128,7 @@ fn correction() -> MutexGuard<'static, Reservation> {
 
 /// Connections always keep a quarter of what the leases leave, since the uncharged memory may have another cause.
 fn correction_bytes(limit: usize, pools: &Pools, uncharged: usize, used: usize) -> usize {
-    let is_critical = used + CODE_BYTES + limit / UNCHARGED_DIVISOR > limit;
-    let bytes = match is_critical {
+    let bytes = match is_nearly_exhausted(limit, used) {
         // The process is about to be killed, so the pool loses its overdraft too.
         true => uncharged + pools.connections.limit() / 8,
         false => uncharged.saturating_sub(limit / UNCHARGED_DIVISOR),

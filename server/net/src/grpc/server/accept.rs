@@ -43,9 +43,8 @@ const SHED_MARGIN_DIVISOR: usize = 16;
 /// The memory of an idle connection, and what TLS adds.
 const CONNECTION_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 12 << 10;
-/// What an HTTP/2 connection grows by with its first few concurrent calls, as h2 fills its buffers and tables. It is
-/// charged in advance: thousands of clients can become active within a moment, and the growth cannot be refused.
-const HTTP2_GROWTH_BYTES: usize = 16 << 10;
+/// What HTTP/2 adds once a client has made a call.
+const HTTP2_BYTES: usize = 8 << 10;
 /// The output that the kernel keeps for a client that does not read. By default that is up to 4 MiB, outside any pool.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
@@ -274,8 +273,8 @@ impl<R: Routes> Dispatcher<R> {
     /// Serves the connection on this thread, or hands it to a worker.
     async fn serve(&self, stream: Stream, speaks_http2: bool, mut permit: ConnectionPermit) {
         let tls_bytes = if stream.is_tls() { TLS_BYTES } else { 0 };
-        let growth_bytes = if speaks_http2 { HTTP2_GROWTH_BYTES } else { 0 };
-        permit.memory.resize(CONNECTION_BYTES + tls_bytes + growth_bytes);
+        let http2_bytes = if speaks_http2 { HTTP2_BYTES } else { 0 };
+        permit.memory.resize(CONNECTION_BYTES + tls_bytes + http2_bytes);
 
         let (routes, stop) = (self.routes.clone(), self.stop.clone());
         if !speaks_http2 {

@@ -22,6 +22,7 @@ use trilith_rpc::scope::Scope;
 use super::share::Share;
 use super::tables::{Slots, Tables};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
+use crate::input_turns::FREE_INPUT_BYTES;
 use crate::overload;
 use crate::stream_output::StreamOutput;
 
@@ -160,6 +161,11 @@ impl Account {
         }
     }
 
+    /// Whether a request of this size must be refused, because it has held up lease renewals for too long.
+    pub(super) fn is_late(&self, request_bytes: usize) -> bool {
+        request_bytes > FREE_INPUT_BYTES && self.tables.call_state.is_late.swap(false, Ordering::Relaxed)
+    }
+
     fn mostly_uploads(&self) -> bool {
         Rc::strong_count(&self.upload_calls) > Rc::strong_count(&self.small_calls)
     }
@@ -220,7 +226,7 @@ impl Account {
     /// The limit that applies to a new call beside the connection's share. The smallest shares of thousands of
     /// connections exceed the budget, and a pause cannot help: clients send the headers of several calls first.
     fn further_calls(&self) -> Option<&Arc<Pool>> {
-        let is_counted = self.tables.has_open_calls.load(Ordering::Relaxed)
+        let is_counted = self.tables.call_state.has_calls.load(Ordering::Relaxed)
             && !self.is_local.get()
             && lasting::is_scarce(self.lasting.pool());
         is_counted.then(|| self.calls.budget().further_calls())
@@ -228,7 +234,11 @@ impl Account {
 
     /// Charges a new call. None if it must be refused.
     pub(super) fn admit(&self, header_bytes: usize, is_urgent: bool) -> Option<Admission> {
-        let further_calls = self.further_calls().filter(|_| !is_urgent);
+        let further_calls = self.further_calls();
+        let is_sole_urgent_call = is_urgent && further_calls.is_none();
+        if lasting::is_critical(self.lasting.pool()) && !is_sole_urgent_call {
+            return None;
+        }
         if further_calls.is_some_and(|calls| calls.used() >= calls.limit()) {
             return None;
         }
@@ -254,6 +264,10 @@ impl Account {
 
     /// Like [`Account::admit`], for a call that stays open. No pause could help, so it is refused at once.
     pub(super) fn admit_lasting(&self, bytes: usize, is_urgent: bool) -> Option<Admission> {
+        if is_urgent {
+            self.tables.call_state.renews_leases.store(true, Ordering::Relaxed);
+        }
+
         // A client that leaks watchers must not lose its leases too.
         let is_exempt = is_urgent && !self.has_urgent_call();
         (is_exempt || self.lasting.admits(bytes)).then(|| Admission {
@@ -276,11 +290,18 @@ impl Account {
             .then(|| (self.unsampled_bytes.take(), self.unsampled_responses.take()))
     }
 
-    /// Waits until the responses are within their share. The next waiter goes on when the result is dropped, so that
+    /// Whether a read may build its response now. Each connection may have one however short memory is, so the
+    /// responses of all have a limit too. One connection exceeds its share long before it could reach that.
+    pub(super) fn has_room_for_response(&self) -> bool {
+        let all_responses = self.responses.budget().small_responses();
+        !self.responses.is_over() && all_responses.used() <= all_responses.limit()
+    }
+
+    /// Waits until there is room for a response. The next waiter goes on when the result is dropped, so that
     /// it sees the response of this one.
     pub(super) async fn drained(&self) -> MutexGuard<'_, ()> {
         let turn = self.queue.lock().await;
-        overload::until(|| !self.responses.is_over()).await;
+        overload::until(|| self.has_room_for_response()).await;
         turn
     }
 

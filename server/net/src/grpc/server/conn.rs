@@ -4,6 +4,7 @@ use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -90,7 +91,7 @@ async fn serve_until<R: Routes>(
         ..Connection::new(&options, stream.peer_addr(), visit_ends.unwrap_or(stop))
     };
     let shared = Rc::new(shared);
-    stream.take_turns(InputTurns::new(options.pools, shared.account.tables.has_open_calls.clone()));
+    stream.take_turns(InputTurns::new(options.pools, Arc::clone(&shared.account.tables.call_state)));
 
     let limits_pings = options.limits_pings_over_tls || !stream.is_tls();
     let policy = PingPolicy::new(limits_pings.then_some(options.ping_interval_min), Rc::clone(&shared));
@@ -207,6 +208,9 @@ async fn serve_calls<R: Routes>(
             }
         };
 
+        if shared.account.tables.has_overgrown.get() && !shared.account.is_local.get() {
+            return close(&mut connection).await;
+        }
         match next {
             Some(Ok((request, respond))) => match Call::accept(request, respond, shared) {
                 Ok(Some((path, call))) => routes.route(path.path(), call),

@@ -4,13 +4,14 @@
 //! its memory until h2 has written it. At most two chunks exist at a time. A client that stops reading loses its
 //! stream only if stalled clients make the budget short.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
+use trilith_rpc::lasting::is_scarce;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status};
 
@@ -47,14 +48,21 @@ pub(super) struct LargeResponse {
     backlog: Arc<Backlog>,
     total_bytes: Cell<usize>,
     last_chunk_bytes: Cell<usize>,
+    /// Set if the last reservation has overdrawn the budget.
+    overdraft: RefCell<Option<Reservation>>,
 }
 
 impl LargeResponse {
     /// Begins a response that is already built.
     pub(super) fn of_built(account: &Rc<Account>) -> LargeResponse {
-        let (total_bytes, last_chunk_bytes) = Default::default();
-        let (account, _download) = (Rc::clone(account), Rc::clone(&account.downloads));
-        LargeResponse { account, _download, backlog: Arc::default(), total_bytes, last_chunk_bytes }
+        LargeResponse {
+            account: Rc::clone(account),
+            _download: Rc::clone(&account.downloads),
+            backlog: Arc::default(),
+            total_bytes: Cell::new(0),
+            last_chunk_bytes: Cell::new(0),
+            overdraft: RefCell::new(None),
+        }
     }
 
     /// Waits until the connection may have another response that holds up to `bytes` at a time, and until there is
@@ -75,7 +83,21 @@ impl LargeResponse {
 
     async fn reserve(&self, bytes: usize) -> Reservation {
         let bytes = bytes.min(ESTIMATE_BYTES_MAX.max(2 * self.last_chunk_bytes.get()));
-        self.account.in_turn(self.account.responses.reserve(bytes)).await
+        let Account { responses, lasting, .. } = &*self.account;
+        self.overdraft.take();
+
+        // The calls of thousands of connections can fill the budget while all of them wait here.
+        let reserve = async {
+            tokio::select! {
+                biased;
+                memory = responses.reserve(bytes) => memory,
+                overdraft = responses.budget().overdraft().reserve(bytes), if is_scarce(lasting.pool()) => {
+                    self.overdraft.replace(Some(overdraft));
+                    responses.charge(bytes)
+                }
+            }
+        };
+        self.account.in_turn(reserve).await
     }
 
     /// Waits until only the last chunk is left in h2, and until there is memory for another.

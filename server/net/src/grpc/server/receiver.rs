@@ -10,6 +10,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
@@ -301,7 +302,12 @@ impl RequestReceiver {
             if let Some(message) = self.frames.take()? {
                 return Ok(Some(message));
             }
-            if self.frames.buffer_bytes() + self.frames.missing_bytes() > FREE_BYTES {
+            let message_bytes = self.frames.buffer_bytes() + self.frames.missing_bytes();
+            if self.upload.is_none() && !self.admission.is_lasting && self.account.is_late(message_bytes) {
+                return Err(status::TOO_MANY_REQUESTS);
+            }
+
+            if message_bytes > FREE_BYTES {
                 self.memory.resize(0);
                 let upload = self
                     .upload
@@ -323,7 +329,12 @@ impl RequestReceiver {
 
     /// The next chunk, or `None` after the client's half-close. Fails if a stalled upload must give up its memory.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        match (self.inbox.borrow_mut().poll_chunk(cx), &mut self.upload) {
+        let polled = self.inbox.borrow_mut().poll_chunk(cx);
+        if self.frames.is_partial() {
+            self.account.tables.call_state.awaits_client.store(polled.is_pending(), Relaxed);
+        }
+
+        match (polled, &mut self.upload) {
             (Poll::Pending, Some(upload)) => {
                 upload.eviction.as_mut().poll(cx).map(|()| Err(status::TOO_MANY_REQUESTS))
             }

@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes};
 use tokio::time::timeout;
 use trilith_rpc::allowance;
 use trilith_rpc::holder::Holder;
-use trilith_rpc::lasting::LastingHolder;
+use trilith_rpc::lasting::{self, LastingHolder};
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Status};
@@ -63,7 +63,8 @@ impl<'r> ResponseSender<'r> {
             true => Rc::clone(&account.stream_share),
             false => Rc::clone(&account.unary_share),
         };
-        share.reserve(pool, bytes).await
+        let needs_turn = lasting::is_scarce(account.lasting.pool());
+        share.reserve(pool, bytes, needs_turn.then_some(&*self.pool)).await
     }
 
     /// Completes when the client has stalled, and others need the `held_bytes` that the caller keeps for it.

@@ -1,17 +1,21 @@
 //! Lets the calls of a connection wait for memory that they keep until their client has read.
 //!
 //! A connection may hold as much as is still free, so a client that does not read leaves room for the others. It may
-//! always have one call. So no call waits for another connection, and nothing needs to be taken back.
+//! always have one call, so nothing needs to be taken back. Thousands of connections take turns with that call.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use trilith_rpc::pool::{Pool, Reservation};
 
 use crate::overload::CHECK_INTERVAL;
+
+const TURN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What one connection holds of a pool.
 #[derive(Debug, Default)]
@@ -27,10 +31,18 @@ pub(super) struct Share {
 pub struct Portion {
     share: Rc<Share>,
     memory: Reservation,
+    /// Holds the turn of a connection's first call, for a limited time.
+    _turn: Option<JoinSet<()>>,
 }
 
 impl Share {
-    pub(super) async fn reserve(self: Rc<Share>, pool: &Arc<Pool>, bytes: usize) -> Portion {
+    /// With `turns_of`, a connection that holds nothing first waits for a stream turn of that budget.
+    pub(super) async fn reserve(
+        self: Rc<Share>,
+        pool: &Arc<Pool>,
+        bytes: usize,
+        turns_of: Option<&Pool>,
+    ) -> Portion {
         let has_room = || {
             let held = self.held_bytes.get();
             held == 0 || held + bytes <= pool.limit().saturating_sub(pool.used())
@@ -41,11 +53,25 @@ impl Share {
             // Other connections return their memory without a notification.
             let _ = timeout(CHECK_INTERVAL, self.has_shrunk.notified()).await;
         }
+        let turn = match turns_of.filter(|_| self.held_bytes.get() == 0) {
+            Some(budget) => Some(expiring(budget.reserve_stream_turn().await)),
+            None => None,
+        };
         drop(first);
 
         self.held_bytes.update(|held| held + bytes);
-        Portion { share: self, memory: pool.charge(bytes) }
+        Portion { share: self, memory: pool.charge(bytes), _turn: turn }
     }
+}
+
+/// A client that does not read must not keep its turn. Its call then counts as its lasting memory.
+fn expiring(turn: Reservation) -> JoinSet<()> {
+    let mut holding = JoinSet::new();
+    holding.spawn(async move {
+        sleep(TURN_TIME_MAX).await;
+        drop(turn);
+    });
+    holding
 }
 
 impl Drop for Portion {
@@ -62,7 +88,7 @@ mod tests {
     use super::*;
 
     fn take_all(share: &Rc<Share>, pool: &Arc<Pool>) -> Vec<Portion> {
-        std::iter::from_fn(|| Rc::clone(share).reserve(pool, 10).now_or_never()).collect()
+        std::iter::from_fn(|| Rc::clone(share).reserve(pool, 10, None).now_or_never()).collect()
     }
 
     #[tokio::test]
@@ -79,12 +105,12 @@ mod tests {
         let share = Rc::<Share>::default();
         let first = take_all(&share, &pool);
 
-        let mut second = Box::pin(Rc::clone(&share).reserve(&pool, 10));
+        let mut second = Box::pin(Rc::clone(&share).reserve(&pool, 10, None));
         assert!((&mut second).now_or_never().is_none());
         drop(first);
         let _second = second.now_or_never().expect("the connection has no other call");
 
-        let mut third = Box::pin(Rc::clone(&share).reserve(&pool, 10));
+        let mut third = Box::pin(Rc::clone(&share).reserve(&pool, 10, None));
         assert!((&mut third).now_or_never().is_none());
         drop(others);
         third.await;

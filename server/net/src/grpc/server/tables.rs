@@ -13,7 +13,7 @@ use trilith_rpc::lasting::{self, LastingHolder};
 use trilith_rpc::pool::{Pool, Reservation};
 
 use super::handlers::CALLS_PER_TURN_MAX;
-use crate::input_turns::HasCalls;
+use crate::input_turns::CallState;
 
 /// A stream, and its entry in the index by id.
 const STREAM_BYTES: usize = 400;
@@ -22,7 +22,9 @@ const RESPONSE_BYTES: usize = 900;
 /// A received frame that no call has taken yet.
 const FRAME_BYTES: usize = 250;
 /// The charge for a new connection includes tables of this size.
-const INITIAL_BYTES: usize = 6 << 10;
+const INITIAL_BYTES: usize = 3 << 10;
+/// Larger tables belong to a connection that has been busy before, or that the next review finds.
+const SMALL_TABLES_BYTES_MAX: usize = 32 << 10;
 /// While lasting memory is scarce, h2 gets this many frames at a time, unless its table is larger already. Calls
 /// that end at once then never pile up.
 const FRUGAL_FRAMES_MAX: usize = 32;
@@ -40,13 +42,16 @@ struct Level {
 pub(super) struct Tables {
     streams: Level,
     calls: Level,
-    /// Tells the socket whether `calls` has any.
-    pub(super) has_open_calls: HasCalls,
+    /// What the socket knows about the calls.
+    pub(super) call_state: Arc<CallState>,
     /// The responses that wait for the client, and whose calls have ended.
     responses: Level,
     frames: Level,
     pool: Arc<Pool>,
     memory: RefCell<Reservation>,
+    /// The tables have grown although no memory is left, so the connection must close. Thousands of idle clients can
+    /// become active between two reviews, and only the end of a connection frees its tables.
+    pub(super) has_overgrown: Cell<bool>,
 }
 
 /// Entries of the tables, which later calls can reuse once this is dropped.
@@ -63,11 +68,12 @@ impl Tables {
         Rc::new(Tables {
             streams: Level::default(),
             calls: Level::default(),
-            has_open_calls: HasCalls::default(),
+            call_state: Arc::default(),
             responses: Level::default(),
             frames: Level::default(),
             pool: Arc::clone(holder.pool()),
             memory: RefCell::new(holder.charge_overhead(0)),
+            has_overgrown: Cell::new(false),
         })
     }
 
@@ -81,7 +87,7 @@ impl Tables {
     pub(super) fn add_call(self: &Rc<Tables>) -> Slots {
         self.raise(&self.streams, 1);
         self.raise(&self.calls, 1);
-        self.has_open_calls.store(true, Relaxed);
+        self.call_state.has_calls.store(true, Relaxed);
         Slots { tables: Rc::clone(self), streams: 1, calls: 1, responses: 0 }
     }
 
@@ -129,6 +135,11 @@ impl Tables {
             + responses * RESPONSE_BYTES
             + self.frames.peak.get() * FRAME_BYTES;
         self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
+
+        let is_first_burst = (2 * INITIAL_BYTES..SMALL_TABLES_BYTES_MAX).contains(&bytes);
+        if is_first_burst && lasting::is_exhausted_by_small_holders(&self.pool) {
+            self.has_overgrown.set(true);
+        }
     }
 }
 
@@ -136,7 +147,7 @@ impl Drop for Slots {
     fn drop(&mut self) {
         self.tables.streams.now.update(|now| now - self.streams);
         self.tables.calls.now.update(|now| now - self.calls);
-        self.tables.has_open_calls.store(self.tables.calls.now.get() > 0, Relaxed);
+        self.tables.call_state.has_calls.store(self.tables.calls.now.get() > 0, Relaxed);
         self.tables.responses.now.update(|now| now - self.responses);
     }
 }
@@ -156,5 +167,19 @@ mod tests {
 
         drop(tables.add_responses(1000));
         assert_eq!(pool.used(), streams_bytes + 1000 * RESPONSE_BYTES);
+    }
+
+    #[test]
+    fn only_a_first_burst_in_a_full_pool_ends_a_connection() {
+        let pool = Pool::new(1 << 20);
+        let [quiet, busy, bursting] = [(); 3].map(|()| Tables::new(&LastingHolder::new(&pool, None)));
+        let burst = |tables: &Rc<Tables>, calls| drop(Vec::from_iter((0..calls).map(|_| tables.add_call())));
+        burst(&busy, 50);
+
+        let _connections = pool.charge(pool.headroom());
+        burst(&quiet, 2);
+        burst(&busy, 60);
+        burst(&bursting, 8);
+        assert_eq!([quiet, busy, bursting].map(|tables| tables.has_overgrown.get()), [false, false, true]);
     }
 }

@@ -1,7 +1,8 @@
 //! Runs the handler of a unary call, and sends its response, within the budget.
 //!
 //! A handler builds a small response without asking for memory. So reads pause while their connection has too many
-//! responses left to send. A long read starts only once the largest response that it builds in one piece has memory.
+//! responses left to send, or all connections together have. A long read starts only once the largest response that it
+//! builds in one piece has memory.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -85,7 +86,7 @@ impl Execution {
             // Yields `None` if the handler must wait: for the memory of a long read, or for the client to read.
             let finished = poll_fn(|cx| {
                 let may_pause = is_new || (self.scope.may_pause && self.memory.is_none());
-                if may_pause && !is_urgent && account.responses.is_over() {
+                if may_pause && !is_urgent && !account.has_room_for_response() {
                     return Poll::Ready(None);
                 }
 
@@ -148,7 +149,8 @@ impl Execution {
         let queued =
             account.tables.add_responses(if account.responses.held() > 0 { responses - 1 } else { 0 });
         let memory = account.responses.charge(bytes);
-        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, memory, queued)))
+        let total = account.responses.budget().small_responses().charge(bytes.min(SMALL_RESPONSE_BYTES_MAX));
+        Some(Box::pin(send_tracked(Rc::clone(account), stream, response, memory, (queued, total))))
     }
 }
 
@@ -158,7 +160,7 @@ async fn send_tracked(
     mut stream: SendStream<Rope>,
     response: Response,
     memory: Reservation,
-    _queued: Slots,
+    _counts: (Slots, Reservation),
 ) {
     if response.0.len() > SMALL_RESPONSE_BYTES_MAX {
         let large = LargeResponse::of_built(&account);

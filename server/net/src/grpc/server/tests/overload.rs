@@ -678,13 +678,13 @@ fn connections_give_way_to_leases_that_other_members_grant() {
         for _ in 0..40 {
             clients.push(connect(address).await);
         }
-        // Each connection takes 24 KiB, and so does the permit for the next one.
-        until(|| pool.used() == 41 * (24 << 10)).await;
+        // Each connection takes 32 KiB, and the permit for the next one 24.
+        until(|| pool.used() == 40 * (32 << 10) + (24 << 10)).await;
         let _leases = pool.charge(pool.headroom() + 30_000);
         until(|| pool.headroom() > 0).await;
 
         // Connections end one by one until a margin is free. Each decides within half a second.
         tokio::time::sleep(Duration::from_millis(600)).await;
-        assert!(pool.headroom() <= pool.limit() / 16 + (24 << 10), "{} bytes are free", pool.headroom());
+        assert!(pool.headroom() <= pool.limit() / 16 + (32 << 10), "{} bytes are free", pool.headroom());
     });
 }

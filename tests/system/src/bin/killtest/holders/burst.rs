@@ -1,4 +1,4 @@
-//! Thousands of connected clients put at the same moment.
+//! Thousands of connected clients put or get at the same moment.
 
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
@@ -11,13 +11,13 @@ use super::serve;
 use super::target::Target;
 
 /// Nearly as many as the member admits, with and without TLS.
-const TLS_CLIENTS_PER_MIB: u64 = 11;
-const PLAIN_CLIENTS_PER_MIB: u64 = 14;
+const TLS_CLIENTS_PER_MIB: u64 = 12;
+const PLAIN_CLIENTS_PER_MIB: u64 = 16;
 /// Every connection may always hold a request of the first size, and the beginning of one of the second.
-const VALUE_BYTES: [usize; 2] = [15_000, 40_000];
+const VALUE_BYTES: [usize; 2] = [15_000, 60_000];
 const SMALL_PUTS_PER_CLIENT: usize = 12;
 
-/// Single puts must all succeed. Bursts of several may be refused, or cost their client its connection.
+/// Single calls must all succeed. Bursts of several may be refused, or cost their client its connection.
 pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool) -> Result<()> {
     let bystander = target.dialer.connect(false).await?;
     let mut clients = Vec::new();
@@ -37,6 +37,13 @@ pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool
         }
         puts.join_all().await.into_iter().collect::<Result<()>>()?;
     }
+
+    let mut gets = JoinSet::new();
+    for mut client in clients.iter().cloned() {
+        let request = RangeRequest { key: "burst".into(), serializable: true, ..Default::default() };
+        gets.spawn(async move { client.call::<_, RangeResponse>(path::RANGE, &request).await.map(drop) });
+    }
+    gets.join_all().await.into_iter().collect::<Result<()>>()?;
 
     let mut bursts = JoinSet::new();
     for client in &clients {

@@ -129,7 +129,7 @@ impl Load {
             }
             Load::Burst { uses_tls } => {
                 println!(
-                    "    thousands of clients put at once, {} TLS",
+                    "    thousands of clients put and get at once, {} TLS",
                     if *uses_tls { "with" } else { "without" }
                 );
                 timeout(FIXED_ROUND_TIMEOUT, burst::put_at_once(target, args.memory_mib, *uses_tls)).await?

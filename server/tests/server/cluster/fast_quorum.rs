@@ -7,7 +7,9 @@ use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_testkit::grpc::path;
 
 use super::partition::linked;
-use crate::support::{Client, block_on};
+use crate::process::backup::spans;
+use crate::support::cluster::{put, until};
+use crate::support::{Client, block_on, new_data_dir};
 
 #[test]
 fn calls_without_a_read_index_see_what_a_follower_has_acknowledged_and_need_no_quorum() {
@@ -64,4 +66,28 @@ fn calls_without_a_read_index_see_what_a_follower_has_acknowledged_and_need_no_q
             () = statuses => {}
         }
     });
+}
+
+#[test]
+fn a_shutdown_backs_up_what_a_follower_has_acknowledged() {
+    let folder = new_data_dir("acknowledged-backup-target");
+    std::fs::create_dir_all(&*folder).unwrap();
+    let (cluster, _links) = linked("acknowledged-backup");
+    // The first member wins the only election.
+    let mut cluster = cluster.start_each(|at| {
+        vec![
+            format!("--election-timeout={}", if at == 0 { 3000 } else { 50_000 }),
+            format!("--initial-election-tick-advance={}", at == 0),
+            format!("--trilith-backup-url={}", folder.display()),
+        ]
+    });
+    block_on(put(cluster.client(0), "key", "first")).unwrap();
+    block_on(until(async || (!spans(&folder).is_empty()).then_some(())));
+    cluster.slow_down(0, Duration::from_millis(200)).unwrap();
+
+    let revision = block_on(put(cluster.client(1), "key", "second")).unwrap();
+    cluster.kill(1);
+    cluster.kill(2);
+    cluster.stop(0);
+    assert_eq!(spans(&folder).last().unwrap().1, revision);
 }

@@ -9,7 +9,7 @@ use crate::support::cluster::put;
 use crate::support::{TERMINATED, block_on, new_data_dir, spawn, spawn_with, start};
 
 /// The first and last revision of each restorable span.
-fn spans(folder: &Path) -> Vec<(i64, i64)> {
+pub(crate) fn spans(folder: &Path) -> Vec<(i64, i64)> {
     let target = trilith_objects::open(folder.to_str().unwrap()).unwrap();
     let spans =
         chains(&*target).unwrap().into_iter().flat_map(|id| Chain::list(&*target, id).unwrap().spans());

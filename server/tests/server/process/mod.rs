@@ -1,6 +1,6 @@
 //! The `etcd` process as an operator sees it: flags, signals, logs and traces.
 
-mod backup;
+pub(crate) mod backup;
 mod compaction_lines;
 mod config_file;
 mod help;

@@ -5,8 +5,8 @@
 //! short, a connection needs a turn before it reads more than a few KiB for which it has sent no response. Until then,
 //! its input stays in the kernel.
 //!
-//! A turn ends with the responses. It is passed on earlier if the client is slow, or after a time limit. The connection
-//! then reads on without one, and the budget's usual rules apply to it.
+//! A turn ends with the responses. It is passed on earlier if the client is slow, or after a time limit. The
+//! connection then reads on without one, and the budget's usual rules apply to it.
 //!
 //! Lease renewals wait behind the input of their connection. So such a connection waits only briefly. It then moves to
 //! a second queue, whose turns are short because its requests are refused.

@@ -1,8 +1,8 @@
 //! Chooses the successor of a leader that shuts down, in a cluster with priorities.
 //!
-//! There is no time for a whole trial: the client ports are closed, and leases run on. But the reports are some seconds
-//! old, and a trial that has failed does not tell which end of a link is at fault. So the leader sends one large probe
-//! to each voter, and chooses among those that respond.
+//! There is no time for a whole trial: the client ports are closed, and leases run on. But the reports are some
+//! seconds old, and a trial that has failed does not tell which end of a link is at fault. So the leader sends one
+//! large probe to each voter, and chooses among those that respond.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Catching up: a bounded read of the store's history for the lagging watchers of a stream.
 //!
 //! A round moves each watcher forward by whole revisions, and finds all of the watcher's changes in them. It
-//! reads the history in order. Watchers of a few keys skip the revisions of all other keys, with the help of the index.
-//! Otherwise each of thousands of streams that resume would read the whole history.
+//! reads the history in order. Watchers of a few keys skip the revisions of all other keys, with the help of the
+//! index. Otherwise each of thousands of streams that resume would read the whole history.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

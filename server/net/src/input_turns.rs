@@ -1,9 +1,8 @@
 //! Makes thousands of connections take turns with their requests.
 //!
 //! Each connection may hold a little however short memory is: a small request, or the beginning of an upload, with the
-//! buffers of TLS and HTTP/2 that it passes through. Thousands of those exceed any budget. So while the budget is
-//! short, a connection needs a turn before it reads more than a few KiB for which it has sent no response. Until then,
-//! its input stays in the kernel.
+//! buffers of TLS and HTTP/2 that it passes through. Thousands of those exceed any budget. So a connection needs a turn
+//! before it reads more than a few KiB for which it has sent no response. Until then, its input stays in the kernel.
 //!
 //! A turn ends with the responses. It is passed on earlier if the client is slow, or after a time limit. The
 //! connection then reads on without one, and the budget's usual rules apply to it.
@@ -39,12 +38,20 @@ const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(800);
 pub(crate) struct CallState {
     /// While calls are in progress, output does not end a turn.
     pub(crate) has_calls: AtomicBool,
-    /// A request has not arrived completely, and the socket has no more of it.
-    pub(crate) awaits_client: AtomicBool,
+    /// A call waits for the rest of its request.
+    pub(crate) awaits_input: AtomicBool,
+    /// The socket had no input when it was last read in a turn.
+    is_drained: AtomicBool,
     /// The client has opened a stream of lease renewals.
     pub(crate) renews_leases: AtomicBool,
     /// The turn has begun so late that its request must be refused.
     pub(crate) is_late: AtomicBool,
+}
+
+impl CallState {
+    fn awaits_client(&self) -> bool {
+        self.awaits_input.load(Relaxed) && self.is_drained.load(Relaxed)
+    }
 }
 
 /// Decides when one socket may be read.
@@ -81,7 +88,9 @@ impl Turn {
             };
             let _ = begin.send(());
             sleep(TURN_TIME_MIN).await;
-            let may_pass_on = || !budget.is_short() || calls.awaits_client.load(Relaxed);
+            // Without a call, the request is in JSON, or has not passed TLS yet.
+            let is_unhurried = || !calls.has_calls.load(Relaxed) && !overload::needs_grant(&budget);
+            let may_pass_on = || calls.awaits_client() || is_unhurried();
             let _ = timeout(TURN_TIME_MAX - TURN_TIME_MIN, overload::until(may_pass_on)).await;
         });
         Turn { start, is_answered: false, _holding: holding }
@@ -125,7 +134,7 @@ impl InputTurns {
     /// Ready when the socket may be read. `queued_bytes` returns the input that waits in the kernel.
     pub(crate) fn poll_read(&mut self, queued_bytes: impl Fn() -> usize, cx: &mut Context<'_>) -> Poll<()> {
         self.end_finished_turn(&queued_bytes);
-        if self.turn.is_none() && lasting::is_scarce(&self.lasting) && self.budget.is_short() {
+        if self.turn.is_none() && lasting::is_scarce(&self.lasting) {
             let turns = self.budget.input_turns();
             // While a turn is free, it can be taken after the first read. That saves a system call.
             let next_bytes = if turns.used() < turns.limit() { 0 } else { queued_bytes() };
@@ -133,7 +142,10 @@ impl InputTurns {
                 self.turn = Some(Turn::new(Arc::clone(&self.budget), Arc::clone(&self.calls)));
             }
         }
-        self.turn.as_mut().map_or(Poll::Ready(()), |turn| turn.poll_start(cx))
+
+        let Some(turn) = &mut self.turn else { return Poll::Ready(()) };
+        self.calls.is_drained.store(queued_bytes() == 0, Relaxed);
+        turn.poll_start(cx)
     }
 
     pub(crate) fn record_read(&mut self, bytes: usize) {
@@ -240,7 +252,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_passes_its_turn_on_at_once() {
         let (pools, _charges) = crowded_pools();
-        let calls = Arc::new(CallState { awaits_client: true.into(), ..CallState::default() });
+        let calls = Arc::new(CallState { awaits_input: true.into(), ..CallState::default() });
         let mut slow = InputTurns::new(&pools, calls);
         let began = Instant::now();
 

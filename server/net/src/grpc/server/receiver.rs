@@ -331,7 +331,7 @@ impl RequestReceiver {
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let polled = self.inbox.borrow_mut().poll_chunk(cx);
         if self.frames.is_partial() {
-            self.account.tables.call_state.awaits_client.store(polled.is_pending(), Relaxed);
+            self.account.tables.call_state.awaits_input.store(polled.is_pending(), Relaxed);
         }
 
         match (polled, &mut self.upload) {

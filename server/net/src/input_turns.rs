@@ -1,8 +1,9 @@
 //! Makes thousands of connections take turns with their requests.
 //!
 //! Each connection may hold a little however short memory is: a small request, or the beginning of an upload, with the
-//! buffers of TLS and HTTP/2 that it passes through. Thousands of those exceed any budget. So a connection needs a turn
-//! before it reads more than a few KiB for which it has sent no response. Until then, its input stays in the kernel.
+//! buffers of TLS and HTTP/2 that it passes through. Thousands of those exceed any budget. So a connection needs a
+//! turn before it reads more than a few KiB for which it has sent no response. Until then, its input stays in the
+//! kernel.
 //!
 //! A turn ends with the responses. It is passed on earlier if the client is slow, or after a time limit. The
 //! connection then reads on without one, and the budget's usual rules apply to it.

@@ -161,9 +161,11 @@ impl Account {
         }
     }
 
-    /// Whether a request of this size must be refused, because it has held up lease renewals for too long.
-    pub(super) fn is_late(&self, request_bytes: usize) -> bool {
-        request_bytes > FREE_INPUT_BYTES && self.tables.call_state.is_late.swap(false, Ordering::Relaxed)
+    /// Whether an incomplete request of this size must be refused. The process may be about to run out of memory, or a
+    /// new request may have held up lease renewals for too long.
+    pub(super) fn must_refuse(&self, request_bytes: usize, is_new: bool) -> bool {
+        let is_late = || is_new && self.tables.call_state.is_late.swap(false, Ordering::Relaxed);
+        request_bytes > FREE_INPUT_BYTES && (lasting::is_critical(self.lasting.pool()) || is_late())
     }
 
     fn mostly_uploads(&self) -> bool {

@@ -303,7 +303,7 @@ impl RequestReceiver {
                 return Ok(Some(message));
             }
             let message_bytes = self.frames.buffer_bytes() + self.frames.missing_bytes();
-            if self.upload.is_none() && !self.admission.is_lasting && self.account.is_late(message_bytes) {
+            if !self.admission.is_lasting && self.account.must_refuse(message_bytes, self.upload.is_none()) {
                 return Err(status::TOO_MANY_REQUESTS);
             }
 

@@ -155,8 +155,14 @@ struct EcParts {
 fn ec_parts(der: &[u8], derive: fn(&[u8]) -> Option<EcParts>) -> Result<EcParts, String> {
     let (secret, public) =
         key_formats::sec1(der).ok_or("auth: the EC key is refused: it is not in SEC 1 or PKCS #8")?;
-    let parts = derive(secret).filter(|parts| public.is_none_or(|public| public == parts.public));
+    let parts = derive(secret).filter(|parts| public.is_none_or(|public| has_same_x(public, &parts.public)));
     Ok(parts.ok_or("auth: the EC key is refused: its curve does not fit sign-method")?)
+}
+
+/// Compares a point in any form with an uncompressed one. Each form begins with a tag byte and the x coordinate.
+fn has_same_x(point: &[u8], uncompressed: &[u8]) -> bool {
+    let x = 1..=uncompressed.len() / 2;
+    point.get(x.clone()) == uncompressed.get(x)
 }
 
 fn p256_parts(secret: &[u8]) -> Option<EcParts> {

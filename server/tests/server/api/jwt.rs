@@ -73,6 +73,7 @@ fn make_keys(dir: &Path) {
     for (name, curve) in [("p256", "P-256"), ("p384", "P-384"), ("p521", "P-521")] {
         openssl(dir, &format!("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:{curve} -out {name}"));
         openssl(dir, &format!("ec -in {name} -no_public -out {name}.old"));
+        openssl(dir, &format!("ec -in {name} -conv_form compressed -out {name}.compressed"));
     }
     openssl(dir, "genpkey -algorithm ED25519 -out ed");
     for name in ["rsa", "short", "p256", "p384", "p521", "ed"] {
@@ -103,6 +104,10 @@ fn a7_every_method_signs_and_verifies() {
         if key != "ed" {
             let old = open(dir, &format!("sign-method={method},priv-key=@{key}.old")).unwrap();
             assert_eq!(old.identity(&token).as_ref(), Some(&root), "{method} with {key}.old");
+        }
+        if method.starts_with("ES") {
+            let compressed = open(dir, &format!("sign-method={method},priv-key=@{key}.compressed")).unwrap();
+            assert_eq!(compressed.identity(&token).as_ref(), Some(&root), "{method} with {key}.compressed");
         }
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();

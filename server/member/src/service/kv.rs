@@ -124,6 +124,9 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
     let mut stopwatch = Stopwatch::start();
     if !txn::is_serializable(&request) {
         handle.read_point().await?;
+    } else if request.success.is_empty() && request.failure.is_empty() {
+        // etcd evaluates bare comparisons without a read index, although the client has not asked for a stale result.
+        handle.catch_up_with_followers().await;
     }
     let waited = stopwatch.lap();
     let response = handle.with_repair(|| serve_read_only_txn(handle, &request)).await;

@@ -30,6 +30,13 @@ fn calls_without_a_read_index_see_what_a_follower_has_acknowledged_and_need_no_q
             let hash: pb::HashKvResponse = leader.call(path::HASH_KV, &pb::HashKvRequest { revision }).await;
             assert_eq!(hash.hash_revision, revision);
 
+            let revision = follower.put("k", "v").await;
+            let target_union = Some(pb::compare::TargetUnion::ModRevision(revision));
+            let target = pb::compare::CompareTarget::Mod.into();
+            let compare = vec![pb::Compare { key: "k".into(), target, target_union, ..Default::default() }];
+            let comparison = pb::TxnRequest { compare, ..Default::default() };
+            assert!(leader.call::<_, pb::TxnResponse>(path::TXN, &comparison).await.succeeded);
+
             follower.call::<_, ()>(path::LEASE_GRANT, &pb::LeaseGrantRequest { id: round, ttl: 600 }).await;
             let list: pb::LeaseLeasesResponse =
                 leader.call(path::LEASE_LEASES, &pb::LeaseLeasesRequest {}).await;

@@ -91,6 +91,8 @@ pub struct Policy {
     pub is_halted: bool,
     /// See [`Report::is_blocked`].
     pub is_blocked: bool,
+    /// The member shuts down, and so must not become the leader.
+    pub is_stopping: bool,
     /// The report in each peer's last response.
     peers: BTreeMap<u64, Report>,
     /// The peers that have responded to the last probe, with or without a report.
@@ -118,7 +120,7 @@ impl Policy {
         Report {
             member_id: Some(self.own_id),
             priority,
-            is_healthy: is_healthy && !is_blocked,
+            is_healthy: is_healthy && !is_blocked && !self.is_stopping,
             is_halted,
             is_blocked,
             reached: connected.iter().copied().filter(|id| self.responsive.contains(id)).collect(),
@@ -196,6 +198,12 @@ impl Policy {
     /// The preferred successor of a leader that shuts down. There is no time for a trial then, so the last one counts.
     pub fn best_at_shutdown(&self, connected: &[u64], is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
         self.best_above(0, connected, |id| self.is_unsuspected(id) && is_eligible(id))
+    }
+
+    /// The successor at a shutdown if no preferred one is ready. `logs` has each candidate with its last index.
+    pub fn fallback_at_shutdown(&self, logs: impl IntoIterator<Item = (u64, u64)>) -> Option<u64> {
+        let best = logs.into_iter().max_by_key(|&(id, last_index)| (self.is_unsuspected(id), last_index));
+        best.map(|(id, _)| id)
     }
 
     /// Whether any peer has a priority.
@@ -389,6 +397,16 @@ mod tests {
 
         leader.pass_trial(3);
         assert_eq!(leader.best_at_shutdown(&ALL, |_| true), Some(3));
+    }
+
+    #[test]
+    fn a_shutdown_falls_back_on_the_longest_log_among_the_members_that_stay() {
+        let mut leader = member(1);
+        assert_eq!(leader.fallback_at_shutdown([(2, 90), (3, 100)]), Some(3));
+
+        leader.observe(at(0), 3, Some(Policy { is_stopping: true, ..member(3) }.report(at(0), true, &ALL)));
+        assert_eq!(leader.fallback_at_shutdown([(2, 90), (3, 100)]), Some(2));
+        assert_eq!(leader.fallback_at_shutdown([(3, 100)]), Some(3));
     }
 
     #[test]

@@ -31,7 +31,8 @@ pub(super) async fn resign(registry: &Registry, core: &Handle) {
     }
 }
 
-/// The voter with the highest priority that responds and has the log up to `commit`. Otherwise any that responds.
+/// The voter with the highest priority that responds and has the log up to `commit`. Otherwise the best one
+/// that responds.
 async fn choose_successor(registry: &Registry, core: &Handle, commit: u64) -> Option<u64> {
     let followers = registry.followers();
     let probe = async |id| {
@@ -46,6 +47,7 @@ async fn choose_successor(registry: &Registry, core: &Handle, commit: u64) -> Op
         let policy = registry.link.policy();
         policy.best_at_shutdown(&followers, |id| is_candidate(id) && is_eligible(core, commit, id))
     };
+    let is_suitable = |id| is_eligible(core, commit, id) && registry.link.policy().is_unsuspected(id);
     let mut responsive = Vec::new();
     let collect = async {
         while let Some(outcome) = probes.next().await {
@@ -53,7 +55,7 @@ async fn choose_successor(registry: &Registry, core: &Handle, commit: u64) -> Op
             // A silent member delays the shutdown only while it may be the best one.
             let is_decided = match best(&|_| true) {
                 Some(best) => responsive.contains(&best),
-                None => responsive.iter().any(|id| registry.link.policy().is_unsuspected(*id)),
+                None => responsive.iter().any(|id| is_suitable(*id)),
             };
             if is_decided {
                 break;
@@ -63,6 +65,6 @@ async fn choose_successor(registry: &Registry, core: &Handle, commit: u64) -> Op
     let _ = timeout(PROBE_TIMEOUT, collect).await;
 
     let preferred = best(&|id| responsive.contains(&id));
-    let unsuspected = responsive.iter().find(|id| registry.link.policy().is_unsuspected(**id));
-    preferred.or(unsuspected.or(responsive.first()).copied())
+    let logs = core.progress().into_iter().filter(|(id, _)| responsive.contains(id));
+    preferred.or_else(|| registry.link.policy().fallback_at_shutdown(logs))
 }

@@ -286,7 +286,9 @@ impl Transport {
             () = handover::run(&self.0, &core) => {}
             _ = stopped => {}
         }
-        self.0.link.policy().priority = 0;
+        let mut policy = self.0.link.policy();
+        policy.priority = 0;
+        policy.is_stopping = true;
     }
 
     /// Lets a leader that shuts down prefer a successor with a priority.

@@ -1,8 +1,8 @@
 //! TLS handshakes for incoming client and peer connections, and for dialing peers.
 //!
 //! Handshakes run on a dedicated thread, so cryptography and certificate reloads delay no requests. The finished
-//! stream moves to the runtime that serves it. Each handshake is limited to [`HANDSHAKE_TIMEOUT`]. Beyond
-//! [`HANDSHAKES_MAX`] pending handshakes on a port, the oldest is aborted. Rejected connections are logged and closed.
+//! stream moves to the runtime that serves it. Each handshake is limited to [`HANDSHAKE_TIMEOUT`], and counts as a
+//! connection of its port. Rejected connections are logged and closed.
 //!
 //! `trilith_tls` loads and verifies the certificates.
 
@@ -11,7 +11,6 @@ mod origin;
 mod self_signed;
 mod stream;
 
-use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -38,7 +37,8 @@ pub use stream::{Parked, Stream};
 
 /// How long a handshake may take.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum pending incoming handshakes per port.
+/// No longer enforced.
+#[deprecated(note = "the limits on connections bound the handshakes")]
 pub const HANDSHAKES_MAX: usize = 512;
 
 /// The handshake thread. It starts with the first handshake and ends when the last clone is dropped.
@@ -91,8 +91,6 @@ struct AcceptorState {
     check_origin: bool,
     /// The log message for a rejected connection.
     rejection_message: &'static str,
-    /// Handshakes in progress, oldest first.
-    pending: Mutex<VecDeque<AbortHandle>>,
 }
 
 impl Acceptor {
@@ -113,8 +111,7 @@ impl Acceptor {
         check_origin: bool,
         rejection_message: &'static str,
     ) -> Acceptor {
-        let pending = Mutex::default();
-        Acceptor(Arc::new(AcceptorState { source, handshakes, check_origin, rejection_message, pending }))
+        Acceptor(Arc::new(AcceptorState { source, handshakes, check_origin, rejection_message }))
     }
 
     /// The source of the server certificate.
@@ -152,15 +149,7 @@ impl Acceptor {
             }
         };
 
-        self.0.register(handshake.abort_handle());
-        match handshake.await {
-            Ok(done) => done.and_then(Parked::adopt).ok(),
-            Err(_) => {
-                let ended = io::Error::other("too many handshakes in progress; aborted the oldest");
-                self.0.log(from, "", &Rejection::from(ended));
-                None
-            }
-        }
+        handshake.await.ok()?.and_then(Parked::adopt).ok()
     }
 }
 
@@ -191,18 +180,6 @@ impl From<io::Error> for Rejection {
 }
 
 impl AcceptorState {
-    /// Registers a handshake, and aborts the oldest one if that exceeds the limit.
-    fn register(&self, handshake: AbortHandle) {
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.retain(|other| !other.is_finished());
-        pending.push_back(handshake);
-        if pending.len() > HANDSHAKES_MAX
-            && let Some(oldest) = pending.pop_front()
-        {
-            oldest.abort();
-        }
-    }
-
     async fn handshake(
         &self,
         mut socket: Socket,

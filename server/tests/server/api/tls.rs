@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConnection, ProtocolVersion};
 use trilith_net::grpc::server::{Call, Options, Routes, Server, Stop};
 use trilith_net::tls::HANDSHAKE_TIMEOUT;
-use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
+use trilith_net::tls::{Acceptor, Connector, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::url::Url;
@@ -320,8 +320,9 @@ fn slow_handshakes_do_not_affect_other_clients() {
     let fixture = Fixture::new("slow");
     let (member, address) = fixture.start(&[]);
     block_on(async {
+        let began = std::time::Instant::now();
         let mut silent = Vec::new();
-        for at in 0..HANDSHAKES_MAX + 50 {
+        for at in 0..1000 {
             let mut socket = TcpStream::connect(address).await.unwrap();
             if at % 2 == 0 {
                 // An incomplete TLS record.
@@ -336,14 +337,14 @@ fn slow_handshakes_do_not_affect_other_clients() {
             "{:?}",
             begin.elapsed()
         );
-        // The oldest handshakes were evicted, and the others time out.
+        // A handshake may only be slow because thousands of clients reconnect, so even the oldest gets its full time.
         let mut rest = Vec::new();
         for mut socket in silent {
             let ended = socket.read_to_end(&mut rest).await;
             assert!(ended.is_ok_and(|_| true) || rest.is_empty());
+            assert!(began.elapsed() >= HANDSHAKE_TIMEOUT);
         }
-        let lines = member.wait_for("too many handshakes in progress");
-        assert!(lines.last().unwrap().contains("rejected connection on client endpoint"));
+        member.wait_for("rejected connection on client endpoint");
     });
     member.stop();
 }

@@ -128,7 +128,8 @@ pub fn is_scarce(pool: &Pool) -> bool {
     pool.used() > pool.limit() / 4
 }
 
-/// Whether so many clients are active that the process is about to be killed. It must then start no further work.
+/// Whether clients hold so much that the process is about to be killed. It must then start no further work. Both
+/// pools of a process tell.
 ///
 /// All other limits rest on estimates, and leave each client a minimum. This one rests on the measured memory.
 pub fn is_critical(pool: &Pool) -> bool {

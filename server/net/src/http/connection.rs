@@ -1,7 +1,7 @@
 //! Serves plain HTTP: HTTP/1.1 connections, and non-gRPC requests on HTTP/2 connections.
 //!
 //! Memory per connection is bounded. HTTP/1.1 holds one request's headers and one response. HTTP/2 holds [`PAGES_MAX`]
-//! pages, plus JSON gateway calls. Unused request bodies are discarded.
+//! pages, plus the JSON gateway calls that its account admits. Unused request bodies are discarded.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -22,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use trilith_rpc::pool::Pools;
+use trilith_rpc::status;
 
 use super::blocked_output::{BlockedOutput, ChargedSocket, TLS_UNSENT_BYTES_MAX};
 use super::half_close::{HalfClosable, HalfClose};
@@ -31,7 +32,7 @@ use crate::grpc::server::{
     Call, ClientGone, Diversion, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
 };
 use crate::input_turns::InputTurns;
-use crate::json_gateway::{DRAIN_TIMEOUT, RequestBody, ResponseBody};
+use crate::json_gateway::{self, DRAIN_TIMEOUT, RequestBody, ResponseBody};
 use crate::rope::Rope;
 use crate::tls::Stream;
 
@@ -168,10 +169,15 @@ impl Http2Handler {
 
     /// Starts a task for a request.
     fn respond(&self, request: PlainRequest) {
+        let Some(admission) = request.admit(self.client.purpose(&request.head)) else {
+            return refuse(request.respond);
+        };
+
         let PlainRequest { head, body, mut respond, .. } = request;
         let (client, permits) = (self.client.clone(), self.permits.clone());
         let (output, eviction) = BlockedOutput::new(self.pools, self.remote);
         tokio::task::spawn_local(async move {
+            let _admission = admission;
             let only_head = head.method == Method::HEAD;
             let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
             let mut body = RequestBody::Http2(body, len);
@@ -193,6 +199,19 @@ impl Http2Handler {
                 () = eviction => {}
             }
         });
+    }
+}
+
+/// Refuses a request for lack of memory. It starts no task, which would need memory too.
+fn refuse(mut respond: SendResponse<Rope>) {
+    let (head, body) = json_gateway::error_response(&status::TOO_MANY_REQUESTS).into_parts();
+    // Sending fails only if the client is gone.
+    let Ok(mut stream) = respond.send_response(Response::from_parts(head, ()), false) else { return };
+
+    // h2 would keep the body for as long as the client's window is full. Dropping the stream resets it instead.
+    stream.reserve_capacity(body.len());
+    if stream.capacity() >= body.len() {
+        let _ = stream.send_data(body.into(), true);
     }
 }
 

@@ -29,7 +29,7 @@ use http::{Method, Response, StatusCode};
 use trilith_process::profiles;
 use trilith_rpc::pool::Pool;
 
-use crate::grpc::server::{Diversion, Options, Routes, Stop};
+use crate::grpc::server::{Diversion, Options, Purpose, Routes, Stop};
 use crate::json_gateway::{self, Gateway, Memory, Pipes, RequestBody, ResponseBody, WebSocket};
 use crate::tls::Stream;
 use text::{Query, error, with_type};
@@ -211,6 +211,16 @@ impl Client {
     /// Whether a request is for a page rather than for the gateway or the v2 API.
     pub(crate) fn is_page(&self, head: &Parts) -> bool {
         (self.gateway.is_none() || json_gateway::path_of(head).is_none()) && self.v2_for(head).is_none()
+    }
+
+    pub(crate) fn purpose(&self, head: &Parts) -> Purpose {
+        if self.v2_for(head).is_some() {
+            let waits = Query::of(head).first("wait").is_some_and(|wait| wait != "false");
+            return if waits { Purpose::V2Watch } else { Purpose::V2Call };
+        }
+
+        let method = json_gateway::path_of(head).and_then(|path| trilith_json::method(&path));
+        method.map_or(Purpose::Page, |method| Purpose::Method(&method.path))
     }
 
     /// Whether the client must take this request to another server.

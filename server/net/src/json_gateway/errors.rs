@@ -16,7 +16,7 @@ pub(super) const NOT_FOUND: Status = Status::new(Code::NotFound, "Not Found");
 pub(super) const METHOD_NOT_ALLOWED: Status = Status::new(Code::Unimplemented, "Method Not Allowed");
 
 /// The response to a request that failed before any result.
-pub(super) fn response(status: &Status) -> Response<Bytes> {
+pub(crate) fn response(status: &Status) -> Response<Bytes> {
     let mut response = with_body(status, json(status).into());
     if status.code == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(&status.message)

@@ -30,6 +30,7 @@ use requests::Reader;
 use responses::{Forwarding, Responses};
 use transport::Channel;
 
+pub(crate) use errors::response as error_response;
 pub use memory::{Lasting, Memory};
 pub(crate) use request_body::{DRAIN_TIMEOUT, RequestBody};
 pub(crate) use responses::ResponseBody;

@@ -125,6 +125,14 @@ async fn a_new_request_does_not_wait_for_all_stalled_ones() {
     assert!(uploads.len() > 200, "{}", uploads.len());
 }
 
+#[tokio::test]
+async fn only_small_requests_are_read_while_the_process_is_about_to_be_killed() {
+    let pool = Pool::new(4 * JSON_BYTES_MAX);
+    trilith_rpc::lasting::set_critical(&pool, true);
+    assert!(reader(&pool).single(&mut put(1000, true).0).await.is_ok());
+    assert_eq!(reader(&pool).single(&mut put(10_000, true).0).await, Err(status::TOO_MANY_REQUESTS));
+}
+
 #[test]
 fn lasting_reservations_never_make_memory_short() {
     let pool = Pool::new(100);

@@ -8,10 +8,12 @@ use bytes::BytesMut;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 use trilith_rpc::holder::{FREE_BYTES, Holder};
+use trilith_rpc::lasting;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status, TOO_MANY_REQUESTS};
 
 use super::request_body::{DRAIN_TIMEOUT, RequestBody};
+use crate::input_turns::FREE_INPUT_BYTES;
 use crate::overload::{self, Grant, Progress};
 
 /// The received part of a body, or of one value of a stream.
@@ -73,6 +75,10 @@ impl<'a> Upload<'a> {
         announced: Option<usize>,
     ) -> Result<(), Status> {
         let (holder, held, len) = (self.holder, self.memory.bytes(), self.buffer.len() + chunk.len());
+        if len > FREE_INPUT_BYTES && lasting::is_critical(holder.budget()) {
+            return Err(TOO_MANY_REQUESTS);
+        }
+
         if len > held.max(FREE_BYTES) {
             let expected = announced.unwrap_or(2 * len).max(len);
             // Without a length, a grant covers only one step.

@@ -99,9 +99,12 @@ pub fn follow(limit: u64) {
     let uncharged = inelastic.saturating_sub(lasting_bytes());
     correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
 
-    // With fewer clients, the memory has another cause. No connection would be closed, so refusals might never end.
+    // Otherwise the memory has another cause, and refusals might never end.
     let has_many_clients = lasting_bytes() > POOLS.connections.limit() / 8 * 3;
-    lasting::set_critical(&POOLS.connections, has_many_clients && is_nearly_exhausted(limit, used));
+    let is_critical = (has_many_clients || POOLS.budget().is_short()) && is_nearly_exhausted(limit, used);
+    for pool in [&POOLS.connections, POOLS.budget()] {
+        lasting::set_critical(pool, is_critical);
+    }
 }
 
 fn is_nearly_exhausted(limit: usize, used: usize) -> bool {

@@ -1,11 +1,39 @@
 //! The requests on an HTTP/2 connection that are not gRPC calls.
+//!
+//! They count against their connection as its gRPC calls do. Nothing else limits how many a client has open.
+
+use std::rc::Rc;
 
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::request;
 
+use super::account::{Account, Admission};
+use super::class::{Class, lasting_bytes};
 use super::wire::{self, InvalidCall};
 use crate::rope::Rope;
+
+/// The memory of a request beyond that of a gRPC call: its larger task, and the client's end of the gateway's pipe.
+const REQUEST_BYTES: usize = 8 << 10;
+/// The memory of a request that stays open. The call behind it has a charge of its own.
+const LASTING_REQUEST_BYTES: usize = 12 << 10;
+
+/// What a request asks for, which decides how it is charged.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Purpose {
+    /// The gRPC method with this path, through the JSON gateway.
+    Method(&'static str),
+    /// A page such as `/health`.
+    Page,
+    V2Call,
+    V2Watch,
+}
+
+/// Keeps a request charged to its connection.
+#[derive(Debug)]
+pub(crate) struct PlainAdmission {
+    _admission: Admission,
+}
 
 /// An HTTP/2 request that is not a valid gRPC call.
 pub struct PlainRequest {
@@ -13,9 +41,34 @@ pub struct PlainRequest {
     pub(crate) body: RecvStream,
     pub(crate) respond: SendResponse<Rope>,
     pub(super) invalid: InvalidCall,
+    pub(super) account: Rc<Account>,
 }
 
 impl PlainRequest {
+    /// Charges the request to its connection. None if it must be refused.
+    pub(crate) fn admit(&self, purpose: Purpose) -> Option<PlainAdmission> {
+        let is_lasting = match purpose {
+            Purpose::Method(path) => lasting_bytes(path).is_some(),
+            Purpose::V2Watch => true,
+            Purpose::Page | Purpose::V2Call => false,
+        };
+        let is_urgent = match purpose {
+            Purpose::Method(path) => Class::of(path) == Class::Urgent,
+            Purpose::Page => true,
+            Purpose::V2Call | Purpose::V2Watch => false,
+        };
+
+        let path_bytes = self.head.uri.path_and_query().map_or(0, |path| path.as_str().len());
+        let head_bytes = path_bytes + self.head.headers.values().map(|value| value.len()).sum::<usize>();
+        let mut admission = match is_lasting {
+            true => self.account.admit_lasting(LASTING_REQUEST_BYTES + head_bytes, is_urgent)?,
+            false => self.account.admit(REQUEST_BYTES + head_bytes, is_urgent)?,
+        };
+        // A plain upload never waits for memory, so it is no reason for a long pause.
+        self.account.count_as_small(&mut admission);
+        Some(PlainAdmission { _admission: admission })
+    }
+
     /// Whether the content type is not gRPC's.
     pub(super) fn is_plain_http(&self) -> bool {
         !wire::is_grpc(&self.head.headers)

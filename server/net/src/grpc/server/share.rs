@@ -36,12 +36,12 @@ pub struct Portion {
 }
 
 impl Share {
-    /// With `turns_of`, a connection that holds nothing first waits for a stream turn of that budget.
+    /// A connection that holds nothing first waits for the `turn`.
     pub(super) async fn reserve(
         self: Rc<Share>,
         pool: &Arc<Pool>,
         bytes: usize,
-        turns_of: Option<&Pool>,
+        turn: Option<impl Future<Output = Reservation>>,
     ) -> Portion {
         let has_room = || {
             let held = self.held_bytes.get();
@@ -53,8 +53,8 @@ impl Share {
             // Other connections return their memory without a notification.
             let _ = timeout(CHECK_INTERVAL, self.has_shrunk.notified()).await;
         }
-        let turn = match turns_of.filter(|_| self.held_bytes.get() == 0) {
-            Some(budget) => Some(expiring(budget.reserve_stream_turn().await)),
+        let turn = match turn.filter(|_| self.held_bytes.get() == 0) {
+            Some(turn) => Some(expiring(turn.await)),
             None => None,
         };
         drop(first);
@@ -87,8 +87,10 @@ mod tests {
 
     use super::*;
 
+    const NO_TURN: Option<std::future::Pending<Reservation>> = None;
+
     fn take_all(share: &Rc<Share>, pool: &Arc<Pool>) -> Vec<Portion> {
-        std::iter::from_fn(|| Rc::clone(share).reserve(pool, 10, None).now_or_never()).collect()
+        std::iter::from_fn(|| Rc::clone(share).reserve(pool, 10, NO_TURN).now_or_never()).collect()
     }
 
     #[tokio::test]
@@ -105,12 +107,12 @@ mod tests {
         let share = Rc::<Share>::default();
         let first = take_all(&share, &pool);
 
-        let mut second = Box::pin(Rc::clone(&share).reserve(&pool, 10, None));
+        let mut second = Box::pin(Rc::clone(&share).reserve(&pool, 10, NO_TURN));
         assert!((&mut second).now_or_never().is_none());
         drop(first);
         let _second = second.now_or_never().expect("the connection has no other call");
 
-        let mut third = Box::pin(Rc::clone(&share).reserve(&pool, 10, None));
+        let mut third = Box::pin(Rc::clone(&share).reserve(&pool, 10, NO_TURN));
         assert!((&mut third).now_or_never().is_none());
         drop(others);
         third.await;

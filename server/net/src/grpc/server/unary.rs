@@ -20,7 +20,7 @@ use trilith_rpc::status::{self, Code, Status};
 use super::account::Account;
 use super::backlog::Backlog;
 use super::class::Class;
-use super::large_response::LargeResponse;
+use super::large_response::{EVICTED, LargeResponse};
 use super::tables::Slots;
 use super::{txn_size, wire};
 use crate::overload::{Progress, eviction};
@@ -177,7 +177,11 @@ async fn send_tracked(
     tokio::select! {
         biased;
         () = backlog.until(|held| held == 0) => account.sent_bytes.update(|sent| sent.wrapping_add(held_bytes)),
-        // The charge also stands for untracked responses, which only the end of the connection frees.
-        () = eviction(&account.responses, progress) => account.evicted.notify_one(),
+        () = eviction(&account.responses, progress) => match account.is_local.get() {
+            // The clients of the JSON gateway share its connections. Each stream there has one response.
+            true => stream.send_reset(EVICTED),
+            // The charge also stands for untracked responses, which only the end of the connection frees.
+            false => account.evicted.notify_one(),
+        },
     }
 }

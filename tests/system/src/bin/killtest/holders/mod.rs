@@ -7,6 +7,7 @@
 mod burst;
 mod fan_out;
 mod groups;
+mod multiplexed;
 mod observers;
 mod relayed;
 mod snapshots;
@@ -44,6 +45,9 @@ pub(crate) struct Args {
     /// Time limit for each group of clients, in seconds. It keeps what it has by then.
     #[arg(long, default_value_t = 60)]
     group_seconds: u64,
+    /// Runs only the round with this number, as when it has failed.
+    #[arg(long)]
+    round: Option<usize>,
 }
 
 enum Load {
@@ -61,6 +65,9 @@ enum Load {
     GatewayFanOut,
     ObserverLeak,
     Burst { uses_tls: bool },
+    MultiplexedLeak,
+    MultiplexedBurst,
+    ProxyJsonGets,
 }
 
 impl Load {
@@ -75,7 +82,7 @@ impl Load {
     /// A small member would refuse some loads before they could fill the proxy.
     fn member_limit(&self, limit_bytes: u64) -> u64 {
         match self {
-            Load::ProxyGets | Load::ProxyTokens | Load::ProxyPause => 8 * limit_bytes,
+            Load::ProxyGets | Load::ProxyJsonGets | Load::ProxyTokens | Load::ProxyPause => 8 * limit_bytes,
             _ => limit_bytes,
         }
     }
@@ -134,6 +141,18 @@ impl Load {
                 );
                 timeout(FIXED_ROUND_TIMEOUT, burst::put_at_once(target, args.memory_mib, *uses_tls)).await?
             }
+            Load::MultiplexedLeak => {
+                println!("    a leak in JSON over HTTP/2");
+                timeout(FIXED_ROUND_TIMEOUT, multiplexed::leak(target, args.memory_mib)).await?
+            }
+            Load::MultiplexedBurst => {
+                println!("    bursts in JSON over HTTP/2");
+                timeout(FIXED_ROUND_TIMEOUT, multiplexed::burst(target, args.memory_mib)).await?
+            }
+            Load::ProxyJsonGets => {
+                println!("    thousands of stalled gets in JSON through the proxy");
+                timeout(FIXED_ROUND_TIMEOUT, upstream::stall_json_gets(target, args.memory_mib)).await?
+            }
             Load::ProxyLeak => {
                 println!("    a leak through the proxy");
                 timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_proxy(target, args.memory_mib)).await?
@@ -160,11 +179,17 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::GatewayFanOut,
         Load::Burst { uses_tls: false },
         Load::Burst { uses_tls: true },
+        Load::MultiplexedLeak,
+        Load::MultiplexedBurst,
+        Load::ProxyJsonGets,
     ]);
 
     let mut failures = 0;
     for (round, load) in loads.iter().enumerate() {
         let io_threads = rng.pick(&[1, 4]);
+        if args.round.is_some_and(|only| only != round) {
+            continue;
+        }
         println!("  round {round}, with {io_threads} I/O threads:");
 
         let dir = cleared_path(dir, &format!("round-{round}"))?;
@@ -185,10 +210,11 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         }
     }
 
+    let rounds = args.round.map_or(loads.len(), |only| usize::from(only < loads.len()));
     if failures > 0 {
-        return Err(format!("{failures} of {} rounds failed", loads.len()).into());
+        return Err(format!("{failures} of {rounds} rounds failed").into());
     }
-    println!("killtest: {} rounds of holders under {} MiB", loads.len(), args.memory_mib);
+    println!("killtest: {rounds} rounds of holders under {} MiB", args.memory_mib);
     Ok(())
 }
 

@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Request;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::cgroup::Cgroup;
@@ -53,6 +55,13 @@ impl Dialer {
             false => Client::over(socket).await?,
         };
         Ok(client.with_token(&self.token))
+    }
+
+    /// For a client of another protocol.
+    pub(super) async fn socket_and_token(&self) -> Result<(TcpStream, String)> {
+        let socket = TcpStream::connect(self.plain).await?;
+        socket.set_nodelay(true)?;
+        Ok((socket, self.token.clone()))
     }
 }
 
@@ -105,6 +114,21 @@ impl Target {
         let mut connection = Http::new(self.dialer.plain);
         let response = connection.open(request.body(requests.into())?).await?;
         Ok((connection, response.into_body()))
+    }
+
+    /// The kernel takes little of the output for this client.
+    pub(super) async fn socket_to_proxy_with_small_buffer(&self) -> Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_recv_buffer_size(16 << 10)?;
+        Ok(socket.connect(self.proxy.address).await?)
+    }
+
+    /// A get in JSON, as an HTTP/1.1 request.
+    pub(super) fn json_get(&self, key: &str) -> String {
+        let json = format!(r#"{{"key":"{}"}}"#, BASE64_STANDARD.encode(key));
+        let headers =
+            format!("Host: x\r\nAuthorization: {}\r\nContent-Length: {}", self.dialer.token, json.len());
+        format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{json}")
     }
 
     pub(super) fn check_alive(&mut self) -> Result<()> {

@@ -1,6 +1,10 @@
 //! Loads that make the cluster send the proxy more than its memory holds.
 
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use trilith_proto::etcdserverpb::request_op::Request;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::Result;
@@ -14,10 +18,16 @@ const KEY: &str = "large";
 const VALUE_BYTES: usize = 100_000;
 const CALLS_PER_CLIENT: u64 = 100;
 const GETS_PER_MIB: u64 = 32;
+const JSON_CLIENTS_PER_MIB: u64 = 16;
 const PAUSED_RANGES_PER_MIB: u64 = 56;
 /// The proxy keeps an event of this size however little memory is free.
 const PAUSED_VALUE_BYTES: usize = 7000;
 const LARGE_PUT_BYTES: usize = 1_000_000;
+const JSON_VALUE_BYTES: usize = 500_000;
+/// A slow JSON client reads 10 KB a second, for ten seconds.
+const JSON_READ_BYTES: usize = 2500;
+const JSON_READ_INTERVAL: Duration = Duration::from_millis(250);
+const JSON_READS: usize = 40;
 
 fn put_request(key: &str, bytes: usize) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: vec![7; bytes].into(), ..Default::default() }
@@ -45,6 +55,35 @@ pub(super) async fn get_at_once(target: &Target, memory_mib: u64) -> Result<()> 
     }
     all_succeed(gets).await?;
     serve(bystander).await
+}
+
+/// Thousands of JSON clients get a large value at once, and read slowly. They may be refused or disconnected.
+pub(super) async fn stall_json_gets(target: &Target, memory_mib: u64) -> Result<()> {
+    put(&mut target.connect_through_proxy().await?, KEY, JSON_VALUE_BYTES).await?;
+
+    let mut buffer = [0; JSON_READ_BYTES];
+    let mut sockets = Vec::new();
+    for _ in 0..memory_mib * JSON_CLIENTS_PER_MIB {
+        let mut socket = target.socket_to_proxy_with_small_buffer().await?;
+        socket.write_all(target.json_get("absent").as_bytes()).await?;
+        let _response = socket.read(&mut buffer).await?;
+        sockets.push(socket);
+    }
+
+    for socket in &mut sockets {
+        let _ = socket.write_all(target.json_get(KEY).as_bytes()).await;
+    }
+    for _ in 0..JSON_READS {
+        sleep(JSON_READ_INTERVAL).await;
+        for socket in &sockets {
+            let _ = socket.try_read(&mut buffer);
+        }
+    }
+    drop(sockets);
+
+    // The proxy refuses calls until it has noticed that the clients are gone.
+    while serve(target.connect_through_proxy().await?).await.is_err() {}
+    Ok(())
 }
 
 async fn get(mut client: Client) -> Result<()> {

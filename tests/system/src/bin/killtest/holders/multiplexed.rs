@@ -1,0 +1,94 @@
+//! JSON clients that speak HTTP/2, as Go's and curl do over TLS. One connection can have any number of requests open.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use h2::RecvStream;
+use h2::client::SendRequest;
+use http::{Request, Response};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use trilith_system::Result;
+
+use super::target::Target;
+use super::{BYSTANDER_TIMEOUT, serve};
+
+/// Far more than fit.
+const LEAKED_WATCHES_PER_MIB: u64 = 80;
+const NEWCOMERS: usize = 50;
+const BURSTING_CLIENTS: usize = 50;
+const PUTS_PER_CLIENT_AND_MIB: u64 = 4;
+/// Small enough that an upload never waits for memory.
+const VALUE_BYTES: usize = 10_000;
+/// The unread events of leaked watches must not block the connection.
+const WINDOW_BYTES: u32 = 1 << 30;
+
+#[derive(Clone)]
+struct JsonClient {
+    requests: SendRequest<Bytes>,
+    token: String,
+}
+
+impl JsonClient {
+    async fn connect(target: &Target) -> Result<JsonClient> {
+        let (socket, token) = target.dialer.socket_and_token().await?;
+        let mut builder = h2::client::Builder::new();
+        let (requests, connection) =
+            builder.initial_connection_window_size(WINDOW_BYTES).handshake(socket).await?;
+        tokio::spawn(connection);
+        Ok(JsonClient { requests, token })
+    }
+
+    async fn post(&self, method: &str, json: Bytes) -> Result<Response<RecvStream>> {
+        let request =
+            Request::post(format!("http://localhost/v3/{method}")).header("authorization", &self.token);
+        let (response, mut upload) =
+            self.requests.clone().ready().await?.send_request(request.body(())?, false)?;
+        upload.send_data(json, true)?;
+        Ok(response.await?)
+    }
+}
+
+/// One client leaks watches, whether or not it is refused. Its other calls go on, and new clients are served.
+pub(super) async fn leak(target: &Target, memory_mib: u64) -> Result<()> {
+    let client = JsonClient::connect(target).await?;
+    let mut leaked = Vec::new();
+    for _ in 0..memory_mib * LEAKED_WATCHES_PER_MIB {
+        let response = client.post("watch", r#"{"create_request":{"key":"aw=="}}"#.into()).await?;
+        if response.status().is_success() {
+            leaked.push(response);
+        }
+    }
+
+    let response = client.post("kv/range", r#"{"key":"aw=="}"#.into()).await?;
+    if !response.status().is_success() {
+        return Err(format!("a get after {} watches: {response:?}", leaked.len()).into());
+    }
+
+    let mut newcomers = Vec::new();
+    for _ in 0..NEWCOMERS {
+        let newcomer = target.dialer.connect(false).await?;
+        timeout(BYSTANDER_TIMEOUT, serve(newcomer.clone())).await??;
+        newcomers.push(newcomer);
+    }
+    Ok(())
+}
+
+/// A few clients each send a thousand puts at once. Those may be refused.
+pub(super) async fn burst(target: &Target, memory_mib: u64) -> Result<()> {
+    let value = BASE64_STANDARD.encode([0; VALUE_BYTES]);
+    let put = Bytes::from(format!(r#"{{"key":"aw==","value":"{value}"}}"#));
+    let mut bursts = JoinSet::new();
+    for _ in 0..BURSTING_CLIENTS {
+        let client = JsonClient::connect(target).await?;
+        let put = put.clone();
+        bursts.spawn(async move {
+            let post = async |_| client.post("kv/put", put.clone()).await.is_ok();
+            join_all((0..memory_mib * PUTS_PER_CLIENT_AND_MIB).map(post)).await;
+        });
+    }
+
+    bursts.join_all().await;
+    serve(target.dialer.connect(false).await?).await
+}

@@ -4,97 +4,123 @@
 //! the last failure answers for a time that grows with the outage. A single failure delays nothing. A peer that
 //! returns dials this member, and so needs no lookup here to take part in an election.
 //!
-//! A lookup can take longer than any dial may, as when the first name server is down. So all dials to a host share one
-//! lookup, and its addresses stay valid for as long as it has taken.
+//! A lookup can take longer than any dial may, as when the first name server is down. So all callers share one lookup
+//! of a host, and it goes on when they give up. While it is slow, they get the addresses that the previous one has
+//! found (RFC 8767).
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The longest time for which a failure replaces further lookups.
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// An outage is forgotten if no caller has repeated its lookup this long after the backoff.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
+/// How long a caller waits for a lookup before it takes the previous addresses. The shortest dial may take a second.
+const FRESH_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Older addresses are not used. The TCP gateway tries a failed endpoint again after a minute.
+const STALE_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// The addresses of a host.
+/// The outcome of a lookup. The addresses have no port.
+type Resolution = Result<Vec<SocketAddr>, String>;
+
+/// The addresses of a host that is to be dialed.
 pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
 
-    let resolve = |host: &str| Ok((host, 0).to_socket_addrs()?.collect());
-    let mut addresses = join_lookup(host, resolve)?.finish().await?;
+    outages().begin_lookup(host, Instant::now())?;
+    let mut addresses = look_up(host, resolve).await.map_err(io::Error::other)?;
     for address in &mut addresses {
         address.set_port(port);
     }
     Ok(addresses)
 }
 
-/// A lookup that runs on its own thread, or has ended.
-#[derive(Clone)]
-struct Lookup(watch::Receiver<Option<Resolution>>);
-
-struct Resolution {
-    addresses: Result<Vec<SocketAddr>, String>,
-    valid_until: Instant,
+/// Whether a name resolves to an address. No backoff applies: the name of a peer that connects may just have appeared.
+pub(crate) async fn has_address(host: &str, address: IpAddr) -> bool {
+    let found = look_up(host, resolve).await.unwrap_or_default();
+    found.iter().any(|found| found.ip().to_canonical() == address)
 }
 
-impl Lookup {
-    fn start(
-        host: String,
-        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    ) -> Lookup {
-        let (publish, resolution) = watch::channel(None);
-        let began = Instant::now();
-        tokio::task::spawn_blocking(move || {
-            let found = resolve(&host);
-            let ended = Instant::now();
-            outages().end_lookup(&host, ended, found.as_ref().err());
-
-            let valid_until = if found.is_ok() { ended + (ended - began) } else { ended };
-            let addresses = found.map_err(|error| error.to_string());
-            publish.send_replace(Some(Resolution { addresses, valid_until }));
-        });
-        Lookup(resolution)
-    }
-
-    fn is_current(&self, now: Instant) -> bool {
-        match &*self.0.borrow() {
-            Some(resolution) => now < resolution.valid_until,
-            // A runtime that shuts down drops the lookups that it has not begun.
-            None => self.0.has_changed().is_ok(),
-        }
-    }
-
-    async fn finish(mut self) -> io::Result<Vec<SocketAddr>> {
-        let resolution = self.0.wait_for(Option::is_some).await.map_err(io::Error::other)?;
-        let resolution = resolution.as_ref().expect("the wait has ended with a resolution");
-        resolution.addresses.clone().map_err(io::Error::other)
-    }
+fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
+    Ok((host, 0).to_socket_addrs()?.collect())
 }
 
-/// Returns the current lookup of a host, or starts one. Fails during a backoff.
-fn join_lookup(
+/// Joins the running lookup of a host, or starts one with `resolve`.
+async fn look_up(
     host: &str,
     resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-) -> io::Result<Lookup> {
-    static LOOKUPS: Mutex<BTreeMap<String, Lookup>> = Mutex::new(BTreeMap::new());
-    let mut lookups = LOOKUPS.lock().unwrap_or_else(PoisonError::into_inner);
-    let now = Instant::now();
-    lookups.retain(|_, lookup| lookup.is_current(now));
-    if let Some(lookup) = lookups.get(host) {
-        return Ok(lookup.clone());
+) -> Resolution {
+    let mut lookup = hosts().join_lookup(host, resolve);
+    let mut fresh = pin!(async {
+        let resolution = lookup.wait_for(Option::is_some).await.map_err(|error| error.to_string())?;
+        resolution.clone().expect("the wait has ended with a resolution")
+    });
+    if let Ok(resolution) = timeout(FRESH_WAIT_MAX, &mut fresh).await {
+        return resolution;
     }
 
-    outages().begin_lookup(host, now)?;
-    let lookup = Lookup::start(host.to_owned(), resolve);
-    lookups.insert(host.to_owned(), lookup.clone());
-    Ok(lookup)
+    let stale = hosts().found.get(host).map(|(addresses, _)| addresses.clone());
+    match stale {
+        Some(addresses) => Ok(addresses),
+        None => fresh.await,
+    }
+}
+
+fn hosts() -> MutexGuard<'static, Hosts> {
+    static HOSTS: Mutex<Hosts> = Mutex::new(Hosts { running: BTreeMap::new(), found: BTreeMap::new() });
+    HOSTS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+struct Hosts {
+    /// Each lookup keeps a thread until the resolver gives up.
+    running: BTreeMap<String, watch::Receiver<Option<Resolution>>>,
+    /// The hosts whose last lookup has succeeded, with the time of that.
+    found: BTreeMap<String, (Vec<SocketAddr>, Instant)>,
+}
+
+impl Hosts {
+    fn join_lookup(
+        &mut self,
+        host: &str,
+        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    ) -> watch::Receiver<Option<Resolution>> {
+        // A runtime that shuts down drops the lookups that it has not begun.
+        self.running.retain(|_, lookup| lookup.has_changed().is_ok());
+        self.found.retain(|_, (_, found_at)| found_at.elapsed() < STALE_AGE_MAX);
+        if let Some(lookup) = self.running.get(host) {
+            return lookup.clone();
+        }
+
+        let (publish, lookup) = watch::channel(None);
+        let host = host.to_owned();
+        self.running.insert(host.clone(), lookup.clone());
+        tokio::task::spawn_blocking(move || {
+            let found = resolve(&host);
+            outages().end_lookup(&host, Instant::now(), found.as_ref().err());
+
+            let resolution = found.map_err(|error| error.to_string());
+            hosts().end_lookup(host, &resolution);
+            publish.send_replace(Some(resolution));
+        });
+        lookup
+    }
+
+    fn end_lookup(&mut self, host: String, resolution: &Resolution) {
+        self.running.remove(&host);
+        match resolution {
+            Ok(addresses) => self.found.insert(host, (addresses.clone(), Instant::now())),
+            Err(_) => self.found.remove(&host),
+        };
+    }
 }
 
 fn outages() -> MutexGuard<'static, Outages> {
@@ -121,6 +147,7 @@ impl Outages {
             return Err(io::Error::other(outage.error.clone()));
         }
 
+        // Set before the lookup, so that it also holds if the lookup is slow.
         outage.retry_at = now + ((now - outage.began) / 2).min(BACKOFF_MAX);
         Ok(())
     }
@@ -139,28 +166,32 @@ impl Outages {
 mod tests {
     use super::*;
 
+    fn address(last_byte: u8) -> Vec<SocketAddr> {
+        vec![SocketAddr::from(([192, 0, 2, last_byte], 0))]
+    }
+
     #[tokio::test]
     async fn a_lookup_that_outlasts_its_dial_serves_later_ones() {
-        const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-        let address = SocketAddr::from(([192, 0, 2, 1], 0));
         let (respond, response) = std::sync::mpsc::channel();
-        let first = join_lookup("slow.test", move |_| Ok(response.recv().unwrap())).unwrap();
-        assert!(tokio::time::timeout(DIAL_TIMEOUT, first.finish()).await.is_err());
+        let first = look_up("slow.test", move |_| Ok(response.recv().unwrap()));
+        assert!(timeout(2 * FRESH_WAIT_MAX, first).await.is_err());
 
-        let join = || join_lookup("slow.test", |_| panic!("a second lookup")).unwrap();
-        let during = join();
-        respond.send(vec![address]).unwrap();
-        assert_eq!(during.finish().await.unwrap(), [address]);
-        assert_eq!(join().finish().await.unwrap(), [address]);
+        let second = look_up("slow.test", |_| panic!("a second lookup"));
+        let (second, ()) = tokio::join!(biased; second, async { respond.send(address(1)).unwrap() });
+        assert_eq!(second, Ok(address(1)));
+
+        let (respond, response) = std::sync::mpsc::channel();
+        assert_eq!(look_up("slow.test", move |_| Ok(response.recv().unwrap())).await, Ok(address(1)));
+        respond.send(address(2)).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_addresses_of_a_fast_lookup_are_not_kept() {
+    async fn a_fast_lookup_replaces_the_previous_addresses() {
         for last_byte in [1, 2] {
-            let address = SocketAddr::from(([192, 0, 2, last_byte], 0));
-            let lookup = join_lookup("fast.test", move |_| Ok(vec![address])).unwrap();
-            assert_eq!(lookup.finish().await.unwrap(), [address]);
+            assert_eq!(look_up("fast.test", move |_| Ok(address(last_byte))).await, Ok(address(last_byte)));
         }
+        assert_eq!(look_up("fast.test", |_| Err(io::Error::other("gone"))).await, Err("gone".to_owned()));
+        assert!(!hosts().found.contains_key("fast.test"));
     }
 
     #[test]

@@ -13,13 +13,37 @@ use crate::lookup;
 /// How long an attempt may take before the next one starts in parallel. RFC 8305 recommends this value.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
+/// How long after a name has begun to resolve its dials may still fail.
+pub const LOOKUP_BACKOFF_MAX: Duration = lookup::BACKOFF_MAX;
+
 /// Connects to the first address of a host that accepts. `from` is the source address. The caller limits the time.
 ///
 /// # Errors
 /// The name has no address, or all have failed. The error is that of the last one.
 pub async fn connect((host, port): (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
-    let is_reachable = |to: &SocketAddr| from.is_none_or(|from| from.is_ipv4() == to.is_ipv4());
-    let addresses = lookup::addresses(host, port).await?.into_iter().filter(is_reachable).collect();
+    connect_to_any(host, lookup::addresses(host, port).await?, from).await
+}
+
+/// Like [`connect`], for a caller that does not try again soon. The `limit` begins after the lookup.
+///
+/// # Errors
+/// As for [`connect`], or the time is up.
+pub async fn connect_within((host, port): (&str, u16), limit: Duration) -> io::Result<TcpStream> {
+    let addresses = lookup::addresses(host, port).await?;
+    timeout(limit, connect_to_any(host, addresses, None)).await?
+}
+
+/// Waits for the lookup of a host. A slow name server then delays a dial to it by half a second at most.
+pub async fn look_up_ahead(host: &str) {
+    let _ = lookup::addresses(host, 0).await;
+}
+
+async fn connect_to_any(
+    host: &str,
+    mut addresses: Vec<SocketAddr>,
+    from: Option<IpAddr>,
+) -> io::Result<TcpStream> {
+    addresses.retain(|to| from.is_none_or(|from| from.is_ipv4() == to.is_ipv4()));
 
     race(addresses, |to| connect_to(to, from)).await.unwrap_or_else(|| {
         let source = from.map_or_else(|| "this machine".to_owned(), |from| from.to_string());

@@ -2,10 +2,17 @@
 //!
 //! A certificate without IP addresses and DNS names matches every address. DNS lookups run on blocking threads.
 
+use std::future::ready;
 use std::net::IpAddr;
+use std::pin::pin;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::timeout;
 use trilith_dns::Resolver;
 use trilith_tls::CertificateInfo;
+
+use crate::lookup;
+use crate::tcp::HEAD_START;
 
 /// Checks a certificate against an address. The error explains the mismatch.
 pub(super) async fn check(info: &CertificateInfo, from: IpAddr) -> Result<(), String> {
@@ -23,24 +30,42 @@ pub(super) async fn check(info: &CertificateInfo, from: IpAddr) -> Result<(), St
     }
 
     let own = names.iter().map(|name| name.to_ascii_lowercase()).collect::<Vec<_>>();
-    let found = tokio::task::spawn_blocking(move || is_one_of(from, &own, &Resolver::system())).await;
-    match found {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(format!("tls: {:?} does not match any of DNSNames {names:?}", from.to_string())),
-        Err(error) => Err(error.to_string()),
+    let has_address = move |name: String| async move { lookup::has_address(&name, from).await };
+    let reverse_lookup = async {
+        let found = tokio::task::spawn_blocking(move || Resolver::system().names(from)).await;
+        found.ok().and_then(Result::ok).unwrap_or_default()
+    };
+    match is_one_of(&own, has_address, reverse_lookup).await {
+        true => Ok(()),
+        false => Err(format!("tls: {:?} does not match any of DNSNames {names:?}", from.to_string())),
     }
 }
 
-/// Whether a non-wildcard name resolves to the address, or a reverse lookup matches one of the names. All reverse
-/// names count: a Kubernetes pod has one per service.
-fn is_one_of(from: IpAddr, names: &[String], resolver: &Resolver) -> bool {
-    let has_address = |name: &String| {
-        resolver.addresses(name).is_ok_and(|found| found.iter().any(|ip| ip.to_canonical() == from))
-    };
-    if names.iter().filter(|name| !name.starts_with("*.")).any(has_address) {
-        return true;
+/// Whether a non-wildcard name resolves to the address, or a reverse lookup matches one of the names.
+async fn is_one_of<F: Future<Output = bool>>(
+    names: &[String],
+    has_address: impl Fn(String) -> F,
+    reverse_lookup: impl Future<Output = Vec<String>>,
+) -> bool {
+    let lookups = FuturesUnordered::new();
+    for name in names.iter().filter(|name| !name.starts_with("*.")) {
+        lookups.push(has_address(name.clone()));
     }
+    let mut by_address = pin!(lookups.any(ready));
+    let mut by_name = pin!(async { has_match(names, &reverse_lookup.await) });
 
+    // A name that is slow to fail must not use up the time of the handshake.
+    match timeout(HEAD_START, &mut by_address).await {
+        Ok(is_found) => is_found || by_name.await,
+        Err(_) => tokio::select! {
+            is_found = &mut by_address => is_found || by_name.await,
+            is_found = &mut by_name => is_found || by_address.await,
+        },
+    }
+}
+
+/// All reverse names count: a Kubernetes pod has one per service.
+fn has_match(names: &[String], reverse_names: &[String]) -> bool {
     let fits = |found: &String| {
         names.iter().any(|name| {
             match name.strip_prefix('*').filter(|end| end.starts_with('.') && end.len() > 1) {
@@ -49,7 +74,7 @@ fn is_one_of(from: IpAddr, names: &[String], resolver: &Resolver) -> bool {
             }
         })
     };
-    resolver.names(from).is_ok_and(|found| found.iter().any(fits))
+    reverse_names.iter().any(fits)
 }
 
 #[cfg(test)]
@@ -87,8 +112,8 @@ mod tests {
     }
 
     /// A pod has a name for each service, in any order.
-    #[test]
-    fn all_names_of_an_address_count() {
+    #[tokio::test]
+    async fn all_names_of_an_address_count() {
         let name = |name: &str| ("4.3.2.10.in-addr.arpa".to_owned(), Record::Name(name.to_owned()));
         let address = |name: &str, ip: &str| (name.to_owned(), Record::Address(ip.parse().unwrap()));
         let server = serve(vec![
@@ -99,17 +124,30 @@ mod tests {
         ]);
         let resolver = Resolver::with_servers(vec![server]);
         let from = "10.2.3.4".parse().unwrap();
-        let fits = |name: &str| is_one_of(from, &[name.to_owned()], &resolver);
+        let has_address =
+            |name: String| ready(resolver.addresses(&name).is_ok_and(|found| found.contains(&from)));
+        let fits = async |name: &str| {
+            is_one_of(&[name.to_owned()], &has_address, async { resolver.names(from).unwrap() }).await
+        };
         for good in [
             "*.etcd.default.svc",
             "*.etcd-client.default.svc",
             "etcd-0.etcd.default.svc",
             "by-address.example",
         ] {
-            assert!(fits(good), "{good}");
+            assert!(fits(good).await, "{good}");
         }
         for bad in ["*.other.default.svc", "*.tcd.default.svc", "*tcd.default.svc", "*.", "other.example"] {
-            assert!(!fits(bad), "{bad}");
+            assert!(!fits(bad).await, "{bad}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_whose_lookup_hangs_hides_no_other() {
+        let has_address = async |name: String| name == "own.example" || std::future::pending().await;
+        for other in ["own.example", "*.etcd.svc"] {
+            let names = ["silent.example".to_owned(), other.to_owned()];
+            assert!(is_one_of(&names, &has_address, ready(vec!["m1.etcd.svc".to_owned()])).await);
         }
     }
 }

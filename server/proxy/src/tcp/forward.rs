@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
-use tokio::time::{interval, timeout};
+use tokio::time::interval;
 use trilith_dns::Srv;
 use trilith_net::tcp;
 
@@ -43,7 +43,7 @@ impl Remote {
     }
 
     async fn dial(&self) -> io::Result<TcpStream> {
-        timeout(DIAL_TIMEOUT, tcp::connect((&self.srv.target, self.srv.port), None)).await?
+        tcp::connect_within((&self.srv.target, self.srv.port), DIAL_TIMEOUT).await
     }
 }
 

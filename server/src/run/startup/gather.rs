@@ -105,7 +105,9 @@ impl Startup<'_> {
     async fn gather_for_joiner(&mut self, local: &Local, peers: &mut Peers) -> Result<(), String> {
         if decide(&self.flags, local, peers).action == Action::Found {
             if let Some(options) = self.config.join.as_ref().filter(|_| peers.first_view().is_none()) {
-                peers.later_member = later_members::find(&options.service, self.listener, self.limit()).await;
+                let own_urls = &self.config.advertise_peer_urls;
+                peers.later_member =
+                    later_members::find(&options.service, self.listener, own_urls, self.limit()).await;
             }
             if peers.later_member.is_none() {
                 return Ok(());

@@ -1,11 +1,15 @@
 //! `--trilith-bootstrap`: looks for members that have joined later. They may have data although no founder has.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+use trilith_net::tcp;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status;
+use trilith_rpc::url::Url;
 
 use crate::config::discovery::Service;
 use crate::discovery;
@@ -13,7 +17,20 @@ use crate::peer::Listener;
 
 /// Waits for a sign of a member with data, and describes it. One that serves answers at its join URL. One that waits
 /// for a quorum does not, but it keeps dialing this member.
-pub(super) async fn find(service: &Service, listener: &Listener, limit: Duration) -> Option<String> {
+pub(super) async fn find(
+    service: &Service,
+    listener: &Listener,
+    own_peer_urls: &[Url],
+    limit: Duration,
+) -> Option<String> {
+    // Silence counts only from the time when the probes can be sent.
+    let names: Vec<_> = service.endpoints.iter().filter_map(|endpoint| host_name(endpoint)).collect();
+    join_all(names.iter().map(|name| tcp::look_up_ahead(name))).await;
+
+    // This member's name may have been missing until now, as a pod's is.
+    let is_dialed_by_name = own_peer_urls.iter().any(|url| host_name(&url.address).is_some());
+    let dial_delay = if is_dialed_by_name { tcp::LOOKUP_BACKOFF_MAX } else { Duration::ZERO };
+
     let mut probes = JoinSet::new();
     for endpoint in &service.endpoints {
         // A login would need a quorum.
@@ -33,8 +50,15 @@ pub(super) async fn find(service: &Service, listener: &Listener, limit: Duration
     tokio::select! {
         Some(endpoint) = first_serving => Some(format!("{endpoint} serves an existing one")),
         () = listener.dialed_by_a_member() => Some("a member of an existing one dials this member".to_owned()),
-        () = sleep(limit) => None,
+        () = sleep(limit + dial_delay) => None,
     }
+}
+
+/// The host of a URL or address, if it needs a lookup.
+fn host_name(url: &str) -> Option<String> {
+    let url = Url::parse(url).or_else(|_| Url::parse(&format!("http://{url}"))).ok()?;
+    let (host, _) = url.host_port()?;
+    (host != "localhost" && host.parse::<IpAddr>().is_err()).then(|| host.to_owned())
 }
 
 async fn is_serving(service: &Service) -> bool {

@@ -33,6 +33,8 @@ pub(super) async fn respond(
     if keys.len() < WHOLE_KEYS_MAX && keys.iter().map(Bytes::len).sum::<usize>() < WHOLE_BYTES_MAX {
         return Ok(Response::of(&LeaseTimeToLiveResponse { keys, ..response }).into());
     }
+    // Thousands of calls may wait for their turn below.
+    drop(keys);
 
     blocking::read(runtime, move || {
         let (keys, mut extent) = (LeaseKeys { root, lease, next: Vec::new() }, Extent::default());

@@ -83,17 +83,24 @@ pub(crate) fn body(mut json: String, session: Session) -> Payload {
     // A body that ends before its length aborts the response.
     tokio::task::spawn_local(async move {
         let _memory = memory;
-        send(&chunks, json.as_bytes(), &holder).await
+        // Copies let an eviction free the body, whatever the connection still holds.
+        send(&chunks, json.as_bytes(), Bytes::copy_from_slice, &holder).await
     });
     Payload::Parts { parts, left }
 }
 
-/// Sends bytes that the caller has charged. Returns None if the client is gone, or has stalled and is evicted.
-pub(crate) async fn send(chunks: &Chunks, bytes: &[u8], holder: &Holder) -> Option<()> {
+/// Sends bytes that the caller has charged. `to_chunk` copies or shares each part of them. Returns None if the client
+/// is gone, or has stalled and is evicted.
+pub(crate) async fn send(
+    chunks: &Chunks,
+    bytes: &[u8],
+    to_chunk: impl Fn(&[u8]) -> Bytes,
+    holder: &Holder,
+) -> Option<()> {
     let sent = Cell::new(0);
     let sending = async {
         for chunk in bytes.chunks(FREE_BYTES) {
-            chunks.reserve().await.ok()?.send(Ok(Bytes::copy_from_slice(chunk)));
+            chunks.reserve().await.ok()?.send(Ok(to_chunk(chunk)));
             sent.update(|sent| sent + chunk.len());
         }
         Some(())

@@ -26,6 +26,8 @@ pub const FREE_BYTES: usize = holder::FREE_BYTES;
 pub(super) const PREFIX: &str = "/v2/";
 /// How much larger a form may be than its values: an escape takes three bytes.
 const FORM_SIZE_FACTOR: usize = 3;
+/// A small write has no other charge for its value, the previous value, its transaction and its response.
+const SMALL_BODY_COPIES: usize = 5;
 
 /// A future that stays on its thread.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
@@ -56,10 +58,11 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    /// Reads a body. A large one keeps its reservation until it is dropped.
+    /// Reads a body. It keeps its reservation until it is dropped.
     pub(super) async fn read(&self, body: &mut RequestBody) -> Result<Bytes, Status> {
         let bytes_max = self.options.receive_limit.saturating_mul(FORM_SIZE_FACTOR);
-        let (bytes, reservation) = Upload::new(self.memory.holder()).whole(body, bytes_max).await?;
+        let (bytes, mut reservation) = Upload::new(self.memory.holder()).whole(body, bytes_max).await?;
+        reservation.resize(reservation.bytes().max(SMALL_BODY_COPIES * bytes.len().min(FREE_BYTES)));
         Ok(guarded(bytes, reservation))
     }
 }

@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use http::{Response, StatusCode};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -29,7 +30,7 @@ use crate::response::{self, Chunks};
 use crate::session::Session;
 use crate::stored::{Interest, NEXT_EVENT_METHOD, NextEventRequest};
 use crate::txn::{self, Keys};
-use topic::{SHORT_REPLAY_REVISIONS, Topic};
+use topic::{Notice, SHORT_REPLAY_REVISIONS, Topic};
 
 /// The feeds of a process.
 pub(crate) type Feeds = Registry<Topic>;
@@ -118,6 +119,15 @@ async fn cleared(session: &mut Session, request: &Request, start_revision: i64) 
     }
 }
 
+/// Keeps an event, and its charge, until the connection has written it.
+struct SharedJson(Arc<Notice>);
+
+impl AsRef<[u8]> for SharedJson {
+    fn as_ref(&self) -> &[u8] {
+        self.0.json.as_bytes()
+    }
+}
+
 /// A waiting client.
 struct Waiter {
     feeds: Arc<Feeds>,
@@ -179,7 +189,9 @@ impl Waiter {
                     drop(reader);
                     assert!(notice.index >= since, "a client gets no event twice");
                     let holder = self.session.client.memory.holder();
-                    response::send(chunks, notice.json.as_bytes(), holder).await?;
+                    // One event can wake thousands of clients, so none gets a copy.
+                    let json = Bytes::from_owner(SharedJson(Arc::clone(&notice)));
+                    response::send(chunks, &json, |part| json.slice_ref(part), holder).await?;
                     if !stream {
                         return Some(());
                     }

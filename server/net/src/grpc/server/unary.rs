@@ -12,6 +12,7 @@ use std::task::Poll;
 
 use h2::SendStream;
 use h2::server::SendResponse;
+use trilith_rpc::lasting;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::scope::Scope;
@@ -119,11 +120,12 @@ impl Execution {
     /// known before it is applied.
     pub(super) fn check(&self, account: &Account, response: &Response) -> Result<(), Status> {
         let budget = account.responses.budget();
+        let is_overdrawn = budget.used() / 3 > budget.limit() / 2 || lasting::is_critical(budget);
         let must_drop = self.scope.has_written
             && response.0.len() > KEPT_RESPONSE_BYTES_MAX
             && self.memory.is_none()
-            && account.responses.is_over()
-            && budget.used() / 3 > budget.limit() / 2;
+            && !account.responses.has_room(response.0.len())
+            && is_overdrawn;
         if must_drop { Err(RESPONSE_DROPPED) } else { Ok(()) }
     }
 
@@ -183,5 +185,28 @@ async fn send_tracked(
             // The charge also stands for untracked responses, which only the end of the connection frees.
             false => account.evicted.notify_one(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_rpc::pool::Pools;
+
+    use super::*;
+
+    #[test]
+    fn an_overdrawn_budget_drops_even_the_first_large_response_to_a_write() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let mut execution = Execution::new(&account);
+        execution.scope.has_written = true;
+        let check = |bytes| execution.check(&account, &Response(vec![0; bytes].into()));
+
+        let _full = pools.budget().charge(pools.budget().limit());
+        assert_eq!(check(1_000_000), Ok(()));
+
+        let _overdraft = pools.budget().charge(pools.budget().limit());
+        assert_eq!(check(1_000_000), Err(RESPONSE_DROPPED));
+        assert_eq!(check(10_000), Ok(()));
     }
 }

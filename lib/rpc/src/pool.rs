@@ -61,7 +61,12 @@ impl Pools {
     pub fn fit(&self, limit: usize, usable: usize) {
         // With its overdraft, this leaves room for the program, and for the smallest budget and cache.
         self.connections.set_limit(limit / 16 * 11);
-        self.budget().set_limit(usable / 16 * 5);
+        self.budget().set_limit(Pools::budget_limit(usable));
+    }
+
+    /// The size of the budget for `usable` bytes.
+    pub fn budget_limit(usable: usize) -> usize {
+        usable / 16 * 5
     }
 
     /// The memory to leave to the budget for `usable` bytes, including its overdraft and the allocator's waste.

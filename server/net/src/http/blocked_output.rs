@@ -27,34 +27,52 @@ const BLOCKED_BUDGET_BYTES: usize = 32 << 10;
 pub(super) struct BlockedOutput {
     memory: Reservation,
     unread: Arc<StreamOutput>,
+    is_blocked: bool,
+    /// The rest of the response has a charge of its own, and no buffers fill behind it.
+    pub(super) is_last_part: bool,
 }
 
 impl BlockedOutput {
-    /// Also returns a future that completes when the response must end, because others need its memory.
+    /// For an HTTP/1.1 connection. Also returns a future that completes when it must end, because others need its
+    /// memory.
     pub(super) fn new(
         pools: &Pools,
         remote: Option<SocketAddr>,
     ) -> (BlockedOutput, impl Future<Output = ()>) {
         let holder = LastingHolder::new(&pools.connections, remote);
-        let unread = Arc::<StreamOutput>::default();
-        let output = BlockedOutput { memory: holder.charge_overhead(0), unread: Arc::clone(&unread) };
-
+        let (output, stalled) = BlockedOutput::of_holder(holder.charge_overhead(0), pools, remote);
         let eviction = async move {
             tokio::select! {
                 biased;
                 () = holder.eviction() => {}
-                () = unread.eviction(pools.budget()) => log_eviction(remote, "events"),
+                () = stalled => {}
             }
         };
         (output, eviction)
     }
 
+    /// Like [`BlockedOutput::new`], for one response on an HTTP/2 connection. `memory` is an empty charge to that.
+    pub(super) fn of_holder(
+        memory: Reservation,
+        pools: &Pools,
+        remote: Option<SocketAddr>,
+    ) -> (BlockedOutput, impl Future<Output = ()>) {
+        let unread = Arc::<StreamOutput>::default();
+        let output =
+            BlockedOutput { memory, unread: Arc::clone(&unread), is_blocked: false, is_last_part: false };
+        let stalled = async move {
+            unread.eviction(pools.budget()).await;
+            log_eviction(remote, "events");
+        };
+        (output, stalled)
+    }
+
     /// Passes on the result of an attempt to write, and charges the holder while it is pending.
     pub(super) fn observe<T>(&mut self, written: Poll<T>) -> Poll<T> {
-        let was_blocked = self.memory.bytes() > 0;
-        match (was_blocked, written.is_pending()) {
+        let was_blocked = std::mem::replace(&mut self.is_blocked, written.is_pending());
+        match (was_blocked, self.is_blocked) {
             (false, true) => {
-                self.memory.resize(BLOCKED_BYTES);
+                self.memory.resize(if self.is_last_part { 0 } else { BLOCKED_BYTES });
                 self.unread.add(BLOCKED_BUDGET_BYTES);
             }
             (true, false) => {

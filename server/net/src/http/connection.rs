@@ -9,6 +9,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -19,8 +20,9 @@ use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
+use trilith_rpc::holder::FREE_BYTES;
 use trilith_rpc::pool::Pools;
 use trilith_rpc::status;
 
@@ -29,11 +31,12 @@ use super::half_close::{HalfClosable, HalfClose};
 use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
-    Call, ClientGone, Diversion, IdleTimer, Options, PlainHttp, PlainRequest, Routes, Stop, no_such_method,
+    Call, ClientGone, Diversion, IdleTimer, Options, PlainAdmission, PlainHttp, PlainRequest, Routes, Stop,
+    no_such_method,
 };
 use crate::input_turns::InputTurns;
 use crate::json_gateway::{self, DRAIN_TIMEOUT, RequestBody, ResponseBody};
-use crate::rope::Rope;
+use crate::rope::{Rope, guarded};
 use crate::tls::Stream;
 
 /// Buffer size per connection, which also limits the request headers.
@@ -47,6 +50,8 @@ const READ_BYTES_MAX: u64 = (8 << 10) - 1;
 const BODY_BYTES_MAX: usize = 256 << 10;
 /// Concurrent page requests per HTTP/2 connection. Further ones wait.
 const PAGES_MAX: usize = 4;
+/// Every part of a response waits for the next write of its connection. After this time, it counts as blocked.
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// An HTTP-only port refuses all gRPC calls.
 impl Routes for Pages {
@@ -173,11 +178,10 @@ impl Http2Handler {
             return refuse(request.respond);
         };
 
+        let (output, eviction) = BlockedOutput::of_holder(request.lasting_charge(), self.pools, self.remote);
         let PlainRequest { head, body, mut respond, .. } = request;
         let (client, permits) = (self.client.clone(), self.permits.clone());
-        let (output, eviction) = BlockedOutput::new(self.pools, self.remote);
         tokio::task::spawn_local(async move {
-            let _admission = admission;
             let only_head = head.method == Method::HEAD;
             let len = head.headers.get(CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
             let mut body = RequestBody::Http2(body, len);
@@ -192,11 +196,12 @@ impl Http2Handler {
                 _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
             };
 
-            // Sending fails only if the client is gone. If it is dropped, h2 resets the stream.
+            let Some((mut stream, response)) = send_head(respond, response, &body, only_head) else { return };
             tokio::select! {
                 biased;
-                _ = send(respond, response, body, only_head, output) => {}
-                () = eviction => {}
+                // Sending fails only if the client is gone.
+                _ = send_body(&mut stream, response, body, &admission, output) => {}
+                () = eviction => stream.send_reset(Reason::CANCEL),
             }
         });
     }
@@ -215,15 +220,13 @@ fn refuse(mut respond: SendResponse<Rope>) {
     }
 }
 
-/// Sends a response under flow control, and drains the request before ending it. Otherwise h2 would reset the stream,
-/// which curl reports as a failure.
-async fn send(
+/// Begins a response. None if nothing is left to send, or the client is gone.
+fn send_head(
     mut respond: SendResponse<Rope>,
     response: Response<ResponseBody>,
-    request: RequestBody,
+    request: &RequestBody,
     only_head: bool,
-    mut output: BlockedOutput,
-) -> Result<(), ClientGone> {
+) -> Option<(SendStream<Rope>, ResponseBody)> {
     let (mut head, mut body) = response.into_parts();
     if let Some(length) = body.size_hint().exact() {
         head.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
@@ -233,19 +236,53 @@ async fn send(
     }
 
     let ends = body.is_end_stream() && request.has_ended();
-    let sent = respond.send_response(Response::from_parts(head, ()), ends);
-    let mut stream = sent.map_err(|_| ClientGone)?;
-    if ends {
-        return Ok(());
-    }
+    let stream = respond.send_response(Response::from_parts(head, ()), ends).ok()?;
+    (!ends).then_some((stream, body))
+}
 
-    while let Some(mut part) = poll_fn(|cx| poll_part(&mut stream, &mut body, cx)).await? {
-        poll_fn(|cx| output.observe(poll_send(&mut stream, &mut part, cx))).await.map_err(|_| ClientGone)?;
+/// Sends a body under flow control, and drains the request before ending it. Otherwise h2 would reset the stream,
+/// which curl reports as a failure.
+///
+/// h2 queues whatever the client's windows allow, however slowly the client reads. So each part stays charged, and
+/// holds up the next one, until it is written.
+async fn send_body(
+    stream: &mut SendStream<Rope>,
+    mut body: ResponseBody,
+    request: RequestBody,
+    admission: &PlainAdmission,
+    mut output: BlockedOutput,
+) -> Result<(), ClientGone> {
+    let mut last_part = None;
+    while let Some(part) = poll_fn(|cx| poll_part(stream, &mut body, cx)).await? {
+        output.is_last_part = body.is_end_stream();
+        // A larger part has a charge already.
+        let memory = admission.charge_output(part.len().min(2 * FREE_BYTES));
+        let (guard, written) = oneshot::channel();
+        let mut part = guarded(part, (memory, guard));
+        poll_fn(|cx| output.observe(poll_send(stream, &mut part, cx))).await.map_err(|_| ClientGone)?;
+        drop(part);
+
+        match output.is_last_part {
+            // The end of the stream goes out in the same write.
+            true => last_part = Some(written),
+            false => wait_until_written(written, &mut output).await,
+        }
     }
 
     // If the body is too long or too slow, h2 resets the stream anyway.
     let _ = timeout(DRAIN_TIMEOUT, drain(request)).await;
-    stream.send_data(Rope::default(), true).map_err(|_| ClientGone)
+    stream.send_data(Rope::default(), true).map_err(|_| ClientGone)?;
+    if let Some(written) = last_part {
+        wait_until_written(written, &mut output).await;
+    }
+    Ok(())
+}
+
+/// Waits until h2 has dropped a part's guard.
+async fn wait_until_written(mut written: oneshot::Receiver<()>, output: &mut BlockedOutput) {
+    if timeout(WRITE_DELAY_MAX, &mut written).await.is_err() {
+        let _ = poll_fn(|cx| output.observe(Pin::new(&mut written).poll(cx))).await;
+    }
 }
 
 /// Polls for the next response chunk. Fails if either side resets the stream.

@@ -31,12 +31,14 @@ const STEPS: usize = 32;
 const STEPS_MIN: usize = 8;
 /// The limit divided by this is left for the inelastic memory that no client is charged for.
 const UNCHARGED_DIVISOR: usize = 16;
+/// The limit divided by this is what a burst can add between two measurements.
+const EDGE_DIVISOR: usize = 32;
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
     LazyLock::new(|| watch::Sender::new(LIMIT.load(Ordering::Relaxed)));
 static POOLS: LazyLock<Pools> = LazyLock::new(|| Pools::new(usable()));
-/// The store's memory, and its budget as a function of the usable memory. Unset in a proxy.
+/// The store's memory, and its budget as a function of the usable memory. A proxy has its open reads here.
 static STORE: OnceLock<(UsedBytes, BudgetFor)> = OnceLock::new();
 
 /// Returns the memory that the store holds.
@@ -99,9 +101,12 @@ pub fn follow(limit: u64) {
     let uncharged = inelastic.saturating_sub(lasting_bytes());
     correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
 
-    // Otherwise the memory has another cause, and refusals might never end.
+    // With few clients the memory may have another cause, which refusals do not end. So they begin later.
     let has_many_clients = lasting_bytes() > POOLS.connections.limit() / 8 * 3;
-    let is_critical = (has_many_clients || POOLS.budget().is_short()) && is_nearly_exhausted(limit, used);
+    let is_critical = match has_many_clients {
+        true => is_nearly_exhausted(limit, used),
+        false => used + CODE_BYTES + limit / EDGE_DIVISOR > limit,
+    };
     for pool in [&POOLS.connections, POOLS.budget()] {
         lasting::set_critical(pool, is_critical);
     }

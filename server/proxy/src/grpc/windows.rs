@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use trilith_net::grpc::server::{Call, Portion, ResponseSender};
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_process::memory;
+use trilith_rpc::pool::{Pool, Pools, Reservation};
 
 use super::upstream::WINDOW_BYTES_MIN;
 
@@ -15,13 +16,18 @@ use super::upstream::WINDOW_BYTES_MIN;
 pub(super) const STALLED_CALL_BYTES: usize = 3 * WINDOW_BYTES_MIN;
 
 /// The room for the reads that are open at the same time. It is apart from the budget, because many small reads would
-/// make that short without needing the memory.
+/// make that short without needing the memory. It is as large as the budget, and so shrinks if memory is short.
 #[derive(Debug, Clone)]
 pub(super) struct ReadWindows(Arc<Pool>);
 
 impl ReadWindows {
     pub(super) fn new(budget: &Pool) -> ReadWindows {
-        ReadWindows(Pool::new(budget.limit()))
+        let room = Pool::new(budget.limit());
+        // It takes the place of a member's store, so the process leaves memory for it to fill.
+        let measured = Arc::clone(&room);
+        let used: Box<dyn Fn() -> usize + Send + Sync> = Box::new(move || measured.used());
+        memory::add_store(used, Box::new(Pools::budget_limit));
+        ReadWindows(room)
     }
 
     /// Waits until the client may have another open call with this path. None if the call needs no room: it has short
@@ -32,6 +38,9 @@ impl ReadWindows {
             "RangeStream" => true,
             _ => return None,
         };
+        if self.0.limit() != sender.pool.limit() {
+            self.0.set_limit(sender.pool.limit());
+        }
         Some(sender.reserve_share(&self.0, STALLED_CALL_BYTES, is_stream).await)
     }
 }

@@ -65,7 +65,7 @@ pub use idle::IdleTimer;
 pub use keep_alive::KeepAliveStreams;
 pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
 pub use plain_request::PlainRequest;
-pub(crate) use plain_request::Purpose;
+pub(crate) use plain_request::{PlainAdmission, Purpose};
 pub use sender::{CHUNK_BYTES_MAX, ResponseSender};
 pub use share::Portion;
 pub use stop::Stop;

@@ -7,6 +7,8 @@ use std::rc::Rc;
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::request;
+use trilith_rpc::holder::{FREE_BYTES, Holder};
+use trilith_rpc::pool::Reservation;
 
 use super::account::{Account, Admission};
 use super::class::{Class, lasting_bytes};
@@ -15,8 +17,9 @@ use crate::rope::Rope;
 
 /// The memory of a request beyond that of a gRPC call: its larger task, and the client's end of the gateway's pipe.
 const REQUEST_BYTES: usize = 8 << 10;
-/// The memory of a request that stays open. The call behind it has a charge of its own.
-const LASTING_REQUEST_BYTES: usize = 12 << 10;
+/// The memory of a request that stays open. One write can wake thousands, so this includes the pipe's window and a
+/// chunk of JSON. The call behind it has a charge of its own.
+const LASTING_REQUEST_BYTES: usize = (12 << 10) + 2 * FREE_BYTES;
 
 /// What a request asks for, which decides how it is charged.
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +36,14 @@ pub(crate) enum Purpose {
 #[derive(Debug)]
 pub(crate) struct PlainAdmission {
     _admission: Admission,
+    holder: Holder,
+}
+
+impl PlainAdmission {
+    /// Charges the connection for a part of the response. Its further requests wait while it has too much unsent.
+    pub(crate) fn charge_output(&self, bytes: usize) -> Reservation {
+        self.holder.charge(bytes)
+    }
 }
 
 /// An HTTP/2 request that is not a valid gRPC call.
@@ -40,11 +51,21 @@ pub struct PlainRequest {
     pub(crate) head: request::Parts,
     pub(crate) body: RecvStream,
     pub(crate) respond: SendResponse<Rope>,
-    pub(super) invalid: InvalidCall,
-    pub(super) account: Rc<Account>,
+    invalid: InvalidCall,
+    account: Rc<Account>,
 }
 
 impl PlainRequest {
+    pub(super) fn new(
+        head: request::Parts,
+        body: RecvStream,
+        respond: SendResponse<Rope>,
+        invalid: InvalidCall,
+        account: &Rc<Account>,
+    ) -> PlainRequest {
+        PlainRequest { head, body, respond, invalid, account: Rc::clone(account) }
+    }
+
     /// Charges the request to its connection. None if it must be refused.
     pub(crate) fn admit(&self, purpose: Purpose) -> Option<PlainAdmission> {
         let is_lasting = match purpose {
@@ -66,7 +87,12 @@ impl PlainRequest {
         };
         // A plain upload never waits for memory, so it is no reason for a long pause.
         self.account.count_as_small(&mut admission);
-        Some(PlainAdmission { _admission: admission })
+        Some(PlainAdmission { _admission: admission, holder: self.account.calls.clone() })
+    }
+
+    /// An empty charge to the lasting memory of the connection.
+    pub(crate) fn lasting_charge(&self) -> Reservation {
+        self.account.lasting.charge_overhead(0)
     }
 
     /// Whether the content type is not gRPC's.

@@ -22,7 +22,7 @@ use super::backlog::{Backlog, Unwritten};
 use super::call::Responses;
 use super::share::{Portion, Share};
 use crate::grpc::frame::HEADER_BYTES;
-use crate::overload::{self, Progress, eviction, shortage};
+use crate::overload::{Progress, eviction, shortage};
 use crate::rope::{Rope, guarded};
 
 /// With the gateway's pipe and the buffers for JSON, a stalled call holds three times as much as one in gRPC.
@@ -60,20 +60,15 @@ impl<'r> ResponseSender<'r> {
     /// Waits until the connection may hold further bytes of `pool`, which is the same for all of its calls.
     pub async fn reserve_share(&self, pool: &Arc<Pool>, bytes: usize, is_stream: bool) -> Portion {
         let account = &self.replies.account;
-        let turns = async |count| {
-            let turns = self.pool.reserve_stream_turns(count).await;
-            // The call may have been admitted long ago.
-            overload::until(|| !lasting::is_critical(account.lasting.pool())).await;
-            turns
-        };
-
-        if account.is_local.get() {
+        let (share, turn) = if account.is_local.get() {
             // The clients of the JSON gateway share its connections, so each call stands for a client of its own.
-            return Rc::<Share>::default().reserve(pool, bytes, Some(turns(GATEWAY_CALL_TURNS))).await;
-        }
-        let share = if is_stream { &account.stream_share } else { &account.unary_share };
-        let turn = lasting::is_scarce(account.lasting.pool()).then(|| turns(1));
-        Rc::clone(share).reserve(pool, bytes, turn).await
+            (Rc::<Share>::default(), Some(self.pool.reserve_stream_turns(GATEWAY_CALL_TURNS)))
+        } else {
+            let share = if is_stream { &account.stream_share } else { &account.unary_share };
+            let turn = lasting::is_scarce(account.lasting.pool()).then(|| self.pool.reserve_stream_turn());
+            (Rc::clone(share), turn)
+        };
+        share.reserve(pool, bytes, turn, || lasting::is_critical(account.lasting.pool())).await
     }
 
     /// Completes when the client has stalled, and others need the `held_bytes` that the caller keeps for it.

@@ -1,7 +1,7 @@
 //! Lets the calls of a connection wait for memory that they keep until their client has read.
 //!
 //! A connection may hold as much as is still free, so a client that does not read leaves room for the others. It may
-//! always have one call, so nothing needs to be taken back. Thousands of connections take turns with that call.
+//! always have one call, so nothing needs to be taken back. Thousands of connections take turns with their calls.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::pool::{Pool, Reservation, Reserve};
 
-use crate::overload::CHECK_INTERVAL;
+use crate::overload::{self, CHECK_INTERVAL};
 
 const TURN_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -31,17 +31,19 @@ pub(super) struct Share {
 pub struct Portion {
     share: Rc<Share>,
     memory: Reservation,
-    /// Holds the turn of a connection's first call, for a limited time.
+    /// Holds the call's turn for a limited time.
     _turn: Option<JoinSet<()>>,
 }
 
 impl Share {
-    /// A connection that holds nothing first waits for the `turn`.
+    /// Waits for room, and then for the `turn`. No call begins while `is_critical`, since it may
+    /// have been admitted long ago.
     pub(super) async fn reserve(
         self: Rc<Share>,
         pool: &Arc<Pool>,
         bytes: usize,
-        turn: Option<impl Future<Output = Reservation>>,
+        turn: Option<Reserve>,
+        is_critical: impl Fn() -> bool,
     ) -> Portion {
         let has_room = || {
             let held = self.held_bytes.get();
@@ -53,14 +55,15 @@ impl Share {
             // Other connections return their memory without a notification.
             let _ = timeout(CHECK_INTERVAL, self.has_shrunk.notified()).await;
         }
-        let turn = match turn.filter(|_| self.held_bytes.get() == 0) {
-            Some(turn) => Some(expiring(turn.await)),
+        let turn = match turn {
+            Some(turn) => Some(turn.await),
             None => None,
         };
+        overload::until(|| !is_critical()).await;
         drop(first);
 
         self.held_bytes.update(|held| held + bytes);
-        Portion { share: self, memory: pool.charge(bytes), _turn: turn }
+        Portion { share: self, memory: pool.charge(bytes), _turn: turn.map(expiring) }
     }
 }
 
@@ -87,10 +90,8 @@ mod tests {
 
     use super::*;
 
-    const NO_TURN: Option<std::future::Pending<Reservation>> = None;
-
     fn take_all(share: &Rc<Share>, pool: &Arc<Pool>) -> Vec<Portion> {
-        std::iter::from_fn(|| Rc::clone(share).reserve(pool, 10, NO_TURN).now_or_never()).collect()
+        std::iter::from_fn(|| Rc::clone(share).reserve(pool, 10, None, || false).now_or_never()).collect()
     }
 
     #[tokio::test]
@@ -107,12 +108,12 @@ mod tests {
         let share = Rc::<Share>::default();
         let first = take_all(&share, &pool);
 
-        let mut second = Box::pin(Rc::clone(&share).reserve(&pool, 10, NO_TURN));
+        let mut second = Box::pin(Rc::clone(&share).reserve(&pool, 10, None, || false));
         assert!((&mut second).now_or_never().is_none());
         drop(first);
         let _second = second.now_or_never().expect("the connection has no other call");
 
-        let mut third = Box::pin(Rc::clone(&share).reserve(&pool, 10, NO_TURN));
+        let mut third = Box::pin(Rc::clone(&share).reserve(&pool, 10, None, || false));
         assert!((&mut third).now_or_never().is_none());
         drop(others);
         third.await;

@@ -1,4 +1,4 @@
-//! Thousands of connected clients put or get at the same moment.
+//! Thousands of connected clients put or get at the same moment, or one makes thousands of calls.
 
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
@@ -16,6 +16,9 @@ const PLAIN_CLIENTS_PER_MIB: u64 = 16;
 /// Every connection may always hold a request of the first size, and the beginning of one of the second.
 const VALUE_BYTES: [usize; 2] = [15_000, 60_000];
 const SMALL_PUTS_PER_CLIENT: usize = 12;
+/// Slightly more than the member lists in one piece.
+const LEASED_KEYS: usize = 2100;
+const LISTS_PER_MIB: u64 = 16;
 
 /// Single calls must all succeed. Bursts of several may be refused, or cost their client its connection.
 pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool) -> Result<()> {
@@ -51,6 +54,30 @@ pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool
     }
     bursts.join_all().await;
     serve(bystander).await
+}
+
+/// One client asks for the keys of a lease thousands of times at once. It may be refused.
+pub(super) async fn list_lease_keys(target: &Target, memory_mib: u64) -> Result<()> {
+    let client = target.dialer.connect(false).await?;
+    let request = LeaseTimeToLiveRequest { id: grant_lease_with_keys(client.clone()).await?, keys: true };
+    let mut lists = JoinSet::new();
+    for _ in 0..memory_mib * LISTS_PER_MIB {
+        let mut client = client.clone();
+        lists.spawn(async move { client.call::<_, ()>(path::LEASE_TIME_TO_LIVE, &request).await.is_ok() });
+    }
+
+    lists.join_all().await;
+    serve(target.dialer.connect(false).await?).await
+}
+
+async fn grant_lease_with_keys(mut client: Client) -> Result<i64> {
+    let lease: LeaseGrantResponse =
+        client.call(path::LEASE_GRANT, &LeaseGrantRequest { ttl: 600, id: 0 }).await?;
+    for number in 0..LEASED_KEYS {
+        let key = format!("/leased/{number:040}").into();
+        put(&mut client, PutRequest { key, lease: lease.id, ..Default::default() }).await?;
+    }
+    Ok(lease.id)
 }
 
 async fn put_several(client: Client) {

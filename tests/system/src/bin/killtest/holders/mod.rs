@@ -13,6 +13,7 @@ mod relayed;
 mod snapshots;
 mod target;
 mod upstream;
+mod v2;
 
 use std::path::Path;
 use std::time::Duration;
@@ -68,6 +69,9 @@ enum Load {
     MultiplexedLeak,
     MultiplexedBurst,
     ProxyJsonGets,
+    MultiplexedUnread,
+    V2Waiters,
+    LeaseKeys,
 }
 
 impl Load {
@@ -87,76 +91,62 @@ impl Load {
         }
     }
 
-    async fn run(&self, args: &Args, target: &Target) -> Result<()> {
+    fn title(&self) -> &'static str {
         match self {
-            Load::Groups(groups) => play(args, target, groups).await,
-            Load::GatewayLeak => {
-                println!("    a leak through the gateway");
-                timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_gateway(target, args.memory_mib)).await?
+            Load::Groups(_) => "random groups",
+            Load::GatewayLeak => "a leak through the gateway",
+            Load::StalledSnapshots => "stalled snapshots",
+            Load::FanOut => "writes that wake all streams",
+            Load::ProxyFanOut => "a write that wakes all streams of the proxy",
+            Load::ProxyObservers => "a write that wakes all observers of the proxy",
+            Load::ProxyResumption => "watchers that resume at the proxy all at once",
+            Load::ProxyGets => "thousands of large gets through the proxy at once",
+            Load::ProxyTokens => "a write that wakes the proxy's watchers, each with its own token",
+            Load::ProxyPause => "a paused client of the proxy with many ranges",
+            Load::GatewayFanOut => "a write that wakes stalled clients of the gateway",
+            Load::ObserverLeak => "leaked observers of large values",
+            Load::MultiplexedLeak => "a leak in JSON over HTTP/2",
+            Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
+            Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
+            Load::MultiplexedUnread => "unread pages over HTTP/2",
+            Load::V2Waiters => "a write that wakes all waiters of the v2 API",
+            Load::LeaseKeys => "thousands of lists of a lease's keys at once",
+            Load::ProxyLeak => "a leak through the proxy",
+            Load::Burst { uses_tls: false } => "thousands of clients put and get at once, without TLS",
+            Load::Burst { uses_tls: true } => "thousands of clients put and get at once, with TLS",
+        }
+    }
+
+    async fn run(&self, args: &Args, target: &Target) -> Result<()> {
+        println!("    {}", self.title());
+        let round = async {
+            match self {
+                Load::Groups(groups) => play(args, target, groups).await,
+                Load::GatewayLeak => relayed::leak_through_gateway(target, args.memory_mib).await,
+                Load::StalledSnapshots => snapshots::stall(target).await,
+                Load::FanOut => fan_out::wake_all(target, args.memory_mib).await,
+                Load::ProxyFanOut => fan_out::wake_proxy_clients(target).await,
+                Load::ProxyObservers => fan_out::wake_proxy_observers(target).await,
+                Load::ProxyResumption => fan_out::resume_proxy_clients(target, args.memory_mib).await,
+                Load::ProxyGets => upstream::get_at_once(target, args.memory_mib).await,
+                Load::ProxyTokens => upstream::wake_tokens(target).await,
+                Load::ProxyPause => upstream::pause_many_ranges(target, args.memory_mib).await,
+                Load::GatewayFanOut => fan_out::wake_json_clients(target, args.memory_mib).await,
+                Load::ObserverLeak => observers::leak(target, args.memory_mib).await,
+                Load::MultiplexedLeak => multiplexed::leak(target, args.memory_mib).await,
+                Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
+                Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
+                Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
+                Load::V2Waiters => v2::wake_waiters(target, args.memory_mib).await,
+                Load::LeaseKeys => burst::list_lease_keys(target, args.memory_mib).await,
+                Load::ProxyLeak => relayed::leak_through_proxy(target, args.memory_mib).await,
+                Load::Burst { uses_tls } => burst::put_at_once(target, args.memory_mib, *uses_tls).await,
             }
-            Load::StalledSnapshots => {
-                println!("    stalled snapshots");
-                timeout(FIXED_ROUND_TIMEOUT, snapshots::stall(target)).await?
-            }
-            Load::FanOut => {
-                println!("    writes that wake all streams");
-                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_all(target, args.memory_mib)).await?
-            }
-            Load::ProxyFanOut => {
-                println!("    a write that wakes all streams of the proxy");
-                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_clients(target)).await?
-            }
-            Load::ProxyObservers => {
-                println!("    a write that wakes all observers of the proxy");
-                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_proxy_observers(target)).await?
-            }
-            Load::ProxyResumption => {
-                println!("    watchers that resume at the proxy all at once");
-                timeout(FIXED_ROUND_TIMEOUT, fan_out::resume_proxy_clients(target, args.memory_mib)).await?
-            }
-            Load::ProxyGets => {
-                println!("    thousands of large gets through the proxy at once");
-                timeout(FIXED_ROUND_TIMEOUT, upstream::get_at_once(target, args.memory_mib)).await?
-            }
-            Load::ProxyTokens => {
-                println!("    a write that wakes the proxy's watchers, each with its own token");
-                timeout(FIXED_ROUND_TIMEOUT, upstream::wake_tokens(target)).await?
-            }
-            Load::ProxyPause => {
-                println!("    a paused client of the proxy with many ranges");
-                timeout(FIXED_ROUND_TIMEOUT, upstream::pause_many_ranges(target, args.memory_mib)).await?
-            }
-            Load::GatewayFanOut => {
-                println!("    a write that wakes stalled clients of the gateway");
-                timeout(FIXED_ROUND_TIMEOUT, fan_out::wake_json_clients(target, args.memory_mib)).await?
-            }
-            Load::ObserverLeak => {
-                println!("    leaked observers of large values");
-                timeout(FIXED_ROUND_TIMEOUT, observers::leak(target, args.memory_mib)).await?
-            }
-            Load::Burst { uses_tls } => {
-                println!(
-                    "    thousands of clients put and get at once, {} TLS",
-                    if *uses_tls { "with" } else { "without" }
-                );
-                timeout(FIXED_ROUND_TIMEOUT, burst::put_at_once(target, args.memory_mib, *uses_tls)).await?
-            }
-            Load::MultiplexedLeak => {
-                println!("    a leak in JSON over HTTP/2");
-                timeout(FIXED_ROUND_TIMEOUT, multiplexed::leak(target, args.memory_mib)).await?
-            }
-            Load::MultiplexedBurst => {
-                println!("    bursts in JSON over HTTP/2");
-                timeout(FIXED_ROUND_TIMEOUT, multiplexed::burst(target, args.memory_mib)).await?
-            }
-            Load::ProxyJsonGets => {
-                println!("    thousands of stalled gets in JSON through the proxy");
-                timeout(FIXED_ROUND_TIMEOUT, upstream::stall_json_gets(target, args.memory_mib)).await?
-            }
-            Load::ProxyLeak => {
-                println!("    a leak through the proxy");
-                timeout(FIXED_ROUND_TIMEOUT, relayed::leak_through_proxy(target, args.memory_mib)).await?
-            }
+        };
+        match self {
+            // Each group has its own time limit.
+            Load::Groups(_) => round.await,
+            _ => timeout(FIXED_ROUND_TIMEOUT, round).await?,
         }
     }
 }
@@ -182,6 +172,9 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::MultiplexedLeak,
         Load::MultiplexedBurst,
         Load::ProxyJsonGets,
+        Load::MultiplexedUnread,
+        Load::V2Waiters,
+        Load::LeaseKeys,
     ]);
 
     let mut failures = 0;

@@ -1,5 +1,7 @@
 //! JSON clients that speak HTTP/2, as Go's and curl do over TLS. One connection can have any number of requests open.
 
+use std::time::Duration;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -8,7 +10,7 @@ use h2::RecvStream;
 use h2::client::SendRequest;
 use http::{Request, Response};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use trilith_system::Result;
 
 use super::target::Target;
@@ -17,6 +19,9 @@ use super::{BYSTANDER_TIMEOUT, serve};
 /// Far more than fit.
 const LEAKED_WATCHES_PER_MIB: u64 = 80;
 const NEWCOMERS: usize = 50;
+const UNREAD_PAGES_PER_MIB: u64 = 40;
+/// Nothing tells a client that does not read when the member has taken all requests that it is going to.
+const UNREAD_TIME: Duration = Duration::from_secs(3);
 const BURSTING_CLIENTS: usize = 50;
 const PUTS_PER_CLIENT_AND_MIB: u64 = 4;
 /// Small enough that an upload never waits for memory.
@@ -90,5 +95,27 @@ pub(super) async fn burst(target: &Target, memory_mib: u64) -> Result<()> {
     }
 
     bursts.join_all().await;
+    serve(target.dialer.connect(false).await?).await
+}
+
+/// One client with large windows asks for a page again and again, and never reads its socket.
+pub(super) async fn leave_unread(target: &Target, memory_mib: u64) -> Result<()> {
+    let (socket, _) = target.dialer.socket_and_token().await?;
+    let (_unread, output) = socket.into_split();
+    let (silent_input, _open) = tokio::io::duplex(1);
+    let mut builder = h2::client::Builder::new();
+    builder.initial_connection_window_size(WINDOW_BYTES).initial_window_size(WINDOW_BYTES);
+    let (mut requests, connection) =
+        builder.handshake::<_, Bytes>(tokio::io::join(silent_input, output)).await?;
+    tokio::spawn(connection);
+
+    let mut responses = Vec::new();
+    for _ in 0..memory_mib * UNREAD_PAGES_PER_MIB {
+        let request = Request::get("http://localhost/openapi.json").body(())?;
+        requests = requests.ready().await?;
+        responses.push(requests.send_request(request, true)?);
+    }
+
+    sleep(UNREAD_TIME).await;
     serve(target.dialer.connect(false).await?).await
 }

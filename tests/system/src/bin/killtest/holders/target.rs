@@ -24,8 +24,13 @@ use trilith_testkit::free_address;
 pub(super) const LEAKING_USER: &str = "leaking";
 const PASSWORD: &str = "password";
 /// The store gets its smallest budget, so that it hides little of the clients' memory.
-const FLAGS: [&str; 4] =
-    ["--trilith-memory-budget=16MiB", "--bcrypt-cost=4", "--unsafe-no-fsync", "--max-request-bytes=10485760"];
+const FLAGS: [&str; 5] = [
+    "--trilith-memory-budget=16MiB",
+    "--bcrypt-cost=4",
+    "--unsafe-no-fsync",
+    "--max-request-bytes=10485760",
+    "--enable-v2",
+];
 
 pub(super) struct Target {
     member: Member,

@@ -6,7 +6,7 @@
 //!
 //! A lookup can take longer than any dial may, as when the first name server is down. So all callers share one lookup
 //! of a host, and it goes on when they give up. While it is slow, they get the addresses that the previous one has
-//! found (RFC 8767).
+//! found (RFC 8767). The same goes for the names of an address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use trilith_dns::Resolver;
 
 /// The longest time for which a failure replaces further lookups.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -27,8 +28,12 @@ const FRESH_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Older addresses are not used. The TCP gateway tries a failed endpoint again after a minute.
 const STALE_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// The outcome of a lookup. The addresses have no port.
-type Resolution = Result<Vec<SocketAddr>, String>;
+/// The addresses of hosts, without a port.
+static ADDRESSES: Lookups<SocketAddr> = Lookups::new();
+/// The names of addresses.
+static NAMES: Lookups<String> = Lookups::new();
+
+type Resolution<T> = Result<Vec<T>, String>;
 
 /// The addresses of a host that is to be dialed.
 pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -37,7 +42,7 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
     }
 
     outages().begin_lookup(host, Instant::now())?;
-    let mut addresses = look_up(host, resolve).await.map_err(io::Error::other)?;
+    let mut addresses = ADDRESSES.look_up(host, resolve).await.map_err(io::Error::other)?;
     for address in &mut addresses {
         address.set_port(port);
     }
@@ -46,79 +51,93 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
 
 /// Whether a name resolves to an address. No backoff applies: the name of a peer that connects may just have appeared.
 pub(crate) async fn has_address(host: &str, address: IpAddr) -> bool {
-    let found = look_up(host, resolve).await.unwrap_or_default();
+    let found = ADDRESSES.look_up(host, resolve).await.unwrap_or_default();
     found.iter().any(|found| found.ip().to_canonical() == address)
 }
 
-fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
-    Ok((host, 0).to_socket_addrs()?.collect())
+/// All names of an address, in lower case.
+pub(crate) async fn names(address: IpAddr) -> Vec<String> {
+    let resolve = move |_: &str| Resolver::system().names(address).map_err(|error| error.to_string());
+    NAMES.look_up(&address.to_string(), resolve).await.unwrap_or_default()
 }
 
-/// Joins the running lookup of a host, or starts one with `resolve`.
-async fn look_up(
-    host: &str,
-    resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-) -> Resolution {
-    let mut lookup = hosts().join_lookup(host, resolve);
-    let mut fresh = pin!(async {
-        let resolution = lookup.wait_for(Option::is_some).await.map_err(|error| error.to_string())?;
-        resolution.clone().expect("the wait has ended with a resolution")
-    });
-    if let Ok(resolution) = timeout(FRESH_WAIT_MAX, &mut fresh).await {
-        return resolution;
-    }
-
-    let stale = hosts().found.get(host).map(|(addresses, _)| addresses.clone());
-    match stale {
-        Some(addresses) => Ok(addresses),
-        None => fresh.await,
-    }
+fn resolve(host: &str) -> Resolution<SocketAddr> {
+    let found = (host, 0).to_socket_addrs();
+    outages().end_lookup(host, Instant::now(), found.as_ref().err());
+    found.map(Iterator::collect).map_err(|error| error.to_string())
 }
 
-fn hosts() -> MutexGuard<'static, Hosts> {
-    static HOSTS: Mutex<Hosts> = Mutex::new(Hosts { running: BTreeMap::new(), found: BTreeMap::new() });
-    HOSTS.lock().unwrap_or_else(PoisonError::into_inner)
-}
+/// The lookups of one kind.
+struct Lookups<T>(Mutex<State<T>>);
 
-struct Hosts {
+struct State<T> {
     /// Each lookup keeps a thread until the resolver gives up.
-    running: BTreeMap<String, watch::Receiver<Option<Resolution>>>,
-    /// The hosts whose last lookup has succeeded, with the time of that.
-    found: BTreeMap<String, (Vec<SocketAddr>, Instant)>,
+    running: BTreeMap<String, watch::Receiver<Option<Resolution<T>>>>,
+    /// The keys whose last lookup has succeeded, with the time of that.
+    found: BTreeMap<String, (Vec<T>, Instant)>,
 }
 
-impl Hosts {
-    fn join_lookup(
-        &mut self,
-        host: &str,
-        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    ) -> watch::Receiver<Option<Resolution>> {
+impl<T: Clone + Send + Sync> Lookups<T> {
+    const fn new() -> Lookups<T> {
+        Lookups(Mutex::new(State { running: BTreeMap::new(), found: BTreeMap::new() }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Joins the running lookup of a key, or starts one with `resolve`.
+    async fn look_up(
+        &'static self,
+        key: &str,
+        resolve: impl FnOnce(&str) -> Resolution<T> + Send + 'static,
+    ) -> Resolution<T> {
+        let mut lookup = self.join(key, resolve);
+        let mut fresh = pin!(async {
+            let resolution = lookup.wait_for(Option::is_some).await.map_err(|error| error.to_string())?;
+            resolution.clone().expect("the wait has ended with a resolution")
+        });
+        if let Ok(resolution) = timeout(FRESH_WAIT_MAX, &mut fresh).await {
+            return resolution;
+        }
+
+        let stale = self.lock().found.get(key).map(|(found, _)| found.clone());
+        match stale {
+            Some(found) => Ok(found),
+            None => fresh.await,
+        }
+    }
+
+    fn join(
+        &'static self,
+        key: &str,
+        resolve: impl FnOnce(&str) -> Resolution<T> + Send + 'static,
+    ) -> watch::Receiver<Option<Resolution<T>>> {
+        let mut state = self.lock();
         // A runtime that shuts down drops the lookups that it has not begun.
-        self.running.retain(|_, lookup| lookup.has_changed().is_ok());
-        self.found.retain(|_, (_, found_at)| found_at.elapsed() < STALE_AGE_MAX);
-        if let Some(lookup) = self.running.get(host) {
+        state.running.retain(|_, lookup| lookup.has_changed().is_ok());
+        state.found.retain(|_, (_, found_at)| found_at.elapsed() < STALE_AGE_MAX);
+        if let Some(lookup) = state.running.get(key) {
             return lookup.clone();
         }
 
         let (publish, lookup) = watch::channel(None);
-        let host = host.to_owned();
-        self.running.insert(host.clone(), lookup.clone());
+        let key = key.to_owned();
+        state.running.insert(key.clone(), lookup.clone());
         tokio::task::spawn_blocking(move || {
-            let found = resolve(&host);
-            outages().end_lookup(&host, Instant::now(), found.as_ref().err());
-
-            let resolution = found.map_err(|error| error.to_string());
-            hosts().end_lookup(host, &resolution);
+            let resolution = resolve(&key);
+            self.finish(key, &resolution);
             publish.send_replace(Some(resolution));
         });
         lookup
     }
 
-    fn end_lookup(&mut self, host: String, resolution: &Resolution) {
-        self.running.remove(&host);
+    fn finish(&self, key: String, resolution: &Resolution<T>) {
+        let mut state = self.lock();
+        state.running.remove(&key);
         match resolution {
-            Ok(addresses) => self.found.insert(host, (addresses.clone(), Instant::now())),
-            Err(_) => self.found.remove(&host),
+            Ok(found) => state.found.insert(key, (found.clone(), Instant::now())),
+            Err(_) => state.found.remove(&key),
         };
     }
 }
@@ -173,25 +192,31 @@ mod tests {
     #[tokio::test]
     async fn a_lookup_that_outlasts_its_dial_serves_later_ones() {
         let (respond, response) = std::sync::mpsc::channel();
-        let first = look_up("slow.test", move |_| Ok(response.recv().unwrap()));
+        let first = ADDRESSES.look_up("slow.test", move |_| Ok(response.recv().unwrap()));
         assert!(timeout(2 * FRESH_WAIT_MAX, first).await.is_err());
 
-        let second = look_up("slow.test", |_| panic!("a second lookup"));
+        let second = ADDRESSES.look_up("slow.test", |_| panic!("a second lookup"));
         let (second, ()) = tokio::join!(biased; second, async { respond.send(address(1)).unwrap() });
         assert_eq!(second, Ok(address(1)));
 
         let (respond, response) = std::sync::mpsc::channel();
-        assert_eq!(look_up("slow.test", move |_| Ok(response.recv().unwrap())).await, Ok(address(1)));
+        assert_eq!(
+            ADDRESSES.look_up("slow.test", move |_| Ok(response.recv().unwrap())).await,
+            Ok(address(1))
+        );
         respond.send(address(2)).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_fast_lookup_replaces_the_previous_addresses() {
         for last_byte in [1, 2] {
-            assert_eq!(look_up("fast.test", move |_| Ok(address(last_byte))).await, Ok(address(last_byte)));
+            assert_eq!(
+                ADDRESSES.look_up("fast.test", move |_| Ok(address(last_byte))).await,
+                Ok(address(last_byte))
+            );
         }
-        assert_eq!(look_up("fast.test", |_| Err(io::Error::other("gone"))).await, Err("gone".to_owned()));
-        assert!(!hosts().found.contains_key("fast.test"));
+        assert_eq!(ADDRESSES.look_up("fast.test", |_| Err("gone".to_owned())).await, Err("gone".to_owned()));
+        assert!(!ADDRESSES.lock().found.contains_key("fast.test"));
     }
 
     #[test]

@@ -8,7 +8,6 @@ use std::pin::pin;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::timeout;
-use trilith_dns::Resolver;
 use trilith_tls::CertificateInfo;
 
 use crate::lookup;
@@ -31,11 +30,7 @@ pub(super) async fn check(info: &CertificateInfo, from: IpAddr) -> Result<(), St
 
     let own = names.iter().map(|name| name.to_ascii_lowercase()).collect::<Vec<_>>();
     let has_address = move |name: String| async move { lookup::has_address(&name, from).await };
-    let reverse_lookup = async {
-        let found = tokio::task::spawn_blocking(move || Resolver::system().names(from)).await;
-        found.ok().and_then(Result::ok).unwrap_or_default()
-    };
-    match is_one_of(&own, has_address, reverse_lookup).await {
+    match is_one_of(&own, has_address, lookup::names(from)).await {
         true => Ok(()),
         false => Err(format!("tls: {:?} does not match any of DNSNames {names:?}", from.to_string())),
     }
@@ -79,6 +74,7 @@ fn has_match(names: &[String], reverse_names: &[String]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use trilith_dns::Resolver;
     use trilith_dns::testing::{Record, serve};
 
     use super::*;

@@ -1,8 +1,9 @@
 //! TLS handshakes for incoming client and peer connections, and for dialing peers.
 //!
 //! Handshakes run on a dedicated thread, so cryptography and certificate reloads delay no requests. The finished
-//! stream moves to the runtime that serves it. Each handshake is limited to [`HANDSHAKE_TIMEOUT`], and counts as a
-//! connection of its port. Rejected connections are logged and closed.
+//! stream moves to the runtime that serves it. Each handshake is limited to [`HANDSHAKE_TIMEOUT`]. On a client port it
+//! counts as a connection. A peer port has no limit on those, so beyond [`HANDSHAKES_MAX`] it aborts the oldest
+//! handshake. Rejected connections are logged and closed.
 //!
 //! `trilith_tls` loads and verifies the certificates.
 
@@ -11,6 +12,7 @@ mod origin;
 mod self_signed;
 mod stream;
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -37,8 +39,7 @@ pub use stream::{Parked, Stream};
 
 /// How long a handshake may take.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// No longer enforced.
-#[deprecated(note = "the limits on connections bound the handshakes")]
+/// Maximum pending incoming handshakes on a peer port.
 pub const HANDSHAKES_MAX: usize = 512;
 
 /// The handshake thread. It starts with the first handshake and ends when the last clone is dropped.
@@ -91,27 +92,29 @@ struct AcceptorState {
     check_origin: bool,
     /// The log message for a rejected connection.
     rejection_message: &'static str,
+    /// On a peer port: the handshakes in progress, oldest first.
+    pending: Option<Mutex<VecDeque<AbortHandle>>>,
 }
 
 impl Acceptor {
     /// Creates the acceptor for the client port.
     pub fn for_clients(source: Arc<Source>, handshakes: Handshakes) -> Acceptor {
-        Acceptor::new(source, handshakes, false, "rejected connection on client endpoint")
+        let rejection_message = "rejected connection on client endpoint";
+        Acceptor(Arc::new(AcceptorState {
+            source,
+            handshakes,
+            check_origin: false,
+            rejection_message,
+            pending: None,
+        }))
     }
 
     /// Creates the acceptor for the peer port. With `check_origin`, a peer's certificate must match its source
     /// address.
     pub fn for_peers(source: Arc<Source>, handshakes: Handshakes, check_origin: bool) -> Acceptor {
-        Acceptor::new(source, handshakes, check_origin, "rejected connection on peer endpoint")
-    }
-
-    fn new(
-        source: Arc<Source>,
-        handshakes: Handshakes,
-        check_origin: bool,
-        rejection_message: &'static str,
-    ) -> Acceptor {
-        Acceptor(Arc::new(AcceptorState { source, handshakes, check_origin, rejection_message }))
+        let rejection_message = "rejected connection on peer endpoint";
+        let pending = Some(Mutex::default());
+        Acceptor(Arc::new(AcceptorState { source, handshakes, check_origin, rejection_message, pending }))
     }
 
     /// The source of the server certificate.
@@ -149,7 +152,15 @@ impl Acceptor {
             }
         };
 
-        handshake.await.ok()?.and_then(Parked::adopt).ok()
+        self.0.register(handshake.abort_handle());
+        match handshake.await {
+            Ok(done) => done.and_then(Parked::adopt).ok(),
+            Err(_) => {
+                let ended = io::Error::other("too many handshakes in progress; aborted the oldest");
+                self.0.log(from, "", &Rejection::from(ended));
+                None
+            }
+        }
     }
 }
 
@@ -180,6 +191,19 @@ impl From<io::Error> for Rejection {
 }
 
 impl AcceptorState {
+    /// Registers a handshake, and aborts the oldest one if that exceeds the port's limit.
+    fn register(&self, handshake: AbortHandle) {
+        let Some(pending) = &self.pending else { return };
+        let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.retain(|other| !other.is_finished());
+        pending.push_back(handshake);
+        if pending.len() > HANDSHAKES_MAX
+            && let Some(oldest) = pending.pop_front()
+        {
+            oldest.abort();
+        }
+    }
+
     async fn handshake(
         &self,
         mut socket: Socket,

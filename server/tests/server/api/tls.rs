@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConnection, ProtocolVersion};
 use trilith_net::grpc::server::{Call, Options, Routes, Server, Stop};
 use trilith_net::tls::HANDSHAKE_TIMEOUT;
-use trilith_net::tls::{Acceptor, Connector, Handshakes};
+use trilith_net::tls::{Acceptor, Connector, HANDSHAKES_MAX, Handshakes};
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::reply::Reply;
 use trilith_rpc::url::Url;
@@ -345,6 +345,24 @@ fn slow_handshakes_do_not_affect_other_clients() {
             assert!(began.elapsed() >= HANDSHAKE_TIMEOUT);
         }
         member.wait_for("rejected connection on client endpoint");
+    });
+    member.stop();
+}
+
+#[test]
+fn a_peer_port_drops_its_oldest_handshake() {
+    raise_open_file_limit();
+    let fixture = Fixture::new("peer-handshakes");
+    let peer = free_address();
+    let flags = [format!("--listen-peer-urls=https://{peer}"), "--peer-auto-tls".to_owned()];
+    let (member, _) = fixture.start(&flags.each_ref().map(String::as_str));
+    block_on(async {
+        let mut silent = Vec::new();
+        for _ in 0..HANDSHAKES_MAX + 50 {
+            silent.push(TcpStream::connect(peer).await.unwrap());
+        }
+        let lines = member.wait_for("too many handshakes in progress");
+        assert!(lines.last().unwrap().contains("rejected connection on peer endpoint"));
     });
     member.stop();
 }

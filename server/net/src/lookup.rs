@@ -5,8 +5,8 @@
 //! returns dials this member, and so needs no lookup here to take part in an election.
 //!
 //! A lookup can take longer than any dial may, as when the first name server is down. So all callers share one lookup
-//! of a host, and it goes on when they give up. While it is slow, they get the addresses that the previous one has
-//! found (RFC 8767). The same goes for the names of an address.
+//! of a host, and it goes on when they give up. The result of such a slow lookup is kept for a short time, and serves
+//! the callers while the next one is slow too. The same goes for the names of an address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,10 +23,12 @@ use trilith_dns::Resolver;
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// An outage is forgotten if no caller has repeated its lookup this long after the backoff.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
-/// How long a caller waits for a lookup before it takes the previous addresses. The shortest dial may take a second.
+/// The result of a faster lookup is never kept, since every dial can wait for the next one.
+const SLOW_LOOKUP_MIN: Duration = Duration::from_secs(1);
+/// How long a caller waits for a lookup before it takes a kept result.
 const FRESH_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Older addresses are not used. The TCP gateway tries a failed endpoint again after a minute.
-const STALE_AGE_MAX: Duration = Duration::from_secs(300);
+/// The time to live that clusters of Kubernetes usually give their records. The system's resolver tells none.
+const STALE_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// The addresses of hosts, without a port.
 static ADDRESSES: Lookups<SocketAddr> = Lookups::new();
@@ -35,14 +37,22 @@ static NAMES: Lookups<String> = Lookups::new();
 
 type Resolution<T> = Result<Vec<T>, String>;
 
+/// Whether a caller may get a kept result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    /// The caller has a time limit that a slow lookup would exceed.
+    Recent,
+    Current,
+}
+
 /// The addresses of a host that is to be dialed.
-pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn addresses(host: &str, port: u16, freshness: Freshness) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
 
     outages().begin_lookup(host, Instant::now())?;
-    let mut addresses = ADDRESSES.look_up(host, resolve).await.map_err(io::Error::other)?;
+    let mut addresses = ADDRESSES.look_up(host, freshness, resolve).await.map_err(io::Error::other)?;
     for address in &mut addresses {
         address.set_port(port);
     }
@@ -51,14 +61,14 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
 
 /// Whether a name resolves to an address. No backoff applies: the name of a peer that connects may just have appeared.
 pub(crate) async fn has_address(host: &str, address: IpAddr) -> bool {
-    let found = ADDRESSES.look_up(host, resolve).await.unwrap_or_default();
+    let found = ADDRESSES.look_up(host, Freshness::Recent, resolve).await.unwrap_or_default();
     found.iter().any(|found| found.ip().to_canonical() == address)
 }
 
 /// All names of an address, in lower case.
 pub(crate) async fn names(address: IpAddr) -> Vec<String> {
     let resolve = move |_: &str| Resolver::system().names(address).map_err(|error| error.to_string());
-    NAMES.look_up(&address.to_string(), resolve).await.unwrap_or_default()
+    NAMES.look_up(&address.to_string(), Freshness::Recent, resolve).await.unwrap_or_default()
 }
 
 fn resolve(host: &str) -> Resolution<SocketAddr> {
@@ -73,7 +83,7 @@ struct Lookups<T>(Mutex<State<T>>);
 struct State<T> {
     /// Each lookup keeps a thread until the resolver gives up.
     running: BTreeMap<String, watch::Receiver<Option<Resolution<T>>>>,
-    /// The keys whose last lookup has succeeded, with the time of that.
+    /// The keys whose last lookup was slow and has succeeded, with the time of that.
     found: BTreeMap<String, (Vec<T>, Instant)>,
 }
 
@@ -90,6 +100,7 @@ impl<T: Clone + Send + Sync> Lookups<T> {
     async fn look_up(
         &'static self,
         key: &str,
+        freshness: Freshness,
         resolve: impl FnOnce(&str) -> Resolution<T> + Send + 'static,
     ) -> Resolution<T> {
         let mut lookup = self.join(key, resolve);
@@ -102,7 +113,7 @@ impl<T: Clone + Send + Sync> Lookups<T> {
         }
 
         let stale = self.lock().found.get(key).map(|(found, _)| found.clone());
-        match stale {
+        match stale.filter(|_| freshness == Freshness::Recent) {
             Some(found) => Ok(found),
             None => fresh.await,
         }
@@ -123,21 +134,23 @@ impl<T: Clone + Send + Sync> Lookups<T> {
 
         let (publish, lookup) = watch::channel(None);
         let key = key.to_owned();
+        let began = Instant::now();
         state.running.insert(key.clone(), lookup.clone());
         tokio::task::spawn_blocking(move || {
             let resolution = resolve(&key);
-            self.finish(key, &resolution);
+            let was_slow = began.elapsed() >= SLOW_LOOKUP_MIN;
+            self.finish(key, resolution.clone().ok().filter(|_| was_slow));
             publish.send_replace(Some(resolution));
         });
         lookup
     }
 
-    fn finish(&self, key: String, resolution: &Resolution<T>) {
+    fn finish(&self, key: String, kept: Option<Vec<T>>) {
         let mut state = self.lock();
         state.running.remove(&key);
-        match resolution {
-            Ok(found) => state.found.insert(key, (found.clone(), Instant::now())),
-            Err(_) => state.found.remove(&key),
+        match kept {
+            Some(found) => state.found.insert(key, (found, Instant::now())),
+            None => state.found.remove(&key),
         };
     }
 }
@@ -183,39 +196,46 @@ impl Outages {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
     use super::*;
 
     fn address(last_byte: u8) -> Vec<SocketAddr> {
         vec![SocketAddr::from(([192, 0, 2, last_byte], 0))]
     }
 
+    /// A lookup that ends when its result is sent.
+    fn delayed(
+        key: &'static str,
+        freshness: Freshness,
+    ) -> (Sender<Vec<SocketAddr>>, impl Future<Output = Resolution<SocketAddr>>) {
+        let (respond, response) = channel();
+        (
+            respond,
+            ADDRESSES.look_up(key, freshness, move |_| response.recv().map_err(|error| error.to_string())),
+        )
+    }
+
     #[tokio::test]
     async fn a_lookup_that_outlasts_its_dial_serves_later_ones() {
-        let (respond, response) = std::sync::mpsc::channel();
-        let first = ADDRESSES.look_up("slow.test", move |_| Ok(response.recv().unwrap()));
-        assert!(timeout(2 * FRESH_WAIT_MAX, first).await.is_err());
+        let (respond, first) = delayed("slow.test", Freshness::Recent);
+        assert!(timeout(SLOW_LOOKUP_MIN + FRESH_WAIT_MAX, first).await.is_err());
 
-        let second = ADDRESSES.look_up("slow.test", |_| panic!("a second lookup"));
+        let second = ADDRESSES.look_up("slow.test", Freshness::Recent, |_| panic!("a second lookup"));
         let (second, ()) = tokio::join!(biased; second, async { respond.send(address(1)).unwrap() });
         assert_eq!(second, Ok(address(1)));
 
-        let (respond, response) = std::sync::mpsc::channel();
-        assert_eq!(
-            ADDRESSES.look_up("slow.test", move |_| Ok(response.recv().unwrap())).await,
-            Ok(address(1))
-        );
-        respond.send(address(2)).unwrap();
+        let (_respond, third) = delayed("slow.test", Freshness::Recent);
+        assert_eq!(third.await, Ok(address(1)));
+        assert!(timeout(2 * FRESH_WAIT_MAX, delayed("slow.test", Freshness::Current).1).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_fast_lookup_replaces_the_previous_addresses() {
-        for last_byte in [1, 2] {
-            assert_eq!(
-                ADDRESSES.look_up("fast.test", move |_| Ok(address(last_byte))).await,
-                Ok(address(last_byte))
-            );
-        }
-        assert_eq!(ADDRESSES.look_up("fast.test", |_| Err("gone".to_owned())).await, Err("gone".to_owned()));
+    async fn the_result_of_a_fast_lookup_is_not_kept() {
+        assert_eq!(
+            ADDRESSES.look_up("fast.test", Freshness::Recent, |_| Ok(address(1))).await,
+            Ok(address(1))
+        );
         assert!(!ADDRESSES.lock().found.contains_key("fast.test"));
     }
 

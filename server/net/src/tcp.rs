@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use crate::lookup;
+use crate::lookup::{self, Freshness};
 
 /// How long an attempt may take before the next one starts in parallel. RFC 8305 recommends this value.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
@@ -21,7 +21,7 @@ pub const LOOKUP_BACKOFF_MAX: Duration = lookup::BACKOFF_MAX;
 /// # Errors
 /// The name has no address, or all have failed. The error is that of the last one.
 pub async fn connect((host, port): (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
-    connect_to_any(host, lookup::addresses(host, port).await?, from).await
+    connect_to_any(host, lookup::addresses(host, port, Freshness::Recent).await?, from).await
 }
 
 /// Like [`connect`], for a caller that does not try again soon. The `limit` begins after the lookup.
@@ -29,13 +29,13 @@ pub async fn connect((host, port): (&str, u16), from: Option<IpAddr>) -> io::Res
 /// # Errors
 /// As for [`connect`], or the time is up.
 pub async fn connect_within((host, port): (&str, u16), limit: Duration) -> io::Result<TcpStream> {
-    let addresses = lookup::addresses(host, port).await?;
+    let addresses = lookup::addresses(host, port, Freshness::Current).await?;
     timeout(limit, connect_to_any(host, addresses, None)).await?
 }
 
-/// Waits for the lookup of a host. A slow name server then delays a dial to it by half a second at most.
+/// Waits for the lookup of a host. A slow name server then delays a dial to it by a second at most.
 pub async fn look_up_ahead(host: &str) {
-    let _ = lookup::addresses(host, 0).await;
+    let _ = lookup::addresses(host, 0, Freshness::Recent).await;
 }
 
 async fn connect_to_any(

@@ -31,8 +31,8 @@ use super::half_close::{HalfClosable, HalfClose};
 use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
-    Call, ClientGone, Diversion, IdleTimer, Options, PlainAdmission, PlainHttp, PlainRequest, Routes, Stop,
-    no_such_method,
+    Call, ClientGone, Diversion, IdleTimer, Options, PlainAccount, PlainAdmission, PlainHttp, PlainRequest,
+    Routes, Stop, no_such_method,
 };
 use crate::input_turns::InputTurns;
 use crate::json_gateway::{self, DRAIN_TIMEOUT, RequestBody, ResponseBody};
@@ -88,7 +88,17 @@ impl PlainHttp for Pages {
     }
 
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)> {
-        let plain_handler = Http2Handler::new(self.clone(), stream, options, stop);
+        self.http2_handler_with(PlainAccount::new(options.pools, stream.peer_addr()), stream, options, stop)
+    }
+
+    fn http2_handler_with(
+        &self,
+        account: PlainAccount,
+        stream: &mut Stream,
+        options: Options,
+        stop: Stop,
+    ) -> Box<dyn Fn(PlainRequest)> {
+        let plain_handler = Http2Handler::new(self.clone(), account, stream, options, stop);
         Box::new(move |request| plain_handler.respond(request))
     }
 }
@@ -156,16 +166,24 @@ async fn serve_http1(
 #[derive(Debug)]
 struct Http2Handler {
     client: Rc<Client>,
+    account: PlainAccount,
     permits: Rc<Semaphore>,
     pools: &'static Pools,
     remote: Option<SocketAddr>,
 }
 
 impl Http2Handler {
-    fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Http2Handler {
+    fn new(
+        pages: Pages,
+        account: PlainAccount,
+        stream: &mut Stream,
+        options: Options,
+        stop: Stop,
+    ) -> Http2Handler {
         let client = Rc::new(Client::new(pages, stream, options, stop));
         Http2Handler {
             client,
+            account,
             permits: Rc::new(Semaphore::new(PAGES_MAX)),
             pools: options.pools,
             remote: stream.peer_addr(),
@@ -174,11 +192,12 @@ impl Http2Handler {
 
     /// Starts a task for a request.
     fn respond(&self, request: PlainRequest) {
-        let Some(admission) = request.admit(self.client.purpose(&request.head)) else {
+        let Some(admission) = self.account.admit(&request.head, self.client.purpose(&request.head)) else {
             return refuse(request.respond);
         };
 
-        let (output, eviction) = BlockedOutput::of_holder(request.lasting_charge(), self.pools, self.remote);
+        let (output, eviction) =
+            BlockedOutput::of_holder(self.account.lasting_charge(), self.pools, self.remote);
         let PlainRequest { head, body, mut respond, .. } = request;
         let (client, permits) = (self.client.clone(), self.permits.clone());
         tokio::task::spawn_local(async move {

@@ -513,7 +513,7 @@ impl Call {
         let (mut head, body) = request.into_parts();
         let (timeout, is_gzip) = match wire::check_request(&head) {
             Ok(checked) => checked,
-            Err(invalid) => return Err(Box::new(PlainRequest::new(head, body, respond, invalid, account))),
+            Err(invalid) => return Err(Box::new(PlainRequest { head, body, respond, invalid })),
         };
 
         if is_gzip {

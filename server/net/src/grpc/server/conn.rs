@@ -21,7 +21,7 @@ use super::handlers::Handlers;
 use super::pings::PingPolicy;
 use super::throttle::{Throttled, Turn};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
-use super::{Call, Options, PlainRequest, Routes, Stop};
+use super::{Call, Options, PlainAccount, PlainRequest, Routes, Stop};
 use crate::cork::{Corked, with_corked};
 use crate::grpc::tracing;
 use crate::input_turns::InputTurns;
@@ -84,13 +84,15 @@ async fn serve_until<R: Routes>(
     visit_ends: Option<Stop>,
 ) {
     let is_visit = visit_ends.is_some();
-    let plain_handler = routes.pages().map(|pages| pages.http2_handler(&mut stream, options, stop.clone()));
     let shared = Connection {
         common_name: stream.common_name().cloned(),
         local_addr: tracing::is_on().then(|| stream.local_addr()).flatten(),
-        ..Connection::new(&options, stream.peer_addr(), visit_ends.unwrap_or(stop))
+        ..Connection::new(&options, stream.peer_addr(), visit_ends.unwrap_or_else(|| stop.clone()))
     };
     let shared = Rc::new(shared);
+    let account = PlainAccount(Rc::clone(&shared.account));
+    let plain_handler =
+        routes.pages().map(|pages| pages.http2_handler_with(account, &mut stream, options, stop));
     stream.take_turns(InputTurns::new(options.pools, Arc::clone(&shared.account.tables.call_state)));
 
     let limits_pings = options.limits_pings_over_tls || !stream.is_tls();

@@ -64,7 +64,7 @@ pub use diversion::Diversion;
 pub use idle::IdleTimer;
 pub use keep_alive::KeepAliveStreams;
 pub use options::{IDLE_TIMEOUT, Options, max_connections, monitoring_options};
-pub use plain_request::PlainRequest;
+pub use plain_request::{PlainAccount, PlainRequest};
 pub(crate) use plain_request::{PlainAdmission, Purpose};
 pub use sender::{CHUNK_BYTES_MAX, ResponseSender};
 pub use share::Portion;
@@ -108,6 +108,17 @@ pub trait PlainHttp: Debug + Send + Sync {
 
     /// Returns the handler for the plain HTTP requests of one HTTP/2 connection.
     fn http2_handler(&self, stream: &mut Stream, options: Options, stop: Stop) -> Box<dyn Fn(PlainRequest)>;
+
+    /// Like [`PlainHttp::http2_handler`], with the account that the connection's gRPC calls have.
+    fn http2_handler_with(
+        &self,
+        _account: PlainAccount,
+        stream: &mut Stream,
+        options: Options,
+        stop: Stop,
+    ) -> Box<dyn Fn(PlainRequest)> {
+        self.http2_handler(stream, options, stop)
+    }
 }
 
 /// Returns gRPC's standard error for an unknown method or service.

@@ -2,13 +2,14 @@
 //!
 //! They count against their connection as its gRPC calls do. Nothing else limits how many a client has open.
 
+use std::net::SocketAddr;
 use std::rc::Rc;
 
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::request;
 use trilith_rpc::holder::{FREE_BYTES, Holder};
-use trilith_rpc::pool::Reservation;
+use trilith_rpc::pool::{Pools, Reservation};
 
 use super::account::{Account, Admission};
 use super::class::{Class, lasting_bytes};
@@ -51,23 +52,21 @@ pub struct PlainRequest {
     pub(crate) head: request::Parts,
     pub(crate) body: RecvStream,
     pub(crate) respond: SendResponse<Rope>,
-    invalid: InvalidCall,
-    account: Rc<Account>,
+    pub(super) invalid: InvalidCall,
 }
 
-impl PlainRequest {
-    pub(super) fn new(
-        head: request::Parts,
-        body: RecvStream,
-        respond: SendResponse<Rope>,
-        invalid: InvalidCall,
-        account: &Rc<Account>,
-    ) -> PlainRequest {
-        PlainRequest { head, body, respond, invalid, account: Rc::clone(account) }
+/// The account of an HTTP/2 connection, for its plain requests.
+#[derive(Debug)]
+pub struct PlainAccount(pub(super) Rc<Account>);
+
+impl PlainAccount {
+    /// An account that no gRPC calls share.
+    pub(crate) fn new(pools: &Pools, remote: Option<SocketAddr>) -> PlainAccount {
+        PlainAccount(Account::new(pools, remote))
     }
 
-    /// Charges the request to its connection. None if it must be refused.
-    pub(crate) fn admit(&self, purpose: Purpose) -> Option<PlainAdmission> {
+    /// Charges a request to the connection. None if it must be refused.
+    pub(crate) fn admit(&self, head: &request::Parts, purpose: Purpose) -> Option<PlainAdmission> {
         let is_lasting = match purpose {
             Purpose::Method(path) => lasting_bytes(path).is_some(),
             Purpose::V2Watch => true,
@@ -79,22 +78,24 @@ impl PlainRequest {
             Purpose::V2Call | Purpose::V2Watch => false,
         };
 
-        let path_bytes = self.head.uri.path_and_query().map_or(0, |path| path.as_str().len());
-        let head_bytes = path_bytes + self.head.headers.values().map(|value| value.len()).sum::<usize>();
+        let path_bytes = head.uri.path_and_query().map_or(0, |path| path.as_str().len());
+        let head_bytes = path_bytes + head.headers.values().map(|value| value.len()).sum::<usize>();
         let mut admission = match is_lasting {
-            true => self.account.admit_lasting(LASTING_REQUEST_BYTES + head_bytes, is_urgent)?,
-            false => self.account.admit(REQUEST_BYTES + head_bytes, is_urgent)?,
+            true => self.0.admit_lasting(LASTING_REQUEST_BYTES + head_bytes, is_urgent)?,
+            false => self.0.admit(REQUEST_BYTES + head_bytes, is_urgent)?,
         };
         // A plain upload never waits for memory, so it is no reason for a long pause.
-        self.account.count_as_small(&mut admission);
-        Some(PlainAdmission { _admission: admission, holder: self.account.calls.clone() })
+        self.0.count_as_small(&mut admission);
+        Some(PlainAdmission { _admission: admission, holder: self.0.calls.clone() })
     }
 
     /// An empty charge to the lasting memory of the connection.
     pub(crate) fn lasting_charge(&self) -> Reservation {
-        self.account.lasting.charge_overhead(0)
+        self.0.lasting.charge_overhead(0)
     }
+}
 
+impl PlainRequest {
     /// Whether the content type is not gRPC's.
     pub(super) fn is_plain_http(&self) -> bool {
         !wire::is_grpc(&self.head.headers)

@@ -5,8 +5,8 @@
 //! returns dials this member, and so needs no lookup here to take part in an election.
 //!
 //! A lookup can take longer than any dial may, as when the first name server is down. So all callers share one lookup
-//! of a host, and it goes on when they give up. The result of such a slow lookup is kept for a short time, and serves
-//! the callers while the next one is slow too. The same goes for the names of an address.
+//! of a host, and it goes on when they give up. Its result is kept for a short time, and serves the callers while the
+//! next lookup is slow. The same goes for the names of an address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,8 +23,6 @@ use trilith_dns::Resolver;
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// An outage is forgotten if no caller has repeated its lookup this long after the backoff.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
-/// The result of a faster lookup is never kept, since every dial can wait for the next one.
-const SLOW_LOOKUP_MIN: Duration = Duration::from_secs(1);
 /// How long a caller waits for a lookup before it takes a kept result.
 const FRESH_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The time to live that clusters of Kubernetes usually give their records. The system's resolver tells none.
@@ -83,7 +81,7 @@ struct Lookups<T>(Mutex<State<T>>);
 struct State<T> {
     /// Each lookup keeps a thread until the resolver gives up.
     running: BTreeMap<String, watch::Receiver<Option<Resolution<T>>>>,
-    /// The keys whose last lookup was slow and has succeeded, with the time of that.
+    /// The keys whose last lookup has succeeded, with the time of that.
     found: BTreeMap<String, (Vec<T>, Instant)>,
 }
 
@@ -134,23 +132,21 @@ impl<T: Clone + Send + Sync> Lookups<T> {
 
         let (publish, lookup) = watch::channel(None);
         let key = key.to_owned();
-        let began = Instant::now();
         state.running.insert(key.clone(), lookup.clone());
         tokio::task::spawn_blocking(move || {
             let resolution = resolve(&key);
-            let was_slow = began.elapsed() >= SLOW_LOOKUP_MIN;
-            self.finish(key, resolution.clone().ok().filter(|_| was_slow));
+            self.finish(key, &resolution);
             publish.send_replace(Some(resolution));
         });
         lookup
     }
 
-    fn finish(&self, key: String, kept: Option<Vec<T>>) {
+    fn finish(&self, key: String, resolution: &Resolution<T>) {
         let mut state = self.lock();
         state.running.remove(&key);
-        match kept {
-            Some(found) => state.found.insert(key, (found, Instant::now())),
-            None => state.found.remove(&key),
+        match resolution {
+            Ok(found) => state.found.insert(key, (found.clone(), Instant::now())),
+            Err(_) => state.found.remove(&key),
         };
     }
 }
@@ -219,7 +215,7 @@ mod tests {
     #[tokio::test]
     async fn a_lookup_that_outlasts_its_dial_serves_later_ones() {
         let (respond, first) = delayed("slow.test", Freshness::Recent);
-        assert!(timeout(SLOW_LOOKUP_MIN + FRESH_WAIT_MAX, first).await.is_err());
+        assert!(timeout(2 * FRESH_WAIT_MAX, first).await.is_err());
 
         let second = ADDRESSES.look_up("slow.test", Freshness::Recent, |_| panic!("a second lookup"));
         let (second, ()) = tokio::join!(biased; second, async { respond.send(address(1)).unwrap() });
@@ -230,13 +226,14 @@ mod tests {
         assert!(timeout(2 * FRESH_WAIT_MAX, delayed("slow.test", Freshness::Current).1).await.is_err());
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn the_result_of_a_fast_lookup_is_not_kept() {
-        assert_eq!(
-            ADDRESSES.look_up("fast.test", Freshness::Recent, |_| Ok(address(1))).await,
-            Ok(address(1))
-        );
-        assert!(!ADDRESSES.lock().found.contains_key("fast.test"));
+    /// With `options rotate`, only some lookups begin at a name server that is down.
+    #[tokio::test]
+    async fn a_fast_lookup_serves_the_callers_of_a_slow_one() {
+        let fast = ADDRESSES.look_up("rotate.test", Freshness::Recent, |_| Ok(address(1)));
+        assert_eq!(fast.await, Ok(address(1)));
+
+        let (_respond, slow) = delayed("rotate.test", Freshness::Recent);
+        assert_eq!(timeout(20 * FRESH_WAIT_MAX, slow).await, Ok(Ok(address(1))));
     }
 
     #[test]

@@ -23,6 +23,8 @@ pub(super) async fn find(
     own_peer_urls: &[Url],
     limit: Duration,
 ) -> Option<String> {
+    let dialed = listener.dialed_by_a_member();
+
     // Silence counts only from the time when the probes can be sent.
     let names: Vec<_> = service.endpoints.iter().filter_map(|endpoint| host_name(endpoint)).collect();
     join_all(names.iter().map(|name| tcp::look_up_ahead(name))).await;
@@ -49,7 +51,7 @@ pub(super) async fn find(
 
     tokio::select! {
         Some(endpoint) = first_serving => Some(format!("{endpoint} serves an existing one")),
-        () = listener.dialed_by_a_member() => Some("a member of an existing one dials this member".to_owned()),
+        () = dialed => Some("a member of an existing one dials this member".to_owned()),
         () = sleep(limit + dial_delay) => None,
     }
 }

@@ -20,8 +20,10 @@ use trilith_state::auth::{Identity, SignedTokens};
 use super::claims::{Claims, signing_method};
 use super::keys::Key;
 
-/// The size of the cache of verified tokens.
-const CACHED_TOKENS_MAX: usize = 4096;
+/// The size of the cache of verified tokens. A token of another issuer may list hundreds of groups.
+const CACHE_BYTES_MAX: usize = 4 << 20;
+/// What a cached token takes beside its strings, with the table's spare room.
+const ENTRY_BYTES: usize = 256;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, LENIENT);
 /// Some implementations set the unused bits of the last character.
@@ -32,7 +34,27 @@ pub(super) struct Jwt {
     method: String,
     key: Key,
     ttl: Duration,
-    cache: Mutex<HashMap<Box<str>, Claims>>,
+    cache: Mutex<Cache>,
+}
+
+/// The tokens whose signature is valid.
+#[derive(Default)]
+struct Cache {
+    claims: HashMap<Box<str>, Claims>,
+    bytes: usize,
+}
+
+impl Cache {
+    /// A full cache starts afresh.
+    fn insert(&mut self, token: &str, user: &str, claims: Claims) {
+        let bytes = ENTRY_BYTES + token.len() + user.len();
+        if self.bytes + bytes > CACHE_BYTES_MAX {
+            self.claims.clear();
+            self.bytes = 0;
+        }
+        self.claims.insert(token.into(), claims);
+        self.bytes += bytes;
+    }
 }
 
 impl fmt::Debug for Jwt {
@@ -66,7 +88,7 @@ impl Jwt {
         Arc::new(Jwt { method, key, ttl, cache: Mutex::default() })
     }
 
-    fn cache(&self) -> MutexGuard<'_, HashMap<Box<str>, Claims>> {
+    fn cache(&self) -> MutexGuard<'_, Cache> {
         self.cache.lock().expect("no holder of this lock panics")
     }
 
@@ -112,18 +134,31 @@ impl SignedTokens for Jwt {
 
     fn verify(&self, token: &str) -> Result<Identity, &'static str> {
         let now = now() as i64;
-        if let Some(claims) = self.cache().get(token) {
+        if let Some(claims) = self.cache().claims.get(token) {
             return claims.identity_at(now);
         }
 
         let claims = self.signed_claims(token)?;
         let identity = claims.identity_at(now)?;
-
-        let mut cache = self.cache();
-        if cache.len() >= CACHED_TOKENS_MAX {
-            cache.clear();
-        }
-        cache.insert(token.into(), claims);
+        self.cache().insert(token, &identity.user, claims);
         Ok(identity)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_holds_fewer_tokens_if_they_are_large() {
+        let claims = Claims::parse(br#"{"username":"u","revision":1}"#).unwrap();
+        for (token_bytes, expected) in [(500, 5540), (60_000, 69)] {
+            let mut cache = Cache::default();
+            let sizes = (0..6000).map(|number| {
+                cache.insert(&format!("{number:0token_bytes$}"), "u", claims.clone());
+                cache.claims.len()
+            });
+            assert_eq!(sizes.max(), Some(expected));
+        }
     }
 }

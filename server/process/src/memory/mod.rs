@@ -101,15 +101,23 @@ pub fn follow(limit: u64) {
     let uncharged = inelastic.saturating_sub(lasting_bytes());
     correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
 
-    // With few clients the memory may have another cause, which refusals do not end. So they begin later.
     let has_many_clients = lasting_bytes() > POOLS.connections.limit() / 8 * 3;
-    let is_critical = match has_many_clients {
-        true => is_nearly_exhausted(limit, used),
-        false => used + CODE_BYTES + limit / EDGE_DIVISOR > limit,
-    };
+    let is_critical = is_critical(limit, used, lasting_bytes() + POOLS.elastic_used(), has_many_clients);
     for pool in [&POOLS.connections, POOLS.budget()] {
         lasting::set_critical(pool, is_critical);
     }
+}
+
+/// Whether calls are refused to keep the process alive. `held` is what all clients are charged for.
+fn is_critical(limit: usize, used: usize, held: usize, has_many_clients: bool) -> bool {
+    if has_many_clients {
+        return is_nearly_exhausted(limit, used);
+    }
+
+    // The memory may have another cause, which refusals do not end. So they begin later, and only while the clients
+    // have something to give back.
+    let edge = limit / EDGE_DIVISOR;
+    held > edge && used + CODE_BYTES + edge > limit
 }
 
 fn is_nearly_exhausted(limit: usize, used: usize) -> bool {
@@ -193,6 +201,12 @@ mod tests {
 
         pools.charge_leases(&mut pools.connections.charge(0), pools.leases_max());
         assert_eq!(corrections(), [0, 33, 33]);
+    }
+
+    #[test]
+    fn clients_that_hold_little_are_not_refused_for_memory_of_another_cause() {
+        let verdict = |used: usize, held: usize| is_critical(256 << 20, used << 20, held << 20, false);
+        assert_eq!([verdict(232, 9), verdict(233, 9), verdict(250, 8)], [false, true, false]);
     }
 
     #[test]

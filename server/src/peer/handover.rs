@@ -17,7 +17,7 @@ use trilith_rpc::status::{self, Status};
 
 use super::headers::{id_in, ids_in};
 use super::link::SHORT_RESPONSE_BYTES_MAX;
-use super::probe::{REPORT_HEADER, report_in};
+use super::probe::{REPORT_HEADER, report_in, report_of};
 use super::registry::Registry;
 use super::trial;
 
@@ -203,7 +203,8 @@ pub(super) async fn exchange(registry: &Registry, core: &Handle, id: u64, task: 
     let response =
         link.pool.call(dialer, &peer.url(), request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
     let (head, _) = response.map_err(|error| format!("member {id:x} {failure}: {error}"))?;
-    link.policy().observe(core.now(), id, report_in(&head.headers));
+    let report = report_of(id, &head.headers)?;
+    link.policy().observe(core.now(), id, report);
     Ok(())
 }
 

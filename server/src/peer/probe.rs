@@ -9,7 +9,6 @@ use tokio::time::{Instant, sleep_until};
 use trilith_member::priority::Report;
 use trilith_net::http::client::IO_TIMEOUT;
 
-use super::PeerError;
 use super::link::{Link, Peer, SHORT_RESPONSE_BYTES_MAX};
 
 pub(super) const PATH: &str = "/raft/probing";
@@ -29,7 +28,7 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
                 peer.metrics.round_trips.observe(round_trip.as_secs_f64());
             }
             Err(error) => {
-                let (id, error) = (format!("{:x}", peer.id), error.to_string());
+                let id = format!("{:x}", peer.id);
                 let rtt = if round_trip.is_zero() { "0s".to_owned() } else { format!("{round_trip:?}") };
                 log::warn!(
                     "round-tripper-name" = "ROUND_TRIPPER_RAFT_MESSAGE", "remote-peer-id" = id.as_str(),
@@ -42,19 +41,35 @@ pub(super) async fn run(link: Arc<Link>, peer: Arc<Peer>) {
 }
 
 /// Probes once, and tells the policy the outcome.
-async fn probe(link: &Link, peer: &Peer, limit: Duration) -> Result<(), PeerError> {
+async fn probe(link: &Link, peer: &Peer, limit: Duration) -> Result<(), String> {
+    let url = peer.url();
     let request = || Request::get(PATH);
     let dialer = &link.options.dialer;
-    let response =
-        link.pool.call(dialer, &peer.url(), request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
+    let response = link.pool.call(dialer, &url, request, Bytes::new(), limit, SHORT_RESPONSE_BYTES_MAX).await;
+    let report = match response {
+        // If another member has taken over the address, the connection to it would stay open for good.
+        Ok((head, _)) => report_of(peer.id, &head.headers).inspect_err(|_| link.pool.close_idle(&url)),
+        Err(error) => Err(error.to_string()),
+    };
 
     if let Some(core) = link.sink.local_member() {
-        match &response {
-            Ok((head, _)) => link.policy().observe(core.now(), peer.id, report_in(&head.headers)),
+        match &report {
+            Ok(report) => link.policy().observe(core.now(), peer.id, report.clone()),
             Err(_) => link.policy().observe_silence(peer.id),
         }
     }
-    response.map(drop)
+    report.map(drop)
+}
+
+/// The report in a response from the URL of member `id`. Fails if another member has responded.
+pub(super) fn report_of(id: u64, headers: &HeaderMap) -> Result<Option<Report>, String> {
+    let report = report_in(headers);
+    match report.as_ref().and_then(|report| report.member_id) {
+        Some(other) if other != id => Err(format!(
+            "the peer URL of member {id:x} leads to member {other:x}; check the URLs with 'etcdctl member list'"
+        )),
+        _ => Ok(report),
+    }
 }
 
 /// None if the sender is etcd, or an older build.

@@ -17,7 +17,7 @@ use trilith_net::http::client::call;
 
 use super::codec::Kind;
 use super::link::{Peer, SHORT_RESPONSE_BYTES_MAX};
-use super::probe::{self, report_in};
+use super::probe;
 use super::registry::Registry;
 
 /// A header, because a member responds to a probe without reading its body. The response repeats it.
@@ -70,14 +70,7 @@ pub(super) async fn large_probe(registry: &Registry, peer: &Peer) -> Result<Opti
         call(&link.options.dialer, &url, request, Bytes::new(), DIAL_TIMEOUT, SHORT_RESPONSE_BYTES_MAX).await;
     let (head, _) = response
         .map_err(|error| format!("cannot open a new connection to member {id:x}: {error}; {LINK_ADVICE}"))?;
-
-    let report = report_in(&head.headers);
-    match report.as_ref().and_then(|report| report.member_id) {
-        Some(other) if other != id => Err(format!(
-            "the peer URL of member {id:x} leads to member {other:x}; check the URLs with 'etcdctl member list'"
-        )),
-        _ => Ok(report),
-    }
+    probe::report_of(id, &head.headers)
 }
 
 /// etcd cannot be asked to dial, but it replaces a stream that ends. Only a leader uses that of appends.

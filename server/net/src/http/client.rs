@@ -270,6 +270,11 @@ impl Pool {
         }
     }
 
+    /// Closes the idle connections to a URL, so that the next call looks its host up again.
+    pub fn close_idle(&self, url: &str) {
+        self.idle().retain(|connection| connection.url() != url);
+    }
+
     /// Returns the connection to the pool if the response was read completely.
     async fn exchange(
         &self,

@@ -12,6 +12,7 @@ use tokio::net::TcpListener;
 use trilith_disk::sim::SimDisk;
 use trilith_engine::{Store, TreeId};
 use trilith_member::core::PeerEvent;
+use trilith_member::priority::Policy;
 use trilith_proto::raftpb::{Message, MessageType};
 use trilith_rpc::url::Url;
 use trilith_server::peer::{Listener, Options, Remote, Transport};
@@ -425,5 +426,33 @@ fn a_snapshot_waits_while_another_one_is_installed() {
         drop(installing);
         assert_eq!(b.message().await, snapshot(1, 2, 0x20));
         a.wait_for_event(PeerEvent::SnapshotSent { to: 2, delivered: true }).await;
+    });
+}
+
+/// In Kubernetes, a new pod can get the address that another member's name still has.
+#[test]
+fn a_probe_does_not_keep_its_connection_to_another_member() {
+    block_on(async {
+        let node = Node::new(1);
+        let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = vec![url_of(other.local_addr().unwrap())];
+        node.transport.set_members(vec![Remote { id: 2, urls }], []);
+
+        let mut socket = loop {
+            let (mut socket, _) = other.accept().await.unwrap();
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(socket.read_u8().await.unwrap());
+            }
+            if head.starts_with(b"GET /raft/probing") {
+                break socket;
+            }
+        };
+        let report = serde_json::to_string(&Policy::new(3).report(Duration::ZERO, true, &[])).unwrap();
+        let response =
+            format!("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Trilith-Leadership: {report}\r\n\r\n");
+        socket.write_all(response.as_bytes()).await.unwrap();
+
+        assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "the next probe has used the same connection");
     });
 }

@@ -87,6 +87,8 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/run/startup/repair.rs", SLEEP, "the pause between attempts"),
     ("server/src/run/startup/mod.rs", WALL_CLOCK, "request ids begin at the start time"),
     ("server/process/src/runtime/mod.rs", SLEEP, "the member's timers"),
+    ("server/net/src/http/client.rs", CLOCK, "the age of an idle connection"),
+    ("server/src/run/startup/later_members.rs", CLOCK, "how long a founder has listened for other members"),
     ("server/net/src/lookup.rs", CLOCK, "the backoff after failed lookups"),
     ("server/net/src/overload.rs", SLEEP, "waits for memory, and for stalled clients"),
     ("server/net/src/socket.rs", CLOCK, "write timeouts"),

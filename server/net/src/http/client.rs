@@ -16,7 +16,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use trilith_dns::HttpProxy;
 use trilith_rpc::url::Url;
 
@@ -31,6 +31,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ERROR_BODY_BYTES_MAX: usize = 4 << 10;
 
 const CONCURRENT_CALLS_MAX: usize = 32;
+/// Members close a connection that is idle for this long. If one still looks open then, its host may have died.
+const IDLE_TIME_MAX: Duration = IO_TIMEOUT;
 
 /// Why a request to a member has failed.
 #[derive(Debug, thiserror::Error)]
@@ -228,7 +230,13 @@ pub async fn call(
 #[derive(Debug)]
 pub struct Pool {
     permits: Semaphore,
-    idle: Mutex<Vec<Connection>>,
+    idle: Mutex<Vec<IdleConnection>>,
+}
+
+#[derive(Debug)]
+struct IdleConnection {
+    connection: Connection,
+    since: Instant,
 }
 
 impl Default for Pool {
@@ -272,7 +280,7 @@ impl Pool {
 
     /// Closes the idle connections to a URL, so that the next call looks its host up again.
     pub fn close_idle(&self, url: &str) {
-        self.idle().retain(|connection| connection.url() != url);
+        self.idle().retain(|idle| idle.connection.url() != url);
     }
 
     /// Returns the connection to the pool if the response was read completely.
@@ -286,19 +294,62 @@ impl Pool {
         let response = connection.send(request, Payload::of(body)).await?;
         let outcome = read_response(connection.url(), response, response_bytes_max).await;
         if matches!(outcome, Ok(_) | Err(RequestError::Refused { .. })) {
-            self.idle().push(connection);
+            self.idle().push(IdleConnection { connection, since: Instant::now() });
         }
         outcome
     }
 
     fn take_idle(&self, url: &str) -> Option<Connection> {
         let mut idle = self.idle();
-        idle.retain(Connection::is_open);
-        let at = idle.iter().position(|connection| connection.url() == url)?;
-        Some(idle.swap_remove(at))
+        idle.retain(|idle| idle.connection.is_open() && idle.since.elapsed() < IDLE_TIME_MAX);
+        let position = idle.iter().position(|idle| idle.connection.url() == url)?;
+        Some(idle.swap_remove(position).connection)
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection>> {
         self.idle.lock().expect("no holder of this lock panics")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use trilith_tls::Settings;
+
+    use super::*;
+    use crate::tls::Handshakes;
+
+    /// Responds to each request with the number of its connection, and closes none.
+    async fn serve(listener: TcpListener) {
+        for number in 0..10 {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{number}");
+            tokio::spawn(async move {
+                while socket.read(&mut [0; 1024]).await.is_ok_and(|len| len > 0) {
+                    socket.write_all(response.as_bytes()).await.unwrap();
+                }
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_not_reused_after_its_peer_should_have_closed_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(serve(listener));
+        let dialer = Connector::new(Settings::default(), Handshakes::default());
+        let pool = Pool::default();
+
+        let mut connections = Vec::new();
+        for idle_seconds in [0, 1, 5] {
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(idle_seconds)).await;
+            tokio::time::resume();
+
+            let call = pool.call(&dialer, &url, || Request::get("/"), Bytes::new(), 10 * IO_TIMEOUT, 1);
+            connections.push(call.await.unwrap().1);
+        }
+        assert_eq!(connections, ["0", "0", "1"]);
     }
 }

@@ -27,10 +27,9 @@ use super::response::{ErrorResponse, add};
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Listener {
-    /// Completes at the first raft request that [`Listener::refuse_all`] receives after this call, even before the
-    /// first poll. Only a member with data sends one.
-    pub(crate) fn dialed_by_a_member(&self) -> impl Future<Output = ()> {
-        self.dialed.notified()
+    /// Completes at the next raft request that [`Listener::refuse_all`] receives. Only a member with data sends one.
+    pub(crate) async fn dialed_by_a_member(&self) {
+        self.dialed.notified().await;
     }
 
     /// Refuses requests until the future is dropped. The port stays bound.

@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until, timeout_at};
 use trilith_net::tcp;
 use trilith_proto::etcdserverpb as pb;
 use trilith_rpc::status;
@@ -23,15 +22,9 @@ pub(super) async fn find(
     own_peer_urls: &[Url],
     limit: Duration,
 ) -> Option<String> {
-    let dialed = listener.dialed_by_a_member();
-
-    // Silence counts only from the time when the probes can be sent.
-    let names: Vec<_> = service.endpoints.iter().filter_map(|endpoint| host_name(endpoint)).collect();
-    join_all(names.iter().map(|name| tcp::look_up_ahead(name))).await;
-
     // This member's name may have been missing until now, as a pod's is.
     let is_dialed_by_name = own_peer_urls.iter().any(|url| host_name(&url.address).is_some());
-    let dial_delay = if is_dialed_by_name { tcp::LOOKUP_BACKOFF_MAX } else { Duration::ZERO };
+    let dial_time = if is_dialed_by_name { limit + tcp::LOOKUP_BACKOFF_MAX } else { limit };
 
     let mut probes = JoinSet::new();
     for endpoint in &service.endpoints {
@@ -39,21 +32,35 @@ pub(super) async fn find(
         let endpoints = vec![endpoint.clone()];
         let one =
             Service { endpoints, user: None, dial_timeout: limit, request_timeout: limit, ..service.clone() };
-        probes.spawn_local(async move { is_serving(&one).await.then(|| one.endpoints.concat()) });
+        probes.spawn_local(async move { probe(&one, dial_time).await.then(|| one.endpoints.concat()) });
     }
     let first_serving = async {
         loop {
             if let Ok(Some(endpoint)) = probes.join_next().await? {
-                return Some(endpoint);
+                return Some(format!("{endpoint} serves an existing one"));
             }
         }
     };
 
     tokio::select! {
-        Some(endpoint) = first_serving => Some(format!("{endpoint} serves an existing one")),
-        () = dialed => Some("a member of an existing one dials this member".to_owned()),
-        () = sleep(limit + dial_delay) => None,
+        sign = first_serving => sign,
+        () = listener.dialed_by_a_member() => Some("a member of an existing one dials this member".to_owned()),
     }
+}
+
+/// Whether the service serves. If not, it returns only after `dial_time`, in which a member there would have dialed.
+async fn probe(service: &Service, dial_time: Duration) -> bool {
+    // Silence counts only from the time when the probe can be sent.
+    for name in service.endpoints.iter().filter_map(|endpoint| host_name(endpoint)) {
+        tcp::look_up_ahead(&name).await;
+    }
+
+    let deadline = Instant::now() + dial_time;
+    let serves = timeout_at(deadline, is_serving(service)).await.unwrap_or(false);
+    if !serves {
+        sleep_until(deadline).await;
+    }
+    serves
 }
 
 /// The host of a URL or address, if it needs a lookup.

@@ -421,3 +421,59 @@ fn many_keys_share_few_streams_and_the_failure_of_one_watch_spares_the_others() 
         assert_eq!(next(&mut stream).await.header.unwrap().revision, revision);
     });
 }
+
+#[test]
+fn a_watcher_is_not_canceled_for_compacted_events_that_it_filters_out() {
+    let (cluster, proxy) = pair("proxy-watch-filtered", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
+        let (mut stream, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        stream.send(&create(WatchCreateRequest { filters, watch_id: 7, ..prefix(b'a', 0) }));
+        assert!(next(&mut stream).await.created);
+
+        // The client does not read meanwhile, so its first watcher lags behind the compaction.
+        let mut revision = 0;
+        for _ in 0..128 {
+            revision = direct.put("a", vec![0; 512 << 10]).await;
+        }
+        compact(cluster.client(0), revision).await.unwrap();
+        let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
+        let _: pb::DeleteRangeResponse = direct.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+
+        let mut response = next(&mut stream).await;
+        while response.watch_id != 7 {
+            response = next(&mut stream).await;
+        }
+        assert_eq!((response.compact_revision, revisions(&response)), (0, vec![revision + 1]));
+    });
+}
+
+#[test]
+fn canceled_watchers_leave_no_tables_behind() {
+    const WATCHERS: i64 = 1000;
+    let (_cluster, proxy) = pair("proxy-watch-tables", &[]);
+    block_on(async {
+        let client = connect(proxy.address()).await;
+        let mut streams = Vec::new();
+        let mut before = 0;
+        for number in 0..20 {
+            if number == 4 {
+                before = proxy.anonymous_bytes();
+            }
+            let (mut stream, _) = watch(&client, prefix(b'a', 0)).await;
+            let key = |id| WatchCreateRequest { key: format!("k{id}").into(), ..Default::default() };
+            let creates = (1..=WATCHERS).map(|id| create(key(id)));
+            for request in creates.chain((1..=WATCHERS).map(cancel)) {
+                stream.send(&request);
+            }
+            for _ in 0..2 * WATCHERS {
+                next(&mut stream).await;
+            }
+            streams.push(stream);
+        }
+
+        let growth = proxy.anonymous_bytes().saturating_sub(before);
+        assert!(growth < 3 << 20, "{growth} bytes for 16 streams with one watcher each");
+    });
+}

@@ -16,7 +16,7 @@ use trilith_net::grpc::server::{ResponseSender, StreamTurn};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_rpc::allowance;
 use trilith_rpc::response::Response;
-use trilith_rpc::status::Status;
+use trilith_rpc::status::{self, Status};
 
 use super::batch::{Batch, Format, head, send_events};
 use super::catch_up::catch_up;
@@ -53,6 +53,8 @@ pub(super) struct Output<'r> {
     pub(super) hold_from: i64,
     /// The revision of the last event that a relay has delivered. A relay cannot hold events back.
     pub(super) relayed: i64,
+    /// The watchers that were canceled because the member had no memory for their history. Their ids are free again.
+    pub(super) refused: Vec<i64>,
 }
 
 impl Output<'_> {
@@ -224,8 +226,35 @@ impl Group {
                 self.catch_up = None;
                 self.cancel_compacted(header, revision, output).await
             }
+            Poll::Ready(Err(End::Refused(refusal))) if refusal.lacks_memory() && self.has_unconfirmed() => {
+                self.catch_up = None;
+                self.refuse_unconfirmed(refusal.header, output).await
+            }
             Poll::Ready(Err(end)) => Err(end.status()),
         }
+    }
+
+    fn has_unconfirmed(&self) -> bool {
+        self.watchers.values().any(|watcher| watcher.unconfirmed)
+    }
+
+    /// Cancels the new watchers that start in the past. The established ones of the stream go on.
+    async fn refuse_unconfirmed(
+        &mut self,
+        header: ResponseHeader,
+        output: &mut Output<'_>,
+    ) -> Result<(), Status> {
+        let revision = self.context.watermark.revision();
+        let unconfirmed = self.watchers.iter().filter(|(_, watcher)| watcher.unconfirmed);
+        for id in Vec::from_iter(unconfirmed.map(|(id, _)| *id)) {
+            self.remove(id);
+            output.refused.push(id);
+
+            let cancel_reason = status::TOO_MANY_REQUESTS.to_string();
+            let response = WatchResponse { canceled: true, cancel_reason, ..head(header, revision, id) };
+            output.send(Response::of(&response)).await?;
+        }
+        Ok(())
     }
 
     async fn cancel_compacted(

@@ -35,7 +35,7 @@ impl Retries {
                     );
                     return Err(end);
                 }
-                // The watch of a new watcher is dropped after one refusal, so this one has established watchers.
+                // A new watcher's feed is dropped after one refusal, so this watch serves watchers that were created.
                 if self.refusals == 2 {
                     lasting::evict_largest(&memory::pools().connections);
                 }

@@ -45,6 +45,8 @@ const GROUP_BYTES: usize = 1 << 10;
 const FEED_BYTES: usize = 6 << 10;
 /// A stream to the cluster, with a full window and the rest of the read buffers that this is a slice of.
 const UPSTREAM_BYTES: usize = 2 * WINDOW_BYTES_MIN;
+/// A stream's tables shrink when they have room for this many times their entries.
+const SPARE_ROOM_FACTOR: usize = 4;
 const EVICTED: Status =
     Status::new(Code::Unavailable, "grpc-proxy: the client does not read its events; open a new stream");
 const REVISION_UNKNOWN: Status =
@@ -94,7 +96,7 @@ pub(super) async fn serve(
         feeds,
         identity,
         holder,
-        output: Output { sender, turn: &turn, hold_from: i64::MAX, relayed: 0 },
+        output: Output { sender, turn: &turn, hold_from: i64::MAX, relayed: 0, refused: Vec::new() },
         groups: HashMap::new(),
         topics: topics.clone(),
         ids: HashMap::new(),
@@ -143,6 +145,19 @@ impl Stream<'_> {
                 }
                 Some(topic) = self.scheduled.recv() => self.run(&topic).await?,
             }
+            self.shrink_tables();
+        }
+    }
+
+    /// A canceled watcher is no longer charged, so its room in the tables must go too.
+    fn shrink_tables(&mut self) {
+        let is_sparse = |len: usize, capacity: usize| capacity > SPARE_ROOM_FACTOR * (len + 1);
+        if is_sparse(self.ids.len(), self.ids.capacity()) {
+            self.ids.shrink_to_fit();
+        }
+        if is_sparse(self.groups.len(), self.groups.capacity()) {
+            self.groups.shrink_to_fit();
+            self.topics.borrow_mut().shrink_to_fit();
         }
     }
 
@@ -157,7 +172,7 @@ impl Stream<'_> {
             }
         }
 
-        self.admissions.clear();
+        self.admissions = HashMap::new();
         // Drain the schedule, or a client that keeps creating and canceling groups could make it grow.
         for _ in 0..self.scheduled.len() {
             let Ok(topic) = self.scheduled.try_recv() else { break };
@@ -172,13 +187,18 @@ impl Stream<'_> {
         if group.watchers() == 0 {
             self.groups.remove(topic);
         }
+
+        for id in std::mem::take(&mut self.output.refused) {
+            self.ids.remove(&id);
+        }
         Ok(())
     }
 
     fn topic(&self, request: &WatchCreateRequest) -> Topic {
         let (key, range_end) = self.context.namespace.interval(&request.key, &request.range_end);
-        // The cluster sends progress notifications only to a quiet watcher, so it must know that watcher's filters.
-        let filters = if request.progress_notify { Format::of(request).filters() } else { Vec::new() };
+        // The cluster must know the filters. Otherwise events that the watcher does not need would make it lag, and
+        // would suppress its progress notifications.
+        let filters = Format::of(request).filters();
         Topic { identity: self.identity.clone(), key, range_end, filters }
     }
 

@@ -74,12 +74,16 @@ impl LastingHolder {
 
     fn has_share(&self, held: usize, bytes: usize) -> bool {
         let Client { pool, entry, was_refused } = &*self.0;
-        if pool.used().saturating_add(bytes) <= pool.limit() / 8 * 7 {
+        if pool.used().saturating_add(bytes) <= pool.limit() / 8 * 7 && !is_critical(pool) {
             return true;
         }
 
         // The distance to the largest holder keeps equal clients from evicting each other in turn.
-        let share = pool.ledger.largest_bytes().map_or(pool.headroom() / 4, |largest| largest / 4 * 3);
+        let share = match pool.ledger.largest_bytes() {
+            _ if is_critical(pool) => 0,
+            Some(largest) => largest / 4 * 3,
+            None => pool.headroom() / 4,
+        };
         let is_admitted = bytes < pool.headroom() && held + bytes <= share.max(SMALL_BYTES_MAX);
 
         if !is_admitted && !was_refused.swap(true, Relaxed) {
@@ -233,6 +237,16 @@ mod tests {
 
         assert!(!review(&pool));
         assert!(watching.admit_lease(leases.len()).is_some());
+    }
+
+    #[test]
+    fn only_small_holders_grow_while_the_process_is_about_to_be_killed() {
+        let pool = Pool::new(128 * MIB);
+        let [small, large] = [(); 2].map(|()| client(&pool));
+        let _watchers = large.charge(MIB);
+
+        set_critical(&pool, true);
+        assert_eq!([small, large].map(|holder| holder.admits(1000)), [true, false]);
     }
 
     #[test]

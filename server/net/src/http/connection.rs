@@ -3,6 +3,7 @@
 //! Memory per connection is bounded. HTTP/1.1 holds one request's headers and one response. HTTP/2 holds [`PAGES_MAX`]
 //! pages, plus the JSON gateway calls that its account admits. Unused request bodies are discarded.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -23,7 +24,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 use trilith_rpc::holder::FREE_BYTES;
-use trilith_rpc::pool::Pools;
+use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::status;
 
 use super::blocked_output::{BlockedOutput, ChargedSocket, TLS_UNSENT_BYTES_MAX};
@@ -32,7 +33,7 @@ use super::{Client, Pages};
 use crate::grpc::flow_control::poll_send;
 use crate::grpc::server::{
     Call, ClientGone, Diversion, IdleTimer, Options, PlainAccount, PlainAdmission, PlainHttp, PlainRequest,
-    Routes, Stop, no_such_method,
+    Routes, Stop, head_bytes, no_such_method,
 };
 use crate::input_turns::InputTurns;
 use crate::json_gateway::{self, DRAIN_TIMEOUT, RequestBody, ResponseBody};
@@ -116,8 +117,10 @@ async fn serve_http1(
     stream.limit_unsent(TLS_UNSENT_BYTES_MAX);
     let client = Client::new(pages, &mut stream, options, stop.clone());
     let (client, half_close) = (&client, &Arc::new(HalfClose::default()));
+    let grown_buffer = RefCell::new(options.pools.connections.charge(0));
     let service = service_fn(move |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
+        charge_growth(&mut grown_buffer.borrow_mut(), head_bytes(&head));
         half_close.tolerate(client.is_short(&head));
         async move {
             // This closes the connection. Clients such as Patroni try another server after that, but not after a 503.
@@ -162,6 +165,13 @@ async fn serve_http1(
     Box::pin(client.serve_websocket()).await;
 }
 
+/// hyper doubles its read buffer until a request's head fits, as with a large token, and keeps that size.
+fn charge_growth(charge: &mut Reservation, head_bytes: usize) {
+    if head_bytes as u64 > READ_BYTES_MAX {
+        charge.resize(charge.bytes().max(head_bytes.next_power_of_two()));
+    }
+}
+
 /// Serves pages and the JSON gateway on one HTTP/2 connection.
 #[derive(Debug)]
 struct Http2Handler {
@@ -180,9 +190,13 @@ impl Http2Handler {
         options: Options,
         stop: Stop,
     ) -> Http2Handler {
-        let client = Rc::new(Client::new(pages, stream, options, stop));
+        let mut client = Client::new(pages, stream, options, stop);
+        if let Some(gateway) = &mut client.gateway {
+            gateway.charge_to(account.lasting_holder());
+        }
+
         Http2Handler {
-            client,
+            client: Rc::new(client),
             account,
             permits: Rc::new(Semaphore::new(PAGES_MAX)),
             pools: options.pools,

@@ -12,6 +12,7 @@ mod request_body;
 mod requests;
 mod responses;
 mod services;
+mod shared_holders;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -22,12 +23,14 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response};
 use trilith_json as json;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::status::Status;
 
 use crate::grpc::server::{Options, Stop};
 use crate::percent;
 use requests::Reader;
 use responses::{Forwarding, Responses};
+use shared_holders::SharedHolder;
 use transport::Channel;
 
 pub(crate) use errors::response as error_response;
@@ -79,6 +82,11 @@ impl Gateway {
         let json_bytes_max = options.receive_limit.saturating_mul(JSON_SIZE_FACTOR);
         let channel = pipes.channel(client, options, stop);
         Gateway { channel, memory, json_bytes_max }
+    }
+
+    /// Charges the watchers and leases of all calls to one holder. Its eviction must close the connection.
+    pub(crate) fn charge_to(&mut self, holder: LastingHolder) {
+        self.channel.holder = Some(SharedHolder::new(holder));
     }
 
     /// Answers a request for this path.

@@ -16,7 +16,8 @@ use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT
 use trilith_rpc::holder::FREE_BYTES;
 use trilith_rpc::status::{self, Code, Status};
 
-use super::services::{CLIENT_ADDRESS, CLIENT_COMMON_NAME, Services};
+use super::services::{CLIENT_ADDRESS, CLIENT_COMMON_NAME, CLIENT_HOLDER, Services};
+use super::shared_holders::SharedHolder;
 use crate::grpc::client::{Connection, Receiver, Sender, Settings};
 use crate::grpc::server::{self, Options, Routes, Stop};
 
@@ -28,7 +29,7 @@ const PIPES_MAX: usize = 64;
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 /// Header names that gRPC, HTTP/2 or the gateway reserve. They are not forwarded as metadata.
-const RESERVED: [&str; 17] = [
+const RESERVED: [&str; 18] = [
     "connection",
     "content-length",
     "content-type",
@@ -46,6 +47,7 @@ const RESERVED: [&str; 17] = [
     "user-agent",
     "x-forwarded-common-name",
     "x-forwarded-for",
+    "x-forwarded-holder",
 ];
 
 /// A client's address, and the common name of its certificate.
@@ -79,6 +81,7 @@ impl Pipes {
             stop,
             pipes: Arc::clone(by_thread.entry(thread::current().id()).or_default()),
             last_pipe: Cell::new(0),
+            holder: None,
         }
     }
 }
@@ -95,6 +98,8 @@ pub(crate) struct Channel {
     pipes: ThreadPipes,
     /// The position of the pipe that the previous call used.
     last_pipe: Cell<usize>,
+    /// None for HTTP/1.1, where the call stands for its connection.
+    pub(super) holder: Option<SharedHolder>,
 }
 
 impl Channel {
@@ -109,6 +114,9 @@ impl Channel {
         }
         if let Some(name) = &self.common_name {
             metadata.insert(CLIENT_COMMON_NAME, name.clone());
+        }
+        if let Some(holder) = &self.holder {
+            metadata.insert(CLIENT_HOLDER, holder.id.into());
         }
 
         let mut pipes = self.pipes.lock().await;

@@ -43,6 +43,10 @@ const SHED_MARGIN_DIVISOR: usize = 16;
 /// The memory of an idle connection, and what TLS adds.
 const CONNECTION_BYTES: usize = 24 << 10;
 const TLS_BYTES: usize = 12 << 10;
+/// The memory of a connection that has sent nothing yet, with its socket.
+const SILENT_BYTES: usize = 5 << 10;
+/// A client that has sent nothing for this long is charged as silent.
+const SILENCE_DELAY: Duration = Duration::from_secs(1);
 /// What HTTP/2 adds once a client has made a call.
 const HTTP2_BYTES: usize = 8 << 10;
 /// The output that the kernel keeps for a client that does not read. By default that is up to 4 MiB, outside any pool.
@@ -215,15 +219,22 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
             () = &mut stopped => return,
         };
 
-        let Some(permit) = permit else { return };
+        let Some(mut permit) = permit else { return };
         match accepted {
             Ok(socket) => {
                 socket.limit_unsent(UNSENT_BYTES_MAX);
                 let (dispatcher, acceptor, plain) =
                     (Rc::clone(&dispatcher), port.acceptor.clone(), port.plain);
                 tokio::task::spawn_local(async move {
+                    let detection = async {
+                        // On a port with only TLS, the handshake's time limit ends a silent connection.
+                        if plain {
+                            dispatcher.wait_for_input(&socket, &mut permit).await?;
+                        }
+                        detect_protocol(socket, acceptor.as_ref(), plain, &dispatcher.idle).await
+                    };
                     let detected = tokio::select! {
-                        detected = detect_protocol(socket, acceptor.as_ref(), plain, &dispatcher.idle) => detected,
+                        detected = detection => detected,
                         () = dispatcher.stop.wait_owned() => None,
                     };
                     if let Some((stream, speaks_http2)) = detected {
@@ -270,6 +281,19 @@ async fn secure(socket: Socket, acceptor: &Acceptor, plain: bool, idle: &IdleTim
 }
 
 impl<R: Routes> Dispatcher<R> {
+    /// Waits for a client's first byte. Returns `None` if the connection fails, or if others have taken its memory
+    /// while it was silent. To wait for that memory could deadlock, since the other silent ones may hold it.
+    async fn wait_for_input(&self, socket: &Socket, permit: &mut ConnectionPermit) -> Option<()> {
+        if timeout(SILENCE_DELAY, socket.peek(&mut [0])).await.is_ok() {
+            return Some(());
+        }
+
+        permit.memory.resize(SILENT_BYTES);
+        self.idle.wait_for(socket.peek(&mut [0])).await?.ok()?;
+        permit.memory = self.options.pools.connections.try_reserve(CONNECTION_BYTES)?;
+        Some(())
+    }
+
     /// Serves the connection on this thread, or hands it to a worker.
     async fn serve(&self, stream: Stream, speaks_http2: bool, mut permit: ConnectionPermit) {
         let tls_bytes = if stream.is_tls() { TLS_BYTES } else { 0 };

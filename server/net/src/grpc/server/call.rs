@@ -4,7 +4,7 @@
 //! Streaming responses wait for the client's window. A message that has begun is sent to its end before the status:
 //! without its end, the client would report an unexpected end of the stream instead of the status.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -36,6 +36,7 @@ use trilith_telemetry::metrics::Stopwatch;
 use super::account::Account;
 use super::call_log::CallLog;
 use super::class::{Class, lasting_bytes};
+use super::gateway_holder::GatewayHolder;
 use super::handlers::NewHandlers;
 use super::large_response::{Evicted, LargeResponse};
 use super::plain_request::PlainRequest;
@@ -103,8 +104,7 @@ pub struct Call {
     class: Class,
     /// The common name of a client of the JSON gateway. It is shown to operators, and authenticates nobody.
     gateway_common_name: Option<Arc<str>>,
-    /// The holder of such a client. Its eviction ends the call.
-    gateway_holder: OnceCell<LastingHolder>,
+    gateway_holder: GatewayHolder,
     observation: Observation,
 }
 
@@ -524,6 +524,7 @@ impl Call {
         let path = head.uri.into_parts().path_and_query.unwrap_or(PathAndQuery::from_static("/"));
         let class = Class::of(path.path());
         let header_bytes: usize = head.headers.values().map(|value| value.len()).sum();
+        account.tables.record_headers(header_bytes);
         let admission = match lasting_bytes(path.path()) {
             Some(bytes) => account.admit_lasting(bytes + header_bytes, class == Class::Urgent),
             None => account.admit(header_bytes, class == Class::Urgent),
@@ -554,7 +555,7 @@ impl Call {
                 deadline,
                 class,
                 gateway_common_name,
-                gateway_holder: OnceCell::new(),
+                gateway_holder: GatewayHolder::new(),
                 observation,
             },
         )))
@@ -591,10 +592,8 @@ impl Call {
     /// The holder of what this call makes the server keep, such as watchers and leases.
     pub fn lasting_holder(&self) -> LastingHolder {
         let account = &self.requests.connection.account;
-        // The clients of the JSON gateway share its connections, and must not pay for each other.
         if account.is_local.get() {
-            let create = || LastingHolder::new(account.lasting.pool(), self.requests.remote);
-            return self.gateway_holder.get_or_init(create).clone();
+            return self.gateway_holder.get(account.lasting.pool(), self.requests.remote);
         }
         account.lasting.clone()
     }
@@ -612,6 +611,11 @@ impl Call {
     /// Names the client on whose behalf the JSON gateway makes the call.
     pub(crate) fn set_client(&mut self, remote: Option<SocketAddr>, common_name: Option<Arc<str>>) {
         (self.requests.remote, self.gateway_common_name) = (remote, common_name);
+    }
+
+    /// Makes a gateway call share the holder of its client's connection.
+    pub(crate) fn set_connection_holder(&mut self, holder: LastingHolder) {
+        self.gateway_holder = GatewayHolder::OfConnection(holder);
     }
 
     /// Logs the call's start and end. Call this after [`Call::count`].
@@ -753,8 +757,7 @@ impl Call {
         handler: impl AsyncFnOnce(&mut Requests, &mut Responses) -> Result<(), Status> + 'static,
     ) {
         let Call { mut requests, respond, deadline, observation, gateway_holder, .. } = self;
-        let mut eviction =
-            gateway_holder.into_inner().map(|holder| Box::pin(async move { holder.eviction().await }));
+        let mut eviction = gateway_holder.eviction().map(Box::pin);
         tokio::task::spawn_local(observed(observation, move || async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);

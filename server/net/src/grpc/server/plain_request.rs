@@ -9,6 +9,7 @@ use h2::RecvStream;
 use h2::server::SendResponse;
 use http::request;
 use trilith_rpc::holder::{FREE_BYTES, Holder};
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pools, Reservation};
 
 use super::account::{Account, Admission};
@@ -78,8 +79,8 @@ impl PlainAccount {
             Purpose::V2Call | Purpose::V2Watch => false,
         };
 
-        let path_bytes = head.uri.path_and_query().map_or(0, |path| path.as_str().len());
-        let head_bytes = path_bytes + head.headers.values().map(|value| value.len()).sum::<usize>();
+        let head_bytes = head_bytes(head);
+        self.0.tables.record_headers(head_bytes);
         let mut admission = match is_lasting {
             true => self.0.admit_lasting(LASTING_REQUEST_BYTES + head_bytes, is_urgent)?,
             false => self.0.admit(REQUEST_BYTES + head_bytes, is_urgent)?,
@@ -89,10 +90,20 @@ impl PlainAccount {
         Some(PlainAdmission { _admission: admission, holder: self.0.calls.clone() })
     }
 
+    pub(crate) fn lasting_holder(&self) -> LastingHolder {
+        self.0.lasting.clone()
+    }
+
     /// An empty charge to the lasting memory of the connection.
     pub(crate) fn lasting_charge(&self) -> Reservation {
         self.0.lasting.charge_overhead(0)
     }
+}
+
+/// The size of a request's path and header values.
+pub(crate) fn head_bytes(head: &request::Parts) -> usize {
+    let path_bytes = head.uri.path_and_query().map_or(0, |path| path.as_str().len());
+    path_bytes + head.headers.values().map(|value| value.len()).sum::<usize>()
 }
 
 impl PlainRequest {

@@ -21,6 +21,10 @@ const STREAM_BYTES: usize = 400;
 const RESPONSE_BYTES: usize = 900;
 /// A received frame that no call has taken yet.
 const FRAME_BYTES: usize = 250;
+/// The buffers for the encoded and the decoded headers keep the size of the longest ones, as with a large token.
+const HEADER_COPIES: usize = 2;
+/// The charge for a new connection includes buffers for headers of this size.
+const INITIAL_HEADER_BYTES: usize = 2 << 10;
 /// The charge for a new connection includes tables of this size.
 const INITIAL_BYTES: usize = 3 << 10;
 /// Larger tables belong to a connection that has been busy before, or that the next review finds.
@@ -47,6 +51,7 @@ pub(super) struct Tables {
     /// The responses that wait for the client, and whose calls have ended.
     responses: Level,
     frames: Level,
+    header_bytes_peak: Cell<usize>,
     pool: Arc<Pool>,
     memory: RefCell<Reservation>,
     /// The tables have grown although no memory is left, so the connection must close. Thousands of idle clients can
@@ -71,10 +76,19 @@ impl Tables {
             call_state: Arc::default(),
             responses: Level::default(),
             frames: Level::default(),
+            header_bytes_peak: Cell::new(INITIAL_HEADER_BYTES),
             pool: Arc::clone(holder.pool()),
             memory: RefCell::new(holder.charge_overhead(0)),
             has_overgrown: Cell::new(false),
         })
+    }
+
+    /// Records the size of a request's headers, whether or not it is admitted.
+    pub(super) fn record_headers(&self, bytes: usize) {
+        if bytes > self.header_bytes_peak.get() {
+            self.header_bytes_peak.set(bytes);
+            self.charge_peaks();
+        }
     }
 
     /// Counts a stream that stays open.
@@ -129,11 +143,16 @@ impl Tables {
         }
 
         level.peak.set(level.now.get());
+        self.charge_peaks();
+    }
+
+    fn charge_peaks(&self) {
         // The connection writes after each turn of its calls. Only a client that does not read makes more pile up.
         let responses = self.calls.peak.get().min(CALLS_PER_TURN_MAX).max(self.responses.peak.get());
         let bytes = self.streams.peak.get() * STREAM_BYTES
             + responses * RESPONSE_BYTES
-            + self.frames.peak.get() * FRAME_BYTES;
+            + self.frames.peak.get() * FRAME_BYTES
+            + (self.header_bytes_peak.get() - INITIAL_HEADER_BYTES) * HEADER_COPIES;
         self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
 
         let is_first_burst = (2 * INITIAL_BYTES..SMALL_TABLES_BYTES_MAX).contains(&bytes);
@@ -167,6 +186,17 @@ mod tests {
 
         drop(tables.add_responses(1000));
         assert_eq!(pool.used(), streams_bytes + 1000 * RESPONSE_BYTES);
+    }
+
+    #[test]
+    fn the_longest_headers_stay_charged() {
+        let pool = Pool::new(1 << 30);
+        let tables = Tables::new(&LastingHolder::new(&pool, None));
+        let charges_kib = [1, 60, 1].map(|kib| {
+            tables.record_headers(kib << 10);
+            pool.used() >> 10
+        });
+        assert_eq!(charges_kib, [0, 113, 113]);
     }
 
     #[test]

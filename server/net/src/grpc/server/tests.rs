@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::task::LocalSet;
 use trilith_proto::healthpb::HealthCheckResponse;
 use trilith_proto::mvccpb::KeyValue;
-use trilith_rpc::pool::Pool;
+use trilith_rpc::pool::{Pool, Pools};
 use trilith_rpc::response::{Body, Parts, RangeSize, Response};
 use trilith_rpc::status::{Code, Status};
 use trilith_rpc::url::Url;
@@ -660,6 +660,23 @@ fn clients_beyond_the_connection_limit_wait() {
         }
         drop(first);
         assert_eq!(waiting.await.responses, [message(3)]);
+    });
+}
+
+#[test]
+fn silent_connections_leave_their_memory_to_others() {
+    let pools = &*Box::leak(Box::new(Pools::new(1 << 20)));
+    with_options(Options { pools, ..options() }, async |address, _, _| {
+        let mut silent = Vec::new();
+        for _ in 0..pools.connections.limit() / (12 << 10) {
+            silent.push(TcpStream::connect(address).await.unwrap());
+        }
+
+        let mut late = Client::over(silent.swap_remove(0)).await;
+        assert_eq!(late.call("/t.T/Echo", &[], message(1)).await.responses, [message(1)]);
+        let newcomer = async { Client::connect(address).await.call("/t.T/Echo", &[], message(2)).await };
+        let outcome = tokio::time::timeout(Duration::from_secs(30), newcomer).await.unwrap();
+        assert_eq!(outcome.responses, [message(2)]);
     });
 }
 

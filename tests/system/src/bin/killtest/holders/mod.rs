@@ -72,6 +72,7 @@ enum Load {
     MultiplexedUnread,
     V2Waiters,
     LeaseKeys,
+    MultiplexedWatchers,
 }
 
 impl Load {
@@ -106,6 +107,7 @@ impl Load {
             Load::GatewayFanOut => "a write that wakes stalled clients of the gateway",
             Load::ObserverLeak => "leaked observers of large values",
             Load::MultiplexedLeak => "a leak in JSON over HTTP/2",
+            Load::MultiplexedWatchers => "watchers in JSON on many requests of one connection",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -134,6 +136,7 @@ impl Load {
                 Load::GatewayFanOut => fan_out::wake_json_clients(target, args.memory_mib).await,
                 Load::ObserverLeak => observers::leak(target, args.memory_mib).await,
                 Load::MultiplexedLeak => multiplexed::leak(target, args.memory_mib).await,
+                Load::MultiplexedWatchers => multiplexed::spread_watchers(target).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -175,6 +178,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::MultiplexedUnread,
         Load::V2Waiters,
         Load::LeaseKeys,
+        Load::MultiplexedWatchers,
     ]);
 
     let mut failures = 0;

@@ -12,12 +12,18 @@ use http::{Request, Response};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_system::Result;
+use trilith_system::client::path;
 
+use super::groups::watch;
+use super::relayed::long_key;
 use super::target::Target;
 use super::{BYSTANDER_TIMEOUT, serve};
 
 /// Far more than fit.
 const LEAKED_WATCHES_PER_MIB: u64 = 80;
+/// With long keys, the modest client has ten times as much as any one request of the large one.
+const MODEST_WATCHERS: usize = 100;
+const WATCHERS_PER_REQUEST: usize = 10;
 const NEWCOMERS: usize = 50;
 const UNREAD_PAGES_PER_MIB: u64 = 40;
 /// Nothing tells a client that does not read when the member has taken all requests that it is going to.
@@ -78,6 +84,32 @@ pub(super) async fn leak(target: &Target, memory_mib: u64) -> Result<()> {
         newcomers.push(newcomer);
     }
     Ok(())
+}
+
+/// One client spreads its watchers over many requests. It must be refused before a smaller client pays.
+pub(super) async fn spread_watchers(target: &Target) -> Result<()> {
+    let mut modest = [target.dialer.connect(false).await?.stream(path::WATCH).await?];
+    for number in 0..MODEST_WATCHERS {
+        watch(&mut modest, &[long_key(number)]).await?;
+    }
+
+    let client = JsonClient::connect(target).await?;
+    let request = format!(r#"{{"create_request":{{"key":"{}"}}}}"#, BASE64_STANDARD.encode(long_key(0)));
+    let requests = Bytes::from(request.repeat(WATCHERS_PER_REQUEST));
+    let mut leaked = Vec::new();
+    let mut responses = String::new();
+    while !responses.contains("too many requests") {
+        let mut body = client.post("watch", requests.clone()).await?.into_body();
+        responses.clear();
+        while responses.lines().count() < WATCHERS_PER_REQUEST
+            && let Some(data) = body.data().await
+        {
+            responses.push_str(&String::from_utf8_lossy(&data?));
+        }
+        leaked.push(body);
+    }
+
+    watch(&mut modest, &[long_key(0)]).await.map_err(|error| format!("the smaller client: {error}").into())
 }
 
 /// A few clients each send a thousand puts at once. Those may be refused.

@@ -20,7 +20,7 @@ const IDLE_CLIENTS_PER_MIB: u64 = 6;
 /// This many further connections do not fit beside the leak.
 const NEWCOMERS_PER_MIB: u64 = 6;
 
-fn long_key(number: usize) -> String {
+pub(super) fn long_key(number: usize) -> String {
     format!("{number:-<KEY_BYTES$}")
 }
 

@@ -81,7 +81,6 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/src/run/startup/mod.rs", SLEEP, "the interval between checks of an empty directory"),
     ("server/membership/src/contact.rs", SLEEP, "the time between two readings of a counter"),
     ("server/membership/src/plan.rs", CLOCK, "measures the silence of a member"),
-    ("server/src/run/startup/later_members.rs", SLEEP, "waits for a sign of an existing cluster"),
     ("server/src/run/join/mod.rs", SLEEP, "waits for a leader"),
     ("server/src/run/startup/repair.rs", CLOCK, "bounds the wait for a peer that can repair the member"),
     ("server/src/run/startup/repair.rs", SLEEP, "the pause between attempts"),

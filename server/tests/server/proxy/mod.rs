@@ -9,4 +9,5 @@ mod process;
 pub(crate) mod support;
 mod watch;
 mod watch_history;
+mod watch_refusal;
 mod watch_support;

@@ -21,9 +21,10 @@ use super::{BYSTANDER_TIMEOUT, serve};
 
 /// Far more than fit.
 const LEAKED_WATCHES_PER_MIB: u64 = 80;
-/// With long keys, the modest client has ten times as much as any one request of the large one.
-const MODEST_WATCHERS: usize = 100;
-const WATCHERS_PER_REQUEST: usize = 10;
+/// With long keys, the modest client has more than any one request of the large one, and more than those requests
+/// are charged without their watchers.
+const MODEST_WATCHERS: usize = 300;
+const WATCHERS_PER_REQUEST: usize = 50;
 const NEWCOMERS: usize = 50;
 const UNREAD_PAGES_PER_MIB: u64 = 40;
 /// Nothing tells a client that does not read when the member has taken all requests that it is going to.

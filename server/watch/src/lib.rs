@@ -19,6 +19,7 @@ mod delivery;
 mod encode;
 mod event;
 mod history;
+mod interval_tree;
 mod matcher;
 mod observed;
 mod pins;

@@ -1,8 +1,10 @@
-//! Finds the watchers of a key. Single keys and prefixes are looked up in maps, other intervals in a list.
+//! Finds the watchers of a key. Single keys and prefixes are looked up in maps, other intervals in a tree.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+
+use crate::interval_tree::{End, IntervalTree};
 
 /// An interval of keys. `end` is None for a single key and empty if there is no upper bound; otherwise it is
 /// exclusive.
@@ -37,7 +39,7 @@ pub(super) struct Matcher<K> {
     /// The number of prefixes of each length.
     lengths: BTreeMap<usize, usize>,
     /// All other intervals.
-    ranges: BTreeMap<K, Interval>,
+    ranges: IntervalTree<K>,
 }
 
 fn add<K: Ord>(to: &mut HashMap<Bytes, BTreeSet<K>>, key: &Bytes, watcher: K) {
@@ -60,17 +62,21 @@ fn take<K: Ord>(from: &mut HashMap<Bytes, BTreeSet<K>>, key: &Bytes, watcher: K)
 
 impl<K: Copy + Ord> Matcher<K> {
     pub(super) fn new() -> Matcher<K> {
-        let (single, prefixes) = (HashMap::new(), HashMap::new());
-        Matcher { single, prefixes, lengths: BTreeMap::new(), ranges: BTreeMap::new() }
+        Matcher {
+            single: HashMap::new(),
+            prefixes: HashMap::new(),
+            lengths: BTreeMap::new(),
+            ranges: IntervalTree::new(),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.single.is_empty() && self.prefixes.is_empty() && self.ranges.is_empty()
     }
 
-    /// The number of lookups and comparisons that [`Matcher::matches`] needs for a key.
+    /// The number of lookups and comparisons that [`Matcher::matches`] needs for a key that no watcher wants.
     pub(super) fn cost(&self) -> usize {
-        1 + self.lengths.len() + self.ranges.len()
+        1 + self.lengths.len() + 2 * usize::from(self.ranges.height())
     }
 
     pub(super) fn insert(&mut self, watcher: K, interval: &Interval) {
@@ -80,7 +86,8 @@ impl<K: Copy + Ord> Matcher<K> {
             add(&mut self.prefixes, &interval.start, watcher);
             *self.lengths.entry(interval.start.len()).or_default() += 1;
         } else {
-            self.ranges.insert(watcher, interval.clone());
+            let end = interval.end.clone().filter(|end| !end.is_empty()).map_or(End::Unbounded, End::Before);
+            self.ranges.insert(watcher, interval.start.clone(), end);
         }
     }
 
@@ -97,7 +104,7 @@ impl<K: Copy + Ord> Matcher<K> {
                 }
             }
         } else {
-            self.ranges.remove(&watcher);
+            self.ranges.remove(watcher, &interval.start);
         }
     }
 
@@ -111,11 +118,7 @@ impl<K: Copy + Ord> Matcher<K> {
                 hit(watcher);
             }
         }
-        for (&watcher, interval) in &self.ranges {
-            if interval.contains(key) {
-                hit(watcher);
-            }
-        }
+        self.ranges.search(key, &mut hit);
     }
 }
 
@@ -153,6 +156,16 @@ mod tests {
             assert!(!hits(&matcher, "b").contains(&n));
         }
         assert!(matcher.is_empty());
+    }
+
+    #[test]
+    fn many_ranges_cost_a_key_few_comparisons() {
+        let mut matcher = Matcher::new();
+        for n in 0..1 << 16 {
+            let start = Bytes::from(format!("{n:05}/a"));
+            matcher.insert(n, &Interval { start, end: Some(format!("{n:05}/m").into()) });
+        }
+        assert_eq!(matcher.cost(), 35);
     }
 
     /// Covers prefixes and intervals that are almost prefixes.

@@ -229,7 +229,10 @@ async fn accept<R: Routes>(port: Port, dispatcher: Rc<Dispatcher<R>>) {
                     let detection = async {
                         // On a port with only TLS, the handshake's time limit ends a silent connection.
                         if plain {
-                            dispatcher.wait_for_input(&socket, &mut permit).await?;
+                            dispatcher
+                                .idle
+                                .wait_for(dispatcher.wait_for_input(&socket, &mut permit))
+                                .await??;
                         }
                         detect_protocol(socket, acceptor.as_ref(), plain, &dispatcher.idle).await
                     };
@@ -289,7 +292,7 @@ impl<R: Routes> Dispatcher<R> {
         }
 
         permit.memory.resize(SILENT_BYTES);
-        self.idle.wait_for(socket.peek(&mut [0])).await?.ok()?;
+        socket.peek(&mut [0]).await.ok()?;
         permit.memory = self.options.pools.connections.try_reserve(CONNECTION_BYTES)?;
         Some(())
     }

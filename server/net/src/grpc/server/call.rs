@@ -1,8 +1,6 @@
 //! One call: reads request messages from an h2 stream, writes responses and the status.
 //!
 //! A handler is dropped at its next wait when the client cancels, the connection dies or the deadline passes.
-//! Streaming responses wait for the client's window. A message that has begun is sent to its end before the status:
-//! without its end, the client would report an unexpected end of the stream instead of the status.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -14,8 +12,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use h2::RecvStream;
 use h2::server::SendResponse;
-use h2::{RecvStream, SendStream};
 use http::header::USER_AGENT;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, StatusCode};
@@ -26,8 +24,7 @@ use trilith_rpc::activity::{self, LastCaller, Observation, Observe, Origin};
 use trilith_rpc::blocking;
 use trilith_rpc::credentials::Caller;
 use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::pool::Reservation;
-use trilith_rpc::response::{Body, Parts, Pieces, Response};
+use trilith_rpc::response::{Body, Parts, Response};
 use trilith_rpc::scope::Scope;
 use trilith_rpc::slow_call;
 use trilith_rpc::status::{self, Code, Status};
@@ -38,24 +35,20 @@ use super::call_log::CallLog;
 use super::class::{Class, lasting_bytes};
 use super::gateway_holder::GatewayHolder;
 use super::handlers::NewHandlers;
-use super::large_response::{Evicted, LargeResponse};
+use super::large_response::LargeResponse;
+use super::outgoing::{Outgoing, Responses, finish, reserve_chunk};
 use super::plain_request::PlainRequest;
 use super::receiver::{RequestReceiver, gathering};
 use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
 use super::wire;
 use super::{Options, Stop};
-use crate::grpc::flow_control::{poll_send, poll_window};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
-use crate::grpc::metrics::{CallMetrics, CallRecorder, SendRecorder};
+use crate::grpc::metrics::{CallMetrics, CallRecorder};
 use crate::grpc::tracing;
 use crate::rope::Rope;
 
 /// The memory to reserve for a part of a unary response until its size is known, unless the part before was larger.
 const PART_BYTES: usize = 512 << 10;
-
-/// The client has canceled the call or disconnected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClientGone;
 
 /// State shared by the calls of a connection. Each open call holds a reference.
 #[derive(Debug)]
@@ -170,192 +163,6 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
         code: Code::Internal,
         message: format!("grpc: error unmarshalling request: {error}").into(),
     })
-}
-
-/// The response side of a stream. `stream` is set once the headers are sent.
-#[derive(Debug)]
-struct Outgoing {
-    respond: SendResponse<Rope>,
-    stream: Option<SendStream<Rope>>,
-    /// The unsent part of the current message.
-    rest: Bytes,
-    /// Another server's trailers, which replace the status.
-    trailers: Option<HeaderMap>,
-    /// Set once the call sends in chunks.
-    large: Option<Rc<LargeResponse>>,
-}
-
-impl Outgoing {
-    fn new(respond: SendResponse<Rope>) -> Outgoing {
-        Outgoing { respond, stream: None, rest: Bytes::new(), trailers: None, large: None }
-    }
-
-    fn stream(&mut self) -> Result<&mut SendStream<Rope>, ClientGone> {
-        if self.stream.is_none() {
-            self.stream = Some(self.respond.send_response(wire::head(), false).map_err(|_| ClientGone)?);
-        }
-        self.stream.as_mut().ok_or(ClientGone)
-    }
-
-    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match &mut self.stream {
-            Some(stream) => stream.poll_reset(cx).map(|_| ()),
-            None => self.respond.poll_reset(cx).map(|_| ()),
-        }
-    }
-
-    /// Hands over the rest of the message as the client's window allows.
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ClientGone>> {
-        if self.rest.is_empty() {
-            return Poll::Ready(Ok(()));
-        }
-        let mut rest = std::mem::take(&mut self.rest);
-        let sent = self.stream().map(|stream| poll_send(stream, &mut rest, cx).map_err(|_| ClientGone));
-        self.rest = rest;
-        sent.unwrap_or_else(|gone| Poll::Ready(Err(gone)))
-    }
-
-    /// Hands over a chunk at once, together with its memory.
-    fn send_chunk(&mut self, chunk: &[Bytes], memory: Reservation) -> Result<(), ClientGone> {
-        let large = self.large.clone().ok_or(ClientGone)?;
-        large.send(self.stream()?, chunk, memory).map_err(|_| ClientGone)
-    }
-
-    /// Sends the status. Errors are ignored: they mean that the client is gone.
-    fn finish(&mut self, outcome: Result<(), Status>) {
-        if let Some(trailers) = self.trailers.take() {
-            let _ = match &mut self.stream {
-                Some(stream) => stream.send_trailers(trailers),
-                None => self.respond.send_response(wire::relayed(trailers), true).map(|_| ()),
-            };
-            return;
-        }
-
-        let _ = match (self.stream.as_mut(), outcome) {
-            (None, Err(status)) => {
-                self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true).map(|_| ())
-            }
-            (None, Ok(())) => self
-                .respond
-                .send_response(wire::head(), false)
-                .and_then(|mut stream| stream.send_trailers(wire::ok_trailers())),
-            (Some(stream), Ok(())) => stream.send_trailers(wire::ok_trailers()),
-            (Some(stream), Err(status)) => stream.send_trailers(wire::trailers(&status)),
-        };
-    }
-}
-
-/// The response messages of a streaming call.
-#[derive(Debug)]
-pub struct Responses {
-    outgoing: Rc<RefCell<Outgoing>>,
-    recorder: SendRecorder,
-    pub(super) account: Rc<Account>,
-}
-
-impl Responses {
-    /// Sends the response headers without waiting for the first response.
-    pub fn open(&mut self) -> Result<(), ClientGone> {
-        self.outgoing.borrow_mut().stream().map(|_| ())
-    }
-
-    /// Hands a response to h2 as the client's window allows; waits until all of it is handed over.
-    pub async fn send(&mut self, response: Response) -> Result<(), ClientGone> {
-        self.recorder.sent(response.0.len() - HEADER_BYTES);
-        send(&self.outgoing, response.0).await
-    }
-
-    /// Waits for the memory of the next chunk of a large response, before the handler builds it. The first call fails
-    /// if waiting does not help.
-    pub async fn reserve_chunk(&mut self, bytes: usize) -> Result<Reservation, Status> {
-        if self.outgoing.borrow().large.is_some() {
-            return reserve_chunk(&self.outgoing, bytes).await;
-        }
-        let (large, memory) = LargeResponse::begin(Rc::clone(&self.account), bytes, true).await?;
-        self.outgoing.borrow_mut().large = Some(Rc::new(large));
-        Ok(memory)
-    }
-
-    /// Hands the responses of a chunk to h2 at once.
-    pub fn send_chunk(&mut self, chunk: Vec<Pieces>, memory: Reservation) -> Result<(), ClientGone> {
-        chunk.iter().for_each(|response| self.recorder.sent(response.message_len()));
-        self.outgoing.borrow_mut().send_chunk(&Pieces::gather(chunk), memory)
-    }
-
-    /// Like [`Responses::open`], with another server's headers.
-    pub fn open_with(&mut self, headers: HeaderMap) -> Result<(), ClientGone> {
-        let outgoing = &mut *self.outgoing.borrow_mut();
-        let stream = outgoing.respond.send_response(wire::relayed(headers), false);
-        outgoing.stream = Some(stream.map_err(|_| ClientGone)?);
-        Ok(())
-    }
-
-    /// Records a message that is sent with [`Responses::send_part`] in the metrics.
-    pub fn count(&self, message_bytes: usize) {
-        self.recorder.sent(message_bytes);
-    }
-
-    /// Like [`Responses::send`], for a part of a frame.
-    pub async fn send_part(&mut self, part: Bytes) -> Result<(), ClientGone> {
-        send(&self.outgoing, part).await
-    }
-
-    /// Hands a part to h2 at once, whatever the client's window. The caller bounds the memory.
-    pub(super) fn queue_part(&mut self, part: Rope) -> Result<(), ClientGone> {
-        let outgoing = &mut *self.outgoing.borrow_mut();
-        assert!(outgoing.rest.is_empty(), "the previous part has been handed over");
-        outgoing.stream()?.send_data(part, false).map_err(|_| ClientGone)
-    }
-
-    /// Reserves up to `wanted` bytes of the client's window for the next part.
-    pub(super) fn poll_window(
-        &mut self,
-        wanted: usize,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<usize, ClientGone>> {
-        poll_window(self.outgoing.borrow_mut().stream()?, wanted, cx).map_err(|_| ClientGone)
-    }
-
-    /// Resets the stream of a stalled client, and returns the call's status.
-    pub(super) fn evict(&mut self) -> Status {
-        Evicted.reset(&mut self.outgoing.borrow_mut().respond)
-    }
-
-    /// Sends another server's trailers when the handler returns, instead of the handler's status.
-    pub fn end_with(&mut self, trailers: HeaderMap) {
-        self.outgoing.borrow_mut().trailers = Some(trailers);
-    }
-}
-
-/// Hands bytes to h2 as the client's window allows; waits until all are handed over.
-async fn send(outgoing: &RefCell<Outgoing>, bytes: Bytes) -> Result<(), ClientGone> {
-    outgoing.borrow_mut().rest = bytes;
-    poll_fn(|cx| outgoing.borrow_mut().poll_send(cx)).await
-}
-
-/// Completes the current message and sends the status, unless the client is gone.
-async fn finish(outgoing: &RefCell<Outgoing>, outcome: Result<(), Status>) {
-    let sent = poll_fn(|cx| {
-        let mut outgoing = outgoing.borrow_mut();
-        match outgoing.poll_gone(cx) {
-            Poll::Ready(()) => Poll::Ready(Err(ClientGone)),
-            Poll::Pending => outgoing.poll_send(cx),
-        }
-    });
-    if sent.await.is_err() {
-        return;
-    }
-
-    outgoing.borrow_mut().finish(outcome);
-    let Some(large) = outgoing.borrow_mut().large.take() else { return };
-    let Some(mut stream) = outgoing.borrow_mut().stream.take() else { return };
-    Box::pin(large.finish(&mut stream)).await;
-}
-
-/// Waits for the memory of another chunk. Resets the stream if its client has stalled and others need the memory.
-async fn reserve_chunk(outgoing: &RefCell<Outgoing>, bytes: usize) -> Result<Reservation, Status> {
-    let large = outgoing.borrow().large.clone().ok_or(status::CANCELED)?;
-    large.next_chunk(bytes).await.map_err(|evicted| evicted.reset(&mut outgoing.borrow_mut().respond))
 }
 
 /// Sends a large unary response in parts, encoding the next part while one is sent.
@@ -762,8 +569,7 @@ impl Call {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
             let mut scope = Scope::new(account.id);
-            let mut responses =
-                Responses { outgoing: outgoing.clone(), recorder: requests.recorder.sending(), account };
+            let mut responses = Responses::new(Rc::clone(&outgoing), requests.recorder.sending(), account);
 
             let outcome = {
                 let inbox = Rc::clone(&requests.receiver.inbox);

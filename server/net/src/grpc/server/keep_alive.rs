@@ -19,7 +19,8 @@ use trilith_rpc::holder::Holder;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
 
-use super::call::{Requests, Responses};
+use super::call::Requests;
+use super::outgoing::Responses;
 
 /// The most requests of a stream that have no response yet. At 100 ms each, that allows 40,000 renewals per second.
 const PENDING_REQUESTS_MAX: usize = 4096;

@@ -19,7 +19,7 @@ use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Status};
 
 use super::backlog::{Backlog, Unwritten};
-use super::call::Responses;
+use super::outgoing::Responses;
 use super::share::{Portion, Share};
 use crate::grpc::frame::HEADER_BYTES;
 use crate::overload::{Progress, eviction, shortage};
@@ -119,6 +119,7 @@ impl<'r> ResponseSender<'r> {
             let unwritten = self.charge(rope.remaining());
             self.replies.queue_part(rope.guarded(unwritten)).map_err(|_| status::CANCELED)?;
         }
+        self.replies.room_in_queue().await;
         self.within_allowance().await;
         Ok(())
     }

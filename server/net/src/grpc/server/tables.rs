@@ -21,6 +21,8 @@ const STREAM_BYTES: usize = 400;
 const RESPONSE_BYTES: usize = 900;
 /// A received frame that no call has taken yet.
 const FRAME_BYTES: usize = 250;
+/// A part of a streaming response that h2 has not written yet.
+const PART_BYTES: usize = 300;
 /// The buffers for the encoded and the decoded headers keep the size of the longest ones, as with a large token.
 const HEADER_COPIES: usize = 2;
 /// The charge for a new connection includes buffers for headers of this size.
@@ -51,6 +53,9 @@ pub(super) struct Tables {
     /// The responses that wait for the client, and whose calls have ended.
     responses: Level,
     frames: Level,
+    /// Each queued part of a streaming response has a clone.
+    parts: Arc<()>,
+    parts_peak: Cell<usize>,
     header_bytes_peak: Cell<usize>,
     pool: Arc<Pool>,
     memory: RefCell<Reservation>,
@@ -76,6 +81,8 @@ impl Tables {
             call_state: Arc::default(),
             responses: Level::default(),
             frames: Level::default(),
+            parts: Arc::default(),
+            parts_peak: Cell::new(0),
             header_bytes_peak: Cell::new(INITIAL_HEADER_BYTES),
             pool: Arc::clone(holder.pool()),
             memory: RefCell::new(holder.charge_overhead(0)),
@@ -87,7 +94,7 @@ impl Tables {
     pub(super) fn record_headers(&self, bytes: usize) {
         if bytes > self.header_bytes_peak.get() {
             self.header_bytes_peak.set(bytes);
-            self.charge_peaks();
+            self.charge_burst();
         }
     }
 
@@ -110,6 +117,26 @@ impl Tables {
         self.raise(&self.streams, count);
         self.raise(&self.responses, count);
         Slots { tables: Rc::clone(self), streams: count, calls: 0, responses: count }
+    }
+
+    /// Counts a part of a streaming response until the result is dropped. It never ends the connection, whose client
+    /// may only be receiving its events.
+    pub(super) fn add_part(&self) -> Arc<()> {
+        let entry = Arc::clone(&self.parts);
+        if self.queued_parts() > self.parts_peak.get() {
+            self.parts_peak.set(self.queued_parts());
+            self.charge_peaks();
+        }
+        entry
+    }
+
+    fn queued_parts(&self) -> usize {
+        Arc::strong_count(&self.parts) - 1
+    }
+
+    /// Whether another part would enlarge the table although memory is scarce.
+    pub(super) fn has_enough_parts(&self) -> bool {
+        self.queued_parts() >= self.parts_peak.get() && self.is_memory_scarce()
     }
 
     /// Whether any call is in progress, apart from streams that stay open.
@@ -143,22 +170,31 @@ impl Tables {
         }
 
         level.peak.set(level.now.get());
-        self.charge_peaks();
+        self.charge_burst();
     }
 
-    fn charge_peaks(&self) {
-        // The connection writes after each turn of its calls. Only a client that does not read makes more pile up.
-        let responses = self.calls.peak.get().min(CALLS_PER_TURN_MAX).max(self.responses.peak.get());
-        let bytes = self.streams.peak.get() * STREAM_BYTES
-            + responses * RESPONSE_BYTES
-            + self.frames.peak.get() * FRAME_BYTES
-            + (self.header_bytes_peak.get() - INITIAL_HEADER_BYTES) * HEADER_COPIES;
-        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
+    /// Charges for growth that the client's requests have caused.
+    fn charge_burst(&self) {
+        self.charge_peaks();
 
-        let is_first_burst = (2 * INITIAL_BYTES..SMALL_TABLES_BYTES_MAX).contains(&bytes);
+        let is_first_burst = (2 * INITIAL_BYTES..SMALL_TABLES_BYTES_MAX).contains(&self.burst_bytes());
         if is_first_burst && lasting::is_exhausted_by_small_holders(&self.pool) {
             self.has_overgrown.set(true);
         }
+    }
+
+    fn charge_peaks(&self) {
+        let bytes = self.burst_bytes() + self.parts_peak.get() * PART_BYTES;
+        self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
+    }
+
+    fn burst_bytes(&self) -> usize {
+        // The connection writes after each turn of its calls. Only a client that does not read makes more pile up.
+        let responses = self.calls.peak.get().min(CALLS_PER_TURN_MAX).max(self.responses.peak.get());
+        self.streams.peak.get() * STREAM_BYTES
+            + responses * RESPONSE_BYTES
+            + self.frames.peak.get() * FRAME_BYTES
+            + (self.header_bytes_peak.get() - INITIAL_HEADER_BYTES) * HEADER_COPIES
     }
 }
 

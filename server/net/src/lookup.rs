@@ -6,7 +6,8 @@
 //!
 //! A lookup can take longer than any dial may, as when the first name server is down. So all callers share one lookup
 //! of a host, and it goes on when they give up. Its result is kept for a short time, and serves the callers while the
-//! next lookup is slow. The same goes for the names of an address.
+//! next lookup is slow. The same goes for the names of an address. Only the check of a peer that connects starts
+//! another lookup beside a slow one, which may have begun before that peer had its name.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,6 +41,8 @@ type Resolution<T> = Result<Vec<T>, String>;
 pub(crate) enum Freshness {
     /// The caller has a time limit that a slow lookup would exceed.
     Recent,
+    /// The same, for a record that may just have appeared.
+    RecentOrNew,
     Current,
 }
 
@@ -59,14 +62,14 @@ pub(crate) async fn addresses(host: &str, port: u16, freshness: Freshness) -> io
 
 /// Whether a name resolves to an address. No backoff applies: the name of a peer that connects may just have appeared.
 pub(crate) async fn has_address(host: &str, address: IpAddr) -> bool {
-    let found = ADDRESSES.look_up(host, Freshness::Recent, resolve).await.unwrap_or_default();
+    let found = ADDRESSES.look_up(host, Freshness::RecentOrNew, resolve).await.unwrap_or_default();
     found.iter().any(|found| found.ip().to_canonical() == address)
 }
 
 /// All names of an address, in lower case.
 pub(crate) async fn names(address: IpAddr) -> Vec<String> {
     let resolve = move |_: &str| Resolver::system().names(address).map_err(|error| error.to_string());
-    NAMES.look_up(&address.to_string(), Freshness::Recent, resolve).await.unwrap_or_default()
+    NAMES.look_up(&address.to_string(), Freshness::RecentOrNew, resolve).await.unwrap_or_default()
 }
 
 fn resolve(host: &str) -> Resolution<SocketAddr> {
@@ -79,15 +82,29 @@ fn resolve(host: &str) -> Resolution<SocketAddr> {
 struct Lookups<T>(Mutex<State<T>>);
 
 struct State<T> {
-    /// Each lookup keeps a thread until the resolver gives up.
-    running: BTreeMap<String, watch::Receiver<Option<Resolution<T>>>>,
+    /// The oldest comes first.
+    running: Vec<Running<T>>,
     /// The keys whose last lookup has succeeded, with the time of that.
     found: BTreeMap<String, (Vec<T>, Instant)>,
 }
 
+/// A lookup, which keeps a thread until the resolver gives up.
+struct Running<T> {
+    key: String,
+    began: Instant,
+    resolution: watch::Receiver<Option<Resolution<T>>>,
+}
+
+impl<T> Running<T> {
+    fn has_ended(&self) -> bool {
+        // A runtime that shuts down drops the lookups that it has not begun.
+        self.resolution.borrow().is_some() || self.resolution.has_changed().is_err()
+    }
+}
+
 impl<T: Clone + Send + Sync> Lookups<T> {
     const fn new() -> Lookups<T> {
-        Lookups(Mutex::new(State { running: BTreeMap::new(), found: BTreeMap::new() }))
+        Lookups(Mutex::new(State { running: Vec::new(), found: BTreeMap::new() }))
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
@@ -101,7 +118,7 @@ impl<T: Clone + Send + Sync> Lookups<T> {
         freshness: Freshness,
         resolve: impl FnOnce(&str) -> Resolution<T> + Send + 'static,
     ) -> Resolution<T> {
-        let mut lookup = self.join(key, resolve);
+        let mut lookup = self.join(key, freshness, resolve);
         let mut fresh = pin!(async {
             let resolution = lookup.wait_for(Option::is_some).await.map_err(|error| error.to_string())?;
             resolution.clone().expect("the wait has ended with a resolution")
@@ -111,7 +128,7 @@ impl<T: Clone + Send + Sync> Lookups<T> {
         }
 
         let stale = self.lock().found.get(key).map(|(found, _)| found.clone());
-        match stale.filter(|_| freshness == Freshness::Recent) {
+        match stale.filter(|_| freshness != Freshness::Current) {
             Some(found) => Ok(found),
             None => fresh.await,
         }
@@ -120,19 +137,25 @@ impl<T: Clone + Send + Sync> Lookups<T> {
     fn join(
         &'static self,
         key: &str,
+        freshness: Freshness,
         resolve: impl FnOnce(&str) -> Resolution<T> + Send + 'static,
     ) -> watch::Receiver<Option<Resolution<T>>> {
         let mut state = self.lock();
-        // A runtime that shuts down drops the lookups that it has not begun.
-        state.running.retain(|_, lookup| lookup.has_changed().is_ok());
+        state.running.retain(|lookup| !lookup.has_ended());
         state.found.retain(|_, (_, found_at)| found_at.elapsed() < STALE_AGE_MAX);
-        if let Some(lookup) = state.running.get(key) {
-            return lookup.clone();
+
+        let running = Vec::from_iter(state.running.iter().filter(|lookup| lookup.key == key));
+        if let Some(newest) = running.last() {
+            // The interval doubles, so a name that hangs takes only a few threads.
+            let interval = FRESH_WAIT_MAX * 2_u32.saturating_pow(running.len() as u32 - 1);
+            if freshness != Freshness::RecentOrNew || newest.began.elapsed() < interval {
+                return newest.resolution.clone();
+            }
         }
 
         let (publish, lookup) = watch::channel(None);
         let key = key.to_owned();
-        state.running.insert(key.clone(), lookup.clone());
+        state.running.push(Running { key: key.clone(), began: Instant::now(), resolution: lookup.clone() });
         tokio::task::spawn_blocking(move || {
             let resolution = resolve(&key);
             self.finish(key, &resolution);
@@ -143,7 +166,6 @@ impl<T: Clone + Send + Sync> Lookups<T> {
 
     fn finish(&self, key: String, resolution: &Resolution<T>) {
         let mut state = self.lock();
-        state.running.remove(&key);
         match resolution {
             Ok(found) => state.found.insert(key, (found.clone(), Instant::now())),
             Err(_) => state.found.remove(&key),
@@ -194,6 +216,8 @@ impl Outages {
 mod tests {
     use std::sync::mpsc::{Sender, channel};
 
+    use futures_util::FutureExt;
+
     use super::*;
 
     fn address(last_byte: u8) -> Vec<SocketAddr> {
@@ -224,6 +248,32 @@ mod tests {
         let (_respond, third) = delayed("slow.test", Freshness::Recent);
         assert_eq!(third.await, Ok(address(1)));
         assert!(timeout(2 * FRESH_WAIT_MAX, delayed("slow.test", Freshness::Current).1).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_returning_peer_does_not_wait_for_a_lookup_from_its_absence() {
+        let (_respond, dial) = delayed("back.test", Freshness::Recent);
+        assert!(timeout(2 * FRESH_WAIT_MAX, dial).await.is_err());
+
+        let check = ADDRESSES.look_up("back.test", Freshness::RecentOrNew, |_| Ok(address(1)));
+        assert_eq!(timeout(20 * FRESH_WAIT_MAX, check).await, Ok(Ok(address(1))));
+        let dial = ADDRESSES.look_up("back.test", Freshness::Recent, |_| panic!("a third lookup"));
+        assert_eq!(dial.await, Ok(address(1)));
+    }
+
+    #[tokio::test]
+    async fn a_name_that_hangs_takes_few_threads() {
+        tokio::time::pause();
+        let mut resolvers = Vec::new();
+        for _ in 0..40 {
+            let (respond, check) = delayed("hangs.test", Freshness::RecentOrNew);
+            assert_eq!(check.now_or_never(), None);
+            resolvers.push(respond);
+            tokio::time::advance(FRESH_WAIT_MAX).await;
+        }
+
+        let started = (0..resolvers.len()).filter(|step| resolvers[*step].send(address(1)).is_ok());
+        assert_eq!(Vec::from_iter(started), [0, 1, 3, 7, 15, 31]);
     }
 
     /// With `options rotate`, only some lookups begin at a name server that is down.

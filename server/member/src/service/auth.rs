@@ -16,36 +16,10 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 use trilith_state::apply::auth::{AuthStatus, ROOT, all, role, user};
 use trilith_state::apply::command::Command;
-use trilith_state::apply::members;
 use trilith_state::auth::{Provider, tokens};
 
+use super::leader_first;
 use crate::core::Handle;
-
-/// Proposes a change, and responds when the leader knows of its commit.
-///
-/// A member stamps each write with its own auth revision, and the write fails if that is old. With the fast quorum,
-/// the leader learns of a commit after the follower, whereas etcd's clients can expect it to be first.
-/// [`Handle::catch_up_with_followers`] cannot cover that: writes and serializable reads must not wait for it.
-fn change(
-    handle: &Handle,
-    command: &Command,
-) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
-    let (applied, handle) = (handle.propose(command), handle.clone());
-    async move {
-        let response = applied.await?;
-        if may_be_ahead_of_leader(&handle) {
-            // This request follows the acknowledgement of the entry. If it fails, the change has still happened.
-            let _ = handle.read_point_of_core().await;
-        }
-        Ok(response)
-    }
-}
-
-fn may_be_ahead_of_leader(handle: &Handle) -> bool {
-    handle.witness().is_some_and(|own| own.member != handle.status().leader)
-        && members::list(handle.root().view())
-            .is_ok_and(|all| all.iter().filter(|member| !member.is_learner).count() == 3)
-}
 
 /// Generates handlers for requests that are proposed unchanged.
 macro_rules! proposed {
@@ -56,7 +30,7 @@ macro_rules! proposed {
                 handle: &Handle,
                 request: pb::$request,
             ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
-                change(handle, &Command::$command(request))
+                leader_first::propose(handle, &Command::$command(request))
             }
         )*
     };
@@ -90,7 +64,7 @@ pub async fn user_add(handle: &Handle, mut request: pb::AuthUserAddRequest) -> R
         let password = std::mem::take(&mut request.password);
         request.hashed_password = handle.logins().passwords.hash(password).await?;
     }
-    change(handle, &Command::AuthUserAdd(request)).await
+    leader_first::propose(handle, &Command::AuthUserAdd(request)).await
 }
 
 /// Changes a user's password.
@@ -103,7 +77,7 @@ pub async fn user_change_password(
         let password = std::mem::take(&mut request.password);
         request.hashed_password = handle.logins().passwords.hash(password).await?;
     }
-    change(handle, &Command::AuthUserChangePassword(request)).await
+    leader_first::propose(handle, &Command::AuthUserChangePassword(request)).await
 }
 
 /// Logs a user in. The password is checked here, not through the log. If users or roles have changed by the time the

@@ -103,7 +103,7 @@ pub fn compact(
     handle: &Handle,
     request: CompactionRequest,
 ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
-    propose(handle, handle.require_root(), Command::Compaction(request), Handle::propose)
+    propose(handle, handle.require_root(), Command::Compaction(request), super::leader_first::propose)
 }
 
 /// Evaluates comparisons, then executes one of two lists of operations atomically.

@@ -15,6 +15,7 @@ pub mod election;
 pub mod faults;
 pub mod inspect;
 pub mod kv;
+mod leader_first;
 pub mod lease;
 mod lease_keys;
 pub mod lock;

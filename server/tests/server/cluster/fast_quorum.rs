@@ -49,6 +49,17 @@ fn calls_without_a_read_index_see_what_a_follower_has_acknowledged_and_need_no_q
                 leader.open(path::WATCH, &request, false).await.next().await.unwrap();
             assert_eq!(created.header.unwrap().revision, revision);
 
+            follower.call::<_, ()>(path::COMPACT, &pb::CompactionRequest { revision, physical: false }).await;
+            let create = pb::WatchCreateRequest {
+                key: "k".into(),
+                start_revision: revision - 1,
+                ..Default::default()
+            };
+            let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+            let mut stream = leader.open(path::WATCH, &request, false).await;
+            assert!(stream.next::<pb::WatchResponse>().await.unwrap().created);
+            assert_eq!(stream.next::<pb::WatchResponse>().await.unwrap().compact_revision, revision);
+
             let key = format!("marker-{round}");
             follower.put(&key, "v").await;
             let mut parts = leader.open(path::SNAPSHOT, &pb::SnapshotRequest {}, true).await;

@@ -33,6 +33,8 @@ const STEPS_MIN: usize = 8;
 const UNCHARGED_DIVISOR: usize = 16;
 /// The limit divided by this is what a burst can add between two measurements.
 const EDGE_DIVISOR: usize = 32;
+/// After this many critical measurements in a row, the cause is no burst that ends by itself.
+const CRITICAL_MEASUREMENTS_MAX: usize = 10;
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -105,6 +107,27 @@ pub fn follow(limit: u64) {
     let is_critical = is_critical(limit, used, lasting_bytes() + POOLS.elastic_used(), has_many_clients);
     for pool in [&POOLS.connections, POOLS.budget()] {
         lasting::set_critical(pool, is_critical);
+    }
+
+    static CRITICAL_MEASUREMENTS: AtomicUsize = AtomicUsize::new(0);
+    let measurements = if is_critical { CRITICAL_MEASUREMENTS.load(Ordering::Relaxed) + 1 } else { 0 };
+    CRITICAL_MEASUREMENTS.store(measurements, Ordering::Relaxed);
+    if measurements > CRITICAL_MEASUREMENTS_MAX {
+        force_relief(limit, &POOLS, &mut correction());
+    }
+}
+
+/// Overdraws the pool of connections just enough that the server closes some. Refusals free nothing if idle
+/// connections hold uncharged memory, so without this the process would refuse calls for good.
+fn force_relief(limit: usize, pools: &Pools, correction: &mut Reservation) {
+    let pool = &pools.connections;
+    let lease_bytes = pool.limit().saturating_sub(pools.bytes_beside_leases());
+    let connection_bytes = pool.used().saturating_sub(correction.bytes() + lease_bytes);
+
+    // A few connections are not the cause. The surplus keeps the pool overdrawn until the server looks at it.
+    let edge = limit / EDGE_DIVISOR;
+    if connection_bytes > edge && pool.headroom() > 0 {
+        correction.resize(correction.bytes() + pool.headroom() + edge / 8);
     }
 }
 
@@ -207,6 +230,21 @@ mod tests {
     fn clients_that_hold_little_are_not_refused_for_memory_of_another_cause() {
         let verdict = |used: usize, held: usize| is_critical(256 << 20, used << 20, held << 20, false);
         assert_eq!([verdict(232, 9), verdict(233, 9), verdict(250, 8)], [false, true, false]);
+    }
+
+    #[test]
+    fn lasting_refusals_close_connections_unless_those_hold_little() {
+        let pools = Pools::new(256 << 20);
+        let mut leases = pools.connections.charge(0);
+        pools.charge_leases(&mut leases, pools.leases_max() / 6);
+
+        let is_overdrawn = [8, 40].map(|connections_mib| {
+            let _connections = pools.connections.charge(connections_mib << 20);
+            let mut correction = pools.connections.charge(117 << 20);
+            force_relief(256 << 20, &pools, &mut correction);
+            pools.connections.headroom() == 0
+        });
+        assert_eq!(is_overdrawn, [false, true]);
     }
 
     #[test]

@@ -477,3 +477,36 @@ fn canceled_watchers_leave_no_tables_behind() {
         assert!(growth < 3 << 20, "{growth} bytes for 16 streams with one watcher each");
     });
 }
+
+#[test]
+fn a_quiet_watcher_of_a_stalled_stream_survives_a_compaction_before_its_burst() {
+    let (cluster, proxy) = pair("proxy-watch-stalled-quiet", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        let (mut stalled, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        stalled.send(&create(WatchCreateRequest { watch_id: 7, ..prefix(b'b', 0) }));
+        assert!(next(&mut stalled).await.created);
+
+        let mut revision = 0;
+        for _ in 0..128 {
+            revision = direct.put("a", vec![0; 512 << 10]).await;
+        }
+
+        // This makes the proxy learn at once that the quiet range has had no event.
+        let (mut reading, _) = watch(&connect(proxy.address()).await, prefix(b'b', 2)).await;
+        reading.send(&PROGRESS);
+        assert_eq!(next(&mut reading).await.header.unwrap().revision, revision);
+
+        // The burst is larger than the proxy's log.
+        compact(cluster.client(0), revision).await.unwrap();
+        for _ in 0..12 {
+            expect(&mut reading, [direct.put("b", vec![0; 512 << 10]).await]).await;
+        }
+
+        let mut response = next(&mut stalled).await;
+        while response.watch_id != 7 {
+            response = next(&mut stalled).await;
+        }
+        assert_eq!((response.compact_revision, revisions(&response).first()), (0, Some(&(revision + 1))));
+    });
+}

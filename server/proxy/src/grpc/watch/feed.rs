@@ -4,7 +4,7 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep};
@@ -55,6 +55,36 @@ struct State {
     wanted: i64,
     /// Reaches the subscribers that need the next admission request. If it is dropped, they ask again.
     unasked: Option<broadcast::Sender<Admission>>,
+    /// The revisions since the last event. None until the feed has a position.
+    quiet: Option<Arc<QuietRevisions>>,
+}
+
+/// Revisions without events. A stalled group keeps them, since the log may drop the empty batches that prove it. Its
+/// watchers would then seem to need those revisions, and a compaction would cancel them.
+#[derive(Debug)]
+pub(super) struct QuietRevisions {
+    pub(super) start: i64,
+    /// Set by the next event.
+    pub(super) end: OnceLock<i64>,
+}
+
+impl State {
+    /// Ends the quiet revisions if a batch has events, or does not continue at the feed's `position`.
+    fn track_quiet_revisions(&mut self, batch: &Batch, position: i64) {
+        let end = if batch.is_dropped || batch.revisions.start != position {
+            Some(position)
+        } else {
+            batch.events.first().map(|event| event.revision)
+        };
+
+        if let Some(end) = end
+            && let Some(quiet) = self.quiet.take()
+        {
+            quiet.end.get_or_init(|| end);
+        }
+        let begin = || Arc::new(QuietRevisions { start: batch.revisions.end, end: OnceLock::new() });
+        self.quiet.get_or_insert_with(begin);
+    }
 }
 
 fn lock(feed: &Feed<Topic>) -> MutexGuard<'_, State> {
@@ -131,6 +161,8 @@ async fn follow(streams: &Multiplexer, feed: &Feed<Topic>, compacted: i64) -> Re
 pub(super) fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
     let saved_deliveries = batch.events.len() * lock(feed).watchers.saturating_sub(1);
     context.metrics.events_coalescing.inc_by(saved_deliveries as u64);
+    let position = feed.position();
+    lock(feed).track_quiet_revisions(&batch, position);
 
     let unread_bytes = Some((2 * allowance::stalled(&context.budget)).min(LOG_BYTES_MAX));
     let (end, bytes) = (batch.revisions.end, batch.bytes());
@@ -168,6 +200,10 @@ impl Subscription {
                 return Ok(admission);
             }
         }
+    }
+
+    pub(super) fn quiet_revisions(&self) -> Option<Arc<QuietRevisions>> {
+        lock(self.reader.feed()).quiet.clone()
     }
 
     /// Makes the feed advance beyond a revision even if it has no events.

@@ -15,12 +15,13 @@ use trilith_net::feed::Reader;
 use trilith_net::grpc::server::{ResponseSender, StreamTurn};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_rpc::allowance;
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 
 use super::batch::{Batch, Format, head, send_events};
 use super::catch_up::catch_up;
-use super::feed::{Feeds, Subscription};
+use super::feed::{Feeds, QuietRevisions, Subscription};
 use super::relay::Relay;
 use super::source::{Context, End, Topic};
 use crate::grpc::windows::STALLED_CALL_BYTES;
@@ -93,6 +94,10 @@ pub(super) struct Group {
     feed_next: i64,
     /// The catch-up, and the first revision that it has still to deliver.
     catch_up: Option<(Reader<Topic>, i64)>,
+    /// The feed's quiet revisions when the group last ran.
+    quiet: Option<Arc<QuietRevisions>>,
+    /// The charge for the group, and for a feed that it has started.
+    _memory: Reservation,
 }
 
 impl Group {
@@ -102,6 +107,7 @@ impl Group {
         topic: &Arc<Topic>,
         ready: UnboundedSender<Arc<Topic>>,
         topics: Topics,
+        memory: Reservation,
     ) -> Group {
         topics.borrow_mut().insert(topic.clone());
         let schedule = Arc::new(Schedule { topic: topic.clone(), ready, is_ready: false.into() });
@@ -115,6 +121,8 @@ impl Group {
             watchers: BTreeMap::new(),
             feed_next,
             catch_up: None,
+            quiet: None,
+            _memory: memory,
         }
     }
 
@@ -134,6 +142,7 @@ impl Group {
             waker.wake();
         }
         self.watchers.insert(id, watcher);
+        self.quiet = self.quiet.take().or_else(|| self.subscription.quiet_revisions());
         self.subscription.count(self.watchers.len());
     }
 
@@ -175,6 +184,7 @@ impl Group {
                 break;
             }
 
+            self.skip_quiet_revisions();
             self.deliver(&batch, false, output).await?;
             // Keep the batch for lagging watchers, or under steady writes the feed would always be ahead of them.
             let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
@@ -196,6 +206,19 @@ impl Group {
             }
         }
         self.subscription.reader.feed().end().map_or(Ok(()), |end| Err(end.status()))
+    }
+
+    /// Moves the watchers past revisions that have had no event, and keeps the feed's current quiet revisions.
+    fn skip_quiet_revisions(&mut self) {
+        let earlier = std::mem::replace(&mut self.quiet, self.subscription.quiet_revisions());
+        let Some(revisions) = earlier.and_then(|quiet| Some(quiet.start..*quiet.end.get()?)) else { return };
+
+        // A watcher that starts in the past must still learn of a compaction.
+        for watcher in self.watchers.values_mut().filter(|watcher| !watcher.unconfirmed) {
+            if revisions.contains(&watcher.next) {
+                watcher.next = revisions.end;
+            }
+        }
     }
 
     fn oldest_missing(&self) -> Option<i64> {

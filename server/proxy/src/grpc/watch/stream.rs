@@ -204,7 +204,7 @@ impl Stream<'_> {
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {
         let topic = Arc::new(self.topic(request));
-        let Some(memory) = self.reserve_watcher(&topic) else {
+        let Some(mut memory) = self.reserve_watcher(&topic) else {
             let revision = self.context.watermark.revision();
             let cancel_reason = status::TOO_MANY_REQUESTS.to_string();
             let head = head(self.header, revision, NO_WATCHER);
@@ -214,7 +214,16 @@ impl Stream<'_> {
 
         // Subscribe first, so that the group gets all events after the revision of the admission.
         let subscribe = || {
-            Group::new(self.context.clone(), &self.feeds, &topic, self.schedule.clone(), self.topics.clone())
+            // The group may outlive its first watcher.
+            let shared = memory.split(memory.bytes() - WATCHER_BYTES);
+            Group::new(
+                self.context.clone(),
+                &self.feeds,
+                &topic,
+                self.schedule.clone(),
+                self.topics.clone(),
+                shared,
+            )
         };
         let mut group = self.groups.remove(&topic).unwrap_or_else(subscribe);
         let topic = group.schedule.topic.clone();

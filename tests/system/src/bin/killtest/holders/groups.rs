@@ -29,10 +29,12 @@ pub(super) enum Kind {
     WriteBurst,
     /// Sends one get.
     Connections,
+    /// Sends all renewals of a lease at once, on one stream.
+    RenewalBurst,
 }
 
 impl Kind {
-    pub(super) const ALL: [Kind; 7] = [
+    pub(super) const ALL: [Kind; 8] = [
         Kind::Burst,
         Kind::Streams,
         Kind::Watchers,
@@ -40,6 +42,7 @@ impl Kind {
         Kind::Leases,
         Kind::WriteBurst,
         Kind::Connections,
+        Kind::RenewalBurst,
     ];
 }
 
@@ -63,14 +66,14 @@ impl Group {
     /// Draws a group that asks for more than fits into 256 MiB.
     pub(super) fn draw(kind: Kind, rng: &mut Rng) -> Group {
         let clients = match kind {
-            Kind::Burst | Kind::WriteBurst => rng.pick(&[300, 800, 2000]),
+            Kind::Burst | Kind::WriteBurst | Kind::RenewalBurst => rng.pick(&[300, 800, 2000]),
             Kind::Connections => 8000,
             _ => rng.pick(&[1, 1, 3, 40, 800, 2000]),
         };
         let total = match kind {
             Kind::Burst | Kind::WriteBurst | Kind::Watchers => 300_000,
             Kind::Streams => 22_000,
-            Kind::Tokens => 1_000_000,
+            Kind::Tokens | Kind::RenewalBurst => 1_000_000,
             Kind::Leases => 700_000,
             Kind::Connections => clients,
         };
@@ -110,6 +113,7 @@ impl Group {
                 }
                 return Ok(());
             }
+            Kind::RenewalBurst => return renew_at_once(&mut client, self.each).await,
             Kind::Burst | Kind::Connections => {
                 (path::RANGE, frame(&RangeRequest { key: "k".into(), ..Default::default() }), self.each)
             }
@@ -145,6 +149,17 @@ pub(super) async fn watch(streams: &mut [Stream], keys: &[String]) -> Result<()>
             matches!(stream.next::<WatchResponse>().await?, Ok(Some(response)) if !response.canceled);
     }
     if are_created { Ok(()) } else { Err("refused".into()) }
+}
+
+/// Grants a lease, and sends all of its renewals before it reads a response.
+async fn renew_at_once(client: &mut Client, count: usize) -> Result<()> {
+    let lease: LeaseGrantResponse =
+        client.call(path::LEASE_GRANT, &LeaseGrantRequest { ttl: 100_000, id: 0 }).await?;
+    let mut stream = client.stream(path::LEASE_KEEP_ALIVE).await?;
+    stream.send_bytes(frame(&LeaseKeepAliveRequest { id: lease.id }).repeat(count).into(), true)?;
+
+    while stream.next_bytes().await?.map_err(|refusal| refusal.message)?.is_some() {}
+    Ok(())
 }
 
 /// Queues all calls before the connection's task writes any. Fails if one is refused.

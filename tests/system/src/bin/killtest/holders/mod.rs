@@ -37,8 +37,8 @@ const FIXED_ROUND_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The number of random rounds, each with a new member. Seven rounds have every kind of load.
-    #[arg(long, default_value_t = 14)]
+    /// The number of random rounds, each with a new member. Eight rounds have every kind of load.
+    #[arg(long, default_value_t = 16)]
     members: usize,
     /// Memory limit of the member, in MiB.
     #[arg(long, default_value_t = 256)]
@@ -73,6 +73,7 @@ enum Load {
     V2Waiters,
     LeaseKeys,
     MultiplexedWatchers,
+    ProxyReplacements,
 }
 
 impl Load {
@@ -87,7 +88,11 @@ impl Load {
     /// A small member would refuse some loads before they could fill the proxy.
     fn member_limit(&self, limit_bytes: u64) -> u64 {
         match self {
-            Load::ProxyGets | Load::ProxyJsonGets | Load::ProxyTokens | Load::ProxyPause => 8 * limit_bytes,
+            Load::ProxyGets
+            | Load::ProxyJsonGets
+            | Load::ProxyTokens
+            | Load::ProxyPause
+            | Load::ProxyReplacements => 8 * limit_bytes,
             _ => limit_bytes,
         }
     }
@@ -108,6 +113,7 @@ impl Load {
             Load::ObserverLeak => "leaked observers of large values",
             Load::MultiplexedLeak => "a leak in JSON over HTTP/2",
             Load::MultiplexedWatchers => "watchers in JSON on many requests of one connection",
+            Load::ProxyReplacements => "replaced watchers in the proxy",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -137,6 +143,7 @@ impl Load {
                 Load::ObserverLeak => observers::leak(target, args.memory_mib).await,
                 Load::MultiplexedLeak => multiplexed::leak(target, args.memory_mib).await,
                 Load::MultiplexedWatchers => multiplexed::spread_watchers(target).await,
+                Load::ProxyReplacements => relayed::replace_through_proxy(target).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -179,6 +186,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::V2Waiters,
         Load::LeaseKeys,
         Load::MultiplexedWatchers,
+        Load::ProxyReplacements,
     ]);
 
     let mut failures = 0;

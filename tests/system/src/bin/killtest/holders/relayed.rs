@@ -3,6 +3,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::Result;
 use trilith_system::client::{Client, path};
@@ -76,6 +77,21 @@ pub(super) async fn leak_through_proxy(target: &Target, memory_mib: u64) -> Resu
     // The member refuses new watchers until the proxy has canceled those of the evicted client.
     while serve(bystander.clone()).await.is_err() {}
     Ok(())
+}
+
+/// A client of the proxy creates two watchers of each key, and cancels the first. It must still pay for the keys.
+pub(super) async fn replace_through_proxy(target: &Target) -> Result<()> {
+    let mut leaking = target.connect_through_proxy().await?;
+    let mut leak = [leaking.stream(path::WATCH).await?];
+    let mut number = 0;
+    while watch(&mut leak, &[long_key(number), long_key(number)]).await.is_ok() {
+        let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 2 * number as i64 });
+        leak[0].send(&WatchRequest { request_union: Some(cancel) })?;
+        leak[0].next_bytes().await?.map_err(|refusal| refusal.message)?;
+        number += 1;
+    }
+
+    serve(target.connect_through_proxy().await?).await
 }
 
 /// Connects clients that each read a key, and then stay idle.

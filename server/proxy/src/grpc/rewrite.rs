@@ -86,6 +86,8 @@ pub(super) struct Rewriter {
     pub(super) watch_id: i64,
     /// For a watch response: whether it is marked as a fragment.
     pub(super) is_fragment: bool,
+    /// The mod revision of the first pair. In a watch response, that is the revision of the first event.
+    pub(super) first_revision: Option<i64>,
     /// The highest mod revision of a pair. In a watch response, that is the revision of the last event.
     pub(super) last_revision: i64,
 }
@@ -102,6 +104,7 @@ impl Rewriter {
             erases: false,
             watch_id: 0,
             is_fragment: false,
+            first_revision: None,
             last_revision: 0,
         }
     }
@@ -159,7 +162,10 @@ impl Rewriter {
         match (shape, tag >> 3) {
             (Shape::Watch, 2) => self.watch_id = number as i64,
             (Shape::Watch, 7) => self.is_fragment = number != 0,
-            (Shape::Pair, 3) => self.last_revision = self.last_revision.max(number as i64),
+            (Shape::Pair, 3) => {
+                self.first_revision.get_or_insert(number as i64);
+                self.last_revision = self.last_revision.max(number as i64);
+            }
             _ => {}
         }
 
@@ -303,7 +309,8 @@ mod tests {
             };
             pb::WatchResponse { fragment: true, events: vec![event(8), event(300)], ..Default::default() }
         });
-        assert_eq!((rewriter.is_fragment, rewriter.last_revision), (true, 300));
+        assert!(rewriter.is_fragment);
+        assert_eq!((rewriter.first_revision, rewriter.last_revision), (Some(8), 300));
     }
 
     #[test]

@@ -510,3 +510,52 @@ fn a_quiet_watcher_of_a_stalled_stream_survives_a_compaction_before_its_burst() 
         assert_eq!((response.compact_revision, revisions(&response).first()), (0, Some(&(revision + 1))));
     });
 }
+
+#[test]
+fn a_quiet_watcher_gets_a_revision_that_exceeds_the_proxys_memory_after_a_compaction() {
+    const KEYS: usize = 40;
+    let (cluster, proxy) = pair("proxy-watch-large-after-compaction", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        for number in 0..KEYS {
+            direct.put(&format!("a{number}"), vec![0; 512 << 10]).await;
+        }
+        let (mut quiet, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+
+        direct.put("other", "").await;
+        let compacted = direct.put("other", "").await;
+        compact(cluster.client(0), compacted).await.unwrap();
+
+        // The proxy asks for the previous values, which are too large for one batch.
+        let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+        let _: pb::DeleteRangeResponse = direct.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let response = next(&mut quiet).await;
+        assert_eq!((response.compact_revision, revisions(&response)), (0, vec![compacted + 1; KEYS]));
+    });
+}
+
+#[test]
+fn compacted_watchers_leave_no_keys_behind() {
+    const KEY_BYTES: usize = 500_000;
+    let (cluster, proxy) = pair("proxy-watch-compacted-keys", &[]);
+    block_on(async {
+        let client = connect(proxy.address()).await;
+        client.put("a", "").await;
+        compact(cluster.client(0), client.put("a", "").await).await.unwrap();
+        let (mut stream, _) = watch(&client, prefix(b'a', 0)).await;
+
+        let mut before = 0;
+        for number in 0..120 {
+            if number == 20 {
+                before = proxy.anonymous_bytes();
+            }
+            let key = [vec![number], vec![0; KEY_BYTES]].concat().into();
+            stream.send(&create(WatchCreateRequest { key, start_revision: 1, ..Default::default() }));
+            assert!(next(&mut stream).await.created);
+            assert_eq!(next(&mut stream).await.compact_revision, 3);
+        }
+
+        let growth = proxy.anonymous_bytes().saturating_sub(before);
+        assert!(growth < 20 << 20, "{growth} bytes for 100 watchers that have ended");
+    });
+}

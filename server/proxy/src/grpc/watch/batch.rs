@@ -93,6 +93,8 @@ pub(super) struct Batch {
     pub(super) header: ResponseHeader,
     pub(super) revisions: Range<i64>,
     pub(super) events: Vec<Event>,
+    /// No event precedes this revision, not even a dropped one. No watcher needs the revisions before it.
+    pub(super) events_from: i64,
     /// The cluster sent this batch as a periodic progress notification.
     pub(super) notification: bool,
     /// The events did not fit in memory, so `events` is empty.
@@ -110,7 +112,8 @@ impl Batch {
     ) -> Batch {
         events.shrink_to_fit();
         memory.resize(memory.bytes() + size_of::<Batch>());
-        Batch { header, revisions, events, notification: false, is_dropped: false, memory }
+        let events_from = events.first().map_or(revisions.end, |event| event.revision);
+        Batch { header, revisions, events, events_from, notification: false, is_dropped: false, memory }
     }
 
     /// The memory that the batch takes.

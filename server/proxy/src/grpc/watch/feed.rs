@@ -71,10 +71,10 @@ pub(super) struct QuietRevisions {
 impl State {
     /// Ends the quiet revisions if a batch has events, or does not continue at the feed's `position`.
     fn track_quiet_revisions(&mut self, batch: &Batch, position: i64) {
-        let end = if batch.is_dropped || batch.revisions.start != position {
+        let end = if batch.revisions.start != position {
             Some(position)
         } else {
-            batch.events.first().map(|event| event.revision)
+            (batch.events_from < batch.revisions.end).then_some(batch.events_from)
         };
 
         if let Some(end) = end

@@ -348,7 +348,8 @@ impl Group {
                 continue;
             }
 
-            let revisions = std::mem::replace(&mut watcher.next, end)..end;
+            let revisions = watcher.next.max(batch.events_from)..end;
+            watcher.next = end;
             watcher.unconfirmed = false;
 
             // The proxy could not hold these events, so the watcher gets them straight from the cluster.

@@ -160,7 +160,9 @@ pub(super) struct Received {
 struct Series {
     events: Vec<Event>,
     memory: Reservation,
-    /// The revision of the last event, even if that was dropped.
+    /// The revision of the first event, even if that was dropped.
+    first_revision: Option<i64>,
+    /// The same for the last event.
     last_revision: Option<i64>,
     is_dropped: bool,
     /// A message exceeds `--max-recv-bytes`. That ends its watch, but not the others on the stream.
@@ -170,7 +172,14 @@ struct Series {
 impl Series {
     fn new(context: &Context) -> Series {
         let memory = context.budget.charge(0);
-        Series { events: Vec::new(), memory, last_revision: None, is_dropped: false, error: None }
+        Series {
+            events: Vec::new(),
+            memory,
+            first_revision: None,
+            last_revision: None,
+            is_dropped: false,
+            error: None,
+        }
     }
 
     fn drop_events(&mut self) {
@@ -198,6 +207,7 @@ impl Series {
             let mut event = mvccpb::Event::default();
             message::merge(wire_type, &mut event, &mut bytes, DecodeContext::default())?;
             let event = Event::new(event, fragment, namespace);
+            self.first_revision.get_or_insert(event.revision);
             self.last_revision = Some(event.revision);
             held += event.bytes();
             if self.is_dropped || held > bytes_max {
@@ -260,13 +270,14 @@ impl<'c> Source<'c> {
             return Ok(decoded.map_err(Status::internal)?);
         };
 
-        // The response does not fit. Scan it only for the revision of its last event.
+        // The response does not fit. Scan it only for the revisions of its first and last events.
         self.series.drop_events();
         while self.continues_after_drop
             && let Some(part) = self.messages.part().await?
         {
             scanner.rewrite(&part)?;
         }
+        self.series.first_revision = self.series.first_revision.or(scanner.first_revision);
         self.series.last_revision = Some(scanner.last_revision);
         let response = WatchResponse {
             header: Some(start.header),
@@ -286,6 +297,7 @@ impl<'c> Source<'c> {
 
             // Fragments accumulate in the series until the last one arrives.
             if self.series.is_dropped && !self.continues_after_drop {
+                self.series.first_revision = None;
                 self.series.last_revision = None;
             } else if response.fragment {
                 continue;
@@ -331,6 +343,9 @@ impl Received {
         let mut batch = Batch::new(header, next..end, series.events, series.memory);
         batch.notification = last_revision.is_none() && response.watch_id != NO_WATCHER;
         batch.is_dropped = series.is_dropped;
+        if series.is_dropped {
+            batch.events_from = series.first_revision.unwrap_or(next);
+        }
         Ok(Some(Update::Batch(batch)))
     }
 

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::future::ready;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::Duration;
 
@@ -61,7 +61,8 @@ struct Stream<'r> {
     groups: HashMap<Arc<Topic>, Group>,
     topics: Topics,
     /// The ids in use. As on a member, that of a compacted watcher stays in use until the client cancels it.
-    ids: HashMap<i64, (Arc<Topic>, Reservation)>,
+    /// Only a group pays for a topic's keys, so an id must not keep them.
+    ids: HashMap<i64, (Weak<Topic>, Reservation)>,
     next_id: i64,
     /// The header of the latest admission.
     header: ResponseHeader,
@@ -243,7 +244,7 @@ impl Stream<'_> {
         let response = match id {
             Ok(watch_id) => {
                 group.add(watch_id, request, self.header.revision);
-                self.ids.insert(watch_id, (topic.clone(), memory));
+                self.ids.insert(watch_id, (Arc::downgrade(&topic), memory));
                 WatchResponse { watch_id, ..created }
             }
             Err(cancel_reason) => WatchResponse { canceled: true, cancel_reason, ..created },
@@ -320,7 +321,9 @@ impl Stream<'_> {
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
         let Some((topic, _)) = self.ids.remove(&id) else { return Ok(()) };
-        if let Some(group) = self.groups.get_mut(&topic) {
+        if let Some(topic) = topic.upgrade()
+            && let Some(group) = self.groups.get_mut(&topic)
+        {
             group.remove(id);
             if group.watchers() == 0 {
                 self.groups.remove(&topic);

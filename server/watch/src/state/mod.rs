@@ -129,6 +129,8 @@ struct Stream {
     is_stalled: bool,
     /// Counts the turns of the lagging watchers.
     rounds: u64,
+    /// Counts the turns of the replays among them.
+    replay_rounds: u64,
     /// The entries of the index that rounds have visited since no watcher lagged.
     searched_entries: usize,
     waker: Option<Waker>,
@@ -201,6 +203,7 @@ impl State {
             holder: None,
             is_stalled: false,
             rounds: 0,
+            replay_rounds: 0,
             searched_entries: 0,
             waker: None,
             caller: None,
@@ -610,7 +613,8 @@ impl State {
         // members: a round begins with the oldest revision, and takes along the watchers that it reaches.
         stream.rounds += 1;
         let is_replays_turn = stream.rounds.is_multiple_of(ROUNDS_PER_REPLAY) && !replays.is_empty();
-        let mut lagging = if is_replays_turn || others.is_empty() { replays } else { others };
+        let mut lagging =
+            if is_replays_turn || others.is_empty() { stream.choose_replays(replays) } else { others };
         if lagging.is_empty() {
             return Work::None;
         }
@@ -687,6 +691,18 @@ impl Stream {
     /// Whether the id is in use.
     fn has(&self, watch_id: i64) -> bool {
         self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
+    }
+
+    /// Chooses the replays of a round, from pairs of the next revision and the id. Every other round serves only those
+    /// nearest to their end, which would otherwise wait until the oldest has reached them.
+    fn choose_replays(&mut self, mut replays: Vec<(i64, i64)>) -> Vec<(i64, i64)> {
+        let Some(&(newest, _)) = replays.iter().max() else { return replays };
+
+        self.replay_rounds += 1;
+        if self.replay_rounds.is_multiple_of(2) {
+            replays.retain(|&(next, _)| next == newest);
+        }
+        replays
     }
 
     /// Whether the queue may grow by `more` bytes. Stalled streams get only the first half of the budget.

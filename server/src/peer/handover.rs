@@ -24,6 +24,8 @@ use super::trial;
 pub(super) const PATH: &str = "/raft/handover";
 /// The term for whose rest the receiver pauses its writes, in hex. Earlier builds send 0 for no pause.
 const PAUSE_HEADER: &str = "x-trilith-pause-term";
+/// The member that is to lead after the pause, in hex. Earlier builds do not send it.
+const SUCCESSOR_HEADER: &str = "x-trilith-successor";
 /// A member to which the receiver opens a new connection, in hex. The header may be repeated.
 const DIAL_HEADER: &str = "x-trilith-dial";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +41,10 @@ pub(super) enum Task {
     /// Opens a new connection to each of these members.
     Dial(Vec<u64>),
     /// Pauses its writes for the rest of this term.
-    Pause(u64),
+    Pause {
+        term: u64,
+        successor: u64,
+    },
 }
 
 /// This member's report, as the value of its header.
@@ -163,7 +168,7 @@ async fn hand_over(registry: &Registry, core: &Handle, successor: u64, commit: u
 
     let term = core.status().term;
     let peers = participants(registry);
-    let pause = Task::Pause(term);
+    let pause = Task::Pause { term, successor };
     let exchange_all = |task| join_all(peers.iter().map(move |id| exchange(registry, core, *id, task)));
     let (own, others) = tokio::join!(pause_writes(core, term, false), exchange_all(&pause));
 
@@ -191,12 +196,14 @@ pub(super) async fn exchange(registry: &Registry, core: &Handle, id: u64, task: 
             Task::Dial(ids) => {
                 ids.iter().fold(request, |request, id| request.header(DIAL_HEADER, format!("{id:x}")))
             }
-            Task::Pause(term) => request.header(PAUSE_HEADER, format!("{term:x}")),
+            Task::Pause { term, successor } => request
+                .header(PAUSE_HEADER, format!("{term:x}"))
+                .header(SUCCESSOR_HEADER, format!("{successor:x}")),
         }
     };
     let (limit, failure) = match task {
         Task::Dial(_) => (trial::DIAL_TIMEOUT + DRAIN_TIMEOUT, "did not confirm its links"),
-        Task::None | Task::Pause(_) => (DRAIN_TIMEOUT, "did not finish its writes"),
+        Task::None | Task::Pause { .. } => (DRAIN_TIMEOUT, "did not finish its writes"),
     };
 
     let dialer = &link.options.dialer;
@@ -220,17 +227,22 @@ pub(super) async fn respond(
     trial::dial_all(registry, ids_in(headers, DIAL_HEADER).collect()).await.map_err(Status::internal)?;
 
     let status = core.status();
-    let is_candidate = registry.link.policy().outranks(from);
+    let is_successor = is_successor(headers, status.member_id, registry.link.policy().outranks(from));
     match id_in(headers, PAUSE_HEADER).unwrap_or(0) {
         0 => Ok(()),
-        term if (term, from) == (status.term, status.leader) => pause_writes(core, term, is_candidate).await,
+        term if (term, from) == (status.term, status.leader) => pause_writes(core, term, is_successor).await,
         _ => Err(status::LEADER_CHANGED),
     }
 }
 
-/// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones. A candidate for
-/// the leadership must also catch up; the lag of other members must not prevent the handover.
-async fn pause_writes(core: &Handle, term: u64, is_candidate: bool) -> Result<(), Status> {
+/// Whether this member is to lead after the pause. If the leader does not say, any member that outranks it may be.
+fn is_successor(headers: &HeaderMap, own_id: u64, outranks_leader: bool) -> bool {
+    id_in(headers, SUCCESSOR_HEADER).map_or(outranks_leader, |successor| successor == own_id)
+}
+
+/// Holds back new writes until `term` ends. Returns when this member has applied its earlier ones. The successor
+/// must also catch up; the lag of other members must not prevent the handover.
+async fn pause_writes(core: &Handle, term: u64, is_successor: bool) -> Result<(), Status> {
     let (limit, paused) = (core.limit_writes(0), core.clone());
     tokio::spawn(timeout(PAUSE_MAX, async move {
         while paused.status().term == term {
@@ -240,7 +252,7 @@ async fn pause_writes(core: &Handle, term: u64, is_candidate: bool) -> Result<()
     }));
 
     let drained = async {
-        if is_candidate {
+        if is_successor {
             core.read_point().await?;
         }
         while core.has_writes_in_flight().await? {
@@ -249,4 +261,18 @@ async fn pause_writes(core: &Handle, term: u64, is_candidate: bool) -> Result<()
         Ok(())
     };
     timeout(DRAIN_TIMEOUT, drained).await.unwrap_or(Err(status::TIMEOUT))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_named_successor_must_catch_up() {
+        let mut headers = HeaderMap::new();
+        assert!(is_successor(&headers, 0xb, true));
+
+        headers.insert(SUCCESSOR_HEADER, "c".parse().unwrap());
+        assert_eq!([0xb, 0xc].map(|id| is_successor(&headers, id, true)), [false, true]);
+    }
 }

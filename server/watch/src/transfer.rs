@@ -56,11 +56,20 @@ struct Measured {
     main: i64,
     /// If the message has earlier revisions than that: their events, and the first change after them.
     earlier: Option<(Extent, Revision)>,
+    /// The previous message was a fragment. The client joins the two, so this one must add no further revision.
+    follows_fragment: bool,
 }
 
 impl Measured {
     fn at(first: Revision) -> Measured {
-        Measured { first, next: first, events: Extent::default(), main: first.main, earlier: None }
+        Measured {
+            first,
+            next: first,
+            events: Extent::default(),
+            main: first.main,
+            earlier: None,
+            follows_fragment: false,
+        }
     }
 }
 
@@ -72,6 +81,7 @@ struct Sending {
     frame: Outline<Revision>,
     /// The first change of the next message.
     following: Option<Revision>,
+    is_fragment: bool,
 }
 
 /// The output of a step.
@@ -226,7 +236,8 @@ impl Transfer {
             }
 
             // A message ends before the revision that makes it too long, and within a revision only as a fragment.
-            if let Some((events, following)) = message.earlier.filter(|_| with_event > BATCH_BYTES_MAX) {
+            let is_full = with_event > BATCH_BYTES_MAX || message.follows_fragment;
+            if let Some((events, following)) = message.earlier.filter(|_| is_full) {
                 message.events = events;
                 end = Some((&self.head, following));
             } else if message.events.items > 0 && self.fragment_bytes.is_some_and(|max| with_event >= max) {
@@ -265,7 +276,9 @@ impl Transfer {
         let chunk = Chunk { bytes, begins: rest.size.take() };
         let phase = match rest.following {
             _ if rest.frame.unsent() > 0 => Phase::Send(rest),
-            Some(next) => Phase::Measure(Measured::at(next)),
+            Some(next) => {
+                Phase::Measure(Measured { follows_fragment: rest.is_fragment, ..Measured::at(next) })
+            }
             None => Phase::Done,
         };
         Ok((phase, chunk))
@@ -306,7 +319,10 @@ fn begin_message(head: &WatchResponse, message: Measured, following: Option<Revi
     let mut outline = Outline::new(|buf| head.encode_raw(buf));
     outline.put_stored(message.first, message.events);
     let size = Some((outline.unsent() as usize, message.events.items));
-    outline.framed().map_or_else(Phase::TooLarge, |frame| Phase::Send(Sending { size, frame, following }))
+    match outline.framed() {
+        Ok(frame) => Phase::Send(Sending { size, frame, following, is_fragment: head.fragment }),
+        Err(status) => Phase::TooLarge(status),
+    }
 }
 
 #[cfg(test)]

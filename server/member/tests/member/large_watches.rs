@@ -292,6 +292,23 @@ fn a_response_ends_before_the_revision_that_would_make_it_too_long() {
 }
 
 #[test]
+fn the_last_fragment_of_a_revision_takes_no_later_revision_along() {
+    let mut node = TestNode::new();
+    for key in ["a1", "a2", "a3", "b"] {
+        node.put(key, &"v".repeat(FRAGMENT_BYTES * 2 / 5));
+    }
+    node.delete(delete("a", "b")).unwrap();
+    let request = pb::WatchCreateRequest { fragment: true, ..from_last_revision(&node) };
+    node.delete(delete("b", "c")).unwrap();
+
+    let mut stream = watch(&node, "a", "c", request);
+    let mut transfer = begin(&mut node, &mut stream);
+    let responses = responses(run(&mut node, &mut transfer, 1 << 20, usize::MAX).0);
+    let shapes = responses.iter().map(|response| (response.events.len(), response.fragment));
+    assert_eq!(Vec::from_iter(shapes), [(2, true), (1, false), (1, false)]);
+}
+
+#[test]
 fn a_watcher_of_few_keys_skips_the_history_of_others() {
     let mut node = TestNode::new();
     node.txn(txn((0..128).map(|n| op_put(&format!("w/quiet/{n}"), "")).collect(), vec![])).unwrap();

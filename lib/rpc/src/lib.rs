@@ -5,7 +5,8 @@
 //! | requests | [`url`], [`credentials`], [`fields`], [`txn`] |
 //! | responses | [`status`], [`response`] |
 //! | the current call | [`scope`], [`activity`], [`slow_call`], [`text_format`] |
-//! | admission to memory and threads | [`pool`], [`holder`], [`lasting`], [`allowance`], [`blocking`], [`runtime`] |
+//! | admission to memory | [`pool`], [`holder`], [`lasting`], [`allowance`], [`slow_readers`] |
+//! | admission to threads | [`blocking`], [`runtime`] |
 #![forbid(unsafe_code)]
 
 pub mod activity;
@@ -22,6 +23,7 @@ pub mod response;
 pub mod runtime;
 pub mod scope;
 pub mod slow_call;
+pub mod slow_readers;
 pub mod text_format;
 mod turns;
 pub mod txn;

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Waker};
 use crate::gate::Gate;
 use crate::ledger::{LEASE_BYTES, Ledger};
 use crate::scope;
+use crate::slow_readers::SlowReaders;
 use crate::turns::{Ticket, Turns};
 
 /// A minimum step takes up to 32 KiB with its buffers, so all turns together take a quarter of a pool's size.
@@ -114,6 +115,7 @@ pub struct Pool {
     readers_block_writes: AtomicBool,
     write_blockages: AtomicUsize,
     reader_evictions: AtomicUsize,
+    slow_readers: SlowReaders,
     state: Mutex<State>,
     uploads: Gate,
     /// Pools whose sizes follow this one's. Most count turns instead of bytes.
@@ -146,6 +148,7 @@ impl Pool {
             readers_block_writes: AtomicBool::new(false),
             write_blockages: AtomicUsize::new(0),
             reader_evictions: AtomicUsize::new(0),
+            slow_readers: SlowReaders::default(),
             state,
             uploads: Gate::default(),
             stream_turns: OnceLock::new(),
@@ -320,6 +323,11 @@ impl Pool {
     /// How often [`Pool::evict_readers`] has been called.
     pub fn reader_evictions(&self) -> usize {
         self.reader_evictions.load(SeqCst)
+    }
+
+    /// The responses that give way if old roots take too much memory.
+    pub fn slow_readers(&self) -> &SlowReaders {
+        &self.slow_readers
     }
 
     /// Whether memory is missing while stalled holders have more than half of the pool.

@@ -1,6 +1,6 @@
 //! How long a call waits for memory, and how long the server waits for a client that holds memory.
 //!
-//! None of these timeouts ends a call unless the budget is short, or the disk is full.
+//! None of these timeouts ends a call unless memory is short, or the disk is full.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -176,7 +176,8 @@ pub async fn eviction(holder: &Holder, progress: impl Fn() -> Progress) {
 }
 
 /// Runs the sending of a response that pins old pages. Fails if writes need their space, however fast the client
-/// reads: etcd copies such a response to memory, so its readers never stop a write.
+/// reads: etcd copies such a response to memory, so its readers never stop a write. Also fails as
+/// [`unless_pinning_memory`] does.
 pub async fn unless_blocking_writes<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,
@@ -198,7 +199,34 @@ pub async fn unless_blocking_writes<T>(
         biased;
         outcome = unless_evicted(budget, sending) => outcome,
         () = blocks_writes => Err(end_pinning_response()),
+        status = slow_reader_eviction(budget) => Err(status),
     }
+}
+
+/// Runs a wait for a client that pins a root. Fails if old roots take too much memory, and this is one of the oldest.
+pub async fn unless_pinning_memory<T>(
+    budget: &Pool,
+    sending: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    tokio::select! {
+        biased;
+        outcome = sending => outcome,
+        status = slow_reader_eviction(budget) => Err(status),
+    }
+}
+
+async fn slow_reader_eviction(budget: &Pool) -> Status {
+    sleep(READER_GRACE).await;
+    let reader = budget.slow_readers().add();
+    while !reader.is_evicted() {
+        sleep(CHECK_INTERVAL).await;
+    }
+
+    log::warn!(
+        "ended a slow response, because the old data that it pins takes too much memory; \
+         check for clients that do not read, or raise the memory limit"
+    );
+    Status::new(Code::Unavailable, "trilith: memory is short, and this response has taken too long")
 }
 
 /// Runs work that pins old pages while it waits for a client. Fails if committed entries need their space. Unlike a

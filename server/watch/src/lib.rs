@@ -514,6 +514,11 @@ impl Stream {
         }
     }
 
+    /// Whether a queued delivery or a round in progress keeps a root of the store.
+    pub fn pins_history(&self) -> bool {
+        self.long_round.is_some() || self.hub.lock().has_stored_delivery(self.key)
+    }
+
     /// Frees the queued changes while the caller waits for its client. Their watchers read them from the store later.
     pub fn shed_queue(&mut self) {
         self.hub.lock().rewind(self.key, None);

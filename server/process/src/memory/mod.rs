@@ -84,6 +84,10 @@ pub fn follow(limit: u64) {
     // What the store holds beyond its budget is pinned by readers.
     let store = STORE.get().map_or(0, |(used, _)| used().min(budget(before)));
     let used = to_usize(system::unreclaimable().unwrap_or(0));
+    if readers_pin_too_much(limit, used, pinned_bytes()) {
+        POOLS.budget().slow_readers().evict_oldest();
+    }
+
     // Likewise, each open stream may overdraw the budget a little, and only its end returns that.
     let calls = POOLS.elastic_used().min(Pools::elastic_limit(before));
     let inelastic = used.saturating_sub(store + calls);
@@ -115,6 +119,12 @@ pub fn follow(limit: u64) {
     if measurements > CRITICAL_MEASUREMENTS_MAX {
         force_relief(limit, &POOLS, &mut correction());
     }
+}
+
+/// Whether slow readers must end. They go before any call is refused or any connection is closed, which would free
+/// none of what they pin. A large transaction can exceed the store's budget too, so the process must be short as well.
+fn readers_pin_too_much(limit: usize, used: usize, pinned: usize) -> bool {
+    pinned > limit / EDGE_DIVISOR && used + CODE_BYTES > limit / 4 * 3
 }
 
 /// Overdraws the pool of connections just enough that the server closes some. Refusals free nothing if idle
@@ -230,6 +240,12 @@ mod tests {
     fn clients_that_hold_little_are_not_refused_for_memory_of_another_cause() {
         let verdict = |used: usize, held: usize| is_critical(256 << 20, used << 20, held << 20, false);
         assert_eq!([verdict(232, 9), verdict(233, 9), verdict(250, 8)], [false, true, false]);
+    }
+
+    #[test]
+    fn slow_readers_end_only_if_they_pin_much_and_memory_is_short() {
+        let verdict = |used: usize, pinned: usize| readers_pin_too_much(256 << 20, used << 20, pinned << 20);
+        assert_eq!([verdict(177, 9), verdict(176, 40), verdict(230, 8)], [true, false, false]);
     }
 
     #[test]

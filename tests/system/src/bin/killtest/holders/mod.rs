@@ -9,6 +9,7 @@ mod fan_out;
 mod groups;
 mod multiplexed;
 mod observers;
+mod old_roots;
 mod relayed;
 mod snapshots;
 mod target;
@@ -74,6 +75,7 @@ enum Load {
     LeaseKeys,
     MultiplexedWatchers,
     ProxyReplacements,
+    OldRoots,
 }
 
 impl Load {
@@ -114,6 +116,7 @@ impl Load {
             Load::MultiplexedLeak => "a leak in JSON over HTTP/2",
             Load::MultiplexedWatchers => "watchers in JSON on many requests of one connection",
             Load::ProxyReplacements => "replaced watchers in the proxy",
+            Load::OldRoots => "unread watch responses across compactions",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -144,6 +147,7 @@ impl Load {
                 Load::MultiplexedLeak => multiplexed::leak(target, args.memory_mib).await,
                 Load::MultiplexedWatchers => multiplexed::spread_watchers(target).await,
                 Load::ProxyReplacements => relayed::replace_through_proxy(target).await,
+                Load::OldRoots => old_roots::pin_across_compactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -187,6 +191,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::LeaseKeys,
         Load::MultiplexedWatchers,
         Load::ProxyReplacements,
+        Load::OldRoots,
     ]);
 
     let mut failures = 0;

@@ -113,6 +113,11 @@ impl Target {
         Ok(Client::over(TcpStream::connect(self.proxy.address).await?).await?.with_token(&self.dialer.token))
     }
 
+    /// The same, for a client of the member.
+    pub(super) async fn connect_with_small_window(&self) -> Result<Client> {
+        Ok(Client::over(TcpStream::connect(self.dialer.plain).await?).await?.with_token(&self.dialer.token))
+    }
+
     /// Sends watch requests in JSON, on a connection of their own.
     pub(super) async fn watch_through_gateway(&self, requests: String) -> Result<(Http, ResponseBody)> {
         let request = Request::post("/v3/watch").header("authorization", &self.dialer.token);

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_rpc::holder::Holder;
@@ -176,8 +176,7 @@ pub async fn eviction(holder: &Holder, progress: impl Fn() -> Progress) {
 }
 
 /// Runs the sending of a response that pins old pages. Fails if writes need their space, however fast the client
-/// reads: etcd copies such a response to memory, so its readers never stop a write. Also fails as
-/// [`unless_pinning_memory`] does.
+/// reads: etcd copies such a response to memory, so its readers never stop a write.
 pub async fn unless_blocking_writes<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,
@@ -199,34 +198,29 @@ pub async fn unless_blocking_writes<T>(
         biased;
         outcome = unless_evicted(budget, sending) => outcome,
         () = blocks_writes => Err(end_pinning_response()),
-        status = slow_reader_eviction(budget) => Err(status),
     }
 }
 
-/// Runs a wait for a client that pins a root. Fails if old roots take too much memory, and this is one of the oldest.
-pub async fn unless_pinning_memory<T>(
+/// Like [`unless_blocking_writes`], for a response that has a root of its own, as a list does. Also fails if old roots
+/// take too much memory, and this is one of the oldest.
+pub async fn unless_root_is_costly<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
+    let eviction = async {
+        sleep(READER_GRACE).await;
+        let (sender, evicted) = oneshot::channel::<()>();
+        let _reader = budget.slow_readers().add(move || drop(sender));
+        let _ = evicted.await;
+    };
+
     tokio::select! {
         biased;
-        outcome = sending => outcome,
-        status = slow_reader_eviction(budget) => Err(status),
+        outcome = unless_blocking_writes(budget, sending) => outcome,
+        () = eviction => {
+            Err(Status::new(Code::Unavailable, "trilith: memory is short, and this response has taken too long"))
+        }
     }
-}
-
-async fn slow_reader_eviction(budget: &Pool) -> Status {
-    sleep(READER_GRACE).await;
-    let reader = budget.slow_readers().add();
-    while !reader.is_evicted() {
-        sleep(CHECK_INTERVAL).await;
-    }
-
-    log::warn!(
-        "ended a slow response, because the old data that it pins takes too much memory; \
-         check for clients that do not read, or raise the memory limit"
-    );
-    Status::new(Code::Unavailable, "trilith: memory is short, and this response has taken too long")
 }
 
 /// Runs work that pins old pages while it waits for a client. Fails if committed entries need their space. Unlike a

@@ -72,6 +72,11 @@ pub struct Span {
 }
 
 impl Span {
+    /// Whether the span has lost its history, because a compaction has passed and memory was short.
+    pub(super) fn is_evicted(&self) -> bool {
+        self.pin.as_ref().is_some_and(HistoryPin::is_evicted)
+    }
+
     /// The span of all of a watcher's changes in some revisions. None if there are none.
     pub(super) fn of(changes: &[Change], selector: Selector, pin: HistoryPin) -> Option<Span> {
         let first = changes.first()?.revision;

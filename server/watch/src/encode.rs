@@ -10,6 +10,7 @@ use trilith_rpc::response::{FRAME_HEADER_BYTES, PIECE_BYTES_MIN, Pieces, Respons
 
 use super::delivery::{Delivery, NO_WATCHER, Payload, Span};
 use super::event::{Event, previous_pair};
+use super::pins::HistoryPin;
 use super::shared::SharedPairs;
 use super::state::{Created, Refused};
 use super::transfer::Transfer;
@@ -78,7 +79,7 @@ impl Encoder {
         };
 
         let mut transfer = self.transfer(delivery, *revision, (**span).clone());
-        let root = span.pin.as_ref().map_or_else(|| root.clone(), |pin| pin.root());
+        let root = span.pin.as_ref().and_then(HistoryPin::root).unwrap_or_else(|| root.clone());
         let mut frames: Vec<Vec<u8>> = Vec::new();
         while transfer.has_more().map_err(|status| StoreError::Inconsistent(status.to_string()))? {
             let (after, chunk) = transfer.step(&root.view(), usize::MAX)?;

@@ -99,11 +99,12 @@ impl Hub {
         let revision = reader.root().view().revision();
         let state = Mutex::new(State::new(revision, Arc::clone(&pool)));
         let observed = ObservedValues::new(&pool);
+        let pins = Pins::new(pool.slow_readers().clone());
         Arc::new(Hub {
             reader,
             runtime,
             pool,
-            pins: Pins::default(),
+            pins,
             state,
             deferred: Mutex::default(),
             compacted_roots: Mutex::default(),
@@ -277,14 +278,16 @@ impl Hub {
     }
 
     /// Runs the next step of a transfer, which yields up to `chunk_bytes`. Never blocks the thread. After an error,
-    /// the step can be repeated.
+    /// the step can be repeated. If the history was evicted, the chunk is empty, and [`Transfer::has_more`] fails.
     pub async fn step(&self, transfer: &mut Transfer, chunk_bytes: usize) -> Result<Chunk, StoreError> {
         // The chunk counts against the pool while it is built.
         let _memory = self.pool.charge(chunk_bytes);
         // The step runs on a copy, so that a failed or dropped step leaves the transfer unchanged.
         let (before, pin) = (transfer.clone(), self.pin_of(&transfer.span));
         let step = move |view: View<'_>| before.step(&view, chunk_bytes);
-        let (after, chunk) = self.read(pin, transfer.is_short(), step).await?;
+        let Some((after, chunk)) = self.read(pin, transfer.is_short(), step).await? else {
+            return Ok(Chunk::default());
+        };
         *transfer = after;
         Ok(chunk)
     }
@@ -293,7 +296,8 @@ impl Hub {
     pub async fn first_changes(&self, span: &Span, count: usize) -> Result<Vec<Change>, StoreError> {
         let pin = self.pin_of(span);
         let span = span.clone();
-        self.read(pin, false, move |view| transfer::first_changes(&view, &span, count)).await
+        let changes = self.read(pin, false, move |view| transfer::first_changes(&view, &span, count)).await?;
+        changes.ok_or_else(|| StoreError::Inconsistent(transfer::EVICTED.message.into_owned()))
     }
 
     /// The values that the observers of elections are sending.
@@ -305,17 +309,22 @@ impl Hub {
         span.pin.clone().unwrap_or_else(|| self.pins.pin(&self.reader))
     }
 
-    /// Runs a read on this thread if it is short and misses few pages, otherwise on one that may block.
+    /// Runs a read on this thread if it is short and misses few pages, otherwise on one that may block. None if the
+    /// pin was evicted.
     async fn read<T: Send + 'static>(
         &self,
         pin: HistoryPin,
         is_short: bool,
         read: impl Fn(View<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
-    ) -> Result<T, StoreError> {
-        if is_short && let Some(result) = cold::try_read(self.runtime, &pin.root(), &read).await {
-            return result;
+    ) -> Result<Option<T>, StoreError> {
+        if is_short
+            && let Some(root) = pin.root()
+            && let Some(result) = cold::try_read(self.runtime, &root, &read).await
+        {
+            return result.map(Some);
         }
-        read_blocking(self.runtime, move || read(pin.root().view().scanning())).await
+        read_blocking(self.runtime, move || pin.root().map(|root| read(root.view().scanning())).transpose())
+            .await
     }
 
     /// Up to `limit` watchers, the furthest behind first, and the number of all.
@@ -466,11 +475,11 @@ impl Stream {
             };
 
             let (hub, pin) = (Arc::clone(&self.hub), self.hub.pins.pin(&self.hub.reader));
-            let root = pin.root();
             let streams = Arc::strong_count(&hub.catching_up) - 1;
-            let is_short = streams <= INLINE_STREAMS_MAX && round.is_short(root.view().revision());
+            let is_short =
+                streams <= INLINE_STREAMS_MAX && round.is_short(hub.reader.root().view().revision());
             // A short round runs here, unless it needs a page from the disk.
-            if is_short {
+            if is_short && let Some(root) = pin.root() {
                 match run_round(&round, root.view().nonblocking(), &pin, &hub.pool) {
                     Err(StoreError::NotCached(_)) => {}
                     result => return Poll::Ready(Ok(hub.lock().finish_round(self.key, result?.0))),
@@ -482,7 +491,9 @@ impl Stream {
             self.long_round = Some(Box::pin(async move {
                 // Otherwise all streams could begin a round before the first result is charged.
                 let _memory = hub.pool.charge(allowance::ACTIVE_BYTES_MIN);
-                hub.read(pin, is_short, run).await
+                let result = hub.read(pin, is_short, run).await?;
+                // After an eviction, the next round finds out what is left of the history.
+                Ok(result.unwrap_or_else(|| (RoundResult::default(), hub.pool.charge(0))))
             }));
         }
 
@@ -514,11 +525,6 @@ impl Stream {
         }
     }
 
-    /// Whether a queued delivery or a round in progress keeps a root of the store.
-    pub fn pins_history(&self) -> bool {
-        self.long_round.is_some() || self.hub.lock().has_stored_delivery(self.key)
-    }
-
     /// Frees the queued changes while the caller waits for its client. Their watchers read them from the store later.
     pub fn shed_queue(&mut self) {
         self.hub.lock().rewind(self.key, None);
@@ -535,6 +541,7 @@ impl Stream {
         mut rest: Vec<Delivery>,
     ) -> Option<Transfer> {
         let found = match &delivery.payload {
+            Payload::Stored { span, .. } if span.is_evicted() => None,
             Payload::Stored { revision, span } => Some((*revision, (**span).clone())),
             Payload::Changes { revision, changes } => {
                 self.span_of(delivery.watch_id, changes).map(|span| (*revision, span))

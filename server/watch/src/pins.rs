@@ -3,10 +3,14 @@
 //! A root pins the nodes that were dirty when it was published, so one root for each slow client would be unbounded.
 //! But only a compaction changes history. All pins between two compactions therefore share one root, which follows
 //! the writer until the second compaction.
+//!
+//! From then on, the root counts among the process's slow readers. If memory runs short, it is taken from its pins,
+//! wherever they are: in a transfer, a queue or a round.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use trilith_engine::{Reader, Root};
+use trilith_rpc::slow_readers::{SlowReader, SlowReaders};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -20,7 +24,11 @@ pub(super) struct HistoryPin(Arc<Shared>);
 struct Shared {
     reader: Reader,
     compact_revision: i64,
-    root: Mutex<Root>,
+    /// None after an eviction.
+    root: Mutex<Option<Root>>,
+    slow_readers: SlowReaders,
+    /// Set once the root has stopped following the writer.
+    slow_reader: OnceLock<SlowReader>,
 }
 
 impl std::fmt::Debug for HistoryPin {
@@ -30,10 +38,14 @@ impl std::fmt::Debug for HistoryPin {
 }
 
 impl HistoryPin {
-    /// The newest root that has the pinned history.
-    pub(super) fn root(&self) -> Root {
+    /// The newest root that has the pinned history. None if the pin was evicted.
+    pub(super) fn root(&self) -> Option<Root> {
         self.advance();
         lock(&self.0.root).clone()
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        lock(&self.0.root).is_none()
     }
 
     pub(super) fn compact_revision(&self) -> i64 {
@@ -44,36 +56,60 @@ impl HistoryPin {
     fn advance(&self) -> bool {
         let mut root = lock(&self.0.root);
         let newest = self.0.reader.root();
-        let has_history = newest.view().compact_revision() == self.0.compact_revision;
-        if has_history {
-            *root = newest;
+        if root.is_some() && newest.view().compact_revision() == self.0.compact_revision {
+            *root = Some(newest);
+            return true;
         }
-        has_history
+
+        self.0.slow_reader.get_or_init(|| {
+            let shared = Arc::downgrade(&self.0);
+            self.0.slow_readers.add(move || evict(&shared))
+        });
+        false
     }
 }
 
+fn evict(shared: &Weak<Shared>) {
+    let Some(shared) = shared.upgrade() else { return };
+    // The writer takes this lock too, so the nodes are freed after it is released.
+    let root = lock(&shared.root).take();
+    drop(root);
+}
+
 /// Hands out pins. It holds no root itself.
-#[derive(Debug, Default)]
-pub(super) struct Pins(Mutex<Weak<Shared>>);
+#[derive(Debug)]
+pub(super) struct Pins {
+    latest: Mutex<Weak<Shared>>,
+    slow_readers: SlowReaders,
+}
 
 impl Pins {
+    pub(super) fn new(slow_readers: SlowReaders) -> Pins {
+        Pins { latest: Mutex::default(), slow_readers }
+    }
+
     /// Pins the current history.
     pub(super) fn pin(&self, reader: &Reader) -> HistoryPin {
-        let mut latest = lock(&self.0);
+        let mut latest = lock(&self.latest);
         if let Some(pin) = latest.upgrade().map(HistoryPin).filter(HistoryPin::advance) {
             return pin;
         }
 
         let root = reader.root();
-        let compact_revision = root.view().compact_revision();
-        let shared = Arc::new(Shared { reader: reader.clone(), compact_revision, root: Mutex::new(root) });
+        let shared = Arc::new(Shared {
+            reader: reader.clone(),
+            compact_revision: root.view().compact_revision(),
+            root: Mutex::new(Some(root)),
+            slow_readers: self.slow_readers.clone(),
+            slow_reader: OnceLock::new(),
+        });
         *latest = Arc::downgrade(&shared);
         HistoryPin(shared)
     }
 
     /// Moves the latest pins to the newest root, which releases the one that they held.
     pub(super) fn advance(&self) {
-        if let Some(shared) = lock(&self.0).upgrade() {
+        if let Some(shared) = lock(&self.latest).upgrade() {
             HistoryPin(shared).advance();
         }
     }

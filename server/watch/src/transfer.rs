@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use trilith_engine::{Change, ChangeRef, KeyMeta, Revision, StoreError, View};
 use trilith_proto::etcdserverpb::WatchResponse;
-use trilith_rpc::status::Status;
+use trilith_rpc::status::{Code, Status};
 use trilith_state::apply::chunked::{self, Extent, Outline};
 
 use super::delivery::Span;
@@ -21,6 +21,9 @@ const STEP_BYTES_MAX: usize = 4 << 20;
 const SHORT_ENTRIES_MAX: usize = 64;
 /// A message exceeds this length only if a single revision does.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
+/// Clients resume their watchers after this code.
+pub(super) const EVICTED: Status =
+    Status::new(Code::Unavailable, "trilith: memory is short, and this response has outlasted a compaction");
 
 /// The responses for a [`Span`].
 #[derive(Debug, Clone)]
@@ -130,6 +133,7 @@ impl Transfer {
     ///
     /// # Errors
     /// The next message exceeds gRPC's maximum length. The status is the one with which etcd ends the stream.
+    /// Or the history was evicted, so that the transfer cannot go on.
     pub fn has_more(&self) -> Result<bool, Status> {
         match &self.phase {
             // For a stream, gRPC's message has no prefix.
@@ -137,6 +141,7 @@ impl Transfer {
                 Err(Status { code: *code, message: message.trim_start_matches("grpc: ").to_owned().into() })
             }
             Phase::Done => Ok(false),
+            _ if self.span.is_evicted() => Err(EVICTED),
             _ => Ok(true),
         }
     }
@@ -327,8 +332,6 @@ fn begin_message(head: &WatchResponse, message: Measured, following: Option<Revi
 
 #[cfg(test)]
 mod tests {
-    use trilith_rpc::status::Code;
-
     use super::*;
 
     const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;

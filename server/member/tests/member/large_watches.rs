@@ -113,6 +113,33 @@ fn a_large_revision_is_one_response_that_outlasts_a_compaction() {
 }
 
 #[test]
+fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_current_history() {
+    let mut node = filled(1 << 20);
+    let slow_readers = node.handle.pools().budget().slow_readers().clone();
+    node.delete(delete("k", "l")).unwrap();
+    let mut sending = watch(&node, "k", "l", from_last_revision(&node));
+    let mut transfer = begin(&mut node, &mut sending);
+    let mut waiting = watch(&node, "k", "l", from_last_revision(&node));
+    let deliveries = poll(&mut node, &mut waiting);
+    waiting.give_back(deliveries);
+
+    node.put("other", "");
+    assert_eq!(slow_readers.evict_oldest(), 0);
+
+    node.compact(node.revision(), true).unwrap();
+    node.put("other", "");
+    assert_eq!(slow_readers.evict_oldest(), 1);
+
+    let hub = node.handle.hub();
+    assert!(node.run(hub.step(&mut transfer, 999)).unwrap().bytes.is_empty());
+    assert_eq!(transfer.has_more().unwrap_err().code, trilith_rpc::status::Code::Unavailable);
+
+    let queued = poll(&mut node, &mut waiting).remove(0);
+    assert!(waiting.transfer(&encoder(&waiting), queued, Vec::new()).is_none());
+    assert!(matches!(poll(&mut node, &mut waiting)[0].payload, Payload::Compacted { .. }));
+}
+
+#[test]
 fn many_streams_catch_up_in_the_queue_of_long_reads() {
     let mut node = filled(64 << 20);
     node.put("k", "new");

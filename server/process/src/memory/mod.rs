@@ -85,7 +85,7 @@ pub fn follow(limit: u64) {
     let store = STORE.get().map_or(0, |(used, _)| used().min(budget(before)));
     let used = to_usize(system::unreclaimable().unwrap_or(0));
     if readers_pin_too_much(limit, used, pinned_bytes()) {
-        POOLS.budget().slow_readers().evict_oldest();
+        evict_slow_readers();
     }
 
     // Likewise, each open stream may overdraw the budget a little, and only its end returns that.
@@ -125,6 +125,17 @@ pub fn follow(limit: u64) {
 /// none of what they pin. A large transaction can exceed the store's budget too, so the process must be short as well.
 fn readers_pin_too_much(limit: usize, used: usize, pinned: usize) -> bool {
     pinned > limit / EDGE_DIVISOR && used + CODE_BYTES > limit / 4 * 3
+}
+
+fn evict_slow_readers() {
+    let readers = POOLS.budget().slow_readers().evict_oldest();
+    if readers > 0 {
+        log::warn!(
+            readers;
+            "ended the oldest slow responses, because the old data that they pin takes too much memory; \
+             check for clients that read slowly, or raise the memory limit"
+        );
+    }
 }
 
 /// Overdraws the pool of connections just enough that the server closes some. Refusals free nothing if idle

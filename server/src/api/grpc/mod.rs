@@ -369,7 +369,7 @@ async fn range_stream(core: &Handle, request: RangeRequest, responses: &mut Resp
             stream = rest;
         }
     };
-    overload::unless_blocking_writes(core.pools().budget(), Box::pin(sending)).await
+    overload::unless_root_is_costly(core.pools().budget(), Box::pin(sending)).await
 }
 
 /// Renews leases until the client half-closes.

@@ -363,14 +363,7 @@ async fn send(
         () = yield_now() => {}
     }
     stream.give_back(unsent);
-
-    if stream.pins_history() {
-        let sending = Box::pin(overload::unless_pinning_memory(core.pools().budget(), sending));
-        wait_for_client(core, sending, stream, precedence).await?;
-    } else {
-        wait_for_client(core, sending, stream, precedence).await?;
-    }
-    Ok(Vec::new())
+    wait_for_client(core, sending, stream, precedence).await.map(|()| Vec::new())
 }
 
 async fn wait_for_client(

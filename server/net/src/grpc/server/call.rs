@@ -219,7 +219,7 @@ async fn send_parts(
             }
             Ok(())
         });
-        let sending = pin!(crate::overload::unless_blocking_writes(account.responses.budget(), sending));
+        let sending = pin!(crate::overload::unless_root_is_costly(account.responses.budget(), sending));
         run_cancelable(sending, &mut None, poll_gone).await
     };
 

@@ -445,7 +445,7 @@ fn new_watchers_take_turns_with_a_long_replay() {
 }
 
 #[test]
-fn a_short_replay_takes_turns_with_a_long_one() {
+fn replays_take_turns_with_each_other() {
     let change = |main| Change {
         revision: Revision { main, sub: 0 },
         deleted: false,
@@ -455,18 +455,18 @@ fn a_short_replay_takes_turns_with_a_long_one() {
     let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
     let mut state = State::new(log.visible, Pool::new(1 << 30));
     let stream = state.open();
-    for start_revision in [2, 270] {
+    for start_revision in [2, 100, 200] {
         let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
         state.create(stream, &request, log.visible).unwrap();
     }
 
     let mut served = Vec::new();
-    while state.counts().lagging > 1 {
+    for _ in 0..11 {
         let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
         let deliveries = state.finish_round(stream, round.run(&log, 1 << 20).unwrap());
         served.extend(deliveries.iter().map(|delivery| delivery.watch_id));
     }
-    assert_eq!(served, [0, 1, 0, 1, 0, 1]);
+    assert_eq!(served, [0, 1, 2, 0, 2, 0, 1, 0, 2, 0, 1]);
 }
 
 #[test]

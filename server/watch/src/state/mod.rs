@@ -130,7 +130,7 @@ struct Stream {
     /// Counts the turns of the lagging watchers.
     rounds: u64,
     /// Counts the turns of the replays among them.
-    replay_rounds: u64,
+    replay_rounds: usize,
     /// The entries of the index that rounds have visited since no watcher lagged.
     searched_entries: usize,
     waker: Option<Waker>,
@@ -693,14 +693,17 @@ impl Stream {
         self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
     }
 
-    /// Chooses the replays of a round, from pairs of the next revision and the id. Every other round serves only those
-    /// nearest to their end, which would otherwise wait until the oldest has reached them.
+    /// Chooses the replays of a round, from pairs of the next revision and the id. Every other round begins with the
+    /// oldest. The rest begin with each of the later ones in turn, which would otherwise wait until the oldest has
+    /// reached them. So the turns at most double the history that the stream reads.
     fn choose_replays(&mut self, mut replays: Vec<(i64, i64)>) -> Vec<(i64, i64)> {
-        let Some(&(newest, _)) = replays.iter().max() else { return replays };
+        let Some(&(oldest, _)) = replays.iter().min() else { return replays };
+        let later = Vec::from_iter(replays.iter().map(|&(next, _)| next).filter(|next| *next > oldest));
 
         self.replay_rounds += 1;
-        if self.replay_rounds.is_multiple_of(2) {
-            replays.retain(|&(next, _)| next == newest);
+        if self.replay_rounds.is_multiple_of(2) && !later.is_empty() {
+            let start = later[self.replay_rounds / 2 % later.len()];
+            replays.retain(|&(next, _)| next >= start);
         }
         replays
     }

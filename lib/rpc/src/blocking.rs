@@ -8,8 +8,9 @@
 mod queue;
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 use trilith_disk::{slice, time_in_reads};
@@ -61,12 +62,13 @@ pub async fn read<T: Send + 'static>(
 }
 
 /// Like [`read`], without memory that is reserved in advance. The work charges `budget` for what it holds, and
-/// returns a large response in parts unless the budget has room for it.
+/// returns a large response in parts unless the budget has room for it. Fails if it is evicted as a slow reader.
 pub async fn respond(
     runtime: &dyn Runtime,
     budget: &Arc<Pool>,
     work: impl FnOnce(&Arc<Pool>) -> Result<Body, Status> + Send + 'static,
 ) -> Result<Body, Status> {
+    let slow_readers = budget.slow_readers();
     let budget = Arc::clone(budget);
     let charged = move || {
         let body = work(&budget)?;
@@ -75,7 +77,7 @@ pub async fn respond(
     };
     // The embedding takes over the charge, so it must not pause the handler before that.
     scope::note_queued();
-    Ok(read_in(&READS, runtime, charged).await?.0)
+    Ok(slow_readers.unless_evicted(pin!(read_in(&READS, runtime, charged))).await?.0)
 }
 
 /// Like [`read`], for a bounded step of a stream. Thousands of those can be due at once.
@@ -116,14 +118,13 @@ async fn read_in<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let ((done, outcome), stopwatch) = (oneshot::channel(), Stopwatch::start());
-    // The caller has left once this future has dropped `presence`.
-    let (connection, presence) = (scope::connection(), Arc::new(()));
+    let connection = scope::connection();
+    // The caller has left once this future has dropped `presence`. Queued work goes with it, since it may pin a root.
+    let presence = Arc::new(Mutex::new(Some(work)));
     let caller = Arc::downgrade(&presence);
 
     let unless_cancelled = move || {
-        if done.is_closed() {
-            return;
-        }
+        let Some(work) = caller.upgrade().and_then(|presence| presence.lock().ok()?.take()) else { return };
         let (queued, reads_before) = (Rc::new(Cell::new(stopwatch.elapsed())), time_in_reads());
         let waited = Rc::clone(&queued);
         let may_continue = move || {
@@ -158,12 +159,31 @@ pub async fn failpoint(runtime: &dyn Runtime, name: &'static str) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::channel;
-    use std::task::{Context, Waker};
+    use std::task::{Context, Poll, Waker};
+    use std::time::Duration;
 
     use super::queue::{RUNNING_MAX, SHARED_THREADS_MAX};
     use super::*;
     use crate::runtime::Inline;
     use crate::scope::Scope;
+    use crate::slow_readers::SlowReaders;
+    use crate::status::Code;
+
+    #[test]
+    fn an_evicted_read_releases_its_root_while_it_is_still_queued() {
+        static QUEUE: ReadQueue = ReadQueue::new(|_, work| std::mem::forget(work));
+        let readers = SlowReaders::default();
+        let root = Arc::new(());
+        let pinned = Arc::downgrade(&root);
+        let mut call =
+            pin!(async { readers.unless_evicted(pin!(read_in(&QUEUE, &Inline, move || Ok(root)))).await });
+        let mut poll = || call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+
+        assert!(poll().is_pending());
+        assert_eq!(readers.evict_oldest(Duration::ZERO), 1);
+        assert_eq!(poll().map_err(|status| status.code), Poll::Ready(Err(Code::Unavailable)));
+        assert_eq!(pinned.strong_count(), 0);
+    }
 
     #[test]
     fn endless_reads_take_turns_with_others_and_end_when_their_callers_leave() {

@@ -1,12 +1,23 @@
 //! Chooses which slow readers give way when the old states that they read take too much memory.
 //!
-//! A response that is sent from the store pins the unwritten changes of its root. Roots share most of those, so there
+//! A list that is queued or being sent pins the unwritten changes of its root. Roots share most of those, so there
 //! is no size to charge to a client. Instead the process measures their sum, and evicts the oldest readers.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
 
+use tokio::sync::oneshot;
+use trilith_telemetry::metrics::Stopwatch;
+
+use crate::status::{Code, Status};
+
+const EVICTED: Status =
+    Status::new(Code::Unavailable, "trilith: memory is short, and this read has taken too long");
 /// One step evicts the number of readers divided by this, rounded up. Several of them may share the oldest root.
 const STEP_DIVISOR: usize = 4;
 
@@ -17,13 +28,18 @@ pub struct SlowReaders(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     next_serial: u64,
-    /// For each reader, the function that makes it release its root.
-    evictions: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+    entries: BTreeMap<u64, Entry>,
+}
+
+struct Entry {
+    age: Stopwatch,
+    /// Makes the reader release its root.
+    evict: Box<dyn FnOnce() + Send>,
 }
 
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.evictions.keys()).finish()
+        f.debug_list().entries(self.entries.keys()).finish()
     }
 }
 
@@ -44,17 +60,36 @@ impl SlowReaders {
         let mut state = self.lock();
         let serial = state.next_serial;
         state.next_serial += 1;
-        state.evictions.insert(serial, Box::new(evict));
+        state.entries.insert(serial, Entry { age: Stopwatch::start(), evict: Box::new(evict) });
         SlowReader { readers: self.clone(), serial }
     }
 
-    /// Evicts the oldest readers, and returns their number. The caller repeats this until they have freed enough.
-    pub fn evict_oldest(&self) -> usize {
-        let count = self.lock().evictions.len().div_ceil(STEP_DIVISOR);
-        for _ in 0..count {
-            // An eviction may drop its reader, so it runs without the lock.
-            let Some((_, evict)) = self.lock().evictions.pop_first() else { break };
-            evict();
+    /// Runs a read that holds a root of its own. Fails if it is evicted, and the caller then drops the read.
+    pub async fn unless_evicted<T>(
+        &self,
+        mut read: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
+        let (sender, mut evicted) = oneshot::channel::<()>();
+        let _reader = self.add(move || drop(sender));
+        poll_fn(|cx| match read.as_mut().poll(cx) {
+            Poll::Pending => Pin::new(&mut evicted).poll(cx).map(|_| Err(EVICTED)),
+            ready => ready,
+        })
+        .await
+    }
+
+    /// Evicts the oldest of the readers that have reached an age, and returns their number. The caller repeats this
+    /// until they have freed enough.
+    pub fn evict_oldest(&self, age_min: Duration) -> usize {
+        let mut state = self.lock();
+        let slow = state.entries.values().take_while(|entry| entry.age.elapsed() >= age_min).count();
+        let count = slow.div_ceil(STEP_DIVISOR);
+        let evicted = Vec::from_iter((0..count).filter_map(|_| state.entries.pop_first()));
+
+        // An eviction may drop its reader, which takes the lock.
+        drop(state);
+        for (_, entry) in evicted {
+            (entry.evict)();
         }
         count
     }
@@ -62,7 +97,7 @@ impl SlowReaders {
 
 impl Drop for SlowReader {
     fn drop(&mut self) {
-        self.readers.lock().evictions.remove(&self.serial);
+        self.readers.lock().entries.remove(&self.serial);
     }
 }
 
@@ -82,9 +117,10 @@ mod tests {
         };
         let mut all = Vec::from_iter((0..9).map(add));
         all.remove(1);
+        assert_eq!(readers.evict_oldest(Duration::from_secs(3600)), 0);
 
         for expected in [&[0, 2][..], &[3, 4], &[5], &[6], &[7], &[8], &[]] {
-            readers.evict_oldest();
+            readers.evict_oldest(Duration::ZERO);
             assert_eq!(Vec::from_iter(evicted.try_iter()), expected);
         }
     }

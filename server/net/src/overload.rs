@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use trilith_rpc::holder::Holder;
@@ -207,20 +207,7 @@ pub async fn unless_root_is_costly<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let eviction = async {
-        sleep(READER_GRACE).await;
-        let (sender, evicted) = oneshot::channel::<()>();
-        let _reader = budget.slow_readers().add(move || drop(sender));
-        let _ = evicted.await;
-    };
-
-    tokio::select! {
-        biased;
-        outcome = unless_blocking_writes(budget, sending) => outcome,
-        () = eviction => {
-            Err(Status::new(Code::Unavailable, "trilith: memory is short, and this response has taken too long"))
-        }
-    }
+    budget.slow_readers().unless_evicted(pin!(unless_blocking_writes(budget, sending))).await
 }
 
 /// Runs work that pins old pages while it waits for a client. Fails if committed entries need their space. Unlike a

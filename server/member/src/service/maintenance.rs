@@ -1,10 +1,12 @@
 //! The Maintenance service: alarms, status, defragmentation, leadership transfer and hashes.
 
+use trilith_engine::{StoreError, View};
 use trilith_proto::ETCD_VERSION;
 use trilith_proto::etcdserverpb::alarm_request::AlarmAction;
 use trilith_proto::etcdserverpb::{
     AlarmRequest, DefragmentRequest, DefragmentResponse, DowngradeInfo, HashKvRequest, HashKvResponse,
-    HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
+    HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, ResponseHeader, StatusRequest,
+    StatusResponse,
 };
 use trilith_rpc::blocking;
 use trilith_rpc::response::Response;
@@ -80,11 +82,9 @@ pub async fn move_leader(handle: &Handle, request: MoveLeaderRequest) -> Result<
 /// Returns the hash of the whole store.
 pub async fn hash(handle: &Handle, _: HashRequest) -> Result<Response, Status> {
     handle.require_root()?;
-    let root = handle.root();
-    let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().hashes.start_timer();
-    let hash = blocking::scan(handle.runtime(), move || Ok(root.view().scanning().hash()?)).await?;
-    Ok(Response::of(&HashResponse { header, hash }))
+    let (header, hash) = scan_latest_root(handle, |view| view.hash()).await?;
+    Ok(Response::of(&HashResponse { header: Some(header), hash }))
 }
 
 /// Returns the hash of the history up to a revision.
@@ -94,10 +94,22 @@ pub async fn hash_kv(handle: &Handle, request: HashKvRequest) -> Result<Response
 }
 
 async fn hash_history(handle: &Handle, revision: i64) -> Result<Response, Status> {
-    let root = handle.root();
-    let header = Some(handle.header(root.view().revision(), root.applied().1));
     let _timer = handle.metrics().revision_hashes.start_timer();
-    let (hash, compact_revision, hash_revision) =
-        blocking::scan(handle.runtime(), move || Ok(root.view().scanning().hash_kv(revision)?)).await?;
-    Ok(Response::of(&HashKvResponse { header, hash, compact_revision, hash_revision }))
+    let (header, (hash, compact_revision, hash_revision)) =
+        scan_latest_root(handle, move |view| view.hash_kv(revision)).await?;
+    Ok(Response::of(&HashKvResponse { header: Some(header), hash, compact_revision, hash_revision }))
+}
+
+/// Scans the root that is the latest when the scan's turn comes. So the queue of scans pins no old ones.
+async fn scan_latest_root<T: Send + 'static>(
+    handle: &Handle,
+    scan: impl FnOnce(View<'_>) -> Result<T, StoreError> + Send + 'static,
+) -> Result<(ResponseHeader, T), Status> {
+    let member = handle.clone();
+    blocking::scan(handle.runtime(), move || {
+        let root = member.root();
+        let header = member.header(root.view().revision(), root.applied().1);
+        Ok((header, scan(root.view().scanning())?))
+    })
+    .await
 }

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -124,11 +125,11 @@ fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_curr
     waiting.give_back(deliveries);
 
     node.put("other", "");
-    assert_eq!(slow_readers.evict_oldest(), 0);
+    assert_eq!(slow_readers.evict_oldest(Duration::ZERO), 0);
 
     node.compact(node.revision(), true).unwrap();
     node.put("other", "");
-    assert_eq!(slow_readers.evict_oldest(), 1);
+    assert_eq!(slow_readers.evict_oldest(Duration::ZERO), 1);
 
     let hub = node.handle.hub();
     assert!(node.run(hub.step(&mut transfer, 999)).unwrap().bytes.is_empty());

@@ -8,6 +8,7 @@ mod system;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use trilith_rpc::lasting;
@@ -35,6 +36,8 @@ const UNCHARGED_DIVISOR: usize = 16;
 const EDGE_DIVISOR: usize = 32;
 /// After this many critical measurements in a row, the cause is no burst that ends by itself.
 const CRITICAL_MEASUREMENTS_MAX: usize = 10;
+/// Younger readers share their roots with the writer, or soon end by themselves.
+const SLOW_READER_AGE_MIN: Duration = Duration::from_secs(2);
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -128,12 +131,12 @@ fn readers_pin_too_much(limit: usize, used: usize, pinned: usize) -> bool {
 }
 
 fn evict_slow_readers() {
-    let readers = POOLS.budget().slow_readers().evict_oldest();
+    let readers = POOLS.budget().slow_readers().evict_oldest(SLOW_READER_AGE_MIN);
     if readers > 0 {
         log::warn!(
             readers;
-            "ended the oldest slow responses, because the old data that they pin takes too much memory; \
-             check for clients that read slowly, or raise the memory limit"
+            "ended the oldest slow reads, because the old data that they pin takes too much memory; \
+             check for clients that read slowly or list too often, or raise the memory limit"
         );
     }
 }

@@ -193,6 +193,7 @@ async fn send_parts(
         Ok((next_part(&account, parts).await?, memory))
     });
     let first = pin!(crate::overload::unless_evicted(account.responses.budget(), first));
+    let first = pin!(account.responses.budget().slow_readers().unless_evicted(first));
     let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
         Some(Ok(first)) => first,
         Some(Err(status)) => {

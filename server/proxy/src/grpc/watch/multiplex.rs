@@ -172,16 +172,12 @@ impl SharedStream {
 
     async fn send_requests(&self, mut sender: Sender) -> ! {
         loop {
-            let Some(request) = lock(&self.state).unsent.pop_front() else {
+            let Some(request) = lock(&self.state).take_request() else {
                 self.has_requests.notified().await;
                 continue;
             };
-            let created_id = match &request {
-                RequestUnion::CreateRequest(create) => Some(create.watch_id),
-                _ => None,
-            };
+            let created_id = created_id(&request);
 
-            lock(&self.state).unanswered.extend(created_id);
             // A request above `--max-send-bytes` is not sent.
             if let Err(status) = send_request(&mut sender, request).await
                 && let Some(id) = created_id
@@ -205,7 +201,30 @@ impl SharedStream {
     }
 }
 
+/// The watch that a request creates.
+fn created_id(request: &RequestUnion) -> Option<i64> {
+    match request {
+        RequestUnion::CreateRequest(create) => Some(create.watch_id),
+        _ => None,
+    }
+}
+
 impl State {
+    /// Takes the next request to send.
+    fn take_request(&mut self) -> Option<RequestUnion> {
+        let request = self.unsent.pop_front()?;
+        self.unanswered.extend(created_id(&request));
+        Some(request)
+    }
+
+    /// Removes a watch with its unsent requests, which would pile up uncharged while the member does not read.
+    /// Returns whether the member may have the watch.
+    fn remove(&mut self, id: i64) -> bool {
+        self.unsent.retain(|request| created_id(request) != Some(id));
+        let is_created = self.watches.remove(&id).is_some_and(|route| route.is_created);
+        is_created || self.unanswered.contains(&id)
+    }
+
     fn route(&mut self, context: &Context, received: Received) {
         let response = &received.response;
         if response.created {
@@ -257,10 +276,13 @@ impl Drop for Watch<'_> {
     fn drop(&mut self) {
         let OpenStreams { by_identity, count } = &mut *lock(&self.multiplexer.open);
         let mut state = lock(&self.stream.state);
-        state.watches.remove(&self.id);
+        let needs_cancel = state.remove(self.id);
         if !state.watches.is_empty() {
-            let cancel = WatchCancelRequest { watch_id: self.id };
-            return self.stream.queue(&mut state, RequestUnion::CancelRequest(cancel));
+            if needs_cancel {
+                let cancel = WatchCancelRequest { watch_id: self.id };
+                self.stream.queue(&mut state, RequestUnion::CancelRequest(cancel));
+            }
+            return;
         }
 
         let streams = by_identity.get_mut(&self.topic.identity).expect("a stream with a watch is open");
@@ -271,5 +293,23 @@ impl Drop for Watch<'_> {
         if streams.is_empty() {
             by_identity.remove(&self.topic.identity);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trilith_proto::etcdserverpb::WatchCreateRequest;
+
+    use super::*;
+
+    #[test]
+    fn a_removed_watch_leaves_no_request_and_needs_a_cancel_only_if_one_was_sent() {
+        let create =
+            |watch_id| RequestUnion::CreateRequest(WatchCreateRequest { watch_id, ..Default::default() });
+        let mut state = State { unsent: [1, 2, 3, 1].map(create).into(), ..State::default() };
+        assert_eq!(state.take_request(), Some(create(1)));
+
+        assert_eq!([1, 2].map(|id| state.remove(id)), [true, false]);
+        assert_eq!(state.unsent, [create(3)]);
     }
 }

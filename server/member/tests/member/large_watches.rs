@@ -141,6 +141,22 @@ fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_curr
 }
 
 #[test]
+fn a_shortage_does_not_expose_a_queued_large_revision_to_a_compaction() {
+    let mut node = filled(1 << 20);
+    node.delete(delete("k", "l")).unwrap();
+    let mut stream = watch(&node, "k", "l", from_last_revision(&node));
+    let deliveries = poll(&mut node, &mut stream);
+    stream.give_back(deliveries);
+
+    node.put("other", "");
+    node.compact(node.revision(), true).unwrap();
+    stream.shed_queue();
+
+    let mut transfer = begin(&mut node, &mut stream);
+    assert_deletions(&responses(run(&mut node, &mut transfer, 9999, usize::MAX).0)[0].events, 0..KEYS);
+}
+
+#[test]
 fn many_streams_catch_up_in_the_queue_of_long_reads() {
     let mut node = filled(64 << 20);
     node.put("k", "new");

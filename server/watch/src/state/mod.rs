@@ -506,6 +506,14 @@ impl State {
         let mut rewound = BTreeSet::new();
         for delivery in std::mem::take(&mut stream.queue) {
             let id = delivery.watch_id;
+            // Dropping it would free next to nothing. And it may have no event for its watcher, which a compaction
+            // would then end needlessly.
+            if only.is_none() && matches!(delivery.payload, Payload::Stored { .. }) && !rewound.contains(&id)
+            {
+                stream.queue.push(delivery);
+                continue;
+            }
+
             match delivery.first_revision().filter(|_| only.is_none_or(|only| only == id)) {
                 Some(revision) if rewound.insert(id) => {
                     stream.fall_behind((key, id), revision, &mut self.synced)

@@ -3,11 +3,12 @@
 //! Each claim is a key `NAME/LEASE`, ordered by create revision. A claim that is not first watches the claim just
 //! before its own, so each deletion wakes only one waiter. Waiting costs a watcher, but no thread, timer or polling.
 //!
-//! A claim is deleted if its client disconnects while it waits, even if that happens before the claim is in the log. A
-//! claim that is first stays, as in etcd: its client may know of it, and its lease ends it.
+//! A claim is deleted if its client disconnects while it waits. Unless memory is scarce, that holds even before the
+//! claim is in the log. A claim that is first stays, as in etcd: its client may know of it, and its lease ends it.
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -23,6 +24,7 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::blocking;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, Response};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{Code, Status};
@@ -33,6 +35,11 @@ use crate::core::Handle;
 
 /// TTL in seconds of a lease that the server grants because the client named none, as in etcd.
 const LEASE_TTL_SECONDS: i64 = 60;
+/// The memory of a claim that is being proposed, besides its name and value.
+const PROPOSAL_OVERHEAD_BYTES: usize = 8 << 10;
+/// The name is in the key and in both ends of the range, which are in several operations, decoded and encoded.
+const PROPOSAL_NAME_COPIES: usize = 16;
+const PROPOSAL_VALUE_COPIES: usize = 3;
 
 /// The lease for a claim: the client's, or a new one if `id` is 0.
 pub(super) async fn lease_or_new(handle: &Handle, id: i64) -> Result<i64, Status> {
@@ -148,8 +155,10 @@ impl Claim {
         lease: i64,
         value: Bytes,
     ) -> Result<Claim, Status> {
+        let bytes =
+            PROPOSAL_OVERHEAD_BYTES + PROPOSAL_NAME_COPIES * name.len() + PROPOSAL_VALUE_COPIES * value.len();
         let (handle, name) = (handle.clone(), name.clone());
-        RunToCompletion::new(handle.runtime(), async move {
+        RunToCompletion::new(&handle.clone(), bytes, async move {
             let key = Bytes::from([&name[..], b"/", hex(lease).as_bytes()].concat());
             let count = Op::RequestRange(RangeRequest { count_only: true, ..claims(&name) });
             let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
@@ -230,7 +239,8 @@ impl Claim {
         let request = if_created_at(&self.key, self.revision, [vec![Op::RequestDeleteRange(delete)], vec![]]);
         // The proposal needs a task that waits for its response, because the core drops proposals without a waiting
         // caller.
-        drop(RunToCompletion::new(self.handle.runtime(), self.handle.propose(&Command::Txn(request))));
+        let proposal = self.handle.propose(&Command::Txn(request));
+        self.handle.runtime().spawn(Box::pin(async move { drop(proposal.await) }));
     }
 }
 
@@ -244,17 +254,25 @@ impl Drop for Claim {
 
 /// A future that completes even if its caller drops it: it then continues as a task. So its result is dropped
 /// properly, which deletes the key of a claim.
+///
+/// No client is charged for such a task, and without a quorum it lasts for seconds. So these tasks get only the first
+/// half of the budget. Beyond that, the future is dropped with its caller, as in etcd.
 struct RunToCompletion<T: 'static> {
     runtime: &'static dyn Runtime,
+    budget: Arc<Pool>,
+    /// The memory that the future holds.
+    bytes: usize,
     inner: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
 }
 
 impl<T> RunToCompletion<T> {
     fn new(
-        runtime: &'static dyn Runtime,
+        handle: &Handle,
+        bytes: usize,
         future: impl Future<Output = T> + Send + 'static,
     ) -> RunToCompletion<T> {
-        RunToCompletion { runtime, inner: Some(Box::pin(future)) }
+        let budget = Arc::clone(handle.pools().budget());
+        RunToCompletion { runtime: handle.runtime(), budget, bytes, inner: Some(Box::pin(future)) }
     }
 }
 
@@ -271,9 +289,16 @@ impl<T: 'static> Future for RunToCompletion<T> {
 
 impl<T: 'static> Drop for RunToCompletion<T> {
     fn drop(&mut self) {
-        // If the runtime drops the task, the lease will end the claim.
-        if let Some(inner) = self.inner.take() {
-            self.runtime.spawn(Box::pin(async move { drop(inner.await) }));
+        let Some(inner) = self.inner.take() else { return };
+        if self.budget.used() + self.bytes > self.budget.limit() / 2 {
+            return;
         }
+
+        // If the runtime drops the task, the lease will end the claim.
+        let memory = self.budget.charge(self.bytes);
+        self.runtime.spawn(Box::pin(async move {
+            drop(inner.await);
+            drop(memory);
+        }));
     }
 }

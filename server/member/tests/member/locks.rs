@@ -81,6 +81,23 @@ fn keys_under(node: &mut TestNode, name: &str) -> String {
 }
 
 #[test]
+fn abandoned_claims_are_charged_and_take_at_most_half_of_the_budget() {
+    let mut node = TestNode::new();
+    node.grant(1, 60).unwrap();
+    let handle = node.handle.clone();
+    let budget = handle.pools().budget();
+    budget.set_limit(1 << 20);
+
+    // The core takes no step, as if it had no quorum.
+    for _ in 0..200 {
+        let mut call = Box::pin(lock_call(&handle, "n", 1));
+        assert!(node.poll(call.as_mut()).is_none());
+        disconnect(&node, call);
+    }
+    assert!((500 << 10..=512 << 10).contains(&budget.used()), "{}", budget.used());
+}
+
+#[test]
 fn k1_k2_k3_an_uncontended_lock() {
     let mut node = TestNode::new();
     node.grant(0xab, 60).unwrap();

@@ -445,6 +445,31 @@ fn new_watchers_take_turns_with_a_long_replay() {
 }
 
 #[test]
+fn a_new_watcher_takes_turns_with_a_replay_whose_rounds_find_little() {
+    let change = |main| Change {
+        revision: Revision { main, sub: 0 },
+        deleted: false,
+        key: Bytes::from_static(b"k"),
+        kv: Bytes::from_static(&[0; 10_000]),
+    };
+    let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
+    let mut state = State::new(log.visible, Pool::new(1 << 30));
+    let stream = state.open();
+    for start_revision in [2, 300] {
+        let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+        state.create(stream, &request, log.visible).unwrap();
+    }
+
+    // Each round finds one change.
+    let serving_round = (1..).find(|_| {
+        let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
+        let deliveries = state.finish_round(stream, round.run(&log, 9000).unwrap());
+        deliveries.iter().any(|delivery| delivery.watch_id == 1)
+    });
+    assert_eq!(serving_round, Some(5));
+}
+
+#[test]
 fn replays_take_turns_with_each_other() {
     let change = |main| Change {
         revision: Revision { main, sub: 0 },

@@ -33,7 +33,8 @@ use super::matcher::Matcher;
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
-/// A watcher counts as a replay once a round finds this much for it. The watchers with events in a round share it.
+/// A watcher counts as a replay once rounds have found this much for it.
+/// The watchers with events in a round share it.
 const REPLAY_BYTES_MIN: usize = 32 << 10;
 /// While other watchers lag too, replays get one of this many rounds. Theirs fills the client's window for megabytes,
 /// whereas the others take about a millisecond each.
@@ -90,8 +91,8 @@ struct Watcher {
     progress_notify: bool,
     /// No change was queued since the last progress tick.
     quiet: bool,
-    /// The watcher still lags, although a round has found much for it.
-    is_replaying: bool,
+    /// What rounds have found since the watcher began to lag. See [`REPLAY_BYTES_MIN`].
+    replayed_bytes: usize,
 }
 
 impl Watcher {
@@ -294,7 +295,7 @@ impl State {
             fragment: request.fragment,
             progress_notify: request.progress_notify,
             quiet: true,
-            is_replaying: false,
+            replayed_bytes: 0,
         };
 
         // Even an ended watcher can have a delivery queued, which a new watcher with its id must not get.
@@ -613,7 +614,7 @@ impl State {
         let mut others = Vec::new();
         for id in ready {
             let watcher = &stream.watchers[id];
-            let group = if watcher.is_replaying { &mut replays } else { &mut others };
+            let group = if watcher.replayed_bytes >= REPLAY_BYTES_MIN { &mut replays } else { &mut others };
             group.push((watcher.next, *id));
         }
 
@@ -677,9 +678,9 @@ impl State {
             let found_bytes: usize = advance.deliveries.iter().map(Delivery::bytes).sum();
             let is_stored =
                 advance.deliveries.iter().any(|found| matches!(found.payload, Payload::Stored { .. }));
-            watcher.is_replaying |= is_stored || found_bytes * served >= REPLAY_BYTES_MIN;
+            watcher.replayed_bytes += if is_stored { REPLAY_BYTES_MIN } else { found_bytes * served };
             if next > published {
-                watcher.is_replaying = false;
+                watcher.replayed_bytes = 0;
                 stream.lagging.remove(&watch_id);
                 self.synced.insert((key, watch_id), &watcher.selector.interval);
             }

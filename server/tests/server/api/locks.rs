@@ -27,6 +27,8 @@ fn k3_disconnected_waiters_leave_no_key() {
             let locking = other.try_call::<_, LockResponse>("/v3lockpb.Lock/Lock", &request);
             let timeout = Duration::from_micros(lease as u64 * 50);
             tokio::time::timeout(timeout, locking).await.expect_err("another client holds the lock");
+            // This follows the claim in the log. A claim that came after the unlock would be first, and would stay.
+            other.put("barrier", "").await;
         }
         let all = RangeRequest { key: "n/".into(), range_end: "n0".into(), ..Default::default() };
         loop {

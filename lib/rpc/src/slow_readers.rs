@@ -1,7 +1,7 @@
 //! Chooses which slow readers give way when the old states that they read take too much memory.
 //!
-//! A list that is queued or being sent pins the unwritten changes of its root. Roots share most of those, so there
-//! is no size to charge to a client. Instead the process measures their sum, and evicts the oldest readers.
+//! A list, or a watch response that has outlasted a compaction, pins the unwritten changes of its root. Roots share
+//! most of those, so no size can be charged to a client. The process measures their sum, and evicts the oldest.
 
 use std::collections::BTreeMap;
 use std::fmt;

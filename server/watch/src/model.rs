@@ -419,15 +419,21 @@ fn a_round_with_enough_memory_finds_several_responses() {
     }
 }
 
-#[test]
-fn new_watchers_take_turns_with_a_long_replay() {
+/// A history with a put of the key `k` in each revision from 2 to 300.
+fn puts_of_one_key(pair_bytes: usize) -> Log {
+    let kv = Bytes::from(vec![0; pair_bytes]);
     let change = |main| Change {
         revision: Revision { main, sub: 0 },
         deleted: false,
         key: Bytes::from_static(b"k"),
-        kv: Bytes::from_static(&[0; 100_000]),
+        kv: kv.clone(),
     };
-    let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
+    Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 }
+}
+
+#[test]
+fn new_watchers_take_turns_with_a_long_replay() {
+    let log = puts_of_one_key(100_000);
     let mut state = State::new(log.visible, Pool::new(1 << 30));
     let stream = state.open();
     for (key, start_revision) in [("k", 2), ("k", 300), ("quiet", 2)] {
@@ -446,13 +452,7 @@ fn new_watchers_take_turns_with_a_long_replay() {
 
 #[test]
 fn a_new_watcher_takes_turns_with_a_replay_whose_rounds_find_little() {
-    let change = |main| Change {
-        revision: Revision { main, sub: 0 },
-        deleted: false,
-        key: Bytes::from_static(b"k"),
-        kv: Bytes::from_static(&[0; 10_000]),
-    };
-    let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
+    let log = puts_of_one_key(10_000);
     let mut state = State::new(log.visible, Pool::new(1 << 30));
     let stream = state.open();
     for start_revision in [2, 300] {
@@ -471,13 +471,7 @@ fn a_new_watcher_takes_turns_with_a_replay_whose_rounds_find_little() {
 
 #[test]
 fn replays_take_turns_with_each_other() {
-    let change = |main| Change {
-        revision: Revision { main, sub: 0 },
-        deleted: false,
-        key: Bytes::from_static(b"k"),
-        kv: Bytes::from_static(&[0; 100_000]),
-    };
-    let log = Log { changes: (2..=300).map(change).collect(), visible: 300, compacted: -1 };
+    let log = puts_of_one_key(100_000);
     let mut state = State::new(log.visible, Pool::new(1 << 30));
     let stream = state.open();
     for start_revision in [2, 100, 200] {

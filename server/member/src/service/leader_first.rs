@@ -16,7 +16,8 @@ pub(super) fn propose(
     handle: &Handle,
     command: &Command,
 ) -> impl Future<Output = Result<Response, Status>> + Send + use<> {
-    let (applied, handle) = (handle.propose(command), handle.clone());
+    let applied = handle.propose(command);
+    let handle = handle.clone();
     async move {
         let response = applied.await?;
         if may_be_ahead_of_leader(&handle) {

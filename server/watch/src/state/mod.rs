@@ -33,8 +33,8 @@ use super::matcher::Matcher;
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
-/// A watcher counts as a replay once rounds have found this much for it.
-/// The watchers with events in a round share it.
+/// A lagging watcher counts as a replay once rounds have found this much for it. Its bytes in a round are multiplied
+/// by the number of watchers with events, so a replay that is spread over many watchers counts too.
 const REPLAY_BYTES_MIN: usize = 32 << 10;
 /// While other watchers lag too, replays get one of this many rounds. Theirs fills the client's window for megabytes,
 /// whereas the others take about a millisecond each.
@@ -507,8 +507,8 @@ impl State {
         let mut rewound = BTreeSet::new();
         for delivery in std::mem::take(&mut stream.queue) {
             let id = delivery.watch_id;
-            // Dropping it would free next to nothing. And it may have no event for its watcher, which a compaction
-            // would then end needlessly.
+            // A stored delivery holds no events, so dropping it frees little. Its revision may not concern the watcher
+            // at all, and a compaction would then end the rewound watcher needlessly.
             if only.is_none() && matches!(delivery.payload, Payload::Stored { .. }) && !rewound.contains(&id)
             {
                 stream.queue.push(delivery);

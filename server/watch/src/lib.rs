@@ -206,18 +206,24 @@ impl Hub {
     }
 
     fn run_checks(&self) {
-        let mut next = self.compacted_roots().front().cloned();
-        while let Some(root) = next {
-            let mut check = self.lock().begin_check();
-            check.run(&root.view().scanning());
+        let mut waiting = self.compacted_roots().clone();
+        while !waiting.is_empty() {
+            let mut check = self.lock().begin_check(waiting.len());
+            let checked = check.compactions();
+            let views = Vec::from_iter(waiting.iter().take(checked).map(|root| root.view().scanning()));
+            check.run(&Vec::from_iter(&views));
             let wakers = self.lock().finish_check(check);
             for waker in wakers {
                 waker.wake();
             }
 
+            // Under one lock, so that a new job starts only if this one ends.
             let mut roots = self.compacted_roots();
-            roots.pop_front();
-            next = roots.front().cloned();
+            roots.drain(..checked);
+            let rest = roots.clone();
+            // The writer takes this lock too, so the nodes are freed after it is released.
+            drop(roots);
+            waiting = rest;
         }
     }
 

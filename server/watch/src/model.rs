@@ -168,14 +168,15 @@ impl World {
         }
     }
 
-    /// Runs the check of the oldest compaction, or applies its result.
+    /// Runs a check of the oldest compactions, or applies its result.
     fn advance_check(&mut self) {
         if let Some(check) = self.check.take() {
+            self.unchecked.drain(..check.compactions());
             self.state.finish_check(check);
-            self.unchecked.pop_front();
         } else if let Some(&earlier) = self.unchecked.front() {
             let compacted = std::mem::replace(&mut self.log.compacted, earlier);
-            self.check.insert(self.state.begin_check()).run(&self.log);
+            let roots = 1 + self.rng.below(self.unchecked.len());
+            self.check.insert(self.state.begin_check(roots)).run(&vec![&self.log; roots]);
             self.log.compacted = compacted;
         }
     }
@@ -357,7 +358,7 @@ fn run(seed: u64, steps: usize, value_bytes: usize) -> (usize, usize) {
                 world.state.request_progress(stream);
                 world.state.tick_progress(stream);
             }
-            66 if world.rng.below(4) == 0 => world.compact(),
+            66 if world.rng.below(4) == 0 => (0..world.rng.pick(&[1, 1, 3])).for_each(|_| world.compact()),
             67 => world.advance_check(),
             // Stream 0 reads at once, the others more and more slowly.
             n => {
@@ -526,4 +527,18 @@ fn every_watcher_gets_exactly_its_history() {
         ended += gone;
     }
     assert!(changes > 1000 && ended > 10, "the run did too little: {changes} changes, {ended} ended");
+}
+
+#[test]
+fn one_check_takes_all_waiting_compactions_up_to_a_gap() {
+    let mut state = State::new(1, Pool::new(32 << 20));
+    for revisions in [-1..5, 5..7, 7..9, 20..30] {
+        state.expect_compaction(revisions);
+    }
+
+    for (roots, expected) in [(4, 3), (1, 1)] {
+        let check = state.begin_check(roots);
+        assert_eq!(check.compactions(), expected);
+        state.finish_check(check);
+    }
 }

@@ -3,6 +3,9 @@
 //! A watcher may lag without having missed anything, as after a large delete of other keys. Only the history can tell,
 //! and the watcher's stream does not read it while the client pauses. So the hub checks the revisions of each
 //! compaction once for all lagging watchers, in a root that still has them. Those watchers wait for the result.
+//!
+//! A check costs time for each watcher, and each waiting compaction pins a root. So one check takes all that wait, or
+//! frequent compactions would outrun the checks.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -35,12 +38,25 @@ impl UncheckedCompactions {
     pub(super) fn concern(&self, watcher: &Watcher) -> bool {
         self.0.iter().any(|compaction| compaction.concerns(watcher))
     }
+
+    /// Up to `count` of the oldest compactions. They end at a gap, which a snapshot from the leader may have left.
+    fn consecutive(&self, count: usize) -> Vec<&Compaction> {
+        let mut run: Vec<&Compaction> = Vec::new();
+        for compaction in self.0.iter().take(count) {
+            if run.last().is_some_and(|previous| previous.revisions.end != compaction.revisions.start) {
+                break;
+            }
+            run.push(compaction);
+        }
+        run
+    }
 }
 
-/// The search of one compaction's revisions for the events of lagging watchers.
+/// The search of consecutive compactions for the events of lagging watchers.
 #[derive(Debug)]
 pub(crate) struct CompactionCheck {
-    compact_revision: i64,
+    /// The revisions of each compaction. Each range begins where the previous one ends.
+    compacted: Vec<Range<i64>>,
     watchers: Vec<CheckedWatcher>,
 }
 
@@ -54,30 +70,43 @@ struct CheckedWatcher {
 }
 
 impl CompactionCheck {
-    /// Finds the watchers that lose an event. `history` must still have the compacted revisions.
-    pub(crate) fn run(&mut self, history: &impl History) {
-        let Some(from) = self.watchers.iter().map(|watcher| watcher.next).min() else { return };
+    /// The number of compactions in this check.
+    pub(crate) fn compactions(&self) -> usize {
+        self.compacted.len()
+    }
+
+    /// Finds the watchers that lose an event. For each compaction, `histories` has one that still has its revisions.
+    pub(crate) fn run(&mut self, histories: &[&impl History]) {
+        assert_eq!(histories.len(), self.compactions());
+        let Some(oldest) = self.watchers.iter().map(|watcher| watcher.next).min() else { return };
         let mut undecided = Matcher::new();
         for (position, watcher) in self.watchers.iter().enumerate() {
             undecided.insert(position, &watcher.selector.interval);
         }
 
         let mut hits = Vec::new();
-        let scanned = history.scan(from, self.compact_revision - 1, &mut |change| {
-            undecided.matches(change.key, |position| hits.push(position));
-            for position in hits.drain(..) {
-                let watcher = &mut self.watchers[position];
-                if change.revision.main >= watcher.next && watcher.selector.passes(change.deleted) {
-                    watcher.has_event = true;
-                    undecided.remove(position, &watcher.selector.interval);
-                }
+        for (revisions, history) in self.compacted.iter().zip(histories) {
+            if revisions.end <= oldest || undecided.is_empty() {
+                continue;
             }
-            !undecided.is_empty()
-        });
 
-        // A damaged page may have had an event for any watcher.
-        if scanned.is_err() {
-            self.watchers.clear();
+            let scanned = history.scan(revisions.start.max(oldest), revisions.end - 1, &mut |change| {
+                undecided.matches(change.key, |position| hits.push(position));
+                for position in hits.drain(..) {
+                    let watcher = &mut self.watchers[position];
+                    if change.revision.main >= watcher.next && watcher.selector.passes(change.deleted) {
+                        watcher.has_event = true;
+                        undecided.remove(position, &watcher.selector.interval);
+                    }
+                }
+                !undecided.is_empty()
+            });
+
+            // A damaged page may have had an event for any watcher.
+            if scanned.is_err() {
+                self.watchers.clear();
+                return;
+            }
         }
     }
 }
@@ -100,14 +129,16 @@ impl State {
         is_needless
     }
 
-    /// Begins the check of the oldest compaction. Only one check may run at a time.
-    pub(crate) fn begin_check(&self) -> CompactionCheck {
-        let compaction = self.unchecked.0.front().expect("a compaction is announced before its check");
+    /// Begins one check of the oldest compactions, of which the caller has `roots`. Only one check may run at a time.
+    pub(crate) fn begin_check(&self, roots: usize) -> CompactionCheck {
+        let compactions = self.unchecked.consecutive(roots);
+        assert!(!compactions.is_empty(), "a compaction is announced before its check");
+
         let mut watchers = Vec::new();
         for (&key, stream) in &self.streams {
             for &id in &stream.lagging {
                 let watcher = &stream.watchers[&id];
-                if compaction.concerns(watcher) {
+                if compactions.iter().any(|compaction| compaction.concerns(watcher)) {
                     let Watcher { serial, next, .. } = *watcher;
                     let selector = watcher.selector.clone();
                     watchers.push(CheckedWatcher {
@@ -120,23 +151,26 @@ impl State {
                 }
             }
         }
-        CompactionCheck { compact_revision: compaction.revisions.end, watchers }
+
+        let compacted = compactions.iter().map(|compaction| compaction.revisions.clone()).collect();
+        CompactionCheck { compacted, watchers }
     }
 
-    /// Moves the watchers that lose no event past the compaction. The next round ends the others. Returns the wakers
+    /// Moves the watchers that lose no event past the compactions. The next round ends the others. Returns the wakers
     /// of the tasks that must continue.
     pub(crate) fn finish_check(&mut self, check: CompactionCheck) -> Vec<Waker> {
-        let checked = self.unchecked.0.pop_front().map(|compaction| compaction.revisions.end);
-        assert_eq!(checked, Some(check.compact_revision), "compactions are checked in order");
+        let checked = self.unchecked.0.drain(..check.compactions()).map(|compaction| compaction.revisions);
+        assert!(checked.eq(check.compacted.iter().cloned()), "compactions are checked in order");
+        let compact_revision = check.compacted.last().expect("a check has a compaction").end;
 
         for quiet in check.watchers.iter().filter(|watcher| !watcher.has_event) {
             let (key, id) = quiet.key;
             // During the check, the client may have replaced the watcher, or its stream may have rewound it.
             if let Some(watcher) = self.streams.get_mut(&key).and_then(|stream| stream.watchers.get_mut(&id))
                 && watcher.serial == quiet.serial
-                && (quiet.next..check.compact_revision).contains(&watcher.next)
+                && (quiet.next..compact_revision).contains(&watcher.next)
             {
-                watcher.next = check.compact_revision;
+                watcher.next = compact_revision;
             }
         }
         self.take_lagging_wakers()

@@ -4,11 +4,14 @@
 //! Long reads run in slices and take turns. A response that is read at the pace of a slow client consists of many
 //! short reads, so it never holds a slot while it waits. Scans of the whole store and the steps of watch streams have
 //! their own slots. So do reads for a peer's repair, which keep the core's priority.
+//!
+//! A read pins its root for as long as it waits for its turn. So the reads that clients can queue without limit are
+//! [slow readers](crate::slow_readers), and fail if they are evicted.
 
 mod queue;
 
 use std::cell::Cell;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
@@ -58,17 +61,24 @@ pub async fn read<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
+    unless_evicted(runtime, pin!(scope::long_read(read_in(&READS, runtime, work)))).await
+}
+
+/// Like [`read`], for a part of a snapshot. It is never evicted, because snapshots limit what they pin by themselves.
+pub async fn read_for_snapshot<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
     scope::long_read(read_in(&READS, runtime, work)).await
 }
 
 /// Like [`read`], without memory that is reserved in advance. The work charges `budget` for what it holds, and
-/// returns a large response in parts unless the budget has room for it. Fails if it is evicted as a slow reader.
+/// returns a large response in parts unless the budget has room for it.
 pub async fn respond(
     runtime: &dyn Runtime,
     budget: &Arc<Pool>,
     work: impl FnOnce(&Arc<Pool>) -> Result<Body, Status> + Send + 'static,
 ) -> Result<Body, Status> {
-    let slow_readers = budget.slow_readers();
     let budget = Arc::clone(budget);
     let charged = move || {
         let body = work(&budget)?;
@@ -77,7 +87,7 @@ pub async fn respond(
     };
     // The embedding takes over the charge, so it must not pause the handler before that.
     scope::note_queued();
-    Ok(slow_readers.unless_evicted(pin!(read_in(&READS, runtime, charged))).await?.0)
+    Ok(unless_evicted(runtime, pin!(read_in(&READS, runtime, charged))).await?.0)
 }
 
 /// Like [`read`], for a bounded step of a stream. Thousands of those can be due at once.
@@ -101,7 +111,7 @@ pub async fn inspect<T: Send + 'static>(
     runtime: &dyn Runtime,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    scope::long_read(read_in(&INSPECTIONS, runtime, work)).await
+    unless_evicted(runtime, pin!(scope::long_read(read_in(&INSPECTIONS, runtime, work)))).await
 }
 
 /// Like [`read`], for a peer that repairs itself. It never queues behind the reads of clients.
@@ -110,6 +120,16 @@ pub async fn read_for_repair<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     read_in(&REPAIR_READS, runtime, work).await
+}
+
+async fn unless_evicted<T>(
+    runtime: &dyn Runtime,
+    read: Pin<&mut impl Future<Output = Result<T, Status>>>,
+) -> Result<T, Status> {
+    match runtime.slow_readers() {
+        Some(slow_readers) => slow_readers.unless_evicted(read).await,
+        None => read.await,
+    }
 }
 
 async fn read_in<T: Send + 'static>(
@@ -164,25 +184,66 @@ mod tests {
 
     use super::queue::{RUNNING_MAX, SHARED_THREADS_MAX};
     use super::*;
-    use crate::runtime::Inline;
+    use crate::pool::Pools;
+    use crate::runtime::{Inline, Task};
     use crate::scope::Scope;
     use crate::slow_readers::SlowReaders;
     use crate::status::Code;
 
-    #[test]
-    fn an_evicted_read_releases_its_root_while_it_is_still_queued() {
-        static QUEUE: ReadQueue = ReadQueue::new(|_, work| std::mem::forget(work));
-        let readers = SlowReaders::default();
-        let root = Arc::new(());
-        let pinned = Arc::downgrade(&root);
-        let mut call =
-            pin!(async { readers.unless_evicted(pin!(read_in(&QUEUE, &Inline, move || Ok(root)))).await });
-        let mut poll = || call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    type Call<'a> = Pin<Box<dyn Future<Output = Result<Body, Status>> + 'a>>;
 
-        assert!(poll().is_pending());
-        assert_eq!(readers.evict_oldest(Duration::ZERO), 1);
-        assert_eq!(poll().map_err(|status| status.code), Poll::Ready(Err(Code::Unavailable)));
-        assert_eq!(pinned.strong_count(), 0);
+    /// A runtime whose threads begin their work only while `gate` is not locked.
+    #[derive(Debug, Default)]
+    struct Gated {
+        gate: Arc<Mutex<()>>,
+        slow_readers: SlowReaders,
+    }
+
+    impl Runtime for Gated {
+        fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+            let gate = Arc::clone(&self.gate);
+            std::thread::spawn(move || {
+                drop(gate.lock());
+                work();
+            });
+        }
+
+        fn slow_readers(&self) -> Option<&SlowReaders> {
+            Some(&self.slow_readers)
+        }
+
+        fn spawn(&self, _: Task) {}
+
+        fn timer(&self, after: Duration) -> Task {
+            Inline.timer(after)
+        }
+    }
+
+    #[test]
+    fn every_evicted_read_releases_its_root_while_it_is_still_queued() {
+        let runtime = Gated::default();
+        let _closed = runtime.gate.lock();
+        let pools = Pools::new(256 << 20);
+        let root = Arc::new(());
+        let work = || {
+            let root = Arc::clone(&root);
+            move || Err::<Body, _>(Status::internal(format_args!("{root:?} was read")))
+        };
+        let list = work();
+        let calls: [Call<'_>; 3] = [
+            Box::pin(read(&runtime, work())),
+            Box::pin(inspect(&runtime, work())),
+            Box::pin(respond(&runtime, pools.budget(), move |_| list())),
+        ];
+
+        for mut call in calls {
+            let mut poll = || call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            let holders = Arc::strong_count(&root);
+            assert!(poll().is_pending());
+            assert_eq!(runtime.slow_readers.evict_oldest(Duration::ZERO), 1);
+            assert_eq!(poll().map(|outcome| outcome.unwrap_err().code), Poll::Ready(Code::Unavailable));
+            assert_eq!(Arc::strong_count(&root), holders - 1);
+        }
     }
 
     #[test]

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use trilith_disk::ReadRequest;
 
+use crate::slow_readers::SlowReaders;
+
 /// A future without a result.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -26,6 +28,11 @@ pub trait Runtime: Debug + Send + Sync {
     /// The cores that one job may keep busy with threads of its own. With 1, it starts none.
     fn cores(&self) -> usize {
         1
+    }
+
+    /// The list that long reads join, if the process evicts slow readers when its memory is short.
+    fn slow_readers(&self) -> Option<&SlowReaders> {
+        None
     }
 
     /// Continues a future whose caller is gone. A runtime that cannot run it drops it.

@@ -18,8 +18,8 @@ use crate::status::{Code, Status};
 
 const EVICTED: Status =
     Status::new(Code::Unavailable, "trilith: memory is short, and this read has taken too long");
-/// One step evicts the number of readers divided by this, rounded up. Several of them may share the oldest root.
-const STEP_DIVISOR: usize = 4;
+/// One step evicts this fraction of the readers, by their number or by their age.
+const STEP_DIVISOR: u32 = 4;
 
 /// The readers that pin an old root, in the order of their age.
 #[derive(Debug, Default, Clone)]
@@ -82,8 +82,8 @@ impl SlowReaders {
     /// until they have freed enough.
     pub fn evict_oldest(&self, age_min: Duration) -> usize {
         let mut state = self.lock();
-        let slow = state.entries.values().take_while(|entry| entry.age.elapsed() >= age_min).count();
-        let count = slow.div_ceil(STEP_DIVISOR);
+        let ages = state.entries.values().map(|entry| entry.age.elapsed());
+        let count = step_size(&Vec::from_iter(ages.take_while(|age| *age >= age_min)));
         let evicted = Vec::from_iter((0..count).filter_map(|_| state.entries.pop_first()));
 
         // An eviction may drop its reader, which takes the lock.
@@ -93,6 +93,18 @@ impl SlowReaders {
         }
         count
     }
+}
+
+/// How many readers one step evicts. `ages` begins with the oldest.
+///
+/// Only the end of the last reader frees a root. Thousands of readers from one burst share theirs, so they go
+/// together. A few very old readers may share one too, so a fraction of the number goes in any case.
+fn step_size(ages: &[Duration]) -> usize {
+    let Some(&oldest) = ages.first() else { return 0 };
+    let age_min = oldest - oldest / STEP_DIVISOR;
+    let by_age = ages.iter().take_while(|age| **age >= age_min).count();
+    let by_number = ages.len().div_ceil(STEP_DIVISOR as usize);
+    by_age.max(by_number)
 }
 
 impl Drop for SlowReader {
@@ -108,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_step_evicts_the_oldest_quarter_of_the_readers_that_are_left() {
+    fn readers_that_are_left_are_evicted_oldest_first() {
         let readers = SlowReaders::default();
         let (sender, evicted) = mpsc::channel();
         let add = |number: u32| {
@@ -119,9 +131,17 @@ mod tests {
         all.remove(1);
         assert_eq!(readers.evict_oldest(Duration::from_secs(3600)), 0);
 
-        for expected in [&[0, 2][..], &[3, 4], &[5], &[6], &[7], &[8], &[]] {
-            readers.evict_oldest(Duration::ZERO);
-            assert_eq!(Vec::from_iter(evicted.try_iter()), expected);
-        }
+        while readers.evict_oldest(Duration::ZERO) > 0 {}
+        assert_eq!(Vec::from_iter(evicted.try_iter()), [0, 2, 3, 4, 5, 6, 7, 8]);
+    }
+
+    #[test]
+    fn a_step_takes_a_quarter_of_the_readers_or_of_their_time_span() {
+        let step =
+            |seconds: &[u64]| step_size(&Vec::from_iter(seconds.iter().copied().map(Duration::from_secs)));
+        assert_eq!(step(&[]), 0);
+        assert_eq!(step(&[40, 29, 20, 10]), 1);
+        assert_eq!(step(&[40, 40, 40, 39, 39, 30, 29, 10]), 6);
+        assert_eq!(step(&[3600, 900, 9, 8, 7, 6, 5, 4, 3]), 3);
     }
 }

@@ -13,8 +13,9 @@ use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use trilith_disk::OptionalCall;
 use trilith_rpc::runtime::{PageLoad, Runtime, Task};
+use trilith_rpc::slow_readers::SlowReaders;
 
-use crate::worker;
+use crate::{memory, worker};
 
 pub use page_loads::disable_io_uring;
 
@@ -51,6 +52,10 @@ impl Runtime for Tokio {
     fn cores(&self) -> usize {
         // Follows the cgroup's quota and the affinity mask.
         std::thread::available_parallelism().map_or(1, usize::from)
+    }
+
+    fn slow_readers(&self) -> Option<&SlowReaders> {
+        Some(memory::pools().budget().slow_readers())
     }
 
     fn spawn(&self, task: Task) {

@@ -122,7 +122,8 @@ impl Snapshot {
             }
         };
 
-        let (reader, (batch, blobs)) = blocking::read(self.runtime, move || reader.read()).await?;
+        let (reader, (batch, blobs)) =
+            blocking::read_for_snapshot(self.runtime, move || reader.read()).await?;
         let reader = self.reader.insert(reader);
 
         if batch.is_empty() {

@@ -36,7 +36,7 @@ pub(crate) struct Doctor {
     reporter: Arc<Reporter>,
     peers: Transport,
     /// The reports of the latest round, this member's first. Locked while a round runs.
-    latest: Mutex<Vec<MemberReport>>,
+    latest: Mutex<Arc<[MemberReport]>>,
     finished_rounds: AtomicU64,
 }
 
@@ -59,28 +59,29 @@ impl Doctor {
         caller.require_user()?;
         let members = members::list(caller.root().view())?;
         let sums = UsageRequest { limit: 1, key_order: true, ..UsageRequest::default() };
-        let (mut reports, sums) = join(self.gather(caller, &members), usage(caller, sums)).await;
+        let (shared, mut keys) = join(self.gather(caller, &members), usage(caller, sums)).await;
+        if trilith_doctor::needs_largest_keys(&MemberReport { usage: keys.clone(), ..shared[0].clone() }) {
+            let search =
+                UsageRequest { depth: PREFIX_LEVELS, limit: 1, largest: LARGEST_KEYS, ..Default::default() };
+            keys = usage(caller, search).await.or(keys);
+        }
+
+        // The copy follows the last wait, since thousands of callers may wait at once.
+        let mut reports = shared.to_vec();
         if caller.require_root().is_err() {
             reports.iter_mut().for_each(redact);
         }
-
-        let own = &mut reports[0];
-        own.usage = sums;
-        if trilith_doctor::needs_largest_keys(own) {
-            let search =
-                UsageRequest { depth: PREFIX_LEVELS, limit: 1, largest: LARGEST_KEYS, ..Default::default() };
-            own.usage = usage(caller, search).await.or(own.usage.take());
-        }
+        reports[0].usage = keys;
 
         Ok(Response::of(&DiagnoseResponse {
-            header: own.status.as_ref().and_then(|status| status.header),
+            header: reports[0].status.as_ref().and_then(|status| status.header),
             diagnosis: Some(trilith_doctor::diagnose(&reports)),
             reports: if request.reports { reports } else { Vec::new() },
         }))
     }
 
     /// Callers that arrive during a round share it, so that they cannot multiply the connections to peers.
-    async fn gather(&self, core: &Handle, members: &[Member]) -> Vec<MemberReport> {
+    async fn gather(&self, core: &Handle, members: &[Member]) -> Arc<[MemberReport]> {
         let rounds_at_arrival = self.finished_rounds.load(Ordering::Relaxed);
         let mut latest = self.latest.lock().await;
         if self.finished_rounds.load(Ordering::Relaxed) == rounds_at_arrival {
@@ -90,7 +91,7 @@ impl Doctor {
             *latest = [own].into_iter().chain(others).collect();
             self.finished_rounds.fetch_add(1, Ordering::Relaxed);
         }
-        latest.clone()
+        Arc::clone(&latest)
     }
 
     async fn ask(&self, peer: &Member) -> MemberReport {

@@ -25,8 +25,10 @@ const KEY_BYTES_MAX: usize = 256;
 /// Returns the busiest callers, prefixes and keys.
 pub async fn activity(handle: &Handle, _: ActivityRequest) -> Result<Response, Status> {
     handle.require_root()?;
-    let (header, recent) = (header(handle), handle.activity().top.recent(Stopwatch::start()));
-    blocking::run(handle.runtime(), move || {
+    let header = header(handle);
+    let member = handle.clone();
+    blocking::inspect(handle.runtime(), move || {
+        let recent = member.activity().top.recent(Stopwatch::start());
         Ok(Response::of(&ActivityResponse { header, ..recent.into_response() }))
     })
     .await
@@ -48,9 +50,12 @@ pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Re
 pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let limit = if request.limit == 0 { WATCHERS_DEFAULT } else { WATCHERS_MAX.min(request.limit as usize) };
-    let (header, (watchers, count)) = (header(handle), list_watchers(handle, limit));
+    let header = header(handle);
+    let member = handle.clone();
 
-    blocking::run(handle.runtime(), move || {
+    // The copy is made at the call's turn, so that a waiting call holds nothing.
+    blocking::inspect(handle.runtime(), move || {
+        let (watchers, count) = list_watchers(&member, limit);
         Ok(Response::of(&WatchersResponse { header, watchers: watchers.collect(), count: count as u64 }))
     })
     .await

@@ -91,8 +91,12 @@ impl Site for MemberSite {
 /// Renders one page at a time on a blocking thread, so frequent scrapes delay only other scrapes.
 async fn metrics_page(site: MemberSite) -> Response<String> {
     static RENDERING: Semaphore = Semaphore::const_new(1);
-    let _permit = RENDERING.acquire().await;
-    let scrape = move || site.render_metrics().inspect(|_| site.core.metrics().scraped());
+    let permit = RENDERING.acquire().await;
+    let scrape = move || {
+        // The job owns the permit, because it outlasts a canceled request.
+        let _permit = permit;
+        site.render_metrics().inspect(|_| site.core.metrics().scraped())
+    };
     match blocking::run(&Tokio, scrape).await {
         Ok(text) => with_type(CONTENT_TYPE, text),
         Err(status) => error(StatusCode::INTERNAL_SERVER_ERROR, &status.message),

@@ -242,6 +242,7 @@ impl Handle {
     pub async fn propose_conf_change(&self, mut change: raftpb::ConfChange) -> Outcome {
         let (id, started, inbox) = (self.shared.next_request_id(), self.now(), &self.shared.inbox);
         change.id = Some(id);
+        scope::note_write();
         activity::enter_phase(Phase::Quorum);
         let response = inbox.call(|input, responder| {
             input.conf_changes.push(ConfProposal { id, change, started, responder: responder.into() })

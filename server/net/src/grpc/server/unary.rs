@@ -31,7 +31,7 @@ use crate::rope::Rope;
 pub(super) const LONG_READ_BYTES: usize = 1 << 20;
 /// A response up to this size goes to h2 in one piece, and is never reset.
 const SMALL_RESPONSE_BYTES_MAX: usize = 128 << 10;
-/// The response to a write is never dropped if it is at most this long.
+/// A response is never dropped if it is at most this long.
 const KEPT_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// A transaction up to this size is not measured.
 const SMALL_TXN_BYTES_MAX: usize = 1 << 10;
@@ -116,17 +116,31 @@ impl Execution {
         }
     }
 
-    /// Fails if a response must be dropped. A write cannot wait for the memory of its response, since the size is not
-    /// known before it is applied.
+    /// Fails if a response must be dropped, because it has not waited for memory and there is none.
+    ///
+    /// A write cannot wait, since the size of its response is not known before it is applied. A read has waited for
+    /// room for a small response. But its response may be large after all, as a list of users can be, or the room may
+    /// have gone while its handler waited for something else.
     pub(super) fn check(&self, account: &Account, response: &Response) -> Result<(), Status> {
+        let bytes = response.0.len();
+        if bytes <= KEPT_RESPONSE_BYTES_MAX || self.memory.is_some() {
+            return Ok(());
+        }
+
         let budget = account.responses.budget();
         let is_overdrawn = budget.used() / 3 > budget.limit() / 2 || lasting::is_critical(budget);
-        let must_drop = self.scope.has_written
-            && response.0.len() > KEPT_RESPONSE_BYTES_MAX
-            && self.memory.is_none()
-            && !account.responses.has_room(response.0.len())
-            && is_overdrawn;
-        if must_drop { Err(RESPONSE_DROPPED) } else { Ok(()) }
+        // A single response may exceed the whole budget.
+        let is_large_and_not_alone = bytes > SMALL_RESPONSE_BYTES_MAX && budget.small_responses().used() > 0;
+
+        if !is_overdrawn || account.responses.has_room(bytes) {
+            Ok(())
+        } else if self.scope.has_written {
+            Err(RESPONSE_DROPPED)
+        } else if is_large_and_not_alone || !account.has_room_for_response() {
+            Err(status::TOO_MANY_REQUESTS)
+        } else {
+            Ok(())
+        }
     }
 
     /// Hands a whole response to h2. Returns a future if the response must be tracked until it is sent.
@@ -208,5 +222,24 @@ mod tests {
         let _overdraft = pools.budget().charge(pools.budget().limit());
         assert_eq!(check(1_000_000), Err(RESPONSE_DROPPED));
         assert_eq!(check(10_000), Ok(()));
+    }
+
+    #[test]
+    fn an_overdrawn_budget_refuses_a_read_that_had_no_room_for_its_response() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let execution = Execution::new(&account);
+        let check = |bytes| execution.check(&account, &Response(vec![0; bytes].into()));
+
+        let _others = pools.budget().charge(2 * pools.budget().limit());
+        assert_eq!(check(1_000_000), Ok(()));
+
+        let _other_response = pools.budget().small_responses().charge(SMALL_RESPONSE_BYTES_MAX);
+        assert_eq!(check(100_000), Ok(()));
+        assert_eq!(check(1_000_000), Err(status::TOO_MANY_REQUESTS));
+
+        let _unsent = account.responses.charge(1_000_000);
+        assert_eq!(check(100_000), Err(status::TOO_MANY_REQUESTS));
+        assert_eq!(check(1000), Ok(()));
     }
 }

@@ -10,6 +10,8 @@ mod groups;
 mod multiplexed;
 mod observers;
 mod old_roots;
+mod operators;
+mod queued_reads;
 mod relayed;
 mod snapshots;
 mod target;
@@ -76,6 +78,8 @@ enum Load {
     MultiplexedWatchers,
     ProxyReplacements,
     OldRoots,
+    QueuedReads,
+    OperatorCalls,
 }
 
 impl Load {
@@ -117,6 +121,8 @@ impl Load {
             Load::MultiplexedWatchers => "watchers in JSON on many requests of one connection",
             Load::ProxyReplacements => "replaced watchers in the proxy",
             Load::OldRoots => "unread watch responses across compactions",
+            Load::QueuedReads => "more lists than the member can answer, beside a writer",
+            Load::OperatorCalls => "unread lists of watchers and roles, and unread diagnoses",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -148,6 +154,8 @@ impl Load {
                 Load::MultiplexedWatchers => multiplexed::spread_watchers(target).await,
                 Load::ProxyReplacements => relayed::replace_through_proxy(target).await,
                 Load::OldRoots => old_roots::pin_across_compactions(target, args.memory_mib).await,
+                Load::QueuedReads => queued_reads::pin_while_queued(target, args.memory_mib).await,
+                Load::OperatorCalls => operators::leave_unread(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -192,6 +200,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::MultiplexedWatchers,
         Load::ProxyReplacements,
         Load::OldRoots,
+        Load::QueuedReads,
+        Load::OperatorCalls,
     ]);
 
     let mut failures = 0;

@@ -36,10 +36,10 @@ impl BlockedOutput {
     /// For an HTTP/1.1 connection. Also returns a future that completes when it must end, because others need its
     /// memory.
     pub(super) fn new(
+        holder: LastingHolder,
         pools: &Pools,
         remote: Option<SocketAddr>,
     ) -> (BlockedOutput, impl Future<Output = ()>) {
-        let holder = LastingHolder::new(&pools.connections, remote);
         let (output, stalled) = BlockedOutput::of_holder(holder.charge_overhead(0), pools, remote);
         let eviction = async move {
             tokio::select! {
@@ -145,8 +145,9 @@ mod tests {
     async fn a_blocked_response_ends_while_the_budget_is_short_unless_its_client_reads() {
         let pools = &Pools::new(256 << 10);
         let _used = pools.budget().charge(pools.budget().limit());
-        let (mut stalled, stalled_eviction) = BlockedOutput::new(pools, None);
-        let (mut slow, slow_eviction) = BlockedOutput::new(pools, None);
+        let output = || BlockedOutput::new(LastingHolder::new(&pools.connections, None), pools, None);
+        let (mut stalled, stalled_eviction) = output();
+        let (mut slow, slow_eviction) = output();
         let _ = stalled.observe(Poll::<()>::Pending);
         let read_slowly = async {
             loop {

@@ -24,6 +24,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 use trilith_rpc::holder::FREE_BYTES;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::{Pools, Reservation};
 use trilith_rpc::status;
 
@@ -79,10 +80,11 @@ impl PlainHttp for Pages {
     ) -> Pin<Box<dyn Future<Output = ()>>> {
         let pages = self.clone();
         Box::pin(async move {
-            let (output, eviction) = BlockedOutput::new(options.pools, stream.peer_addr());
+            let holder = LastingHolder::new(&options.pools.connections, stream.peer_addr());
+            let (output, eviction) = BlockedOutput::new(holder.clone(), options.pools, stream.peer_addr());
             tokio::select! {
                 biased;
-                () = serve_http1(stream, output, pages, options, idle, stop) => {}
+                () = serve_http1(stream, holder, output, pages, options, idle, stop) => {}
                 () = eviction => {}
             }
         })
@@ -108,6 +110,7 @@ impl PlainHttp for Pages {
 /// completed.
 async fn serve_http1(
     mut stream: Stream,
+    holder: LastingHolder,
     output: BlockedOutput,
     pages: Pages,
     options: Options,
@@ -115,7 +118,7 @@ async fn serve_http1(
     stop: Stop,
 ) {
     stream.limit_unsent(TLS_UNSENT_BYTES_MAX);
-    let client = Client::new(pages, &mut stream, options, stop.clone());
+    let client = Client::new(pages, holder, &mut stream, options, stop.clone());
     let (client, half_close) = (&client, &Arc::new(HalfClose::default()));
     let grown_buffer = RefCell::new(options.pools.connections.charge(0));
     let service = service_fn(move |request: Request<Incoming>| {
@@ -190,7 +193,7 @@ impl Http2Handler {
         options: Options,
         stop: Stop,
     ) -> Http2Handler {
-        let mut client = Client::new(pages, stream, options, stop);
+        let mut client = Client::new(pages, account.lasting_holder(), stream, options, stop);
         if let Some(gateway) = &mut client.gateway {
             gateway.charge_to(account.lasting_holder());
         }

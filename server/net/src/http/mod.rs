@@ -1,8 +1,8 @@
 //! Plain HTTP endpoints, matching etcd's: the JSON gateway, and pages for health, version and metrics.
 //!
 //! `Client` routes requests independently of the HTTP version, and `connection` does the I/O. A page ignores the
-//! request body and is buffered in full, so it must be short. Pages need no authentication. Gateway calls are
-//! authorized like any gRPC call.
+//! request body. It is buffered in full, and charged to its connection until it is written. Pages need no
+//! authentication. Gateway calls are authorized like any gRPC call.
 //!
 //! [`health`], [`metrics`] and [`text`] format pages. [`client`] sends HTTP/1.1 requests to members. [`v2`] passes
 //! requests on to the v2 API.
@@ -23,14 +23,17 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use trilith_process::profiles;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Pool;
 
 use crate::grpc::server::{Diversion, Options, Purpose, Routes, Stop};
 use crate::json_gateway::{self, Gateway, Memory, Pipes, RequestBody, ResponseBody, WebSocket};
+use crate::rope::guarded;
 use crate::tls::Stream;
 use text::{Query, error, with_type};
 
@@ -120,6 +123,7 @@ impl Pages {
 #[derive(Debug)]
 pub(crate) struct Client {
     pages: Pages,
+    holder: LastingHolder,
     /// Whether the connection uses TLS.
     secure: bool,
     /// Whether the certificate has a common name that would authenticate a gRPC call.
@@ -131,7 +135,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(pages: Pages, stream: &mut Stream, options: Options, stop: Stop) -> Client {
+    pub(crate) fn new(
+        pages: Pages,
+        holder: LastingHolder,
+        stream: &mut Stream,
+        options: Options,
+        stop: Stop,
+    ) -> Client {
         let gateway = pages.0.gateway.as_ref();
         let name = (stream.peer_addr(), stream.common_name().cloned());
         let secure = stream.is_tls();
@@ -146,6 +156,7 @@ impl Client {
             gateway: gateway.map(|(pipes, pool)| Gateway::new(pipes, Memory::new(pool), name, options, stop)),
             websocket: RefCell::default(),
             pages,
+            holder,
         }
     }
 
@@ -153,7 +164,7 @@ impl Client {
     pub(crate) async fn respond(&self, mut head: Parts, body: &mut RequestBody) -> Response<ResponseBody> {
         let shared = &self.pages.0;
         let Some(access) = &shared.access else {
-            return self.pages.page(&head).await.map(ResponseBody::from);
+            return self.pages.page(&head).await.map(|page| self.charged(page.into()));
         };
 
         if let Some(response) = access::refuse_host(access, &head, self.secure) {
@@ -186,9 +197,14 @@ impl Client {
             return handler.respond(client, head, body).await.map(ResponseBody::V2);
         }
         match profiles::page(head, |name| Query::of(head).first(name)).await {
-            Some(profile) => profile.map(ResponseBody::Whole),
-            None => self.pages.page(head).await.map(ResponseBody::from),
+            Some(profile) => profile.map(|page| self.charged(page)),
+            None => self.pages.page(head).await.map(|page| self.charged(page.into())),
         }
+    }
+
+    fn charged(&self, page: Bytes) -> ResponseBody {
+        let memory = self.holder.charge_overhead(page.len());
+        ResponseBody::Whole(guarded(page, memory))
     }
 
     /// The v2 API, if the port serves it and the request is for it.

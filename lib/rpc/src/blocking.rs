@@ -114,6 +114,20 @@ pub async fn inspect<T: Send + 'static>(
     unless_evicted(runtime, pin!(scope::long_read(read_in(&INSPECTIONS, runtime, work)))).await
 }
 
+/// Like [`inspect`], for a question about data under a lock that requests need. `copy` runs on the caller's thread,
+/// once the call has its memory.
+pub async fn inspect_copy<Copied: Send + 'static, T: Send + 'static>(
+    runtime: &dyn Runtime,
+    copy: impl FnOnce() -> Copied,
+    work: impl FnOnce(Copied) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    scope::long_read(async move {
+        let copied = copy();
+        read_in(&INSPECTIONS, runtime, move || work(copied)).await
+    })
+    .await
+}
+
 /// Like [`read`], for a peer that repairs itself. It never queues behind the reads of clients.
 pub async fn read_for_repair<T: Send + 'static>(
     runtime: &dyn Runtime,

@@ -3,7 +3,10 @@
 //! A handler copies its data on the caller's thread, because a thread of low priority must not hold a lock that
 //! requests need. It leaves the rest of the work to such a thread.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use prost::Message;
 use trilith_proto::trilithpb::{
     ActivityRequest, ActivityResponse, SlowRequestsRequest, SlowRequestsResponse, Watcher, WatchersRequest,
     WatchersResponse,
@@ -11,8 +14,10 @@ use trilith_proto::trilithpb::{
 use trilith_rpc::blocking;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::Status;
+use trilith_state::apply::range;
 use trilith_telemetry::metrics::Stopwatch;
 
+use super::inspect::RESPONSE_BYTES;
 use super::overview::header;
 use crate::core::Handle;
 
@@ -26,9 +31,8 @@ const KEY_BYTES_MAX: usize = 256;
 pub async fn activity(handle: &Handle, _: ActivityRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let header = header(handle);
-    let member = handle.clone();
-    blocking::inspect(handle.runtime(), move || {
-        let recent = member.activity().top.recent(Stopwatch::start());
+    let copy = || handle.activity().top.recent(Stopwatch::start());
+    blocking::inspect_copy(handle.runtime(), copy, move |recent| {
         Ok(Response::of(&ActivityResponse { header, ..recent.into_response() }))
     })
     .await
@@ -46,19 +50,29 @@ pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Re
     }))
 }
 
-/// Returns the watchers, the furthest behind first.
+/// Returns the watchers, the furthest behind first. While memory is short, the list ends with the call's reservation.
 pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let limit = if request.limit == 0 { WATCHERS_DEFAULT } else { WATCHERS_MAX.min(request.limit as usize) };
     let header = header(handle);
-    let member = handle.clone();
+    let budget = Arc::clone(handle.pools().budget());
 
-    // The copy is made at the call's turn, so that a waiting call holds nothing.
-    blocking::inspect(handle.runtime(), move || {
-        let (watchers, count) = list_watchers(&member, limit);
-        Ok(Response::of(&WatchersResponse { header, watchers: watchers.collect(), count: count as u64 }))
+    let copy = || list_watchers(handle, limit);
+    blocking::inspect_copy(handle.runtime(), copy, move |(watchers, count)| {
+        let watchers = first_within(watchers, range::spare_bytes(&budget).max(RESPONSE_BYTES));
+        Ok(Response::of(&WatchersResponse { header, watchers, count: count as u64 }))
     })
     .await
+}
+
+/// The first watchers that fit in a response of this size.
+fn first_within(watchers: impl Iterator<Item = Watcher>, bytes_max: usize) -> Vec<Watcher> {
+    let mut bytes = 0;
+    let fits = |watcher: &Watcher| {
+        bytes += watcher.encoded_len();
+        bytes <= bytes_max
+    };
+    watchers.take_while(fits).collect()
 }
 
 /// The watchers that are furthest behind, and the number of all. The iterator holds no lock.

@@ -26,7 +26,7 @@ use trilith_state::apply::auth::Guard;
 use crate::core::Handle;
 
 /// A response takes no further items once it has this size.
-const RESPONSE_BYTES: usize = 1 << 20;
+pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 /// About what an item of a response takes besides its key and value.
 const ITEM_BYTES: usize = 64;
 /// How long a call waits for a read point. An operator asks most urgently when the cluster does not answer.

@@ -80,6 +80,7 @@ enum Load {
     OldRoots,
     QueuedReads,
     OperatorCalls,
+    UnreadMetrics,
 }
 
 impl Load {
@@ -123,6 +124,7 @@ impl Load {
             Load::OldRoots => "unread watch responses across compactions",
             Load::QueuedReads => "more lists than the member can answer, beside a writer",
             Load::OperatorCalls => "unread lists of watchers and roles, and unread diagnoses",
+            Load::UnreadMetrics => "unread pages of metrics",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -156,6 +158,7 @@ impl Load {
                 Load::OldRoots => old_roots::pin_across_compactions(target, args.memory_mib).await,
                 Load::QueuedReads => queued_reads::pin_while_queued(target, args.memory_mib).await,
                 Load::OperatorCalls => operators::leave_unread(target, args.memory_mib).await,
+                Load::UnreadMetrics => operators::leave_metrics_unread(target).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -202,6 +205,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::OldRoots,
         Load::QueuedReads,
         Load::OperatorCalls,
+        Load::UnreadMetrics,
     ]);
 
     let mut failures = 0;

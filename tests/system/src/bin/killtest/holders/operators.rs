@@ -1,6 +1,10 @@
 //! Thousands of operators' calls with large responses, which their clients leave unread.
 
+use std::time::Duration;
+
 use prost::Message;
+use tokio::io::AsyncWriteExt;
+use tokio::time::sleep;
 use trilith_proto::etcdserverpb::*;
 use trilith_proto::trilithpb::{ActivityRequest, DiagnoseRequest, WatchersRequest};
 use trilith_system::Result;
@@ -16,6 +20,12 @@ const WATCHERS: u32 = 10_000;
 const ROLES: usize = 32;
 const ROLE_NAME_BYTES: usize = 30_000;
 const CALLS_PER_MIB: u64 = 8;
+const SCRAPERS: u64 = 20;
+/// Far more pages than the kernel buffers.
+const PIPELINED_SCRAPES: usize = 100;
+/// The charge for a connection whose socket is full, besides its page.
+const FULL_SOCKET_BYTES: u64 = 64 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn leave_unread(target: &Target, memory_mib: u64) -> Result<()> {
     let mut owner = target.dialer.connect(false).await?;
@@ -45,6 +55,24 @@ pub(super) async fn leave_unread(target: &Target, memory_mib: u64) -> Result<()>
     }
     drop(unread);
     serve(owner).await
+}
+
+/// Scrapers that do not read must be charged for the pages that wait for them.
+pub(super) async fn leave_metrics_unread(target: &Target) -> Result<()> {
+    let page_bytes = target.metrics_page_bytes().await?;
+    let mut scrapers = Vec::new();
+    for _ in 0..SCRAPERS {
+        let (mut socket, _) = target.dialer.socket_and_token().await?;
+        let scrapes = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(PIPELINED_SCRAPES);
+        socket.write_all(scrapes.as_bytes()).await?;
+        scrapers.push(socket);
+    }
+
+    // The round's time limit ends this wait.
+    while target.charged_bytes().await? < SCRAPERS * (FULL_SOCKET_BYTES + page_bytes) {
+        sleep(POLL_INTERVAL).await;
+    }
+    serve(target.dialer.connect(false).await?).await
 }
 
 /// Makes all calls on one connection. Meanwhile, a bystander must be served.

@@ -170,6 +170,11 @@ impl Target {
         Ok(Http::new(self.metrics).metric("trilith_client_memory_bytes").await? as u64)
     }
 
+    pub(super) async fn metrics_page_bytes(&self) -> Result<u64> {
+        let request = Request::get("/metrics").body(Default::default())?;
+        Ok(Http::new(self.metrics).send(request).await?.body().len() as u64)
+    }
+
     pub(super) async fn get_through_gateway(&self) -> Result<()> {
         let request = Request::post("/v3/kv/range").header("authorization", &self.dialer.token);
         let request = request.body(Bytes::from_static(br#"{"key":"aw=="}"#))?;

@@ -38,6 +38,8 @@ const EDGE_DIVISOR: usize = 32;
 const CRITICAL_MEASUREMENTS_MAX: usize = 10;
 /// Younger readers share their roots with the writer, or soon end by themselves.
 const SLOW_READER_AGE_MIN: Duration = Duration::from_secs(2);
+/// The same, when memory is nearly exhausted. A fast writer can fill a small limit within two seconds.
+const URGENT_READER_AGE_MIN: Duration = Duration::from_millis(100);
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| to_usize(limit().unwrap_or(ASSUMED_BYTES)).into());
 static USABLE: LazyLock<watch::Sender<usize>> =
@@ -88,7 +90,7 @@ pub fn follow(limit: u64) {
     let store = STORE.get().map_or(0, |(used, _)| used().min(budget(before)));
     let used = to_usize(system::unreclaimable().unwrap_or(0));
     if readers_pin_too_much(limit, used, pinned_bytes()) {
-        evict_slow_readers();
+        evict_slow_readers(reader_age_min(limit, used));
     }
 
     // Likewise, each open stream may overdraw the budget a little, and only its end returns that.
@@ -130,8 +132,12 @@ fn readers_pin_too_much(limit: usize, used: usize, pinned: usize) -> bool {
     pinned > limit / EDGE_DIVISOR && used + CODE_BYTES > limit / 4 * 3
 }
 
-fn evict_slow_readers() {
-    let readers = POOLS.budget().slow_readers().evict_oldest(SLOW_READER_AGE_MIN);
+fn reader_age_min(limit: usize, used: usize) -> Duration {
+    if is_nearly_exhausted(limit, used) { URGENT_READER_AGE_MIN } else { SLOW_READER_AGE_MIN }
+}
+
+fn evict_slow_readers(age_min: Duration) {
+    let readers = POOLS.budget().slow_readers().evict_oldest(age_min);
     if readers > 0 {
         log::warn!(
             readers;
@@ -260,6 +266,12 @@ mod tests {
     fn slow_readers_end_only_if_they_pin_much_and_memory_is_short() {
         let verdict = |used: usize, pinned: usize| readers_pin_too_much(256 << 20, used << 20, pinned << 20);
         assert_eq!([verdict(177, 9), verdict(176, 40), verdict(230, 8)], [true, false, false]);
+    }
+
+    #[test]
+    fn slow_readers_lose_their_grace_before_calls_are_refused() {
+        let ages = [224, 225].map(|used: usize| reader_age_min(256 << 20, used << 20).as_millis());
+        assert_eq!(ages, [2000, 100]);
     }
 
     #[test]

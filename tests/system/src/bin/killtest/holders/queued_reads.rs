@@ -23,7 +23,6 @@ const VALUE_BYTES: usize = 100_000;
 /// A step writes about 1 MiB.
 const PUTS_PER_STEP: usize = 10;
 const STEPS_PER_COMPACTION: u64 = 20;
-/// The member measures its memory once a second, and spares readers for two. This rate leaves it the time for that.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn pin_while_queued(target: &Target, memory_mib: u64) -> Result<()> {

@@ -121,26 +121,29 @@ async fn add_signed_token(
 
 /// Checks a password. Returns the auth revision at which it was correct.
 async fn check_password(handle: &Handle, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
+    let (hash, revision) = password_hash(handle, &request.name)?;
+    if handle.logins().passwords.verify(&request.name, &request.password, &hash, handle.now()).await? {
+        Ok(revision)
+    } else {
+        log::warn!(user = request.name.as_str(); "refused a login with a wrong password");
+        Err(status::AUTH_FAILED)
+    }
+}
+
+/// Copies the hash of a user's password, and returns it with the auth revision. Thousands of logins may wait for their
+/// check, so they must keep neither a root nor the user's roles.
+fn password_hash(handle: &Handle, name: &str) -> Result<(Vec<u8>, u64), Status> {
     let root = handle.root();
     let auth_status = AuthStatus::read(root.view())?;
     if !auth_status.enabled {
         return Err(status::AUTH_NOT_ENABLED);
     }
 
-    let user = user(root.view(), &request.name)?.ok_or(status::AUTH_FAILED)?;
-    // Releases the root, which would otherwise stay pinned while the password waits to be checked.
-    drop(root);
+    let user = user(root.view(), name)?.ok_or(status::AUTH_FAILED)?;
     if user.options.is_some_and(|options| options.no_password) {
         return Err(status::NO_PASSWORD_USER);
     }
-
-    let passwords = &handle.logins().passwords;
-    if passwords.verify(&request.name, &request.password, &user.password, handle.now()).await? {
-        Ok(auth_status.revision)
-    } else {
-        log::warn!(user = request.name.as_str(); "refused a login with a wrong password");
-        Err(status::AUTH_FAILED)
-    }
+    Ok((user.password.to_vec(), auth_status.revision))
 }
 
 /// A root that includes all writes acknowledged before, and the header for the response.

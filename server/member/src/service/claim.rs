@@ -22,8 +22,8 @@ use trilith_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };
-use trilith_proto::mvccpb::KeyValue;
 use trilith_rpc::blocking;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, Response};
 use trilith_rpc::runtime::Runtime;
@@ -35,18 +35,21 @@ use crate::core::Handle;
 
 /// TTL in seconds of a lease that the server grants because the client named none, as in etcd.
 const LEASE_TTL_SECONDS: i64 = 60;
+/// The key of a claim ends with a slash, a sign and a lease in hex.
+const SUFFIX_BYTES_MAX: usize = 18;
 /// The memory of a claim that is being proposed, besides its name and value.
 const PROPOSAL_OVERHEAD_BYTES: usize = 8 << 10;
 /// The name is in the key and in both ends of the range, which are in several operations, decoded and encoded.
 const PROPOSAL_NAME_COPIES: usize = 16;
 const PROPOSAL_VALUE_COPIES: usize = 3;
 
-/// The lease for a claim: the client's, or a new one if `id` is 0.
-pub(super) async fn lease_or_new(handle: &Handle, id: i64) -> Result<i64, Status> {
+/// The lease for a claim: the client's, or a new one if `id` is 0. That counts for `holder`.
+pub(super) async fn lease_or_new(handle: &Handle, holder: &LastingHolder, id: i64) -> Result<i64, Status> {
     if id != 0 {
         return Ok(id);
     }
-    let granted = lease::grant(handle, LeaseGrantRequest { id: 0, ttl: LEASE_TTL_SECONDS }).await?;
+    let granted =
+        lease::grant_to(handle, holder, LeaseGrantRequest { id: 0, ttl: LEASE_TTL_SECONDS }).await?;
     Ok(decode::<LeaseGrantResponse>(&granted)?.id)
 }
 
@@ -140,8 +143,8 @@ pub(super) struct Claim {
     pub(super) revision: i64,
     /// The header of the transaction that created or found the key.
     pub(super) header: Option<ResponseHeader>,
-    /// The existing pair, if the key was there already.
-    pub(super) found: Option<KeyValue>,
+    /// The key was there already, with another value. That value may be large, so a waiting claim does not keep it.
+    pub(super) has_other_value: bool,
     /// Older keys may exist. While this is set, dropping the claim deletes the key.
     is_waiting: bool,
 }
@@ -161,7 +164,12 @@ impl Claim {
         RunToCompletion::new(&handle.clone(), bytes, async move {
             let key = Bytes::from([&name[..], b"/", hex(lease).as_bytes()].concat());
             let count = Op::RequestRange(RangeRequest { count_only: true, ..claims(&name) });
-            let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
+            let put = Op::RequestPut(PutRequest {
+                key: key.clone(),
+                value: value.clone(),
+                lease,
+                ..PutRequest::default()
+            });
             let get = Op::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() });
 
             // The transaction also counts the claims, which saves a read if this is the only one.
@@ -177,14 +185,27 @@ impl Claim {
             let found = ranges.next().and_then(|own| own.kvs.into_iter().next());
             let txn_revision = response.header.as_ref().map_or(0, |header| header.revision);
             let revision = found.as_ref().map_or(txn_revision, |found| found.create_revision);
-            Ok(Claim { handle, name, key, revision, header: response.header, found, is_waiting: count > 1 })
+            let has_other_value = found.is_some_and(|found| found.value != value);
+            Ok(Claim {
+                handle,
+                name,
+                key,
+                revision,
+                header: response.header,
+                has_other_value,
+                is_waiting: count > 1,
+            })
         })
         .await
     }
 
     /// Waits until the claim is first. After a wait the key is read again, and the header of that read returned. Fails
     /// with `gone` if the key no longer exists.
-    pub(super) async fn wait_until_first(&mut self, gone: Status) -> Result<Option<ResponseHeader>, Status> {
+    pub(super) async fn wait_until_first(
+        &mut self,
+        holder: &LastingHolder,
+        gone: Status,
+    ) -> Result<Option<ResponseHeader>, Status> {
         let mut waited = false;
         while self.is_waiting {
             let older = RangeRequest {
@@ -201,7 +222,7 @@ impl Claim {
             let older = read(&self.handle, older).await?;
             let at = older.header.map_or(0, |header| header.revision);
             match older.kvs.into_iter().next() {
-                Some(next) => self.wait_for_deletion(next.key, at).await?,
+                Some(next) => self.wait_for_deletion(holder, next.key, at).await?,
                 None if !waited => self.is_waiting = false,
                 None => {
                     // The claim's own lease may have expired during the wait.
@@ -221,14 +242,23 @@ impl Claim {
 
     /// Waits until a key that exists at `revision` is deleted. It may return early: if the history since then was
     /// compacted, or if a large revision may have deleted the key.
-    async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<(), Status> {
+    async fn wait_for_deletion(
+        &self,
+        holder: &LastingHolder,
+        key: Bytes,
+        revision: i64,
+    ) -> Result<(), Status> {
+        // The call's charge covers a key like its own. But a put can create any key under the name.
+        let payer = (key.len() > self.name.len() + SUFFIX_BYTES_MAX).then_some(holder);
         let request = WatchCreateRequest {
             key,
             start_revision: revision + 1,
             filters: vec![FilterType::Noput.into()],
             ..WatchCreateRequest::default()
         };
-        let mut watcher = watch::open(&self.handle, &request, None)?;
+        let mut watcher = watch::open(&self.handle, &request, payer)?;
+        drop(request);
+
         while poll_fn(|cx| watcher.poll_deliveries(cx)).await?.is_empty() {}
         Ok(())
     }

@@ -25,7 +25,7 @@ use trilith_rpc::status::{self, Status};
 use trilith_watch::{Delivery, ObservedValue, Payload, Stream};
 
 use super::claim::{self, Claim, as_client_error, txn_if_created_at};
-use super::watch;
+use super::{lease, watch};
 use crate::core::Handle;
 
 /// Field numbers in LeaderResponse and KeyValue.
@@ -39,17 +39,26 @@ const KEY_COPIES: usize = 2;
 
 /// Enters an election. Responds once the candidate leads.
 pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Response, Status> {
+    campaign_for(handle, &lease::anonymous_holder(handle), request).await
+}
+
+/// Like [`campaign`]. If the request names no lease, the new one counts as this client's.
+pub async fn campaign_for(
+    handle: &Handle,
+    holder: &LastingHolder,
+    request: CampaignRequest,
+) -> Result<Response, Status> {
     let CampaignRequest { name, lease, value } = request;
     let elected = async {
-        let lease = claim::lease_or_new(handle, lease).await?;
+        let lease = claim::lease_or_new(handle, holder, lease).await?;
         let mut claim = Claim::new(handle, &name, lease, value.clone()).await?;
         let leader = LeaderKey { name, key: claim.key.clone(), rev: claim.revision, lease };
 
         // A candidate that campaigns again with the same lease keeps its place, and only changes its value.
-        if claim.found.as_ref().is_some_and(|found| found.value != value) {
+        if claim.has_other_value {
             put_value(handle, &leader, value).await?;
         }
-        claim.wait_until_first(status::ELECTION_NOT_LEADER).await?;
+        claim.wait_until_first(holder, status::ELECTION_NOT_LEADER).await?;
         Ok(Response::of(&CampaignResponse { header: claim.header, leader: Some(leader) }))
     };
     elected.await.map_err(as_client_error)
@@ -57,9 +66,18 @@ pub async fn campaign(handle: &Handle, request: CampaignRequest) -> Result<Respo
 
 /// Changes the value that the leader has proclaimed.
 pub async fn proclaim(handle: &Handle, request: ProclaimRequest) -> Result<Response, Status> {
+    proclaim_for(handle, &lease::anonymous_holder(handle), request).await
+}
+
+/// Like [`proclaim`]. If the request names no lease, the new one counts as this client's.
+pub async fn proclaim_for(
+    handle: &Handle,
+    holder: &LastingHolder,
+    request: ProclaimRequest,
+) -> Result<Response, Status> {
     let mut leader = request.leader.ok_or(status::MISSING_LEADER_KEY)?;
     let proclaimed = async {
-        leader.lease = claim::lease_or_new(handle, leader.lease).await?;
+        leader.lease = claim::lease_or_new(handle, holder, leader.lease).await?;
         let header = put_value(handle, &leader, request.value).await?;
         Ok(Response::of(&ProclaimResponse { header }))
     };

@@ -37,7 +37,12 @@ fn header(handle: &Handle) -> Option<ResponseHeader> {
 
 /// Grants a lease. For id 0 the server chooses an id.
 pub async fn grant(handle: &Handle, request: LeaseGrantRequest) -> Result<Response, Status> {
-    grant_to(handle, &LastingHolder::new(&handle.pools().connections, None), request).await
+    grant_to(handle, &anonymous_holder(handle), request).await
+}
+
+/// The holder of a call that belongs to no connection.
+pub(super) fn anonymous_holder(handle: &Handle) -> LastingHolder {
+    LastingHolder::new(&handle.pools().connections, None)
 }
 
 /// Like [`grant`], and counts the lease as this client's.

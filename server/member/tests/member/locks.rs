@@ -266,6 +266,19 @@ fn k8_an_observer_sees_each_value_and_each_leader() {
 }
 
 #[test]
+fn a_waiters_client_pays_for_a_long_key_before_its_own() {
+    let mut node = TestNode::new();
+    node.put(&format!("l/{}", "k".repeat(20_000)), "");
+    let handle = node.handle.clone();
+    let lasting = Pool::new(1 << 20);
+    let holder = LastingHolder::new(&lasting, None);
+
+    let waiting = pin!(lock::lock_for(&handle, &holder, LockRequest { name: bytes("l"), lease: 0 }));
+    assert_pending(&mut node, waiting);
+    assert_eq!(lasting.used() / 20_000, 1);
+}
+
+#[test]
 fn an_observers_client_pays_for_a_long_key() {
     let mut node = TestNode::new();
     node.put(&format!("e/{}", "k".repeat(20_000)), "");

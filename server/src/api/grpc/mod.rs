@@ -166,6 +166,13 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
             call.$kind(async move |request| $handler(&core, &*peers, request).await)
         }};
     }
+    // For the calls that may grant a lease.
+    macro_rules! start_with_holder {
+        ($handler:path) => {{
+            let holder = call.lasting_holder();
+            call.unary(async move |request| $handler(&core, &holder, request).await)
+        }};
+    }
 
     match path {
         "/etcdserverpb.KV/Put" => call.unary(move |request| kv::put(&core, request)),
@@ -175,10 +182,7 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
             call.unary_in_parts(move |request| kv::delete_range(&core, request))
         }
         "/etcdserverpb.KV/Compact" => call.unary(move |request| kv::compact(&core, request)),
-        "/etcdserverpb.Lease/LeaseGrant" => {
-            let holder = call.lasting_holder();
-            call.unary(async move |request| lease::grant_to(&core, &holder, request).await)
-        }
+        "/etcdserverpb.Lease/LeaseGrant" => start_with_holder!(lease::grant_to),
         "/etcdserverpb.Lease/LeaseRevoke" => start!(unary, lease::revoke),
         "/etcdserverpb.Lease/LeaseTimeToLive" => start!(unary_in_parts, lease::time_to_live),
         "/etcdserverpb.Lease/LeaseLeases" => start!(unary, lease::leases),
@@ -211,10 +215,10 @@ fn route_unary(api: &Api, core: Handle, path: &str, call: Call) {
         "/etcdserverpb.Auth/RoleDelete" => start!(unary, auth::role_delete),
         "/etcdserverpb.Auth/RoleGrantPermission" => start!(unary, auth::role_grant_permission),
         "/etcdserverpb.Auth/RoleRevokePermission" => start!(unary, auth::role_revoke_permission),
-        "/v3lockpb.Lock/Lock" => start!(unary, lock::lock),
+        "/v3lockpb.Lock/Lock" => start_with_holder!(lock::lock_for),
         "/v3lockpb.Lock/Unlock" => start!(unary, lock::unlock),
-        "/v3electionpb.Election/Campaign" => start!(unary, election::campaign),
-        "/v3electionpb.Election/Proclaim" => start!(unary, election::proclaim),
+        "/v3electionpb.Election/Campaign" => start_with_holder!(election::campaign_for),
+        "/v3electionpb.Election/Proclaim" => start_with_holder!(election::proclaim_for),
         "/v3electionpb.Election/Leader" => start!(unary, election::leader),
         "/v3electionpb.Election/Resign" => start!(unary, election::resign),
         "/grpc.health.v1.Health/Check" => call.unary(async |request| health::check(&request)),

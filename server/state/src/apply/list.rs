@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use trilith_engine::Root;
 use trilith_proto::etcdserverpb::range_request::SortTarget;
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
@@ -99,6 +99,12 @@ fn measure(
         })?;
 
     let cursor = cursor.rewound(extent.items, totals);
+    // Slices would keep the whole request, such as a transaction's values, for as long as the client takes to read.
+    let request = RangeRequest {
+        key: Bytes::copy_from_slice(&request.key),
+        range_end: Bytes::copy_from_slice(&request.range_end),
+        ..request
+    };
     Ok((StoredPairs { root, request, field, cursor }, extent, totals))
 }
 

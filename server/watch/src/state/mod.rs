@@ -33,6 +33,8 @@ use super::matcher::Matcher;
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
 /// The maximum number of watchers in one round of catching up.
 const ROUND_WATCHERS_MAX: usize = 512;
+/// A round is chosen from at most this many watchers. Otherwise catching up would be quadratic in their number.
+const CANDIDATES_MAX: usize = 4 * ROUND_WATCHERS_MAX;
 /// A lagging watcher counts as a replay once rounds have found this much for it. Its bytes in a round are multiplied
 /// by the number of watchers with events, so a replay that is spread over many watchers counts too.
 const REPLAY_BYTES_MIN: usize = 32 << 10;
@@ -132,6 +134,8 @@ struct Stream {
     rounds: u64,
     /// Counts the turns of the replays among them.
     replay_rounds: usize,
+    /// The id at which [`Stream::next_candidates`] goes on.
+    next_candidate: i64,
     /// The entries of the index that rounds have visited since no watcher lagged.
     searched_entries: usize,
     waker: Option<Waker>,
@@ -205,6 +209,7 @@ impl State {
             is_stalled: false,
             rounds: 0,
             replay_rounds: 0,
+            next_candidate: 0,
             searched_entries: 0,
             waker: None,
             caller: None,
@@ -609,13 +614,12 @@ impl State {
         }
 
         let stream = self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
-        let ready = stream.lagging.iter().filter(|id| !self.unchecked.concern(&stream.watchers[id]));
         let mut replays = Vec::new();
         let mut others = Vec::new();
-        for id in ready {
-            let watcher = &stream.watchers[id];
+        for id in stream.next_candidates(&self.unchecked) {
+            let watcher = &stream.watchers[&id];
             let group = if watcher.replayed_bytes >= REPLAY_BYTES_MIN { &mut replays } else { &mut others };
-            group.push((watcher.next, *id));
+            group.push((watcher.next, id));
         }
 
         // Replays take turns with the watchers that need little. Each group reads the history once for all its
@@ -700,6 +704,19 @@ impl Stream {
     /// Whether the id is in use.
     fn has(&self, watch_id: i64) -> bool {
         self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
+    }
+
+    /// The ids of the lagging watchers from which the next round is chosen. If they are too many, they take turns in
+    /// the order of their ids.
+    fn next_candidates(&mut self, unchecked: &UncheckedCompactions) -> Vec<i64> {
+        let start = if self.lagging.len() > CANDIDATES_MAX { self.next_candidate } else { i64::MIN };
+        let ids = self.lagging.range(start..).chain(self.lagging.range(..start)).copied();
+        let ready = ids.filter(|id| !unchecked.concern(&self.watchers[id]));
+        let candidates = Vec::from_iter(ready.take(CANDIDATES_MAX));
+        if let Some(last) = candidates.last() {
+            self.next_candidate = last.wrapping_add(1);
+        }
+        candidates
     }
 
     /// Chooses the replays of a round, from pairs of the next revision and the id. Every other round begins with the

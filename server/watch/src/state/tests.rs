@@ -335,3 +335,21 @@ fn only_small_events_without_previous_values_need_no_turn() {
         assert_eq!(state.has_costly_work(stream), is_costly, "{bytes} bytes, prev_kv {prev_kv}");
     }
 }
+
+#[test]
+fn thousands_of_lagging_watchers_are_candidates_in_turn() {
+    let mut state = State::new(1, Pool::new(1 << 30));
+    let key = state.open();
+    for _ in 0..CANDIDATES_MAX * 3 / 2 {
+        state.create(key, &request("k", b""), 1).unwrap();
+    }
+    state.restore(2);
+
+    let stream = state.streams.get_mut(&key).unwrap();
+    let turns = [(); 3].map(|()| stream.next_candidates(&state.unchecked));
+    let half = CANDIDATES_MAX as i64 / 2;
+    assert_eq!(
+        turns.map(|ids| (ids[0], ids.len())),
+        [0, 2 * half, half].map(|first| (first, CANDIDATES_MAX))
+    );
+}

@@ -512,6 +512,38 @@ fn a_quiet_watcher_of_a_stalled_stream_survives_a_compaction_before_its_burst() 
 }
 
 #[test]
+fn a_watcher_that_stalls_at_one_event_survives_a_compaction_up_to_its_next() {
+    let (cluster, proxy) = pair("proxy-watch-stalled-between", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        let (mut stalled, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        stalled.send(&create(WatchCreateRequest { watch_id: 7, ..prefix(b'b', 0) }));
+        assert!(next(&mut stalled).await.created);
+        let (mut reading, _) = watch(&connect(proxy.address()).await, prefix(b'b', 0)).await;
+        let mut put_b = async |bytes| {
+            let revision = direct.put("b", vec![0; bytes]).await;
+            expect(&mut reading, [revision]).await;
+            revision
+        };
+
+        // Both events of `b` are in the proxy's log before the stalled stream comes to the first.
+        let a = [direct.put("a", vec![0; 1 << 20]).await, direct.put("a", vec![0; 1 << 20]).await];
+        let first = put_b(1 << 20).await;
+        direct.put("other", vec![]).await;
+        let second = put_b(1).await;
+        expect(&mut stalled, a).await;
+
+        // The burst is larger than the proxy's log.
+        compact(cluster.client(0), second).await.unwrap();
+        let mut expected = vec![first, second];
+        for _ in 0..12 {
+            expected.push(put_b(1 << 20).await);
+        }
+        expect(&mut stalled, expected).await;
+    });
+}
+
+#[test]
 fn a_quiet_watcher_gets_a_revision_that_exceeds_the_proxys_memory_after_a_compaction() {
     const KEYS: usize = 40;
     let (cluster, proxy) = pair("proxy-watch-large-after-compaction", &[]);

@@ -1,6 +1,7 @@
 //! Batches of events. Each event is encoded once, and copied into the responses of all watchers.
 
 use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 use prost::Message;
 use trilith_net::grpc::frame::HEADER_BYTES;
@@ -87,6 +88,15 @@ impl Event {
     }
 }
 
+/// Revisions without events. A stalled group keeps them, since the log may drop the empty batches that prove it. Its
+/// watchers would then seem to need those revisions, and a compaction would cancel them.
+#[derive(Debug)]
+pub(super) struct QuietRevisions {
+    pub(super) start: i64,
+    /// Set by the next event.
+    pub(super) end: OnceLock<i64>,
+}
+
 /// All events of a key range in an interval of revisions.
 #[derive(Debug)]
 pub(super) struct Batch {
@@ -99,6 +109,8 @@ pub(super) struct Batch {
     pub(super) notification: bool,
     /// The events did not fit in memory, so `events` is empty.
     pub(super) is_dropped: bool,
+    /// The revisions from this batch to the next event. Set when the batch is published.
+    pub(super) quiet_after: Option<Arc<QuietRevisions>>,
     memory: Reservation,
 }
 
@@ -113,7 +125,16 @@ impl Batch {
         events.shrink_to_fit();
         memory.resize(memory.bytes() + size_of::<Batch>());
         let events_from = events.first().map_or(revisions.end, |event| event.revision);
-        Batch { header, revisions, events, events_from, notification: false, is_dropped: false, memory }
+        Batch {
+            header,
+            revisions,
+            events,
+            events_from,
+            notification: false,
+            is_dropped: false,
+            quiet_after: None,
+            memory,
+        }
     }
 
     /// The memory that the batch takes.

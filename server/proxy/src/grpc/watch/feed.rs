@@ -12,7 +12,7 @@ use trilith_net::feed::{self, Feed, Limits, Reader, Registry};
 use trilith_rpc::allowance;
 use trilith_rpc::status::Status;
 
-use super::batch::Batch;
+use super::batch::{Batch, QuietRevisions};
 use super::multiplex::Multiplexer;
 use super::retries::Retries;
 use super::source::{Admission, Context, End, PROGRESS_RETRY_DELAY, Received, Topic, Update};
@@ -59,18 +59,10 @@ struct State {
     quiet: Option<Arc<QuietRevisions>>,
 }
 
-/// Revisions without events. A stalled group keeps them, since the log may drop the empty batches that prove it. Its
-/// watchers would then seem to need those revisions, and a compaction would cancel them.
-#[derive(Debug)]
-pub(super) struct QuietRevisions {
-    pub(super) start: i64,
-    /// Set by the next event.
-    pub(super) end: OnceLock<i64>,
-}
-
 impl State {
-    /// Ends the quiet revisions if a batch has events, or does not continue at the feed's `position`.
-    fn track_quiet_revisions(&mut self, batch: &Batch, position: i64) {
+    /// Ends the quiet revisions if a batch has events, or does not continue at the feed's `position`. Returns
+    /// those that follow the batch.
+    fn track_quiet_revisions(&mut self, batch: &Batch, position: i64) -> Arc<QuietRevisions> {
         let end = if batch.revisions.start != position {
             Some(position)
         } else {
@@ -83,7 +75,7 @@ impl State {
             quiet.end.get_or_init(|| end);
         }
         let begin = || Arc::new(QuietRevisions { start: batch.revisions.end, end: OnceLock::new() });
-        self.quiet.get_or_insert_with(begin);
+        Arc::clone(self.quiet.get_or_insert_with(begin))
     }
 }
 
@@ -158,11 +150,11 @@ async fn follow(streams: &Multiplexer, feed: &Feed<Topic>, compacted: i64) -> Re
     }
 }
 
-pub(super) fn publish(context: &Context, feed: &Feed<Topic>, batch: Batch) {
+pub(super) fn publish(context: &Context, feed: &Feed<Topic>, mut batch: Batch) {
     let saved_deliveries = batch.events.len() * lock(feed).watchers.saturating_sub(1);
     context.metrics.events_coalescing.inc_by(saved_deliveries as u64);
     let position = feed.position();
-    lock(feed).track_quiet_revisions(&batch, position);
+    batch.quiet_after = Some(lock(feed).track_quiet_revisions(&batch, position));
 
     let unread_bytes = Some((2 * allowance::stalled(&context.budget)).min(LOG_BYTES_MAX));
     let (end, bytes) = (batch.revisions.end, batch.bytes());

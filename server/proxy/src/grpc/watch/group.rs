@@ -19,9 +19,9 @@ use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
 
-use super::batch::{Batch, Format, head, send_events};
+use super::batch::{Batch, Format, QuietRevisions, head, send_events};
 use super::catch_up::catch_up;
-use super::feed::{Feeds, QuietRevisions, Subscription};
+use super::feed::{Feeds, Subscription};
 use super::relay::Relay;
 use super::source::{Context, End, Topic};
 use crate::grpc::windows::STALLED_CALL_BYTES;
@@ -94,7 +94,7 @@ pub(super) struct Group {
     feed_next: i64,
     /// The catch-up, and the first revision that it has still to deliver.
     catch_up: Option<(Reader<Topic>, i64)>,
-    /// The feed's quiet revisions when the group last ran.
+    /// The quiet revisions that follow the last batch that the group has taken from the feed.
     quiet: Option<Arc<QuietRevisions>>,
     /// The charge for the group, and for a feed that it has started.
     _memory: Reservation,
@@ -184,7 +184,7 @@ impl Group {
                 break;
             }
 
-            self.skip_quiet_revisions();
+            self.skip_quiet_revisions(&batch);
             self.deliver(&batch, false, output).await?;
             // Keep the batch for lagging watchers, or under steady writes the feed would always be ahead of them.
             let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
@@ -193,6 +193,7 @@ impl Group {
                 break;
             }
             self.feed_next = batch.revisions.end;
+            self.quiet.clone_from(&batch.quiet_after);
             self.subscription.reader.advance();
         }
 
@@ -208,10 +209,10 @@ impl Group {
         self.subscription.reader.feed().end().map_or(Ok(()), |end| Err(end.status()))
     }
 
-    /// Moves the watchers past revisions that have had no event, and keeps the feed's current quiet revisions.
-    fn skip_quiet_revisions(&mut self) {
-        let earlier = std::mem::replace(&mut self.quiet, self.subscription.quiet_revisions());
-        let Some(revisions) = earlier.and_then(|quiet| Some(quiet.start..*quiet.end.get()?)) else { return };
+    /// Moves the watchers past revisions that have had no event, on their way to the feed's next batch.
+    fn skip_quiet_revisions(&mut self, batch: &Batch) {
+        let Some(quiet) = &self.quiet else { return };
+        let revisions = quiet.start..quiet.end.get().copied().unwrap_or(batch.revisions.start);
 
         // A watcher that starts in the past must still learn of a compaction.
         for watcher in self.watchers.values_mut().filter(|watcher| !watcher.unconfirmed) {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::HeaderMap;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::timeout;
 use trilith_net::grpc::client::{Receiver, Sender};
 use trilith_net::grpc::server::{Call, KeepAliveStreams, Requests, Responses};
@@ -28,6 +28,9 @@ const ORDER_TIMEOUT: Duration = Duration::from_millis(750);
 const IDLE_SECONDS_MAX: i64 = 60;
 /// The estimated memory of an unused stream with its task.
 const IDLE_STREAM_BYTES: usize = 6 << 10;
+/// The member pays for these streams too, and may have much less memory than the proxy. This many take 5 MiB there.
+/// Further leases get a new stream for each renewal.
+const KEPT_STREAMS_MAX: usize = 1024;
 
 /// Credentials and the id of a lease.
 type Key = (Identity, i64);
@@ -49,6 +52,8 @@ pub(super) struct KeepAlives {
     leader: Leader,
     /// Unused streams stay open only within the first quarter of the budget, which leaves room for events.
     pool: Arc<Pool>,
+    /// A task needs a permit to keep its stream between renewals.
+    kept_streams: Arc<Semaphore>,
     streams: KeepAliveStreams,
     /// Each entry has a task, which removes it.
     leases: Arc<Mutex<HashMap<Key, Waiting>>>,
@@ -62,7 +67,8 @@ impl KeepAlives {
         pool: Arc<Pool>,
     ) -> KeepAlives {
         let streams = KeepAliveStreams::of(IDLE_STREAM_BYTES);
-        KeepAlives { upstream, watermark, leader, pool, streams, leases: Arc::default() }
+        let kept_streams = Arc::new(Semaphore::new(KEPT_STREAMS_MAX));
+        KeepAlives { upstream, watermark, leader, pool, kept_streams, streams, leases: Arc::default() }
     }
 
     /// Starts the handler of a LeaseKeepAlive call.
@@ -111,12 +117,14 @@ impl KeepAlives {
         let _small_call = self.upstream.count_small_call();
         let mut switches = self.upstream.switches();
         let mut ttl = 0_i64;
+        let permit = self.kept_streams.try_acquire();
 
         loop {
             // Keep the stream for the lease's next renewal, if there is memory to spare.
             let idle = {
                 let _memory = self.pool.charge(IDLE_STREAM_BYTES);
-                let seconds = if self.pool.used() <= self.pool.limit() / 4 { ttl } else { 0 };
+                let has_room = permit.is_ok() && self.pool.used() <= self.pool.limit() / 4;
+                let seconds = if has_room { ttl } else { 0 };
                 let limit = Duration::from_secs(seconds.clamp(0, IDLE_SECONDS_MAX).unsigned_abs());
                 timeout(limit, arrived.notified()).await.is_err()
             };

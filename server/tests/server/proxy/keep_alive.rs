@@ -49,6 +49,33 @@ fn renewals_share_a_stream_survive_a_restart_and_are_never_stale() {
 }
 
 #[test]
+fn only_some_leases_keep_a_stream_to_the_member() {
+    const LEASES: i64 = 1100;
+    let (cluster, proxy) = pair("proxy-keep-alive-kept", &[]);
+    block_on(async {
+        let client = Client::connect(proxy.address()).await;
+        for id in 1..=LEASES {
+            grant(&client, id, 100).await;
+        }
+        let mut stream = client.open(KEEP_ALIVE, &LeaseKeepAliveRequest { id: 1 }, false).await;
+        assert_eq!(answer(&mut stream).await, Ok((1, 100)));
+        for id in 2..=LEASES {
+            stream.send(&LeaseKeepAliveRequest { id });
+            assert_eq!(answer(&mut stream).await, Ok((id, 100)));
+        }
+
+        let started =
+            || metric(cluster.client(0), "grpc_server_started_total{grpc_method=\"LeaseKeepAlive\"");
+        let before = started();
+        for id in 1..=1050 {
+            stream.send(&LeaseKeepAliveRequest { id });
+            assert_eq!(answer(&mut stream).await, Ok((id, 100)));
+        }
+        assert_eq!(started() - before, 1050 - 1024);
+    });
+}
+
+#[test]
 fn each_request_is_answered_in_order_before_the_stream_ends() {
     let (_cluster, proxy) = pair("proxy-keep-alive-order", &[]);
     block_on(async {

@@ -17,6 +17,7 @@ mod snapshots;
 mod target;
 mod upstream;
 mod v2;
+mod waiters;
 
 use std::path::Path;
 use std::time::Duration;
@@ -81,6 +82,9 @@ enum Load {
     QueuedReads,
     OperatorCalls,
     UnreadMetrics,
+    LockWaits,
+    QueuedLogins,
+    ImplicitLeases,
 }
 
 impl Load {
@@ -92,7 +96,7 @@ impl Load {
         Load::Groups(groups)
     }
 
-    /// A small member would refuse some loads before they could fill the proxy.
+    /// A small member would refuse some loads before they could fill the proxy. Leases fill a large one slowly.
     fn member_limit(&self, limit_bytes: u64) -> u64 {
         match self {
             Load::ProxyGets
@@ -100,6 +104,7 @@ impl Load {
             | Load::ProxyTokens
             | Load::ProxyPause
             | Load::ProxyReplacements => 8 * limit_bytes,
+            Load::ImplicitLeases => limit_bytes / 2,
             _ => limit_bytes,
         }
     }
@@ -125,6 +130,9 @@ impl Load {
             Load::QueuedReads => "more lists than the member can answer, beside a writer",
             Load::OperatorCalls => "unread lists of watchers and roles, and unread diagnoses",
             Load::UnreadMetrics => "unread pages of metrics",
+            Load::LockWaits => "waits for a lock whose key has a large value",
+            Load::QueuedLogins => "queued logins of a user with many roles",
+            Load::ImplicitLeases => "leases that an election grants",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -159,6 +167,9 @@ impl Load {
                 Load::QueuedReads => queued_reads::pin_while_queued(target, args.memory_mib).await,
                 Load::OperatorCalls => operators::leave_unread(target, args.memory_mib).await,
                 Load::UnreadMetrics => operators::leave_metrics_unread(target).await,
+                Load::LockWaits => waiters::wait_for_lock(target, args.memory_mib).await,
+                Load::QueuedLogins => waiters::wait_for_login(target, args.memory_mib).await,
+                Load::ImplicitLeases => waiters::leak_implicit_leases(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -206,6 +217,9 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::QueuedReads,
         Load::OperatorCalls,
         Load::UnreadMetrics,
+        Load::LockWaits,
+        Load::QueuedLogins,
+        Load::ImplicitLeases,
     ]);
 
     let mut failures = 0;

@@ -1,5 +1,7 @@
 //! The initial, periodic and compaction hash checks each detect a member whose data has diverged.
 
+use std::net::SocketAddr;
+
 use trilith_proto::etcdserverpb as pb;
 
 use crate::support::block_on;
@@ -20,10 +22,10 @@ async fn wait_for_corrupt_alarm(cluster: &Cluster, member_id: u64) {
     }
 }
 
-async fn compact(cluster: &Cluster, revision: i64) {
+async fn compact(member: SocketAddr, revision: i64) {
     let request = pb::CompactionRequest { revision, physical: true };
     let response: Result<pb::CompactionResponse, String> =
-        call(cluster.client(0), "/etcdserverpb.KV/Compact", &request).await;
+        call(member, "/etcdserverpb.KV/Compact", &request).await;
     response.unwrap();
 }
 
@@ -34,7 +36,7 @@ async fn run_workload(cluster: &Cluster) -> i64 {
         let key = format!("k{}", n % 7);
         revision = put(cluster.client(n % 3), &key, &format!("v{n}")).await.unwrap();
         if n % 20 == 10 {
-            compact(cluster, revision).await;
+            compact(cluster.client(0), revision).await;
         }
     }
     revision
@@ -125,12 +127,12 @@ fn the_compaction_hash_check_finds_a_diverged_member() {
     });
     cluster.stop(altered);
     alter_value(&cluster.launches[altered].data_dir(), "k3");
+
+    // The healthy follower must have its hash first. With one hash against another, the alarm names no member.
+    let healthy = cluster.client((leader + 2) % 3);
+    block_on(async { compact(healthy, put(healthy, "one", "more").await.unwrap()).await });
     cluster.restart(altered, &COMPACTIONS);
-    block_on(async {
-        let revision = put(cluster.client(0), "one", "more").await.unwrap();
-        compact(&cluster, revision).await;
-        wait_for_corrupt_alarm(&cluster, id).await;
-    });
+    block_on(wait_for_corrupt_alarm(&cluster, id));
     let lines = cluster.members[leader].as_ref().unwrap().wait_for("Detected compaction hash mismatch");
     assert!(lines.last().unwrap().contains(&format!("\"corrupt-member-id\":\"{id:x}\"")), "{lines:#?}");
 }

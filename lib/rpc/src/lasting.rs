@@ -72,6 +72,11 @@ impl LastingHolder {
         self.has_share(self.0.entry.held.load(Relaxed) + self.0.entry.lease_bytes(), bytes)
     }
 
+    /// Like [`LastingHolder::admits`], but counts only `held_bytes` of what the client keeps.
+    pub fn admits_beside(&self, held_bytes: usize, bytes: usize) -> bool {
+        self.has_share(held_bytes, bytes)
+    }
+
     fn has_share(&self, held: usize, bytes: usize) -> bool {
         let Client { pool, entry, was_refused } = &*self.0;
         if pool.used().saturating_add(bytes) <= pool.limit() / 8 * 7 && !is_critical(pool) {

@@ -270,9 +270,14 @@ impl Account {
             self.tables.call_state.renews_leases.store(true, Ordering::Relaxed);
         }
 
-        // A client that leaks watchers must not lose its leases too.
-        let is_exempt = is_urgent && !self.has_urgent_call();
-        (is_exempt || self.lasting.admits(bytes)).then(|| Admission {
+        // A client that leaks watchers must not lose its leases too. A proxy has many streams for those of its clients,
+        // so each is judged only beside the others.
+        let is_admitted = match Rc::strong_count(&self.urgent_calls) - 1 {
+            _ if !is_urgent => self.lasting.admits(bytes),
+            0 => true,
+            others => self.lasting.admits_beside(others * bytes, bytes),
+        };
+        is_admitted.then(|| Admission {
             _memory: self.lasting.charge(bytes),
             _slots: self.tables.add_stream(),
             _further_call: None,
@@ -311,5 +316,21 @@ impl Account {
     pub(super) async fn in_turn<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
         poll_fn(|cx| Scope::new(self.id).enter(|| work.as_mut().poll(cx))).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_with_too_many_watchers_still_gets_streams_for_renewals() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let _watchers = account.lasting.charge(pools.connections.limit() / 8 * 7);
+        assert!(account.admit_lasting(8 << 10, false).is_none());
+
+        let renewals = Vec::from_iter((0..100).map_while(|_| account.admit_lasting(5 << 10, true)));
+        assert_eq!(renewals.len(), 100);
     }
 }

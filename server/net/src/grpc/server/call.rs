@@ -135,8 +135,7 @@ impl Requests {
     pub async fn single(&mut self) -> Result<Bytes, Status> {
         let missing = || Status::new(Code::Internal, "no request message before the end of the stream");
         let request = self.receive().await?.ok_or_else(missing)?;
-        self.receiver.keep_request()?;
-        Ok(request)
+        self.receiver.keep_request(request)
     }
 
     fn log_outcome(&mut self, status: &Status) {
@@ -318,6 +317,8 @@ impl Call {
         connection: &Rc<Connection>,
     ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
         let Connection { account, receive_limit, .. } = &**connection;
+        account.tables.stream_accepted();
+
         let (mut head, body) = request.into_parts();
         let (timeout, is_gzip) = match wire::check_request(&head) {
             Ok(checked) => checked,

@@ -19,6 +19,7 @@ use super::diversion::asks_first;
 use super::frame_filter::FrameFilter;
 use super::handlers::Handlers;
 use super::pings::PingPolicy;
+use super::resets;
 use super::throttle::{Throttled, Turn};
 use super::uploads::{NARROW_WINDOW_BYTES, Uploads};
 use super::{Call, Options, PlainAccount, PlainRequest, Routes, Stop};
@@ -294,6 +295,8 @@ fn builder(options: &Options, windows: &Windows) -> Builder {
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX)
+        .max_concurrent_reset_streams(resets::REMEMBERED_MAX)
+        .reset_stream_duration(resets::REMEMBERED_TIME)
         .max_pending_accept_reset_streams(RESETS_BEFORE_ACCEPT_MAX);
     // `u32::MAX` means no limit, which is not announced.
     if options.max_concurrent_streams != u32::MAX {

@@ -10,6 +10,8 @@
 //!
 //! Input is read into h2's buffer and scanned in place. It is copied only when it must be changed, when a read ends
 //! inside a frame header or a HEADERS frame, or when h2 has enough frames for now.
+//!
+//! The output is scanned too, for the ends of streams (`written_frames.rs`).
 
 use std::io;
 use std::ops::Range;
@@ -23,6 +25,7 @@ use super::authority::{self, REPLACEMENT};
 use super::pings::{GoAway, PingPolicy};
 use super::tables::Tables;
 use super::throttle::{CALL_COST_BYTES, Turn};
+use super::written_frames::{OutputScanner, RST_STREAM};
 
 /// Length of the client connection preface.
 const PREFACE_BYTES: usize = 24;
@@ -120,6 +123,9 @@ impl Scanner {
             if kind == HEADERS {
                 self.turn.update(|bytes| bytes + CALL_COST_BYTES);
             }
+            if kind == RST_STREAM {
+                self.tables.streams_ended(1);
+            }
             self.pings += u32::from(kind == PING && flags & ACK == 0);
             self.skip_bytes = frame_bytes;
         }
@@ -174,13 +180,22 @@ pub(super) struct FrameFilter<S> {
     policy: PingPolicy,
     /// Set once the client violates the policy. From then on h2's writes are discarded.
     go_away: Option<GoAway>,
+    output: OutputScanner,
 }
 
 impl<S: AsyncRead + Unpin> FrameFilter<S> {
     pub(super) fn new(socket: S, policy: PingPolicy, turn: Turn, tables: Rc<Tables>) -> FrameFilter<S> {
         let scanner =
             Scanner { skip_bytes: PREFACE_BYTES, pings: 0, turn, tables, is_held: false, rest_header: None };
-        FrameFilter { socket, scanner, buffered: Vec::new(), ready_bytes: 0, policy, go_away: None }
+        FrameFilter {
+            socket,
+            scanner,
+            buffered: Vec::new(),
+            ready_bytes: 0,
+            policy,
+            go_away: None,
+            output: OutputScanner::default(),
+        }
     }
 
     /// Advances `ready_bytes` as far as possible, and makes the edits on its way.
@@ -303,7 +318,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
         if !is_only_pings(parts) {
             self.policy.on_data_sent();
         }
-        Pin::new(&mut self.socket).poll_write_vectored(context, parts)
+
+        let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(context, parts))?;
+        let frames = self.output.after_write(parts, written);
+        self.scanner.tables.streams_ended(frames.ends);
+        self.scanner.tables.streams_reset(frames.resets);
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {

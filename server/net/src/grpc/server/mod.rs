@@ -37,6 +37,7 @@ mod pings;
 mod plain_request;
 mod queued_parts;
 mod receiver;
+mod resets;
 mod sender;
 mod share;
 mod stop;
@@ -48,6 +49,7 @@ mod txn_size;
 mod unary;
 mod uploads;
 mod wire;
+mod written_frames;
 
 #[cfg(test)]
 mod tests;

@@ -274,9 +274,9 @@ impl RequestReceiver {
 
     /// Marks the last message as the call's only request. If the call may wait for any time, as for a lock, the
     /// request becomes lasting memory. Fails if that has no room.
-    pub(super) fn keep_request(&mut self) -> Result<(), Status> {
+    pub(super) fn keep_request(&mut self, request: Bytes) -> Result<Bytes, Status> {
         if !self.admission.is_lasting {
-            return Ok(());
+            return Ok(request);
         }
 
         let bytes = self.memory.bytes();
@@ -284,7 +284,8 @@ impl RequestReceiver {
             return Err(status::TOO_MANY_REQUESTS);
         }
         self.memory = self.account.lasting.charge(bytes);
-        Ok(())
+        // A slice would keep the connection's read buffer.
+        Ok(Bytes::copy_from_slice(&request))
     }
 
     /// Discards all input, and returns what is left of the call's memory.

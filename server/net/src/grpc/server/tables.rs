@@ -9,10 +9,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use tokio::time::Instant;
 use trilith_rpc::lasting::{self, LastingHolder};
 use trilith_rpc::pool::{Pool, Reservation};
 
 use super::handlers::CALLS_PER_TURN_MAX;
+use super::resets::RecentResets;
 use crate::input_turns::CallState;
 
 /// A stream, and its entry in the index by id.
@@ -57,6 +59,10 @@ pub(super) struct Tables {
     parts: Arc<()>,
     parts_peak: Cell<usize>,
     header_bytes_peak: Cell<usize>,
+    /// The accepted streams whose last frame is not written yet.
+    unended_streams: Cell<usize>,
+    recent_resets: RefCell<RecentResets>,
+    reset_streams_peak: Cell<usize>,
     pool: Arc<Pool>,
     memory: RefCell<Reservation>,
     /// The tables have grown although no memory is left, so the connection must close. Thousands of idle clients can
@@ -84,6 +90,9 @@ impl Tables {
             parts: Arc::default(),
             parts_peak: Cell::new(0),
             header_bytes_peak: Cell::new(INITIAL_HEADER_BYTES),
+            unended_streams: Cell::new(0),
+            recent_resets: RefCell::default(),
+            reset_streams_peak: Cell::new(0),
             pool: Arc::clone(holder.pool()),
             memory: RefCell::new(holder.charge_overhead(0)),
             has_overgrown: Cell::new(false),
@@ -95,6 +104,40 @@ impl Tables {
         if bytes > self.header_bytes_peak.get() {
             self.header_bytes_peak.set(bytes);
             self.charge_burst();
+        }
+    }
+
+    /// Counts a new stream, whatever becomes of its call.
+    ///
+    /// A stream that has neither ended nor a call has a response that waits in h2. That includes errors and refusals,
+    /// which nothing else tracks.
+    pub(super) fn stream_accepted(&self) {
+        let earlier = self.unended_streams.replace(self.unended_streams.get() + 1);
+        let unsent = earlier.saturating_sub(self.streams.now.get());
+        if unsent == 0 {
+            return;
+        }
+
+        self.streams.peak.update(|peak| peak.max(earlier));
+        self.responses.peak.update(|peak| peak.max(self.responses.now.get() + unsent));
+        self.charge_peaks();
+    }
+
+    /// Records that responses are written, or that the client has reset streams. Both can happen to one stream.
+    pub(super) fn streams_ended(&self, count: usize) {
+        self.unended_streams.update(|streams| streams.saturating_sub(count));
+    }
+
+    /// Records that the server has reset streams.
+    pub(super) fn streams_reset(&self, count: usize) {
+        if count == 0 {
+            return;
+        }
+
+        let remembered = self.recent_resets.borrow_mut().add(count, Instant::now());
+        if remembered > self.reset_streams_peak.get() {
+            self.reset_streams_peak.set(remembered);
+            self.charge_peaks();
         }
     }
 
@@ -184,7 +227,9 @@ impl Tables {
     }
 
     fn charge_peaks(&self) {
-        let bytes = self.burst_bytes() + self.parts_peak.get() * PART_BYTES;
+        let bytes = self.burst_bytes()
+            + self.parts_peak.get() * PART_BYTES
+            + self.reset_streams_peak.get() * STREAM_BYTES;
         self.memory.borrow_mut().resize(bytes.saturating_sub(INITIAL_BYTES));
     }
 
@@ -222,6 +267,26 @@ mod tests {
 
         drop(tables.add_responses(1000));
         assert_eq!(pool.used(), streams_bytes + 1000 * RESPONSE_BYTES);
+    }
+
+    #[test]
+    fn refusals_are_charged_while_they_are_unsent_or_remembered() {
+        let pool = Pool::new(1 << 30);
+        let tables = Tables::new(&LastingHolder::new(&pool, None));
+        for _ in 0..1000 {
+            tables.stream_accepted();
+            tables.streams_ended(1);
+        }
+        assert_eq!(pool.used(), 0);
+
+        for _ in 0..=1000 {
+            tables.stream_accepted();
+        }
+        let unsent_bytes = 1000 * (STREAM_BYTES + RESPONSE_BYTES) - INITIAL_BYTES;
+        assert_eq!(pool.used(), unsent_bytes);
+
+        tables.streams_reset(500);
+        assert_eq!(pool.used(), unsent_bytes + 500 * STREAM_BYTES);
     }
 
     #[test]

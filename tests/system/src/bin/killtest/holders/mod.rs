@@ -12,6 +12,7 @@ mod observers;
 mod old_roots;
 mod operators;
 mod queued_reads;
+mod refused;
 mod relayed;
 mod snapshots;
 mod target;
@@ -85,6 +86,7 @@ enum Load {
     LockWaits,
     QueuedLogins,
     ImplicitLeases,
+    RefusedStreams,
 }
 
 impl Load {
@@ -133,6 +135,7 @@ impl Load {
             Load::LockWaits => "waits for a lock whose key has a large value",
             Load::QueuedLogins => "queued logins of a user with many roles",
             Load::ImplicitLeases => "leases that an election grants",
+            Load::RefusedStreams => "refused streams of clients that then stay idle",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -170,6 +173,7 @@ impl Load {
                 Load::LockWaits => waiters::wait_for_lock(target, args.memory_mib).await,
                 Load::QueuedLogins => waiters::wait_for_login(target, args.memory_mib).await,
                 Load::ImplicitLeases => waiters::leak_implicit_leases(target, args.memory_mib).await,
+                Load::RefusedStreams => refused::open_streams(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -220,6 +224,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::LockWaits,
         Load::QueuedLogins,
         Load::ImplicitLeases,
+        Load::RefusedStreams,
     ]);
 
     let mut failures = 0;

@@ -1,10 +1,12 @@
 //! The watchers of one topic on one client stream, and the delivery of batches to them.
 //!
 //! A watcher lags if the feed has passed its next revision. The group has a catch-up exactly while a watcher lags.
+//! A second one serves new watchers that the first has yet to reach, so that a long replay does not hold them up.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
 use std::future::poll_fn;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +30,10 @@ use crate::grpc::windows::STALLED_CALL_BYTES;
 
 /// After this many batches, a group yields to the requests and the other groups of its stream.
 const BATCHES_PER_RUN_MAX: usize = 64;
+/// The catch-up that begins with the oldest missing revision.
+const OLDEST: usize = 0;
+/// The catch-up for watchers that are ahead of the other one.
+const NEWER: usize = 1;
 
 /// Makes the client's stream run a group.
 pub(super) struct Schedule {
@@ -81,6 +87,13 @@ impl Watcher {
     }
 }
 
+/// A reader of the history.
+struct CatchUp {
+    reader: Reader<Topic>,
+    /// The first revision that it has still to deliver.
+    position: i64,
+}
+
 /// The topics of a stream's groups. They can be read while the stream is busy with a group.
 pub(super) type Topics = Rc<RefCell<HashSet<Arc<Topic>>>>;
 
@@ -92,8 +105,8 @@ pub(super) struct Group {
     watchers: BTreeMap<i64, Watcher>,
     /// The first revision that the feed can still deliver.
     feed_next: i64,
-    /// The catch-up, and the first revision that it has still to deliver.
-    catch_up: Option<(Reader<Topic>, i64)>,
+    /// Indexed by [`OLDEST`] and [`NEWER`].
+    catch_ups: [Option<CatchUp>; 2],
     /// The quiet revisions that follow the last batch that the group has taken from the feed.
     quiet: Option<Arc<QuietRevisions>>,
     /// The charge for the group, and for a feed that it has started.
@@ -120,7 +133,7 @@ impl Group {
             subscription,
             watchers: BTreeMap::new(),
             feed_next,
-            catch_up: None,
+            catch_ups: [None, None],
             quiet: None,
             _memory: memory,
         }
@@ -175,7 +188,9 @@ impl Group {
         let waker = Waker::from(self.schedule.clone());
 
         // History comes first, so that a watcher can rejoin before the feed moves on.
-        self.deliver_history(&waker, output).await?;
+        for slot in [NEWER, OLDEST] {
+            self.deliver_history(slot, &waker, output).await?;
+        }
 
         for delivered in 0.. {
             let Poll::Ready(Ok(batch)) = self.subscription.reader.peek(&waker) else { break };
@@ -197,16 +212,38 @@ impl Group {
             self.subscription.reader.advance();
         }
 
-        // Keep the catch-up unless it is already past the oldest missing revision.
-        match self.oldest_missing() {
-            None => self.catch_up = None,
-            Some(next) if self.catch_up.as_ref().is_some_and(|(_, position)| *position <= next) => {}
-            Some(next) => {
-                self.catch_up = Some((catch_up(self.context.clone(), &self.schedule.topic, next), next));
-                waker.wake();
-            }
-        }
+        self.arrange_catch_ups(&waker);
         self.subscription.reader.feed().end().map_or(Ok(()), |end| Err(end.status()))
+    }
+
+    /// Starts the catch-ups that lagging watchers need, and drops the others.
+    fn arrange_catch_ups(&mut self, waker: &Waker) {
+        let Some(oldest) = self.oldest_missing() else {
+            self.catch_ups = [None, None];
+            return;
+        };
+        let start = |position| {
+            waker.wake_by_ref();
+            CatchUp { reader: catch_up(self.context.clone(), &self.schedule.topic, position), position }
+        };
+
+        let [first, second] = &mut self.catch_ups;
+        if first.as_ref().is_some_and(|first| first.position > oldest) {
+            // Its watchers go on beside the replay of an older one.
+            *second = first.take();
+        } else if first.is_none() {
+            *first = second.take_if(|second| second.position <= oldest);
+        }
+        let reached = first.get_or_insert_with(|| start(oldest)).position;
+
+        let lagging = self.watchers.values().filter(|watcher| watcher.lags(self.feed_next));
+        second.take_if(|second| {
+            second.position <= reached || lagging.clone().all(|watcher| watcher.next < second.position)
+        });
+        if second.is_none() {
+            let new = lagging.filter(|watcher| watcher.unconfirmed && watcher.next > oldest);
+            *second = new.map(|watcher| watcher.next).max().map(start);
+        }
     }
 
     /// Moves the watchers past revisions that have had no event, on their way to the feed's next batch.
@@ -230,8 +267,13 @@ impl Group {
             .min()
     }
 
-    async fn deliver_history(&mut self, waker: &Waker, output: &mut Output<'_>) -> Result<(), Status> {
-        let Some((reader, position)) = &mut self.catch_up else { return Ok(()) };
+    async fn deliver_history(
+        &mut self,
+        slot: usize,
+        waker: &Waker,
+        output: &mut Output<'_>,
+    ) -> Result<(), Status> {
+        let Some(CatchUp { reader, position }) = &mut self.catch_ups[slot] else { return Ok(()) };
         match reader.peek(waker) {
             Poll::Pending => Ok(()),
             Poll::Ready(Ok(batch)) => {
@@ -241,18 +283,24 @@ impl Group {
                     reader.advance();
                     // Lets the catch-up read the next batch while this one is sent.
                     let _ = reader.peek(waker);
-                    self.catch_up.take_if(|_| batch.is_dropped);
+                    self.catch_ups[slot].take_if(|_| batch.is_dropped);
                     waker.wake_by_ref();
                 }
                 self.deliver(&batch, true, output).await
             }
             Poll::Ready(Err(End::Compacted(header, revision))) => {
-                self.catch_up = None;
-                self.cancel_compacted(header, revision, output).await
+                let lost = *position..revision;
+                self.catch_ups[slot] = None;
+                self.cancel_compacted(header, lost, output).await
             }
             Poll::Ready(Err(End::Refused(refusal))) if refusal.lacks_memory() && self.has_unconfirmed() => {
-                self.catch_up = None;
+                self.catch_ups[slot] = None;
                 self.refuse_unconfirmed(refusal.header, output).await
+            }
+            // The other catch-up will reach its watchers.
+            Poll::Ready(Err(End::Refused(refusal))) if refusal.lacks_memory() && slot == NEWER => {
+                self.catch_ups[slot] = None;
+                Ok(())
             }
             Poll::Ready(Err(end)) => Err(end.status()),
         }
@@ -281,16 +329,17 @@ impl Group {
         Ok(())
     }
 
+    /// Cancels the lagging watchers that need one of these revisions, which end at the compaction.
     async fn cancel_compacted(
         &mut self,
         header: ResponseHeader,
-        compact_revision: i64,
+        revisions: Range<i64>,
         output: &mut Output<'_>,
     ) -> Result<(), Status> {
-        let is_lost = |watcher: &Watcher| watcher.lags(self.feed_next) && watcher.next < compact_revision;
+        let is_lost = |watcher: &Watcher| watcher.lags(self.feed_next) && revisions.contains(&watcher.next);
         let lost: Vec<i64> =
             self.watchers.iter().filter(|(_, watcher)| is_lost(watcher)).map(|(id, _)| *id).collect();
-        self.cancel(lost, header, compact_revision, output).await
+        self.cancel(lost, header, revisions.end, output).await
     }
 
     async fn cancel(

@@ -270,7 +270,7 @@ impl Account {
             self.tables.call_state.renews_leases.store(true, Ordering::Relaxed);
         }
 
-        // A client that leaks watchers must not lose its leases too. A proxy has many streams for those of its clients,
+        // A client that leaks watchers must not lose its leases too. A proxy has many streams for its clients' leases,
         // so each is judged only beside the others.
         let is_admitted = match Rc::strong_count(&self.urgent_calls) - 1 {
             _ if !is_urgent => self.lasting.admits(bytes),

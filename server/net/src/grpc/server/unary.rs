@@ -119,8 +119,8 @@ impl Execution {
     /// Fails if a response must be dropped, because it has not waited for memory and there is none.
     ///
     /// A write cannot wait, since the size of its response is not known before it is applied. A read has waited for
-    /// room for a small response. But its response may be large after all, as a list of users can be, or the room may
-    /// have gone while its handler waited for something else.
+    /// room for a small response. But its response may be large after all, as a list of users can be, or its
+    /// connection may have used up its share while the handler waited for something else.
     pub(super) fn check(&self, account: &Account, response: &Response) -> Result<(), Status> {
         let bytes = response.0.len();
         if bytes <= KEPT_RESPONSE_BYTES_MAX || self.memory.is_some() {
@@ -136,7 +136,7 @@ impl Execution {
             Ok(())
         } else if self.scope.has_written {
             Err(RESPONSE_DROPPED)
-        } else if is_large_and_not_alone || !account.has_room_for_response() {
+        } else if is_large_and_not_alone || account.responses.is_over() {
             Err(status::TOO_MANY_REQUESTS)
         } else {
             Ok(())

@@ -50,7 +50,7 @@ pub async fn slow_requests(handle: &Handle, _: SlowRequestsRequest) -> Result<Re
     }))
 }
 
-/// Returns the watchers, the furthest behind first. While memory is short, the list ends with the call's reservation.
+/// Returns the watchers, the furthest behind first. While memory is short, the list ends after about 1 MiB.
 pub async fn watchers(handle: &Handle, request: WatchersRequest) -> Result<Response, Status> {
     handle.require_root()?;
     let limit = if request.limit == 0 { WATCHERS_DEFAULT } else { WATCHERS_MAX.min(request.limit as usize) };

@@ -25,11 +25,10 @@ use super::authority::{self, REPLACEMENT};
 use super::pings::{GoAway, PingPolicy};
 use super::tables::Tables;
 use super::throttle::{CALL_COST_BYTES, Turn};
-use super::written_frames::{OutputScanner, RST_STREAM};
+use super::written_frames::{DATA, FRAME_HEADER_BYTES, HEADERS, OutputScanner, RST_STREAM};
 
 /// Length of the client connection preface.
 const PREFACE_BYTES: usize = 24;
-const FRAME_HEADER_BYTES: usize = 9;
 const FLAGS_OFFSET: usize = 4;
 /// HTTP/2's default limit. The server announces no other.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
@@ -37,10 +36,7 @@ const READ_BYTES: usize = 4 << 10;
 /// h2's read buffer begins with 8 KiB, and does not grow for a frame of half that size.
 const SHORT_PAYLOAD_BYTES_MAX: usize = (4 << 10) - FRAME_HEADER_BYTES;
 
-/// The type of a DATA frame.
-const DATA: u8 = 0;
-/// The type of a HEADERS frame, and its flags.
-const HEADERS: u8 = 1;
+/// The flags of a HEADERS frame.
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;

@@ -109,8 +109,8 @@ impl Tables {
 
     /// Counts a new stream, whatever becomes of its call.
     ///
-    /// A stream that has neither ended nor a call has a response that waits in h2. That includes errors and refusals,
-    /// which nothing else tracks.
+    /// If a stream is still open after its call has finished, its response waits in h2. That includes errors and
+    /// refusals, which nothing else tracks.
     pub(super) fn stream_accepted(&self) {
         let earlier = self.unended_streams.replace(self.unended_streams.get() + 1);
         let unsent = earlier.saturating_sub(self.streams.now.get());

@@ -2,10 +2,14 @@
 
 use std::io::IoSlice;
 
-const FRAME_HEADER_BYTES: usize = 9;
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
+
+// The types of frames.
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
 pub(super) const RST_STREAM: u8 = 3;
+
+/// A flag of DATA and HEADERS.
 const END_STREAM: u8 = 0x1;
 
 /// The frames whose headers a write has completed.

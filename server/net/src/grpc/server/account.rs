@@ -228,10 +228,13 @@ impl Account {
     /// The limit that applies to a new call beside the connection's share. The smallest shares of thousands of
     /// connections exceed the budget, and a pause cannot help: clients send the headers of several calls first.
     fn further_calls(&self) -> Option<&Arc<Pool>> {
-        let is_counted = self.tables.call_state.has_calls.load(Ordering::Relaxed)
-            && !self.is_local.get()
-            && lasting::is_scarce(self.lasting.pool());
+        let is_counted =
+            self.tables.call_state.has_calls.load(Ordering::Relaxed) && self.is_one_of_thousands();
         is_counted.then(|| self.calls.budget().further_calls())
+    }
+
+    fn is_one_of_thousands(&self) -> bool {
+        !self.is_local.get() && lasting::is_scarce(self.lasting.pool())
     }
 
     /// Charges a new call. None if it must be refused.
@@ -246,7 +249,11 @@ impl Account {
         }
 
         let _further_call = further_calls.map(|calls| calls.charge(1));
-        let _memory = self.calls.charge(CALL_BYTES + header_bytes);
+        let _memory = match further_calls.is_none() && self.is_one_of_thousands() {
+            // Every connection may have one call. Together those could fill the budget, and all wait for room in it.
+            true => self.lasting.pool().charge(CALL_BYTES + header_bytes),
+            false => self.calls.charge(CALL_BYTES + header_bytes),
+        };
         let is_exempt =
             is_urgent && self.calls.is_over() && Rc::strong_count(&self.exempt_calls) <= URGENT_CALLS_MAX;
         let _exemption = is_exempt.then(|| Rc::clone(&self.exempt_calls));
@@ -322,6 +329,17 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_call_of_each_of_thousands_of_connections_leaves_the_budget_to_their_uploads() {
+        let pools = Pools::new(256 << 20);
+        pools.fit(256 << 20, 64 << 20);
+        let _connections = pools.connections.charge(128 << 20);
+
+        let accounts = Vec::from_iter((0..5120).map(|_| Account::new(&pools, None)));
+        let _calls = Vec::from_iter(accounts.iter().map(|account| account.admit(0, false).unwrap()));
+        assert_eq!([pools.connections.used() >> 20, pools.budget().used()], [148, 0]);
+    }
 
     #[test]
     fn a_connection_with_too_many_watchers_still_gets_streams_for_renewals() {

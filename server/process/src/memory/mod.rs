@@ -2,8 +2,9 @@
 //!
 //! The store's budget and the budget for clients are elastic: they work at any size. Everything else is not, such as
 //! connections, leases, socket buffers, roots that slow readers pin, and the allocator's waste. That part is measured,
-//! and the elastic parts are sized so that both can fill up in what is left.
+//! and the elastic parts are sized so that both can fill up before `guard` refuses calls.
 
+mod guard;
 mod system;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,8 +13,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use trilith_rpc::lasting;
-use trilith_rpc::pool::{Pools, Reservation};
+use trilith_rpc::pool::{Pool, Pools, Reservation};
 
+use guard::{Guard, Measurement, Verdict, refusal_line};
 pub(crate) use system::size_field;
 pub use system::{limit, resident};
 
@@ -34,8 +36,6 @@ const STEPS_MIN: usize = 8;
 const UNCHARGED_DIVISOR: usize = 16;
 /// The limit divided by this is what a burst can add between two measurements.
 const EDGE_DIVISOR: usize = 32;
-/// After this many critical measurements in a row, the cause is no burst that ends by itself.
-const CRITICAL_MEASUREMENTS_MAX: usize = 10;
 /// Younger readers share their roots with the writer, or soon end by themselves.
 const SLOW_READER_AGE_MIN: Duration = Duration::from_secs(2);
 /// The same, when memory is nearly exhausted. A fast writer can fill a small limit within two seconds.
@@ -86,17 +86,19 @@ pub fn follow(limit: u64) {
     }
 
     let budget = |memory| STORE.get().map_or(0, |(_, budget)| budget(memory));
-    // What the store holds beyond its budget is pinned by readers.
-    let store = STORE.get().map_or(0, |(used, _)| used().min(budget(before)));
+    let store = STORE.get().map_or(0, |(used, _)| used());
     let used = to_usize(system::unreclaimable().unwrap_or(0));
     if readers_pin_too_much(limit, used, pinned_bytes()) {
         evict_slow_readers(reader_age_min(limit, used));
     }
 
-    // Likewise, each open stream may overdraw the budget a little, and only its end returns that.
+    // What the store holds beyond its budget is pinned by readers. Likewise, each open stream may overdraw the budget
+    // a little, and only its end returns that.
     let calls = POOLS.elastic_used().min(Pools::elastic_limit(before));
-    let inelastic = used.saturating_sub(store + calls);
-    let memory = fitting(limit, inelastic, |memory| budget(memory) + Pools::elastic_limit(memory));
+    let inelastic = used.saturating_sub(store.min(budget(before)) + calls);
+    let has_many_clients = lasting_bytes() > POOLS.connections.limit() / 8 * 3;
+    let room = refusal_line(limit, has_many_clients).saturating_sub(inelastic);
+    let memory = fitting(limit, room, |memory| budget(memory) + Pools::elastic_limit(memory));
     if memory <= limit / 2 && before > previous / 2 {
         log::warn!(
             "limit-bytes" = limit, "used-bytes" = used;
@@ -112,17 +114,21 @@ pub fn follow(limit: u64) {
     let uncharged = inelastic.saturating_sub(lasting_bytes());
     correction().resize(correction_bytes(limit, &POOLS, uncharged, used));
 
-    let has_many_clients = lasting_bytes() > POOLS.connections.limit() / 8 * 3;
-    let is_critical = is_critical(limit, used, lasting_bytes() + POOLS.elastic_used(), has_many_clients);
-    for pool in [&POOLS.connections, POOLS.budget()] {
-        lasting::set_critical(pool, is_critical);
-    }
+    let lease_bytes = POOLS.connections.limit().saturating_sub(POOLS.bytes_beside_leases());
+    let connections = lasting_bytes().saturating_sub(lease_bytes);
+    let charged = lasting_bytes() + POOLS.elastic_used();
+    stay_alive(Measurement { limit, used, store, charged, connections, has_many_clients });
+}
 
-    static CRITICAL_MEASUREMENTS: AtomicUsize = AtomicUsize::new(0);
-    let measurements = if is_critical { CRITICAL_MEASUREMENTS.load(Ordering::Relaxed) + 1 } else { 0 };
-    CRITICAL_MEASUREMENTS.store(measurements, Ordering::Relaxed);
-    if measurements > CRITICAL_MEASUREMENTS_MAX {
-        force_relief(limit, &POOLS, &mut correction());
+fn stay_alive(measurement: Measurement) {
+    static GUARD: Mutex<Guard> = Mutex::new(Guard::new());
+    let verdict = GUARD.lock().unwrap_or_else(PoisonError::into_inner).judge(measurement);
+
+    for pool in [&POOLS.connections, POOLS.budget()] {
+        lasting::set_critical(pool, verdict != Verdict::Serve);
+    }
+    if verdict == Verdict::RefuseAndClose {
+        force_relief(measurement.limit, &POOLS.connections, &mut correction());
     }
 }
 
@@ -147,34 +153,16 @@ fn evict_slow_readers(age_min: Duration) {
     }
 }
 
-/// Overdraws the pool of connections just enough that the server closes some. Refusals free nothing if idle
-/// connections hold uncharged memory, so without this the process would refuse calls for good.
-fn force_relief(limit: usize, pools: &Pools, correction: &mut Reservation) {
-    let pool = &pools.connections;
-    let lease_bytes = pool.limit().saturating_sub(pools.bytes_beside_leases());
-    let connection_bytes = pool.used().saturating_sub(correction.bytes() + lease_bytes);
-
-    // A few connections are not the cause. The surplus keeps the pool overdrawn until the server looks at it.
-    let edge = limit / EDGE_DIVISOR;
-    if connection_bytes > edge && pool.headroom() > 0 {
-        correction.resize(correction.bytes() + pool.headroom() + edge / 8);
+/// Overdraws the pool of connections just enough that the server closes some.
+fn force_relief(limit: usize, pool: &Pool, correction: &mut Reservation) {
+    // The surplus keeps the pool overdrawn until the server looks at it.
+    if pool.headroom() > 0 {
+        correction.resize(correction.bytes() + pool.headroom() + limit / EDGE_DIVISOR / 8);
     }
-}
-
-/// Whether calls are refused to keep the process alive. `held` is what all clients are charged for.
-fn is_critical(limit: usize, used: usize, held: usize, has_many_clients: bool) -> bool {
-    if has_many_clients {
-        return is_nearly_exhausted(limit, used);
-    }
-
-    // The memory may have another cause, which refusals do not end. So they begin later, and only while the clients
-    // have something to give back.
-    let edge = limit / EDGE_DIVISOR;
-    held > edge && used + CODE_BYTES + edge > limit
 }
 
 fn is_nearly_exhausted(limit: usize, used: usize) -> bool {
-    used + CODE_BYTES + limit / UNCHARGED_DIVISOR > limit
+    used > refusal_line(limit, true)
 }
 
 /// What the store holds beyond its budget, because slow readers pin changes that have been written since.
@@ -205,9 +193,8 @@ fn correction_bytes(limit: usize, pools: &Pools, uncharged: usize, used: usize) 
     bytes.min(pools.bytes_beside_leases() / 4 * 3)
 }
 
-/// The largest memory for which the `elastic` parts fit under the limit.
-fn fitting(limit: usize, inelastic: usize, elastic: impl Fn(usize) -> usize) -> usize {
-    let room = limit.saturating_sub(inelastic.saturating_add(CODE_BYTES));
+/// The largest memory for which the `elastic` parts fit into `room`.
+fn fitting(limit: usize, room: usize, elastic: impl Fn(usize) -> usize) -> usize {
     let size = |steps| limit - limit / STEPS * (STEPS - steps);
     (STEPS_MIN..=STEPS).rev().map(size).find(|memory| elastic(*memory) <= room).unwrap_or(size(STEPS_MIN))
 }
@@ -230,12 +217,8 @@ mod tests {
     #[test]
     fn the_elastic_parts_get_what_the_others_leave() {
         // All sizes are in MiB.
-        for (inelastic, expected) in [(0, 256), (48, 256), (49, 248), (144, 128), (192, 64), (1000, 64)] {
-            assert_eq!(
-                fitting(256 << 20, inelastic << 20, |memory| memory / 4 * 3) >> 20,
-                expected,
-                "{inelastic}"
-            );
+        for (room, expected) in [(240, 256), (192, 256), (191, 248), (96, 128), (48, 64), (0, 64)] {
+            assert_eq!(fitting(256 << 20, room << 20, |memory| memory / 4 * 3) >> 20, expected, "{room}");
         }
     }
 
@@ -257,12 +240,6 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_hold_little_are_not_refused_for_memory_of_another_cause() {
-        let verdict = |used: usize, held: usize| is_critical(256 << 20, used << 20, held << 20, false);
-        assert_eq!([verdict(232, 9), verdict(233, 9), verdict(250, 8)], [false, true, false]);
-    }
-
-    #[test]
     fn slow_readers_end_only_if_they_pin_much_and_memory_is_short() {
         let verdict = |used: usize, pinned: usize| readers_pin_too_much(256 << 20, used << 20, pinned << 20);
         assert_eq!([verdict(177, 9), verdict(176, 40), verdict(230, 8)], [true, false, false]);
@@ -275,18 +252,13 @@ mod tests {
     }
 
     #[test]
-    fn lasting_refusals_close_connections_unless_those_hold_little() {
-        let pools = Pools::new(256 << 20);
-        let mut leases = pools.connections.charge(0);
-        pools.charge_leases(&mut leases, pools.leases_max() / 6);
+    fn relief_overdraws_the_pool_of_connections() {
+        let pool = Pools::new(256 << 20).connections;
+        let _connections = pool.charge(40 << 20);
+        let mut correction = pool.charge(117 << 20);
 
-        let is_overdrawn = [8, 40].map(|connections_mib| {
-            let _connections = pools.connections.charge(connections_mib << 20);
-            let mut correction = pools.connections.charge(117 << 20);
-            force_relief(256 << 20, &pools, &mut correction);
-            pools.connections.headroom() == 0
-        });
-        assert_eq!(is_overdrawn, [false, true]);
+        force_relief(256 << 20, &pool, &mut correction);
+        assert_eq!((pool.headroom(), correction.bytes() >> 20), (0, 159));
     }
 
     #[test]

@@ -87,7 +87,13 @@ async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> 
     let mut progress_delay = FIRST_PROGRESS_DELAY;
     loop {
         let stall_timeout = if are_all_turns_taken(context) { BUSY_STALL_TIMEOUT } else { STALL_TIMEOUT };
-        timeout(stall_timeout, feed.demand()).await.map_err(|_| End::Interrupted)?;
+        if timeout(stall_timeout, feed.demand()).await.is_err() {
+            if !are_all_turns_taken(context) {
+                send_request(&mut sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
+                let _ = timeout(STALL_TIMEOUT, publish_progress(context, feed, &mut source)).await;
+            }
+            return Err(End::Interrupted);
+        }
         let Ok(received) = timeout(progress_delay, source.next()).await else {
             // Only a progress response shows that the history has no more events.
             send_request(&mut sender, RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
@@ -106,4 +112,15 @@ async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> 
             return Err(End::Interrupted);
         }
     }
+}
+
+/// Publishes the next response if it shows that the history has no more events. Otherwise the position of a stalled
+/// client would stay at its last event, and a compaction would end its watchers although they have missed nothing.
+async fn publish_progress(context: &Context, feed: &Feed<Topic>, source: &mut Source<'_>) -> Result<(), End> {
+    if let Some(Update::Batch(batch)) = source.next().await?.into_update(feed.position())?
+        && batch.events_from >= batch.revisions.end
+    {
+        publish(context, feed, batch);
+    }
+    Ok(())
 }

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
+use trilith_proto::v3electionpb::LeaderRequest;
+use trilith_proto::v3lockpb::LockRequest;
 use trilith_system::Result;
 use trilith_system::client::{Client, Stream, frame, path};
 use trilith_testkit::Rng;
@@ -14,6 +16,8 @@ use super::target::{Dialer, LEAKING_USER, login_request};
 
 /// The requests that a client has in flight, unless it sends a burst.
 const IN_FLIGHT: usize = 100;
+/// Each call reads the keys of all that wait for its lock.
+const WAITS_PER_LOCK: usize = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -31,10 +35,16 @@ pub(super) enum Kind {
     Connections,
     /// Sends all renewals of a lease at once, on one stream.
     RenewalBurst,
+    /// Sends all of its gets at once, for a future revision.
+    FailingBurst,
+    /// Waits for locks, each time with a new lease.
+    LockWaits,
+    /// Observes distinct elections.
+    Observers,
 }
 
 impl Kind {
-    pub(super) const ALL: [Kind; 8] = [
+    pub(super) const ALL: [Kind; 11] = [
         Kind::Burst,
         Kind::Streams,
         Kind::Watchers,
@@ -43,6 +53,9 @@ impl Kind {
         Kind::WriteBurst,
         Kind::Connections,
         Kind::RenewalBurst,
+        Kind::FailingBurst,
+        Kind::LockWaits,
+        Kind::Observers,
     ];
 }
 
@@ -66,13 +79,15 @@ impl Group {
     /// Draws a group that asks for more than fits into 256 MiB.
     pub(super) fn draw(kind: Kind, rng: &mut Rng) -> Group {
         let clients = match kind {
-            Kind::Burst | Kind::WriteBurst | Kind::RenewalBurst => rng.pick(&[300, 800, 2000]),
+            Kind::Burst | Kind::WriteBurst | Kind::RenewalBurst | Kind::FailingBurst => {
+                rng.pick(&[300, 800, 2000])
+            }
             Kind::Connections => 8000,
             _ => rng.pick(&[1, 1, 3, 40, 800, 2000]),
         };
         let total = match kind {
-            Kind::Burst | Kind::WriteBurst | Kind::Watchers => 300_000,
-            Kind::Streams => 22_000,
+            Kind::Burst | Kind::WriteBurst | Kind::FailingBurst | Kind::Watchers => 300_000,
+            Kind::Streams | Kind::LockWaits | Kind::Observers => 22_000,
             Kind::Tokens | Kind::RenewalBurst => 1_000_000,
             Kind::Leases => 700_000,
             Kind::Connections => clients,
@@ -114,6 +129,19 @@ impl Group {
                 return Ok(());
             }
             Kind::RenewalBurst => return renew_at_once(&mut client, self.each).await,
+            Kind::LockWaits => {
+                let request =
+                    |index| frame(&LockRequest { name: key(index / WAITS_PER_LOCK).into(), lease: 0 });
+                return open_waits(&mut client, path::LOCK, (0..self.each).map(request), streams).await;
+            }
+            Kind::Observers => {
+                let request = |index| frame(&LeaderRequest { name: key(index).into() });
+                return open_waits(&mut client, path::OBSERVE, (0..self.each).map(request), streams).await;
+            }
+            Kind::FailingBurst => {
+                let request = RangeRequest { key: "k".into(), revision: i64::MAX, ..Default::default() };
+                (path::RANGE, frame(&request), self.each)
+            }
             Kind::Burst | Kind::Connections => {
                 (path::RANGE, frame(&RangeRequest { key: "k".into(), ..Default::default() }), self.each)
             }
@@ -151,15 +179,31 @@ pub(super) async fn watch(streams: &mut [Stream], keys: &[String]) -> Result<()>
     if are_created { Ok(()) } else { Err("refused".into()) }
 }
 
+/// Starts calls that get no response while they wait. Puts set the pace.
+async fn open_waits(
+    client: &mut Client,
+    method: &str,
+    requests: impl Iterator<Item = Bytes>,
+    streams: &mut Vec<Stream>,
+) -> Result<()> {
+    for (index, request) in requests.enumerate() {
+        let mut wait = client.stream(method).await?;
+        wait.send_bytes(request, true)?;
+        streams.push(wait);
+        if index % IN_FLIGHT == 0 {
+            client.call::<_, ()>(path::PUT, &PutRequest { key: "k".into(), ..Default::default() }).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Grants a lease, and sends all of its renewals before it reads a response.
 async fn renew_at_once(client: &mut Client, count: usize) -> Result<()> {
     let lease: LeaseGrantResponse =
         client.call(path::LEASE_GRANT, &LeaseGrantRequest { ttl: 100_000, id: 0 }).await?;
     let mut stream = client.stream(path::LEASE_KEEP_ALIVE).await?;
     stream.send_bytes(frame(&LeaseKeepAliveRequest { id: lease.id }).repeat(count).into(), true)?;
-
-    while stream.next_bytes().await?.map_err(|refusal| refusal.message)?.is_some() {}
-    Ok(())
+    read_to_end(&mut stream).await
 }
 
 /// Queues all calls before the connection's task writes any. Fails if one is refused.
@@ -171,8 +215,15 @@ async fn call_at_once(client: &mut Client, method: &str, request: &Bytes, count:
         calls.push(call);
     }
 
+    let mut outcome = Ok(());
     for mut call in calls {
-        while call.next_bytes().await?.map_err(|refusal| refusal.message)?.is_some() {}
+        // A dropped call would be canceled, so all are read to their end.
+        outcome = outcome.and(read_to_end(&mut call).await);
     }
+    outcome
+}
+
+async fn read_to_end(stream: &mut Stream) -> Result<()> {
+    while stream.next_bytes().await?.map_err(|refusal| refusal.message)?.is_some() {}
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! bystander must be served. The groups themselves may be refused or disconnected. `groups` has their loads, and
 //! `target` runs the member. The fixed rounds of the other modules come last.
 
+mod audit;
 mod burst;
 mod fan_out;
 mod groups;
@@ -30,20 +31,19 @@ use trilith_system::member::cleared_path;
 use trilith_system::{Result, block_on};
 use trilith_testkit::Rng;
 
+use audit::Audit;
 use groups::{Group, Kind, watch_request};
 use target::Target;
 
 const MIB: u64 = 1 << 20;
-/// The memory that no client is charged for: the store's cache, the tail of the log, and the allocator's free blocks.
-const UNCHARGED_BYTES_MAX: u64 = 40 * MIB;
 const BYSTANDER_WATCHERS: usize = 20;
 const BYSTANDER_TIMEOUT: Duration = Duration::from_secs(20);
 const FIXED_ROUND_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The number of random rounds, each with a new member. Eight rounds have every kind of load.
-    #[arg(long, default_value_t = 16)]
+    /// The number of random rounds, each with a new member. Eleven rounds have every kind of load.
+    #[arg(long, default_value_t = 22)]
     members: usize,
     /// Memory limit of the member, in MiB.
     #[arg(long, default_value_t = 256)]
@@ -263,9 +263,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
 
 async fn play(args: &Args, target: &Target, groups: &[Group]) -> Result<()> {
     let bystander = target.dialer.connect(false).await?;
-    let resident_at_start = target.resident_bytes()?;
+    let mut audit = Audit::begin(target)?;
     let mut holdings = Vec::new();
-    let mut charged_peak = 0;
 
     for group in groups {
         println!("    {group:?}");
@@ -287,19 +286,7 @@ async fn play(args: &Args, target: &Target, groups: &[Group]) -> Result<()> {
         let served =
             timeout(BYSTANDER_TIMEOUT, serve_bystanders).await.unwrap_or_else(|error| Err(error.into()));
         served.map_err(|error| format!("a bystander was not served: {error}"))?;
-
-        let grown = target.resident_bytes()?.saturating_sub(resident_at_start);
-        let charged = target.charged_bytes().await?;
-        println!(
-            "      the resident set has grown by {} MiB; clients are charged {}",
-            grown / MIB,
-            charged / MIB
-        );
-        // The allocator cannot return all that an evicted client has freed.
-        charged_peak = charged_peak.max(charged);
-        if grown > charged_peak / 8 * 9 + UNCHARGED_BYTES_MAX || charged > 2 * grown + 8 * MIB {
-            return Err("the member's account does not agree with its resident set".into());
-        }
+        audit.check().await?;
     }
     Ok(())
 }

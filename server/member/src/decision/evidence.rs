@@ -195,7 +195,7 @@ fn check_reserved(flags: &Flags, peers: &Peers, cluster: &PeerView, added: &Memb
 
     // A learner may have been promoted, so the rule applies to it too. An empty voter may have forgotten the start.
     let witnesses = other_voters(peers, cluster, id).into_iter().map(|(voter, answer)| match answer {
-        Some(answer) if answer.view().is_some_and(|view| view.member(id).is_some()) => Witness::Vouches,
+        Some(answer) if answer.would_know_start_of(id) => Witness::Vouches,
         _ => Witness::Doubtful(format!("{voter:x}")),
     });
     check_quorum(witnesses.collect())

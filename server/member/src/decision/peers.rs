@@ -64,8 +64,17 @@ impl Answer {
     /// Whether the peer knows that the member with this id has taken part in the cluster.
     pub fn knows_start_of(&self, id: u64) -> bool {
         let is_listed = self.view().and_then(|view| view.member(id)).is_some_and(Member::has_started);
-        // After a restart, a peer's list is out of date until it has replayed its log.
-        is_listed || self.greeting().is_some_and(|greeting| greeting.identity.founders.contains_key(&id))
+        let Some(greeting) = self.greeting() else { return is_listed };
+
+        // The peer may have finished its replay between its list and its greeting.
+        let has_started = greeting.started.as_ref().is_some_and(|started| started.get(&id) == Some(&true));
+        is_listed || has_started || greeting.identity.founders.contains_key(&id)
+    }
+
+    /// Whether the peer would know if the member with this id had taken part together with it.
+    pub(super) fn would_know_start_of(&self, id: u64) -> bool {
+        let is_replaying = self.greeting().is_some_and(|greeting| greeting.is_replaying);
+        !is_replaying && self.view().is_some_and(|view| view.member(id).is_some())
     }
 }
 

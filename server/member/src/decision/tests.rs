@@ -308,3 +308,19 @@ fn a_voter_waits_for_its_volume_if_only_a_learner_has_data() {
     peers.cluster.as_mut().unwrap().members[0].is_learner = true;
     assert_eq!(decide(&flags, &EMPTY, &peers).case, Case::UnsafeRefill);
 }
+
+#[test]
+fn a_peer_that_replays_its_log_does_not_show_that_an_added_member_is_new() {
+    let flags = flags(Mode::Join, 2);
+    let mut peers = peers(&flags, &[Reserves, Reserves]);
+    let mut case_after = |change: &dyn Fn(&mut Greeting)| {
+        let Answer::Trilith(_, greeting) = &mut peers.answers[1].1 else { unreachable!() };
+        change(greeting);
+        decide(&flags, &EMPTY, &peers).case
+    };
+    assert_eq!(case_after(&|greeting| greeting.is_replaying = true), Case::NoQuorum);
+    assert_eq!(case_after(&|greeting| greeting.is_replaying = false), Case::Added);
+
+    let started = [(flags.founder.unwrap().member_id, true)];
+    assert_eq!(case_after(&|greeting| greeting.started = Some(started.into())), Case::NoQuorum);
+}

@@ -163,6 +163,9 @@ pub struct Greeting {
     pub(crate) revision: i64,
     /// The term and the index of its last entry. None from release 0.2, and from a damaged member.
     pub(crate) log_end: Option<(u64, u64)>,
+    /// It has restarted, and its member list is older than the one that it had before.
+    #[serde(default)]
+    pub(crate) is_replaying: bool,
 }
 
 impl fmt::Display for Greeting {

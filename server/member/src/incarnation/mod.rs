@@ -86,6 +86,8 @@ pub struct Incarnation {
     /// Held while the file is written, so that the last write has the newest identity.
     saving: Mutex<()>,
     has_founded: bool,
+    /// The last entry that the log had as committed at the start.
+    first_commit: u64,
     /// The strongest reason so far for this member to stop.
     older_data: watch::Sender<Option<OlderData>>,
     log_limit: Mutex<LogLimit>,
@@ -122,6 +124,7 @@ impl Incarnation {
             version: AtomicU64::new(0),
             saving: Mutex::default(),
             has_founded,
+            first_commit: handle.status().commit,
             older_data: watch::Sender::new(None),
             log_limit: Mutex::default(),
         })
@@ -134,8 +137,9 @@ impl Incarnation {
     }
 
     fn greeting_with(&self, identity: Identity) -> Greeting {
-        let root = self.handle.root();
+        // The root must have all that the status calls applied.
         let status = self.handle.status();
+        let root = self.handle.root();
         let members = members::list(root.view()).ok();
         Greeting {
             identity,
@@ -145,6 +149,7 @@ impl Incarnation {
                 .map(|list| list.iter().map(|member| (member.id, member.has_started())).collect()),
             revision: root.view().revision(),
             log_end: Some((self.handle.last_term(), status.last_index)),
+            is_replaying: status.applied < self.first_commit,
         }
     }
 

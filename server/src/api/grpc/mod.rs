@@ -128,17 +128,20 @@ impl Routes for Api {
             return self.dispatch(core, path, call);
         }
 
+        let waiting = core.clone();
+        let is_local_report = reports_local_state(path);
+        let wait = async move {
+            if waiting.is_behind_caller() {
+                // Catch up with the login that issued the token. If that fails, the token is rejected as unknown.
+                let _ = waiting.read_point().await;
+            } else if is_local_report {
+                waiting.catch_up_with_followers().await;
+            }
+        };
+
         let api = self.clone();
         let path = path.to_owned();
-        tokio::task::spawn_local(async move {
-            if core.is_behind_caller() {
-                // Catch up with the login that issued the token. If that fails, the token is rejected as unknown.
-                let _ = core.read_point().await;
-            } else if reports_local_state(&path) {
-                core.catch_up_with_followers().await;
-            }
-            api.dispatch(core, &path, call);
-        });
+        call.defer(wait, move |call| api.dispatch(core, &path, call));
     }
 
     fn begin_thread(&self) {

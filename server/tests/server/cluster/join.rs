@@ -449,7 +449,7 @@ fn the_advice_works_for_a_replaced_member_whose_volume_returns() {
     assert_kept(cluster.client(2));
 }
 
-async fn enable_auth(address: SocketAddr) {
+pub(super) async fn enable_auth(address: SocketAddr) {
     let client = Client::connect(address).await;
     let user =
         pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };

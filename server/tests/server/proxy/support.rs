@@ -57,7 +57,7 @@ impl Deref for ProxyProcess {
 }
 
 /// Fetches a page of a proxy or a member. Blocks the thread.
-pub(super) fn page(address: SocketAddr, path: &str) -> HttpResponse {
+pub(crate) fn page(address: SocketAddr, path: &str) -> HttpResponse {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();

@@ -454,6 +454,22 @@ impl Call {
         let _ = self.respond.send_response(wire::trailers_only(StatusCode::OK, &status), true);
     }
 
+    /// Starts a task that passes the call to `route` after a wait. Its input is charged meanwhile, and a call that is
+    /// canceled ends at once.
+    pub fn defer(mut self, wait: impl Future<Output = ()> + 'static, route: impl FnOnce(Call) + 'static) {
+        tokio::task::spawn_local(async move {
+            let inbox = Rc::clone(&self.requests.receiver.inbox);
+            let mut wait = pin!(wait);
+            let wait = pin!(poll_fn(|cx| gathering(wait.as_mut().poll(cx).map(Ok), &inbox, cx)));
+
+            match run_cancelable(wait, &mut None, |cx| self.respond.poll_reset(cx).map(|_| ())).await {
+                Some(Ok(())) => route(self),
+                Some(Err(status)) => self.refuse(status),
+                None => {}
+            }
+        });
+    }
+
     /// Starts a call with one request and one response.
     pub fn unary<M, F>(self, handler: impl FnOnce(M) -> F + 'static)
     where

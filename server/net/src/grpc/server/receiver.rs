@@ -68,6 +68,9 @@ impl Inbox {
             self.unread.extend(&chunk[..]);
             self.account.input_bytes.update(|bytes| bytes.wrapping_add(chunk.len()));
         }
+        // Requests in gRPC have no trailers, but h2 would keep any that a client sends.
+        let _ = self.body.poll_trailers(cx);
+
         if !self.withhold(self.taken_bytes + self.unread.len()) {
             return Ok(());
         }

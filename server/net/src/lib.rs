@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod cork;
+mod error_text;
 pub mod feed;
 pub mod grpc;
 pub mod http;

@@ -6,6 +6,7 @@ use http::{Response, StatusCode};
 use trilith_rpc::status::{Code, Status};
 
 use super::JSON;
+use crate::error_text::shortened;
 
 /// nginx's nonstandard status for a request that the client abandoned.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -38,7 +39,7 @@ pub(super) fn with_body(status: &Status, body: Bytes) -> Response<Bytes> {
 pub(super) fn json(status: &Status) -> String {
     let mut fields = serde_json::json!({ "code": status.code as u8 });
     if !status.message.is_empty() {
-        fields["message"] = status.message.as_ref().into();
+        fields["message"] = shortened(&status.message).into();
     }
     fields.to_string()
 }

@@ -6,6 +6,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, request};
 use trilith_rpc::status::{Code, Status};
 
+use crate::error_text::shortened;
 use crate::percent;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -131,7 +132,7 @@ pub(super) fn trailers(status: &Status) -> HeaderMap {
 
 fn put_status(headers: &mut HeaderMap, status: &Status) {
     headers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
-    if let Ok(message) = HeaderValue::from_str(&percent::encode(&status.message)) {
+    if let Ok(message) = HeaderValue::from_str(&percent::encode(&shortened(&status.message))) {
         headers.insert(GRPC_MESSAGE, message);
     }
 }

@@ -56,6 +56,25 @@ impl RequestBody {
         }
     }
 
+    /// Takes over input that h2 would buffer, and gives the client no new window for it. Never completes for another
+    /// protocol, or at the end of the body. Cancel safe.
+    pub(super) async fn next_withheld(&mut self) -> Bytes {
+        if let RequestBody::Http2(body, _) = self
+            && let Some(Ok(part)) = body.data().await
+        {
+            return part;
+        }
+        std::future::pending().await
+    }
+
+    /// Gives the client new window for bytes from [`RequestBody::next_withheld`].
+    pub(super) fn release(&mut self, bytes: usize) {
+        if let RequestBody::Http2(body, _) = self {
+            // Fails only on a closed stream, which the next read reports.
+            let _ = body.flow_control().release_capacity(bytes);
+        }
+    }
+
     /// The length of an unread body, if the client has announced it.
     pub(crate) fn announced_len(&self) -> Option<usize> {
         let len = match self {

@@ -1,6 +1,10 @@
 //! Turns the JSON values of a request body into messages.
 
-use bytes::Bytes;
+use std::ops::ControlFlow;
+use std::pin::pin;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use tokio::sync::oneshot;
 use trilith_rpc::status::{Code, Status};
 
 use super::RequestBody;
@@ -9,6 +13,11 @@ use super::memory::Memory;
 use super::upload::Upload;
 use crate::grpc::client::Sender;
 use crate::rope::guarded;
+
+/// The first byte of a gRPC message's frame.
+const UNCOMPRESSED: u8 = 0;
+/// Small messages of a stream pass the pipe together, until they have this size.
+const BATCH_BYTES: usize = 4 << 10;
 
 /// Reads the requests of one call.
 #[derive(Debug)]
@@ -40,20 +49,77 @@ impl Reader {
     /// Sends the JSON values of a body as messages. As in etcd, an invalid value is treated as the end of the body.
     /// Fails only for lack of memory.
     pub(super) async fn send_all(self, mut body: RequestBody, requests: &mut Sender) -> Result<(), Status> {
-        let (mut values, mut upload) = (Values::default(), Upload::new(self.memory.holder()));
-        while upload.buffer.len() <= self.json_bytes_max
-            && let Ok(Some(chunk)) = upload.unless_evicted(body.next()).await?
-        {
-            upload.push(&chunk, &body, None).await?;
-            while let Some(value) = values.next(&mut upload.buffer, false).transpose() {
-                let Ok(message) = value.and_then(|value| self.method.request(&value)) else { return Ok(()) };
-                if upload.unless_evicted(requests.send_bytes(&message)).await?.is_err() {
-                    return Ok(());
+        let mut values = Values::default();
+        let mut upload = Upload::new(self.memory.holder());
+        let mut withheld_bytes = 0;
+        loop {
+            let mut batch = Vec::new();
+            let is_valid = self.encode_complete(&mut values, &mut upload.buffer, &mut batch).is_ok();
+            let has_values = !batch.is_empty();
+
+            // Input that arrives meanwhile must not stay in h2, where nothing would charge it.
+            let mut sending = pin!(self.send_batch(batch, requests));
+            let takes_more = loop {
+                let step = async {
+                    tokio::select! {
+                        biased;
+                        takes_more = &mut sending => ControlFlow::Break(takes_more),
+                        chunk = body.next_withheld() => ControlFlow::Continue(chunk),
+                    }
+                };
+                match upload.unless_evicted(step).await? {
+                    ControlFlow::Break(takes_more) => break takes_more,
+                    ControlFlow::Continue(chunk) => {
+                        withheld_bytes += chunk.len();
+                        upload.push(&chunk, &body, None).await?;
+                    }
                 }
+            };
+            if !is_valid || !takes_more || (!has_values && upload.buffer.len() > self.json_bytes_max) {
+                return Ok(());
             }
-            upload.shrink();
+
+            if !has_values {
+                upload.shrink();
+                body.release(std::mem::take(&mut withheld_bytes));
+                let Ok(Some(chunk)) = upload.unless_evicted(body.next()).await? else { return Ok(()) };
+                upload.push(&chunk, &body, None).await?;
+            }
+        }
+    }
+
+    /// Moves complete values from `json` to `batch`, as framed messages, until that is full. Stops at an invalid one.
+    fn encode_complete(
+        &self,
+        values: &mut Values,
+        json: &mut BytesMut,
+        batch: &mut Vec<u8>,
+    ) -> Result<(), json::Invalid> {
+        while batch.len() < BATCH_BYTES
+            && let Some(value) = values.next(json, false)?
+        {
+            let message = self.method.request(&value)?;
+            batch.put_u8(UNCOMPRESSED);
+            batch.put_u32(message.len() as u32);
+            batch.put_slice(&message);
         }
         Ok(())
+    }
+
+    /// Returns once the batch has left h2, and whether the call takes more. h2 keeps the largest size of its queue of
+    /// frames for as long as the pipe lives, so a call has only one batch there.
+    async fn send_batch(&self, batch: Vec<u8>, requests: &mut Sender) -> bool {
+        if batch.is_empty() {
+            return true;
+        }
+
+        let memory = self.memory.holder().charge(batch.capacity());
+        let (guard, written) = oneshot::channel::<()>();
+        if requests.send_frame(guarded(batch, (memory, guard))).await.is_err() {
+            return false;
+        }
+        let _ = written.await;
+        true
     }
 }
 

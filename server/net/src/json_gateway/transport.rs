@@ -9,10 +9,12 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::{self, ThreadId};
+use std::time::Duration;
 
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use tokio::time::sleep;
 use trilith_rpc::holder::FREE_BYTES;
 use trilith_rpc::status::{self, Code, Status};
 
@@ -25,6 +27,7 @@ use crate::grpc::server::{self, Options, Routes, Stop};
 const PIPE_BYTES: usize = 32 << 10;
 /// The number of pipes per thread. Further calls share them.
 const PIPES_MAX: usize = 64;
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The prefix of headers that become metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
@@ -125,7 +128,12 @@ impl Channel {
             Some(pipe) if pipe.is_usable() => {}
             // The pipe has run out of stream ids. Its open calls keep it alive.
             Some(pipe) => *pipe = self.connect().await?,
-            None => pipes.push(self.connect().await?),
+            None => {
+                pipes.push(self.connect().await?);
+                if pipes.len() == 1 {
+                    tokio::task::spawn_local(close_idle_pipes(Arc::downgrade(&self.pipes)));
+                }
+            }
         }
         self.last_pipe.set(position);
         pipes[position].open(path, metadata)
@@ -134,7 +142,7 @@ impl Channel {
     /// Returns the position of an idle pipe, preferably the previous one; or else of a new one, or the least busy one.
     fn choose(&self, pipes: &[Connection]) -> usize {
         let calls = |position: usize| pipes.get(position).map_or(0, Connection::open_calls);
-        if calls(self.last_pipe.get()) == 0 {
+        if pipes.get(self.last_pipe.get()).is_some_and(|pipe| pipe.open_calls() == 0) {
             return self.last_pipe.get();
         }
         (0..PIPES_MAX.min(pipes.len() + 1)).min_by_key(|position| calls(*position)).unwrap_or(0)
@@ -148,6 +156,19 @@ impl Channel {
         let settings =
             Settings { lost: status::STOPPED, window_bytes: FREE_BYTES as u32, ..Settings::default() };
         Connection::start(ours, None, settings).await
+    }
+}
+
+/// Returns when no pipe is left. Only its end frees the tables that a pipe has grown for its clients.
+async fn close_idle_pipes(pipes: Weak<tokio::sync::Mutex<Vec<Connection>>>) {
+    loop {
+        sleep(IDLE_CHECK_INTERVAL).await;
+        let Some(pipes) = pipes.upgrade() else { return };
+        let mut pipes = pipes.lock().await;
+        pipes.retain(|pipe| pipe.open_calls() > 0);
+        if pipes.is_empty() {
+            return;
+        }
     }
 }
 

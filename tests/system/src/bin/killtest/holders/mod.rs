@@ -87,6 +87,7 @@ enum Load {
     QueuedLogins,
     ImplicitLeases,
     RefusedStreams,
+    MultiplexedRenewals,
 }
 
 impl Load {
@@ -136,6 +137,7 @@ impl Load {
             Load::QueuedLogins => "queued logins of a user with many roles",
             Load::ImplicitLeases => "leases that an election grants",
             Load::RefusedStreams => "refused streams of clients that then stay idle",
+            Load::MultiplexedRenewals => "bursts of renewals on streams in JSON",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -174,6 +176,7 @@ impl Load {
                 Load::QueuedLogins => waiters::wait_for_login(target, args.memory_mib).await,
                 Load::ImplicitLeases => waiters::leak_implicit_leases(target, args.memory_mib).await,
                 Load::RefusedStreams => refused::open_streams(target, args.memory_mib).await,
+                Load::MultiplexedRenewals => multiplexed::renew_in_bursts(target).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -225,6 +228,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::QueuedLogins,
         Load::ImplicitLeases,
         Load::RefusedStreams,
+        Load::MultiplexedRenewals,
     ]);
 
     let mut failures = 0;

@@ -11,9 +11,11 @@ use h2::client::SendRequest;
 use http::{Request, Response};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use trilith_proto::etcdserverpb::LeaseGrantRequest;
 use trilith_system::Result;
 use trilith_system::client::path;
 
+use super::audit::Audit;
 use super::groups::watch;
 use super::relayed::long_key;
 use super::target::Target;
@@ -25,6 +27,8 @@ const LEAKED_WATCHES_PER_MIB: u64 = 80;
 /// are charged without their watchers.
 const MODEST_WATCHERS: usize = 300;
 const WATCHERS_PER_REQUEST: usize = 50;
+const RENEWING_CLIENTS: usize = 12;
+const RENEWALS_PER_BURST: usize = 30_000;
 const NEWCOMERS: usize = 50;
 const UNREAD_PAGES_PER_MIB: u64 = 40;
 /// Nothing tells a client that does not read when the member has taken all requests that it is going to.
@@ -85,6 +89,35 @@ pub(super) async fn leak(target: &Target, memory_mib: u64) -> Result<()> {
         newcomers.push(newcomer);
     }
     Ok(())
+}
+
+/// Clients renew a lease thousands of times on one stream each, and then stay idle.
+pub(super) async fn renew_in_bursts(target: &Target) -> Result<()> {
+    let mut bystander = target.dialer.connect(false).await?;
+    bystander.call::<_, ()>(path::LEASE_GRANT, &LeaseGrantRequest { id: 1, ttl: 600 }).await?;
+    let renewals = Bytes::from(r#"{"ID":"1"}"#.repeat(RENEWALS_PER_BURST));
+    let mut audit = Audit::begin(target)?;
+
+    let mut idle = Vec::new();
+    for _ in 0..RENEWING_CLIENTS {
+        let client = JsonClient::connect(target).await?;
+        let mut body = client.post("lease/keepalive", renewals.clone()).await?.into_body();
+        let mut responses = 0;
+        while let Some(data) = body.data().await.transpose()? {
+            body.flow_control().release_capacity(data.len())?;
+            responses += data.iter().filter(|byte| **byte == b'\n').count();
+        }
+        if responses != RENEWALS_PER_BURST {
+            return Err(format!("{responses} of {RENEWALS_PER_BURST} renewals were answered").into());
+        }
+
+        // An open watch makes the next client use another of the gateway's pipes.
+        let watch = client.post("watch", r#"{"create_request":{"key":"aw=="}}"#.into()).await?;
+        idle.push((client, watch));
+    }
+
+    audit.check().await?;
+    serve(bystander).await
 }
 
 /// One client spreads its watchers over many requests. It must be refused before a smaller client pays.

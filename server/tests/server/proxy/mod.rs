@@ -8,6 +8,7 @@ mod large;
 mod process;
 pub(crate) mod support;
 mod watch;
+mod watch_catch_up;
 mod watch_history;
 mod watch_refusal;
 mod watch_support;

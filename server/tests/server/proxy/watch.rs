@@ -544,59 +544,6 @@ fn a_watcher_that_stalls_at_one_event_survives_a_compaction_up_to_its_next() {
 }
 
 #[test]
-fn a_replay_does_not_hold_up_a_new_watcher_of_the_same_range() {
-    const EVENTS: usize = 120;
-    let (cluster, proxy) = pair("proxy-watch-replay-turns", &[]);
-    block_on(async {
-        let direct = connect(cluster.client(0)).await;
-        let mut history = Vec::new();
-        for _ in 0..EVENTS {
-            history.push(direct.put("a", vec![0; 256 << 10]).await);
-        }
-        let last = history[EVENTS - 1];
-
-        let (mut stream, _) = watch(&connect(proxy.address()).await, prefix(b'a', 1)).await;
-        stream.send(&create(WatchCreateRequest { watch_id: 7, ..prefix(b'a', last) }));
-        let mut replayed = Vec::new();
-        loop {
-            let response = next(&mut stream).await;
-            match response.watch_id {
-                7 if response.created => {}
-                7 => break assert_eq!(revisions(&response), [last]),
-                _ => replayed.extend(revisions(&response)),
-            }
-        }
-
-        assert!(replayed.len() < EVENTS / 2, "{} events came first", replayed.len());
-        assert_eq!(replayed, history[..replayed.len()]);
-        expect(&mut stream, history.split_off(replayed.len())).await;
-    });
-}
-
-#[test]
-fn a_replay_that_stalls_in_its_last_events_survives_a_compaction() {
-    let (cluster, proxy) = pair("proxy-watch-stalled-replay", &[]);
-    block_on(async {
-        let direct = connect(cluster.client(0)).await;
-        let mut history = Vec::new();
-        for _ in 0..2 {
-            history.push(direct.put("a", vec![0; 1 << 20]).await);
-        }
-        direct.put("other", vec![]).await;
-
-        // The catch-up reads one response ahead, and closes its stream when the client has stalled.
-        let (mut stalled, _) = watch(&connect(proxy.address()).await, prefix(b'a', history[0])).await;
-        let closed = r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch""#;
-        until(async || (metric(cluster.client(0), closed) > 0).then_some(())).await;
-
-        let later = direct.put("other", vec![]).await;
-        compact(cluster.client(0), later).await.unwrap();
-        history.push(direct.put("a", vec![]).await);
-        expect(&mut stalled, history).await;
-    });
-}
-
-#[test]
 fn a_quiet_watcher_gets_a_revision_that_exceeds_the_proxys_memory_after_a_compaction() {
     const KEYS: usize = 40;
     let (cluster, proxy) = pair("proxy-watch-large-after-compaction", &[]);

@@ -12,6 +12,7 @@ use trilith_net::feed::{Feed, Reader, Registry};
 use trilith_net::overload;
 use trilith_proto::etcdserverpb::WatchProgressRequest;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Pool;
 use trilith_rpc::{allowance, scope};
 
@@ -47,13 +48,19 @@ fn are_all_turns_taken(context: &Context) -> bool {
 }
 
 /// Starts a catch-up at a revision. It is not shared, because only a new watch proves that the history still exists.
-pub(super) fn catch_up(context: Arc<Context>, topic: &Arc<Topic>, next: i64) -> Reader<Topic> {
-    let spawn = |feed| tokio::spawn(scope::for_current_connection(run(context, feed))).abort_handle();
+pub(super) fn catch_up(
+    context: Arc<Context>,
+    client: LastingHolder,
+    topic: &Arc<Topic>,
+    next: i64,
+) -> Reader<Topic> {
+    let retries = Retries::for_client(client);
+    let spawn =
+        |feed| tokio::spawn(scope::for_current_connection(run(context, feed, retries))).abort_handle();
     Registry::new().subscribe(topic, (), next, next, spawn)
 }
 
-async fn run(context: Arc<Context>, feed: Arc<Feed<Topic>>) {
-    let mut retries = Retries::default();
+async fn run(context: Arc<Context>, feed: Arc<Feed<Topic>>, mut retries: Retries) {
     loop {
         // Open no watch while the group has not taken the last batch.
         feed.demand().await;

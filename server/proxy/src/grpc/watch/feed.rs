@@ -57,6 +57,8 @@ struct State {
     unasked: Option<broadcast::Sender<Admission>>,
     /// The revisions since the last event. None until the feed has a position.
     quiet: Option<Arc<QuietRevisions>>,
+    /// The position at which the current watch on the cluster has begun.
+    resumed_at: i64,
 }
 
 impl State {
@@ -118,6 +120,7 @@ async fn follow(streams: &Multiplexer, feed: &Feed<Topic>, compacted: i64) -> Re
 
     // An empty batch marks the position.
     let next = if next == 0 { admission.header.revision.saturating_add(1) } else { next };
+    lock(feed).resumed_at = next;
     publish(context, feed, Batch::new(admission.header, next..next, Vec::new(), context.budget.charge(0)));
     let _ = asked.take().map(|asked| asked.send(admission));
 
@@ -192,6 +195,11 @@ impl Subscription {
                 return Ok(admission);
             }
         }
+    }
+
+    /// The first revision that the feed has from its current watch. The cluster may have been restored before that.
+    pub(super) fn resumed_at(&self) -> i64 {
+        lock(self.reader.feed()).resumed_at
     }
 
     pub(super) fn quiet_revisions(&self) -> Option<Arc<QuietRevisions>> {

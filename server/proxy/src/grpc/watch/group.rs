@@ -1,7 +1,7 @@
 //! The watchers of one topic on one client stream, and the delivery of batches to them.
 //!
 //! A watcher lags if the feed has passed its next revision. The group has a catch-up exactly while a watcher lags.
-//! A second one serves new watchers that the first has yet to reach, so that a long replay does not hold them up.
+//! A second one serves the lagging watcher that is furthest ahead, so that a long replay does not hold it up.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
@@ -17,6 +17,7 @@ use trilith_net::feed::Reader;
 use trilith_net::grpc::server::{ResponseSender, StreamTurn};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use trilith_rpc::allowance;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Status};
@@ -56,6 +57,7 @@ impl Wake for Schedule {
 pub(super) struct Output<'r> {
     pub(super) sender: ResponseSender<'r>,
     pub(super) turn: &'r StreamTurn,
+    pub(super) holder: LastingHolder,
     /// Events from this revision on are held back, because a progress response must precede them.
     pub(super) hold_from: i64,
     /// The revision of the last event that a relay has delivered. A relay cannot hold events back.
@@ -77,13 +79,21 @@ struct Watcher {
     next: i64,
     /// The watcher starts in the past, and the cluster has not yet shown that this history still exists.
     unconfirmed: bool,
+    /// The feed serves the watcher only from this revision on. What it knows about earlier ones may be from a history
+    /// that a restore had replaced before the watcher was created.
+    shared_from: i64,
     progress_notify: bool,
     format: Format,
 }
 
 impl Watcher {
     fn lags(&self, feed_next: i64) -> bool {
-        self.unconfirmed || self.next < feed_next
+        !self.may_use_feed() || self.next < feed_next
+    }
+
+    /// A watcher that starts in the past must first learn of a compaction.
+    fn may_use_feed(&self) -> bool {
+        !self.unconfirmed && self.next >= self.shared_from
     }
 }
 
@@ -146,6 +156,7 @@ impl Group {
             start,
             next: if start == 0 { revision.saturating_add(1) } else { start },
             unconfirmed: (1..=revision).contains(&start),
+            shared_from: self.subscription.resumed_at(),
             progress_notify: request.progress_notify,
             format: Format::of(request),
         };
@@ -190,6 +201,7 @@ impl Group {
         // History comes first, so that a watcher can rejoin before the feed moves on.
         for slot in [NEWER, OLDEST] {
             self.deliver_history(slot, &waker, output).await?;
+            self.skip_quiet_revisions(self.feed_next);
         }
 
         for delivered in 0.. {
@@ -199,7 +211,7 @@ impl Group {
                 break;
             }
 
-            self.skip_quiet_revisions(&batch);
+            self.skip_quiet_revisions(batch.revisions.start);
             self.deliver(&batch, false, output).await?;
             // Keep the batch for lagging watchers, or under steady writes the feed would always be ahead of them.
             let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
@@ -212,19 +224,20 @@ impl Group {
             self.subscription.reader.advance();
         }
 
-        self.arrange_catch_ups(&waker);
+        self.arrange_catch_ups(&waker, &output.holder);
         self.subscription.reader.feed().end().map_or(Ok(()), |end| Err(end.status()))
     }
 
     /// Starts the catch-ups that lagging watchers need, and drops the others.
-    fn arrange_catch_ups(&mut self, waker: &Waker) {
+    fn arrange_catch_ups(&mut self, waker: &Waker, holder: &LastingHolder) {
         let Some(oldest) = self.oldest_missing() else {
             self.catch_ups = [None, None];
             return;
         };
         let start = |position| {
             waker.wake_by_ref();
-            CatchUp { reader: catch_up(self.context.clone(), &self.schedule.topic, position), position }
+            let reader = catch_up(self.context.clone(), holder.clone(), &self.schedule.topic, position);
+            CatchUp { reader, position }
         };
 
         let [first, second] = &mut self.catch_ups;
@@ -237,22 +250,18 @@ impl Group {
         let reached = first.get_or_insert_with(|| start(oldest)).position;
 
         let lagging = self.watchers.values().filter(|watcher| watcher.lags(self.feed_next));
-        second.take_if(|second| {
-            second.position <= reached || lagging.clone().all(|watcher| watcher.next < second.position)
-        });
-        if second.is_none() {
-            let new = lagging.filter(|watcher| watcher.unconfirmed && watcher.next > oldest);
-            *second = new.map(|watcher| watcher.next).max().map(start);
+        let newest = lagging.map(|watcher| watcher.next).max().filter(|next| *next > oldest.max(reached));
+        if second.as_ref().map(|second| second.position) != newest {
+            *second = newest.map(start);
         }
     }
 
-    /// Moves the watchers past revisions that have had no event, on their way to the feed's next batch.
-    fn skip_quiet_revisions(&mut self, batch: &Batch) {
+    /// Moves the watchers past revisions that have had no event, on their way to the feed's batch at `feed_next`.
+    fn skip_quiet_revisions(&mut self, feed_next: i64) {
         let Some(quiet) = &self.quiet else { return };
-        let revisions = quiet.start..quiet.end.get().copied().unwrap_or(batch.revisions.start);
+        let revisions = quiet.start..quiet.end.get().copied().unwrap_or(feed_next);
 
-        // A watcher that starts in the past must still learn of a compaction.
-        for watcher in self.watchers.values_mut().filter(|watcher| !watcher.unconfirmed) {
+        for watcher in self.watchers.values_mut().filter(|watcher| watcher.may_use_feed()) {
             if revisions.contains(&watcher.next) {
                 watcher.next = revisions.end;
             }
@@ -393,8 +402,8 @@ impl Group {
         let (mut lost, mut compaction) = (Vec::new(), 0);
 
         for (&id, watcher) in &mut self.watchers {
-            if !(batch.revisions.start..=end).contains(&watcher.next) || (watcher.unconfirmed && !is_history)
-            {
+            let is_usable = is_history || watcher.may_use_feed();
+            if !is_usable || !(batch.revisions.start..=end).contains(&watcher.next) {
                 continue;
             }
 

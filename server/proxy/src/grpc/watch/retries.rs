@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use trilith_process::memory;
-use trilith_rpc::lasting;
+use trilith_rpc::lasting::{self, LastingHolder};
 
 use super::source::{End, RETRY_DELAY};
 
@@ -17,9 +17,15 @@ pub(super) const REFUSALS_MAX: u32 = 5;
 #[derive(Default)]
 pub(super) struct Retries {
     refusals: u32,
+    /// Set if the watch serves only this client.
+    client: Option<LastingHolder>,
 }
 
 impl Retries {
+    pub(super) fn for_client(client: LastingHolder) -> Retries {
+        Retries { refusals: 0, client: Some(client) }
+    }
+
     /// Waits until the next attempt is due. Fails with `end` if there is to be none.
     pub(super) async fn after(&mut self, end: End) -> Result<(), End> {
         match &end {
@@ -37,12 +43,20 @@ impl Retries {
                 }
                 // A new watcher's feed is dropped after one refusal, so this watch serves watchers that were created.
                 if self.refusals == 2 {
-                    lasting::evict_largest(&memory::pools().connections);
+                    self.make_room();
                 }
                 sleep(REFUSED_RETRY_DELAY).await;
             }
             _ => return Err(end),
         }
         Ok(())
+    }
+
+    fn make_room(&self) {
+        match &self.client {
+            // The client would lose all its watchers for the sake of one.
+            Some(client) => _ = client.evict_dominant_other(),
+            None => lasting::evict_largest(&memory::pools().connections),
+        }
     }
 }

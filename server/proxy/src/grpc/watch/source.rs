@@ -316,7 +316,7 @@ impl Received {
 
     /// What the response means for a watch whose next batch begins at the revision `next`. None if it is outdated.
     pub(super) fn into_update(self, next: i64) -> Result<Option<Update>, End> {
-        let Received { response, series } = self;
+        let Received { response, mut series } = self;
         let header = response.header.unwrap_or_default();
         if let Some(error) = series.error {
             return Err(End::Failed(error));
@@ -340,11 +340,13 @@ impl Received {
             return Ok(None);
         }
 
+        // A resumed watch repeats the revision before the position.
+        series.events.retain(|event| event.revision >= next);
         let mut batch = Batch::new(header, next..end, series.events, series.memory);
         batch.notification = last_revision.is_none() && response.watch_id != NO_WATCHER;
         batch.is_dropped = series.is_dropped;
         if series.is_dropped {
-            batch.events_from = series.first_revision.unwrap_or(next);
+            batch.events_from = series.first_revision.map_or(next, |first| first.max(next));
         }
         Ok(Some(Update::Batch(batch)))
     }

@@ -11,6 +11,7 @@ use std::task::Wake;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trilith_net::grpc::server::{Requests, ResponseSender, Responses, StreamTurn};
@@ -33,6 +34,8 @@ use crate::grpc::upstream::WINDOW_BYTES_MIN;
 
 /// The maximum number of pipelined requests that are answered together.
 const REQUESTS_PER_ROUND_MAX: usize = 64;
+/// Only the last request of a round stays charged, and a round may wait for any time.
+const ROUND_BYTES_MAX: usize = 4 << 10;
 /// A progress request stays unanswered if a watcher still lags after this time. A member does not wait at all.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same limit while a watcher reads history, which may take long and must not stall the others.
@@ -56,7 +59,6 @@ struct Stream<'r> {
     context: Arc<Context>,
     feeds: Feeds,
     identity: Identity,
-    holder: LastingHolder,
     output: Output<'r>,
     groups: HashMap<Arc<Topic>, Group>,
     topics: Topics,
@@ -96,8 +98,7 @@ pub(super) async fn serve(
         context,
         feeds,
         identity,
-        holder,
-        output: Output { sender, turn: &turn, hold_from: i64::MAX, relayed: 0, refused: Vec::new() },
+        output: Output { sender, turn: &turn, holder, hold_from: i64::MAX, relayed: 0, refused: Vec::new() },
         groups: HashMap::new(),
         topics: topics.clone(),
         ids: HashMap::new(),
@@ -121,13 +122,15 @@ pub(super) async fn serve(
 /// Waits for a request, and adds those that have already arrived. Empty after a half-close. Cancel safe.
 async fn next_round(requests: &mut Requests) -> Result<Vec<WatchRequest>, Status> {
     let mut round = Vec::new();
-    while round.len() < REQUESTS_PER_ROUND_MAX {
+    let mut round_bytes = 0;
+    while round.len() < REQUESTS_PER_ROUND_MAX && round_bytes < ROUND_BYTES_MAX {
         let request = tokio::select! {
             biased;
-            request = requests.next() => request?,
+            request = requests.next::<WatchRequest>() => request?,
             () = ready(()), if !round.is_empty() => None,
         };
         let Some(request) = request else { break };
+        round_bytes += request.encoded_len();
         round.push(request);
     }
     Ok(round)
@@ -175,8 +178,14 @@ impl Stream<'_> {
 
         self.admissions = HashMap::new();
         // Drain the schedule, or a client that keeps creating and canceling groups could make it grow.
+        self.run_scheduled().await
+    }
+
+    async fn run_scheduled(&mut self) -> Result<(), Status> {
         for _ in 0..self.scheduled.len() {
             let Ok(topic) = self.scheduled.try_recv() else { break };
+            // The group may pass the revision of its admission.
+            self.admissions.remove(&topic);
             self.run(&topic).await?;
         }
         Ok(())
@@ -205,6 +214,11 @@ impl Stream<'_> {
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {
         let topic = Arc::new(self.topic(request));
+        if !self.admissions.contains_key(&topic) {
+            // Each admission takes a round trip, and events must not wait for all those of a round.
+            self.run_scheduled().await?;
+        }
+
         let Some(mut memory) = self.reserve_watcher(&topic) else {
             let revision = self.context.watermark.revision();
             let cancel_reason = status::TOO_MANY_REQUESTS.to_string();
@@ -268,7 +282,7 @@ impl Stream<'_> {
             false => WATCHER_BYTES + GROUP_BYTES + FEED_BYTES + UPSTREAM_BYTES + keys,
         };
 
-        self.holder.admits(bytes).then(|| self.holder.charge(bytes))
+        self.output.holder.admits(bytes).then(|| self.output.holder.charge(bytes))
     }
 
     fn choose_id(&mut self, requested: i64) -> Result<i64, String> {
@@ -289,7 +303,7 @@ impl Stream<'_> {
         let seen_revision = context.watermark.revision();
         let mut admission = group.subscription.admit().await?;
         // The member cannot tell the proxy's clients apart, so the largest pays here.
-        if admission.lacks_memory() && self.holder.evict_dominant_other() {
+        if admission.lacks_memory() && self.output.holder.evict_dominant_other() {
             for _ in 1..REFUSALS_MAX {
                 admission = group.subscription.admit().await?;
                 if !admission.lacks_memory() {

@@ -317,7 +317,10 @@ impl Call {
         connection: &Rc<Connection>,
     ) -> Result<Option<(PathAndQuery, Call)>, Box<PlainRequest>> {
         let Connection { account, receive_limit, .. } = &**connection;
-        account.tables.stream_accepted();
+        // Nothing scans a pipe for the ends of its streams, and the gateway always reads it.
+        if !account.is_local.get() {
+            account.tables.stream_accepted();
+        }
 
         let (mut head, body) = request.into_parts();
         let (timeout, is_gzip) = match wire::check_request(&head) {

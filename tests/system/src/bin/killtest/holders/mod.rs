@@ -88,6 +88,7 @@ enum Load {
     ImplicitLeases,
     RefusedStreams,
     MultiplexedRenewals,
+    MultiplexedCalls,
 }
 
 impl Load {
@@ -138,6 +139,7 @@ impl Load {
             Load::ImplicitLeases => "leases that an election grants",
             Load::RefusedStreams => "refused streams of clients that then stay idle",
             Load::MultiplexedRenewals => "bursts of renewals on streams in JSON",
+            Load::MultiplexedCalls => "a long series of calls in JSON",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -177,6 +179,7 @@ impl Load {
                 Load::ImplicitLeases => waiters::leak_implicit_leases(target, args.memory_mib).await,
                 Load::RefusedStreams => refused::open_streams(target, args.memory_mib).await,
                 Load::MultiplexedRenewals => multiplexed::renew_in_bursts(target).await,
+                Load::MultiplexedCalls => multiplexed::call_beside_watches(target).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -229,6 +232,7 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::ImplicitLeases,
         Load::RefusedStreams,
         Load::MultiplexedRenewals,
+        Load::MultiplexedCalls,
     ]);
 
     let mut failures = 0;

@@ -29,6 +29,8 @@ const MODEST_WATCHERS: usize = 300;
 const WATCHERS_PER_REQUEST: usize = 50;
 const RENEWING_CLIENTS: usize = 12;
 const RENEWALS_PER_BURST: usize = 30_000;
+const OPEN_WATCHES: usize = 70;
+const SERIAL_CALLS: usize = 20_000;
 const NEWCOMERS: usize = 50;
 const UNREAD_PAGES_PER_MIB: u64 = 40;
 /// Nothing tells a client that does not read when the member has taken all requests that it is going to.
@@ -118,6 +120,24 @@ pub(super) async fn renew_in_bursts(target: &Target) -> Result<()> {
 
     audit.check().await?;
     serve(bystander).await
+}
+
+/// One client makes many calls, one at a time, while a watch keeps each of the gateway's pipes open.
+pub(super) async fn call_beside_watches(target: &Target) -> Result<()> {
+    let client = JsonClient::connect(target).await?;
+    let mut watches = Vec::new();
+    for _ in 0..OPEN_WATCHES {
+        watches.push(client.post("watch", r#"{"create_request":{"key":"aw=="}}"#.into()).await?);
+    }
+
+    let mut audit = Audit::begin(target)?;
+    for _ in 0..SERIAL_CALLS {
+        let mut body = client.post("kv/range", r#"{"key":"aw=="}"#.into()).await?.into_body();
+        while let Some(data) = body.data().await {
+            body.flow_control().release_capacity(data?.len())?;
+        }
+    }
+    audit.check().await
 }
 
 /// One client spreads its watchers over many requests. It must be refused before a smaller client pays.

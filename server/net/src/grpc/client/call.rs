@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{BufMut, Bytes};
 use futures_util::task::AtomicWaker;
 use h2::client::ResponseFuture;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, SendStream};
 use http::HeaderMap;
 use hyper::body::{Body, Frame};
 use prost::Message;
@@ -18,6 +18,7 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::{Code, Status};
 
 use super::unavailable;
+use super::unread::{Arrivals, ResponseData};
 use crate::grpc::flow_control::poll_send;
 use crate::grpc::frame::Frames;
 use crate::percent;
@@ -41,6 +42,7 @@ pub(super) struct Calls {
     pub(super) window_bytes: AtomicU32,
     /// Wakes the connection's task for a new window.
     pub(super) task: AtomicWaker,
+    pub(super) arrivals: Arc<Arrivals>,
     pub(super) lost: Status,
     receive_limit: usize,
 }
@@ -55,6 +57,7 @@ impl Calls {
             window_bytes: AtomicU32::new(window_bytes),
             task: AtomicWaker::new(),
             has_timed_out: AtomicBool::new(false),
+            arrivals: Arc::default(),
             lost,
             receive_limit,
         }
@@ -75,16 +78,13 @@ impl Calls {
         Status { code: self.lost.code, message: format!("{}: {cause}", self.lost).into() }
     }
 
-    /// Reads a chunk of a response, and returns its bytes to the stream's window.
     fn poll_data(
         &self,
-        body: &mut RecvStream,
+        body: &mut ResponseData,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, h2::Error>>> {
         body.poll_data(cx).map_ok(|chunk| {
             self.has_received.store(true, Relaxed);
-            // Fails only on a closed stream, which the next read reports.
-            let _ = body.flow_control().release_capacity(chunk.len());
             chunk
         })
     }
@@ -170,7 +170,7 @@ pub struct Receiver {
 #[derive(Debug)]
 enum State {
     Head(ResponseFuture),
-    Body(RecvStream),
+    Body(ResponseData),
     Ended(Result<(), Status>, Option<HeaderMap>),
 }
 
@@ -267,7 +267,7 @@ impl Receiver {
         };
         let (head, body) = response.await.map_err(|error| self.calls.interrupted_by(&error))?.into_parts();
         self.calls.abandoned.store(0, Relaxed);
-        self.state = State::Body(body);
+        self.state = State::Body(ResponseData::new(body, &self.calls.arrivals));
         Ok(http::Response::from_parts(head, ResponseBody(self)))
     }
 
@@ -282,7 +282,7 @@ impl Receiver {
             Ok((head, _)) if head.headers.contains_key("grpc-status") => State::ended(head.headers),
             Ok((head, body)) if head.status.is_success() => {
                 headers = Some(head.headers);
-                State::Body(body)
+                State::Body(ResponseData::new(body, &self.calls.arrivals))
             }
             Ok((head, _)) => {
                 State::failed(unavailable(format!("unexpected HTTP status code {}", head.status)))

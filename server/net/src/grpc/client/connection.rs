@@ -213,6 +213,7 @@ async fn drive(
     let pings = connection.ping_pong();
     let connection = poll_fn(|cx| {
         calls.task.register(cx.waker());
+        calls.arrivals.gather();
         let mut resize = |connection: &mut h2::client::Connection<_>| {
             let wanted = calls.window_bytes.load(Relaxed);
             if wanted != window_bytes && connection.set_initial_window_size(wanted).is_ok() {

@@ -15,6 +15,7 @@ mod connection;
 mod dial;
 pub mod endpoint;
 pub mod failover;
+mod unread;
 
 pub use call::{Receiver, Sender};
 pub use channel::{Channel, ChannelOptions, Subchannel};

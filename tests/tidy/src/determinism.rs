@@ -53,6 +53,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("server/proxy/src/tcp/forward.rs", SLEEP, "backoff when file descriptors run out"),
     ("server/net/src/grpc/server/keep_alive.rs", CLOCK, "how long a response waits for earlier ones"),
     ("server/net/src/input_turns.rs", SLEEP, "how long a connection keeps its turn"),
+    ("server/net/src/json_gateway/transport.rs", SLEEP, "the interval between checks for idle pipes"),
     ("server/net/src/grpc/client/", SLEEP, "keepalive pings, and the pause before a redial"),
     ("server/process/src/logging/", WALL_CLOCK, "timestamps of lines and rotated files"),
     ("server/process/src/logging/mod.rs", THREAD, "writes the log lines"),

@@ -71,7 +71,7 @@ impl Reader {
                     ControlFlow::Break(takes_more) => break takes_more,
                     ControlFlow::Continue(chunk) => {
                         withheld_bytes += chunk.len();
-                        upload.push(&chunk, &body, None).await?;
+                        upload.gather(&chunk)?;
                     }
                 }
             };
@@ -83,7 +83,11 @@ impl Reader {
                 upload.shrink();
                 body.release(std::mem::take(&mut withheld_bytes));
                 let Ok(Some(chunk)) = upload.unless_evicted(body.next()).await? else { return Ok(()) };
-                upload.push(&chunk, &body, None).await?;
+                match body {
+                    // Its input cannot wait for a grant, and a refusal would end the stream's watchers.
+                    RequestBody::Http2(..) => upload.gather(&chunk)?,
+                    _ => upload.push(&chunk, &body, None).await?,
+                }
             }
         }
     }

@@ -94,19 +94,42 @@ impl<'a> Upload<'a> {
                     _ => memory.await?,
                 });
             }
-
-            let (held_bytes, received) = (expected.min(2 * len), Rc::clone(&self.received_bytes));
-            self.memory.resize(held_bytes);
-            self.grant.shrink_to(expected - held_bytes);
-            let previous = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(held_bytes));
-            self.buffer.extend_from_slice(&previous);
-            let progress = move || Progress { moved_bytes: received.get(), held_bytes };
-            self.eviction = Some(Box::pin(overload::eviction(holder, progress)));
+            self.grow(expected.min(2 * len));
+            self.grant.shrink_to(expected - self.memory.bytes());
         }
 
+        self.append(chunk);
+        Ok(())
+    }
+
+    /// Appends a chunk of a stream over HTTP/2. As in gRPC, that needs no grant, and fails only if the stream's own
+    /// input exceeds its share.
+    pub(super) fn gather(&mut self, chunk: &[u8]) -> Result<(), Status> {
+        let len = self.buffer.len() + chunk.len();
+        if len > self.memory.bytes().max(FREE_BYTES) {
+            if !self.holder.may_receive(self.holder.held(), len) {
+                return Err(TOO_MANY_REQUESTS);
+            }
+            self.grow(len + len / 4);
+        }
+
+        self.append(chunk);
+        Ok(())
+    }
+
+    fn grow(&mut self, held_bytes: usize) {
+        self.memory.resize(held_bytes);
+        let previous = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(held_bytes));
+        self.buffer.extend_from_slice(&previous);
+
+        let received = Rc::clone(&self.received_bytes);
+        let progress = move || Progress { moved_bytes: received.get(), held_bytes };
+        self.eviction = Some(Box::pin(overload::eviction(self.holder, progress)));
+    }
+
+    fn append(&mut self, chunk: &[u8]) {
         self.received_bytes.update(|bytes| bytes + chunk.len());
         self.buffer.extend_from_slice(chunk);
-        Ok(())
     }
 
     /// Awaits a step that depends on the client. After an error, the caller must drop the upload.

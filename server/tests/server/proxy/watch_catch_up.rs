@@ -1,6 +1,6 @@
 //! Watchers behind the proxy that the shared feed cannot serve, because they lag or start in the past.
 
-use trilith_proto::etcdserverpb::WatchCreateRequest;
+use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::support::ProxyProcess;
 use super::watch_support::{
@@ -138,11 +138,48 @@ fn a_new_watcher_gets_events_at_revisions_that_were_quiet_before_a_restore() {
         restored.restart(0, &[]);
         let (mut new, _) = watch(&client, prefix(b'a', 0)).await;
 
-        // The feed resumes at its old position again.
+        let error = established.next::<WatchResponse>().await.unwrap_err();
+        assert!(error.starts_with("14 grpc-proxy: the cluster was restored to a lower revision"), "{error}");
+
+        // The feed resumes at its position again.
         restored.kill(0);
         restored.restart(0, &[]);
-        wait_for_watchers(restored.client(0), 2).await;
+        wait_for_watchers(restored.client(0), 1).await;
         let revision = connect(restored.client(0)).await.put("a", vec![]).await;
         expect(&mut new, [revision]).await;
+    });
+}
+
+/// Nothing shows this restore, since the cluster has passed its old revision when the proxy reaches it.
+#[test]
+fn a_replay_after_an_unnoticed_restore_has_the_events_of_the_new_history() {
+    let mut original = Cluster::start("proxy-watch-unnoticed-original", 1, &[]);
+    let mut restored = Cluster::start("proxy-watch-unnoticed-restored", 1, &[]);
+    block_on(async {
+        let direct = connect(restored.client(0)).await;
+        let mut history = Vec::new();
+        for _ in 0..5 {
+            history.push(direct.put("a", vec![0; 1 << 20]).await);
+        }
+        for _ in 0..20 {
+            direct.put("other", vec![]).await;
+        }
+        restored.kill(0);
+
+        let endpoints = [original.client(0), restored.client(0)].map(|address| address.to_string());
+        let proxy = ProxyProcess::start(&endpoints, &[]);
+        let client = connect(proxy.address()).await;
+        let (mut established, _) = watch(&client, prefix(b'a', 0)).await;
+        for _ in 0..20 {
+            client.put("other", vec![]).await;
+        }
+        established.send(&PROGRESS);
+        assert_eq!(next(&mut established).await.header.unwrap().revision, 21);
+
+        original.kill(0);
+        restored.restart(0, &[]);
+        let (mut new, _) = watch(&client, prefix(b'a', history[0])).await;
+        history.push(client.put("a", vec![]).await);
+        expect(&mut new, history).await;
     });
 }

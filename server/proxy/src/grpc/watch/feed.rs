@@ -57,8 +57,16 @@ struct State {
     unasked: Option<broadcast::Sender<Admission>>,
     /// The revisions since the last event. None until the feed has a position.
     quiet: Option<Arc<QuietRevisions>>,
-    /// The position at which the current watch on the cluster has begun.
-    resumed_at: i64,
+    upstream: UpstreamWatch,
+}
+
+/// A feed's current watch on the cluster. The cluster may have been restored from a snapshot before it began.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct UpstreamWatch {
+    /// Counts the watches of the feed.
+    number: u64,
+    /// The feed's position at its beginning.
+    pub(super) start: i64,
 }
 
 impl State {
@@ -120,7 +128,8 @@ async fn follow(streams: &Multiplexer, feed: &Feed<Topic>, compacted: i64) -> Re
 
     // An empty batch marks the position.
     let next = if next == 0 { admission.header.revision.saturating_add(1) } else { next };
-    lock(feed).resumed_at = next;
+    let number = lock(feed).upstream.number + 1;
+    lock(feed).upstream = UpstreamWatch { number, start: next };
     publish(context, feed, Batch::new(admission.header, next..next, Vec::new(), context.budget.charge(0)));
     let _ = asked.take().map(|asked| asked.send(admission));
 
@@ -197,9 +206,8 @@ impl Subscription {
         }
     }
 
-    /// The first revision that the feed has from its current watch. The cluster may have been restored before that.
-    pub(super) fn resumed_at(&self) -> i64 {
-        lock(self.reader.feed()).resumed_at
+    pub(super) fn upstream_watch(&self) -> UpstreamWatch {
+        lock(self.reader.feed()).upstream
     }
 
     pub(super) fn quiet_revisions(&self) -> Option<Arc<QuietRevisions>> {

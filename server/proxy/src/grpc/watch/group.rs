@@ -24,7 +24,7 @@ use trilith_rpc::status::{self, Status};
 
 use super::batch::{Batch, Format, QuietRevisions, head, send_events};
 use super::catch_up::catch_up;
-use super::feed::{Feeds, Subscription};
+use super::feed::{Feeds, Subscription, UpstreamWatch};
 use super::relay::Relay;
 use super::source::{Context, End, Topic};
 use crate::grpc::windows::STALLED_CALL_BYTES;
@@ -117,6 +117,8 @@ pub(super) struct Group {
     feed_next: i64,
     /// Indexed by [`OLDEST`] and [`NEWER`].
     catch_ups: [Option<CatchUp>; 2],
+    /// The feed's watch when the last watcher was added.
+    upstream: UpstreamWatch,
     /// The quiet revisions that follow the last batch that the group has taken from the feed.
     quiet: Option<Arc<QuietRevisions>>,
     /// The charge for the group, and for a feed that it has started.
@@ -144,6 +146,7 @@ impl Group {
             watchers: BTreeMap::new(),
             feed_next,
             catch_ups: [None, None],
+            upstream: UpstreamWatch::default(),
             quiet: None,
             _memory: memory,
         }
@@ -151,17 +154,26 @@ impl Group {
 
     /// Adds a watcher that was created at a revision.
     pub(super) fn add(&mut self, id: i64, request: &WatchCreateRequest, revision: i64) {
+        let waker = Waker::from(self.schedule.clone());
+        let upstream = self.subscription.upstream_watch();
+        if std::mem::replace(&mut self.upstream, upstream) != upstream
+            && self.catch_ups.iter().any(Option::is_some)
+        {
+            // What they have read ahead may be from a history that a restore has replaced.
+            self.catch_ups = [None, None];
+            waker.wake_by_ref();
+        }
+
         let start = request.start_revision;
         let watcher = Watcher {
             start,
             next: if start == 0 { revision.saturating_add(1) } else { start },
             unconfirmed: (1..=revision).contains(&start),
-            shared_from: self.subscription.resumed_at(),
+            shared_from: upstream.start,
             progress_notify: request.progress_notify,
             format: Format::of(request),
         };
 
-        let waker = Waker::from(self.schedule.clone());
         if watcher.lags(self.feed_next) || self.subscription.reader.peek(&waker).is_ready() {
             waker.wake();
         }

@@ -28,7 +28,7 @@ use super::batch::{Format, head};
 use super::feed::Feeds;
 use super::group::{Group, Output, Topics};
 use super::retries::REFUSALS_MAX;
-use super::source::{Admission, Context, DUPLICATE_ID, NO_WATCHER, RETRY_DELAY, Topic};
+use super::source::{Admission, Context, DUPLICATE_ID, End, NO_WATCHER, RETRY_DELAY, Topic};
 use crate::grpc::identity::Identity;
 use crate::grpc::upstream::WINDOW_BYTES_MIN;
 
@@ -52,6 +52,10 @@ const UPSTREAM_BYTES: usize = 2 * WINDOW_BYTES_MIN;
 const SPARE_ROOM_FACTOR: usize = 4;
 const EVICTED: Status =
     Status::new(Code::Unavailable, "grpc-proxy: the client does not read its events; open a new stream");
+const RESTORED: Status = Status::new(
+    Code::Unavailable,
+    "grpc-proxy: the cluster was restored to a lower revision; open a new stream",
+);
 const REVISION_UNKNOWN: Status =
     Status::new(Code::Unavailable, "grpc-proxy: cannot read the cluster's revision; open a new stream");
 
@@ -244,7 +248,14 @@ impl Stream<'_> {
         let topic = group.schedule.topic.clone();
         let admission = match self.admissions.get(&topic) {
             Some(admission) => admission.clone(),
-            None => self.admit(&group).await?,
+            None => match self.admit(&group).await {
+                Err(status) if status == RESTORED && group.watchers() == 0 => {
+                    // The closed feed has left the registry, so the next attempt gets a new one.
+                    drop((group, memory));
+                    return Box::pin(self.create(request)).await;
+                }
+                admission => admission?,
+            },
         };
         self.admissions.insert(topic.clone(), admission.clone());
         self.header = admission.header;
@@ -300,6 +311,9 @@ impl Stream<'_> {
     /// every write that a client of the proxy has seen.
     async fn admit(&self, group: &Group) -> Result<Admission, Status> {
         let context = &self.context;
+        let feed = group.subscription.reader.feed();
+        // In this order, the watermark includes all that the feed has published.
+        let position = feed.position();
         let seen_revision = context.watermark.revision();
         let mut admission = group.subscription.admit().await?;
         // The member cannot tell the proxy's clients apart, so the largest pays here.
@@ -329,6 +343,12 @@ impl Stream<'_> {
             admission.header.revision =
                 timeout(REVISION_TIMEOUT, Box::pin(read)).await.map_err(|_| REVISION_UNKNOWN)?;
             context.watermark.observe(admission.header.revision);
+
+            // The feed would have no events until the cluster has reached its position again.
+            if admission.header.revision < position.saturating_sub(1) {
+                feed.close(End::Failed(RESTORED));
+                return Err(RESTORED);
+            }
         }
         Ok(admission)
     }

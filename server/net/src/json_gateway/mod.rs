@@ -22,6 +22,7 @@ mod websocket;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response};
+use tokio::sync::oneshot;
 use trilith_json as json;
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::status::Status;
@@ -115,11 +116,14 @@ impl Gateway {
 
         let reader = Reader { method, memory: self.memory.clone(), json_bytes_max: self.json_bytes_max };
         let (replies, requests) = if method.client_streams {
-            let (mut requests, replies) = self.channel.open(&method.path, metadata).await?;
-            let (body, mut task) = (std::mem::take(body), Forwarding::new());
-            task.spawn_local(
-                async move { reader.send_all(body, &mut requests).await.map(|()| requests.close()) },
-            );
+            // The task takes the client's input while this call waits for a pipe.
+            let (hand_over, opened) = oneshot::channel();
+            let mut task = Forwarding::new();
+            task.spawn_local(reader.send_all(std::mem::take(body), opened));
+
+            let (requests, replies) = self.channel.open(&method.path, metadata).await?;
+            // If the task has failed, the response reports that.
+            let _ = hand_over.send(requests);
             (replies, Some(task))
         } else {
             let request = reader.single(body).await?;

@@ -46,48 +46,27 @@ impl Reader {
         Ok(guarded(message, reservation))
     }
 
-    /// Sends the JSON values of a body as messages. As in etcd, an invalid value is treated as the end of the body.
-    /// Fails only for lack of memory.
-    pub(super) async fn send_all(self, mut body: RequestBody, requests: &mut Sender) -> Result<(), Status> {
+    /// Sends the JSON values of a body as messages, once the call is open. As in etcd, an invalid value is treated as
+    /// the end of the body. Fails only for lack of memory.
+    pub(super) async fn send_all(
+        self,
+        body: RequestBody,
+        opened: oneshot::Receiver<Sender>,
+    ) -> Result<(), Status> {
+        let mut input = StreamInput { body, upload: Upload::new(self.memory.holder()), withheld_bytes: 0 };
+        let Ok(mut requests) = input.gathering(opened).await? else { return Ok(()) };
+
         let mut values = Values::default();
-        let mut upload = Upload::new(self.memory.holder());
-        let mut withheld_bytes = 0;
         loop {
             let mut batch = Vec::new();
-            let is_valid = self.encode_complete(&mut values, &mut upload.buffer, &mut batch).is_ok();
-            let has_values = !batch.is_empty();
-
-            // Input that arrives meanwhile must not stay in h2, where nothing would charge it.
-            let mut sending = pin!(self.send_batch(batch, requests));
-            let takes_more = loop {
-                let step = async {
-                    tokio::select! {
-                        biased;
-                        takes_more = &mut sending => ControlFlow::Break(takes_more),
-                        chunk = body.next_withheld() => ControlFlow::Continue(chunk),
-                    }
-                };
-                match upload.unless_evicted(step).await? {
-                    ControlFlow::Break(takes_more) => break takes_more,
-                    ControlFlow::Continue(chunk) => {
-                        withheld_bytes += chunk.len();
-                        upload.gather(&chunk)?;
-                    }
-                }
+            let is_valid = self.encode_complete(&mut values, &mut input.upload.buffer, &mut batch).is_ok();
+            let goes_on = match batch.is_empty() {
+                true => is_valid && input.upload.buffer.len() <= self.json_bytes_max && input.read().await?,
+                false => input.gathering(self.send_batch(batch, &mut requests)).await? && is_valid,
             };
-            if !is_valid || !takes_more || (!has_values && upload.buffer.len() > self.json_bytes_max) {
+            if !goes_on {
+                requests.close();
                 return Ok(());
-            }
-
-            if !has_values {
-                upload.shrink();
-                body.release(std::mem::take(&mut withheld_bytes));
-                let Ok(Some(chunk)) = upload.unless_evicted(body.next()).await? else { return Ok(()) };
-                match body {
-                    // Its input cannot wait for a grant, and a refusal would end the stream's watchers.
-                    RequestBody::Http2(..) => upload.gather(&chunk)?,
-                    _ => upload.push(&chunk, &body, None).await?,
-                }
             }
         }
     }
@@ -113,10 +92,6 @@ impl Reader {
     /// Returns once the batch has left h2, and whether the call takes more. h2 keeps the largest size of its queue of
     /// frames for as long as the pipe lives, so a call has only one batch there.
     async fn send_batch(&self, batch: Vec<u8>, requests: &mut Sender) -> bool {
-        if batch.is_empty() {
-            return true;
-        }
-
         let memory = self.memory.holder().charge(batch.capacity());
         let (guard, written) = oneshot::channel::<()>();
         if requests.send_frame(guarded(batch, (memory, guard))).await.is_err() {
@@ -124,6 +99,51 @@ impl Reader {
         }
         let _ = written.await;
         true
+    }
+}
+
+/// The body of a call that has a stream of requests.
+struct StreamInput<'a> {
+    body: RequestBody,
+    upload: Upload<'a>,
+    /// The input for which the client has got no new window yet.
+    withheld_bytes: usize,
+}
+
+impl StreamInput<'_> {
+    /// Runs a wait. Input that arrives meanwhile must not stay in h2, where nothing would charge it.
+    async fn gathering<F: Future>(&mut self, wait: F) -> Result<F::Output, Status> {
+        let mut wait = pin!(wait);
+        loop {
+            let step = async {
+                tokio::select! {
+                    biased;
+                    output = &mut wait => ControlFlow::Break(output),
+                    chunk = self.body.next_withheld() => ControlFlow::Continue(chunk),
+                }
+            };
+            match self.upload.unless_evicted(step).await? {
+                ControlFlow::Break(output) => return Ok(output),
+                ControlFlow::Continue(chunk) => {
+                    self.withheld_bytes += chunk.len();
+                    self.upload.gather(&chunk)?;
+                }
+            }
+        }
+    }
+
+    /// Asks for further input, and appends a chunk. Returns false at the end.
+    async fn read(&mut self) -> Result<bool, Status> {
+        self.upload.shrink();
+        self.body.release(std::mem::take(&mut self.withheld_bytes));
+
+        let Ok(Some(chunk)) = self.upload.unless_evicted(self.body.next()).await? else { return Ok(false) };
+        match self.body {
+            // Its input cannot wait for a grant, and a refusal would end the stream's watchers.
+            RequestBody::Http2(..) => self.upload.gather(&chunk)?,
+            _ => self.upload.push(&chunk, &self.body, None).await?,
+        }
+        Ok(true)
     }
 }
 

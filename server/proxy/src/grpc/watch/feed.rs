@@ -102,10 +102,15 @@ async fn run_shared(streams: Arc<Multiplexer>, feed: Arc<Feed<Topic>>) {
         if let End::Compacted(_, revision) = end {
             compacted = revision;
         } else if let Err(end) = retries.after(end).await {
-            break feed.close(end);
+            return close(&feed, end);
         }
     }
-    lock(&feed).unasked = None;
+}
+
+/// Ends a shared feed, and the waits for its admissions.
+pub(super) fn close(feed: &Feed<Topic>, end: End) {
+    feed.close(end);
+    lock(feed).unasked = None;
 }
 
 /// Opens the watch and publishes its batches until it fails.
@@ -192,7 +197,7 @@ impl Subscription {
     pub(super) async fn admit(&self) -> Result<Admission, Status> {
         let feed = self.reader.feed();
         loop {
-            // Subscribe before the check: the task drops the sender after it has closed the feed.
+            // Subscribe before the check: `close` drops the sender after it has closed the feed.
             let mut response =
                 lock(feed).unasked.get_or_insert_with(|| broadcast::Sender::new(1)).subscribe();
             match feed.end() {

@@ -25,7 +25,7 @@ use trilith_rpc::response::Response;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::batch::{Format, head};
-use super::feed::Feeds;
+use super::feed::{Feeds, close};
 use super::group::{Group, Output, Topics};
 use super::retries::REFUSALS_MAX;
 use super::source::{Admission, Context, DUPLICATE_ID, End, NO_WATCHER, RETRY_DELAY, Topic};
@@ -346,7 +346,7 @@ impl Stream<'_> {
 
             // The feed would have no events until the cluster has reached its position again.
             if admission.header.revision < position.saturating_sub(1) {
-                feed.close(End::Failed(RESTORED));
+                close(feed, End::Failed(RESTORED));
                 return Err(RESTORED);
             }
         }

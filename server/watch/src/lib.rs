@@ -50,8 +50,9 @@ use trilith_state::cold::{self, Misses};
 use catchup::{Round, RoundResult};
 use pins::{HistoryPin, Pins};
 use shared::SharedPairs;
+use state::State;
 use state::listing::Listed;
-use state::{State, Work};
+use state::rounds::Work;
 
 pub use batch::Batch;
 pub use delivery::{Delivery, Payload, Span};
@@ -488,7 +489,7 @@ impl Stream {
             if is_short && let Some(root) = pin.root() {
                 match run_round(&round, root.view().nonblocking(), &pin, &hub.pool) {
                     Err(StoreError::NotCached(_)) => {}
-                    result => return Poll::Ready(Ok(hub.lock().finish_round(self.key, result?.0))),
+                    result => return Poll::Ready(Ok(self.finish_round(result?.0))),
                 }
             }
 
@@ -503,18 +504,25 @@ impl Stream {
             }));
         }
 
-        // Meanwhile, deliver the changes of synced watchers.
-        let queued = self.hub.lock().take_queue(self.key, cx.waker());
-        if !queued.is_empty() {
-            self.owes_progress = false;
-            return Poll::Ready(Ok(queued));
+        let long_round = self.long_round.as_mut().expect("a round is in progress");
+        if let Poll::Ready(result) = long_round.as_mut().poll(cx) {
+            self.long_round = None;
+            let (result, _memory) = result?;
+            return Poll::Ready(Ok(self.finish_round(result)));
         }
 
-        let Some(long_round) = &mut self.long_round else { return Poll::Pending };
-        let result = std::task::ready!(long_round.as_mut().poll(cx));
-        self.long_round = None;
-        let (result, _memory) = result?;
-        Poll::Ready(Ok(self.hub.lock().finish_round(self.key, result)))
+        // Meanwhile, deliver the changes of synced watchers.
+        let queued = self.hub.lock().take_queue(self.key, cx.waker());
+        if queued.is_empty() {
+            return Poll::Pending;
+        }
+        self.owes_progress = false;
+        Poll::Ready(Ok(queued))
+    }
+
+    fn finish_round(&mut self, result: RoundResult) -> Vec<Delivery> {
+        self.owes_progress = false;
+        self.hub.lock().finish_round(self.key, result)
     }
 
     /// Returns the deliveries that the caller has not sent, before it waits for its client. Later polls yield their

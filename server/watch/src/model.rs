@@ -15,7 +15,8 @@ use super::delivery::{Delivery, Payload};
 use super::history::History;
 use super::matcher::Interval;
 use super::state::compaction::CompactionCheck;
-use super::state::{Counts, State, Work};
+use super::state::rounds::Work;
+use super::state::{Counts, State};
 
 /// A pool for a few large values.
 const SHORT_POOL_BYTES: usize = 400_000;
@@ -255,8 +256,9 @@ impl World {
                 for ended in
                     deliveries.iter().filter(|found| matches!(found.payload, Payload::Compacted { .. }))
                 {
-                    self.clients.get_mut(&(stream, ended.watch_id)).unwrap().compacted =
-                        Some(self.log.compacted);
+                    // The queue may have had this delivery from an earlier round.
+                    let client = self.clients.get_mut(&(stream, ended.watch_id)).unwrap();
+                    client.compacted.get_or_insert(self.log.compacted);
                 }
                 deliveries
             }
@@ -468,6 +470,32 @@ fn a_new_watcher_takes_turns_with_a_replay_whose_rounds_find_little() {
         deliveries.iter().any(|delivery| delivery.watch_id == 1)
     });
     assert_eq!(serving_round, Some(5));
+}
+
+#[test]
+fn a_replay_and_a_backlog_take_turns() {
+    let log = puts_of_one_key(100_000);
+    let mut state = State::new(250, Pool::new(1 << 30));
+    let stream = state.open();
+    for start_revision in [0, 2] {
+        let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+        state.create(stream, &request, 250).unwrap();
+    }
+    state.publish(&mut log.between(251, 252).to_vec());
+
+    // The client reads one delivery for each put, so the queue is never empty.
+    let mut served = Vec::new();
+    for revision in 253..261 {
+        let mut deliveries = match state.take_work(stream, Waker::noop()) {
+            Work::Round(round) => state.finish_round(stream, round.run(&log, 1 << 20).unwrap()),
+            Work::Deliveries(deliveries) => deliveries,
+            Work::None => panic!("the stream has a backlog"),
+        };
+        served.push(deliveries.remove(0).watch_id);
+        state.give_back(stream, deliveries);
+        state.publish(&mut log.between(revision, revision).to_vec());
+    }
+    assert_eq!(served, [0, 0, 1, 0, 0, 0, 1, 0]);
 }
 
 #[test]

@@ -4,12 +4,13 @@
 //! Invariants:
 //!
 //! - A watcher is either in `synced` or in its stream's `lagging`, never in both.
-//! - A watcher's queued deliveries are older than all that it still has to catch up. A round begins only with an empty
-//!   queue, and nothing is queued for a lagging watcher.
+//! - A watcher's queued deliveries are older than all that it still has to catch up. A round begins only when the
+//!   queue has none for a lagging watcher, and none is added for one.
 //! - A round continues exactly where its watcher stands, so no revision is skipped or repeated.
 
 pub(super) mod compaction;
 pub(super) mod listing;
+pub(super) mod rounds;
 #[cfg(test)]
 mod tests;
 
@@ -25,22 +26,11 @@ use trilith_rpc::pool::{Pool, Reservation};
 
 use self::compaction::UncheckedCompactions;
 use super::allowance::{self, STALLED_BYTES_MIN};
-use super::catchup::{Round, RoundResult, RoundWatcher};
 use super::delivery::{Delivery, NO_WATCHER, OVERHEAD_BYTES, Payload, Selector, change_bytes};
 use super::matcher::Matcher;
 
 /// The largest delivery that is queued. An empty queue always accepts it: a put of the default maximum size fits.
 const DELIVERY_BYTES_MAX: usize = 3 << 20;
-/// The maximum number of watchers in one round of catching up.
-const ROUND_WATCHERS_MAX: usize = 512;
-/// A round is chosen from at most this many watchers. Otherwise catching up would be quadratic in their number.
-const CANDIDATES_MAX: usize = 4 * ROUND_WATCHERS_MAX;
-/// A lagging watcher counts as a replay once rounds have found this much for it. Its bytes in a round are multiplied
-/// by the number of watchers with events, so a replay that is spread over many watchers counts too.
-const REPLAY_BYTES_MIN: usize = 32 << 10;
-/// While other watchers lag too, replays get one of this many rounds. Theirs fills the client's window for megabytes,
-/// whereas the others take about a millisecond each.
-const ROUNDS_PER_REPLAY: u64 = 32;
 /// The writer distributes a transaction only up to this many matches with watchers, and this many comparisons. Each
 /// limit stands for a few milliseconds. Beyond them, streams read the transaction from the store.
 const TXN_HITS_MAX: usize = 1 << 16;
@@ -93,7 +83,7 @@ struct Watcher {
     progress_notify: bool,
     /// No change was queued since the last progress tick.
     quiet: bool,
-    /// What rounds have found since the watcher began to lag. See [`REPLAY_BYTES_MIN`].
+    /// What rounds have found since the watcher began to lag. It tells a replay from a small gap.
     replayed_bytes: usize,
 }
 
@@ -144,14 +134,6 @@ struct Stream {
 
 /// The stream and the id of a watcher.
 type WatcherKey = (u64, i64);
-
-/// The next work of a stream's task.
-#[derive(Debug)]
-pub(super) enum Work {
-    None,
-    Deliveries(Vec<Delivery>),
-    Round(Round),
-}
 
 #[derive(Debug)]
 pub(super) struct State {
@@ -582,18 +564,14 @@ impl State {
     /// Takes the queue of a stream. If it is empty, stores the waker of the stream's task.
     pub(super) fn take_queue(&mut self, key: u64, waker: &Waker) -> Vec<Delivery> {
         let stream = self.stream(key);
-        stream.drop_canceled();
-        if stream.queue.is_empty() {
+        let queued = stream.take_queue();
+        if queued.is_empty() {
             match &mut stream.waker {
                 Some(kept) => kept.clone_from(waker),
                 None => stream.waker = Some(waker.clone()),
             }
         }
-
-        stream.is_stalled = false;
-        stream.taken_memory.resize(0);
-        std::mem::swap(&mut stream.taken_memory, &mut stream.queue_memory);
-        std::mem::take(&mut stream.queue)
+        queued
     }
 
     /// Whether a stream's next work may take much more memory than its queue does. Its task has sent the deliveries
@@ -605,99 +583,6 @@ impl State {
             || stream.queue_memory.bytes() > allowance::CHEAP_STEP_BYTES_MAX
             || stream.queue.iter().any(Delivery::reads_store)
     }
-
-    /// Returns the next work of a stream's task. No round may be running.
-    pub(super) fn take_work(&mut self, key: u64, waker: &Waker) -> Work {
-        let queued = self.take_queue(key, waker);
-        if !queued.is_empty() {
-            return Work::Deliveries(queued);
-        }
-
-        let stream = self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
-        let mut replays = Vec::new();
-        let mut others = Vec::new();
-        for id in stream.next_candidates(&self.unchecked) {
-            let watcher = &stream.watchers[&id];
-            let group = if watcher.replayed_bytes >= REPLAY_BYTES_MIN { &mut replays } else { &mut others };
-            group.push((watcher.next, id));
-        }
-
-        // Replays take turns with the watchers that need little. Each group reads the history once for all its
-        // members: a round begins with the oldest revision, and takes along the watchers that it reaches.
-        stream.rounds += 1;
-        let is_replays_turn = stream.rounds.is_multiple_of(ROUNDS_PER_REPLAY) && !replays.is_empty();
-        let mut lagging =
-            if is_replays_turn || others.is_empty() { stream.choose_replays(replays) } else { others };
-        if lagging.is_empty() {
-            return Work::None;
-        }
-        lagging.sort_unstable();
-        lagging.truncate(ROUND_WATCHERS_MAX);
-
-        let watchers = lagging.into_iter().map(|(next, watch_id)| {
-            let watcher = &stream.watchers[&watch_id];
-            RoundWatcher {
-                watch_id,
-                serial: watcher.serial,
-                next,
-                selector: watcher.selector.clone(),
-                prev_kv: watcher.prev_kv,
-                fragment: watcher.fragment,
-            }
-        });
-        Work::Round(Round::new(watchers.collect(), stream.searched_entries))
-    }
-
-    /// Applies the result of a round. Watchers that have received everything published become synced. Returns the
-    /// changes found, except for watchers that ended during the round.
-    pub(super) fn finish_round(&mut self, key: u64, result: RoundResult) -> Vec<Delivery> {
-        let published = self.revision;
-        self.stream(key).taken_memory.resize(result.bytes());
-        let served = result.advances.iter().filter(|advance| !advance.deliveries.is_empty()).count();
-        let mut deliveries = Vec::new();
-        for advance in result.advances {
-            let stream =
-                self.streams.get_mut(&key).expect("a stream is closed only by the drop of its owner");
-            let watch_id = advance.watch_id;
-            // The client may have canceled the watcher during the round, and reused its id.
-            let same = |watcher: &&mut Watcher| watcher.serial == advance.serial;
-            let Some(watcher) = stream.watchers.get_mut(&watch_id).filter(same) else { continue };
-            // The check of a compaction has moved the watcher on, or may yet do so.
-            if advance.from < watcher.next || (advance.next.is_none() && self.unchecked.concern(watcher)) {
-                continue;
-            }
-
-            let Some(next) = advance.next else {
-                self.remove_watcher(key, watch_id);
-                self.stream(key).compacted.insert(watch_id);
-                deliveries.extend(advance.deliveries);
-                continue;
-            };
-
-            assert!(stream.lagging.contains(&watch_id), "only a round makes a lagging watcher synced");
-            assert_eq!(advance.from, watcher.next, "a watcher neither skips nor repeats a revision");
-            assert!(next >= watcher.next, "a round never takes a watcher back");
-            watcher.next = next;
-            watcher.quiet &= advance.deliveries.is_empty();
-            let found_bytes: usize = advance.deliveries.iter().map(Delivery::bytes).sum();
-            let is_stored =
-                advance.deliveries.iter().any(|found| matches!(found.payload, Payload::Stored { .. }));
-            watcher.replayed_bytes += if is_stored { REPLAY_BYTES_MIN } else { found_bytes * served };
-            if next > published {
-                watcher.replayed_bytes = 0;
-                stream.lagging.remove(&watch_id);
-                self.synced.insert((key, watch_id), &watcher.selector.interval);
-            }
-            deliveries.extend(advance.deliveries);
-        }
-
-        let stream = self.stream(key);
-        stream.searched_entries += result.searched_entries;
-        if stream.lagging.is_empty() {
-            stream.searched_entries = 0;
-        }
-        deliveries
-    }
 }
 
 impl Stream {
@@ -706,32 +591,12 @@ impl Stream {
         self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
     }
 
-    /// The ids of the lagging watchers from which the next round is chosen. If they are too many, they take turns in
-    /// the order of their ids.
-    fn next_candidates(&mut self, unchecked: &UncheckedCompactions) -> Vec<i64> {
-        let start = if self.lagging.len() > CANDIDATES_MAX { self.next_candidate } else { i64::MIN };
-        let ids = self.lagging.range(start..).chain(self.lagging.range(..start)).copied();
-        let ready = ids.filter(|id| !unchecked.concern(&self.watchers[id]));
-        let candidates = Vec::from_iter(ready.take(CANDIDATES_MAX));
-        if let Some(last) = candidates.last() {
-            self.next_candidate = last.wrapping_add(1);
-        }
-        candidates
-    }
-
-    /// Chooses the replays of a round, from pairs of the next revision and the id. Every other round begins with the
-    /// oldest. The rest begin with each of the later ones in turn, which would otherwise wait until the oldest has
-    /// reached them. So the turns at most double the history that the stream reads.
-    fn choose_replays(&mut self, mut replays: Vec<(i64, i64)>) -> Vec<(i64, i64)> {
-        let Some(&(oldest, _)) = replays.iter().min() else { return replays };
-        let later = Vec::from_iter(replays.iter().map(|&(next, _)| next).filter(|next| *next > oldest));
-
-        self.replay_rounds += 1;
-        if self.replay_rounds.is_multiple_of(2) && !later.is_empty() {
-            let start = later[self.replay_rounds / 2 % later.len()];
-            replays.retain(|&(next, _)| next >= start);
-        }
-        replays
+    fn take_queue(&mut self) -> Vec<Delivery> {
+        self.drop_canceled();
+        self.is_stalled = false;
+        self.taken_memory.resize(0);
+        std::mem::swap(&mut self.taken_memory, &mut self.queue_memory);
+        std::mem::take(&mut self.queue)
     }
 
     /// Whether the queue may grow by `more` bytes. Stalled streams get only the first half of the budget.

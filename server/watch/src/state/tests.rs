@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use trilith_engine::Revision;
 
+use super::rounds::{CANDIDATES_MAX, Work};
 use super::*;
-use crate::catchup::Advance;
+use crate::catchup::{Advance, RoundResult};
 
 fn request(key: &'static str, end: &'static [u8]) -> WatchCreateRequest {
     WatchCreateRequest {
@@ -21,6 +22,10 @@ fn change(main: i64, sub: i64, key: &'static str, bytes: usize) -> Change {
 
 fn deliveries(state: &mut State, stream: u64) -> Vec<(i64, String)> {
     let Work::Deliveries(deliveries) = state.take_work(stream, Waker::noop()) else { return vec![] };
+    describe(deliveries)
+}
+
+fn describe(deliveries: Vec<Delivery>) -> Vec<(i64, String)> {
     let text = |delivery: Delivery| match delivery.payload {
         Payload::Changes { revision, changes } => {
             let subs: Vec<_> = changes.iter().map(|c| c.revision.sub.to_string()).collect();
@@ -174,7 +179,8 @@ fn w21_watchers_catch_up_from_a_restored_store() {
     let round = format!("{round:?}");
     assert!(round.contains("next: 3") && !round.contains("next: 30"), "{round}");
     state.publish(&mut [change(21, 0, "k", 0), change(30, 0, "k", 0)]);
-    assert_eq!(deliveries(&mut state, stream), [(1, "30:0".to_owned())]);
+    let during_round = state.take_queue(stream, Waker::noop());
+    assert_eq!(describe(during_round), [(1, "30:0".to_owned())]);
 }
 
 #[test]

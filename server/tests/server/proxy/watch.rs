@@ -527,11 +527,11 @@ fn a_watcher_that_stalls_at_one_event_survives_a_compaction_up_to_its_next() {
         };
 
         // Both events of `b` are in the proxy's log before the stalled stream comes to the first.
-        let a = [direct.put("a", vec![0; 1 << 20]).await, direct.put("a", vec![0; 1 << 20]).await];
+        let a = direct.put("a", vec![0; 1400 << 10]).await;
         let first = put_b(1 << 20).await;
         direct.put("other", vec![]).await;
         let second = put_b(1).await;
-        expect(&mut stalled, a).await;
+        expect(&mut stalled, [a]).await;
 
         // The burst is larger than the proxy's log.
         compact(cluster.client(0), second).await.unwrap();

@@ -41,6 +41,32 @@ fn a_replay_does_not_hold_up_a_new_watcher_of_the_same_range() {
 }
 
 #[test]
+fn the_backlog_of_one_range_does_not_hold_up_another() {
+    const EVENTS: usize = 30;
+    let (cluster, proxy) = pair("proxy-watch-backlog-turns", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        let (mut stalled, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        let (mut reading, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        for stream in [&mut stalled, &mut reading] {
+            stream.send(&create(WatchCreateRequest { watch_id: 7, ..prefix(b'b', 0) }));
+            assert!(next(stream).await.created);
+        }
+
+        for key in [["a"; EVENTS].as_slice(), &["b"]].concat() {
+            let revision = direct.put(key, vec![0; 100 << 10]).await;
+            expect(&mut reading, [revision]).await;
+        }
+
+        let mut earlier = 0;
+        while next(&mut stalled).await.watch_id != 7 {
+            earlier += 1;
+        }
+        assert!(earlier < EVENTS / 2, "{earlier} responses came first");
+    });
+}
+
+#[test]
 fn a_replay_that_stalls_in_its_last_events_survives_a_compaction() {
     let (cluster, proxy) = pair("proxy-watch-stalled-replay", &[]);
     block_on(async {

@@ -29,8 +29,9 @@ use super::relay::Relay;
 use super::source::{Context, End, Topic};
 use crate::grpc::windows::STALLED_CALL_BYTES;
 
-/// After this many batches, a group yields to the requests and the other groups of its stream.
+/// After this many batches or bytes, a group yields to the requests and the other groups of its stream.
 const BATCHES_PER_RUN_MAX: usize = 64;
+const BYTES_PER_RUN_MAX: usize = 128 << 10;
 /// The catch-up that begins with the oldest missing revision.
 const OLDEST: usize = 0;
 /// The catch-up for watchers that are ahead of the other one.
@@ -216,15 +217,18 @@ impl Group {
             self.skip_quiet_revisions(self.feed_next);
         }
 
+        let mut sent_bytes = 0;
         for delivered in 0.. {
             let Poll::Ready(Ok(batch)) = self.subscription.reader.peek(&waker) else { break };
-            if delivered == BATCHES_PER_RUN_MAX {
+            if delivered == BATCHES_PER_RUN_MAX || sent_bytes >= BYTES_PER_RUN_MAX {
                 waker.wake_by_ref();
                 break;
             }
 
             self.skip_quiet_revisions(batch.revisions.start);
             self.deliver(&batch, false, output).await?;
+            sent_bytes += if batch.is_dropped { BYTES_PER_RUN_MAX } else { self.copied_bytes(&batch) };
+
             // Keep the batch for lagging watchers, or under steady writes the feed would always be ahead of them.
             let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
             if all_lag || batch.revisions.end > output.hold_from {
@@ -379,6 +383,11 @@ impl Group {
         Ok(())
     }
 
+    /// The size of a batch's events, counted once for each watcher.
+    fn copied_bytes(&self, batch: &Batch) -> usize {
+        batch.bytes().saturating_mul(self.watchers.len())
+    }
+
     /// Sends a batch as one step of the stream. While memory is scarce, a costly step waits for its turn.
     async fn deliver(
         &mut self,
@@ -386,7 +395,7 @@ impl Group {
         is_history: bool,
         output: &mut Output<'_>,
     ) -> Result<(), Status> {
-        let copied_bytes = batch.bytes().saturating_mul(self.watchers.len());
+        let copied_bytes = self.copied_bytes(batch);
         poll_fn(|cx| match batch.is_dropped {
             true => output.turn.poll_begin_large(cx, STALLED_CALL_BYTES),
             false => output.turn.poll_begin(cx, || copied_bytes > allowance::CHEAP_STEP_BYTES_MAX),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use trilith_net::grpc::client::Receiver;
+use trilith_net::grpc::client::{KEPT_FRAME_BYTES_MIN, Receiver};
 use trilith_net::grpc::frame::HEADER_BYTES;
 use trilith_net::grpc::server::ResponseSender;
 use trilith_proto::etcdserverpb::ResponseHeader;
@@ -125,15 +125,21 @@ impl Messages {
         while self.pending.is_empty() {
             self.pending = self.receiver.next_chunk().await?.ok_or(TRUNCATED)?;
         }
+        Ok(Some(self.take_pending()))
+    }
+
+    /// Takes what has arrived of the current frame.
+    fn take_pending(&mut self) -> Bytes {
         let part = self.pending.split_to(self.unread.min(self.pending.len()));
         self.unread -= part.len();
-        Ok(Some(part))
+        // While it waits for a client, a small part would keep a whole read buffer, and be charged only its length.
+        if part.len() < KEPT_FRAME_BYTES_MIN { Bytes::copy_from_slice(&part) } else { part }
     }
 
     /// Returns the current frame in one piece. The pool is charged while it arrives.
     pub(super) async fn whole(&mut self, pool: &Arc<Pool>) -> Result<Response, Status> {
         if self.collected.is_none() && self.pending.len() >= self.unread {
-            return Ok(Response(self.pending.split_to(std::mem::take(&mut self.unread))));
+            return Ok(Response(self.take_pending()));
         }
 
         let len = self.unread;

@@ -22,6 +22,7 @@ pub use channel::{Channel, ChannelOptions, Subchannel};
 pub use connection::{Connection, Keepalive, Settings};
 pub use dial::{Dialer, Endpoint};
 use trilith_rpc::status::{Code, Status};
+pub use unread::KEPT_FRAME_BYTES_MIN;
 
 /// The status of a call that cannot reach its server.
 pub fn unavailable(cause: impl std::fmt::Display) -> Status {

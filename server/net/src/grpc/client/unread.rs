@@ -15,8 +15,8 @@ use futures_util::task::AtomicWaker;
 use h2::RecvStream;
 use http::HeaderMap;
 
-/// A frame of this size fills at least half of h2's smallest read buffer.
-const KEPT_FRAME_BYTES_MIN: usize = 4 << 10;
+/// A frame of this size fills at least half of h2's smallest read buffer. Copy a smaller one before keeping it.
+pub const KEPT_FRAME_BYTES_MIN: usize = 4 << 10;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -42,7 +42,7 @@ fn a_replay_does_not_hold_up_a_new_watcher_of_the_same_range() {
 
 #[test]
 fn the_backlog_of_one_range_does_not_hold_up_another() {
-    const EVENTS: usize = 30;
+    const EVENTS: usize = 40;
     let (cluster, proxy) = pair("proxy-watch-backlog-turns", &[]);
     block_on(async {
         let direct = connect(cluster.client(0)).await;
@@ -53,8 +53,9 @@ fn the_backlog_of_one_range_does_not_hold_up_another() {
             assert!(next(stream).await.created);
         }
 
+        // With their previous values, these still fit in the proxy's log.
         for key in [["a"; EVENTS].as_slice(), &["b"]].concat() {
-            let revision = direct.put(key, vec![0; 100 << 10]).await;
+            let revision = direct.put(key, vec![0; 20 << 10]).await;
             expect(&mut reading, [revision]).await;
         }
 

@@ -98,8 +98,16 @@ pub async fn try_read<T, E: ReadFailure>(
     root: &Root,
     read: impl Fn(View<'_>) -> Result<T, E>,
 ) -> Option<Result<T, E>> {
+    retry(runtime, || read(root.view().nonblocking())).await
+}
+
+/// Like [`try_read`], for a read that takes a root for each attempt. So the future pins none while it waits.
+pub async fn retry<T, E: ReadFailure>(
+    runtime: &dyn Runtime,
+    attempt: impl Fn() -> Result<T, E>,
+) -> Option<Result<T, E>> {
     for _ in 0..ATTEMPTS_MAX {
-        let loaded = match read(root.view().nonblocking()).map_err(E::into_store_error) {
+        let loaded = match attempt().map_err(E::into_store_error) {
             Ok(output) => return Some(Ok(output)),
             Err(Ok(StoreError::NotCached(miss))) => Load::start(runtime, *miss),
             Err(Ok(error)) => return Some(Err(error.into())),

@@ -324,11 +324,10 @@ impl Hub {
         is_short: bool,
         read: impl Fn(View<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
     ) -> Result<Option<T>, StoreError> {
-        if is_short
-            && let Some(root) = pin.root()
-            && let Some(result) = cold::try_read(self.runtime, &root, &read).await
-        {
-            return result.map(Some);
+        // A stream does not poll its round while its client pauses. A root that it kept could not be evicted.
+        let attempt = || pin.root().map(|root| read(root.view().nonblocking())).transpose();
+        if is_short && let Some(result) = cold::retry(self.runtime, attempt).await {
+            return result;
         }
         read_blocking(self.runtime, move || pin.root().map(|root| read(root.view().scanning())).transpose())
             .await

@@ -292,6 +292,29 @@ fn a_watcher_that_waits_for_the_disk_delays_no_other_request() {
 }
 
 #[test]
+fn a_paused_stream_keeps_no_old_root_for_its_round() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let (mut member, handle) = Member::cold();
+    member.run(kv::put(&handle, put("large", &"v".repeat(VALUE_BYTES)))).unwrap();
+    let start_revision = member.revision() - 100;
+    let mut stream = handle.hub().open();
+    stream
+        .create(&pb::WatchCreateRequest { key: key(1000).into(), start_revision, ..Default::default() })
+        .unwrap();
+    member.hold(pin!(poll_fn(|cx| stream.poll_deliveries(cx)))).into_iter().for_each(PageLoad::run);
+
+    // The large value is now on the disk, so only an old root would keep it in memory.
+    let checkpoint = member.core.begin_last_checkpoint().unwrap();
+    member.core.finish_job(checkpoint.run()).unwrap();
+    member.run(kv::put(&handle, put("small", ""))).unwrap();
+
+    let with_stream = handle.reader().memory_bytes();
+    drop(stream);
+    let kept_bytes = with_stream - handle.reader().memory_bytes();
+    assert!(kept_bytes < VALUE_BYTES, "the stream has kept {kept_bytes} bytes");
+}
+
+#[test]
 fn a_read_error_raises_corrupt_and_names_the_place() {
     let (mut member, handle) = Member::cold();
     let mut call = pin!(read(&handle, 1000));

@@ -1,5 +1,7 @@
 //! Watchers behind the proxy that the shared feed cannot serve, because they lag or start in the past.
 
+use std::time::Duration;
+
 use trilith_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
 use super::support::ProxyProcess;
@@ -37,6 +39,33 @@ fn a_replay_does_not_hold_up_a_new_watcher_of_the_same_range() {
         assert!(replayed.len() < EVENTS / 2, "{} events came first", replayed.len());
         assert_eq!(replayed, history[..replayed.len()]);
         expect(&mut stream, history.split_off(replayed.len())).await;
+    });
+}
+
+#[test]
+fn a_progress_request_does_not_let_a_replay_hold_up_the_stream() {
+    const EVENTS: usize = 100;
+    let (cluster, proxy) = pair("proxy-watch-progress-replay", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        for _ in 0..EVENTS {
+            direct.put("a", vec![0; 256 << 10]).await;
+        }
+
+        let (mut stream, _) = watch(&connect(proxy.address()).await, prefix(b'a', 1)).await;
+        stream.send(&PROGRESS);
+        stream.send(&create(WatchCreateRequest { watch_id: 7, ..prefix(b'b', 0) }));
+        let mut replayed = 0;
+        loop {
+            let response = next(&mut stream).await;
+            if response.created {
+                break;
+            }
+            replayed += response.events.len();
+            // The client is slower than the replay.
+            tokio::time::sleep(Duration::from_millis(50) * response.events.len() as u32).await;
+        }
+        assert!(replayed < EVENTS / 2, "{replayed} events came first");
     });
 }
 

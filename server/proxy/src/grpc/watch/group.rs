@@ -29,9 +29,9 @@ use super::relay::Relay;
 use super::source::{Context, End, Topic};
 use crate::grpc::windows::STALLED_CALL_BYTES;
 
-/// After this many batches or bytes, a group yields to the requests and the other groups of its stream.
-const BATCHES_PER_RUN_MAX: usize = 64;
-const BYTES_PER_RUN_MAX: usize = 128 << 10;
+/// A group yields to the requests and the other groups of its stream after this many bytes from its feed, or after as
+/// many as a replay sends in one turn.
+const BYTES_PER_RUN_MIN: usize = 128 << 10;
 /// The catch-up that begins with the oldest missing revision.
 const OLDEST: usize = 0;
 /// The catch-up for watchers that are ahead of the other one.
@@ -63,6 +63,8 @@ pub(super) struct Output<'r> {
     pub(super) hold_from: i64,
     /// The revision of the last event that a relay has delivered. A relay cannot hold events back.
     pub(super) relayed: i64,
+    /// The size of the last batch with events that a catch-up has delivered.
+    pub(super) replay_turn_bytes: usize,
     /// The watchers that were canceled because the member had no memory for their history. Their ids are free again.
     pub(super) refused: Vec<i64>,
 }
@@ -217,17 +219,16 @@ impl Group {
             self.skip_quiet_revisions(self.feed_next);
         }
 
-        let mut sent_bytes = 0;
-        for delivered in 0.. {
-            let Poll::Ready(Ok(batch)) = self.subscription.reader.peek(&waker) else { break };
-            if delivered == BATCHES_PER_RUN_MAX || sent_bytes >= BYTES_PER_RUN_MAX {
+        let mut room = BYTES_PER_RUN_MIN.max(output.replay_turn_bytes);
+        while let Poll::Ready(Ok(batch)) = self.subscription.reader.peek(&waker) {
+            if room == 0 {
                 waker.wake_by_ref();
                 break;
             }
 
             self.skip_quiet_revisions(batch.revisions.start);
             self.deliver(&batch, false, output).await?;
-            sent_bytes += if batch.is_dropped { BYTES_PER_RUN_MAX } else { self.copied_bytes(&batch) };
+            room = if batch.is_dropped { 0 } else { room.saturating_sub(self.copied_bytes(&batch)) };
 
             // Keep the batch for lagging watchers, or under steady writes the feed would always be ahead of them.
             let all_lag = self.watchers.values().all(|watcher| watcher.lags(batch.revisions.start));
@@ -310,6 +311,9 @@ impl Group {
                     let _ = reader.peek(waker);
                     self.catch_ups[slot].take_if(|_| batch.is_dropped);
                     waker.wake_by_ref();
+                }
+                if !batch.events.is_empty() {
+                    output.replay_turn_bytes = batch.bytes();
                 }
                 self.deliver(&batch, true, output).await
             }

@@ -102,7 +102,15 @@ pub(super) async fn serve(
         context,
         feeds,
         identity,
-        output: Output { sender, turn: &turn, holder, hold_from: i64::MAX, relayed: 0, refused: Vec::new() },
+        output: Output {
+            sender,
+            turn: &turn,
+            holder,
+            hold_from: i64::MAX,
+            relayed: 0,
+            replay_turn_bytes: 0,
+            refused: Vec::new(),
+        },
         groups: HashMap::new(),
         topics: topics.clone(),
         ids: HashMap::new(),
@@ -399,7 +407,9 @@ impl Stream<'_> {
         let catching_up = self.groups.values().any(Group::is_catching_up);
         let deadline =
             Instant::now() + if catching_up { CATCH_UP_PROGRESS_TIMEOUT } else { PROGRESS_TIMEOUT };
+        // The timeout alone would never fire while a replay keeps its group scheduled.
         while !behind.is_empty()
+            && Instant::now() < deadline
             && let Ok(Some(topic)) = timeout_at(deadline, self.scheduled.recv()).await
         {
             self.run(&topic).await?;

@@ -125,6 +125,7 @@ pub struct Pool {
     further_calls: OnceLock<Arc<Pool>>,
     small_responses: OnceLock<Arc<Pool>>,
     overdraft: OnceLock<Arc<Pool>>,
+    claims: OnceLock<Arc<Pool>>,
     pub(crate) ledger: Ledger,
 }
 
@@ -157,6 +158,7 @@ impl Pool {
             further_calls: OnceLock::new(),
             small_responses: OnceLock::new(),
             overdraft: OnceLock::new(),
+            claims: OnceLock::new(),
             ledger: Ledger::default(),
         })
     }
@@ -264,6 +266,11 @@ impl Pool {
     /// The bytes that waiters may take beyond this pool, if the waiters themselves may have filled it.
     pub fn overdraft(&self) -> &Arc<Pool> {
         self.turns(&self.overdraft, 8)
+    }
+
+    /// Counts the bytes of the writes with which locks and elections begin. They may take an eighth of this pool.
+    pub fn claims(&self) -> &Arc<Pool> {
+        self.turns(&self.claims, 8)
     }
 
     /// Fits a pool of turns to the current size of this one.

@@ -3,12 +3,11 @@
 //! Each claim is a key `NAME/LEASE`, ordered by create revision. A claim that is not first watches the claim just
 //! before its own, so each deletion wakes only one waiter. Waiting costs a watcher, but no thread, timer or polling.
 //!
-//! A claim is deleted if its client disconnects while it waits. Unless memory is scarce, that holds even before the
-//! claim is in the log. A claim that is first stays, as in etcd: its client may know of it, and its lease ends it.
+//! A claim is deleted if its client disconnects while it waits, even before the claim is in the log. A claim that is
+//! first stays, as in etcd: its client may know of it, and its lease ends it.
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -24,10 +23,10 @@ use trilith_proto::etcdserverpb::{
 };
 use trilith_rpc::blocking;
 use trilith_rpc::lasting::LastingHolder;
-use trilith_rpc::pool::Pool;
+use trilith_rpc::pool::Reservation;
 use trilith_rpc::response::{Body, Response};
-use trilith_rpc::runtime::Runtime;
-use trilith_rpc::status::{Code, Status};
+use trilith_rpc::runtime::{Runtime, timeout};
+use trilith_rpc::status::{self, Code, Status};
 use trilith_state::apply::command::Command;
 
 use super::{kv, lease, watch};
@@ -42,6 +41,8 @@ const PROPOSAL_OVERHEAD_BYTES: usize = 8 << 10;
 /// The name is in the key and in both ends of the range, which are in several operations, decoded and encoded.
 const PROPOSAL_NAME_COPIES: usize = 16;
 const PROPOSAL_VALUE_COPIES: usize = 3;
+/// Beside its request, a waiting claim has the name in its key, and in a watcher or in both ends of a read.
+const WAITING_NAME_COPIES: usize = 3;
 
 /// The lease for a claim: the client's, or a new one if `id` is 0. That counts for `holder`.
 pub(super) async fn lease_or_new(handle: &Handle, holder: &LastingHolder, id: i64) -> Result<i64, Status> {
@@ -51,6 +52,22 @@ pub(super) async fn lease_or_new(handle: &Handle, holder: &LastingHolder, id: i6
     let granted =
         lease::grant_to(handle, holder, LeaseGrantRequest { id: 0, ttl: LEASE_TTL_SECONDS }).await?;
     Ok(decode::<LeaseGrantResponse>(&granted)?.id)
+}
+
+/// Waits until a write of a claim has memory, which the result keeps.
+///
+/// Locks and campaigns are admitted as calls that wait, so the budget never pauses their connections. Without this
+/// queue, all calls of a burst would be proposed at once.
+pub(super) async fn reserve_write(
+    handle: &Handle,
+    name: &[u8],
+    value: &[u8],
+) -> Result<[Reservation; 2], Status> {
+    let bytes =
+        PROPOSAL_OVERHEAD_BYTES + PROPOSAL_NAME_COPIES * name.len() + PROPOSAL_VALUE_COPIES * value.len();
+    let budget = handle.pools().budget();
+    let turn = timeout(handle.runtime(), handle.request_timeout(), budget.claims().reserve(bytes)).await;
+    Ok([turn.ok_or(status::TOO_MANY_REQUESTS)?, budget.charge(bytes)])
 }
 
 /// Converts an error as etcd does. etcd implements these services on its own client, which loses the code of most
@@ -147,6 +164,7 @@ pub(super) struct Claim {
     pub(super) has_other_value: bool,
     /// Older keys may exist. While this is set, dropping the claim deletes the key.
     is_waiting: bool,
+    _name_memory: Reservation,
 }
 
 impl Claim {
@@ -154,14 +172,22 @@ impl Claim {
     /// read is needed.
     pub(super) async fn new(
         handle: &Handle,
+        holder: &LastingHolder,
         name: &Bytes,
         lease: i64,
         value: Bytes,
     ) -> Result<Claim, Status> {
-        let bytes =
-            PROPOSAL_OVERHEAD_BYTES + PROPOSAL_NAME_COPIES * name.len() + PROPOSAL_VALUE_COPIES * value.len();
-        let (handle, name) = (handle.clone(), name.clone());
-        RunToCompletion::new(&handle.clone(), bytes, async move {
+        let name_bytes = WAITING_NAME_COPIES * name.len();
+        if !holder.admits(name_bytes) {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+        let _name_memory = holder.charge(name_bytes);
+        let write_memory = reserve_write(handle, name, &value).await?;
+
+        let handle = handle.clone();
+        let name = name.clone();
+        RunToCompletion::new(handle.runtime(), async move {
+            let _write_memory = write_memory;
             let key = Bytes::from([&name[..], b"/", hex(lease).as_bytes()].concat());
             let count = Op::RequestRange(RangeRequest { count_only: true, ..claims(&name) });
             let put = Op::RequestPut(PutRequest {
@@ -194,6 +220,7 @@ impl Claim {
                 header: response.header,
                 has_other_value,
                 is_waiting: count > 1,
+                _name_memory,
             })
         })
         .await
@@ -284,25 +311,17 @@ impl Drop for Claim {
 
 /// A future that completes even if its caller drops it: it then continues as a task. So its result is dropped
 /// properly, which deletes the key of a claim.
-///
-/// No client is charged for such a task, and without a quorum it lasts for seconds. So these tasks get only the first
-/// half of the budget. Beyond that, the future is dropped with its caller, as in etcd.
 struct RunToCompletion<T: 'static> {
     runtime: &'static dyn Runtime,
-    budget: Arc<Pool>,
-    /// The memory that the future holds.
-    bytes: usize,
     inner: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
 }
 
 impl<T> RunToCompletion<T> {
     fn new(
-        handle: &Handle,
-        bytes: usize,
+        runtime: &'static dyn Runtime,
         future: impl Future<Output = T> + Send + 'static,
     ) -> RunToCompletion<T> {
-        let budget = Arc::clone(handle.pools().budget());
-        RunToCompletion { runtime: handle.runtime(), budget, bytes, inner: Some(Box::pin(future)) }
+        RunToCompletion { runtime, inner: Some(Box::pin(future)) }
     }
 }
 
@@ -320,15 +339,7 @@ impl<T: 'static> Future for RunToCompletion<T> {
 impl<T: 'static> Drop for RunToCompletion<T> {
     fn drop(&mut self) {
         let Some(inner) = self.inner.take() else { return };
-        if self.budget.used() + self.bytes > self.budget.limit() / 2 {
-            return;
-        }
-
         // If the runtime drops the task, the lease will end the claim.
-        let memory = self.budget.charge(self.bytes);
-        self.runtime.spawn(Box::pin(async move {
-            drop(inner.await);
-            drop(memory);
-        }));
+        self.runtime.spawn(Box::pin(async move { drop(inner.await) }));
     }
 }

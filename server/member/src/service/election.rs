@@ -51,11 +51,12 @@ pub async fn campaign_for(
     let CampaignRequest { name, lease, value } = request;
     let elected = async {
         let lease = claim::lease_or_new(handle, holder, lease).await?;
-        let mut claim = Claim::new(handle, &name, lease, value.clone()).await?;
+        let mut claim = Claim::new(handle, holder, &name, lease, value.clone()).await?;
         let leader = LeaderKey { name, key: claim.key.clone(), rev: claim.revision, lease };
 
         // A candidate that campaigns again with the same lease keeps its place, and only changes its value.
         if claim.has_other_value {
+            let _memory = claim::reserve_write(handle, &leader.name, &value).await?;
             put_value(handle, &leader, value).await?;
         }
         claim.wait_until_first(holder, status::ELECTION_NOT_LEADER).await?;

@@ -23,7 +23,7 @@ pub async fn lock_for(
 ) -> Result<Response, Status> {
     let locked = async {
         let lease = claim::lease_or_new(handle, holder, request.lease).await?;
-        let mut claim = Claim::new(handle, &request.name, lease, Default::default()).await?;
+        let mut claim = Claim::new(handle, holder, &request.name, lease, Default::default()).await?;
         let header = claim.wait_until_first(holder, status::SESSION_EXPIRED).await?;
         Ok(Response::of(&LockResponse { header, key: claim.key.clone() }))
     };

@@ -81,7 +81,7 @@ fn keys_under(node: &mut TestNode, name: &str) -> String {
 }
 
 #[test]
-fn abandoned_claims_are_charged_and_take_at_most_half_of_the_budget() {
+fn abandoned_claims_are_charged_and_take_at_most_an_eighth_of_the_budget() {
     let mut node = TestNode::new();
     node.grant(1, 60).unwrap();
     let handle = node.handle.clone();
@@ -94,7 +94,31 @@ fn abandoned_claims_are_charged_and_take_at_most_half_of_the_budget() {
         assert!(node.poll(call.as_mut()).is_none());
         disconnect(&node, call);
     }
-    assert!((500 << 10..=512 << 10).contains(&budget.used()), "{}", budget.used());
+    assert!((120 << 10..=128 << 10).contains(&budget.used()), "{}", budget.used());
+}
+
+#[test]
+fn a_burst_of_claims_takes_turns() {
+    let mut node = TestNode::new();
+    node.grant(1, 60).unwrap();
+    let handle = node.handle.clone();
+    let budget = handle.pools().budget();
+    budget.set_limit(1 << 20);
+    let lasting = Pool::new(1 << 30);
+    let holder = LastingHolder::new(&lasting, None);
+
+    let request = |number| LockRequest { name: format!("{number:01000}").into(), lease: 1 };
+    let mut calls = Vec::from_iter((0..20).map(|n| Box::pin(lock::lock_for(&handle, &holder, request(n)))));
+    for call in &mut calls {
+        assert!(node.poll(call.as_mut()).is_none());
+    }
+    // Five claims fit into an eighth of the budget.
+    assert_eq!([budget.used() / 24_192, lasting.used()], [5, 20 * 3000]);
+
+    for call in calls {
+        node.run(call).unwrap();
+    }
+    assert_eq!([budget.claims().used(), lasting.used()], [0, 0]);
 }
 
 #[test]

@@ -42,6 +42,8 @@ const PURGE_DELAY_MS: c_long = 86_400_000;
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times as often it does so while memory is tight.
 const TIGHT_PURGES: u32 = 50;
+/// Under a small limit, the process checks this often between two purges whether memory has become tight.
+const TIGHTNESS_CHECKS: u32 = 10;
 /// The smallest block that is mapped by itself while memory is tight.
 const LARGE_BLOCK_BYTES: usize = 64 << 10;
 /// mimalloc maps a block by itself if its alignment exceeds `MI_PAGE_MAX_OVERALLOC_ALIGN`, and unmaps it when it is
@@ -127,8 +129,8 @@ fn manage_memory() {
     trilith_process::runtime::lower_thread_priority();
     loop {
         let limit = memory::limit();
-        if let (Some(limit), Some(resident)) = (limit, memory::resident()) {
-            IS_TIGHT.store(memory::is_tight(resident, limit), Ordering::Relaxed);
+        if let Some(is_tight) = measure_tightness(limit) {
+            IS_TIGHT.store(is_tight, Ordering::Relaxed);
         }
 
         let purges = if IS_TIGHT.load(Ordering::Relaxed) { TIGHT_PURGES } else { 1 };
@@ -137,9 +139,29 @@ fn manage_memory() {
             if let Some(limit) = limit {
                 memory::follow(limit);
             }
-            std::thread::sleep(PURGE_INTERVAL / purges);
+            if purges == 1 {
+                sleep_unless_tight(limit);
+            } else {
+                std::thread::sleep(PURGE_INTERVAL / purges);
+            }
             // SAFETY: any thread may call it at any time.
             unsafe { mi_collect(true) };
+        }
+    }
+}
+
+fn measure_tightness(limit: Option<u64>) -> Option<bool> {
+    Some(memory::is_tight(memory::resident()?, limit?))
+}
+
+/// Waits for the next purge, or until memory is tight. A burst can cross a small limit between two purges.
+fn sleep_unless_tight(limit: Option<u64>) {
+    let can_become_tight = limit.is_some_and(|limit| memory::is_tight(limit, limit));
+    let checks = if can_become_tight { TIGHTNESS_CHECKS } else { 1 };
+    for _ in 0..checks {
+        std::thread::sleep(PURGE_INTERVAL / checks);
+        if can_become_tight && measure_tightness(limit) == Some(true) {
+            return;
         }
     }
 }

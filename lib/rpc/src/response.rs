@@ -142,6 +142,11 @@ pub trait Parts: std::fmt::Debug + Send + 'static {
         RangeSize::default()
     }
 
+    /// The estimated memory that the position in the response takes, in bytes. The sender must charge it.
+    fn held_bytes(&self) -> usize {
+        0
+    }
+
     /// A sender should take chunks until it has this many bytes, or at least one.
     fn batch_bytes(&self) -> usize {
         0

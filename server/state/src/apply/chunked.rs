@@ -217,6 +217,11 @@ fn length_mismatch() -> StoreError {
 pub trait Source: Debug + Send + 'static {
     /// Moves items into the chunk. Returns false if none is left. Blocks for as long as reading takes.
     fn fill(&mut self, chunk: &mut Chunk<'_>) -> Result<bool, ReadError>;
+
+    /// The memory that the source has allocated and not charged, in bytes.
+    fn heap_bytes(&self) -> usize {
+        0
+    }
 }
 
 impl<S: Source> Outline<S> {
@@ -241,6 +246,15 @@ impl<S: Source> Parts for ChunkedBody<S> {
 
     fn range_size(&self) -> RangeSize {
         self.size
+    }
+
+    fn held_bytes(&self) -> usize {
+        let Some(Outline { pieces, .. }) = &self.rest else { return 0 };
+        let allocated = pieces.iter().map(|piece| match piece {
+            Piece::Encoded(bytes) => bytes.len(),
+            Piece::Stored { source, .. } => size_of::<S>() + source.heap_bytes(),
+        });
+        pieces.capacity() * size_of::<Piece<S>>() + allocated.sum::<usize>()
     }
 
     fn batch_bytes(&self) -> usize {

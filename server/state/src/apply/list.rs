@@ -126,4 +126,8 @@ impl Source for StoredPairs {
         })?;
         Ok(end.is_none())
     }
+
+    fn heap_bytes(&self) -> usize {
+        self.request.key.len() + self.request.range_end.len()
+    }
 }

@@ -33,7 +33,7 @@ use trilith_telemetry::metrics::Stopwatch;
 use super::account::Account;
 use super::call_log::CallLog;
 use super::class::{Class, lasting_bytes};
-use super::gateway_holder::GatewayHolder;
+use super::gateway_holder::{GatewayHolder, unless_evicted};
 use super::handlers::NewHandlers;
 use super::large_response::LargeResponse;
 use super::outgoing::{Outgoing, Responses, finish, reserve_chunk};
@@ -171,13 +171,14 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 async fn send_parts(
     respond: SendResponse<Rope>,
     parts: Box<dyn Parts>,
-    (account, execution): (Rc<Account>, Execution),
+    (account, mut execution): (Rc<Account>, Execution),
     mut deadline: Deadline,
     mut recorder: CallRecorder,
 ) {
     let outgoing = RefCell::new(Outgoing::new(respond));
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
     let message_bytes = parts.message_len();
+    let _position_memory = execution.position_memory.take();
 
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let first = pin!(async {
@@ -430,6 +431,14 @@ impl Call {
         self.gateway_holder = GatewayHolder::OfConnection(holder);
     }
 
+    /// Makes the client of a gateway call pay for a request that stays. Returns whether this is such a call.
+    fn charge_gateway_client(&mut self) -> bool {
+        let is_charged =
+            self.requests.connection.account.is_local.get() && self.requests.receiver.is_lasting();
+        self.requests.receiver.gateway_client = is_charged.then(|| self.lasting_holder());
+        is_charged
+    }
+
     /// Logs the call's start and end. Call this after [`Call::count`].
     pub fn log(&mut self) {
         let (method, remote) = (self.requests.recorder.method(), self.requests.remote);
@@ -492,12 +501,13 @@ impl Call {
     }
 
     /// Starts a unary call: reads the request, runs the handler, and sends its response or status.
-    fn start_unary<M, F, B>(self, handler: impl FnOnce(M) -> F + 'static)
+    fn start_unary<M, F, B>(mut self, handler: impl FnOnce(M) -> F + 'static)
     where
         M: Message + Default,
         F: Future<Output = Result<B, Status>>,
         B: Into<Body>,
     {
+        let mut eviction = if self.charge_gateway_client() { self.gateway_holder.eviction() } else { None };
         let Call { mut requests, mut respond, deadline, class, observation, .. } = self;
         let connection = Rc::clone(&requests.connection);
         let call = observed(observation, move || async move {
@@ -509,9 +519,10 @@ impl Call {
                 let inbox = Rc::clone(&requests.receiver.inbox);
                 let mut work = pin!(async {
                     let request = requests.single().await?;
+                    // The handler may have to wait, and its connection must not go on to send ever more.
+                    let _decoded = charge_decoding(&account, class, &request)?;
                     let handler = pin!(async {
                         check_deadline(deadline)?;
-                        let _decoded = charge_decoding(&account, class, &request)?;
                         let message = decode(request.clone())?;
                         let stopwatch = Stopwatch::start();
                         activity::note_start(&request, stopwatch);
@@ -519,12 +530,15 @@ impl Call {
                         handler(message).await
                     });
                     let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
-                    if let Body::Whole(whole) = &body {
-                        execution.check(&account, whole)?;
+                    match &body {
+                        Body::Whole(whole) => execution.check(&account, whole)?,
+                        Body::Parts(parts) => execution.charge_parts(&account, parts.as_ref())?,
                     }
                     Ok(body)
                 });
-                let work = pin!(poll_fn(|cx| gathering(work.as_mut().poll(cx), &inbox, cx)));
+                let work = pin!(poll_fn(|cx| {
+                    unless_evicted(gathering(work.as_mut().poll(cx), &inbox, cx), &mut eviction, cx)
+                }));
                 run_cancelable(work, &mut timer, |cx| respond.poll_reset(cx).map(|_| ())).await
             };
 
@@ -581,11 +595,12 @@ impl Call {
     /// Starts a task for a bidirectional stream. At shutdown it ends with etcd's "server stopped" error, unless
     /// the method is unary.
     pub fn streaming(
-        self,
+        mut self,
         handler: impl AsyncFnOnce(&mut Requests, &mut Responses) -> Result<(), Status> + 'static,
     ) {
-        let Call { mut requests, respond, deadline, observation, gateway_holder, .. } = self;
-        let mut eviction = gateway_holder.eviction().map(Box::pin);
+        self.charge_gateway_client();
+        let mut eviction = self.gateway_holder.eviction();
+        let Call { mut requests, respond, deadline, observation, .. } = self;
         tokio::task::spawn_local(observed(observation, move || async move {
             let outgoing = Rc::new(RefCell::new(Outgoing::new(respond)));
             let account = Rc::clone(&requests.connection.account);
@@ -598,16 +613,10 @@ impl Call {
                 let mut stopped = pin!(requests.connection.stop.wait_owned());
                 let mut work = pin!(handler(&mut requests, &mut responses));
                 let work_or_stop = pin!(poll_fn(|cx| {
-                    if let Poll::Ready(outcome) =
-                        gathering(scope.enter(|| work.as_mut().poll(cx)), &inbox, cx)
-                    {
-                        return Poll::Ready(outcome);
-                    }
-                    if eviction.as_mut().is_some_and(|eviction| eviction.as_mut().poll(cx).is_ready()) {
-                        return Poll::Ready(Err(status::TOO_MANY_REQUESTS));
-                    }
-                    if is_unary {
-                        return Poll::Pending;
+                    let polled = gathering(scope.enter(|| work.as_mut().poll(cx)), &inbox, cx);
+                    let polled = unless_evicted(polled, &mut eviction, cx);
+                    if polled.is_ready() || is_unary {
+                        return polled;
                     }
                     stopped.as_mut().poll(cx).map(|()| Err(status::STOPPED))
                 }));

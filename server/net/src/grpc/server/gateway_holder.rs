@@ -2,10 +2,15 @@
 
 use std::cell::OnceCell;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Pool;
+use trilith_rpc::status::{self, Status};
+
+type Eviction = Pin<Box<dyn Future<Output = ()>>>;
 
 #[derive(Debug)]
 pub(super) enum GatewayHolder {
@@ -28,9 +33,23 @@ impl GatewayHolder {
     }
 
     /// Returns a future that completes when the call must end, if it has a holder of its own.
-    pub(super) fn eviction(self) -> Option<impl Future<Output = ()>> {
+    pub(super) fn eviction(&self) -> Option<Eviction> {
         let GatewayHolder::OfCall(holder) = self else { return None };
-        let holder = holder.into_inner()?;
-        Some(async move { holder.eviction().await })
+        let holder = holder.get()?.clone();
+        Some(Box::pin(async move { holder.eviction().await }))
+    }
+}
+
+/// Passes on the result of a poll of a handler. If the handler waits, fails once [`GatewayHolder::eviction`] is due.
+pub(super) fn unless_evicted<T>(
+    polled: Poll<Result<T, Status>>,
+    eviction: &mut Option<Eviction>,
+    cx: &mut Context<'_>,
+) -> Poll<Result<T, Status>> {
+    match eviction {
+        Some(eviction) if polled.is_pending() => {
+            eviction.as_mut().poll(cx).map(|()| Err(status::TOO_MANY_REQUESTS))
+        }
+        _ => polled,
     }
 }

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use trilith_process::runtime::Tokio;
 use trilith_rpc::blocking;
 use trilith_rpc::holder::FREE_BYTES;
+use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{self, Code, Status};
 
@@ -221,6 +222,8 @@ pub(super) struct RequestReceiver {
     frames: Frames,
     account: Rc<Account>,
     admission: Admission,
+    /// Pays for a request that stays, in place of the connection.
+    pub(super) gateway_client: Option<LastingHolder>,
     /// An incomplete small message, or else the last one.
     memory: Reservation,
     upload: Option<Box<Upload>>,
@@ -240,7 +243,16 @@ impl RequestReceiver {
         let inbox =
             Inbox { body, account: Rc::clone(&account), unread, _memory, taken_bytes, withheld_bytes };
         let (inbox, memory) = (Rc::new(inbox.into()), account.calls.charge(0));
-        RequestReceiver { inbox, frames, account, admission, memory, upload: None, inflating: None }
+        RequestReceiver {
+            inbox,
+            frames,
+            account,
+            admission,
+            gateway_client: None,
+            memory,
+            upload: None,
+            inflating: None,
+        }
     }
 
     /// Returns the next message, or `None` after the client's half-close. It stays charged until the next call.
@@ -275,6 +287,11 @@ impl RequestReceiver {
         Ok(Some(message))
     }
 
+    /// Whether the call stays open for as long as its client likes.
+    pub(super) fn is_lasting(&self) -> bool {
+        self.admission.is_lasting
+    }
+
     /// Marks the last message as the call's only request. If the call may wait for any time, as for a lock, the
     /// request becomes lasting memory. Fails if that has no room.
     pub(super) fn keep_request(&mut self, request: Bytes) -> Result<Bytes, Status> {
@@ -283,10 +300,11 @@ impl RequestReceiver {
         }
 
         let bytes = self.memory.bytes();
-        if !self.account.lasting.admits(bytes) {
+        let holder = self.gateway_client.as_ref().unwrap_or(&self.account.lasting);
+        if !holder.admits(bytes) {
             return Err(status::TOO_MANY_REQUESTS);
         }
-        self.memory = self.account.lasting.charge(bytes);
+        self.memory = holder.charge(bytes);
         // A slice would keep the connection's read buffer.
         Ok(Bytes::copy_from_slice(&request))
     }

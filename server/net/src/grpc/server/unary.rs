@@ -13,8 +13,8 @@ use std::task::Poll;
 use h2::SendStream;
 use h2::server::SendResponse;
 use trilith_rpc::lasting;
-use trilith_rpc::pool::Reservation;
-use trilith_rpc::response::Response;
+use trilith_rpc::pool::{Pool, Reservation};
+use trilith_rpc::response::{Parts, Response};
 use trilith_rpc::scope::Scope;
 use trilith_rpc::status::{self, Code, Status};
 
@@ -33,8 +33,10 @@ pub(super) const LONG_READ_BYTES: usize = 1 << 20;
 const SMALL_RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// A response is never dropped if it is at most this long.
 const KEPT_RESPONSE_BYTES_MAX: usize = 4 << 10;
-/// A transaction up to this size is not measured.
-const SMALL_TXN_BYTES_MAX: usize = 1 << 10;
+/// The charge for a call covers a decoded transaction of this size.
+const COVERED_TXN_BYTES_MAX: usize = 1 << 10;
+/// Decoding leaves up to half of each list unused, and a long read takes a copy.
+const TXN_COPIES: usize = 3;
 /// A decoded transaction may take the budget divided by this.
 const TXN_DIVISOR: usize = 10;
 
@@ -49,12 +51,26 @@ pub(super) fn charge_decoding(
     class: Class,
     request: &[u8],
 ) -> Result<Option<Reservation>, Status> {
-    if class != Class::Transaction || request.len() <= SMALL_TXN_BYTES_MAX {
+    if class != Class::Transaction {
         return Ok(None);
     }
     let limit = account.calls.budget().limit() / TXN_DIVISOR;
     let bytes = txn_size::decoded_bytes(request, limit).ok_or(status::TOO_MANY_OPS)?;
+    if bytes <= COVERED_TXN_BYTES_MAX {
+        return Ok(None);
+    }
+
+    // A pause cannot stop the requests of calls whose headers were admitted earlier.
+    let bytes = TXN_COPIES * bytes;
+    if is_overdrawn(account.calls.budget()) && !account.calls.has_room(bytes) {
+        return Err(status::TOO_MANY_REQUESTS);
+    }
     Ok(Some(account.calls.charge(bytes)))
+}
+
+/// Whether the budget is exceeded by half, or the process is nearly out of memory.
+fn is_overdrawn(budget: &Pool) -> bool {
+    budget.used() / 3 > budget.limit() / 2 || lasting::is_critical(budget)
 }
 
 /// The state of a unary call's handler.
@@ -63,11 +79,13 @@ pub(super) struct Execution {
     scope: Scope,
     /// The memory for the long read in progress, or for its response.
     pub(super) memory: Option<Box<(LargeResponse, Reservation)>>,
+    /// See [`Execution::charge_parts`].
+    pub(super) position_memory: Option<Box<Reservation>>,
 }
 
 impl Execution {
     pub(super) fn new(account: &Account) -> Execution {
-        Execution { scope: Scope::new(account.id), memory: None }
+        Execution { scope: Scope::new(account.id), memory: None, position_memory: None }
     }
 
     /// Whether the call may still be refused, because it has had no effect.
@@ -128,11 +146,10 @@ impl Execution {
         }
 
         let budget = account.responses.budget();
-        let is_overdrawn = budget.used() / 3 > budget.limit() / 2 || lasting::is_critical(budget);
         // A single response may exceed the whole budget.
         let is_large_and_not_alone = bytes > SMALL_RESPONSE_BYTES_MAX && budget.small_responses().used() > 0;
 
-        if !is_overdrawn || account.responses.has_room(bytes) {
+        if !is_overdrawn(budget) || account.responses.has_room(bytes) {
             Ok(())
         } else if self.scope.has_written {
             Err(RESPONSE_DROPPED)
@@ -141,6 +158,23 @@ impl Execution {
         } else {
             Ok(())
         }
+    }
+
+    /// Charges a response in parts for its position, which in a transaction has an entry for each range. Fails if a
+    /// read has no room for that: positions that filled the budget would wait for each other.
+    pub(super) fn charge_parts(&mut self, account: &Account, parts: &dyn Parts) -> Result<(), Status> {
+        let bytes = parts.held_bytes();
+        if bytes <= KEPT_RESPONSE_BYTES_MAX {
+            return Ok(());
+        }
+
+        let budget = account.calls.budget();
+        let has_room = account.calls.has_room(bytes) && budget.used() <= budget.limit() / 8 * 7;
+        if !has_room && self.may_refuse() && self.memory.is_none() {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+        self.position_memory = Some(Box::new(account.calls.charge(bytes)));
+        Ok(())
     }
 
     /// Hands a whole response to h2. Returns a future if the response must be tracked until it is sent.
@@ -204,9 +238,57 @@ async fn send_tracked(
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use prost::Message;
+    use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
     use trilith_rpc::pool::Pools;
 
     use super::*;
+
+    #[test]
+    fn a_short_transaction_is_charged_for_its_decoded_operations() {
+        let account = Account::new(&Pools::new(256 << 20), None);
+        let charged_bytes = |operations| {
+            let txn = TxnRequest { success: vec![RequestOp::default(); operations], ..Default::default() };
+            let memory = charge_decoding(&account, Class::Transaction, &txn.encode_to_vec()).unwrap();
+            memory.map(|memory| memory.bytes())
+        };
+        assert_eq!([2, 100].map(charged_bytes), [None, Some(300 * size_of::<RequestOp>())]);
+
+        let _others = account.calls.budget().charge(2 * account.calls.budget().limit());
+        let txn = TxnRequest { success: vec![RequestOp::default(); 100], ..Default::default() };
+        let refusal = charge_decoding(&account, Class::Transaction, &txn.encode_to_vec()).unwrap_err();
+        assert_eq!(refusal, status::TOO_MANY_REQUESTS);
+    }
+
+    #[derive(Debug)]
+    struct LargePosition;
+
+    impl Parts for LargePosition {
+        fn message_len(&self) -> u64 {
+            0
+        }
+
+        fn held_bytes(&self) -> usize {
+            1 << 20
+        }
+
+        fn next(&mut self) -> Option<Result<Bytes, Status>> {
+            None
+        }
+    }
+
+    #[test]
+    fn the_positions_of_one_connection_take_at_most_three_quarters_of_the_budget() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::new(&pools, None);
+        let mut executions = Vec::from_iter((0..100).map(|_| Execution::new(&account)));
+        let outcomes =
+            executions.iter_mut().map(|execution| execution.charge_parts(&account, &LargePosition));
+
+        assert_eq!(outcomes.filter(Result::is_ok).count(), 60);
+        assert_eq!(account.calls.held(), 60 << 20);
+    }
 
     #[test]
     fn an_overdrawn_budget_drops_even_the_first_large_response_to_a_write() {

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::Result;
-use trilith_system::client::{Client, path};
+use trilith_system::client::{Client, frame, path};
 use trilith_testkit::Rng;
 
 use super::serve;
@@ -19,6 +19,11 @@ const SMALL_PUTS_PER_CLIENT: usize = 12;
 /// Slightly more than the member lists in one piece.
 const LEASED_KEYS: usize = 2100;
 const LISTS_PER_MIB: u64 = 16;
+const TXN_CLIENTS: usize = 50;
+const TXNS_PER_MIB: u64 = 80;
+/// The request stays below 1 KiB, and the response needs a long read.
+const GETS_PER_TXN: usize = 100;
+const TXN_VALUE_BYTES: usize = 1000;
 
 /// Single calls must all succeed. Bursts of several may be refused, or cost their client its connection.
 pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool) -> Result<()> {
@@ -68,6 +73,34 @@ pub(super) async fn list_lease_keys(target: &Target, memory_mib: u64) -> Result<
 
     lists.join_all().await;
     serve(target.dialer.connect(false).await?).await
+}
+
+/// Clients send thousands of short transactions with many gets at once. They may be refused.
+pub(super) async fn read_in_transactions(target: &Target, memory_mib: u64) -> Result<()> {
+    let mut bystander = target.dialer.connect(false).await?;
+    let value = vec![0; TXN_VALUE_BYTES].into();
+    put(&mut bystander, PutRequest { key: "t".into(), value, ..Default::default() }).await?;
+    let mut clients = Vec::new();
+    for _ in 0..TXN_CLIENTS {
+        clients.push(target.dialer.connect(false).await?);
+    }
+
+    let get = request_op::Request::RequestRange(RangeRequest { key: "t".into(), ..Default::default() });
+    let txn =
+        TxnRequest { success: vec![RequestOp { request: Some(get) }; GETS_PER_TXN], ..Default::default() };
+    let request = frame(&txn);
+    let mut calls = JoinSet::new();
+    for mut client in clients.iter().cycle().take((memory_mib * TXNS_PER_MIB) as usize).cloned() {
+        let request = request.clone();
+        calls.spawn(async move {
+            let mut call = client.stream(path::TXN).await?;
+            call.send_bytes(request, true)?;
+            call.early_status().await
+        });
+    }
+
+    calls.join_all().await;
+    serve(bystander).await
 }
 
 async fn grant_lease_with_keys(mut client: Client) -> Result<i64> {

@@ -89,6 +89,8 @@ enum Load {
     RefusedStreams,
     MultiplexedRenewals,
     MultiplexedCalls,
+    GatewayCampaigns,
+    TxnBurst,
 }
 
 impl Load {
@@ -140,6 +142,8 @@ impl Load {
             Load::RefusedStreams => "refused streams of clients that then stay idle",
             Load::MultiplexedRenewals => "bursts of renewals on streams in JSON",
             Load::MultiplexedCalls => "a long series of calls in JSON",
+            Load::GatewayCampaigns => "campaigns with large values through the gateway",
+            Load::TxnBurst => "bursts of transactions with many gets",
             Load::MultiplexedBurst => "bursts in JSON over HTTP/2",
             Load::ProxyJsonGets => "thousands of stalled gets in JSON through the proxy",
             Load::MultiplexedUnread => "unread pages over HTTP/2",
@@ -180,6 +184,8 @@ impl Load {
                 Load::RefusedStreams => refused::open_streams(target, args.memory_mib).await,
                 Load::MultiplexedRenewals => multiplexed::renew_in_bursts(target).await,
                 Load::MultiplexedCalls => multiplexed::call_beside_watches(target).await,
+                Load::GatewayCampaigns => relayed::campaign_through_gateway(target, args.memory_mib).await,
+                Load::TxnBurst => burst::read_in_transactions(target, args.memory_mib).await,
                 Load::MultiplexedBurst => multiplexed::burst(target, args.memory_mib).await,
                 Load::ProxyJsonGets => upstream::stall_json_gets(target, args.memory_mib).await,
                 Load::MultiplexedUnread => multiplexed::leave_unread(target, args.memory_mib).await,
@@ -233,6 +239,8 @@ pub(crate) fn run(args: &Args, server: &Path, dir: &Path, seed: u64) -> Result<(
         Load::RefusedStreams,
         Load::MultiplexedRenewals,
         Load::MultiplexedCalls,
+        Load::GatewayCampaigns,
+        Load::TxnBurst,
     ]);
 
     let mut failures = 0;

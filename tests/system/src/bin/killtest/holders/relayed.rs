@@ -1,8 +1,14 @@
-//! Leaks watchers through the JSON gateway and the gRPC proxy. Both stand between the member and the client that must
-//! pay.
+//! Leaks watchers and campaigns through the JSON gateway and the gRPC proxy. Both stand between the member and the
+//! client that must pay.
+
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
 use trilith_proto::etcdserverpb::watch_request::RequestUnion;
 use trilith_proto::etcdserverpb::*;
 use trilith_system::Result;
@@ -20,6 +26,8 @@ const WATCHERS_PER_JSON_CLIENT: usize = 30;
 const IDLE_CLIENTS_PER_MIB: u64 = 6;
 /// This many further connections do not fit beside the leak.
 const NEWCOMERS_PER_MIB: u64 = 6;
+const CAMPAIGN_VALUE_BYTES: usize = 500_000;
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn long_key(number: usize) -> String {
     format!("{number:-<KEY_BYTES$}")
@@ -44,6 +52,28 @@ pub(super) async fn leak_through_gateway(target: &Target, memory_mib: u64) -> Re
             is_refused |= String::from_utf8_lossy(&line).contains("too many requests");
         }
         leaks.push((connection, responses));
+    }
+
+    let _newcomers = connect_clients(target, memory_mib * NEWCOMERS_PER_MIB).await?;
+    serve(target.dialer.connect(false).await?).await
+}
+
+/// JSON clients campaign with large values, and wait, until one is refused. New clients must still be served.
+pub(super) async fn campaign_through_gateway(target: &Target, memory_mib: u64) -> Result<()> {
+    let mut client = target.dialer.connect(false).await?;
+    client.call::<_, ()>(path::PUT, &PutRequest { key: "e/leader".into(), ..Default::default() }).await?;
+    client.call::<_, ()>(path::LEASE_GRANT, &LeaseGrantRequest { id: 1, ttl: 600 }).await?;
+    let value = BASE64_STANDARD.encode(vec![0; CAMPAIGN_VALUE_BYTES]);
+    let request = Bytes::from(format!(r#"{{"name":"ZQ==","lease":1,"value":"{value}"}}"#));
+
+    let _idle = connect_clients(target, memory_mib * IDLE_CLIENTS_PER_MIB).await?;
+    // Only a refused campaign ends.
+    let mut campaigns = FuturesUnordered::new();
+    loop {
+        campaigns.push(target.post_to_gateway("election/campaign", request.clone()));
+        if timeout(CAMPAIGN_INTERVAL, campaigns.next()).await.is_ok() {
+            break;
+        }
     }
 
     let _newcomers = connect_clients(target, memory_mib * NEWCOMERS_PER_MIB).await?;

@@ -176,8 +176,13 @@ impl Target {
     }
 
     pub(super) async fn get_through_gateway(&self) -> Result<()> {
-        let request = Request::post("/v3/kv/range").header("authorization", &self.dialer.token);
-        let request = request.body(Bytes::from_static(br#"{"key":"aw=="}"#))?;
+        self.post_to_gateway("kv/range", Bytes::from_static(br#"{"key":"aw=="}"#)).await
+    }
+
+    /// Makes a call in JSON, on a connection of its own.
+    pub(super) async fn post_to_gateway(&self, method: &str, json: Bytes) -> Result<()> {
+        let request = Request::post(format!("/v3/{method}")).header("authorization", &self.dialer.token);
+        let request = request.body(json)?;
         let response = Http::new(self.dialer.plain).send(request).await?;
         if response.status().is_success() { Ok(()) } else { Err(format!("the gateway: {response:?}").into()) }
     }

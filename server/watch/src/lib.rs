@@ -292,7 +292,7 @@ impl Hub {
         // The step runs on a copy, so that a failed or dropped step leaves the transfer unchanged.
         let (before, pin) = (transfer.clone(), self.pin_of(&transfer.span));
         let step = move |view: View<'_>| before.step(&view, chunk_bytes);
-        let Some((after, chunk)) = self.read(pin, transfer.is_short(), step).await? else {
+        let Some((after, chunk)) = self.read(move || pin.root(), transfer.is_short(), step).await? else {
             return Ok(Chunk::default());
         };
         *transfer = after;
@@ -303,7 +303,8 @@ impl Hub {
     pub async fn first_changes(&self, span: &Span, count: usize) -> Result<Vec<Change>, StoreError> {
         let pin = self.pin_of(span);
         let span = span.clone();
-        let changes = self.read(pin, false, move |view| transfer::first_changes(&view, &span, count)).await?;
+        let read = move |view: View<'_>| transfer::first_changes(&view, &span, count);
+        let changes = self.read(move || pin.root(), false, read).await?;
         changes.ok_or_else(|| StoreError::Inconsistent(transfer::EVICTED.message.into_owned()))
     }
 
@@ -316,21 +317,21 @@ impl Hub {
         span.pin.clone().unwrap_or_else(|| self.pins.pin(&self.reader))
     }
 
-    /// Runs a read on this thread if it is short and misses few pages, otherwise on one that may block. None if the
-    /// pin was evicted.
+    /// Runs a read on this thread if it is short and misses few pages, otherwise on one that may block. None if
+    /// `root` has none to offer.
+    ///
+    /// Each attempt takes a root anew, because a stream does not poll its round while its client pauses.
     async fn read<T: Send + 'static>(
         &self,
-        pin: HistoryPin,
+        root: impl Fn() -> Option<Root> + Send + Sync + 'static,
         is_short: bool,
         read: impl Fn(View<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
     ) -> Result<Option<T>, StoreError> {
-        // A stream does not poll its round while its client pauses. A root that it kept could not be evicted.
-        let attempt = || pin.root().map(|root| read(root.view().nonblocking())).transpose();
+        let attempt = || root().map(|root| read(root.view().nonblocking())).transpose();
         if is_short && let Some(result) = cold::retry(self.runtime, attempt).await {
             return result;
         }
-        read_blocking(self.runtime, move || pin.root().map(|root| read(root.view().scanning())).transpose())
-            .await
+        read_blocking(self.runtime, move || root().map(|root| read(root.view().scanning())).transpose()).await
     }
 
     /// Up to `limit` watchers, the furthest behind first, and the number of all.
@@ -370,19 +371,13 @@ pub struct Stream {
 
 type LongRound = Pin<Box<dyn Future<Output = Result<(RoundResult, Reservation), StoreError>> + Send>>;
 
-/// Runs a round of catching up on a view of the pinned history, with the memory that is free at that moment.
+/// Runs a round of catching up, with the memory that is free at that moment.
 fn run_round(
     round: &Round,
     view: View<'_>,
-    pin: &HistoryPin,
     pool: &Arc<Pool>,
 ) -> Result<(RoundResult, Reservation), StoreError> {
-    let mut result = round.run(&view, allowance::round(pool))?;
-    for delivery in result.advances.iter_mut().flat_map(|advance| &mut advance.deliveries) {
-        if let Payload::Stored { span, .. } = &mut delivery.payload {
-            span.pin = Some(pin.clone());
-        }
-    }
+    let result = round.run(&view, allowance::round(pool))?;
     let memory = pool.charge(result.bytes());
     Ok((result, memory))
 }
@@ -480,26 +475,26 @@ impl Stream {
                 Work::Round(round) => round,
             };
 
-            let (hub, pin) = (Arc::clone(&self.hub), self.hub.pins.pin(&self.hub.reader));
+            let hub = Arc::clone(&self.hub);
             let streams = Arc::strong_count(&hub.catching_up) - 1;
             let is_short =
                 streams <= INLINE_STREAMS_MAX && round.is_short(hub.reader.root().view().revision());
             // A short round runs here, unless it needs a page from the disk.
-            if is_short && let Some(root) = pin.root() {
-                match run_round(&round, root.view().nonblocking(), &pin, &hub.pool) {
+            if is_short {
+                match run_round(&round, hub.reader.root().view().nonblocking(), &hub.pool) {
                     Err(StoreError::NotCached(_)) => {}
                     result => return Poll::Ready(Ok(self.finish_round(result?.0))),
                 }
             }
 
-            let (pinned, pool) = (pin.clone(), Arc::clone(&hub.pool));
-            let run = move |view: View<'_>| run_round(&round, view, &pinned, &pool);
+            let reader = hub.reader.clone();
+            let pool = Arc::clone(&hub.pool);
+            let run = move |view: View<'_>| run_round(&round, view, &pool);
             self.long_round = Some(Box::pin(async move {
                 // Otherwise all streams could begin a round before the first result is charged.
                 let _memory = hub.pool.charge(allowance::ACTIVE_BYTES_MIN);
-                let result = hub.read(pin, is_short, run).await?;
-                // After an eviction, the next round finds out what is left of the history.
-                Ok(result.unwrap_or_else(|| (RoundResult::default(), hub.pool.charge(0))))
+                let result = hub.read(move || Some(reader.root()), is_short, run).await?;
+                Ok(result.expect("the store always has a root"))
             }));
         }
 
@@ -520,8 +515,29 @@ impl Stream {
     }
 
     fn finish_round(&mut self, result: RoundResult) -> Vec<Delivery> {
+        // If a compaction has come in between, the next round finds out what is left of the history.
+        let result = self.pin_spans(result).unwrap_or_default();
         self.owes_progress = false;
         self.hub.lock().finish_round(self.key, result)
+    }
+
+    /// Pins the revisions that a round has left in the store. None if one has been compacted since.
+    fn pin_spans(&self, mut result: RoundResult) -> Option<RoundResult> {
+        for delivery in result.advances.iter_mut().flat_map(|advance| &mut advance.deliveries) {
+            if let Payload::Stored { span, .. } = &mut delivery.payload {
+                let pin = self.hub.pins.pin(&self.hub.reader);
+                if span.first.main < pin.compact_revision() {
+                    return None;
+                }
+                span.pin = Some(pin);
+            }
+        }
+        Some(result)
+    }
+
+    /// Whether a queued delivery pins the store's history.
+    pub fn pins_history(&self) -> bool {
+        self.hub.lock().has_stored_delivery(self.key)
     }
 
     /// Returns the deliveries that the caller has not sent, before it waits for its client. Later polls yield their
@@ -532,7 +548,7 @@ impl Stream {
         self.owes_progress = state.owes_progress(self.key);
         drop(state);
 
-        // A round in progress is not polled while the caller waits, so it would keep a root or its result.
+        // A round in progress is not polled while the caller waits, so it would keep its result.
         if !has_room || allowance::stalled(&self.hub.pool) == allowance::STALLED_BYTES_MIN {
             self.long_round = None;
         }

@@ -5,7 +5,7 @@
 //! the writer until the second compaction.
 //!
 //! From then on, the root counts among the process's slow readers. If memory runs short, it is taken from its pins,
-//! wherever they are: in a transfer, a queue or a round.
+//! wherever they are: in a transfer or a queue.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 

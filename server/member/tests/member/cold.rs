@@ -303,6 +303,9 @@ fn a_paused_stream_keeps_no_old_root_for_its_round() {
         .unwrap();
     member.hold(pin!(poll_fn(|cx| stream.poll_deliveries(cx)))).into_iter().for_each(PageLoad::run);
 
+    // A pin would stop following the writer here.
+    let compaction = pb::CompactionRequest { revision: start_revision, physical: false };
+    member.run(kv::compact(&handle, compaction)).unwrap();
     // The large value is now on the disk, so only an old root would keep it in memory.
     let checkpoint = member.core.begin_last_checkpoint().unwrap();
     member.core.finish_job(checkpoint.run()).unwrap();

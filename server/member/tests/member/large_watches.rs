@@ -141,6 +141,21 @@ fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_curr
 }
 
 #[test]
+fn a_stream_pins_history_while_a_large_revision_is_queued() {
+    let mut node = filled(1 << 20);
+    node.delete(delete("k", "l")).unwrap();
+    let mut stream = watch(&node, "k", "l", from_last_revision(&node));
+    assert!(!stream.pins_history());
+
+    let deliveries = poll(&mut node, &mut stream);
+    stream.give_back(deliveries);
+    assert!(stream.pins_history());
+
+    begin(&mut node, &mut stream);
+    assert!(!stream.pins_history());
+}
+
+#[test]
 fn a_shortage_does_not_expose_a_queued_large_revision_to_a_compaction() {
     let mut node = filled(1 << 20);
     node.delete(delete("k", "l")).unwrap();

@@ -363,7 +363,15 @@ async fn send(
         () = yield_now() => {}
     }
     stream.give_back(unsent);
-    wait_for_client(core, sending, stream, precedence).await.map(|()| Vec::new())
+
+    if stream.pins_history() {
+        // A large response that is still queued blocks writes just as one that is being sent.
+        let sending = Box::pin(overload::unless_blocking_writes(core.pools().budget(), sending));
+        wait_for_client(core, sending, stream, precedence).await?;
+    } else {
+        wait_for_client(core, sending, stream, precedence).await?;
+    }
+    Ok(Vec::new())
 }
 
 async fn wait_for_client(

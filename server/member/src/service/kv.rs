@@ -13,6 +13,7 @@ use trilith_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
 use trilith_rpc::blocking;
+use trilith_rpc::pool::Pool;
 use trilith_rpc::response::{Body, Response, put_embedded};
 use trilith_rpc::runtime::Runtime;
 use trilith_rpc::status::{self, Status};
@@ -121,6 +122,8 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
         return proposed.await;
     }
 
+    // Shared with the thread of a long read. A copy would wait in its queue.
+    let request = Arc::new(request);
     let mut stopwatch = Stopwatch::start();
     if !txn::is_serializable(&request) {
         handle.read_point().await?;
@@ -138,7 +141,7 @@ pub async fn txn(handle: &Handle, request: TxnRequest) -> Result<Body, Status> {
     response
 }
 
-async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Body, Status> {
+async fn serve_read_only_txn(handle: &Handle, request: &Arc<TxnRequest>) -> Result<Body, Status> {
     let root = handle.root();
     permit::txn(root.view(), &handle.guard(&root)?, request)?;
     let header = header(handle, &root);
@@ -154,22 +157,36 @@ async fn serve_read_only_txn(handle: &Handle, request: &TxnRequest) -> Result<Bo
         Some(done) => return Ok(count_ranges(&metrics, done?)),
     }
 
-    let request = request.clone();
-    blocking::respond(handle.runtime(), handle.pools().budget(), move |memory| {
+    let budget = handle.pools().budget();
+    let is_like_list = has_at_most_one_range(&request.success) && has_at_most_one_range(&request.failure);
+    let request = Arc::clone(request);
+    let read = move |memory: &Arc<Pool>| {
         let view = root.view().scanning();
         let path = txn::decide(view, &request, &mut { Budget::UNLIMITED })?;
-        let attempt = memory.charge(range::spare_bytes(memory).min(Budget::UNCHUNKED.left()));
-        if let Some(done) = read_txn(view, (&request, &path), header, Budget::of(attempt.bytes()))? {
+        let attempt =
+            is_like_list.then(|| memory.charge(range::spare_bytes(memory).min(Budget::UNCHUNKED.left())));
+        let whole = attempt.as_ref().map_or(Budget::UNCHUNKED, |attempt| Budget::of(attempt.bytes()));
+        if let Some(done) = read_txn(view, (&request, &path), header, whole)? {
             return Ok(count_ranges(&metrics, done));
         }
         drop(attempt);
 
         metrics.count_ops(&Ops { ranges: path.ops(&request).len() as u64, ..Ops::default() });
-        let deferred =
-            Deferred { request: deferred::Request::Txn(request, path), header, deleted: Vec::new() };
+        let request = deferred::Request::Txn(Arc::unwrap_or_clone(request), path);
+        let deferred = Deferred { request, header, deleted: Vec::new() };
         Ok(deferred.into_body_within(root, Some(memory))?)
-    })
-    .await
+    };
+
+    if is_like_list {
+        return blocking::respond(handle.runtime(), budget, read).await;
+    }
+    // Even in parts, the response keeps an entry for each range. So this read waits for its memory first.
+    let budget = Arc::clone(budget);
+    blocking::read(handle.runtime(), move || read(&budget)).await
+}
+
+fn has_at_most_one_range(operations: &[RequestOp]) -> bool {
+    matches!(operations, [] | [RequestOp { request: Some(Op::RequestRange(_)) }])
 }
 
 /// Executes a read-only transaction. None if its response exceeds the budget.

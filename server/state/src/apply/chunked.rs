@@ -24,6 +24,8 @@ use super::range::ReadError;
 const CHUNK_BYTES: usize = 60 << 10;
 /// Chunks are read in batches of this size, since each batch crosses between threads.
 const BATCH_BYTES: usize = 384 << 10;
+/// The spare capacity and the reference count of a few encoded fields.
+const ENCODED_OVERHEAD_BYTES: usize = 48;
 
 /// The size of a repeated field.
 #[derive(Debug, Clone, Copy, Default)]
@@ -251,7 +253,7 @@ impl<S: Source> Parts for ChunkedBody<S> {
     fn held_bytes(&self) -> usize {
         let Some(Outline { pieces, .. }) = &self.rest else { return 0 };
         let allocated = pieces.iter().map(|piece| match piece {
-            Piece::Encoded(bytes) => bytes.len(),
+            Piece::Encoded(bytes) => bytes.len() + ENCODED_OVERHEAD_BYTES,
             Piece::Stored { source, .. } => size_of::<S>() + source.heap_bytes(),
         });
         pieces.capacity() * size_of::<Piece<S>>() + allocated.sum::<usize>()

@@ -39,7 +39,7 @@ use super::large_response::LargeResponse;
 use super::outgoing::{Outgoing, Responses, finish, reserve_chunk};
 use super::plain_request::PlainRequest;
 use super::receiver::{RequestReceiver, gathering};
-use super::unary::{Execution, LONG_READ_BYTES, charge_decoding};
+use super::unary::{Execution, LONG_READ_BYTES};
 use super::wire;
 use super::{Options, Stop};
 use crate::grpc::frame::{Frames, HEADER_BYTES};
@@ -171,30 +171,33 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 async fn send_parts(
     respond: SendResponse<Rope>,
     parts: Box<dyn Parts>,
-    (account, mut execution): (Rc<Account>, Execution),
+    (account, execution): (Rc<Account>, Execution),
     mut deadline: Deadline,
     mut recorder: CallRecorder,
 ) {
     let outgoing = RefCell::new(Outgoing::new(respond));
     let poll_gone = |cx: &mut Context<'_>| outgoing.borrow_mut().poll_gone(cx);
     let message_bytes = parts.message_len();
-    let _position_memory = execution.position_memory.take();
+    let position_bytes = parts.held_bytes();
 
     // Until the first part is ready, nothing is sent, and a failure is an ordinary status.
     let first = pin!(async {
         // Only a few lists of a connection at a time begin the wait that can time out.
         let _permit = if execution.memory.is_none() { account.long_reads.acquire().await.ok() } else { None };
-        let (may_refuse, bytes) = (execution.may_refuse(), LONG_READ_BYTES.min(message_bytes as usize));
+        let waiter = execution.waiter();
+        let bytes = LONG_READ_BYTES.min(message_bytes as usize);
         let (large, memory) = match execution.memory {
             Some(reserved) => *reserved,
-            None => LargeResponse::begin(Rc::clone(&account), bytes, may_refuse).await?,
+            None => LargeResponse::begin(Rc::clone(&account), bytes, waiter).await?,
         };
         outgoing.borrow_mut().large = Some(Rc::new(large));
-        Ok((next_part(&account, parts).await?, memory))
+        let position_memory = account.responses.charge(position_bytes);
+        Ok((next_part(&account, parts).await?, memory, position_memory))
     });
     let first = pin!(crate::overload::unless_evicted(account.responses.budget(), first));
     let first = pin!(account.responses.budget().slow_readers().unless_evicted(first));
-    let ((mut part, mut rest), mut memory) = match run_cancelable(first, &mut deadline, poll_gone).await {
+    let first = run_cancelable(first, &mut deadline, poll_gone).await;
+    let ((mut part, mut rest), mut memory, _position_memory) = match first {
         Some(Ok(first)) => first,
         Some(Err(status)) => {
             recorder.end(&status);
@@ -520,7 +523,7 @@ impl Call {
                 let mut work = pin!(async {
                     let request = requests.single().await?;
                     // The handler may have to wait, and its connection must not go on to send ever more.
-                    let _decoded = charge_decoding(&account, class, &request)?;
+                    let _decoded = execution.charge_decoding(&account, class, &request)?;
                     let handler = pin!(async {
                         check_deadline(deadline)?;
                         let message = decode(request.clone())?;
@@ -530,9 +533,8 @@ impl Call {
                         handler(message).await
                     });
                     let body = execution.run(&account, class == Class::Urgent, handler).await?.into();
-                    match &body {
-                        Body::Whole(whole) => execution.check(&account, whole)?,
-                        Body::Parts(parts) => execution.charge_parts(&account, parts.as_ref())?,
+                    if let Body::Whole(whole) = &body {
+                        execution.check(&account, whole)?;
                     }
                     Ok(body)
                 });

@@ -4,13 +4,16 @@
 //! its memory until h2 has written it. At most two chunks exist at a time. A client that stops reading loses its
 //! stream only if stalled clients make the budget short.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
+use tokio::time::timeout;
 use trilith_rpc::lasting::is_scarce;
 use trilith_rpc::pool::Reservation;
 use trilith_rpc::status::{Code, Status};
@@ -25,6 +28,8 @@ use crate::rope::Rope;
 const PIECE_BYTES: usize = 32 << 10;
 /// A chunk is charged in advance with at most this size or twice that of the chunk before, whatever it might take.
 const ESTIMATE_BYTES_MAX: usize = 4 << 20;
+/// A response gives up its part of the overdraft if its client takes this long for a chunk.
+const OVERDRAFT_STALL_MAX: Duration = Duration::from_secs(1);
 /// Resets the stream of a stalled client. gRPC reports it as ResourceExhausted, which clients do not retry.
 pub(super) const EVICTED: Reason = Reason::ENHANCE_YOUR_CALM;
 
@@ -40,11 +45,23 @@ impl Evicted {
     }
 }
 
+/// The kind of call that waits for the memory of its response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Waiter {
+    Read,
+    /// A transaction that has not written, and is charged for its many operations.
+    LargeTransaction,
+    /// The call has had an effect, so it cannot be refused.
+    Write,
+}
+
 /// One response on its way to the client.
 #[derive(Debug)]
 pub(super) struct LargeResponse {
     account: Rc<Account>,
-    _download: Rc<()>,
+    waiter: Waiter,
+    /// Set by the first chunk. Until then the response needs no window update, so its connection may pause.
+    download: OnceCell<Rc<()>>,
     backlog: Arc<Backlog>,
     total_bytes: Cell<usize>,
     last_chunk_bytes: Cell<usize>,
@@ -57,7 +74,8 @@ impl LargeResponse {
     pub(super) fn of_built(account: &Rc<Account>) -> LargeResponse {
         LargeResponse {
             account: Rc::clone(account),
-            _download: Rc::clone(&account.downloads),
+            waiter: Waiter::Read,
+            download: OnceCell::new(),
             backlog: Arc::default(),
             total_bytes: Cell::new(0),
             last_chunk_bytes: Cell::new(0),
@@ -66,32 +84,39 @@ impl LargeResponse {
     }
 
     /// Waits until the connection may have another response that holds up to `bytes` at a time, and until there is
-    /// memory for that much. With `may_refuse`, fails if waiting does not help.
+    /// memory for that much. Except for a write, fails if waiting does not help.
     pub(super) async fn begin(
         account: Rc<Account>,
         bytes: usize,
-        may_refuse: bool,
+        waiter: Waiter,
     ) -> Result<(LargeResponse, Reservation), Status> {
-        let large = LargeResponse::of_built(&account);
+        let large = LargeResponse { waiter, ..LargeResponse::of_built(&account) };
+        // A transaction needs all that it asks for, however small its chunks are.
+        let bytes = if waiter == Waiter::Read { bytes.min(ESTIMATE_BYTES_MAX) } else { bytes };
         let memory = async {
             let _turn = account.drained().await;
             large.reserve(bytes).await
         };
-        let memory = if may_refuse { overload::wait(memory).await? } else { memory.await };
+        let memory = if waiter == Waiter::Write { memory.await } else { overload::wait(memory).await? };
         Ok((large, memory))
     }
 
     async fn reserve(&self, bytes: usize) -> Reservation {
-        let bytes = bytes.min(ESTIMATE_BYTES_MAX.max(2 * self.last_chunk_bytes.get()));
         let Account { responses, lasting, .. } = &*self.account;
+        // A transaction holds much between its chunks, so a few must finish instead of all taking turns.
+        if self.waiter != Waiter::Read && self.overdraft.borrow().is_some() {
+            return responses.charge(bytes);
+        }
         self.overdraft.take();
 
-        // The calls of thousands of connections can fill the budget while all of them wait here.
+        // The calls that wait here may themselves have filled the budget: those of thousands of connections, large
+        // transactions, or writes, whose wait never times out.
+        let may_overdraw = self.waiter != Waiter::Read || is_scarce(lasting.pool());
         let reserve = async {
             tokio::select! {
                 biased;
                 memory = responses.reserve(bytes) => memory,
-                overdraft = responses.budget().overdraft().reserve(bytes), if is_scarce(lasting.pool()) => {
+                overdraft = responses.budget().overdraft().reserve(bytes), if may_overdraw => {
                     self.overdraft.replace(Some(overdraft));
                     responses.charge(bytes)
                 }
@@ -103,8 +128,12 @@ impl LargeResponse {
     /// Waits until only the last chunk is left in h2, and until there is memory for another.
     pub(super) async fn next_chunk(&self, bytes: usize) -> Result<Reservation, Evicted> {
         self.unless_evicted(async {
-            self.backlog.until(|held| held <= self.last_chunk_bytes.get()).await;
-            self.reserve(bytes).await
+            let mut written = pin!(self.backlog.until(|held| held <= self.last_chunk_bytes.get()));
+            if timeout(OVERDRAFT_STALL_MAX, written.as_mut()).await.is_err() {
+                self.overdraft.take();
+                written.await;
+            }
+            self.reserve(bytes.min(ESTIMATE_BYTES_MAX.max(2 * self.last_chunk_bytes.get()))).await
         })
         .await
     }
@@ -116,6 +145,7 @@ impl LargeResponse {
         chunk: &[Bytes],
         mut memory: Reservation,
     ) -> Result<(), h2::Error> {
+        self.download.get_or_init(|| Rc::clone(&self.account.downloads));
         let len = chunk.iter().map(Bytes::len).sum();
         self.total_bytes.update(|total| total + len);
         self.last_chunk_bytes.set(len);
@@ -137,6 +167,7 @@ impl LargeResponse {
 
     /// Waits until h2 has written everything. Resets the stream if its client has stalled and others need the memory.
     pub(super) async fn finish(&self, stream: &mut SendStream<Rope>) {
+        self.overdraft.take();
         if self.unless_evicted(self.backlog.until(|held| held == 0)).await.is_err() {
             stream.send_reset(EVICTED);
         }
@@ -155,5 +186,37 @@ impl LargeResponse {
                 Err(Evicted)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use trilith_rpc::pool::Pools;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_may_pause_while_its_response_is_built() {
+        let account = Account::new(&Pools::new(256 << 20), None);
+        let _response = LargeResponse::begin(Rc::clone(&account), 1 << 20, Waiter::Read).await.unwrap();
+        assert!(account.can_pause());
+    }
+
+    #[tokio::test]
+    async fn transactions_and_writes_finish_although_their_calls_fill_the_budget() {
+        let pools = Pools::new(256 << 20);
+        let _calls = pools.budget().charge(pools.budget().limit());
+        let begin = |waiter| LargeResponse::begin(Account::new(&pools, None), 1 << 20, waiter).now_or_never();
+        assert!(begin(Waiter::Read).is_none());
+
+        let waiters = [Waiter::Write, Waiter::LargeTransaction].repeat(20);
+        let begun = Vec::from_iter(waiters.into_iter().filter_map(begin).map(Result::unwrap));
+        assert_eq!(begun.len(), 10);
+
+        // Their further chunks do not queue behind responses that have yet to begin.
+        let mut queued = pin!(LargeResponse::begin(Account::new(&pools, None), 1 << 20, Waiter::Write));
+        assert!(queued.as_mut().now_or_never().is_none());
+        assert!(begun.iter().all(|(response, _)| response.next_chunk(1 << 20).now_or_never().is_some()));
     }
 }

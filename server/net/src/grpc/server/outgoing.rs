@@ -17,7 +17,7 @@ use trilith_rpc::response::{Pieces, Response};
 use trilith_rpc::status::{self, Status};
 
 use super::account::Account;
-use super::large_response::{Evicted, LargeResponse};
+use super::large_response::{Evicted, LargeResponse, Waiter};
 use super::queued_parts::QueuedParts;
 use super::wire;
 use crate::grpc::flow_control::{poll_send, poll_window};
@@ -137,7 +137,7 @@ impl Responses {
         if self.outgoing.borrow().large.is_some() {
             return reserve_chunk(&self.outgoing, bytes).await;
         }
-        let (large, memory) = LargeResponse::begin(Rc::clone(&self.account), bytes, true).await?;
+        let (large, memory) = LargeResponse::begin(Rc::clone(&self.account), bytes, Waiter::Read).await?;
         self.outgoing.borrow_mut().large = Some(Rc::new(large));
         Ok(memory)
     }

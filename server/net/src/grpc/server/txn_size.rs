@@ -10,26 +10,58 @@ const FAILURE: u32 = 3;
 const REQUEST_TXN: u32 = 4;
 /// Decoding fails before this depth.
 const DEPTH_MAX: usize = 100;
+/// The smallest capacity to which a vector grows.
+const CAPACITY_MIN: usize = 4;
 
-/// The memory of the comparisons and operations of an encoded TxnRequest, without their keys and values. None as soon
-/// as it exceeds `limit`. Malformed input ends the count, as it ends the decoding.
-pub(super) fn decoded_bytes(txn: &[u8], limit: usize) -> Option<usize> {
-    Some(limit - room_after(txn, limit, DEPTH_MAX)?)
+/// The size of a decoded transaction, without its keys and values.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct TxnSize {
+    pub(super) operations: usize,
+    /// The memory of the comparisons and operations.
+    used_bytes: usize,
+    /// The same with the spare capacity of their lists.
+    pub(super) allocated_bytes: usize,
 }
 
-fn room_after(txn: &[u8], mut room: usize, depth: usize) -> Option<usize> {
-    let Some(depth) = depth.checked_sub(1) else { return Some(room) };
-    for (field, message) in delimited(txn) {
-        if field == COMPARE {
-            room = room.checked_sub(size_of::<Compare>())?;
-        } else if field == SUCCESS || field == FAILURE {
-            room = room.checked_sub(size_of::<RequestOp>())?;
-            for (_, inner) in delimited(message).filter(|(field, _)| *field == REQUEST_TXN) {
-                room = room_after(inner, room, depth)?;
+impl TxnSize {
+    /// Measures an encoded TxnRequest. None as soon as its comparisons and operations exceed `bytes_max`. Malformed
+    /// input ends the count, as it ends the decoding.
+    pub(super) fn of(txn: &[u8], bytes_max: usize) -> Option<TxnSize> {
+        let mut size = TxnSize::default();
+        size.add(txn, bytes_max, DEPTH_MAX)?;
+        Some(size)
+    }
+
+    fn add(&mut self, txn: &[u8], bytes_max: usize, depth: usize) -> Option<()> {
+        let Some(depth) = depth.checked_sub(1) else { return Some(()) };
+        let mut lengths = [0; 3];
+        for (field, message) in
+            delimited(txn).filter(|(field, _)| matches!(*field, COMPARE | SUCCESS | FAILURE))
+        {
+            let entry_bytes = if field == COMPARE { size_of::<Compare>() } else { size_of::<RequestOp>() };
+            let length = &mut lengths[(field - COMPARE) as usize];
+            self.allocated_bytes += (capacity(*length + 1) - capacity(*length)) * entry_bytes;
+            *length += 1;
+
+            self.used_bytes += entry_bytes;
+            if self.used_bytes > bytes_max {
+                return None;
+            }
+
+            if field != COMPARE {
+                self.operations += 1;
+                for (_, inner) in delimited(message).filter(|(field, _)| *field == REQUEST_TXN) {
+                    self.add(inner, bytes_max, depth)?;
+                }
             }
         }
+        Some(())
     }
-    Some(room)
+}
+
+/// The capacity of a vector after this many pushes.
+fn capacity(length: usize) -> usize {
+    if length == 0 { 0 } else { length.next_power_of_two().max(CAPACITY_MIN) }
 }
 
 #[cfg(test)]
@@ -47,7 +79,9 @@ mod tests {
         let txn = TxnRequest { compare: vec![Compare::default(); 3], success, failure: Vec::new() };
         let encoded = [&[0x48, 7][..], &txn.encode_to_vec()].concat();
         let bytes = 3 * size_of::<Compare>() + 12 * size_of::<RequestOp>();
-        assert_eq!([bytes, bytes - 1].map(|limit| decoded_bytes(&encoded, limit)), [Some(bytes), None]);
-        assert_eq!(decoded_bytes(&[0x12, 0xff, 0xff, 0x7f], bytes), Some(0));
+        let allocated_bytes = 4 * size_of::<Compare>() + 20 * size_of::<RequestOp>();
+        let size = TxnSize { operations: 12, used_bytes: bytes, allocated_bytes };
+        assert_eq!([bytes, bytes - 1].map(|limit| TxnSize::of(&encoded, limit)), [Some(size), None]);
+        assert_eq!(TxnSize::of(&[0x12, 0xff, 0xff, 0x7f], bytes), Some(TxnSize::default()));
     }
 }

@@ -14,16 +14,17 @@ use h2::SendStream;
 use h2::server::SendResponse;
 use trilith_rpc::lasting;
 use trilith_rpc::pool::{Pool, Reservation};
-use trilith_rpc::response::{Parts, Response};
+use trilith_rpc::response::Response;
 use trilith_rpc::scope::Scope;
 use trilith_rpc::status::{self, Code, Status};
 
 use super::account::Account;
 use super::backlog::Backlog;
 use super::class::Class;
-use super::large_response::{EVICTED, LargeResponse};
+use super::large_response::{EVICTED, LargeResponse, Waiter};
 use super::tables::Slots;
-use super::{txn_size, wire};
+use super::txn_size::TxnSize;
+use super::wire;
 use crate::overload::{Progress, eviction};
 use crate::rope::Rope;
 
@@ -34,9 +35,9 @@ const SMALL_RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// A response is never dropped if it is at most this long.
 const KEPT_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The charge for a call covers a decoded transaction of this size.
-const COVERED_TXN_BYTES_MAX: usize = 1 << 10;
-/// Decoding leaves up to half of each list unused, and a long read takes a copy.
-const TXN_COPIES: usize = 3;
+const COVERED_TXN_BYTES_MAX: usize = 2 << 10;
+/// The memory for each operation of a transaction whose response is sent in parts. Measured with nested gets.
+const POSITION_BYTES_PER_OPERATION: usize = 1 << 10;
 /// A decoded transaction may take the budget divided by this.
 const TXN_DIVISOR: usize = 10;
 
@@ -44,29 +45,6 @@ const RESPONSE_DROPPED: Status = Status::new(
     Code::ResourceExhausted,
     "trilith: the request was applied, but its response was dropped for lack of memory; read responses faster",
 );
-
-/// Charges the memory that a request takes once it is decoded, if that is much more than its size.
-pub(super) fn charge_decoding(
-    account: &Rc<Account>,
-    class: Class,
-    request: &[u8],
-) -> Result<Option<Reservation>, Status> {
-    if class != Class::Transaction {
-        return Ok(None);
-    }
-    let limit = account.calls.budget().limit() / TXN_DIVISOR;
-    let bytes = txn_size::decoded_bytes(request, limit).ok_or(status::TOO_MANY_OPS)?;
-    if bytes <= COVERED_TXN_BYTES_MAX {
-        return Ok(None);
-    }
-
-    // A pause cannot stop the requests of calls whose headers were admitted earlier.
-    let bytes = TXN_COPIES * bytes;
-    if is_overdrawn(account.calls.budget()) && !account.calls.has_room(bytes) {
-        return Err(status::TOO_MANY_REQUESTS);
-    }
-    Ok(Some(account.calls.charge(bytes)))
-}
 
 /// Whether the budget is exceeded by half, or the process is nearly out of memory.
 fn is_overdrawn(budget: &Pool) -> bool {
@@ -79,18 +57,47 @@ pub(super) struct Execution {
     scope: Scope,
     /// The memory for the long read in progress, or for its response.
     pub(super) memory: Option<Box<(LargeResponse, Reservation)>>,
-    /// See [`Execution::charge_parts`].
-    pub(super) position_memory: Option<Box<Reservation>>,
+    /// The number of operations, if the call is a transaction that is charged for them. Otherwise 0.
+    operations: usize,
 }
 
 impl Execution {
     pub(super) fn new(account: &Account) -> Execution {
-        Execution { scope: Scope::new(account.id), memory: None, position_memory: None }
+        Execution { scope: Scope::new(account.id), memory: None, operations: 0 }
     }
 
-    /// Whether the call may still be refused, because it has had no effect.
-    pub(super) fn may_refuse(&self) -> bool {
-        !self.scope.has_written
+    /// Charges the memory that a request takes once it is decoded, if that is much more than its size.
+    pub(super) fn charge_decoding(
+        &mut self,
+        account: &Account,
+        class: Class,
+        request: &[u8],
+    ) -> Result<Option<Reservation>, Status> {
+        if class != Class::Transaction {
+            return Ok(None);
+        }
+        let budget = account.calls.budget();
+        let size = TxnSize::of(request, budget.limit() / TXN_DIVISOR).ok_or(status::TOO_MANY_OPS)?;
+        if size.allocated_bytes <= COVERED_TXN_BYTES_MAX {
+            return Ok(None);
+        }
+
+        // A pause cannot stop the requests of calls whose headers were admitted earlier.
+        if is_overdrawn(budget) && !account.calls.has_room(size.allocated_bytes) {
+            return Err(status::TOO_MANY_REQUESTS);
+        }
+        self.operations = size.operations;
+        Ok(Some(account.calls.charge(size.allocated_bytes)))
+    }
+
+    pub(super) fn waiter(&self) -> Waiter {
+        if self.scope.has_written {
+            Waiter::Write
+        } else if self.operations > 0 {
+            Waiter::LargeTransaction
+        } else {
+            Waiter::Read
+        }
     }
 
     /// Drives a handler. An urgent one never pauses.
@@ -126,7 +133,8 @@ impl Execution {
                     if permit.is_none() {
                         permit = Box::pin(account.long_reads.acquire()).await.ok();
                     }
-                    let begin = LargeResponse::begin(Rc::clone(account), LONG_READ_BYTES, self.may_refuse());
+                    let bytes = LONG_READ_BYTES + self.operations * POSITION_BYTES_PER_OPERATION;
+                    let begin = LargeResponse::begin(Rc::clone(account), bytes, self.waiter());
                     self.memory = Some(Box::new(Box::pin(begin).await?));
                 }
                 None => drop(Box::pin(account.drained()).await),
@@ -158,23 +166,6 @@ impl Execution {
         } else {
             Ok(())
         }
-    }
-
-    /// Charges a response in parts for its position, which in a transaction has an entry for each range. Fails if a
-    /// read has no room for that: positions that filled the budget would wait for each other.
-    pub(super) fn charge_parts(&mut self, account: &Account, parts: &dyn Parts) -> Result<(), Status> {
-        let bytes = parts.held_bytes();
-        if bytes <= KEPT_RESPONSE_BYTES_MAX {
-            return Ok(());
-        }
-
-        let budget = account.calls.budget();
-        let has_room = account.calls.has_room(bytes) && budget.used() <= budget.limit() / 8 * 7;
-        if !has_room && self.may_refuse() && self.memory.is_none() {
-            return Err(status::TOO_MANY_REQUESTS);
-        }
-        self.position_memory = Some(Box::new(account.calls.charge(bytes)));
-        Ok(())
     }
 
     /// Hands a whole response to h2. Returns a future if the response must be tracked until it is sent.
@@ -238,9 +229,9 @@ async fn send_tracked(
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use prost::Message;
     use trilith_proto::etcdserverpb::{RequestOp, TxnRequest};
+    use trilith_rpc::holder::FREE_BYTES;
     use trilith_rpc::pool::Pools;
 
     use super::*;
@@ -250,44 +241,14 @@ mod tests {
         let account = Account::new(&Pools::new(256 << 20), None);
         let charged_bytes = |operations| {
             let txn = TxnRequest { success: vec![RequestOp::default(); operations], ..Default::default() };
-            let memory = charge_decoding(&account, Class::Transaction, &txn.encode_to_vec()).unwrap();
-            memory.map(|memory| memory.bytes())
+            let memory =
+                Execution::new(&account).charge_decoding(&account, Class::Transaction, &txn.encode_to_vec());
+            memory.map(|memory| memory.map_or(0, |memory| memory.bytes()))
         };
-        assert_eq!([2, 100].map(charged_bytes), [None, Some(300 * size_of::<RequestOp>())]);
+        assert_eq!([2, 100].map(charged_bytes), [Ok(0), Ok(128 * size_of::<RequestOp>())]);
 
         let _others = account.calls.budget().charge(2 * account.calls.budget().limit());
-        let txn = TxnRequest { success: vec![RequestOp::default(); 100], ..Default::default() };
-        let refusal = charge_decoding(&account, Class::Transaction, &txn.encode_to_vec()).unwrap_err();
-        assert_eq!(refusal, status::TOO_MANY_REQUESTS);
-    }
-
-    #[derive(Debug)]
-    struct LargePosition;
-
-    impl Parts for LargePosition {
-        fn message_len(&self) -> u64 {
-            0
-        }
-
-        fn held_bytes(&self) -> usize {
-            1 << 20
-        }
-
-        fn next(&mut self) -> Option<Result<Bytes, Status>> {
-            None
-        }
-    }
-
-    #[test]
-    fn the_positions_of_one_connection_take_at_most_three_quarters_of_the_budget() {
-        let pools = Pools::new(256 << 20);
-        let account = Account::new(&pools, None);
-        let mut executions = Vec::from_iter((0..100).map(|_| Execution::new(&account)));
-        let outcomes =
-            executions.iter_mut().map(|execution| execution.charge_parts(&account, &LargePosition));
-
-        assert_eq!(outcomes.filter(Result::is_ok).count(), 60);
-        assert_eq!(account.calls.held(), 60 << 20);
+        assert_eq!([2, 100, 200].map(charged_bytes), [Ok(0), Ok(FREE_BYTES), Err(status::TOO_MANY_REQUESTS)]);
     }
 
     #[test]

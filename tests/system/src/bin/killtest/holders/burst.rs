@@ -24,6 +24,9 @@ const TXNS_PER_MIB: u64 = 80;
 /// The request stays below 1 KiB, and the response needs a long read.
 const GETS_PER_TXN: usize = 100;
 const TXN_VALUE_BYTES: usize = 1000;
+const NESTING_CLIENTS: usize = 8;
+/// On each of three levels.
+const NESTED_OPERATIONS: usize = 35;
 
 /// Single calls must all succeed. Bursts of several may be refused, or cost their client its connection.
 pub(super) async fn put_at_once(target: &Target, memory_mib: u64, uses_tls: bool) -> Result<()> {
@@ -100,6 +103,20 @@ pub(super) async fn read_in_transactions(target: &Target, memory_mib: u64) -> Re
     }
 
     calls.join_all().await;
+    serve(bystander.clone()).await?;
+
+    // Each of these has tens of thousands of gets, and writes, so it cannot be refused once it has begun.
+    let nest = |txn| {
+        let operation = RequestOp { request: Some(request_op::Request::RequestTxn(txn)) };
+        TxnRequest { success: vec![operation; NESTED_OPERATIONS], ..Default::default() }
+    };
+    let mut nested = nest(nest(TxnRequest { success: txn.success[..NESTED_OPERATIONS].to_vec(), ..txn }));
+    let write = request_op::Request::RequestPut(PutRequest { key: "w".into(), ..Default::default() });
+    nested.success.push(RequestOp { request: Some(write) });
+    put(&mut bystander, PutRequest { key: "t".into(), value: "short".into(), ..Default::default() }).await?;
+
+    let clients = clients.iter_mut().take(NESTING_CLIENTS);
+    join_all(clients.map(|client| client.call::<_, ()>(path::TXN, &nested))).await;
     serve(bystander).await
 }
 

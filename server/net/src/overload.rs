@@ -177,7 +177,7 @@ pub async fn eviction(holder: &Holder, progress: impl Fn() -> Progress) {
 
 /// Runs the sending of a response that pins old pages. Fails if writes need their space, however fast the client
 /// reads: etcd copies such a response to memory, so its readers never stop a write.
-pub async fn unless_blocking_writes<T>(
+pub(crate) async fn unless_blocking_writes<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -201,8 +201,8 @@ pub async fn unless_blocking_writes<T>(
     }
 }
 
-/// Like [`unless_blocking_writes`], for a response that has a root of its own, as a list does. Also fails if old roots
-/// take too much memory, and this is one of the oldest.
+/// Runs the sending of a response that has a root of its own, as a list does. Fails if writes need the disk space that
+/// it pins, or if old roots take too much memory and this is one of the oldest.
 pub async fn unless_root_is_costly<T>(
     budget: &Pool,
     sending: impl Future<Output = Result<T, Status>>,

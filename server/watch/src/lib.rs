@@ -37,6 +37,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
@@ -226,6 +227,13 @@ impl Hub {
             drop(roots);
             waiting = rest;
         }
+    }
+
+    /// Must be called repeatedly while writes lack the disk space that readers pin. Responses whose history is not
+    /// compacted move to the newest root. The others fail `grace` after the first call that has found them.
+    /// Returns whether this call has made any fail.
+    pub fn release_old_pages(&self, now: Duration, grace: Duration) -> bool {
+        self.pins.release_old_pages(now, grace)
     }
 
     /// Opens a stream of watchers for the caller of the current call. Dropping it ends them.
@@ -533,11 +541,6 @@ impl Stream {
             }
         }
         Some(result)
-    }
-
-    /// Whether a queued delivery pins the store's history.
-    pub fn pins_history(&self) -> bool {
-        self.hub.lock().has_stored_delivery(self.key)
     }
 
     /// Returns the deliveries that the caller has not sent, before it waits for its client. Later polls yield their

@@ -4,10 +4,11 @@
 //! But only a compaction changes history. All pins between two compactions therefore share one root, which follows
 //! the writer until the second compaction.
 //!
-//! From then on, the root counts among the process's slow readers. If memory runs short, it is taken from its pins,
-//! wherever they are: in a transfer or a queue.
+//! From then on, the root counts among the process's slow readers. If memory or disk space runs short, it is taken
+//! from its pins, wherever they are: in a transfer or a queue.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 
 use trilith_engine::{Reader, Root};
 use trilith_rpc::slow_readers::{SlowReader, SlowReaders};
@@ -29,6 +30,8 @@ struct Shared {
     slow_readers: SlowReaders,
     /// Set once the root has stopped following the writer.
     slow_reader: OnceLock<SlowReader>,
+    /// When writes first lacked disk space after that.
+    blocks_writes_since: OnceLock<Duration>,
 }
 
 impl std::fmt::Debug for HistoryPin {
@@ -63,35 +66,43 @@ impl HistoryPin {
 
         self.0.slow_reader.get_or_init(|| {
             let shared = Arc::downgrade(&self.0);
-            self.0.slow_readers.add(move || evict(&shared))
+            self.0.slow_readers.add(move || {
+                if let Some(pin) = HistoryPin::upgrade(&shared) {
+                    pin.evict();
+                }
+            })
         });
         false
     }
-}
 
-fn evict(shared: &Weak<Shared>) {
-    let Some(shared) = shared.upgrade() else { return };
-    // The writer takes this lock too, so the nodes are freed after it is released.
-    let root = lock(&shared.root).take();
-    drop(root);
+    fn upgrade(shared: &Weak<Shared>) -> Option<HistoryPin> {
+        shared.upgrade().map(HistoryPin)
+    }
+
+    fn evict(&self) {
+        // The writer takes this lock too, so the nodes are freed after it is released.
+        let root = lock(&self.0.root).take();
+        drop(root);
+    }
 }
 
 /// Hands out pins. It holds no root itself.
 #[derive(Debug)]
 pub(super) struct Pins {
-    latest: Mutex<Weak<Shared>>,
+    /// The oldest comes first. Only the last can still follow the writer.
+    generations: Mutex<Vec<Weak<Shared>>>,
     slow_readers: SlowReaders,
 }
 
 impl Pins {
     pub(super) fn new(slow_readers: SlowReaders) -> Pins {
-        Pins { latest: Mutex::default(), slow_readers }
+        Pins { generations: Mutex::default(), slow_readers }
     }
 
     /// Pins the current history.
     pub(super) fn pin(&self, reader: &Reader) -> HistoryPin {
-        let mut latest = lock(&self.latest);
-        if let Some(pin) = latest.upgrade().map(HistoryPin).filter(HistoryPin::advance) {
+        let mut generations = lock(&self.generations);
+        if let Some(pin) = generations.last().and_then(HistoryPin::upgrade).filter(HistoryPin::advance) {
             return pin;
         }
 
@@ -102,15 +113,35 @@ impl Pins {
             root: Mutex::new(Some(root)),
             slow_readers: self.slow_readers.clone(),
             slow_reader: OnceLock::new(),
+            blocks_writes_since: OnceLock::new(),
         });
-        *latest = Arc::downgrade(&shared);
+        generations.retain(|generation| generation.strong_count() > 0);
+        generations.push(Arc::downgrade(&shared));
         HistoryPin(shared)
     }
 
     /// Moves the latest pins to the newest root, which releases the one that they held.
     pub(super) fn advance(&self) {
-        if let Some(shared) = lock(&self.latest).upgrade() {
-            HistoryPin(shared).advance();
+        if let Some(pin) = lock(&self.generations).last().and_then(HistoryPin::upgrade) {
+            pin.advance();
         }
+    }
+
+    /// See [`Hub::release_old_pages`](crate::Hub::release_old_pages).
+    pub(super) fn release_old_pages(&self, now: Duration, grace: Duration) -> bool {
+        let pins = Vec::from_iter(lock(&self.generations).iter().filter_map(HistoryPin::upgrade));
+        let mut has_evicted = false;
+        for pin in pins {
+            if pin.is_evicted() || pin.advance() {
+                continue;
+            }
+
+            let since = *pin.0.blocks_writes_since.get_or_init(|| now);
+            if now >= since + grace {
+                pin.evict();
+                has_evicted = true;
+            }
+        }
+        has_evicted
     }
 }

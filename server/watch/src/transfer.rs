@@ -22,8 +22,10 @@ const SHORT_ENTRIES_MAX: usize = 64;
 /// A message exceeds this length only if a single revision does.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 /// Clients resume their watchers after this code.
-pub(super) const EVICTED: Status =
-    Status::new(Code::Unavailable, "trilith: memory is short, and this response has outlasted a compaction");
+pub(super) const EVICTED: Status = Status::new(
+    Code::Unavailable,
+    "trilith: memory or disk space is short, and this response has outlasted a compaction",
+);
 
 /// The responses for a [`Span`].
 #[derive(Debug, Clone)]

@@ -16,10 +16,11 @@ use trilith_proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use trilith_proto::v3lockpb::{LockRequest, LockResponse};
 use trilith_rpc::response::Pieces;
 use trilith_rpc::scope::Scope;
+use trilith_testkit::Rng;
 use trilith_watch::{Delivery, Encoder, Payload, Stream, Transfer};
 
 use crate::harness::{TestNode, config};
-use crate::messages::{bytes, decode, delete, op_delete, op_put, text, txn};
+use crate::messages::{bytes, decode, delete, op_delete, op_put, put, text, txn};
 
 /// More than a round of catching up reads.
 const KEYS: usize = 2500;
@@ -39,10 +40,14 @@ fn filled(memory: usize) -> TestNode {
     let config: Config = config(&disk);
     config.pools.watches.set_limit(memory);
     let mut node = TestNode::with(config, disk).unwrap();
+    fill(&mut node);
+    node
+}
+
+fn fill(node: &mut TestNode) {
     for first in (0..KEYS).step_by(125) {
         node.txn(txn((first..first + 125).map(|n| op_put(&key(n), &key(n))).collect(), vec![])).unwrap();
     }
-    node
 }
 
 fn watch(node: &TestNode, key: &str, end: &str, request: pb::WatchCreateRequest) -> Stream {
@@ -141,18 +146,35 @@ fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_curr
 }
 
 #[test]
-fn a_stream_pins_history_while_a_large_revision_is_queued() {
-    let mut node = filled(1 << 20);
+fn a_full_disk_takes_compacted_history_from_a_paused_stream_before_puts_are_refused() {
+    let disk = SimDisk::new();
+    let config = Config { wal_segment_bytes: 1 << 20, ..config(&disk) };
+    let mut node = TestNode::with(config, disk.clone()).unwrap();
+    let mut rng = Rng::new(1);
+    let mut overwrite = |node: &mut TestNode| {
+        for number in 0..200 {
+            let value = rng.bytes(100_000).into();
+            node.try_put(pb::PutRequest { value, ..put(&format!("large{number}"), "") }).unwrap();
+            if number % 10 == 0 {
+                node.compact(node.revision(), true).unwrap();
+                node.advance(Duration::from_secs(20));
+            }
+        }
+    };
+    overwrite(&mut node);
+    fill(&mut node);
     node.delete(delete("k", "l")).unwrap();
     let mut stream = watch(&node, "k", "l", from_last_revision(&node));
-    assert!(!stream.pins_history());
-
     let deliveries = poll(&mut node, &mut stream);
     stream.give_back(deliveries);
-    assert!(stream.pins_history());
 
-    begin(&mut node, &mut stream);
-    assert!(!stream.pins_history());
+    // There is no room for a second copy of the values.
+    disk.set_limit(Some(disk.used() + (10 << 20)));
+    overwrite(&mut node);
+
+    let queued = poll(&mut node, &mut stream).remove(0);
+    assert!(stream.transfer(&encoder(&stream), queued, Vec::new()).is_none());
+    assert!(matches!(poll(&mut node, &mut stream)[0].payload, Payload::Compacted { .. }));
 }
 
 #[test]

@@ -157,7 +157,6 @@ impl Watches {
                 let first = deliveries.remove(0);
                 let Some(transfer) = stream.transfer(&encoder, first, deliveries) else { break };
                 let sending = Box::pin(self.send_transfer(core, transfer, sender));
-                let sending = Box::pin(overload::unless_blocking_writes(core.pools().budget(), sending));
                 return wait_for_client(core, sending, stream, precedence).await;
             }
 
@@ -363,15 +362,7 @@ async fn send(
         () = yield_now() => {}
     }
     stream.give_back(unsent);
-
-    if stream.pins_history() {
-        // A large response that is still queued blocks writes just as one that is being sent.
-        let sending = Box::pin(overload::unless_blocking_writes(core.pools().budget(), sending));
-        wait_for_client(core, sending, stream, precedence).await?;
-    } else {
-        wait_for_client(core, sending, stream, precedence).await?;
-    }
-    Ok(Vec::new())
+    wait_for_client(core, sending, stream, precedence).await.map(|()| Vec::new())
 }
 
 async fn wait_for_client(

@@ -515,11 +515,6 @@ impl State {
         stream.recount_queue();
     }
 
-    /// Whether a delivery is queued whose changes are still in the store.
-    pub(super) fn has_stored_delivery(&mut self, key: u64) -> bool {
-        self.stream(key).queue.iter().any(|delivery| matches!(delivery.payload, Payload::Stored { .. }))
-    }
-
     /// Whether a progress response for the whole stream is queued.
     pub(super) fn owes_progress(&mut self, key: u64) -> bool {
         let is_progress = |delivery: &Delivery| matches!(delivery.payload, Payload::Progress { .. });

@@ -34,6 +34,9 @@ use crate::request_log::slow;
 use crate::start::{self, Opened};
 use crate::storage;
 
+/// How long a watch response may keep the disk space that puts wait for. They wait three seconds at most.
+const WATCH_GRACE: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(super) struct Replica {
     /// The time of the current step.
@@ -189,12 +192,30 @@ impl Replica {
         }
 
         self.shared.limit_large_writes(self.maintenance.reserve.in_flight_bytes_max());
-        self.shared.pools.budget().set_readers_block_writes(self.maintenance.reserve.is_pinned(&self.store));
+        let readers_block_writes = self.maintenance.reserve.is_pinned(&self.store);
+        self.shared.pools.budget().set_readers_block_writes(readers_block_writes);
+        if readers_block_writes {
+            self.evict_watch_responses(WATCH_GRACE);
+        }
 
         // This comes second: a request that has waited then checks whether the disk is full.
         let delays_puts = self.maintenance.reserve.delays_puts();
         if *self.shared.awaits_space.borrow() != delays_puts {
             self.shared.awaits_space.send_replace(delays_puts);
+        }
+    }
+
+    /// Ends the readers that pin old pages, without any grace: committed entries need the space.
+    pub(super) fn evict_readers(&self) {
+        self.shared.pools.budget().evict_readers();
+        self.evict_watch_responses(Duration::ZERO);
+    }
+
+    fn evict_watch_responses(&self, grace: Duration) {
+        if self.shared.hub.release_old_pages(self.now, grace) {
+            log::warn!(
+                "ended watch responses that have outlasted a compaction: writes need their disk space"
+            );
         }
     }
 
@@ -258,7 +279,7 @@ impl Replica {
             Err(error) if error.is_no_space() => {
                 let is_pinned = self.maintenance.abandon_checkpoint(self.now, &self.store, &error);
                 if is_pinned {
-                    self.shared.pools.budget().evict_readers();
+                    self.evict_readers();
                 }
                 self.check_disk_space();
                 return Ok(());

@@ -99,7 +99,7 @@ impl LongEntry {
         let may_help =
             !matches!(self.remedy, Remedy::Eviction { progress: before, .. } if before == progress);
         if may_help && readers_pin_space(&replica.store) {
-            replica.shared.pools.budget().evict_readers();
+            replica.evict_readers();
             self.remedy = Remedy::Eviction { retry_at: replica.now + EVICTION_TIME, progress };
         } else if !replica.maintenance.long_entry_awaits_shrinking {
             log::warn!(error:%, index; "no space on the disk for a large change; keeping it in memory");

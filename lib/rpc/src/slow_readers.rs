@@ -16,7 +16,8 @@ use trilith_telemetry::metrics::Stopwatch;
 
 use crate::status::{Code, Status};
 
-const EVICTED: Status =
+/// The error of an evicted read. etcd's client repeats a read after this code.
+pub const EVICTED: Status =
     Status::new(Code::Unavailable, "trilith: memory is short, and this read has taken too long");
 /// One step evicts this fraction of the readers, by their number or by their age.
 const STEP_DIVISOR: u32 = 4;

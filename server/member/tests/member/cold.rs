@@ -318,6 +318,13 @@ fn a_paused_stream_keeps_no_old_root_for_its_round() {
 }
 
 #[test]
+fn an_evicted_read_is_not_taken_for_damage() {
+    let (mut member, handle) = Member::cold();
+    let read = handle.with_repair(|| async { Err::<(), _>(trilith_rpc::slow_readers::EVICTED) });
+    assert_eq!(member.run(read).unwrap_err().code, trilith_rpc::status::Code::Unavailable);
+}
+
+#[test]
 fn a_read_error_raises_corrupt_and_names_the_place() {
     let (mut member, handle) = Member::cold();
     let mut call = pin!(read(&handle, 1000));

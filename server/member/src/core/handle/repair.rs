@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use trilith_rpc::blocking;
 use trilith_rpc::status::{Code, Status};
+use trilith_rpc::{blocking, slow_readers};
 
 use super::Handle;
 use crate::core::inbox::{RepairWait, StoreRequest};
@@ -21,7 +21,7 @@ impl Handle {
     ///
     /// Returns the error for the client if `error` does not mean damage, or if the repair takes too long.
     pub async fn wait_for_repair(&self, since: Duration, error: Status) -> Result<(), Status> {
-        if error.code != Code::Unavailable {
+        if error.code != Code::Unavailable || error == slow_readers::EVICTED {
             return Err(error);
         }
         let wait = self

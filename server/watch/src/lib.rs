@@ -32,13 +32,14 @@ mod transfer;
 mod model;
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use trilith_engine::{Change, Reader, Root, StoreError, View};
 use trilith_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use trilith_rpc::lasting::LastingHolder;
@@ -161,12 +162,18 @@ impl Hub {
         }
     }
 
-    /// Continues after a snapshot has replaced the store, or after changes that were too many to be published.
-    /// Watchers read what they miss, up to `revision`, from the store.
+    /// Continues after a snapshot has replaced the store. Watchers read what they miss, up to `revision`, from the
+    /// store.
     pub fn restore(&self, revision: i64) {
+        self.skip(revision, None);
+    }
+
+    /// Like [`Hub::restore`], after changes that were too many to be published. `keys` goes from the smallest to the
+    /// largest of their keys, if that is known. Watchers of other keys then need not search them.
+    pub fn skip(&self, revision: i64, keys: Option<&RangeInclusive<Bytes>>) {
         self.pins.advance();
         self.distribute();
-        let wakers = self.lock().restore(revision);
+        let wakers = self.lock().skip(revision, keys);
         for waker in wakers {
             waker.wake();
         }

@@ -1,6 +1,7 @@
 //! Finds the watchers of a key. Single keys and prefixes are looked up in maps, other intervals in a tree.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -21,6 +22,10 @@ impl Interval {
             return false;
         };
         end.len() == last + 1 && end[..last] == self.start[..last] && end[last] == self.start[last] + 1
+    }
+
+    pub(super) fn overlaps(&self, keys: &RangeInclusive<Bytes>) -> bool {
+        keys.contains(&self.start) || self.contains(keys.start())
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {

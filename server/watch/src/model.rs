@@ -152,7 +152,8 @@ impl World {
             changes.iter().filter(|c| c.revision.main > from && c.revision.main <= to).cloned().collect();
         // A long entry's changes are not published.
         if self.rng.below(30) == 0 {
-            self.state.restore(to);
+            let keys = crate::state::key_bounds(&batch).filter(|_| to % 2 == 0);
+            self.state.skip(to, keys.as_ref());
         } else {
             self.state.publish(&mut batch);
         }

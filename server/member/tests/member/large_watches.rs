@@ -119,6 +119,22 @@ fn a_large_revision_is_one_response_that_outlasts_a_compaction() {
 }
 
 #[test]
+fn a_long_delete_makes_only_the_watchers_of_its_keys_lag() {
+    let mut node = filled(1 << 20);
+    for first in (0..KEYS).step_by(125) {
+        node.txn(txn((first..first + 125).map(|n| op_put(&key(KEYS + n), "")).collect(), vec![])).unwrap();
+    }
+    let last = key(2 * KEYS - 1);
+    let _concerned = [("a", "k00001"), ("k01", "k02"), (&last, ""), ("\0", "\0")]
+        .map(|(key, end)| watch(&node, key, end, Default::default()));
+    let _others = [("a", "k00000"), ("k", ""), ("k05", "\0")]
+        .map(|(key, end)| watch(&node, key, end, Default::default()));
+
+    node.delete(delete("k", "l")).unwrap();
+    assert_eq!(node.handle.hub().counts().lagging, 4);
+}
+
+#[test]
 fn an_eviction_takes_compacted_history_from_transfers_and_queues_but_spares_current_history() {
     let mut node = filled(1 << 20);
     let slow_readers = node.handle.pools().budget().slow_readers().clone();

@@ -15,9 +15,11 @@ pub(super) mod rounds;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::task::Waker;
 
+use bytes::Bytes;
 use trilith_engine::Change;
 use trilith_proto::etcdserverpb::WatchCreateRequest;
 use trilith_rpc::activity::CallerName;
@@ -367,7 +369,7 @@ impl State {
             assert!(revision > self.revision, "revision {revision} published after {}", self.revision);
             // Streams read a transaction from the store if matching it would delay the writer.
             if !self.find_hits(txn, &mut hits) {
-                wakers.extend(self.restore(revision));
+                wakers.extend(self.skip(revision, key_bounds(txn).as_ref()));
                 continue;
             }
 
@@ -410,8 +412,8 @@ impl State {
     }
 
     /// Advances to `revision` without its changes: the watchers that need them become lagging, and read them from the
-    /// store. Returns the wakers of the tasks that must continue.
-    pub(super) fn restore(&mut self, revision: i64) -> Vec<Waker> {
+    /// store. `keys` bounds those changes, if that is known. Returns the wakers of the tasks that must continue.
+    pub(super) fn skip(&mut self, revision: i64, keys: Option<&RangeInclusive<Bytes>>) -> Vec<Waker> {
         let published = self.revision;
         self.revision = published.max(revision);
 
@@ -419,7 +421,8 @@ impl State {
         for (&key, stream) in &mut self.streams {
             for (&id, watcher) in &mut stream.watchers {
                 let next = watcher.next.max(published + 1);
-                if next > revision || stream.lagging.contains(&id) {
+                let may_be_concerned = keys.is_none_or(|keys| watcher.selector.interval.overlaps(keys));
+                if next > revision || !may_be_concerned || stream.lagging.contains(&id) {
                     continue;
                 }
                 watcher.next = next;
@@ -517,8 +520,7 @@ impl State {
 
     /// Whether a progress response for the whole stream is queued.
     pub(super) fn owes_progress(&mut self, key: u64) -> bool {
-        let is_progress = |delivery: &Delivery| matches!(delivery.payload, Payload::Progress { .. });
-        self.stream(key).queue.iter().any(|delivery| delivery.watch_id == NO_WATCHER && is_progress(delivery))
+        self.stream(key).queue.iter().any(is_stream_progress)
     }
 
     /// Queues one progress response for the whole stream if all its watchers are synced. Watchers that a compaction
@@ -612,7 +614,9 @@ impl Stream {
     fn drop_canceled(&mut self) {
         if !self.canceled.is_empty() {
             let canceled = std::mem::take(&mut self.canceled);
-            self.queue.retain(|delivery| !canceled.contains(&delivery.watch_id));
+            // A client may choose the id of the whole stream for a watcher.
+            self.queue
+                .retain(|delivery| is_stream_progress(delivery) || !canceled.contains(&delivery.watch_id));
             self.recount_queue();
         }
     }
@@ -625,6 +629,16 @@ impl Stream {
             synced.remove((key, watch_id), &watcher.selector.interval);
         }
     }
+}
+
+/// The smallest and the largest key of these changes.
+pub(super) fn key_bounds(changes: &[Change]) -> Option<RangeInclusive<Bytes>> {
+    let keys = changes.iter().map(|change| &change.key);
+    Some(keys.clone().min()?.clone()..=keys.max()?.clone())
+}
+
+fn is_stream_progress(delivery: &Delivery) -> bool {
+    delivery.watch_id == NO_WATCHER && matches!(delivery.payload, Payload::Progress { .. })
 }
 
 fn watcher_bytes(selector: &Selector) -> usize {

@@ -166,6 +166,17 @@ fn with_enough_memory_a_batch_of_large_objects_is_queued() {
 }
 
 #[test]
+fn canceling_a_watcher_with_the_id_of_the_stream_keeps_its_progress_response() {
+    let mut state = State::new(1, Pool::new(1 << 30));
+    let stream = state.open();
+    state.create(stream, &request("a", b""), 1).unwrap();
+    state.create(stream, &WatchCreateRequest { watch_id: NO_WATCHER, ..request("b", b"") }, 1).unwrap();
+    state.cancel(stream, NO_WATCHER).unwrap();
+    assert!(state.request_progress(stream));
+    assert_eq!(deliveries(&mut state, stream), [(NO_WATCHER, "progress 1".to_owned())]);
+}
+
+#[test]
 fn w21_watchers_catch_up_from_a_restored_store() {
     let mut state = State::new(1, Pool::new(1 << 30));
     let stream = state.open();
@@ -173,7 +184,7 @@ fn w21_watchers_catch_up_from_a_restored_store() {
     let future = WatchCreateRequest { start_revision: 30, ..request("k", b"") };
     state.create(stream, &future, 1).unwrap();
     state.publish(&mut [change(2, 0, "k", 0)]);
-    assert!(state.restore(20).is_empty(), "no task is waiting");
+    assert!(state.skip(20, None).is_empty(), "no task is waiting");
     assert_eq!(deliveries(&mut state, stream), [(0, "2:0".to_owned())], "queued changes come first");
     let Work::Round(round) = state.take_work(stream, Waker::noop()) else { panic!("not lagging") };
     let round = format!("{round:?}");
@@ -349,7 +360,7 @@ fn thousands_of_lagging_watchers_are_candidates_in_turn() {
     for _ in 0..CANDIDATES_MAX * 3 / 2 {
         state.create(key, &request("k", b""), 1).unwrap();
     }
-    state.restore(2);
+    state.skip(2, None);
 
     let stream = state.streams.get_mut(&key).unwrap();
     let turns = [(); 3].map(|()| stream.next_candidates(&state.unchecked));

@@ -12,8 +12,10 @@
 //! Later writes and linearizable reads wait for a long entry. A health check does not, and a lease renewal waits only
 //! for entries that revoke its lease. Both still confirm the leader.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use bytes::Bytes;
 use trilith_raft::Body;
 use trilith_state::apply::ApplyError;
 use trilith_state::apply::write::Write;
@@ -75,6 +77,8 @@ impl Progress {
 pub(super) struct LongEntry {
     stage: Stage,
     remedy: Remedy,
+    /// The bounds of the entry's changes, from its merge until they are published.
+    pub(super) changed_keys: Option<RangeInclusive<Bytes>>,
 }
 
 impl LongEntry {
@@ -154,7 +158,7 @@ impl Applier {
         proposer: &mut Proposer,
         result: LongEntryResult,
     ) -> Result<(), Fatal> {
-        let LongEntryResult { written, mut fork, took } = result;
+        let LongEntryResult { written, mut fork, took, changed_keys } = result;
         let Stage::Running(request, waiter) = std::mem::take(&mut self.long_entry.stage) else {
             unreachable!("only a running entry has a job")
         };
@@ -187,6 +191,7 @@ impl Applier {
         replica.store.merge(fork);
         let outcome = written.finish(&replica.shared.lessor, &replica.shared.metrics);
         replica.store.set_applied(index, term);
+        self.long_entry.changed_keys = changed_keys;
         self.publish(replica, proposer, index)?;
 
         if let Body::Normal(data) = &entry.body {

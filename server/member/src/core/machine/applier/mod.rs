@@ -311,7 +311,8 @@ impl Applier {
             }
         } else if replica.store.view().revision() > revision_before {
             // The changes of a long entry are not in memory, so watchers read them from the store.
-            replica.shared.hub.restore(replica.store.view().revision());
+            let keys = self.long_entry.changed_keys.take();
+            replica.shared.hub.skip(replica.store.view().revision(), keys.as_ref());
         }
         if !compacted.is_empty() {
             replica.shared.hub.check_compaction();

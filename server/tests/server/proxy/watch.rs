@@ -552,17 +552,31 @@ fn a_quiet_watcher_gets_a_revision_that_exceeds_the_proxys_memory_after_a_compac
         for number in 0..KEYS {
             direct.put(&format!("a{number}"), vec![0; 512 << 10]).await;
         }
-        let (mut quiet, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        let request = WatchCreateRequest { prev_kv: true, ..prefix(b'a', 0) };
+        let (mut quiet, _) = watch(&connect(proxy.address()).await, request).await;
 
         direct.put("other", "").await;
         let compacted = direct.put("other", "").await;
         compact(cluster.client(0), compacted).await.unwrap();
 
-        // The proxy asks for the previous values, which are too large for one batch.
+        // The previous values are too large for one batch.
         let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
         let _: pb::DeleteRangeResponse = direct.call("/etcdserverpb.KV/DeleteRange", &delete).await;
         let response = next(&mut quiet).await;
         assert_eq!((response.compact_revision, revisions(&response)), (0, vec![compacted + 1; KEYS]));
+    });
+}
+
+#[test]
+fn the_cluster_sends_no_previous_values_that_no_watcher_wants() {
+    let (cluster, proxy) = pair("proxy-watch-unwanted-values", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        direct.put("a", vec![0; 1 << 20]).await;
+        let (mut stream, _) = watch(&connect(proxy.address()).await, prefix(b'a', 0)).await;
+        let revision = direct.put("a", "").await;
+        assert_eq!(revisions(&next(&mut stream).await), [revision]);
+        assert!(metric(cluster.client(0), "etcd_network_client_grpc_sent_bytes_total") < 100_000);
     });
 }
 

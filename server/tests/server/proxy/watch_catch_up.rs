@@ -120,6 +120,28 @@ fn a_replay_that_stalls_in_its_last_events_survives_a_compaction() {
 }
 
 #[test]
+fn a_stalled_replay_survives_a_compaction_between_two_of_its_events() {
+    let (cluster, proxy) = pair("proxy-watch-replay-gap", &[]);
+    block_on(async {
+        let direct = connect(cluster.client(0)).await;
+        let mut history = Vec::new();
+        for _ in 0..2 {
+            history.push(direct.put("a", vec![0; 1 << 20]).await);
+        }
+        direct.put("other", vec![]).await;
+        let gap = direct.put("other", vec![]).await;
+        history.push(direct.put("a", vec![0; 1 << 20]).await);
+
+        let (mut stalled, _) = watch(&connect(proxy.address()).await, prefix(b'a', history[0])).await;
+        let closed = r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch""#;
+        until(async || (metric(cluster.client(0), closed) > 0).then_some(())).await;
+
+        compact(cluster.client(0), gap).await.unwrap();
+        expect(&mut stalled, history).await;
+    });
+}
+
+#[test]
 fn two_replays_do_not_hold_up_a_third_watcher() {
     const EVENTS: usize = 160;
     let (cluster, proxy) = pair("proxy-watch-two-replays", &[]);

@@ -51,40 +51,28 @@ pub(super) struct Event {
     deleted: bool,
     /// Equal for events that the cluster sent in one fragment. Splitting at the same places respects its size limit.
     fragment: usize,
-    plain: Vec<u8>,
-    with_prev_kv: Option<Vec<u8>>,
+    field: Vec<u8>,
 }
 
 impl Event {
     pub(super) fn new(mut event: mvccpb::Event, fragment: usize, namespace: &Namespace) -> Event {
-        let encode = |event: &mvccpb::Event| {
-            let mut field = Vec::with_capacity(prost::encoding::message::encoded_len(EVENTS_FIELD, event));
-            prost::encoding::message::encode(EVENTS_FIELD, event, &mut field);
-            field
-        };
-
         for kv in event.kv.iter_mut().chain(&mut event.prev_kv) {
             namespace.strip(&mut kv.key);
         }
 
-        let with_prev_kv = event.prev_kv.is_some().then(|| encode(&event));
-        event.prev_kv = None;
+        let mut field = Vec::with_capacity(prost::encoding::message::encoded_len(EVENTS_FIELD, &event));
+        prost::encoding::message::encode(EVENTS_FIELD, &event, &mut field);
         Event {
             revision: event.kv.as_ref().map_or(0, |kv| kv.mod_revision),
             deleted: event.r#type == EventType::Delete as i32,
             fragment,
-            plain: encode(&event),
-            with_prev_kv,
+            field,
         }
     }
 
     /// The memory that the event takes.
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Event>() + self.plain.len() + self.with_prev_kv.as_ref().map_or(0, Vec::len)
-    }
-
-    fn field(&self, format: Format) -> &[u8] {
-        self.with_prev_kv.as_ref().filter(|_| format.prev_kv).unwrap_or(&self.plain)
+        size_of::<Event>() + self.field.len()
     }
 }
 
@@ -165,8 +153,7 @@ pub(super) async fn send_events<'e>(
     while let Some(first) = events.clone().next() {
         // Measure first: the frame's length precedes its events.
         let part = events.clone().take_while(|event| !format.fragment || event.fragment == first.fragment);
-        let (count, len) =
-            part.fold((0, 0), |(count, len), event| (count + 1, len + event.field(format).len()));
+        let (count, len) = part.fold((0, 0), |(count, len), event| (count + 1, len + event.field.len()));
         head.fragment = events.clone().nth(count).is_some();
         let len = head.encoded_len() + len;
         sender.replies.count(len);
@@ -178,7 +165,7 @@ pub(super) async fn send_events<'e>(
         head.encode_raw(&mut chunk);
 
         for event in events.by_ref().take(count) {
-            let mut field = event.field(format);
+            let mut field = event.field.as_slice();
             while let Some((fitting, rest)) =
                 field.split_at_checked(chunk.capacity() - chunk.len()).filter(|(_, rest)| !rest.is_empty())
             {

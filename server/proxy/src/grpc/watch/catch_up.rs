@@ -16,6 +16,7 @@ use trilith_rpc::lasting::LastingHolder;
 use trilith_rpc::pool::Pool;
 use trilith_rpc::{allowance, scope};
 
+use super::batch::Batch;
 use super::feed::publish;
 use super::retries::Retries;
 use super::source::{Context, End, PROGRESS_RETRY_DELAY, Source, Topic, Update, WATCH, send_request};
@@ -121,13 +122,14 @@ async fn read_history(context: &Context, feed: &Feed<Topic>) -> Result<(), End> 
     }
 }
 
-/// Publishes the next response if it shows that the history has no more events. Otherwise the position of a stalled
-/// client would stay at its last event, and a compaction would end its watchers although they have missed nothing.
+/// Publishes the revisions before the next event. Otherwise the position of a stalled client would stay at its last
+/// event, and a compaction would end its watchers although they have missed nothing.
 async fn publish_progress(context: &Context, feed: &Feed<Topic>, source: &mut Source<'_>) -> Result<(), End> {
     if let Some(Update::Batch(batch)) = source.next().await?.into_update(feed.position())?
-        && batch.events_from >= batch.revisions.end
+        && batch.events_from > batch.revisions.start
     {
-        publish(context, feed, batch);
+        let quiet = batch.revisions.start..batch.events_from;
+        publish(context, feed, Batch::new(batch.header, quiet, Vec::new(), context.budget.charge(0)));
     }
     Ok(())
 }

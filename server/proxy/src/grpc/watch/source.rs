@@ -59,6 +59,8 @@ pub(super) struct Topic {
     pub(super) key: Bytes,
     pub(super) range_end: Bytes,
     pub(super) filters: Vec<i32>,
+    /// Previous values can make a response too large to keep, and only a watcher that wants them may pay for that.
+    pub(super) prev_kv: bool,
 }
 
 impl Topic {
@@ -71,7 +73,7 @@ impl Topic {
             start_revision,
             watch_id,
             progress_notify: true,
-            prev_kv: true,
+            prev_kv: self.prev_kv,
             fragment: true,
         })
     }

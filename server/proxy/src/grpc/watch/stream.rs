@@ -221,7 +221,7 @@ impl Stream<'_> {
         // The cluster must know the filters. Otherwise events that the watcher does not need would make it lag, and
         // would suppress its progress notifications.
         let filters = Format::of(request).filters();
-        Topic { identity: self.identity.clone(), key, range_end, filters }
+        Topic { identity: self.identity.clone(), key, range_end, filters, prev_kv: request.prev_kv }
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<(), Status> {

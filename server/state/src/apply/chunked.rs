@@ -26,6 +26,8 @@ const CHUNK_BYTES: usize = 60 << 10;
 const BATCH_BYTES: usize = 384 << 10;
 /// The spare capacity and the reference count of a few encoded fields.
 const ENCODED_OVERHEAD_BYTES: usize = 48;
+/// Adjacent encoded fields are joined up to this size. Each operation of a transaction has four of a few bytes.
+const JOINED_BYTES_MAX: usize = 256;
 
 /// The size of a repeated field.
 #[derive(Debug, Clone, Copy, Default)]
@@ -94,6 +96,14 @@ impl<S> Outline<S> {
     /// Appends the fields of another outline. Fails once the message is too long to be sent.
     pub(super) fn append(&mut self, mut fields: Outline<S>) -> Result<(), Status> {
         self.unsent += fields.unsent;
+        if let Some(Piece::Encoded(last)) = self.pieces.back_mut()
+            && let Some(Piece::Encoded(first)) = fields.pieces.front()
+            && last.len() + first.len() <= JOINED_BYTES_MAX
+        {
+            *last = [&last[..], &first[..]].concat().into();
+            fields.pieces.pop_front();
+        }
+
         self.pieces.append(&mut fields.pieces);
         check_len(self.unsent).map(drop)
     }

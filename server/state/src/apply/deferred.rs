@@ -59,8 +59,7 @@ impl Deferred {
     /// Like [`Deferred::into_body`], and charges sorts to `memory`.
     pub fn into_body_within(self, root: Root, memory: Option<&Arc<Pool>>) -> Result<Body, TxnError> {
         let next = Revision { main: self.header.revision + 1, sub: 0 };
-        let mut replay =
-            Replay { root, next, current: None, deleted: self.deleted.into_iter(), memory: memory.cloned() };
+        let mut replay = Replay { root, next, deleted: self.deleted.into_iter(), memory: memory.cloned() };
         let outline = match &self.request {
             Request::Delete(delete) => replay.delete(delete, self.header)?,
             Request::Txn(txn, path) => {
@@ -79,8 +78,6 @@ struct Replay {
     root: Root,
     /// The revision of the next change.
     next: Revision,
-    /// The last result of [`Replay::current_root`], and `next` at that time.
-    current: Option<(Revision, Root)>,
     deleted: std::vec::IntoIter<i64>,
     memory: Option<Arc<Pool>>,
 }
@@ -89,12 +86,6 @@ impl Replay {
     /// A header with the store's revision at this point, which is the old one until the first change.
     fn header(&self, header: ResponseHeader) -> ResponseHeader {
         ResponseHeader { revision: self.next.main - i64::from(self.next.sub == 0), ..header }
-    }
-
-    /// The store before the next change. Consecutive ranges share it, since each keeps it until it is sent.
-    fn current_root(&mut self) -> Root {
-        self.current.take_if(|(next, _)| *next != self.next);
-        self.current.get_or_insert_with(|| (self.next, self.root.before(self.next))).1.clone()
     }
 
     /// Begins a response with the current revision in its header.
@@ -110,10 +101,16 @@ impl Replay {
         for op in path.ops(request) {
             let (field, response) = match &op.request {
                 Some(Op::RequestRange(range)) => {
-                    let root = self.current_root();
+                    let memory = self.memory.as_ref();
                     let mut response = self.begin(Default::default());
-                    let (_, totals) =
-                        list::put_pairs(&mut response, root, range.clone(), FIELD_KVS, self.memory.as_ref())?;
+                    let (_, totals) = list::put_pairs(
+                        &mut response,
+                        &self.root,
+                        self.next,
+                        range.clone(),
+                        FIELD_KVS,
+                        memory,
+                    )?;
                     response.put(|buf| totals.put(buf));
                     (OP_RANGE, response)
                 }
@@ -141,7 +138,7 @@ impl Replay {
         let mut response = self.begin(ResponseHeader::default());
         if request.prev_kv {
             let range = RangeRequest { key: request.key.clone(), ..Default::default() };
-            list::put_pairs(&mut response, self.root.before(before), range, PUT_PREV_KV, None)?;
+            list::put_pairs(&mut response, &self.root, before, range, PUT_PREV_KV, None)?;
         }
         Ok(response)
     }
@@ -157,7 +154,7 @@ impl Replay {
         if request.prev_kv {
             let (key, range_end) = (request.key.clone(), request.range_end.clone());
             let range = RangeRequest { key, range_end, ..Default::default() };
-            list::put_pairs(&mut response, self.root.before(before), range, DELETE_PREV_KVS, None)?;
+            list::put_pairs(&mut response, &self.root, before, range, DELETE_PREV_KVS, None)?;
         }
         Ok(response)
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use trilith_engine::Root;
+use trilith_engine::{Revision, Root};
 use trilith_proto::etcdserverpb::range_request::SortTarget;
 use trilith_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use trilith_rpc::pool::Pool;
@@ -47,14 +47,15 @@ pub fn respond_within(
 
     // Finding a key costs more than encoding it. So keys are encoded as they are measured, until they are too many.
     let mut keys = (request.keys_only && request.sort_target() == SortTarget::Key).then(BytesMut::new);
-    let (pairs, extent, totals) = measure(root, request, FIELD_KVS, memory, |pair, request| {
-        if let Some(buf) = &mut keys {
-            pair.put(request, FIELD_KVS, &mut { Budget::UNLIMITED }, buf)?;
-            keys.take_if(|buf| buf.len() > whole_bytes_max());
-            charge(keys.as_ref().map_or(0, BytesMut::capacity));
-        }
-        Ok(())
-    })?;
+    let (pairs, extent, totals) =
+        measure(Version { root, before: None }, request, FIELD_KVS, memory, |pair, request| {
+            if let Some(buf) = &mut keys {
+                pair.put(request, FIELD_KVS, &mut { Budget::UNLIMITED }, buf)?;
+                keys.take_if(|buf| buf.len() > whole_bytes_max());
+                charge(keys.as_ref().map_or(0, BytesMut::capacity));
+            }
+            Ok(())
+        })?;
 
     let mut outline = Outline::new(|buf| put_message(buf, FIELD_HEADER, &header));
     let is_whole = keys.is_some() || extent.bytes <= whole_bytes_max() as u64;
@@ -70,27 +71,31 @@ pub fn respond_within(
     Ok(Response(outline.framed()?.next_chunk(usize::MAX, StoredPairs::fill)?).into())
 }
 
-/// Measures the pairs of a range, and appends them as a repeated field. Returns their number and the range's totals.
+/// Measures the pairs that a range had before a change, and appends them as a repeated field. Returns their number and
+/// the range's totals.
 pub(super) fn put_pairs(
     outline: &mut Outline<StoredPairs>,
-    root: Root,
+    root: &Root,
+    before: Revision,
     request: RangeRequest,
     field: u32,
     memory: Option<&Arc<Pool>>,
 ) -> Result<(usize, Totals), ReadError> {
-    let (pairs, extent, totals) = measure(root, request, field, memory, |_, _| Ok(()))?;
+    let version = Version { root: root.clone(), before: Some(before) };
+    let (pairs, extent, totals) = measure(version, request, field, memory, |_, _| Ok(()))?;
     outline.put_stored(pairs, extent);
     Ok((extent.items, totals))
 }
 
 /// Measures the pairs of a range, and hands them to `each`. Only a sort by value reads values for that.
 fn measure(
-    root: Root,
+    version: Version,
     request: RangeRequest,
     field: u32,
     memory: Option<&Arc<Pool>>,
     mut each: impl FnMut(Pair<'_, '_>, &RangeRequest) -> Result<(), ReadError>,
 ) -> Result<(StoredPairs, Extent, Totals), ReadError> {
+    let root = version.root();
     let (mut extent, mut cursor) = (Extent::default(), Cursor::within(memory));
     let totals =
         cursor.scan(root.view().scanning(), &request, &mut { Budget::UNLIMITED }, |mut pair, _| {
@@ -105,13 +110,28 @@ fn measure(
         range_end: Bytes::copy_from_slice(&request.range_end),
         ..request
     };
-    Ok((StoredPairs { root, request, field, cursor }, extent, totals))
+    Ok((StoredPairs { version, request, field, cursor }, extent, totals))
+}
+
+/// The state of the store that a range reads. The operations of a transaction share one root, since a root of its own
+/// would double the memory of each.
+#[derive(Debug)]
+struct Version {
+    root: Root,
+    /// The first change that the range does not see.
+    before: Option<Revision>,
+}
+
+impl Version {
+    fn root(&self) -> Root {
+        self.before.map_or_else(|| self.root.clone(), |change| self.root.before(change))
+    }
 }
 
 /// The pairs of a range that are not encoded yet.
 #[derive(Debug)]
 pub(super) struct StoredPairs {
-    root: Root,
+    version: Version,
     request: RangeRequest,
     field: u32,
     cursor: Cursor,
@@ -119,7 +139,9 @@ pub(super) struct StoredPairs {
 
 impl Source for StoredPairs {
     fn fill(&mut self, chunk: &mut Chunk<'_>) -> Result<bool, ReadError> {
-        let (view, request) = (self.root.view().scanning(), &self.request);
+        let root = self.version.root();
+        let view = root.view().scanning();
+        let request = &self.request;
         let end = self.cursor.advance(view, request, &mut { Budget::UNLIMITED }, |pair, budget| {
             let len = pair.indexed_len(request, self.field).unwrap_or(PAIR_BYTES);
             chunk.put(len, |buf| pair.put(request, self.field, budget, buf))
